@@ -65,7 +65,7 @@ pub use replicas::{OpenError, Replicas};
 #[doc(hidden)]
 pub use state::HotPaths;
 pub use state::{
-    Applied, BarrierCount, Change, Compacted, InMemory, KeyChange, KeyLease, MemoryUse, Part,
-    Scanned, Shown, Told, View, What,
+    Applied, BarrierCount, Change, Compacted, FeedPosition, InMemory, KeyChange, KeyLease,
+    MemoryUse, Part, Scanned, Shown, View, What,
 };
 pub use store::{Budget, Engine, Family, StateBatch, StateStore, Stores};

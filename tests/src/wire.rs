@@ -36,7 +36,7 @@ pub struct Wire {
 
 /// An error as the contract has it.
 #[derive(Debug, Clone)]
-pub struct Told {
+pub struct WireError {
     pub code: Code,
     pub reason: String,
     pub message: String,
@@ -209,7 +209,7 @@ impl Wire {
     }
 }
 
-impl Told {
+impl WireError {
     pub fn of(status: &Status) -> Self {
         let details = status.get_error_details();
         let info = details.error_info();
@@ -233,12 +233,12 @@ impl Told {
 /// A mutation that may happen later.
 fn did_not_happen(status: &Status) -> bool {
     status.code() == Code::Unavailable
-        && Told::of(status).metadata(reason::APPLIED) == reason::APPLIED_NO
+        && WireError::of(status).metadata(reason::APPLIED) == reason::APPLIED_NO
 }
 
 /// A read that needs the leader, or what only it has.
 fn nobody_leads(status: &Status) -> bool {
-    [reason::NO_LEADER, reason::NO_QUORUM, reason::BEHIND].contains(&&*Told::of(status).reason)
+    [reason::NO_LEADER, reason::NO_QUORUM, reason::BEHIND].contains(&&*WireError::of(status).reason)
 }
 
 /// The answer's value as text; empty for a miss.

@@ -8,7 +8,7 @@ use holdfast_proto::{
     InvalidKey, Key, ShardId, Token,
     limits::{BATCH_BYTES_MAX, BATCH_KEYS_MAX},
     reason,
-    v1::{self, batch_get_result::Result as Told},
+    v1::{self, batch_get_result::Result as KeyResult},
 };
 use holdfast_raft::{Deadline, ReadManyError, Replica};
 
@@ -33,7 +33,7 @@ struct Group<'a> {
 #[derive(Default)]
 struct GroupRead {
     /// In the order of the group's keys.
-    results: Vec<Told>,
+    results: Vec<KeyResult>,
     /// The leader's position, if it answered all of them.
     leader: Option<v1::Replica>,
     /// The same, for each that it answered alone.
@@ -89,8 +89,8 @@ impl Cache {
     ) -> Result<v1::BatchGetResponse, Error> {
         let deadline = &call.deadline;
         let (peers, rules) = (self.peers()?, self.rules.load_full());
-        let mut told: Vec<Option<Told>> = vec![None; keys.len()];
-        let groups = self.group(keys, call.principal(), &mut told)?;
+        let mut by_place: Vec<Option<KeyResult>> = vec![None; keys.len()];
+        let groups = self.group(keys, call.principal(), &mut by_place)?;
         let standings: Vec<_> = groups
             .iter()
             .map(|group| group.replica.standing())
@@ -120,13 +120,12 @@ impl Cache {
                         .places
                         .iter()
                         .zip(read.results)
-                        .for_each(|(&place, result)| told[place] = Some(result));
+                        .for_each(|(&place, result)| by_place[place] = Some(result));
                 }
                 Err(error) => {
-                    group
-                        .places
-                        .iter()
-                        .for_each(|&place| told[place] = Some(Told::Error(error.clone().into())));
+                    group.places.iter().for_each(|&place| {
+                        by_place[place] = Some(KeyResult::Error(error.clone().into()))
+                    });
                     failed = Some(error);
                 }
             }
@@ -148,7 +147,8 @@ impl Cache {
         };
         let position = leaders.iter().fold(first, with_other);
         let results = bounded(
-            told.into_iter()
+            by_place
+                .into_iter()
                 .map(|result| result.unwrap_or_else(missing)),
         );
         Ok(v1::BatchGetResponse {
@@ -164,12 +164,12 @@ impl Cache {
         &self,
         keys: Vec<Bytes>,
         principal: &Principal,
-        told: &mut [Option<Told>],
+        by_place: &mut [Option<KeyResult>],
     ) -> Result<Vec<Group<'_>>, Error> {
         let mut groups: BTreeMap<ShardId, Group<'_>> = BTreeMap::new();
         for (place, key) in keys.into_iter().enumerate() {
             if let Err(refused) = principal.check_read(&key) {
-                told[place] = Some(Told::Error(refused.into()));
+                by_place[place] = Some(KeyResult::Error(refused.into()));
                 continue;
             }
             match Key::new(key) {
@@ -183,7 +183,7 @@ impl Cache {
                     group.places.push(place);
                     group.keys.push(key);
                 }
-                Err(invalid) => told[place] = Some(invalid_key(invalid)),
+                Err(invalid) => by_place[place] = Some(invalid_key(invalid)),
             }
         }
         Ok(groups.into_values().collect())
@@ -204,7 +204,7 @@ impl Cache {
             // What failed is the one key's upstream, not the way to it.
             Err(error) if error.metadata(reason::UPSTREAM).is_some() => {
                 return Ok(GroupRead {
-                    results: vec![Told::Error(error.into()); group.keys.len()],
+                    results: vec![KeyResult::Error(error.into()); group.keys.len()],
                     ..Default::default()
                 });
             }
@@ -241,7 +241,7 @@ impl Cache {
                 self.settle_at_once(key, &controls.demand, policy, now, view, by_others)
             });
             read.results.push(match settled {
-                Ok(Ok(answer)) => Told::Answer(answer),
+                Ok(Ok(answer)) => KeyResult::Answer(answer),
                 Ok(Err(wait)) => {
                     let asked = Asked {
                         key,
@@ -255,14 +255,14 @@ impl Cache {
                         async move { (place, self.settle_later(asked, *wait, policy).await) },
                     );
                     // Its place, until it is there.
-                    Told::Answer(v1::Answer::default())
+                    KeyResult::Answer(v1::Answer::default())
                 }
-                Err(error) => Told::Error(unread(error).into()),
+                Err(error) => KeyResult::Error(unread(error).into()),
             });
         }
         for (place, settled) in join_all(waits).await {
             read.results[place] = match settled {
-                Ok(Settled::Here(answer)) => Told::Answer(answer),
+                Ok(Settled::Here(answer)) => KeyResult::Answer(answer),
                 Ok(Settled::Leader(mut response)) => {
                     read.seen
                         .merge(&Token::decode(&response.token)?.unwrap_or_default());
@@ -273,7 +273,7 @@ impl Cache {
                         .and_then(|result| result.result)
                         .unwrap_or_else(missing)
                 }
-                Err(error) => Told::Error(error.into()),
+                Err(error) => KeyResult::Error(error.into()),
             };
         }
         Ok(read)
@@ -291,12 +291,14 @@ fn check(keys: &[Bytes], level: Level) -> Result<Controls, Error> {
     }
 }
 
-fn invalid_key(invalid: InvalidKey) -> Told {
-    Told::Error(Error::key("keys", invalid).into())
+fn invalid_key(invalid: InvalidKey) -> KeyResult {
+    KeyResult::Error(Error::key("keys", invalid).into())
 }
 
-fn missing() -> Told {
-    Told::Error(Error::internal("a key of a batch was not answered", "its place is empty").into())
+fn missing() -> KeyResult {
+    KeyResult::Error(
+        Error::internal("a key of a batch was not answered", "its place is empty").into(),
+    )
 }
 
 fn unread(error: ReadManyError) -> Error {
@@ -316,15 +318,15 @@ fn over_the_bound() -> Error {
 }
 
 /// In order, until their values fill one answer.
-fn bounded(results: impl Iterator<Item = Told>) -> Vec<v1::BatchGetResult> {
+fn bounded(results: impl Iterator<Item = KeyResult>) -> Vec<v1::BatchGetResult> {
     let mut bytes = 0;
-    let mut within = |result: Told| {
-        let Told::Answer(answer) = &result else {
+    let mut within = |result: KeyResult| {
+        let KeyResult::Answer(answer) = &result else {
             return result;
         };
         let size = answer.value.as_ref().map_or(0, Bytes::len);
         if bytes + size > BATCH_BYTES_MAX {
-            return Told::Error(over_the_bound().into());
+            return KeyResult::Error(over_the_bound().into());
         }
         bytes += size;
         result
@@ -358,7 +360,7 @@ mod tests {
 
     #[test]
     fn a_bad_key_is_the_error_of_that_key() {
-        let Told::Error(error) = invalid_key(InvalidKey::Empty) else {
+        let KeyResult::Error(error) = invalid_key(InvalidKey::Empty) else {
             panic!("an answer")
         };
         assert_eq!(
@@ -370,22 +372,22 @@ mod tests {
     #[test]
     fn values_beyond_one_answer_are_refused_one_by_one() {
         let of = |size: usize| {
-            Told::Answer(v1::Answer {
+            KeyResult::Answer(v1::Answer {
                 value: Some(vec![0; size].into()),
                 ..Default::default()
             })
         };
         let results = bounded([of(BATCH_BYTES_MAX - 10), of(11), of(10), of(1), of(0)].into_iter());
-        let told: Vec<_> = results
+        let by_place: Vec<_> = results
             .into_iter()
             .map(|result| match result.result.unwrap() {
-                Told::Answer(answer) => Ok(answer.value.unwrap().len()),
-                Told::Error(error) => Err((error.code, error.reason)),
+                KeyResult::Answer(answer) => Ok(answer.value.unwrap().len()),
+                KeyResult::Error(error) => Err((error.code, error.reason)),
             })
             .collect();
         let refused = Err((Code::ResourceExhausted as i32, reason::TOO_LARGE.to_owned()));
         assert_eq!(
-            told,
+            by_place,
             [
                 Ok(BATCH_BYTES_MAX - 10),
                 refused.clone(),

@@ -52,7 +52,7 @@ pub(super) struct RequestLog {
 }
 
 /// How a request went.
-pub(super) struct Told<'a> {
+pub(super) struct Summary<'a> {
     pub(super) method: &'static Method,
     pub(super) client: &'a str,
     /// The node that the client asked, where this one answers for it.
@@ -118,8 +118,8 @@ impl RequestLog {
     }
 
     /// `now` is monotonic.
-    pub(super) fn request(&self, now: Duration, told: Told<'_>) {
-        let Told {
+    pub(super) fn request(&self, now: Duration, summary: Summary<'_>) {
+        let Summary {
             method,
             client,
             via,
@@ -130,7 +130,7 @@ impl RequestLog {
             took,
             waited,
             trace_id,
-        } = told;
+        } = summary;
         if !self.requests.admits(now, "requests") {
             return;
         }
@@ -153,15 +153,15 @@ impl RequestLog {
     }
 
     /// Somebody was refused for who he is or is not.
-    pub(super) fn refused(&self, now: Duration, told: &Told<'_>, why: &dyn fmt::Display) {
+    pub(super) fn refused(&self, now: Duration, summary: &Summary<'_>, why: &dyn fmt::Display) {
         if self.refusals.admits(now, "refusals") {
             tracing::warn!(
                 target: "audit",
-                method = told.method.name,
-                client = told.client,
-                from = %Address(told.caller),
-                key = %self.shown(told.subject),
-                code = told.code,
+                method = summary.method.name,
+                client = summary.client,
+                from = %Address(summary.caller),
+                key = %self.shown(summary.subject),
+                code = summary.code,
                 %why,
                 "refused"
             );
@@ -169,14 +169,14 @@ impl RequestLog {
     }
 
     /// An admin did something, or tried to.
-    pub(super) fn done(&self, told: &Told<'_>) {
+    pub(super) fn done(&self, summary: &Summary<'_>) {
         tracing::info!(
             target: "audit",
-            method = told.method.name,
-            client = told.client,
-            from = %Address(told.caller),
-            key = %self.shown(told.subject),
-            code = told.code,
+            method = summary.method.name,
+            client = summary.client,
+            from = %Address(summary.caller),
+            key = %self.shown(summary.subject),
+            code = summary.code,
             "done by an admin"
         );
     }

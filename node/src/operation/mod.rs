@@ -47,7 +47,7 @@ pub(crate) use self::{
 };
 use self::{
     load::STALLED,
-    log::{RequestLog, Told},
+    log::{RequestLog, Summary},
     waits::Waits,
 };
 pub use self::{
@@ -408,7 +408,7 @@ impl Operations {
         let (code, now) = (error.code(), self.clock.monotonic());
         self.metrics.request(method, "ERROR", code, Duration::ZERO);
         request::ended(&task::request_span(), code, "");
-        let told = Told {
+        let summary = Summary {
             method,
             client: principal.name(),
             via: None,
@@ -421,10 +421,10 @@ impl Operations {
             trace_id: trace::id(&task::request_span()),
         };
         if code == Code::Unauthenticated {
-            self.log.refused(now, &told, &error);
+            self.log.refused(now, &summary, &error);
         }
         if self.log.wants(false, Duration::ZERO) {
-            self.log.request(now, told);
+            self.log.request(now, summary);
         }
         match method.is_mutation {
             true => error.not_applied(),
@@ -451,7 +451,7 @@ impl Operation {
         principal.check(&asked).map_err(|error| {
             let (code, now) = (error.code().name(), self.clock.monotonic());
             self.log
-                .refused(now, &self.told(code, "", Duration::ZERO), &error);
+                .refused(now, &self.summary(code, "", Duration::ZERO), &error);
             match self.method.is_mutation {
                 true => error.not_applied(),
                 false => error,
@@ -477,11 +477,11 @@ impl Operation {
         let named = named.iter().map(|&key| Subject::Key(key.clone()));
         let more = (!more.is_empty()).then_some(Subject::Keys(more.len()));
         for subject in named.chain(more) {
-            let told = Told {
+            let summary = Summary {
                 subject: Some(&subject),
-                ..self.told(why.code().name(), "", Duration::ZERO)
+                ..self.summary(why.code().name(), "", Duration::ZERO)
             };
-            self.log.refused(self.clock.monotonic(), &told, &why);
+            self.log.refused(self.clock.monotonic(), &summary, &why);
         }
     }
 
@@ -669,16 +669,17 @@ impl Operation {
         }
         let is_ok = code == Code::Ok;
         if self.is_admins.load(Ordering::Relaxed) {
-            self.log.done(&self.told(code.name(), state, took));
+            self.log.done(&self.summary(code.name(), state, took));
         }
         // A stream without an end is as long as somebody listens.
         if self.log.wants(is_ok, took) && self.method.kind != Kind::Endless {
-            self.log.request(now, self.told(code.name(), state, took));
+            self.log
+                .request(now, self.summary(code.name(), state, took));
         }
     }
 
-    fn told(&self, code: &'static str, state: &'static str, took: Duration) -> Told<'_> {
-        Told {
+    fn summary(&self, code: &'static str, state: &'static str, took: Duration) -> Summary<'_> {
+        Summary {
             method: self.method,
             client: self.call.principal.name(),
             via: self.via,
@@ -687,7 +688,7 @@ impl Operation {
             state,
             code,
             took,
-            waited: self.waits.told(),
+            waited: self.waits.summary(),
             trace_id: trace::id(&self.span),
         }
     }

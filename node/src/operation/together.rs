@@ -9,7 +9,7 @@ use holdfast_raft::{Clock, Deadline};
 use super::{
     Asker, Operations,
     load::Place,
-    log::{RequestLog, Told},
+    log::{RequestLog, Summary},
     reserve,
 };
 use crate::{
@@ -95,15 +95,15 @@ impl Together {
             }
             if self.log.wants(code == Code::Ok, took) {
                 let subject = Subject::Key(key.clone());
-                let told = self.told(&subject, code, took);
-                self.log.request(self.began + took, told);
+                let summary = self.summary(&subject, code, took);
+                self.log.request(self.began + took, summary);
             }
         }
         self.metrics.requests(self.method, "", Code::Ok, took, ok);
     }
 
-    fn told<'t>(&'t self, subject: &'t Subject, code: Code, took: Duration) -> Told<'t> {
-        Told {
+    fn summary<'t>(&'t self, subject: &'t Subject, code: Code, took: Duration) -> Summary<'t> {
+        Summary {
             method: self.method,
             client: self.principal.name(),
             via: None,

@@ -69,7 +69,7 @@ pub(super) async fn measured<T>(operation: Arc<Operation>, work: impl Future<Out
 
 impl Waits {
     /// `miss 102 ms, commit 3 ms`; empty if nothing was waited for.
-    pub(super) fn told(&self) -> String {
+    pub(super) fn summary(&self) -> String {
         let waits = self.0.lock();
         let one = |(why, time): &(&str, Duration)| format!("{why} {} ms", time.as_millis());
         waits.iter().map(one).collect::<Vec<_>>().join(", ")

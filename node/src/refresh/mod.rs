@@ -113,7 +113,7 @@ pub struct Refresher {
     hints: mpsc::Sender<Key>,
     hinted: Mutex<mpsc::Receiver<Key>>,
     /// Whom all that was read before was told to, by shard.
-    told: parking_lot::Mutex<HashMap<ShardId, Told>>,
+    reported: parking_lot::Mutex<HashMap<ShardId, LastReport>>,
     /// Shards of which another node has told what was read before this one led.
     heard_of: parking_lot::Mutex<HashSet<ShardId>>,
     /// By shard this node leads.
@@ -125,7 +125,7 @@ pub struct Refresher {
 
 /// Whom this node told all that was read, and what it heard then.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Told {
+struct LastReport {
     leader: Leader,
     /// Of the leader's policies.
     policy_hash: u64,
@@ -172,7 +172,7 @@ impl Refresher {
             links: Links::default(),
             hints,
             hinted: Mutex::new(hinted),
-            told: Default::default(),
+            reported: Default::default(),
             heard_of: Default::default(),
             due_backlogs: Default::default(),
             behind: Arc::new(Semaphore::new(BEHIND_MAX)),
@@ -212,8 +212,8 @@ impl Refresher {
     /// Ends every flight; whoever waits is told that nobody leads here. What was read is told to
     /// whoever leads now, who may be new: nobody else knows it.
     pub async fn stop(&self) {
-        let told = self.tell_leaders_what_was_read();
-        if tokio::time::timeout(LAST_REPORT, told).await.is_err() {
+        let reported = self.tell_leaders_what_was_read();
+        if tokio::time::timeout(LAST_REPORT, reported).await.is_err() {
             tracing::debug!("the leader did not hear what was read here");
         }
         self.stop.cancel();
@@ -337,8 +337,8 @@ impl Refresher {
     /// own: what they say of a key is for it to judge.
     pub fn judged_by(&self, replica: &Replica, rules: &Rules) -> Option<Leader> {
         let leader = replica.leader().filter(|leader| !leader.is_self)?;
-        let told = self.told.lock().get(&replica.shard()).copied()?;
-        let differs = told.leader == leader && told.policy_hash != rules.hash();
+        let reported = self.reported.lock().get(&replica.shard()).copied()?;
+        let differs = reported.leader == leader && reported.policy_hash != rules.hash();
         differs.then_some(leader)
     }
 

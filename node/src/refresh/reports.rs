@@ -11,7 +11,7 @@ use holdfast_proto::{Key, ShardId, peer::ReportReadsRequest, timeline::Millis};
 use holdfast_raft::{Leader, Replica, task};
 
 use super::{
-    Refresher, Told,
+    LastReport, Refresher,
     marks::{Hashed, Report},
     queue::Cause,
 };
@@ -93,8 +93,8 @@ impl Refresher {
         for replica in self.replicas.replicas() {
             let leader = replica.leader().filter(|leader| !leader.is_self);
             let Some(leader) = leader else { continue };
-            let known = self.told.lock().get(&replica.shard()).copied();
-            if known.is_none_or(|told| told.leader != leader) {
+            let known = self.reported.lock().get(&replica.shard()).copied();
+            if known.is_none_or(|reported| reported.leader != leader) {
                 self.tell_what_was_read(replica, leader).await;
             }
         }
@@ -124,11 +124,11 @@ impl Refresher {
             }
         }
         if let Some(policy_hash) = heard {
-            let told = Told {
+            let reported = LastReport {
                 leader,
                 policy_hash,
             };
-            self.told.lock().insert(replica.shard(), told);
+            self.reported.lock().insert(replica.shard(), reported);
         }
     }
 
@@ -183,10 +183,10 @@ impl Refresher {
         let header = replica.header(leader.id);
         let deadline = self.clock.deadline(TIMEOUT);
         let response = peers.call(header, &deadline, report).await.ok()?;
-        if let Some(told) = self.told.lock().get_mut(&replica.shard())
-            && told.leader == leader
+        if let Some(reported) = self.reported.lock().get_mut(&replica.shard())
+            && reported.leader == leader
         {
-            told.policy_hash = response.policy_hash;
+            reported.policy_hash = response.policy_hash;
         }
         Some(response.policy_hash)
     }

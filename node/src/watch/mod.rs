@@ -14,7 +14,7 @@ mod interests;
 use std::{collections::HashMap, sync::Arc};
 
 use holdfast_proto::{Revision, Scope, ShardId};
-use holdfast_raft::{Change, Compacted, Events, Replica, Told, What, task::Tasks};
+use holdfast_raft::{Change, Compacted, Events, FeedPosition, Replica, What, task::Tasks};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -146,7 +146,7 @@ impl Shard {
     }
 
     /// Whether there may be more.
-    fn tell_part(&self, told: Told) -> bool {
+    fn tell_part(&self, told: FeedPosition) -> bool {
         let mut interests = self.interests.lock();
         let passed = interests.passed();
         if interests.is_empty() {

@@ -48,7 +48,7 @@ pub fn restore(
         read.set(read.get() + more);
         progress(read.get(), 2 * size_bytes);
     };
-    let header = image::check(BufReader::new(Told(&file, &told)))?;
+    let header = image::check(BufReader::new(ProgressReader(&file, &told)))?;
     check_header(&header)?;
     file.rewind().map_err(image::ImageError::Unreadable)?;
 
@@ -62,7 +62,12 @@ pub fn restore(
     refuse_data(data_dir)?;
     refuse_too_large(data_dir, &header)?;
     place::begin(data_dir).map_err(failed)?;
-    let built = build(BufReader::new(Told(&file, &told)), data_dir, name, clock);
+    let built = build(
+        BufReader::new(ProgressReader(&file, &told)),
+        data_dir,
+        name,
+        clock,
+    );
     if built.is_err() {
         place::undo(data_dir).map_err(failed)?;
     }
@@ -169,9 +174,9 @@ fn build(
 }
 
 /// Says how many bytes were read.
-struct Told<'f, F>(&'f File, &'f F);
+struct ProgressReader<'f, F>(&'f File, &'f F);
 
-impl<F: Fn(u64)> Read for Told<'_, F> {
+impl<F: Fn(u64)> Read for ProgressReader<'_, F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.0.read(buffer)?;
         (self.1)(read as u64);

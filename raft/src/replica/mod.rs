@@ -53,7 +53,7 @@ use crate::{
     clock::{Clock, Deadline},
     events::Events,
     peer::{Peers, snapshot},
-    state::{Applied, BarrierCount, Compacted, InMemory, MemoryUse, Part, State, Told},
+    state::{Applied, BarrierCount, Compacted, FeedPosition, InMemory, MemoryUse, Part, State},
     task::{Tasks, every},
 };
 
@@ -208,7 +208,7 @@ impl Replica {
     }
 
     /// How far the feed is.
-    pub fn watch_changes(&self) -> watch::Receiver<Told> {
+    pub fn watch_changes(&self) -> watch::Receiver<FeedPosition> {
         self.state.watch_changes()
     }
 

@@ -142,7 +142,7 @@ impl State {
         let Finished {
             batch,
             changes,
-            told,
+            events,
             barriers,
             leases,
             due_behind,
@@ -166,7 +166,7 @@ impl State {
         writer.clients.written();
         self.remember_hashes(hashes);
         self.publish(&writer);
-        self.feed.tell(told);
+        self.feed.tell(events);
         Ok(outcomes)
     }
 }
@@ -639,13 +639,13 @@ impl Run<'_> {
             return Ok(self.unchanged());
         }
         self.applied.revision += 1;
-        let mut told = Vec::with_capacity(removed.len());
+        let mut events = Vec::with_capacity(removed.len());
         for (key, old) in removed {
             self.remove_entry(&key, &old.record);
-            told.push(self.key_change(&key, Some(&old)));
+            events.push(self.key_change(&key, Some(&old)));
             self.go_on_fencing(&key, old.record.changed, old.record.changed_at_ms)?;
         }
-        self.tell(ChangeCause::Sweep, What::Keys(told.into()));
+        self.tell(ChangeCause::Sweep, What::Keys(events.into()));
         Ok(self.done(true))
     }
 

@@ -64,7 +64,7 @@ pub struct Part {
 
 /// How far a feed is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Told {
+pub struct FeedPosition {
     pub newest: Revision,
     /// How often it began anew: what was read before says nothing of what comes.
     pub restarts: u64,
@@ -79,11 +79,11 @@ pub struct Compacted {
 }
 
 pub(super) struct Feed {
-    kept: Mutex<Kept>,
-    told: watch::Sender<Told>,
+    history: Mutex<History>,
+    position: watch::Sender<FeedPosition>,
 }
 
-struct Kept {
+struct History {
     parts: VecDeque<Arc<Part>>,
     bytes: usize,
     /// All changes after it are here.
@@ -93,13 +93,13 @@ struct Kept {
 impl Feed {
     /// Of a state that is at this revision.
     pub(super) fn new(at: Revision) -> Self {
-        let told = Told {
+        let position = FeedPosition {
             newest: at,
             restarts: 0,
         };
         Self {
-            kept: Mutex::new(Kept::from(at)),
-            told: watch::Sender::new(told),
+            history: Mutex::new(History::from(at)),
+            position: watch::Sender::new(position),
         }
     }
 
@@ -108,37 +108,40 @@ impl Feed {
         let Some(newest) = changes.last().map(|change| change.revision) else {
             return;
         };
-        self.kept.lock().add(changes);
-        self.told.send_modify(|told| told.newest = newest);
+        self.history.lock().add(changes);
+        self.position
+            .send_modify(|position| position.newest = newest);
     }
 
     /// Another state took the place of the one before.
     pub(super) fn restart(&self, at: Revision) {
-        *self.kept.lock() = Kept::from(at);
-        self.told.send_modify(|told| {
-            told.newest = at;
-            told.restarts += 1;
+        *self.history.lock() = History::from(at);
+        self.position.send_modify(|position| {
+            position.newest = at;
+            position.restarts += 1;
         });
     }
 
-    pub(super) fn watch(&self) -> watch::Receiver<Told> {
-        self.told.subscribe()
+    pub(super) fn watch(&self) -> watch::Receiver<FeedPosition> {
+        self.position.subscribe()
     }
 
     /// The part in which the change after this revision is; `None` if there is none yet.
     pub(super) fn after(&self, revision: Revision) -> Result<Option<Arc<Part>>, Compacted> {
-        let kept = self.kept.lock();
-        if revision < kept.begins {
+        let history = self.history.lock();
+        if revision < history.begins {
             return Err(Compacted {
-                oldest: kept.begins,
+                oldest: history.begins,
             });
         }
-        let next = kept.parts.partition_point(|part| part.last() <= revision);
-        Ok(kept.parts.get(next).cloned())
+        let next = history
+            .parts
+            .partition_point(|part| part.last() <= revision);
+        Ok(history.parts.get(next).cloned())
     }
 }
 
-impl Kept {
+impl History {
     fn from(at: Revision) -> Self {
         Self {
             parts: VecDeque::new(),

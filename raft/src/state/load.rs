@@ -204,7 +204,7 @@ fn load_again(generation: &Generation, key: &[u8]) -> io::Result<Loaded> {
         // The ticket comes before the read.
         let ticket = generation.memory.ticket(key);
         let Some(entry) = read_entry(generation.store.as_ref(), key)? else {
-            return Ok(Loaded::Kept);
+            return Ok(Loaded::Present);
         };
         match generation.memory.load(ticket, entry) {
             Loaded::Changed => {}

@@ -59,7 +59,7 @@ use tokio::sync::watch;
 
 pub use self::{
     barriers::BarrierCount,
-    feed::{Change, Compacted, KeyChange, Part, Told, What},
+    feed::{Change, Compacted, FeedPosition, KeyChange, Part, What},
     hot::HotPaths,
     leases::KeyLease,
     read::InMemory,
@@ -257,7 +257,7 @@ impl State {
         self.feed.after(revision)
     }
 
-    pub(crate) fn watch_changes(&self) -> watch::Receiver<Told> {
+    pub(crate) fn watch_changes(&self) -> watch::Receiver<FeedPosition> {
         self.feed.watch()
     }
 

@@ -62,7 +62,7 @@ pub(crate) struct Run<'a> {
     pub(super) roster: Option<RosterRecord>,
     pub(super) commands: usize,
     /// What its commands did, for the feed.
-    told: Vec<Change>,
+    events: Vec<Change>,
     /// When the first of the entries that were settled here came due; `FOREVER` if none did.
     due_behind: Millis,
 }
@@ -90,7 +90,7 @@ pub(crate) struct Finished {
     pub batch: StateBatch,
     pub changes: Changed,
     /// One of each revision.
-    pub told: Vec<Change>,
+    pub events: Vec<Change>,
     pub barriers: ChangedBarriers,
     pub leases: ChangedLeases,
     pub due_behind: Millis,
@@ -129,7 +129,7 @@ impl<'a> Run<'a> {
             roster_before,
             roster: None,
             commands: 0,
-            told: Vec::new(),
+            events: Vec::new(),
             due_behind: FOREVER,
         }
     }
@@ -139,7 +139,7 @@ impl<'a> Run<'a> {
     pub(super) fn reserve(&mut self, commands: usize) {
         const AT_THE_END: usize = 16;
         self.entries.reserve(commands);
-        self.told.reserve(commands);
+        self.events.reserve(commands);
         self.effects.batch.reserve(4 * commands + AT_THE_END);
     }
 
@@ -196,7 +196,7 @@ impl<'a> Run<'a> {
         Finished {
             batch: self.effects.batch,
             changes: self.entries,
-            told: self.told,
+            events: self.events,
             barriers: self.own_barriers,
             leases: self.own_leases,
             due_behind: self.due_behind,
@@ -529,7 +529,7 @@ impl Run<'_> {
 
     /// What a command did that has just been given its revision. Each that has one tells it, once.
     pub(super) fn tell(&mut self, cause: ChangeCause, what: What) {
-        self.told.push(Change {
+        self.events.push(Change {
             revision: self.applied.revision,
             at: self.applied.log_time_ms,
             cause,

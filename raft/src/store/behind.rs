@@ -42,13 +42,13 @@ pub(super) struct Behind<S> {
 
 struct Inner<S> {
     engine: Arc<S>,
-    kept: RwLock<Kept>,
+    kept: RwLock<Buffers>,
     /// The engine took no changes: nothing here counts any more.
     has_failed: AtomicBool,
 }
 
 #[derive(Default)]
-struct Kept {
+struct Buffers {
     new: Changes,
     /// On its way to the engine.
     passing: Option<Arc<Changes>>,
@@ -232,7 +232,7 @@ impl<S: StateStore> StateStore for Behind<S> {
     }
 }
 
-impl Kept {
+impl Buffers {
     /// `None` if only the engine knows.
     fn get(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
         let passing = || self.passing.as_ref()?.families[family as usize].get(key);

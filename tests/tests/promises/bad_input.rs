@@ -31,13 +31,13 @@ use crate::{in_process, seed};
 type Cache = CacheServiceClient<Channel>;
 
 /// Code, reason and field.
-type Told = (Code, String, String);
+type ErrorFields = (Code, String, String);
 
 fn cache(cluster: &Cluster, node: usize) -> Cache {
     CacheServiceClient::new(cluster.channel(node)).max_encoding_message_size(usize::MAX)
 }
 
-fn told<T>(answer: Result<tonic::Response<T>, Status>) -> Told {
+fn told<T>(answer: Result<tonic::Response<T>, Status>) -> ErrorFields {
     let Err(status) = answer else {
         return (Code::Ok, String::new(), String::new());
     };
@@ -54,7 +54,7 @@ fn told<T>(answer: Result<tonic::Response<T>, Status>) -> Told {
     )
 }
 
-fn mistake(field: &str) -> Told {
+fn mistake(field: &str) -> ErrorFields {
     (
         Code::InvalidArgument,
         reason::INVALID_FIELD.into(),
@@ -62,7 +62,7 @@ fn mistake(field: &str) -> Told {
     )
 }
 
-fn too_large(field: &str) -> Told {
+fn too_large(field: &str) -> ErrorFields {
     (
         Code::ResourceExhausted,
         reason::TOO_LARGE.into(),
@@ -74,7 +74,7 @@ fn long_key() -> Bytes {
     vec![b'k'; KEY_BYTES_MAX + 1].into()
 }
 
-async fn get(cache: &mut Cache, change: impl FnOnce(&mut v1::GetRequest)) -> Told {
+async fn get(cache: &mut Cache, change: impl FnOnce(&mut v1::GetRequest)) -> ErrorFields {
     let mut request = v1::GetRequest {
         key: "k".into(),
         ..Default::default()
@@ -83,7 +83,7 @@ async fn get(cache: &mut Cache, change: impl FnOnce(&mut v1::GetRequest)) -> Tol
     told(cache.get(request).await)
 }
 
-async fn set(cache: &mut Cache, change: impl FnOnce(&mut v1::SetRequest)) -> Told {
+async fn set(cache: &mut Cache, change: impl FnOnce(&mut v1::SetRequest)) -> ErrorFields {
     let mut request = v1::SetRequest {
         key: "k".into(),
         value: "changed".into(),
@@ -102,7 +102,10 @@ async fn set(cache: &mut Cache, change: impl FnOnce(&mut v1::SetRequest)) -> Tol
     told(answer)
 }
 
-async fn batch_get(cache: &mut Cache, change: impl FnOnce(&mut v1::BatchGetRequest)) -> Told {
+async fn batch_get(
+    cache: &mut Cache,
+    change: impl FnOnce(&mut v1::BatchGetRequest),
+) -> ErrorFields {
     let mut request = v1::BatchGetRequest {
         keys: vec!["k".into()],
         ..Default::default()
@@ -111,7 +114,7 @@ async fn batch_get(cache: &mut Cache, change: impl FnOnce(&mut v1::BatchGetReque
     told(cache.batch_get(request).await)
 }
 
-async fn scan(cache: &mut Cache, change: impl FnOnce(&mut v1::ScanRequest)) -> Told {
+async fn scan(cache: &mut Cache, change: impl FnOnce(&mut v1::ScanRequest)) -> ErrorFields {
     let mut request = v1::ScanRequest::default();
     change(&mut request);
     told(cache.scan(request).await)

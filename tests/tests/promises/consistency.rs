@@ -19,7 +19,7 @@ use holdfast_proto::{
 };
 use holdfast_tests::{
     cluster::Cluster,
-    wire::{Told, Wire, text},
+    wire::{Wire, WireError, text},
 };
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::task::JoinSet;
@@ -176,7 +176,7 @@ async fn answers_without_a_quorum(node: &Wire, value: &str) -> anyhow::Result<()
     let read = hasty
         .get("k", Consistency::Linearizable, &Bytes::new())
         .await;
-    let told = Told::of(
+    let told = WireError::of(
         &read
             .err()
             .context("a LINEARIZABLE read was answered without a quorum")?,
@@ -191,7 +191,7 @@ async fn answers_without_a_quorum(node: &Wire, value: &str) -> anyhow::Result<()
     );
 
     let written = hasty.set("k", "without a quorum", None).await;
-    let told = Told::of(
+    let told = WireError::of(
         &written
             .err()
             .context("a write was acknowledged without a quorum")?,
@@ -307,7 +307,7 @@ async fn a_write_on_its_way_to_a_frozen_leader_is_told_when_another_leads_and_ha
         wire.set("k", "after", Some(id.clone())),
     )
     .await;
-    let told = Told::of(
+    let told = WireError::of(
         &answered
             .context("it waited for the frozen leader")?
             .err()

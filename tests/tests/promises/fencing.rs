@@ -12,7 +12,7 @@ use holdfast_proto::{
 use holdfast_tests::{
     cluster::{Cluster, until},
     origin::{Behaviour, Gate, Origin},
-    wire::{Told, Wire, state, text},
+    wire::{Wire, WireError, state, text},
 };
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
@@ -79,7 +79,7 @@ async fn overtake(wire: &Wire, key: &str, how: Overtakes) -> anyhow::Result<Byte
     until(&format!("{how:?} of `{key}` is answered"), async || {
         let outcome = overtake_once(wire, key, how).await;
         let is_unknown = outcome.as_ref().is_err_and(|status| {
-            Told::of(status).metadata(reason::APPLIED) == reason::APPLIED_UNKNOWN
+            WireError::of(status).metadata(reason::APPLIED) == reason::APPLIED_UNKNOWN
         });
         done = Some(outcome);
         !is_unknown
@@ -432,7 +432,7 @@ async fn a_retried_write_happens_once_on_any_node_and_over_leader_changes() -> a
         request_id: id(6),
         ..absent.clone()
     };
-    let refused = Told::of(
+    let refused = WireError::of(
         &wires[2]
             .send_set(conflict.clone())
             .await
@@ -470,7 +470,7 @@ async fn a_retried_write_happens_once_on_any_node_and_over_leader_changes() -> a
                 wire.invalidate("nothing", id(5)).await?.existed,
                 invalidated.existed
             );
-            let again = Told::of(
+            let again = WireError::of(
                 &wire
                     .send_set(conflict.clone())
                     .await

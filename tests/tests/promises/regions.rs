@@ -16,7 +16,7 @@ use holdfast_tests::{
     cluster::{Cluster, Setup},
     distance::Distance,
     stalls::Stalls,
-    wire::{Told, Wire},
+    wire::{Wire, WireError},
 };
 use tonic::{Code, Status};
 use tracing::info;
@@ -244,7 +244,7 @@ async fn within_bound(wire: &Wire, recorder: &Recorder, clock: &Clock) -> anyhow
 }
 
 fn is_behind(status: &Status) -> anyhow::Result<()> {
-    let told = Told::of(status);
+    let told = WireError::of(status);
     ensure!(
         (told.code, &*told.reason) == (Code::Unavailable, reason::BEHIND),
         "{told:?}"
@@ -273,7 +273,7 @@ async fn behind(wire: &Wire, cluster: &Cluster, others: &[usize]) -> anyhow::Res
     cluster
         .until("it is said that nobody proves who leads", async || {
             let told = strict.send_get(asked(Consistency::Linearizable)).await;
-            told.is_err_and(|error| Told::of(&error).code == Code::Unavailable)
+            told.is_err_and(|error| WireError::of(&error).code == Code::Unavailable)
         })
         .await
 }

@@ -7,7 +7,7 @@ use holdfast_proto::v1::{Consistency, Origin as StoredBy, State};
 use holdfast_tests::{
     cluster::Cluster,
     origin::{Behaviour, Origin},
-    wire::{Told, Wire, state, text},
+    wire::{Wire, WireError, state, text},
 };
 use serde_json::Value;
 use tonic::Code;
@@ -124,7 +124,7 @@ async fn the_policies_of_who_leads_a_key_judge_it_while_they_differ() -> anyhow:
     match read {
         Ok(read) => ensure!(read.answer.is_some_and(|answer| answer.value.is_none())),
         Err(status) => {
-            let told = Told::of(&status);
+            let told = WireError::of(&status);
             ensure!(
                 told.code != Code::Internal && told.metadata("upstream").is_empty(),
                 "{told:?}"

@@ -12,7 +12,7 @@ use holdfast_raft::Clock;
 use holdfast_tests::{
     cluster::Cluster,
     origin::{Answer, Behaviour, Origin},
-    wire::{Told, Wire},
+    wire::{Wire, WireError},
 };
 use tokio::task::JoinSet;
 use tonic::Code;
@@ -379,13 +379,13 @@ async fn p3_no_failed_or_partial_fetch_touches_what_is_stored() -> anyhow::Resul
 }
 
 /// What a Get of a key says that cannot be had.
-async fn refused(wire: &Wire, key: &str) -> anyhow::Result<Told> {
+async fn refused(wire: &Wire, key: &str) -> anyhow::Result<WireError> {
     let status = wire
         .get(key, Consistency::Session, &Bytes::new())
         .await
         .err()
         .with_context(|| format!("`{key}` was answered"))?;
-    let told = Told::of(&status);
+    let told = WireError::of(&status);
     for secret in SECRETS {
         ensure!(
             !format!("{status:?} {told:?}").contains(secret),

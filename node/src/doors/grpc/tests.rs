@@ -11,8 +11,8 @@ use futures::{StreamExt as _, TryStreamExt as _, future::join_all};
 use holdfast_proto::{
     Token, reason,
     v1::{
-        self, Consistency, FailureClass, State, batch_get_result::Result as Told, delete_request,
-        invalidate_request,
+        self, Consistency, FailureClass, State, batch_get_result::Result as KeyResult,
+        delete_request, invalidate_request,
     },
 };
 use tonic::{Code, Request, Status, body::Body};
@@ -526,9 +526,9 @@ async fn a_batch_answers_each_key_for_itself() {
         .into_inner();
     for (n, result) in response.results.iter().enumerate() {
         match (n, result.result.as_ref().unwrap()) {
-            (0..20, Told::Answer(answer)) => assert_eq!(text(answer), format!("v{n}")),
-            (20, Told::Answer(answer)) => assert_eq!(answer.state(), State::Miss),
-            (21, Told::Error(error)) => assert_eq!(
+            (0..20, KeyResult::Answer(answer)) => assert_eq!(text(answer), format!("v{n}")),
+            (20, KeyResult::Answer(answer)) => assert_eq!(answer.state(), State::Miss),
+            (21, KeyResult::Error(error)) => assert_eq!(
                 (error.code, error.reason.as_str()),
                 (3, reason::INVALID_FIELD)
             ),
@@ -808,7 +808,7 @@ async fn a_batch_on_a_follower_has_seen_its_session_over_all_shards() {
                 .unwrap()
                 .into_inner();
             for result in &read.results {
-                let Some(Told::Answer(answer)) = &result.result else {
+                let Some(KeyResult::Answer(answer)) = &result.result else {
                     panic!("{result:?}")
                 };
                 assert_eq!(text(answer), value);

@@ -18,7 +18,7 @@ const INVALID_EXPIRE: Refused = Refused::Said("ERR invalid expire time");
 enum Life {
     Endless,
     /// As it is.
-    Kept,
+    KeepTtl,
     Millis(i64),
     Until(i64),
 }
@@ -145,7 +145,7 @@ async fn set(
         ..Default::default()
     };
     life.of(&mut request)?;
-    if !(if_present || gives_old || life == Life::Kept) {
+    if !(if_present || gives_old || life == Life::KeepTtl) {
         let request = v1::SetRequest {
             key: key.clone(),
             if_absent,
@@ -166,7 +166,7 @@ async fn set(
             !if_present
         };
         let mut request = request.clone();
-        if let (Life::Kept, Some(found)) = (life, found) {
+        if let (Life::KeepTtl, Some(found)) = (life, found) {
             let same = found.again();
             request.expires_at = same.expires_at;
             request.stale_while_revalidate = same.stale_while_revalidate;
@@ -232,7 +232,7 @@ impl Life {
 
     fn of(self, request: &mut v1::SetRequest) -> Result<(), Refused> {
         match self {
-            Self::Endless | Self::Kept => {}
+            Self::Endless | Self::KeepTtl => {}
             Self::Until(at) => end_at(request, instant(at)),
             Self::Millis(millis) => {
                 let life = std::time::Duration::from_millis(millis.unsigned_abs());
@@ -273,7 +273,7 @@ impl Options {
                     options.gives_old = true;
                     continue;
                 }
-                (b"KEEPTTL", _) => Life::Kept,
+                (b"KEEPTTL", _) => Life::KeepTtl,
                 (b"EX" | b"PX" | b"EXAT" | b"PXAT", [time, more @ ..]) => {
                     words = more;
                     match Life::lasting(time, matches!(word.as_slice(), b"EX" | b"EXAT"))? {
@@ -316,7 +316,7 @@ mod tests {
         };
         assert_eq!(parse("ex 5 NX get"), Some(both));
         assert_eq!(parse("PXAT 7").unwrap().life, Life::Until(7));
-        assert_eq!(parse("keepttl").unwrap().life, Life::Kept);
+        assert_eq!(parse("keepttl").unwrap().life, Life::KeepTtl);
         for wrong in [
             "NX XX",
             "EX",

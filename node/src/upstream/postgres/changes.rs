@@ -15,7 +15,7 @@ use tokio_postgres::{AsyncMessage, Client};
 
 use super::{
     connection::{Connection, Dialer},
-    failure::{NoAnswer, Told},
+    failure::{NoAnswer, Redacted},
     query::quoted,
 };
 
@@ -71,7 +71,7 @@ impl Listener {
                 Some(Ok(_)) => {}
                 ended => {
                     let error = ended.and_then(Result::err);
-                    let error = error.as_ref().map(|error| Told(error).to_string());
+                    let error = error.as_ref().map(|error| Redacted(error).to_string());
                     tracing::warn!(upstream = self.upstream, error, "changes are not heard of");
                     self.listening = None;
                 }

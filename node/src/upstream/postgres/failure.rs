@@ -15,9 +15,9 @@ use crate::upstream::FetchFailed;
 pub(super) enum NoAnswer {
     #[error("connecting took longer than connect_timeout")]
     ConnectTimeout,
-    #[error("no connection: {}", Told(.0))]
+    #[error("no connection: {}", Redacted(.0))]
     Connect(Error),
-    #[error("{}", Told(.0))]
+    #[error("{}", Redacted(.0))]
     Query(#[from] Error),
     /// It is asked as it should be, and no value can be made of what comes.
     #[error("the query will not do: {0}")]
@@ -25,7 +25,7 @@ pub(super) enum NoAnswer {
 }
 
 /// An error as it may be logged.
-pub(super) struct Told<'e>(pub(super) &'e Error);
+pub(super) struct Redacted<'e>(pub(super) &'e Error);
 
 impl NoAnswer {
     /// Whether the next one may be asked over the same connection, and in the same way.
@@ -87,7 +87,7 @@ fn may_show_a_value(code: &SqlState) -> bool {
         .any(|class| code.code().starts_with(class))
 }
 
-impl fmt::Display for Told<'_> {
+impl fmt::Display for Redacted<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.0.as_db_error(), self.0.source()) {
             (Some(error), _) if may_show_a_value(error.code()) => {

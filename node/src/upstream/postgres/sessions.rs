@@ -22,7 +22,7 @@ use tokio_postgres::{CancelToken, Client};
 
 use super::{
     connection::Dialer,
-    failure::{NoAnswer, Told},
+    failure::{NoAnswer, Redacted},
     query::Prepared,
 };
 
@@ -103,7 +103,7 @@ impl Sessions {
         // It ends with its client, and outlives who asked first: it is in no span.
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(error = %Told(&error), "a connection ended");
+                tracing::debug!(error = %Redacted(&error), "a connection ended");
             }
         });
         Ok(Session {

@@ -95,7 +95,7 @@ pub(crate) enum Lookup {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Loaded {
     /// In memory, now or already: what was there is at least as new.
-    Kept,
+    Present,
     /// Something changed since the ticket: take a new one, read this key again and load what is
     /// there, if anything.
     Changed,
@@ -214,7 +214,7 @@ impl Memory {
         let segment = self.segment(hash);
         let mut queues = segment.queues.lock();
         if segment.has(hash, entry.key()) {
-            return Loaded::Kept;
+            return Loaded::Present;
         }
         if !self.changes.none_since(hash, ticket) {
             return Loaded::Changed;
@@ -224,7 +224,7 @@ impl Memory {
             return Loaded::Full;
         }
         self.insert(segment, &mut queues, hash, entry, cost);
-        Loaded::Kept
+        Loaded::Present
     }
 
     /// Remembers that the store has this key, if memory has not.
@@ -314,8 +314,8 @@ impl Memory {
             self.take_out(segment, &mut queues, hash, entry.key());
         } else {
             self.bytes.fetch_add(cost, Ordering::SeqCst);
-            if let Some((before, lane)) = segment.table.replace(Token::of(hash), &entry) {
-                queues.resize(lane, before.cost(), cost);
+            if let Some((before, kind)) = segment.table.replace(Token::of(hash), &entry) {
+                queues.resize(kind, before.cost(), cost);
                 self.give_back(before.cost());
                 segment.note_bytes(&queues);
             } else {
@@ -338,8 +338,8 @@ impl Memory {
 
     /// The room is taken already.
     fn insert(&self, segment: &Segment, queues: &mut Queues, hash: u64, entry: Entry, cost: u64) {
-        let lane = queues.add(Token::of(hash), cost);
-        segment.table.insert(entry, lane, self.tokens());
+        let kind = queues.add(Token::of(hash), cost);
+        segment.table.insert(entry, kind, self.tokens());
         queues.tidy(&segment.table, self.tokens());
         self.entries.fetch_add(1, Ordering::Relaxed);
         segment.note_bytes(queues);
@@ -347,11 +347,11 @@ impl Memory {
 
     /// Its value is freed as soon as the readers that hold it let go.
     fn take_out(&self, segment: &Segment, queues: &mut Queues, hash: u64, key: &[u8]) {
-        let Some((entry, lane)) = segment.table.remove(Token::of(hash), key) else {
+        let Some((entry, kind)) = segment.table.remove(Token::of(hash), key) else {
             return;
         };
         let cost = entry.cost();
-        queues.subtract(lane, cost);
+        queues.subtract(kind, cost);
         self.entries.fetch_sub(1, Ordering::Relaxed);
         self.give_back(cost);
         segment.note_bytes(queues);

@@ -18,7 +18,7 @@ use std::collections::{HashSet, VecDeque};
 
 use super::{
     entry::Entry,
-    table::{Lane, Table, Token},
+    table::{QueueKind, Table, Token},
 };
 
 /// A key that left small with at most this many reads has not shown that it is read again (the
@@ -53,25 +53,25 @@ impl Queues {
     }
 
     /// Where a new entry is to stand.
-    pub(super) fn add(&mut self, token: Token, bytes: u64) -> Lane {
-        let lane = match self.ghost.forget(token) {
-            true => Lane::Main,
-            false => Lane::Small,
+    pub(super) fn add(&mut self, token: Token, bytes: u64) -> QueueKind {
+        let kind = match self.ghost.forget(token) {
+            true => QueueKind::Main,
+            false => QueueKind::Small,
         };
-        let queue = self.queue(lane);
+        let queue = self.queue(kind);
         queue.tokens.push_back(token);
         queue.bytes += bytes;
-        lane
+        kind
     }
 
     /// An entry of this size went. Its token goes in its turn.
-    pub(super) fn subtract(&mut self, lane: Lane, bytes: u64) {
-        self.queue(lane).bytes -= bytes;
+    pub(super) fn subtract(&mut self, kind: QueueKind, bytes: u64) {
+        self.queue(kind).bytes -= bytes;
     }
 
     /// An overwritten entry keeps its place.
-    pub(super) fn resize(&mut self, lane: Lane, before: u64, now: u64) {
-        let queue = self.queue(lane);
+    pub(super) fn resize(&mut self, kind: QueueKind, before: u64, now: u64) {
+        let queue = self.queue(kind);
         queue.bytes = queue.bytes - before + now;
     }
 
@@ -88,26 +88,26 @@ impl Queues {
         let turns_max = (self.small.tokens.len() + self.main.tokens.len()) * 5;
         for turn in 0.. {
             let from = match self.small_is_over() {
-                true => Lane::Small,
-                false => Lane::Main,
+                true => QueueKind::Small,
+                false => QueueKind::Main,
             };
             let token = self.queue(from).tokens.pop_front()?;
             let Some(found) = table.of_token(token, from, &token_of).next() else {
                 continue;
             };
             let (stays, frequency) = match from {
-                Lane::Small => (found.frequency() > FREQUENCY_COLD, 0),
-                Lane::Main => (found.frequency() > 0, found.frequency().saturating_sub(1)),
+                QueueKind::Small => (found.frequency() > FREQUENCY_COLD, 0),
+                QueueKind::Main => (found.frequency() > 0, found.frequency().saturating_sub(1)),
             };
             if stays && turn < turns_max {
                 let bytes = found.entry.cost();
                 self.subtract(from, bytes);
                 self.main.tokens.push_back(token);
                 self.main.bytes += bytes;
-                table.move_to(&found, token, Lane::Main, frequency);
+                table.move_to(&found, token, QueueKind::Main, frequency);
                 continue;
             }
-            if from == Lane::Small {
+            if from == QueueKind::Small {
                 self.ghost.remember(token, table.len());
             }
             return Some(found.entry);
@@ -121,10 +121,10 @@ impl Queues {
         if tokens <= 2 * table.len() + STALE_MIN {
             return;
         }
-        for lane in [Lane::Small, Lane::Main] {
+        for kind in [QueueKind::Small, QueueKind::Main] {
             let mut stood_for = HashSet::new();
-            self.queue(lane).tokens.retain(|&token| {
-                let mut entries = table.of_token(token, lane, &token_of);
+            self.queue(kind).tokens.retain(|&token| {
+                let mut entries = table.of_token(token, kind, &token_of);
                 entries.any(|found| stood_for.insert(found.place()))
             });
         }
@@ -135,10 +135,10 @@ impl Queues {
             || (!self.small.tokens.is_empty() && self.small.bytes >= self.bytes() / SMALL_SHARE)
     }
 
-    fn queue(&mut self, lane: Lane) -> &mut Queue {
-        match lane {
-            Lane::Small => &mut self.small,
-            Lane::Main => &mut self.main,
+    fn queue(&mut self, kind: QueueKind) -> &mut Queue {
+        match kind {
+            QueueKind::Small => &mut self.small,
+            QueueKind::Main => &mut self.main,
         }
     }
 }
@@ -189,8 +189,8 @@ mod tests {
     impl Segment {
         fn insert(&mut self, name: &str) {
             let entry = Entry::new(name.as_bytes(), &EntryRecord::default(), b"");
-            let lane = self.queues.add(token_of(entry.key()), entry.cost());
-            self.table.insert(entry, lane, token_of);
+            let kind = self.queues.add(token_of(entry.key()), entry.cost());
+            self.table.insert(entry, kind, token_of);
         }
 
         fn read(&mut self, name: &str, times: u8) {
@@ -199,8 +199,8 @@ mod tests {
         }
 
         fn remove(&mut self, key: &[u8]) {
-            let (entry, lane) = self.table.remove(token_of(key), key).unwrap();
-            self.queues.subtract(lane, entry.cost());
+            let (entry, kind) = self.table.remove(token_of(key), key).unwrap();
+            self.queues.subtract(kind, entry.cost());
         }
 
         fn evict(&mut self) -> Option<String> {
@@ -209,10 +209,14 @@ mod tests {
             Some(String::from_utf8(entry.key().to_vec()).unwrap())
         }
 
-        fn lane(&self, name: &str) -> Lane {
+        fn kind(&self, name: &str) -> QueueKind {
             let token = token_of(name.as_bytes());
-            let stands = |lane: &Lane| self.table.of_token(token, *lane, token_of).next().is_some();
-            [Lane::Small, Lane::Main].into_iter().find(stands).unwrap()
+            let stands =
+                |kind: &QueueKind| self.table.of_token(token, *kind, token_of).next().is_some();
+            [QueueKind::Small, QueueKind::Main]
+                .into_iter()
+                .find(stands)
+                .unwrap()
         }
 
         fn tokens(&self) -> usize {
@@ -229,7 +233,7 @@ mod tests {
         segment.read("a", 2);
         segment.read("b", 1);
         assert_eq!(segment.evict().as_deref(), Some("b"));
-        assert_eq!(segment.lane("a"), Lane::Main);
+        assert_eq!(segment.kind("a"), QueueKind::Main);
         assert_eq!(segment.evict().as_deref(), Some("c"));
         assert_eq!(segment.evict().as_deref(), Some("d"));
         assert_eq!(segment.evict().as_deref(), Some("a"));
@@ -246,8 +250,8 @@ mod tests {
         segment.insert("a");
         segment.insert("new");
         assert_eq!(
-            (segment.lane("a"), segment.lane("new")),
-            (Lane::Main, Lane::Small)
+            (segment.kind("a"), segment.kind("new")),
+            (QueueKind::Main, QueueKind::Small)
         );
     }
 

@@ -56,7 +56,7 @@ impl Token {
 
 /// The queue that an entry stands in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Lane {
+pub(super) enum QueueKind {
     Small,
     Main,
 }
@@ -70,10 +70,10 @@ pub(super) struct Found {
 }
 
 impl Found {
-    pub(super) fn lane(&self) -> Lane {
+    pub(super) fn kind(&self) -> QueueKind {
         match self.mark & IN_MAIN {
-            0 => Lane::Small,
-            _ => Lane::Main,
+            0 => QueueKind::Small,
+            _ => QueueKind::Main,
         }
     }
 
@@ -87,12 +87,12 @@ impl Found {
     }
 }
 
-fn mark(token: Token, lane: Lane, frequency: u16) -> u16 {
-    let lane = match lane {
-        Lane::Small => 0,
-        Lane::Main => IN_MAIN,
+fn mark(token: Token, kind: QueueKind, frequency: u16) -> u16 {
+    let kind = match kind {
+        QueueKind::Small => 0,
+        QueueKind::Main => IN_MAIN,
     };
-    token.fingerprint() << FINGERPRINT_SHIFT | lane | frequency
+    token.fingerprint() << FINGERPRINT_SHIFT | kind | frequency
 }
 
 #[derive(Default)]
@@ -132,54 +132,54 @@ impl Table {
 /// Under the segment's lock. `token_of` tells the token of any key.
 impl Table {
     /// Puts the entry of a key that has none.
-    pub(super) fn insert(&self, entry: Entry, lane: Lane, token_of: impl Fn(&[u8]) -> Token) {
+    pub(super) fn insert(&self, entry: Entry, kind: QueueKind, token_of: impl Fn(&[u8]) -> Token) {
         let token = token_of(entry.key());
         let places = self.places.load();
         if places.has_room() {
-            return places.insert(token, entry, lane);
+            return places.insert(token, entry, kind);
         }
         let larger = places.rebuilt(token_of);
-        larger.insert(token, entry, lane);
+        larger.insert(token, entry, kind);
         self.places.store(Arc::new(larger));
     }
 
     /// Puts another entry in the place of one, which is returned, with the queue that it stands in.
-    pub(super) fn replace(&self, token: Token, entry: &Entry) -> Option<(Entry, Lane)> {
+    pub(super) fn replace(&self, token: Token, entry: &Entry) -> Option<(Entry, QueueKind)> {
         let places = self.places.load();
         let found = places.find(token, entry.key())?;
         places.entries[found.place].store(Some(entry.0.clone()));
-        let lane = found.lane();
-        Some((found.entry, lane))
+        let kind = found.kind();
+        Some((found.entry, kind))
     }
 
     /// The entry is freed as soon as the readers that hold it let go.
-    pub(super) fn remove(&self, token: Token, key: &[u8]) -> Option<(Entry, Lane)> {
+    pub(super) fn remove(&self, token: Token, key: &[u8]) -> Option<(Entry, QueueKind)> {
         let places = self.places.load();
         let found = places.find(token, key)?;
         places.remove(found.place);
-        let lane = found.lane();
-        Some((found.entry, lane))
+        let kind = found.kind();
+        Some((found.entry, kind))
     }
 
     /// What a token in a queue stands for: one entry, or two in billions.
     pub(super) fn of_token(
         &self,
         token: Token,
-        lane: Lane,
+        kind: QueueKind,
         token_of: impl Fn(&[u8]) -> Token,
     ) -> impl Iterator<Item = Found> {
         let found: SmallVec<[Found; 1]> = self
             .places
             .load()
             .probe(token)
-            .filter(|found| found.lane() == lane && token_of(found.entry.key()) == token)
+            .filter(|found| found.kind() == kind && token_of(found.entry.key()) == token)
             .collect();
         found.into_iter()
     }
 
     /// It goes on there, read so often.
-    pub(super) fn move_to(&self, found: &Found, token: Token, lane: Lane, frequency: u16) {
-        let mark = mark(token, lane, frequency);
+    pub(super) fn move_to(&self, found: &Found, token: Token, kind: QueueKind, frequency: u16) {
+        let mark = mark(token, kind, frequency);
         self.places.load().marks[found.place].store(mark, Ordering::Release);
     }
 }
@@ -208,7 +208,7 @@ impl Places {
         self.probe(token).find(|found| found.entry.key() == key)
     }
 
-    fn insert(&self, token: Token, entry: Entry, lane: Lane) {
+    fn insert(&self, token: Token, entry: Entry, kind: QueueKind) {
         let is_taken = |place: &usize| self.marks[*place].load(Ordering::Relaxed) > GONE;
         let place = probed(token, self.marks.len()).find(|place| !is_taken(place));
         let place = place.expect("a fifth of all places is free");
@@ -217,7 +217,7 @@ impl Places {
         }
         self.used.fetch_add(1, Ordering::Relaxed);
         self.entries[place].store(Some(entry.0));
-        self.marks[place].store(mark(token, lane, 0), Ordering::Release);
+        self.marks[place].store(mark(token, kind, 0), Ordering::Release);
     }
 
     fn remove(&self, place: usize) {
@@ -302,7 +302,7 @@ mod tests {
             for (version, (key, step)) in (1..).zip(steps) {
                 let token = token_of(&[key]);
                 let before = map.get(&key).copied();
-                let version_of = |entry: Option<(Entry, Lane)>| entry.map(|(entry, _)| entry.head().version);
+                let version_of = |entry: Option<(Entry, QueueKind)>| entry.map(|(entry, _)| entry.head().version);
                 if step == 0 {
                     prop_assert_eq!(version_of(table.remove(token, &[key])), before);
                     map.remove(&key);
@@ -310,7 +310,7 @@ mod tests {
                     let entry = entry(key, version);
                     prop_assert_eq!(version_of(table.replace(token, &entry)), before);
                     if before.is_none() {
-                        table.insert(entry, Lane::Small, token_of);
+                        table.insert(entry, QueueKind::Small, token_of);
                     }
                     map.insert(key, version);
                 }
@@ -330,10 +330,10 @@ mod tests {
     #[test]
     fn reads_are_counted_up_to_a_few_and_looks_are_not() {
         let (table, token) = (Table::default(), Token::of(7 << 32));
-        table.insert(entry(1, 1), Lane::Small, |_| token);
+        table.insert(entry(1, 1), QueueKind::Small, |_| token);
         let frequency = || {
             table
-                .of_token(token, Lane::Small, |_| token)
+                .of_token(token, QueueKind::Small, |_| token)
                 .next()
                 .unwrap()
                 .frequency()

@@ -71,7 +71,7 @@ fn absent_is_certain_only_after_loading() {
     assert!(!is_absent(&memory, &key(1)));
     assert_eq!(
         memory.load(memory.ticket(&key(2)), entry(&key(2), 5, 10)),
-        Loaded::Kept
+        Loaded::Present
     );
     assert!(!is_absent(&memory, &key(1)));
     memory.loaded();
@@ -85,12 +85,18 @@ fn loading_never_goes_back_behind_apply() {
     let other = of_another_stripe(&memory, &[key(1), key(2)]);
     let tickets = [&key(1), &key(2), &other].map(|key| memory.ticket(key));
     memory.apply([set(1, 2, 10), (key(2), None)]);
-    assert_eq!(memory.load(tickets[0], entry(&key(1), 1, 10)), Loaded::Kept);
+    assert_eq!(
+        memory.load(tickets[0], entry(&key(1), 1, 10)),
+        Loaded::Present
+    );
     assert_eq!(
         memory.load(tickets[1], entry(&key(2), 1, 10)),
         Loaded::Changed
     );
-    assert_eq!(memory.load(tickets[2], entry(&other, 1, 10)), Loaded::Kept);
+    assert_eq!(
+        memory.load(tickets[2], entry(&other, 1, 10)),
+        Loaded::Present
+    );
     memory.loaded();
     assert_eq!(
         (found(&memory, &key(1)), found(&memory, &other)),
@@ -104,7 +110,7 @@ fn loading_fills_without_evicting_and_remembers_what_found_no_room() {
     let memory = with_room(2, 10);
     let outcomes =
         [100, 101, 102].map(|n| memory.load(memory.ticket(&key(n)), entry(&key(n), 1, 10)));
-    assert_eq!(outcomes, [Loaded::Kept, Loaded::Kept, Loaded::Full]);
+    assert_eq!(outcomes, [Loaded::Present, Loaded::Present, Loaded::Full]);
     memory.note_stored(&key(103));
     memory.loaded();
     assert!([102, 103].iter().all(|&n| !is_absent(&memory, &key(n))));

@@ -158,7 +158,7 @@ async fn a_repaired_state_passes_over_what_it_has_and_tells_its_followers() {
     wrong.install(&files, Install::Repair).unwrap();
     assert_eq!(wrong.applied(), ahead);
     // A snapshot does not say what led to it.
-    let restarted = Told {
+    let restarted = FeedPosition {
         newest: ahead.revision,
         restarts: 1,
     };

@@ -9,7 +9,7 @@ use holdfast_proto::{
     reason,
     v1::{self, Consistency, cache_service_client::CacheServiceClient},
 };
-use holdfast_tests::wire::{Told, text};
+use holdfast_tests::wire::{WireError, text};
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
 use tracing::info;
@@ -27,16 +27,16 @@ async fn within<T>(
     deadline: Duration,
     what: &str,
     call: impl Future<Output = Result<T, Status>>,
-) -> anyhow::Result<Result<T, Told>> {
+) -> anyhow::Result<Result<T, WireError>> {
     let ended = tokio::time::timeout(deadline + SLACK, call).await;
     let outcome = ended.with_context(|| {
         format!("{what} has not ended {SLACK:?} after its deadline of {deadline:?}")
     })?;
-    Ok(outcome.map_err(|status| Told::of(&status)))
+    Ok(outcome.map_err(|status| WireError::of(&status)))
 }
 
 /// That a write failed as one without a quorum does, in the node's own words.
-fn check_failed(what: &str, told: &Told) -> anyhow::Result<()> {
+fn check_failed(what: &str, told: &WireError) -> anyhow::Result<()> {
     ensure!(
         [Code::Unavailable, Code::DeadlineExceeded].contains(&told.code),
         "{what}: {told:?}"

@@ -70,14 +70,14 @@ pub(in crate::upstream::http) struct Tokens {
     request: Asked,
     client: Client,
     timeout: Duration,
-    kept: Mutex<Kept>,
+    kept: Mutex<TokenCache>,
     /// Who has it asks; the others wait for what that brings.
     turn: Arc<Semaphore>,
     clock: Clock,
 }
 
 #[derive(Default)]
-struct Kept {
+struct TokenCache {
     token: Option<Arc<Token>>,
     /// An origin refused it: it may have ended, or be refused for one thing only. Shown again if there is
     /// no other.
@@ -192,9 +192,9 @@ impl Tokens {
         match answered {
             Ok(token) => {
                 let token = Arc::new(token);
-                *kept = Kept {
+                *kept = TokenCache {
                     token: Some(token.clone()),
-                    ..Kept::default()
+                    ..TokenCache::default()
                 };
                 Ok(token)
             }
