@@ -15,7 +15,11 @@ use std::{
 
 use holdfast_proto::v1::{cache_service_server, cluster_service_server, upstream_service_server};
 use holdfast_raft::{Membership, Replica, Replicas, task};
-use tonic_health::{ServingStatus, server::HealthReporter};
+use tonic_health::{
+    ServingStatus,
+    pb::{HealthCheckRequest, health_check_response, health_server::Health as _},
+    server::{HealthReporter, HealthService},
+};
 
 /// How often gRPC's health service looks.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -124,16 +128,27 @@ impl Readiness {
     }
 }
 
-/// Says it to everybody who asks or watches.
+/// Says it to everybody who asks or watches. A watch is sent changes only, which the reporter does not
+/// see to by itself.
 pub(crate) async fn tell(health: &HealthReporter, is_ready: bool) {
     let status = if is_ready {
         ServingStatus::Serving
     } else {
         ServingStatus::NotServing
     };
+    let current = HealthService::from_health_reporter(health.clone());
+    let wanted = health_check_response::ServingStatus::from(status);
     for service in SERVICES {
-        health.set_service_status(service, status).await;
+        let known = current.check(request_for(service)).await;
+        if !known.is_ok_and(|known| known.get_ref().status() == wanted) {
+            health.set_service_status(service, status).await;
+        }
     }
+}
+
+fn request_for(service: &str) -> tonic::Request<HealthCheckRequest> {
+    let service = service.to_owned();
+    tonic::Request::new(HealthCheckRequest { service })
 }
 
 impl Check {
@@ -171,7 +186,21 @@ impl fmt::Display for Checks {
 
 #[cfg(test)]
 mod tests {
+    use futures::{FutureExt as _, StreamExt as _};
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_health_watch_is_sent_each_change_once() {
+        let health = HealthReporter::new();
+        let service = HealthService::from_health_reporter(health.clone());
+        let mut watch = service.watch(request_for("")).await.unwrap().into_inner();
+        watch.next().await.unwrap().unwrap();
+        for (is_ready, is_sent) in [(true, false), (false, true), (false, false), (true, true)] {
+            tell(&health, is_ready).await;
+            assert_eq!(watch.next().now_or_never().is_some(), is_sent);
+        }
+    }
 
     #[test]
     fn a_probe_says_which_check_failed_and_why() {
