@@ -1,7 +1,7 @@
 # A fresh machine needs git, make and a Rust toolchain. Plain rules: any make, any shell.
 .POSIX:
 .SUFFIXES:
-.PHONY: help run test test-image test-upgrade torture install verify fmt clippy docs fix golden bench deps tools
+.PHONY: help run test test-image test-upgrade soak torture install verify fmt clippy docs fix golden bench deps tools
 
 # One target directory for all checkouts and one profile for everything, so that RocksDB is compiled once.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -15,6 +15,7 @@ help:
 	@echo "make test      all tests"
 	@echo "make test-image the image, and a cluster of three containers that is broken; needs root or a Docker engine"
 	@echo "make test-upgrade nodes of an earlier commit, replaced by today's and back under load; builds those once: minutes"
+	@echo "make soak      all tests ten times in a row (RUNS), up to the first failure: an hour and a half"
 	@echo "make torture   the promises that break a cluster over and over, for much longer"
 	@echo "make install   holdfast and holdfastd into cargo's bin directory"
 	@echo "make verify    what a change must pass: format, lints, docs, tests; changes nothing"
@@ -41,6 +42,11 @@ test-image: deps
 test-upgrade: deps
 	@$(CARGO) test $(ALL) --test upgrade --no-run --message-format json-render-diagnostics | sh .ci/earlier
 	@HOLDFAST_EARLIER="$(TARGET)/earlier" $(CARGO) test $(ALL) --test upgrade
+
+# For races that one run in several shows.
+soak:
+	@run=0; while [ $$((run += 1)) -le $${RUNS:-10} ]; do \
+	$(MAKE) test || { echo "Run $$run failed."; exit 1; }; echo "Run $$run passed."; done
 
 # A failure names the seed that repeats it.
 torture: deps
