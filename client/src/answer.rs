@@ -457,15 +457,14 @@ impl Batch {
         if response.results.len() != asked {
             return Err(malformed());
         }
-        let result = |result: v1::BatchGetResult| match result.result.ok_or_else(malformed)? {
-            v1::batch_get_result::Result::Answer(answer) => Ok(Ok(answer.into())),
-            v1::batch_get_result::Result::Error(error) => Ok(Err(error.into())),
-        };
-        let results = response
-            .results
-            .into_iter()
-            .map(result)
-            .collect::<Result<_, Error>>()?;
+        let mut results = Vec::with_capacity(asked);
+        for v1::BatchGetResult { result } in response.results {
+            results.push(match result {
+                Some(v1::batch_get_result::Result::Answer(answer)) => Ok(answer.into()),
+                Some(v1::batch_get_result::Result::Error(error)) => Err(error.into()),
+                None => return Err(malformed()),
+            });
+        }
         Ok(Self {
             results,
             replica: replica(response.replica, false)?,

@@ -13,7 +13,7 @@ use crate::{
     deadline::{Deadline, now},
     error::{self, Applied, Error},
     hedge::Hedging,
-    node::Node,
+    node::{Connected, Node},
     retry::{self, Backoff, Budget, Kind, Verdict},
     route::Routes,
     wire::Wire,
@@ -248,14 +248,11 @@ impl<'a> Call<'a> {
         S: Future<Output = Result<Response<T>, Status>>,
     {
         let mutation = self.kind.is_mutation();
-        let others = self.routes.has_other(self.kind, &self.tried);
-        let half = |left: Duration| if others { left / 2 } else { left };
-        let connect_limit = half(self.deadline.left()).min(self.routes.connect_timeout());
-        let connected = node
-            .connected(connect_limit)
-            .await
-            .map_err(|why| Error::connect(node.address(), &why, mutation))?;
-
+        let connected = match node.at_hand() {
+            Some(connected) => connected,
+            // Boxed: it is rare, and larger than all else that a call has.
+            None => Box::pin(self.connect(node)).await?,
+        };
         let left = self.deadline.left();
         if left.is_zero() {
             return Err(Error::deadline(
@@ -267,6 +264,18 @@ impl<'a> Call<'a> {
         let span = tracing::info_span!("node.ask", node = node.address());
         let sent = send(connected.wire, left).instrument(span);
         self.hear(node, connected.generation, began, sent).await
+    }
+
+    /// Leaves half of the time to other nodes, if there are any.
+    async fn connect(&self, node: &Node) -> Result<Connected, Error> {
+        let limit = match self.routes.has_other(self.kind, &self.tried) {
+            true => self.deadline.left() / 2,
+            false => self.deadline.left(),
+        };
+        let connected = node
+            .connected(limit.min(self.routes.connect_timeout()))
+            .await;
+        connected.map_err(|why| Error::connect(node.address(), &why, self.kind.is_mutation()))
     }
 
     /// What a node says that was asked, if it says it in time.

@@ -82,7 +82,7 @@ impl Client {
 
     /// Reads up to 1,000 keys, each answered for itself: there is no common snapshot.
     pub fn batch_get<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> BatchGet {
-        BatchGet::new(self.clone(), keys.into_iter().map(key_bytes).collect())
+        BatchGet::new(self.clone(), keys_bytes(keys))
     }
 
     /// Replaces a key's value, times and tags. What owns its bytes is moved; what is borrowed is
@@ -331,4 +331,16 @@ impl std::fmt::Debug for Client {
 
 fn key_bytes(key: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(key.as_ref())
+}
+
+/// Slices of one allocation.
+fn keys_bytes<K: AsRef<[u8]>>(keys: impl IntoIterator<Item = K>) -> Vec<Bytes> {
+    let mut joined = Vec::new();
+    let append = |key: K| {
+        joined.extend_from_slice(key.as_ref());
+        key.as_ref().len()
+    };
+    let lengths: Vec<usize> = keys.into_iter().map(append).collect();
+    let mut rest = Bytes::from(joined);
+    lengths.into_iter().map(|len| rest.split_to(len)).collect()
 }

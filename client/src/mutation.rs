@@ -2,7 +2,7 @@
 //! share them: the state remembers outcomes of so many clients only, and a web server has more
 //! users than that. Knows no network.
 
-use std::collections::BTreeSet;
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -16,13 +16,16 @@ pub(crate) struct Mutations {
     /// 16 random bytes, drawn once per client.
     client: Bytes,
     numbers: Mutex<Numbers>,
-    /// A mutation has ended.
+    /// The oldest mutation has ended while the window was full.
     ended: Notify,
 }
 
+/// A sliding window over the sequence numbers.
 struct Numbers {
-    next_seq: u64,
-    in_flight: BTreeSet<u64>,
+    /// The oldest in flight, or the next if none is.
+    done_below: u64,
+    /// Of each number from there on.
+    has_ended: VecDeque<bool>,
 }
 
 /// A mutation in flight. Dropped when its outcome is known or nobody waits for it any more: it is
@@ -38,8 +41,8 @@ impl Mutations {
         Self {
             client: Bytes::copy_from_slice(&rand::random::<[u8; CLIENT_ID_BYTES]>()),
             numbers: Mutex::new(Numbers {
-                next_seq: 1,
-                in_flight: BTreeSet::new(),
+                done_below: 1,
+                has_ended: VecDeque::new(),
             }),
             ended: Notify::new(),
         }
@@ -59,17 +62,15 @@ impl Mutations {
         }
     }
 
-    /// Counter and set are under one lock: a seq drawn but not yet in the set could otherwise be
-    /// declared done by a neighbour.
-    fn begin_now(&self) -> Option<Mutation<'_>> {
+    /// `None` while the window is full.
+    pub(crate) fn begin_now(&self) -> Option<Mutation<'_>> {
         let mut numbers = self.numbers.lock();
-        let seq = numbers.next_seq;
-        let done_below = numbers.in_flight.first().copied().unwrap_or(seq);
-        if seq - done_below >= OUTCOMES_PER_CLIENT_MAX as u64 {
+        if numbers.has_ended.len() >= OUTCOMES_PER_CLIENT_MAX {
             return None;
         }
-        numbers.next_seq += 1;
-        numbers.in_flight.insert(seq);
+        let done_below = numbers.done_below;
+        let seq = done_below + numbers.has_ended.len() as u64;
+        numbers.has_ended.push_back(false);
         Some(Mutation {
             mutations: self,
             seq,
@@ -91,8 +92,17 @@ impl Mutation<'_> {
 
 impl Drop for Mutation<'_> {
     fn drop(&mut self) {
-        self.mutations.numbers.lock().in_flight.remove(&self.seq);
-        self.mutations.ended.notify_waiters();
+        let mut numbers = self.mutations.numbers.lock();
+        let was_full = numbers.has_ended.len() >= OUTCOMES_PER_CLIENT_MAX;
+        let place = (self.seq - numbers.done_below) as usize;
+        numbers.has_ended[place] = true;
+        while numbers.has_ended.pop_front_if(|ended| *ended).is_some() {
+            numbers.done_below += 1;
+        }
+        drop(numbers);
+        if was_full && place == 0 {
+            self.mutations.ended.notify_waiters();
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use holdfast_proto::limits::FRAME_BYTES_MAX;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
@@ -127,6 +128,7 @@ impl Node {
             // For the connection that tonic makes anew by itself when an idle one was lost; ours is
             // bounded by the call too.
             .connect_timeout(connect_timeout)
+            .max_frame_size(FRAME_BYTES_MAX)
             .http2_keep_alive_interval(PROBE_EVERY)
             .keep_alive_timeout(PROBE_TIMEOUT);
         let endpoint = match tls {
@@ -262,7 +264,8 @@ impl Node {
     /// It has answered, after so long.
     pub(crate) fn answered(&self, took: Duration) {
         self.took(took);
-        if self.outrun.swap(0, Ordering::Relaxed) > 0 {
+        if self.outrun.load(Ordering::Relaxed) > 0 {
+            self.outrun.store(0, Ordering::Relaxed);
             let mut link = self.link.lock();
             link.failures = 0;
             link.rests_until = None;

@@ -151,8 +151,8 @@ impl Get {
             key,
             options,
             demand,
-        } = self;
-        let token = options.token_for(&client);
+        } = &self;
+        let token = options.token_for(client);
         let encoded_token = encoded(token.as_ref());
         // Made again for each try: the usual Get has one, and need not keep what it has sent.
         let request = || v1::GetRequest {

@@ -157,6 +157,16 @@ impl Routes {
         tried: &[Arc<Node>],
         asked: bool,
     ) -> Option<Arc<Node>> {
+        // The usual write, without a list of all the others.
+        if kind.is_mutation()
+            && tried.is_empty()
+            && let state = self.state.lock()
+            && let Some(first) = state.leader.as_ref().or_else(|| state.nearest())
+            && first.reach() == Reach::AtHand
+            && !first.is_behind(lag_max)
+        {
+            return Some(first.clone());
+        }
         let candidates = self.candidates(kind);
         let mut untried = candidates.iter().filter(|node| !contains(tried, node));
         let does = |node: &&Arc<Node>| !node.is_behind(lag_max);
@@ -180,14 +190,7 @@ impl Routes {
     /// The node that reads begin with, if it is connected and has not failed.
     pub(crate) fn nearest(&self) -> Option<(Arc<Node>, Connected)> {
         let state = self.state.lock();
-        let (distance, first) = state.known.first()?;
-        let mut near = state.known.iter().take_while(|(of, _)| of == distance);
-        let is_preferred = near.any(|(_, node)| Arc::ptr_eq(node, &state.preferred));
-        let node = if is_preferred {
-            &state.preferred
-        } else {
-            first
-        };
+        let node = state.nearest()?;
         Some((node.clone(), node.at_hand()?))
     }
 
@@ -346,6 +349,16 @@ impl Routes {
 }
 
 impl State {
+    /// The last good one if none is nearer.
+    fn nearest(&self) -> Option<&Arc<Node>> {
+        let (distance, first) = self.known.first()?;
+        let near = self.known.iter().take_while(|(of, _)| of == distance);
+        let preferred = near
+            .map(|(_, node)| node)
+            .find(|node| Arc::ptr_eq(node, &self.preferred));
+        preferred.or(Some(first))
+    }
+
     fn position(&self, node: &Arc<Node>) -> Option<usize> {
         self.known
             .iter()

@@ -285,6 +285,9 @@ impl Client {
         if !self.shared.request_ids {
             return Ok(None);
         }
+        if let Some(mutation) = self.shared.mutations.begin_now() {
+            return Ok(Some(mutation));
+        }
         let begun = tokio::time::timeout(deadline.left(), self.shared.mutations.begin()).await;
         begun
             .map(Some)

@@ -1,15 +1,14 @@
-//! How messages are written onto the wire: as prost does it, but into plain memory first. gRPC's own
-//! buffer takes a number byte by byte at ten times the cost, and answers are mostly small numbers.
+//! How messages are written to the wire and read from it: as prost does it, but in plain memory. gRPC's own
+//! buffers handle a number byte by byte at ten times the cost, and answers are mostly small numbers.
 
 use std::marker::PhantomData;
 
-use bytes::BufMut as _;
+use bytes::{Buf as _, BufMut as _};
 use prost::Message;
 use tonic::{
     Status,
-    codec::{self, EncodeBuf},
+    codec::{self, DecodeBuf, EncodeBuf},
 };
-use tonic_prost::ProstDecoder;
 
 /// A longer message is mostly values, which are not to be copied twice.
 const TOGETHER_MAX: usize = 64 << 10;
@@ -32,14 +31,14 @@ where
     type Encode = T;
     type Decode = U;
     type Encoder = Encoder<T>;
-    type Decoder = ProstDecoder<U>;
+    type Decoder = Decoder<U>;
 
     fn encoder(&mut self) -> Encoder<T> {
         Encoder(PhantomData)
     }
 
-    fn decoder(&mut self) -> ProstDecoder<U> {
-        ProstDecoder::default()
+    fn decoder(&mut self) -> Decoder<U> {
+        Decoder(PhantomData)
     }
 }
 
@@ -73,5 +72,21 @@ impl<T: Message> codec::Encoder for Encoder<T> {
                 .map_err(|error| Status::internal(error.to_string()))?,
         }
         Ok(())
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct Decoder<U>(PhantomData<U>);
+
+impl<U: Message + Default> codec::Decoder for Decoder<U> {
+    type Item = U;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        // Split off, not copied.
+        let message = U::decode(buffer.copy_to_bytes(buffer.remaining()));
+        message
+            .map(Some)
+            .map_err(|error| Status::internal(error.to_string()))
     }
 }

@@ -71,3 +71,7 @@ pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Size of a request id's client part.
 pub const CLIENT_ID_BYTES: usize = 16;
+
+/// The largest HTTP/2 frame that is taken from a node. A frame is a system call, and at the
+/// protocol's default of 16 KiB a message of many calls would be several.
+pub const FRAME_BYTES_MAX: u32 = 128 << 10;

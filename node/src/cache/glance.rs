@@ -49,15 +49,17 @@ impl Cache {
         patience: &Deadline,
     ) -> bool {
         let mut replicas: Vec<&Arc<Replica>> = Vec::new();
+        let mut reads = 0;
         for key in keys {
             let Some(replica) = self.replicas.of_key(key) else {
                 return false;
             };
-            self.metrics.read_waited("read_index");
+            reads += 1;
             if !replicas.iter().any(|known| Arc::ptr_eq(known, replica)) {
                 replicas.push(replica);
             }
         }
+        self.metrics.reads_waited("read_index", reads);
         let waits = replicas.iter().map(|replica| async {
             // One that has not caught up since it joined leaves it to its leader.
             replica.has_seen(&Seen::Anything)

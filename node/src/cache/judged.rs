@@ -23,7 +23,8 @@ impl Cache {
             if let Some(error) = last.take_if(|_| call.deadline.has_passed()) {
                 return Err(error);
             }
-            match self.forward_set(&replica, leader, request, call).await {
+            // Boxed, so that the usual Set does not carry its size.
+            match Box::pin(self.forward_set(&replica, leader, request, call)).await {
                 Err(error) if error.is_not_applied() && error.reason() == reason::NO_LEADER => {
                     last = Some(error);
                     replica.next_leader(&call.deadline).await;

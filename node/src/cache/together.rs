@@ -26,10 +26,10 @@ impl Cache {
     /// What each came to.
     pub(crate) async fn set_together(
         &self,
-        requests: Vec<v1::SetRequest>,
+        requests: impl ExactSizeIterator<Item = v1::SetRequest>,
         deadline: &Deadline,
     ) -> Vec<Option<Written>> {
-        let mut all: Vec<Option<Written>> = requests.iter().map(|_| None).collect();
+        let mut all: Vec<Option<Written>> = (0..requests.len()).map(|_| None).collect();
         let shards = self.formed(requests, &self.rules.load_full());
         let writes = shards.into_iter().map(|shard| async {
             let written = self.write_together(shard.replica, shard.commands, deadline);
@@ -44,10 +44,14 @@ impl Cache {
     }
 
     /// Without those that are wrong, or that another node is to form.
-    fn formed(&self, requests: Vec<v1::SetRequest>, rules: &Rules) -> Vec<Shard<'_>> {
+    fn formed(
+        &self,
+        requests: impl ExactSizeIterator<Item = v1::SetRequest>,
+        rules: &Rules,
+    ) -> Vec<Shard<'_>> {
         let mut shards: Vec<Shard<'_>> = Vec::with_capacity(1);
         let count = requests.len();
-        for (place, request) in requests.into_iter().enumerate() {
+        for (place, request) in requests.enumerate() {
             let Ok((replica, op, request_id)) = self.form_set(request, rules) else {
                 continue;
             };

@@ -84,7 +84,9 @@ impl Cache {
         let set = CheckedSet::check(request)?;
         let replica = self.replica_of(set.key())?;
         let policy = rules.policy(set.key());
-        let op = set.into_op(policy, replica.now(), rand::random())?;
+        // Only a policy's times depend on them.
+        let (now, random) = policy.map_or((0, 0.0), |_| (replica.now(), rand::random()));
+        let op = set.into_op(policy, now, random)?;
         Ok((replica, op, request_id))
     }
 

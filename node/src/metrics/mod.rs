@@ -4,6 +4,7 @@
 //! never blocks for longer than another thread counts. One per node, with its own registry: many
 //! nodes share a test process. Must never know a key, a value or a credential (P8).
 
+mod durations;
 mod events;
 mod scrape;
 mod upstream;
@@ -22,7 +23,7 @@ use prometheus_client::{
     registry::{Registry, Unit},
 };
 
-use self::upstream::Upstreams;
+use self::{durations::Durations, upstream::Upstreams};
 pub(crate) use self::{scrape::Seen, upstream::UpstreamMetrics};
 use crate::{
     error::Code,
@@ -95,7 +96,7 @@ const RUNWAY_SECONDS: [f64; 10] = [
 pub struct Metrics {
     registry: Registry,
     requests: Family<RequestLabels, Counter>,
-    request_duration: Family<DurationLabels, Histogram, Buckets>,
+    request_duration: Family<DurationLabels, Durations>,
     reads_waited: Family<WhyLabel, Counter>,
     upstreams: Upstreams,
     commits: Family<OutcomeLabel, Counter>,
@@ -158,7 +159,7 @@ impl Metrics {
             upstreams: Upstreams::register(&mut registry),
             registry,
             requests: Family::default(),
-            request_duration: Family::new_with_constructor(Buckets(&REQUEST_SECONDS)),
+            request_duration: Family::new_with_constructor(|| Durations::new(&REQUEST_SECONDS)),
             reads_waited: Family::default(),
             commits: Family::default(),
             leases: Family::default(),
@@ -272,9 +273,7 @@ impl Metrics {
             .inc_by(count);
         let durations = DurationLabels { method, state };
         let durations = self.request_duration.get_or_create(&durations);
-        for _ in 0..count {
-            durations.observe(took.as_secs_f64());
-        }
+        durations.observe(took, count);
     }
 
     /// Whether a listener beyond loopback is open to anybody.
@@ -284,7 +283,14 @@ impl Metrics {
 
     /// `why` is one of `WAITS`.
     pub fn read_waited(&self, why: &'static str) {
-        self.reads_waited.get_or_create(&WhyLabel { why }).inc();
+        self.reads_waited(why, 1);
+    }
+
+    /// So many for the same thing.
+    pub(crate) fn reads_waited(&self, why: &'static str, count: u64) {
+        self.reads_waited
+            .get_or_create(&WhyLabel { why })
+            .inc_by(count);
     }
 
     /// What a flight's commit came to: one of `COMMITS`.

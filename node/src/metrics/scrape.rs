@@ -79,6 +79,8 @@ struct Gauges {
     memory: ByShard<i64, std::sync::atomic::AtomicI64>,
     memory_entries: ByShard<i64, std::sync::atomic::AtomicI64>,
     memory_evicted: Family<ShardLabel, Counter>,
+    memory_hits: Family<ShardLabel, Counter>,
+    memory_misses: Family<ShardLabel, Counter>,
     state_disk: ByShard<i64, std::sync::atomic::AtomicI64>,
 }
 
@@ -399,6 +401,10 @@ impl Gauges {
         self.memory_evicted
             .get_or_create(&shard)
             .inc_by(memory.evicted);
+        self.memory_hits.get_or_create(&shard).inc_by(memory.hits);
+        self.memory_misses
+            .get_or_create(&shard)
+            .inc_by(memory.misses);
         match replica.disk_bytes() {
             Ok(bytes) => _ = self.state_disk.get_or_create(&shard).set(signed(bytes)),
             Err(error) => {
@@ -498,6 +504,16 @@ impl Gauges {
             "memory_evicted",
             "Entries evicted from memory, still on disk",
             self.memory_evicted,
+        );
+        registry.register(
+            "memory_hits",
+            "Reads of a stored entry that memory answered",
+            self.memory_hits,
+        );
+        registry.register(
+            "memory_misses",
+            "Reads of a stored entry that needed the disk",
+            self.memory_misses,
         );
         registry.register_with_unit(
             "state_disk",

@@ -59,11 +59,14 @@ use crate::{
 const CLIENT_WINDOWS: Windows = Windows {
     stream: 2 << 20,
     connection: 16 << 20,
+    // The least there is: anybody can begin one on each of thousands of connections.
+    frame: 16 << 10,
 };
 /// The product of a fast link and a far region's round trip.
 const PEER_WINDOWS: Windows = Windows {
     stream: 16 << 20,
     connection: 32 << 20,
+    frame: holdfast_proto::limits::FRAME_BYTES_MAX,
 };
 /// Of the file system, unless `storage.max_bytes` says otherwise.
 const DISK_SHARE_PERCENT: u64 = 80;

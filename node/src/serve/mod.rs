@@ -91,6 +91,8 @@ pub(crate) enum Protocol {
 pub(crate) struct Windows {
     pub(crate) stream: u32,
     pub(crate) connection: u32,
+    /// A frame is buffered whole before any other limit applies.
+    pub(crate) frame: u32,
 }
 
 impl Bound {
@@ -333,6 +335,7 @@ fn builder(protocol: Protocol, terms: &Terms) -> auto::Builder<TokioExecutor> {
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .max_concurrent_streams(terms.streams_max)
             .max_header_list_size(terms.header_bytes_max)
+            .max_frame_size(windows.frame)
             .initial_stream_window_size(windows.stream)
             .initial_connection_window_size(windows.connection);
     }
@@ -389,6 +392,7 @@ mod tests {
     const WINDOWS: Windows = Windows {
         stream: 1 << 20,
         connection: 1 << 20,
+        frame: 16 << 10,
     };
     const HTTP2: Protocol = Protocol::Http2(WINDOWS);
     const EITHER: Protocol = Protocol::Either(WINDOWS);

@@ -66,6 +66,9 @@ impl Trace {
 
     /// The same of one of many calls on a stream, which has that header as a field.
     pub(crate) fn of_call(traceparent: &str, span: impl FnOnce() -> Span) -> Self {
+        if traceparent.is_empty() && SAMPLING.get().is_none() {
+            return Self::Outside;
+        }
         Self::of_client(&headers_of(traceparent), span)
     }
 

@@ -7,14 +7,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use holdfast_proto::peer::{Command, LogEntry, command::Op};
+use holdfast_proto::{
+    codec,
+    peer::{Command, LogEntry, command::Op},
+};
 use openraft::{
     errors::{ClientWriteError, ForwardToLeader},
     impls::OneshotResponder,
     type_config::async_runtime::watch::WatchReceiver,
 };
-use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::{
@@ -128,15 +129,14 @@ async fn propose(
         tell_all(callers, &WriteError::NoQuorum);
         return;
     }
-    let encoded = LogEntry {
+    let entry = LogEntry {
         format: u32::from(FORMAT),
         stamp_ms: leader_clock.stamp(),
         commands,
-    }
-    .encode_to_vec();
+    };
     let steps = Steps::begin(callers.iter().map(|caller| &caller.span));
     let commands = types::Commands {
-        encoded: Bytes::from(encoded),
+        encoded: codec::encoded(b"", &entry).into(),
         watched: Watched::by(steps.as_ref()),
     };
     let (responder, applied) = OneshotResponder::<Types, _>::new_pair();

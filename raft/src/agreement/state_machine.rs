@@ -219,9 +219,9 @@ async fn next_run<T>(
     Some(run)
 }
 
-async fn apply_run(state: &Arc<State>, run: Vec<Committed>) -> io::Result<Vec<Vec<Outcome>>> {
-    // Who writes alone waits for each thread that has to wake up.
-    if state.is_light(&run) {
+async fn apply_run(state: &Arc<State>, mut run: Vec<Committed>) -> io::Result<Vec<Vec<Outcome>>> {
+    // Another thread would have to wake up, and find nothing of the state in its core's caches.
+    if state.is_light(&mut run) {
         return state.apply(&run).map_err(io::Error::other);
     }
     // It may read what is evicted: a disk that hangs must not take the runtime's only worker with it.

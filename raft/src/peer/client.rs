@@ -41,7 +41,10 @@ use openraft::{
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
-use super::{CallError, Peers, Purpose, call::MemberQuestion, packed, snapshot::SnapshotError};
+use super::{
+    CallError, Peers, Purpose, call::MemberQuestion, packed, piggyback::piggyback,
+    snapshot::SnapshotError,
+};
 use crate::{
     agreement::{
         agreed::Agreed,
@@ -490,7 +493,7 @@ impl PeerClient {
     {
         let (network, target) = (self.network.clone(), self.target);
         let is_far = network.peers.is_in_another_region(target);
-        input
+        piggyback(input, |rpc| rpc.entries.is_empty())
             .map(move |rpc| {
                 let next = rpc.prev_log_id.as_ref().map_or(0, |prev| prev.index() + 1);
                 if network.peers.is_closed() {

@@ -12,6 +12,7 @@ pub(crate) mod client;
 mod dial;
 pub(crate) mod membership_server;
 mod packed;
+mod piggyback;
 mod roster;
 mod round_trips;
 pub(crate) mod server;

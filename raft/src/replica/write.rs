@@ -45,7 +45,8 @@ impl Replica {
                 Some(leader) if leader.is_self => {
                     self.propose_here(command.clone(), deadline.left()).await
                 }
-                Some(leader) => self.forward(leader, command.clone(), deadline).await,
+                // Boxed, so that a write at the leader does not carry its size.
+                Some(leader) => Box::pin(self.forward(leader, command.clone(), deadline)).await,
             };
             match outcome {
                 // Certain not to be in a log, whoever leads now or next may have it.

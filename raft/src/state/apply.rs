@@ -34,8 +34,9 @@ use super::{
     write::Writer,
 };
 
-/// Of a run that is applied within microseconds.
-const LIGHT_BYTES: usize = 4 << 10;
+/// Bounds of a run that is applied within about a millisecond.
+const LIGHT_BYTES: usize = 128 << 10;
+const LIGHT_COMMANDS: usize = 256;
 /// Hashes are compared at multiples of this index, so that replicas need to keep few.
 const HASH_EVERY: u64 = 256;
 
@@ -60,9 +61,9 @@ impl State {
         Ok(outcomes)
     }
 
-    /// Whether this run may be applied by whoever must not wait: a few new Sets that nothing is read from
-    /// disk for.
-    pub(crate) fn is_light(&self, run: &[Committed]) -> bool {
+    /// Whether this run may be applied by whoever must not wait: one small entry of new Sets that nothing
+    /// is read from disk for. What is decoded to find that out stays decoded.
+    pub(crate) fn is_light(&self, run: &mut [Committed]) -> bool {
         let [one] = run else {
             return false;
         };
@@ -91,7 +92,12 @@ impl State {
             matches!(command.op, Some(Op::Set(_) | Op::Tick(_) | Op::SetPace(_)))
                 && !command.request_id.as_ref().is_some_and(is_repeated)
         };
-        LogEntry::decode(encoded.clone()).is_ok_and(|entry| entry.commands.iter().all(is_light))
+        let Ok(entry) = decode(one.log_id, encoded) else {
+            return false;
+        };
+        let all_are = entry.commands.len() <= LIGHT_COMMANDS && entry.commands.iter().all(is_light);
+        one.payload = CommittedPayload::Decoded(entry);
+        all_are
     }
 
     /// One batch: the outcomes of the entries at the beginning of `run` that went into it.
@@ -99,14 +105,10 @@ impl State {
         let mut writer = self.writer.lock();
         // Under the lock: a snapshot may just have taken the place of what was there.
         let generation = self.generation.load_full();
-        let Writer {
-            published,
-            clients,
-            room,
-        } = &mut *writer;
+        let Writer { published, clients } = &mut *writer;
         let mut batch = Run::new(
             &generation,
-            (clients, room),
+            clients,
             AppliedRecord::clone(&published.applied),
             published.roster.clone(),
         );
@@ -121,7 +123,10 @@ impl State {
                 continue;
             }
             outcomes.push(match payload {
-                CommittedPayload::Commands(encoded) => batch.apply(*log_id, encoded)?,
+                CommittedPayload::Commands(encoded) => {
+                    batch.apply(*log_id, &decode(*log_id, encoded)?)?
+                }
+                CommittedPayload::Decoded(entry) => batch.apply(*log_id, entry)?,
                 CommittedPayload::Blank => {
                     batch.apply_empty(*log_id);
                     Vec::new()
@@ -171,47 +176,41 @@ impl State {
     }
 }
 
+fn decode(LogId { index, .. }: LogId, encoded: &Bytes) -> Result<LogEntry, ApplyError> {
+    // Commands are large to move, so there is room for the usual number from the start.
+    const USUAL_COMMAND_BYTES: usize = 128;
+    let commands = (1 + encoded.len() / USUAL_COMMAND_BYTES).min(LIGHT_COMMANDS);
+    let mut entry = LogEntry {
+        commands: Vec::with_capacity(commands),
+        ..Default::default()
+    };
+    let decoded = entry.merge(encoded.clone());
+    decoded.map_err(|error| ApplyError::Damaged {
+        index,
+        reason: error.to_string(),
+    })?;
+    match entry.format {
+        format if format == u32::from(FORMAT) => Ok(entry),
+        format => Err(ApplyError::UnknownFormat { index, format }),
+    }
+}
+
 // ---- meanings ----
 
 impl Run<'_> {
-    /// Applies one log entry, `encoded` as the leader wrote it, and tells what each of its commands
-    /// came to.
-    pub(crate) fn apply(
-        &mut self,
-        log_id: LogId,
-        encoded: &Bytes,
-    ) -> Result<Vec<Outcome>, ApplyError> {
-        let index = log_id.index;
-        // One after the other in the same place: they are large.
-        let mut entry = LogEntry {
-            commands: std::mem::take(self.room),
-            ..Default::default()
-        };
-        let decoded = entry.merge(encoded.clone());
-        decoded.map_err(|error| ApplyError::Damaged {
-            index,
-            reason: error.to_string(),
-        })?;
-        if entry.format != u32::from(FORMAT) {
-            return Err(ApplyError::UnknownFormat {
-                index,
-                format: entry.format,
-            });
-        }
+    /// Applies one log entry and returns the outcome of each of its commands.
+    fn apply(&mut self, log_id: LogId, entry: &LogEntry) -> Result<Vec<Outcome>, ApplyError> {
         self.applied.log_time_ms = self.applied.log_time_ms.max(entry.stamp_ms);
         self.clients
             .forget_idle(self.applied.log_time_ms, &mut self.effects);
 
         self.reserve(entry.commands.len());
-        let outcomes = entry
-            .commands
-            .iter()
-            .map(|command| self.command(log_id, command))
-            .collect::<Result<Vec<_>, _>>()?;
+        let mut outcomes = Vec::with_capacity(entry.commands.len());
+        for command in &entry.commands {
+            outcomes.push(self.command(log_id, command)?);
+        }
         self.commands += outcomes.len();
         self.applied.last_applied = Some(log_id);
-        entry.commands.clear();
-        *self.room = entry.commands;
         Ok(outcomes)
     }
 

@@ -88,7 +88,7 @@ impl Clients {
     pub(crate) fn remembers(&self, request: &RequestId) -> bool {
         client_id(request)
             .and_then(|client| self.heads.get(&client))
-            .is_some_and(|head| head.record.seqs.binary_search(&request.seq).is_ok())
+            .is_some_and(|head| head.place_of(request.seq).is_ok())
     }
 
     /// Looks a request up and notes that its client is alive.
@@ -108,7 +108,7 @@ impl Clients {
         if request.seq < head.record.done_below {
             return Ok(Recall::Forgotten);
         }
-        if head.record.seqs.binary_search(&request.seq).is_err() {
+        if head.place_of(request.seq).is_err() {
             return Ok(Recall::New);
         }
         let is_it = |(seq, _): &&(u64, Outcome)| *seq == request.seq;
@@ -138,21 +138,18 @@ impl Clients {
         let Some(head) = self.heads.get_mut(&client) else {
             return;
         };
-        let seqs = &mut head.record.seqs;
-        if let Err(place) = seqs.binary_search(&request.seq) {
-            seqs.insert(place, request.seq);
+        if let Err(place) = head.place_of(request.seq) {
+            head.record.seqs.insert(place, request.seq);
             effects.sum.toggle(hash::outcome(&client, request.seq));
         }
-        let wanted = &head.record.seqs[head.unwanted()..];
-        let (count, lowest) = (wanted.len(), wanted[0]);
         effects.put_new(
             Family::Client,
-            client_outcome_key(&client, request.seq),
-            record::encode(outcome),
+            &client_outcome_key(&client, request.seq),
+            record::encode_short(outcome),
         );
         head.unwritten.push((request.seq, outcome.clone()));
-        if count > OUTCOMES_PER_CLIENT_MAX {
-            head.refuse_below(lowest + 1);
+        if let Some(&one_too_many) = head.record.seqs.iter().nth_back(OUTCOMES_PER_CLIENT_MAX) {
+            head.refuse_below(one_too_many + 1);
         }
     }
 
@@ -198,10 +195,10 @@ impl Clients {
             match self.heads.get(client) {
                 Some(head) => effects.put(
                     Family::Client,
-                    client_head_key(client),
+                    &client_head_key(client),
                     record::encode(&head.record),
                 ),
-                None => effects.delete(Family::Client, client_head_key(client)),
+                None => effects.delete(Family::Client, &client_head_key(client)),
             }
         }
     }
@@ -269,6 +266,15 @@ impl Clients {
 }
 
 impl Head {
+    /// Where a request is among the remembered ones, or belongs: most often behind all of them.
+    fn place_of(&self, seq: u64) -> Result<usize, usize> {
+        let seqs = &self.record.seqs;
+        match seqs.last() {
+            Some(&last) if last >= seq => seqs.binary_search(&seq),
+            _ => Err(seqs.len()),
+        }
+    }
+
     /// From now on requests below this one are refused, rather than done twice. They are forgotten at the
     /// end of the run, all at once: each time the rest moves up.
     fn refuse_below(&mut self, seq: u64) {
@@ -286,7 +292,7 @@ impl Head {
     fn forget_first(&mut self, client: &ClientId, count: usize, effects: &mut Effects) {
         for seq in self.record.seqs.drain(..count) {
             effects.sum.toggle(hash::outcome(client, seq));
-            effects.delete(Family::Client, client_outcome_key(client, seq));
+            effects.delete(Family::Client, &client_outcome_key(client, seq));
         }
     }
 }

@@ -94,6 +94,10 @@ pub struct MemoryUse {
     pub entries: u64,
     /// Since the start.
     pub evicted: u64,
+    /// Reads of a stored entry since the start: from memory, …
+    pub hits: u64,
+    /// … and from disk.
+    pub misses: u64,
 }
 
 /// One committed log entry, ready to be applied.
@@ -106,6 +110,8 @@ pub(crate) enum CommittedPayload {
     Blank,
     /// An encoded `LogEntry`.
     Commands(Bytes),
+    /// The same after somebody had to look into it.
+    Decoded(peer::LogEntry),
     Membership(Membership),
 }
 
@@ -267,6 +273,8 @@ impl State {
             bytes: generation.memory.bytes(),
             entries: generation.memory.entries(),
             evicted: generation.memory.evicted_total(),
+            hits: generation.memory.hits_total(),
+            misses: generation.memory.misses_total(),
         }
     }
 
@@ -277,8 +285,9 @@ impl State {
         self.visible.load(Ordering::Acquire)
     }
 
+    /// Takes no lock, and is never behind what `watch_applied` shows.
     pub fn applied(&self) -> Applied {
-        *self.applied.borrow()
+        applied_of(&self.published.load().applied)
     }
 
     pub fn watch_applied(&self) -> watch::Receiver<Applied> {

@@ -26,6 +26,8 @@ use holdfast_proto::{
 };
 use prost::Message;
 
+use crate::store::{Record, ShortBytes};
+
 /// The format of every record so far.
 pub(crate) const FORMAT: u8 = 1;
 /// The newest feature level this version speaks.
@@ -78,6 +80,13 @@ pub(crate) enum DueKind {
 
 pub(crate) fn encode<M: Message>(record: &M) -> Bytes {
     codec::encoded(&[FORMAT], record).into()
+}
+
+/// The same bytes, without an allocation if they are few.
+pub(crate) fn encode_short<M: Message>(record: &M) -> Record {
+    let mut bytes = ShortBytes::from_elem(FORMAT, 1 + record.encoded_len());
+    record.encode_raw(&mut &mut bytes[1..]);
+    Record::Short(bytes)
 }
 
 pub(crate) fn decode<M: Message + Default>(
@@ -155,10 +164,11 @@ pub(crate) fn client_head_key(client: &ClientId) -> Bytes {
     [b"h".as_slice(), client].concat().into()
 }
 
-pub(crate) fn client_outcome_key(client: &ClientId, seq: u64) -> Bytes {
-    [b"o".as_slice(), client, &seq.to_be_bytes()]
-        .concat()
-        .into()
+pub(crate) fn client_outcome_key(client: &ClientId, seq: u64) -> [u8; 1 + CLIENT_ID_BYTES + 8] {
+    let mut key = [b'o'; _];
+    key[1..=CLIENT_ID_BYTES].copy_from_slice(client);
+    key[1 + CLIENT_ID_BYTES..].copy_from_slice(&seq.to_be_bytes());
+    key
 }
 
 /// When the entry may next be refreshed: its refresh point, or the next attempt after a failure.

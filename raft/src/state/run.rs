@@ -10,8 +10,8 @@ use holdfast_proto::{
     Key, Revision, Scope,
     limits::TOMBSTONE_KEPT,
     peer::{
-        AppliedRecord, BarrierRecord, Command, Done, EntryRecord, LeaseRecord, LogId, Membership,
-        Outcome, Rejected, RosterRecord, TombstoneRecord, Unchanged, outcome,
+        AppliedRecord, BarrierRecord, Done, EntryRecord, LeaseRecord, LogId, Membership, Outcome,
+        Rejected, RosterRecord, TombstoneRecord, Unchanged, outcome,
     },
     timeline::{FOREVER, Millis, Phase, Timeline, after},
     v1::ChangeCause,
@@ -44,8 +44,6 @@ pub(crate) struct Run<'a> {
     barriers: &'a Barriers,
     leases: &'a Leases,
     pub(super) clients: &'a mut Clients,
-    /// For the commands of a log entry; empty between two.
-    pub(super) room: &'a mut Vec<Command>,
     pub(super) applied: AppliedRecord,
     pub(super) effects: Effects,
     entries: HashMap<Key, Option<Entry>>,
@@ -107,7 +105,7 @@ impl<'a> Run<'a> {
             barriers,
             leases,
         }: &'a Generation,
-        (clients, room): (&'a mut Clients, &'a mut Vec<Command>),
+        clients: &'a mut Clients,
         applied: AppliedRecord,
         roster_before: Option<Arc<RosterRecord>>,
     ) -> Self {
@@ -117,7 +115,6 @@ impl<'a> Run<'a> {
             barriers,
             leases,
             clients,
-            room,
             effects: Effects::new(Sum(applied.hash_sum)),
             applied,
             entries: HashMap::default(),
@@ -180,17 +177,14 @@ impl<'a> Run<'a> {
     pub(crate) fn finish(mut self) -> Finished {
         self.clients.finish(&mut self.effects);
         if let Some(roster) = &self.roster {
-            self.effects.put(
-                Family::System,
-                Bytes::from_static(record::ROSTER),
-                record::encode(roster),
-            );
+            self.effects
+                .put(Family::System, record::ROSTER, record::encode(roster));
         }
         self.applied.hash_sum = self.effects.sum.0;
         self.applied.hash_version = hash::VERSION;
         self.effects.put(
             Family::System,
-            Bytes::from_static(record::APPLIED),
+            record::APPLIED,
             record::encode(&self.applied),
         );
         Finished {
@@ -371,21 +365,17 @@ impl Run<'_> {
         }
         self.effects.sum.toggle(hash::entry(key, &record));
         self.move_due_rows(key, old_rows, Some(record::due_rows(&record)));
-        self.effects.put(
-            Family::Entry,
-            key.as_bytes().clone(),
-            record::encode(&record),
-        );
         let entry = match (value, old) {
             (Some(value), _) => {
-                self.effects.put(
-                    Family::Value,
-                    key.as_bytes().clone(),
-                    record::encode_value(value),
-                );
-                Entry::hashed(key, &record, value)
+                let entry = Entry::hashed(key, &record, value);
+                self.effects.put_whole(key, &entry);
+                entry
             }
-            (None, Some(old)) => old.entry.with_record(&record),
+            (None, Some(old)) => {
+                self.effects
+                    .put(Family::Entry, key, record::encode(&record));
+                old.entry.with_record(&record)
+            }
             (None, None) => return,
         };
         self.entries.insert(key.clone(), Some(entry));
@@ -394,8 +384,8 @@ impl Run<'_> {
     pub(super) fn remove_entry(&mut self, key: &Key, old: &EntryRecord) {
         self.move_due_rows(key, Some(record::due_rows(old)), None);
         self.effects.sum.toggle(hash::entry(key, old));
-        self.effects.delete(Family::Entry, key.as_bytes().clone());
-        self.effects.delete(Family::Value, key.as_bytes().clone());
+        self.effects.delete(Family::Entry, key);
+        self.effects.delete(Family::Value, key);
         self.entries.insert(key.clone(), None);
     }
 
@@ -406,12 +396,12 @@ impl Run<'_> {
         };
         for row in old.iter().flatten().filter(|row| !kept(row, &new)) {
             let row = record::due_key(row.0, row.1, key);
-            self.effects.delete(Family::Due, row);
+            self.effects.delete(Family::Due, &row);
         }
         for row in new.iter().flatten().filter(|row| !kept(row, &old)) {
             let row = record::due_key(row.0, row.1, key);
             self.effects
-                .put(Family::Due, row, Bytes::from_static(&[FORMAT]));
+                .put(Family::Due, &row, Bytes::from_static(&[FORMAT]));
         }
     }
 
@@ -433,14 +423,11 @@ impl Run<'_> {
             expires_at_ms,
         };
         self.effects.sum.toggle(hash::tombstone(key, &tombstone));
-        self.effects.put(
-            Family::Tombstone,
-            key.as_bytes().clone(),
-            record::encode(&tombstone),
-        );
+        self.effects
+            .put(Family::Tombstone, key, record::encode(&tombstone));
         self.effects.put(
             Family::Due,
-            record::due_key(DueKind::Tombstone, expires_at_ms, key),
+            &record::due_key(DueKind::Tombstone, expires_at_ms, key),
             Bytes::from_static(&[FORMAT]),
         );
         self.tombstones.insert(key.clone(), Some(tombstone));
@@ -449,11 +436,10 @@ impl Run<'_> {
 
     pub(super) fn remove_tombstone(&mut self, key: &Key, tombstone: &TombstoneRecord) {
         self.effects.sum.toggle(hash::tombstone(key, tombstone));
-        self.effects
-            .delete(Family::Tombstone, key.as_bytes().clone());
+        self.effects.delete(Family::Tombstone, key);
         self.effects.delete(
             Family::Due,
-            record::due_key(DueKind::Tombstone, tombstone.expires_at_ms, key),
+            &record::due_key(DueKind::Tombstone, tombstone.expires_at_ms, key),
         );
         self.tombstones.insert(key.clone(), None);
     }
@@ -490,7 +476,7 @@ impl Run<'_> {
         if let Some(old) = self.barrier(&scope) {
             *self.barrier_count.of(&scope) -= 1;
             self.effects.sum.toggle(hash::barrier(&key, &old));
-            self.effects.delete(Family::Due, due_row(&key, &old));
+            self.effects.delete(Family::Due, &due_row(&key, &old));
         }
         match &barrier {
             Some(new) => {
@@ -498,12 +484,12 @@ impl Run<'_> {
                 self.effects.sum.toggle(hash::barrier(&key, new));
                 self.effects.put(
                     Family::Due,
-                    due_row(&key, new),
+                    &due_row(&key, new),
                     Bytes::from_static(&[FORMAT]),
                 );
-                self.effects.put(Family::Barrier, key, record::encode(new));
+                self.effects.put(Family::Barrier, &key, record::encode(new));
             }
-            None => self.effects.delete(Family::Barrier, key),
+            None => self.effects.delete(Family::Barrier, &key),
         }
         self.own_barriers.insert(scope, barrier);
     }
@@ -519,10 +505,9 @@ impl Run<'_> {
                 self.lease_count += 1;
                 self.effects.sum.toggle(hash::lease(key, new));
                 let record = record::encode(new);
-                self.effects
-                    .put(Family::Lease, key.as_bytes().clone(), record);
+                self.effects.put(Family::Lease, key, record);
             }
-            None => self.effects.delete(Family::Lease, key.as_bytes().clone()),
+            None => self.effects.delete(Family::Lease, key),
         }
         self.own_leases.insert(key.clone(), lease);
     }

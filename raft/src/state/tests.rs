@@ -115,20 +115,26 @@ async fn a_few_new_sets_are_light_while_memory_has_every_entry() {
     };
     let delete = || peer::command::Op::Delete(peer::Delete { key: "k1".into() });
     let is_loaded = async {
-        while !state.is_light(&run(1, set(1, 10))) {
+        while !state.is_light(&mut run(1, set(1, 10))) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     timeout(Duration::from_secs(30), is_loaded).await.unwrap();
 
     state.apply(&run(1, set(1, 10))).unwrap();
-    assert!(state.is_light(&run(2, set(1, 10))));
+    assert!(state.is_light(&mut run(2, set(1, 10))));
     assert!(
-        !state.is_light(&run(1, set(1, 10))),
+        !state.is_light(&mut run(1, set(1, 10))),
         "its outcome is looked for"
     );
-    assert!(!state.is_light(&run(2, delete())), "tombstones are on disk");
-    assert!(!state.is_light(&run(2, set(1, 64 << 10))), "it is large");
+    assert!(
+        !state.is_light(&mut run(2, delete())),
+        "tombstones are on disk"
+    );
+    assert!(
+        !state.is_light(&mut run(2, set(1, 256 << 10))),
+        "it is large"
+    );
 
     for key in 0..60 {
         state
@@ -136,7 +142,7 @@ async fn a_few_new_sets_are_light_while_memory_has_every_entry() {
             .unwrap();
     }
     assert!(
-        !state.is_light(&run(2, set(1, 10))),
+        !state.is_light(&mut run(2, set(1, 10))),
         "some entries are on disk only"
     );
 }

@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use holdfast_proto::peer::{AppliedRecord, Command, StateHash};
+use holdfast_proto::peer::{AppliedRecord, StateHash};
 
 use super::{
     Applied, Generation, Published, State,
@@ -26,8 +26,6 @@ const HASHES_KEPT: usize = 64;
 pub(super) struct Writer {
     pub(super) published: Published,
     pub(super) clients: Clients,
-    /// For the commands of a log entry.
-    pub(super) room: Vec<Command>,
 }
 
 /// Whether a snapshot continues a state or replaces a wrong one.
@@ -140,7 +138,6 @@ impl Writer {
                 roster: roster.map(Arc::new),
             },
             clients: Clients::load(store)?,
-            room: Vec::new(),
         })
     }
 }

@@ -10,7 +10,7 @@
 //! keys. Promises what a state store does. Must never know what a record means.
 
 use std::{
-    collections::{BTreeMap, btree_map},
+    collections::{BTreeMap, btree_map, hash_map::Entry},
     io,
     iter::Peekable,
     path::Path,
@@ -25,10 +25,10 @@ use bytes::Bytes;
 use foldhash::HashMap;
 use parking_lot::{Mutex, RwLock};
 
-use super::{Family, Scan, StateBatch, StateChange, StateStore};
+use super::{Family, Record, RowKey, Scan, StateBatch, StateChange, StateStore};
 
-/// Kept in memory of one state, and as much again while it is passed on. An engine's buffer is a few times
-/// as large.
+/// Kept in memory of one state, with one batch on top, and as much again while it is passed on. An engine's
+/// buffer is a few times as large.
 const KEPT_BYTES: usize = 8 << 20;
 /// What a record takes beside its bytes.
 const RECORD_BYTES: usize = 128;
@@ -57,15 +57,15 @@ struct Buffers {
 /// The last of each record.
 #[derive(Default)]
 struct Changes {
-    families: [HashMap<Bytes, Change>; Family::ALL.len()],
+    families: [HashMap<RowKey, Change>; Family::ALL.len()],
     bytes: usize,
 }
 
 #[derive(Debug, Clone)]
 enum Change {
-    Put(Bytes),
+    Put(Record),
     /// The engine has nothing under the key.
-    PutNew(Bytes),
+    PutNew(Record),
     Delete,
 }
 
@@ -80,6 +80,10 @@ impl<S: StateStore> Behind<S> {
             inner: Arc::new(inner),
             passing: Mutex::default(),
         }
+    }
+
+    fn is_full(&self) -> bool {
+        self.inner.kept.read().new.bytes >= KEPT_BYTES
     }
 
     /// Everything written before this call is with the engine.
@@ -156,20 +160,23 @@ impl<S: StateStore> StateStore for Behind<S> {
     fn get(&self, family: Family, key: &[u8]) -> io::Result<Option<Bytes>> {
         let kept = self.inner.kept.read().get(family, key);
         match kept {
-            Some(kept) => Ok(kept),
+            Some(kept) => Ok(kept.map(Record::into_bytes)),
             None => self.inner.engine.get(family, key),
         }
     }
 
     fn get_many(&self, family: Family, keys: &[&[u8]]) -> io::Result<Vec<Option<Bytes>>> {
-        let kept: Vec<Option<Option<Bytes>>> = {
+        let kept: Vec<Option<Option<Record>>> = {
             let changes = self.inner.kept.read();
             keys.iter().map(|key| changes.get(family, key)).collect()
         };
         let asked = keys.iter().zip(&kept).filter(|(_, kept)| kept.is_none());
         let asked: Vec<&[u8]> = asked.map(|(key, _)| *key).collect();
         let mut found = self.inner.engine.get_many(family, &asked)?.into_iter();
-        let one = |kept: Option<Option<Bytes>>| kept.or_else(|| found.next()).flatten();
+        let one = |kept: Option<Option<Record>>| match kept {
+            Some(kept) => kept.map(Record::into_bytes),
+            None => found.next().flatten(),
+        };
         Ok(kept.into_iter().map(one).collect())
     }
 
@@ -193,23 +200,20 @@ impl<S: StateStore> StateStore for Behind<S> {
             self.pass_on()?;
             return self.inner.engine.write(batch);
         }
-        let bytes = {
-            let mut kept = self.inner.kept.write();
-            batch
-                .changes
-                .into_iter()
-                .for_each(|change| kept.new.add(change));
-            kept.new.bytes
-        };
-        match bytes < KEPT_BYTES {
-            true => self.inner.check(),
-            false => self.pass_on_beside(),
+        // Before the batch and not after it, so that `takes_at_once` holds whatever its size.
+        if self.is_full() {
+            self.pass_on_beside()?;
         }
+        let mut kept = self.inner.kept.write();
+        for change in batch.changes {
+            kept.new.add(change);
+        }
+        drop(kept);
+        self.inner.check()
     }
 
     fn takes_at_once(&self) -> bool {
-        let is_roomy = self.inner.kept.read().new.bytes < KEPT_BYTES / 2;
-        is_roomy && !self.inner.has_failed.load(Ordering::Acquire)
+        !self.is_full() && !self.inner.has_failed.load(Ordering::Acquire)
     }
 
     fn flush(&self) -> io::Result<()> {
@@ -234,7 +238,7 @@ impl<S: StateStore> StateStore for Behind<S> {
 
 impl Buffers {
     /// `None` if only the engine knows.
-    fn get(&self, family: Family, key: &[u8]) -> Option<Option<Bytes>> {
+    fn get(&self, family: Family, key: &[u8]) -> Option<Option<Record>> {
         let passing = || self.passing.as_ref()?.families[family as usize].get(key);
         let change = self.new.families[family as usize]
             .get(key)
@@ -249,7 +253,7 @@ impl Buffers {
         for changes in self.passing.as_deref().into_iter().chain([&self.new]) {
             let changes = changes.families[family as usize].iter();
             let changes = changes.filter(|(key, _)| is_within(key));
-            all.extend(changes.map(|(key, change)| (key.clone(), change.clone())));
+            all.extend(changes.map(|(key, change)| (Bytes::copy_from_slice(key), change.clone())));
         }
         all
     }
@@ -263,13 +267,14 @@ impl Changes {
             StateChange::Delete(family, key) => (family, key, Change::Delete),
             StateChange::DeleteRange(..) => return,
         };
-        let records = &mut self.families[family as usize];
-        match records.get_mut(&key) {
-            Some(kept) => {
+        let row_bytes = RECORD_BYTES + key.len();
+        match self.families[family as usize].entry(key) {
+            Entry::Occupied(mut row) => {
+                let kept = row.get_mut();
                 self.bytes -= kept.bytes();
                 if let (Change::PutNew(_), Change::Delete) = (&*kept, &change) {
-                    self.bytes -= RECORD_BYTES + key.len();
-                    records.remove(&key);
+                    self.bytes -= row_bytes;
+                    row.remove();
                     return;
                 }
                 self.bytes += change.bytes();
@@ -283,14 +288,9 @@ impl Changes {
                     change => change,
                 };
             }
-            None => {
-                self.bytes += RECORD_BYTES + key.len() + change.bytes();
-                // A copy where others have it too: it may be part of a whole log entry.
-                let own = match key.is_unique() {
-                    true => key,
-                    false => Bytes::copy_from_slice(&key),
-                };
-                records.insert(own, change);
+            Entry::Vacant(row) => {
+                self.bytes += row_bytes + change.bytes();
+                row.insert(change);
             }
         }
     }
@@ -303,8 +303,8 @@ impl Changes {
             records.sort_unstable_by_key(|(key, _)| *key);
             for (key, change) in records {
                 match change.record() {
-                    Some(record) => batch.put(family, key.clone(), record.clone()),
-                    None => batch.delete(family, key.clone()),
+                    Some(record) => batch.put_record(family, key, record.clone()),
+                    None => batch.delete(family, &**key),
                 }
             }
         }
@@ -313,7 +313,7 @@ impl Changes {
 }
 
 impl Change {
-    fn record(&self) -> Option<&Bytes> {
+    fn record(&self) -> Option<&Record> {
         match self {
             Self::Put(record) | Self::PutNew(record) => Some(record),
             Self::Delete => None,
@@ -321,7 +321,7 @@ impl Change {
     }
 
     fn bytes(&self) -> usize {
-        self.record().map_or(0, Bytes::len)
+        self.record().map_or(0, Record::size_bytes)
     }
 }
 
@@ -352,8 +352,33 @@ impl Iterator for Merged<'_> {
             }
             let (key, change) = self.changed.next()?;
             if let Some(record) = change.record() {
-                return Some(Ok((key, record.clone())));
+                return Some(Ok((key, record.clone().into_bytes())));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::memory::MemoryDisk;
+
+    #[test]
+    fn a_batch_that_is_taken_at_once_leaves_the_engine_to_the_next_one_however_large_it_is() {
+        let engine = MemoryDisk::default().open_state(0).unwrap();
+        let behind = Behind::new(engine.clone());
+        let engine_has_it_after = |batch| {
+            behind.write(batch).unwrap();
+            end(behind.passing.lock().take());
+            engine.get(Family::Value, b"large").unwrap().is_some()
+        };
+        let mut large = StateBatch::default();
+        large.put(Family::Value, "large", vec![7; KEPT_BYTES]);
+
+        assert!(behind.takes_at_once());
+        assert!(!engine_has_it_after(large));
+        assert!(!behind.takes_at_once());
+        assert!(engine_has_it_after(StateBatch::default()));
+        assert!(behind.takes_at_once());
     }
 }

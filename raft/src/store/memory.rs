@@ -299,7 +299,7 @@ impl StateStore for MemoryState {
         for change in batch.changes {
             match change {
                 StateChange::Put(family, key, value) | StateChange::PutNew(family, key, value) => {
-                    live.put(family, &key, &value)
+                    live.put(family, &key, &value.into_bytes())
                 }
                 StateChange::Delete(family, key) => live.delete(family, &key),
                 StateChange::DeleteRange(family, from, end) => {

@@ -37,6 +37,7 @@ mod memory;
 mod poison;
 #[cfg(feature = "rocksdb")]
 mod rocks;
+mod row;
 pub(crate) mod space;
 mod stores;
 #[cfg(test)]
@@ -50,6 +51,8 @@ use bytes::Bytes;
 use holdfast_proto::ShardId;
 
 pub use budget::Budget;
+use row::RowKey;
+pub(crate) use row::{Record, ShortBytes};
 pub use stores::{Engine, Stores};
 
 /// The log of ALL shards of a node. One writer (the sync thread), many readers.
@@ -112,7 +115,7 @@ pub trait StateStore: Send + Sync + 'static {
     /// it durable. An error is final: the store is poisoned and every later call fails.
     fn write(&self, batch: StateBatch) -> io::Result<()>;
 
-    /// Whether a small batch would now be written without waiting for anything, a disk that hangs
+    /// Whether the next batch would be written without waiting for anything, a disk that hangs
     /// included.
     fn takes_at_once(&self) -> bool {
         false
@@ -273,9 +276,9 @@ pub struct StateBatch {
 
 #[derive(Debug)]
 enum StateChange {
-    Put(Family, Bytes, Bytes),
-    PutNew(Family, Bytes, Bytes),
-    Delete(Family, Bytes),
+    Put(Family, RowKey, Record),
+    PutNew(Family, RowKey, Record),
+    Delete(Family, RowKey),
     DeleteRange(Family, Bytes, Bytes),
 }
 
@@ -285,20 +288,25 @@ impl StateBatch {
         self.changes.reserve(more);
     }
 
-    pub fn put(&mut self, family: Family, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+    pub fn put(&mut self, family: Family, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
+        self.put_record(family, key.as_ref(), Record::Encoded(value.into()));
+    }
+
+    pub(crate) fn put_record(&mut self, family: Family, key: &[u8], record: Record) {
         self.changes
-            .push(StateChange::Put(family, key.into(), value.into()));
+            .push(StateChange::Put(family, key.into(), record));
     }
 
     /// As `put`, where nothing is stored under the key: removed soon, it may never reach a disk.
-    pub fn put_new(&mut self, family: Family, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+    pub(crate) fn put_new(&mut self, family: Family, key: &[u8], record: Record) {
         self.changes
-            .push(StateChange::PutNew(family, key.into(), value.into()));
+            .push(StateChange::PutNew(family, key.into(), record));
     }
 
     /// Removing what is not there is fine.
-    pub fn delete(&mut self, family: Family, key: impl Into<Bytes>) {
-        self.changes.push(StateChange::Delete(family, key.into()));
+    pub fn delete(&mut self, family: Family, key: impl AsRef<[u8]>) {
+        self.changes
+            .push(StateChange::Delete(family, key.as_ref().into()));
     }
 
     /// Removes the keys at or after `from` and before `end`. For many keys at once: each call

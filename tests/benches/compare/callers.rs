@@ -1,5 +1,7 @@
 //! Who asks: one call at a time of one of the servers, always of another key.
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use holdfast_client::cli::bench::load::Caller;
@@ -39,7 +41,15 @@ impl Caller for Asked {
 }
 
 pub(crate) fn key(n: u64) -> Bytes {
-    format!("key-{n:012}").into()
+    fn name(n: u64) -> String {
+        format!("key-{n:012}")
+    }
+    // Made once: formatting a key takes about as long as looking it up.
+    static ASKED: LazyLock<Vec<String>> = LazyLock::new(|| (0..KEYS).map(name).collect());
+    match ASKED.get(n as usize) {
+        Some(key) => Bytes::from_static(key.as_bytes()),
+        None => name(n).into(),
+    }
 }
 
 /// So many keys from this one on.

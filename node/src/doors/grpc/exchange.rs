@@ -151,9 +151,8 @@ impl Exchange {
             let error = Error::field("call", "it is none that can be exchanged");
             return Some(refused(error.not_applied()));
         };
-        let method = method_of(&call);
         let trace = Trace::of_call(&traceparent, || {
-            request::span(method.rpc().unwrap_or_default())
+            request::span(method_of(&call).rpc().unwrap_or_default())
         });
         let call = match (&trace, call) {
             (Trace::Outside, Call::Get(request)) => {
@@ -185,7 +184,7 @@ impl Exchange {
             }
             (_, call) => call,
         };
-        let timeout = Gathered::<Call>::time(timeout_ms);
+        let (method, timeout) = (method_of(&call), Gathered::<Call>::time(timeout_ms));
         let begun = trace.enter(|| self.operations.begin_for(&mut self.asker, method, timeout));
         let operation = match begun {
             Ok(operation) => operation,

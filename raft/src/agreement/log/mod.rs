@@ -24,7 +24,7 @@ use std::{
     ops::{Bound, RangeBounds},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering, fence},
     },
     time::Duration,
 };
@@ -90,6 +90,8 @@ struct Inner {
     /// Gone once the log is closed.
     store: RwLock<Option<Arc<dyn LogStore>>>,
     queue: mpsc::Sender<Write>,
+    /// The sync thread waits without a timeout.
+    is_idle: AtomicBool,
     clock: Clock,
     /// When the write that is under way began; 0 if none is. A watchdog looks at it.
     writing_since_ms: AtomicU64,
@@ -113,6 +115,7 @@ impl SharedLog {
         let inner = Arc::new(Inner {
             store: RwLock::new(Some(store)),
             queue,
+            is_idle: AtomicBool::new(false),
             clock,
             writing_since_ms: AtomicU64::new(0),
             sync_times: SyncTimes::default(),
@@ -243,11 +246,16 @@ impl SharedLog {
     }
 
     async fn enqueue(&self, write: Write) -> io::Result<()> {
-        self.inner
-            .queue
-            .send(write)
-            .await
-            .map_err(|_| io::Error::other("the log is closed"))
+        let may_wait = matches!(write, Write::Committed { .. });
+        let sent = self.inner.queue.send(write).await;
+        sent.map_err(|_| io::Error::other("the log is closed"))?;
+        fence(Ordering::SeqCst);
+        if (!may_wait || self.inner.is_idle.load(Ordering::Relaxed))
+            && let Some(syncer) = &*self.inner.thread.lock()
+        {
+            syncer.thread().unpark();
+        }
+        Ok(())
     }
 }
 

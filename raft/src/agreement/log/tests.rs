@@ -145,8 +145,8 @@ async fn a_commit_costs_no_write_of_its_own_and_reaches_the_file_soon_and_at_the
         log.save_committed(Some(log_id(1, index)))
             .await
             .expect("saved");
-        // Not in one group with the next entry.
-        until(|| shared.inner.queue.capacity() == QUEUE).await;
+        // Time for a write of its own before the next entry comes.
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let paused = u64::try_from(clock.monotonic().as_millis()).expect("not so long") / 100;
     assert!(
@@ -164,6 +164,14 @@ async fn a_commit_costs_no_write_of_its_own_and_reaches_the_file_soon_and_at_the
     tokio::time::timeout(PATIENCE, there)
         .await
         .expect("within a moment");
+
+    // Also when the thread has gone to sleep.
+    until(|| shared.inner.is_idle.load(Ordering::Relaxed)).await;
+    let before = *store.unsynced.lock();
+    log.save_committed(Some(log_id(1, 170)))
+        .await
+        .expect("saved");
+    until(|| *store.unsynced.lock() > before).await;
 
     log.save_committed(Some(log_id(1, 150)))
         .await

@@ -1,12 +1,15 @@
 //! The sync thread: takes all that is queued, writes it as one batch, syncs once, tells who waited.
 //!
 //! A committed index that comes alone waits for the next batch, or [`COMMITTED_WITHIN`], or the
-//! end: it costs no write of its own.
+//! end: it costs no write of its own, and while the log is busy no wake-up.
 
 use std::{
     collections::BTreeMap,
     io,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{Ordering, fence},
+    },
     time::Duration,
 };
 
@@ -68,6 +71,8 @@ pub(super) struct Syncer {
     log: Arc<Inner>,
     events: Arc<dyn Events>,
     committed: Committed,
+    /// Nothing in the queue has waited since before this monotonic time.
+    looked_at: Duration,
 }
 
 /// Committed indexes that are not written yet, newest per shard.
@@ -106,6 +111,7 @@ impl Committed {
 impl Syncer {
     pub(super) fn new(log: Arc<Inner>, events: Arc<dyn Events>) -> Self {
         Self {
+            looked_at: log.clock.monotonic(),
             log,
             events,
             committed: Committed::default(),
@@ -113,27 +119,39 @@ impl Syncer {
     }
 
     pub(super) fn run(mut self, mut writes: mpsc::Receiver<Write>) {
-        // Its own: what it has to write may come when the node's are gone.
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
-            .build()
-            .expect("it takes nothing from the system");
+        let mut busy_until = Duration::ZERO;
         loop {
-            let first = match self.committed.may_wait(self.log.clock.monotonic()) {
-                None => writes.blocking_recv().map(Some),
-                Some(wait) => runtime
-                    .block_on(async { tokio::time::timeout(wait, writes.recv()).await })
-                    .map_or(Some(None), |got| got.map(Some)),
-            };
-            let Some(first) = first else { return };
-            let group: Vec<Write> = first
-                .into_iter()
-                .chain(std::iter::from_fn(|| writes.try_recv().ok()).take(QUEUE))
+            let now = self.log.clock.monotonic();
+            let group: Vec<Write> = std::iter::from_fn(|| writes.try_recv().ok())
+                .take(QUEUE)
                 .collect();
+            if !group.is_empty() {
+                busy_until = now + COMMITTED_WITHIN;
+            }
             let close = group.iter().any(|write| matches!(write, Write::Close));
             self.write(group);
             if close {
                 return;
+            }
+            self.looked_at = now;
+            self.wait(&writes, busy_until);
+        }
+    }
+
+    /// Until there may be something to write. While the log is busy this thread looks again in time by
+    /// itself, so that a committed index need not wake it.
+    fn wait(&mut self, writes: &mpsc::Receiver<Write>, busy_until: Duration) {
+        let now = self.log.clock.monotonic();
+        let timeout = self.committed.may_wait(now).or(busy_until.checked_sub(now));
+        self.log.is_idle.store(timeout.is_none(), Ordering::Relaxed);
+        // With the one in `enqueue`: either it sees the flag, or this thread sees its write.
+        fence(Ordering::SeqCst);
+        match timeout {
+            _ if !writes.is_empty() => {}
+            Some(timeout) => std::thread::park_timeout(timeout),
+            None => {
+                std::thread::park();
+                self.looked_at = self.log.clock.monotonic();
             }
         }
     }
@@ -213,8 +231,7 @@ impl Syncer {
                 waiting.marks.push(done);
             }
             Write::Committed { shard, committed } => {
-                let now = self.log.clock.monotonic();
-                self.committed.insert(shard, committed, now);
+                self.committed.insert(shard, committed, self.looked_at);
             }
             Write::Truncate { shard, from } => {
                 batch.truncate_from(shard, from);

@@ -14,7 +14,7 @@ use holdfast_proto::{
     timeline::{FOREVER, Millis, Timeline},
     v1::Origin,
 };
-use prost::{Message, encoding::encode_varint};
+use prost::Message;
 use triomphe::ThinArc;
 
 /// What an entry takes beside its own allocation: its place in the table, which is two thirds full, in
@@ -22,8 +22,6 @@ use triomphe::ThinArc;
 const PLACE_BYTES: u64 = 25;
 /// Of an allocation, for its owners and its length.
 const COUNT_BYTES: usize = 2 * size_of::<usize>();
-/// A longer value is read where it is; a shorter one is copied sooner than shared.
-const COPIED_MAX: usize = 512;
 /// The hash of a longer value is kept, that of a shorter one is made again.
 const HASHED_AGAIN_MAX: usize = 512;
 
@@ -61,11 +59,11 @@ const USUAL_TYPES: [&str; 7] = [
     "text/plain; charset=utf-8",
 ];
 
-pub(super) type Packed = ThinArc<(), u8>;
+pub(crate) type Packed = ThinArc<(), u8>;
 
 /// Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Entry(pub(super) Packed);
+pub(crate) struct Entry(pub(crate) Packed);
 
 /// The numbers of an entry.
 #[derive(Debug, Clone, Copy)]
@@ -114,8 +112,8 @@ impl Entry {
         const NUMBERS_BYTES: usize = 64;
         let bytes = value.unwrap_or_default();
         let mut packed = Vec::with_capacity(key.len() + bytes.len() + NUMBERS_BYTES);
-        encode_varint(key.len() as u64, &mut packed);
-        encode_varint(value.map_or(0, |value| value.len() as u64 + 1), &mut packed);
+        pack_number(key.len() as u64, &mut packed);
+        pack_number(value.map_or(0, |value| value.len() as u64 + 1), &mut packed);
         packed.put_slice(key);
         packed.put_slice(bytes);
         let is_hashed_again = has_its_hash && bytes.len() <= HASHED_AGAIN_MAX;
@@ -198,11 +196,11 @@ fn pack_record(record: &EntryRecord, value: &[u8], is_hashed_again: bool, packed
         | marked(TAGS, !record.tags.is_empty())
         | marked(NEGATIVE, record.is_negative);
 
-    encode_varint(marks, packed);
-    encode_varint(record.version, packed);
-    encode_varint(record.changed_at_ms, packed);
+    pack_number(marks, packed);
+    pack_number(record.version, packed);
+    pack_number(record.changed_at_ms, packed);
     for (_, _, number) in numbers.iter().filter(|(_, is_there, _)| *is_there) {
-        encode_varint(*number, packed);
+        pack_number(*number, packed);
     }
     if marks & CONTENT_HASH != 0 {
         packed.put_u64(record.content_hash);
@@ -225,8 +223,17 @@ fn pack_record(record: &EntryRecord, value: &[u8], is_hashed_again: bool, packed
     }
 }
 
+/// Seven bits a byte, the lowest first.
+fn pack_number(mut number: u64, packed: &mut Vec<u8>) {
+    while number >= 0x80 {
+        packed.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    packed.push(number as u8);
+}
+
 fn pack_text(text: &[u8], packed: &mut Vec<u8>) {
-    encode_varint(text.len() as u64, packed);
+    pack_number(text.len() as u64, packed);
     packed.put_slice(text);
 }
 
@@ -262,15 +269,18 @@ impl Entry {
     }
 
     pub(crate) fn value_len(&self) -> usize {
-        self.parts().1.map_or(0, <[u8]>::len)
+        self.value_slice().len()
     }
 
+    /// Empty if it has none.
+    pub(crate) fn value_slice(&self) -> &[u8] {
+        self.parts().1.unwrap_or_default()
+    }
+
+    /// Shared with the entry, not copied.
     pub(crate) fn value(&self) -> Option<Bytes> {
-        let value = self.parts().1?;
-        Some(match value.len() {
-            0..=COPIED_MAX => Bytes::copy_from_slice(value),
-            _ => Bytes::from_owner(Value(self.clone())),
-        })
+        self.has_value()
+            .then(|| Bytes::from_owner(Value(self.clone())))
     }
 
     pub(crate) fn version(&self) -> Revision {
@@ -348,8 +358,8 @@ impl Entry {
     }
 
     pub(crate) fn content_hash(&self, head: &Head) -> u64 {
-        let value = || self.parts().1.unwrap_or_default();
-        head.content_hash.unwrap_or_else(|| content_hash(value()))
+        head.content_hash
+            .unwrap_or_else(|| content_hash(self.value_slice()))
     }
 
     pub(crate) fn content_type(&self, head: &Head) -> &str {
@@ -458,7 +468,7 @@ struct Value(Entry);
 
 impl AsRef<[u8]> for Value {
     fn as_ref(&self) -> &[u8] {
-        self.0.parts().1.unwrap_or_default()
+        self.0.value_slice()
     }
 }
 

@@ -114,6 +114,7 @@ pub(crate) struct Memory {
     bytes: AtomicU64,
     entries: AtomicU64,
     evicted: AtomicU64,
+    misses: AtomicU64,
     /// The segment where room is made next.
     hand: AtomicUsize,
 }
@@ -125,6 +126,8 @@ struct Segment {
     queues: Mutex<Queues>,
     /// `queues.bytes()` for who compares segments without a lock.
     bytes: AtomicU64,
+    /// Counted here and not in one place for all, which every reader would write to.
+    hits: AtomicU64,
 }
 
 impl Memory {
@@ -147,6 +150,7 @@ impl Memory {
             bytes: AtomicU64::new(0),
             entries: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
+            misses: AtomicU64::new(0),
             hand: AtomicUsize::new(0),
         }
     }
@@ -176,6 +180,7 @@ impl Memory {
     /// Puts what a reader found in the store, making room for it, unless the key is there or its
     /// stripe changed since the ticket. Returns whether it was put.
     pub(crate) fn fill(&self, ticket: FillTicket, entry: Entry) -> bool {
+        self.misses.fetch_add(1, Ordering::Relaxed);
         let hash = self.changes.hash(entry.key());
         let cost = entry.cost();
         // Before making room for nothing.
@@ -288,12 +293,26 @@ impl Memory {
         self.evicted.load(Ordering::Relaxed)
     }
 
+    /// Reads that found their entry here.
+    pub(crate) fn hits_total(&self) -> u64 {
+        let hits = |segment: &Segment| segment.hits.load(Ordering::Relaxed);
+        self.segments.iter().map(hits).sum()
+    }
+
+    /// Reads that found their entry in the store only.
+    pub(crate) fn misses_total(&self) -> u64 {
+        self.misses.load(Ordering::Relaxed)
+    }
+
     fn look_up(&self, key: &[u8], counts: bool) -> Lookup {
         // Before the table: what is loaded after it was asked says nothing of what it had.
         let is_loaded = self.is_loaded.load(Ordering::SeqCst);
         let hash = self.changes.hash(key);
-        let table = &self.segment(hash).table;
-        if let Some(entry) = table.get(Token::of(hash), key, counts) {
+        let segment = self.segment(hash);
+        if let Some(entry) = segment.table.get(Token::of(hash), key, counts) {
+            if counts {
+                segment.hits.fetch_add(1, Ordering::Relaxed);
+            }
             return Lookup::Found(entry);
         }
         match is_loaded && !self.filters.may_have(hash) {

@@ -126,6 +126,19 @@ fn set(key: &str) -> peer::command::Op {
 }
 
 #[tokio::test]
+async fn reads_of_a_stored_entry_count_as_hits_or_misses_of_memory() {
+    let state = empty();
+    applied(&state, 1, 1_000, set("k"));
+    counted(&state, 1 << 20, &[]);
+    for key in ["k", "k", "k", "absent"] {
+        state.get(&Key::new(key).unwrap()).unwrap();
+    }
+    applied(&state, 1, 1_000, set("k"));
+    let MemoryUse { hits, misses, .. } = state.memory_use();
+    assert_eq!((hits, misses), (2, 1));
+}
+
+#[tokio::test]
 async fn a_scan_goes_on_behind_rows_that_have_gone_since() {
     let state = empty();
     counted(&state, 1 << 20, &["a", "b", "c"]);

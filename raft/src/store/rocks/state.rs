@@ -126,9 +126,9 @@ impl StateStore for RocksState {
         for change in batch.changes {
             match change {
                 StateChange::Put(family, key, value) | StateChange::PutNew(family, key, value) => {
-                    prepared.put_cf(self.family(family), key, value)
+                    prepared.put_cf(self.family(family), &*key, value.into_bytes())
                 }
-                StateChange::Delete(family, key) => prepared.delete_cf(self.family(family), key),
+                StateChange::Delete(family, key) => prepared.delete_cf(self.family(family), &*key),
                 // RocksDB refuses a whole batch for one range that ends before it begins.
                 StateChange::DeleteRange(_, from, end) if from >= end => {}
                 StateChange::DeleteRange(family, from, end) => {

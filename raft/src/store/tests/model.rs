@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use triomphe::ThinArc;
 
 use super::{Home, homes};
-use crate::store::{Family, LogBatch, LogMark, LogStore, StateBatch, StateStore};
+use crate::store::{Family, LogBatch, LogMark, LogStore, Record, StateBatch, StateStore};
 
 #[derive(Debug, Clone)]
 enum LogStep {
@@ -131,7 +132,17 @@ fn change(model: &mut StateModel, ops: &[StateOp]) -> StateBatch {
         match op {
             StateOp::Put(family, key, value) => {
                 match model.insert((family, key.clone()), value.clone()) {
-                    None if value.len().is_multiple_of(2) => batch.put_new(family, key, value),
+                    None if value.len().is_multiple_of(2) => {
+                        batch.put_new(family, &key, Record::Short(value[..].into()));
+                    }
+                    _ if value.len().is_multiple_of(3) => {
+                        let record = Record::Deferred {
+                            source: ThinArc::from_header_and_slice((), &value),
+                            encode: |source| Bytes::copy_from_slice(&source.slice),
+                            size_bytes: value.len(),
+                        };
+                        batch.put_record(family, &key, record);
+                    }
                     _ => batch.put(family, key, value),
                 }
             }

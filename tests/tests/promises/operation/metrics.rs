@@ -72,7 +72,7 @@ const OF_A_FLIGHT: [(&str, &[(&str, &str)]); 4] = [
 ];
 
 /// What is there on every member of a cluster, whatever it is.
-const OF_A_MEMBER: [&str; 12] = [
+const OF_A_MEMBER: [&str; 14] = [
     "holdfast_applied_revision",
     "holdfast_applied_index",
     "holdfast_barriers",
@@ -83,6 +83,8 @@ const OF_A_MEMBER: [&str; 12] = [
     "holdfast_memory_bytes",
     "holdfast_memory_entries",
     "holdfast_memory_evicted_total",
+    "holdfast_memory_hits_total",
+    "holdfast_memory_misses_total",
     "holdfast_state_disk_bytes",
     "holdfast_disk_used_bytes",
 ];

@@ -136,7 +136,7 @@ fn given(timeout_ms: u32) -> Duration {
 }
 
 async fn write(cache: Arc<Cache>, together: Together, sets: Vec<Set>) -> Written {
-    let requests = sets.iter().map(|set| set.request.clone()).collect();
+    let requests = (0..sets.len()).map(|place| sets[place].request.clone());
     let outcomes = cache.set_together(requests, together.deadline()).await;
     let waited = together.took();
     let codes = sets.iter().zip(&outcomes).filter_map(|(set, outcome)| {
