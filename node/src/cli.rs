@@ -8,8 +8,8 @@
 //! | 2 | the configuration or the command line is wrong; no port was opened |
 
 use std::{
+    io::Write as _,
     path::{Path, PathBuf},
-    process::ExitCode,
     time::Duration,
 };
 
@@ -76,7 +76,7 @@ struct Run {
 }
 
 /// The process `holdfastd`.
-pub fn main() -> ExitCode {
+pub fn main() -> ! {
     let arguments = Arguments::parse();
     let ended = match arguments.command {
         None => arguments
@@ -95,12 +95,19 @@ pub fn main() -> ExitCode {
         Some(Command::Recover(arguments)) => offline::recover(&arguments),
     };
     match ended {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => exit(0),
         Err(failure) => {
             eprintln!("{failure}");
-            ExitCode::from(failure.exit_code())
+            exit(failure.exit_code())
         }
     }
+}
+
+/// Without the C runtime's exit handlers. They destroy the storage engine's static objects, and a thread
+/// that a stop does not wait for, in a compaction or on a disk that hangs, would then abort the process.
+fn exit(code: u8) -> ! {
+    let _ = std::io::stdout().flush();
+    signal_hook::low_level::exit(code.into())
 }
 
 async fn run(run: Run) -> Result<(), Failure> {

@@ -3,6 +3,6 @@
 #[global_allocator]
 static ALLOCATOR: holdfast_node::Allocator = holdfast_node::Allocator;
 
-fn main() -> std::process::ExitCode {
+fn main() {
     holdfast_node::main()
 }

@@ -258,3 +258,21 @@ async fn a_leader_told_to_stop_is_first_not_ready_then_hands_over_then_ends_its_
     }
     Ok(())
 }
+
+/// They would take the engine's static objects from under a compaction, which aborts the process.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[test]
+fn the_server_ends_without_running_exit_handlers() -> anyhow::Result<()> {
+    let runs_them = |program: &str, argument: &str| {
+        let mut command = std::process::Command::new(program);
+        let ended = command.arg(argument).env("LD_DEBUG", "libs").output()?;
+        ensure!(ended.status.success() && !ended.stdout.is_empty());
+        Ok(String::from_utf8_lossy(&ended.stderr).contains("calling fini"))
+    };
+    ensure!(
+        runs_them(crate::PROGRAMS.holdfast, "errors")?,
+        "the dynamic linker does not report them"
+    );
+    ensure!(!runs_them(crate::PROGRAMS.holdfastd, "default-config")?);
+    Ok(())
+}
