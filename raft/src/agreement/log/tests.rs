@@ -145,8 +145,11 @@ async fn a_commit_costs_no_write_of_its_own_and_reaches_the_file_soon_and_at_the
         log.save_committed(Some(log_id(1, index)))
             .await
             .expect("saved");
-        // Time for a write of its own before the next entry comes.
-        tokio::time::sleep(Duration::from_millis(1)).await;
+        // Not in one group with the next entry: the thread is made to find it alone.
+        if let Some(syncer) = &*shared.inner.thread.lock() {
+            syncer.thread().unpark();
+        }
+        until(|| shared.inner.queue.capacity() == QUEUE).await;
     }
     let paused = u64::try_from(clock.monotonic().as_millis()).expect("not so long") / 100;
     assert!(
