@@ -195,7 +195,7 @@ impl Cache {
             region: self.replicas.options().region.clone(),
             role: replicas
                 .first()
-                .map_or(v1::Role::Unspecified, |(replica, _)| replica.role())
+                .map_or(v1::Role::Unspecified, |(replica, _)| replica.noted_role())
                 .into(),
             revision: replicas
                 .iter()

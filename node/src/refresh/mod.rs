@@ -113,7 +113,7 @@ pub struct Refresher {
     hints: mpsc::Sender<Key>,
     hinted: Mutex<mpsc::Receiver<Key>>,
     /// Whom all that was read before was told to, by shard.
-    reported: parking_lot::Mutex<HashMap<ShardId, LastReport>>,
+    reported: ArcSwap<HashMap<ShardId, LastReport>>,
     /// Shards of which another node has told what was read before this one led.
     heard_of: parking_lot::Mutex<HashSet<ShardId>>,
     /// By shard this node leads.
@@ -336,10 +336,12 @@ impl Refresher {
     /// The leader of a shard, if it is another node and its policies are known not to be `rules`'
     /// own: what they say of a key is for it to judge.
     pub fn judged_by(&self, replica: &Replica, rules: &Rules) -> Option<Leader> {
-        let leader = replica.leader().filter(|leader| !leader.is_self)?;
-        let reported = self.reported.lock().get(&replica.shard()).copied()?;
-        let differs = reported.leader == leader && reported.policy_hash != rules.hash();
-        differs.then_some(leader)
+        let LastReport {
+            leader,
+            policy_hash,
+        } = *self.reported.load().get(&replica.shard())?;
+        // Who leads is asked last: that takes a lock, and each miss comes by here.
+        (policy_hash != rules.hash() && replica.leader() == Some(leader)).then_some(leader)
     }
 
     /// When the key was read last, as far as this node knows.

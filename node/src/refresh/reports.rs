@@ -93,7 +93,7 @@ impl Refresher {
         for replica in self.replicas.replicas() {
             let leader = replica.leader().filter(|leader| !leader.is_self);
             let Some(leader) = leader else { continue };
-            let known = self.reported.lock().get(&replica.shard()).copied();
+            let known = self.reported.load().get(&replica.shard()).copied();
             if known.is_none_or(|reported| reported.leader != leader) {
                 self.tell_what_was_read(replica, leader).await;
             }
@@ -128,8 +128,16 @@ impl Refresher {
                 leader,
                 policy_hash,
             };
-            self.reported.lock().insert(replica.shard(), reported);
+            self.remember_report(replica.shard(), reported);
         }
+    }
+
+    fn remember_report(&self, shard: ShardId, report: LastReport) {
+        self.reported.rcu(|reported| {
+            let mut reported = (**reported).clone();
+            reported.insert(shard, report);
+            reported
+        });
     }
 
     fn by_shard(&self, report: Report) -> BTreeMap<ShardId, Report> {
@@ -183,10 +191,18 @@ impl Refresher {
         let header = replica.header(leader.id);
         let deadline = self.clock.deadline(TIMEOUT);
         let response = peers.call(header, &deadline, report).await.ok()?;
-        if let Some(reported) = self.reported.lock().get_mut(&replica.shard())
+        if let Some(reported) = self.reported.load().get(&replica.shard())
             && reported.leader == leader
+            && reported.policy_hash != response.policy_hash
         {
-            reported.policy_hash = response.policy_hash;
+            let policy_hash = response.policy_hash;
+            self.remember_report(
+                replica.shard(),
+                LastReport {
+                    leader,
+                    policy_hash,
+                },
+            );
         }
         Some(response.policy_hash)
     }

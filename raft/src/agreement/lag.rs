@@ -18,16 +18,18 @@ use std::{collections::BTreeMap, time::Duration};
 use holdfast_proto::peer::Confirmed;
 use parking_lot::Mutex;
 
+use super::rcu::Rcu;
+
 // ---- the replica's side ----
 
 /// When this replica was current.
 pub(crate) struct Currency {
     /// Makes the marks of this process differ from those of one before it.
     base: u64,
-    known: Mutex<Known>,
+    known: Rcu<Known>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Known {
     current_at: Option<Duration>,
     /// Confirmed and not yet applied so far; the first of them, and the newest.
@@ -46,7 +48,7 @@ impl Currency {
     pub(crate) fn new() -> Self {
         Self {
             base: rand::random(),
-            known: Mutex::default(),
+            known: Rcu::default(),
         }
     }
 
@@ -67,34 +69,44 @@ impl Currency {
     /// Whatever was acknowledged to anybody until then is in the log up to this index.
     pub(crate) fn proven(&self, at: Duration, index: u64) {
         let claim = Claim { at, index };
-        let mut known = self.known.lock();
-        // Rounds and heartbeats overtake each other.
-        if known.newest.is_none_or(|newest| newest.at <= at) {
-            known.newest = Some(claim);
-        }
-        known.waiting.get_or_insert(claim);
+        self.known.update(|known| {
+            // Rounds and heartbeats overtake each other.
+            if known.newest.is_none_or(|newest| newest.at <= at) {
+                known.newest = Some(claim);
+            }
+            known.waiting.get_or_insert(claim);
+        });
     }
 
     /// The state was replaced by one that may be older.
     pub(crate) fn forget(&self) {
-        *self.known.lock() = Known::default();
+        self.known.set(Known::default());
     }
 
     /// When this replica, which has applied so much, was current; `None` if it never was. As a
     /// leader it also was when it `led`.
     pub(crate) fn current_at(&self, applied_index: u64, led: Option<Duration>) -> Option<Duration> {
-        let mut known = self.known.lock();
-        known.current_at = known.current_at.max(led);
-        let reached = |claim: &Claim| claim.index <= applied_index;
-        for claim in [known.waiting, known.newest].into_iter().flatten() {
-            if reached(&claim) {
-                known.current_at = known.current_at.max(Some(claim.at));
-            }
-        }
-        if known.waiting.is_some_and(|claim| reached(&claim)) {
-            known.waiting = known.newest.filter(|claim| !reached(claim));
-        }
-        known.current_at
+        self.known.read().current_at(applied_index).max(led)
+    }
+
+    /// Keeps what `current_at` says now, which makes room for the next claim to wait.
+    pub(crate) fn remember(&self, applied_index: u64, led: Option<Duration>) {
+        self.known.update(|known| {
+            known.current_at = known.current_at(applied_index).max(led);
+            let mut claims = known.claims();
+            known.waiting = claims.find(|claim| claim.index > applied_index);
+        });
+    }
+}
+
+impl Known {
+    fn claims(&self) -> impl Iterator<Item = Claim> + use<> {
+        [self.waiting, self.newest].into_iter().flatten()
+    }
+
+    fn current_at(&self, applied_index: u64) -> Option<Duration> {
+        let reached = self.claims().filter(|claim| claim.index <= applied_index);
+        reached.map(|claim| claim.at).max().max(self.current_at)
     }
 }
 
@@ -183,7 +195,8 @@ mod tests {
     #[test]
     fn it_is_current_under_load_too_though_newer_claims_come_all_the_time() {
         let currency = Currency::new();
-        for n in 1..100 {
+        for n in 1..100u64 {
+            currency.remember(n.saturating_sub(4), None);
             currency.confirmed(at(n * 10 + 5), &confirmed(&currency, n * 10, n));
             let current_at = currency.current_at(n.saturating_sub(3), None);
             if n > 8 {
@@ -208,6 +221,7 @@ mod tests {
         let currency = Currency::new();
         currency.proven(at(10), 1);
         assert_eq!(currency.current_at(5, Some(at(500))), Some(at(500)));
+        currency.remember(5, Some(at(500)));
         assert_eq!(currency.current_at(5, None), Some(at(500)));
         currency.proven(at(600), 7);
         assert_eq!(currency.current_at(6, None), Some(at(500)));

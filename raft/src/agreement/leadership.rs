@@ -16,6 +16,7 @@ use super::{
     log_time::LogTime,
     pace::{Pace, SharedPace},
     quorum::Quorum,
+    rcu::Rcu,
 };
 use crate::{
     clock::{Clock, Deadline},
@@ -57,6 +58,7 @@ impl Heard {
 }
 
 /// Log time here, and whether a leader said what it is since this node started.
+#[derive(Clone)]
 struct Time {
     log: LogTime,
     is_known: bool,
@@ -71,7 +73,7 @@ pub(crate) struct LeaderClock {
     pace: Arc<SharedPace>,
     lease: Lease,
     heard: Mutex<Option<Heard>>,
-    time: Mutex<Time>,
+    time: Rcu<Time>,
     quorum: Mutex<Quorum>,
     currency: Currency,
     confirmations: Confirmations,
@@ -95,7 +97,7 @@ impl LeaderClock {
             pace,
             lease: Lease::default(),
             heard: Mutex::default(),
-            time: Mutex::new(Time {
+            time: Rcu::new(Time {
                 log,
                 is_known: false,
             }),
@@ -134,15 +136,17 @@ impl LeaderClock {
                 quorum_at,
             });
         }
-        *self.time.lock() = Time {
+        self.lease.superseded(vote.term);
+        self.time.set(Time {
             log: LogTime::new(header.now_ms, at),
             is_known: true,
-        };
+        });
         if let Some(confirmed) = header
             .proof
             .as_ref()
             .and_then(|proof| proof.confirmed.as_ref())
         {
+            self.currency.remember(self.state.applied().index, None);
             self.currency.confirmed(at, confirmed);
         }
     }
@@ -175,6 +179,14 @@ impl LeaderClock {
         let (now, heard_for) = (self.clock.monotonic(), self.pace().heard_for());
         let counts = |at: Duration| now.saturating_sub(at) < heard_for;
         (*self.heard.lock()).filter(|heard| counts(heard.at) && heard.quorum_at.is_some_and(counts))
+    }
+
+    /// For how long that leader has been silent beyond two heartbeats.
+    pub(crate) fn overdue(&self) -> Duration {
+        self.heard().map_or(Duration::ZERO, |heard| {
+            let due = heard.at + self.pace().heartbeat() * 2;
+            self.clock.monotonic().saturating_sub(due)
+        })
     }
 
     /// Until when a leader of this term or a later one counts here; `None` if none was heard.
@@ -225,6 +237,7 @@ impl LeaderClock {
 
     /// A round that began then has shown that nothing behind this index was acknowledged before.
     pub(crate) fn proven(&self, at: Duration, index: u64) {
+        self.currency.remember(self.state.applied().index, None);
         self.currency.proven(at, index);
     }
 
@@ -250,18 +263,18 @@ impl LeaderClock {
     /// Confirms to followers that they are current, and remembers that this replica is: it may be cut
     /// off a moment later. It leads the term and has applied what was before it.
     pub(crate) fn confirm(&self, term: u64, members: impl Iterator<Item = u64>) {
-        self.current_at(Some(term));
         let now = self.clock.monotonic();
         let Some(ago) = self.quorum_acknowledged_ago(term, now) else {
             return;
         };
         // Applied after it: all that was acknowledged to a client until then is in it.
         let applied_index = self.state.applied().index;
+        let quorum_at = now.saturating_sub(ago);
+        self.currency.remember(applied_index, Some(quorum_at));
         for member in members {
             let view = self.peers.view(self.shard, member);
             if let Some((mark, heard_at)) = view.and_then(|view| Some((view.mark?, view.heard_at)))
             {
-                let quorum_at = now.saturating_sub(ago);
                 self.confirmations
                     .step(term, member, (mark, heard_at), quorum_at, applied_index);
             }
@@ -274,9 +287,9 @@ impl LeaderClock {
     /// contact the node's own wall clock.
     pub(crate) fn now(&self) -> Millis {
         let applied = self.state.applied().log_time;
-        let time = self.time.lock();
+        let (at, time) = (self.clock.monotonic(), self.time.read());
         let now = if time.is_known {
-            time.log.at(self.clock.monotonic())
+            time.log.at(at)
         } else {
             self.clock.wall_ms()
         };
@@ -285,17 +298,20 @@ impl LeaderClock {
 
     /// What a leader tells its followers of its time: never later than its next stamp.
     pub(crate) fn log_time(&self) -> Millis {
-        self.time.lock().log.at(self.clock.monotonic())
+        // The instant first: log time may be slowed down right after it was read.
+        let at = self.clock.monotonic();
+        self.time.read().log.at(at)
     }
 
     /// The time of a log entry that this leader proposes; never before the one before.
     pub(crate) fn stamp(&self) -> Millis {
-        let now = self.clock.monotonic();
-        let voters = self.voters_clock(now);
-        let mut time = self.time.lock();
-        time.log.advance(now, voters, self.state.applied().log_time);
-        time.is_known = true;
-        time.log.at(now)
+        self.time.update(|time| {
+            let now = self.clock.monotonic();
+            let voters = self.voters_clock(now);
+            time.log.advance(now, voters, self.state.applied().log_time);
+            time.is_known = true;
+            time.log.at(now)
+        })
     }
 
     /// Keeps log time at the voters' clock while this replica leads, and says when a clock is wrong.
@@ -303,7 +319,7 @@ impl LeaderClock {
         self.stamp();
         let now = self.clock.monotonic();
         if let Some(voters) = self.voters_clock(now) {
-            let ahead_ms = self.time.lock().log.ahead_ms(now, voters);
+            let ahead_ms = self.time.read().log.ahead_ms(now, voters);
             self.alarms
                 .note(difference_ms(self.clock.wall_ms(), voters), ahead_ms);
         }

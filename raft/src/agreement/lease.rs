@@ -4,17 +4,15 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use parking_lot::Mutex;
-
-use super::quorum::Quorum;
+use super::{quorum::Quorum, rcu::Rcu};
 
 /// What was acknowledged, as monotonic instants of sending.
 #[derive(Default)]
 pub(crate) struct Lease {
-    acknowledged: Mutex<Acknowledged>,
+    acknowledged: Rcu<Acknowledged>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Acknowledged {
     term: u64,
     by: BTreeMap<u64, Duration>,
@@ -25,33 +23,40 @@ struct Acknowledged {
 impl Lease {
     /// The voters may have changed.
     pub(crate) fn know_quorum(&self, me: u64, quorum: Quorum) {
-        let mut acknowledged = self.acknowledged.lock();
-        if acknowledged.quorum != quorum {
-            acknowledged.quorum = quorum;
-            acknowledged.count(me);
+        if self.acknowledged.read().quorum != quorum {
+            self.acknowledged.update(|acknowledged| {
+                acknowledged.quorum = quorum.clone();
+                acknowledged.count(me);
+            });
         }
     }
 
     /// A voter acknowledged what this node sent then, as leader of that term.
     pub(crate) fn acknowledge(&self, me: u64, voter: u64, term: u64, sent_at: Duration) {
-        let mut acknowledged = self.acknowledged.lock();
-        if term < acknowledged.term {
-            return;
+        self.acknowledged.update(|acknowledged| {
+            if term < acknowledged.term {
+                return;
+            }
+            acknowledged.begin(term);
+            let latest = acknowledged.by.entry(voter).or_default();
+            *latest = sent_at.max(*latest);
+            acknowledged.count(me);
+        });
+    }
+
+    /// Another node leads this term: nothing of earlier ones counts any more.
+    pub(crate) fn superseded(&self, term: u64) {
+        if self.acknowledged.read().term < term {
+            self.acknowledged
+                .update(|acknowledged| acknowledged.begin(term));
         }
-        if term > acknowledged.term {
-            acknowledged.term = term;
-            acknowledged.by.clear();
-        }
-        let latest = acknowledged.by.entry(voter).or_default();
-        *latest = sent_at.max(*latest);
-        acknowledged.count(me);
     }
 
     /// When this leader sent what a quorum has acknowledged in this term; `now` for a lone voter,
     /// who is its own quorum.
     pub(crate) fn by_quorum(&self, me: u64, term: u64, now: Duration) -> Option<Duration> {
-        let acknowledged = self.acknowledged.lock();
-        if acknowledged.quorum.is_only(me) {
+        let acknowledged = self.acknowledged.read();
+        if acknowledged.quorum.is_only(me) && acknowledged.term <= term {
             return Some(now);
         }
         (acknowledged.term == term)
@@ -61,6 +66,14 @@ impl Lease {
 }
 
 impl Acknowledged {
+    /// If that term is a later one.
+    fn begin(&mut self, term: u64) {
+        if term > self.term {
+            (self.term, self.by_quorum) = (term, None);
+            self.by.clear();
+        }
+    }
+
     fn count(&mut self, me: u64) {
         let by = &self.by;
         self.by_quorum = self.quorum.latest(|voter| {
@@ -127,5 +140,17 @@ mod tests {
         assert_eq!(lease.by_quorum(ME, 1, at(9)), None, "not a voter yet");
         lease.know_quorum(ME, Quorum::new(vec![[1].into()]));
         assert_eq!(lease.by_quorum(ME, 1, at(9)), Some(at(9)));
+    }
+
+    #[test]
+    fn a_deposed_leader_gains_no_lease_from_the_voters_that_its_successor_chose() {
+        let (lease, now) = (Lease::default(), Duration::from_secs(1));
+        lease.know_quorum(1, Quorum::new(vec![(1..=5).collect()]));
+        lease.acknowledge(1, 2, 7, now);
+        lease.superseded(8);
+        for voters in [3, 1] {
+            lease.know_quorum(1, Quorum::new(vec![(1..=voters).collect()]));
+            assert_eq!(lease.by_quorum(1, 7, now), None, "{voters} voters");
+        }
     }
 }

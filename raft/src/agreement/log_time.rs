@@ -45,6 +45,8 @@ impl LogTime {
     /// The leader's next step. `voters` is their clock, if a quorum's are known; `applied` is the
     /// newest stamp.
     pub(crate) fn advance(&mut self, now: Duration, voters: Option<Millis>, applied: Millis) {
+        // Two that step at once may come in the other order: no time is counted twice.
+        let now = now.max(self.at);
         let (going_on, voters) = (self.continued(now), voters.map(Duration::from_millis));
         // Where it would be at its full pace: a clock within what was slewed is level with it.
         let full = self.since_epoch + now.saturating_sub(self.at);
@@ -155,5 +157,13 @@ mod tests {
                 last = stamp;
             }
         }
+    }
+
+    #[test]
+    fn a_step_that_was_overtaken_gains_no_time() {
+        let mut time = LogTime::new(0, Duration::ZERO);
+        time.advance(Duration::from_secs(2), None, 0);
+        time.advance(Duration::from_secs(1), None, 0);
+        assert_eq!(time.at(Duration::from_secs(3)), 3_000);
     }
 }

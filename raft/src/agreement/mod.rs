@@ -17,6 +17,7 @@ pub(crate) mod pace;
 pub(crate) mod pins;
 pub(crate) mod proposer;
 pub(crate) mod quorum;
+mod rcu;
 pub(crate) mod read_rounds;
 pub(crate) mod state_machine;
 pub(crate) mod steps;

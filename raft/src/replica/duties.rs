@@ -66,6 +66,7 @@ impl Replica {
                 told = server.changed(), if is_told => is_told = told.is_ok(),
             }
             self.leader_clock.follow_pace();
+            self.note_role();
             self.leader_clock.know_voters(Quorum::of(&self.raft));
             let leader = self.leader();
             if let Some(leader) = leader.filter(|leader| leader.is_self) {

@@ -1,6 +1,6 @@
 //! Who leads the shard, and the waits for whoever leads next.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use holdfast_proto::v1::Role;
 use openraft::{ServerState, type_config::async_runtime::watch::WatchReceiver};
@@ -58,11 +58,20 @@ impl Replica {
     }
 
     pub fn role(&self) -> Role {
-        match self.raft.metrics().borrow_watched().state {
+        match self.raft.server_metrics().borrow_watched().state {
             ServerState::Leader => Role::Leader,
             ServerState::Learner => Role::Learner,
             _ => Role::Voter,
         }
+    }
+
+    /// The same as of a moment ago, for answers: `role` takes a lock that Raft holds with each write.
+    pub fn noted_role(&self) -> Role {
+        Role::try_from(self.noted_role.load(Ordering::Acquire)).unwrap_or_default()
+    }
+
+    pub(super) fn note_role(&self) {
+        self.noted_role.store(self.role().into(), Ordering::Release);
     }
 
     /// Whoever leads, or is the first to within that time.

@@ -20,7 +20,7 @@ use std::{
     io,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -29,6 +29,7 @@ use holdfast_proto::{
     Key, Revision, ShardId,
     peer::{self, Header, ReplyHeader, UpstreamRecord},
     timeline::Millis,
+    v1::Role,
 };
 use openraft::type_config::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
@@ -107,6 +108,8 @@ pub struct Replica {
     leader: watch::Sender<Option<Leader>>,
     /// The term in which this node leads and has applied all that came before.
     leads: watch::Sender<Option<u64>>,
+    /// A `Role`, noted whenever Raft says that it changed.
+    noted_role: AtomicI32,
     /// The state is not the majority's.
     diverged: Arc<AtomicBool>,
     /// As leader: no majority has the same state.
@@ -273,11 +276,8 @@ impl Replica {
     /// When this replica last had all that was acknowledged by then, as monotonic time; `None` if
     /// it never knew.
     fn current_at(&self) -> Option<Duration> {
-        let leads = self
-            .leader()
-            .filter(|leader| leader.is_self && self.leads() == Some(leader.term));
-        self.leader_clock
-            .current_at(leads.map(|leader| leader.term))
+        let leads = self.leads().filter(|_| self.noted_role() == Role::Leader);
+        self.leader_clock.current_at(leads)
     }
 
     /// How long ago this replica was current.

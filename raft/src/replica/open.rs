@@ -4,7 +4,7 @@ use std::{
     io,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize},
+        atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize},
     },
 };
 
@@ -174,12 +174,14 @@ impl Replica {
             installing: AtomicUsize::new(0),
             leader,
             leads: watch::Sender::new(None),
+            noted_role: AtomicI32::default(),
             diverged,
             split: AtomicBool::new(false),
             agreed,
             refuses_values,
             tasks,
         });
+        replica.note_role();
         replica.start_duties();
         Ok(replica)
     }

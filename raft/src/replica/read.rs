@@ -107,8 +107,12 @@ impl Replica {
         patience: Duration,
         deadline: &Deadline,
     ) -> Result<(), ReadError> {
-        let way = self.leader().map(|leader| self.peers.round_trip(leader.id));
-        let deadline = deadline.at_most(patience + way.unwrap_or_default());
+        let deadline = deadline.at_most(match self.leader() {
+            // At a slow pace a silent leader counts for seconds: its silence is time already waited.
+            Some(leader) if !leader.is_self => (patience + self.peers.round_trip(leader.id))
+                .saturating_sub(self.leader_clock.overdue()),
+            _ => patience,
+        });
         while !self.is_current_within(most) {
             if deadline.has_passed() || self.leader().is_none() {
                 return Err(self.too_old(most));

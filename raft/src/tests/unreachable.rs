@@ -1,11 +1,13 @@
-//! A write whose leader is known and cannot be reached: nothing of it has left, and it says so.
+//! A leader that is known and cannot be reached: nothing of a write has left, and it says so; a bounded
+//! read does not wait for it.
 
 use std::time::Duration;
 
-use holdfast_proto::peer::ReadIndexRequest;
+use futures::FutureExt as _;
+use holdfast_proto::peer::{ReadIndexRequest, SetPace, command::Op};
 
 use super::group::{formed, patience, set};
-use crate::{CallError, WriteError};
+use crate::{CallError, ReadError, Seen, WriteError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_whose_leader_cannot_be_reached_was_not_applied() {
@@ -39,5 +41,35 @@ async fn a_write_whose_leader_cannot_be_reached_was_not_applied() {
     assert!(
         matches!(error, WriteError::Unreachable | WriteError::NoLeader),
         "{error:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bounded_read_does_not_wait_for_a_leader_that_has_been_silent_for_as_long() {
+    const WAIT: Duration = Duration::from_millis(200);
+    let (mut nodes, leader) = formed(3).await;
+    let replica = nodes[(leader + 1) % 3].replica();
+    // A silent leader counts for ten seconds.
+    let slow = SetPace {
+        sync_ms: 2_000,
+        round_trip_ms: 0,
+    };
+    let deadline = patience();
+    while replica.pace().sync < Duration::from_secs(2) {
+        assert!(!deadline.has_passed(), "the pace is set");
+        let _ = replica.write(Op::SetPace(slow), None, &deadline).await;
+    }
+    nodes[(leader + 2) % 3].stop().await;
+    nodes[leader].stop().await;
+    // The silence.
+    tokio::time::sleep(WAIT * 10).await;
+
+    let (seen, deadline) = (Seen::Within(WAIT), patience());
+    let read = replica
+        .wait_until_seen(&seen, WAIT, &deadline)
+        .now_or_never();
+    assert!(
+        matches!(read, Some(Err(ReadError::TooOld { .. }))),
+        "{read:?}"
     );
 }
