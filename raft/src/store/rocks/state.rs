@@ -112,11 +112,9 @@ impl StateStore for RocksState {
         if let Some(end) = end {
             options.set_iterate_upper_bound(end);
         }
-        let mut records = self.db.raw_iterator_cf_opt(self.family(family), options);
-        records.seek(from);
         Box::new(RocksScan {
-            records,
-            at: At::Record,
+            records: self.db.raw_iterator_cf_opt(self.family(family), options),
+            at: At::Before(from.to_vec()),
         })
     }
 
@@ -200,8 +198,8 @@ struct RocksScan<'a> {
 
 /// Where the iterator stands.
 enum At {
-    /// On a record that was not given yet, or past the last.
-    Record,
+    /// It has yet to seek this key. That reads the disk, and writers wait while a scan is made (`behind.rs`).
+    Before(Vec<u8>),
     /// On the record given last.
     Given,
     End,
@@ -211,8 +209,8 @@ impl Iterator for RocksScan<'_> {
     type Item = io::Result<(Bytes, Bytes)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        match self.at {
-            At::Record => {}
+        match &self.at {
+            At::Before(from) => self.records.seek(from),
             At::Given => self.records.next(),
             At::End => return None,
         }
