@@ -78,16 +78,21 @@ impl Load {
         tokio::time::sleep_until(from).await;
         let before = cpu_of(&self.processes)?;
         tokio::time::sleep_until(until).await;
+        let mut all_seen = Vec::with_capacity(self.callers);
+        while let Some(seen) = callers.join_next().await {
+            all_seen.push(seen.map_err(std::io::Error::other)?);
+        }
+        // Callers that fell behind their rate go on until all that was due is answered: that time counts.
+        let elapsed = now() - from;
         let cpu = cpu_of(&self.processes)?.saturating_sub(before);
         let mut all = Measured {
             times: times(),
             failed: 0,
             error: None,
-            elapsed: self.duration,
+            elapsed,
             cpu: (!self.processes.is_empty()).then_some(cpu),
         };
-        while let Some(seen) = callers.join_next().await {
-            let seen = seen.map_err(std::io::Error::other)?;
+        for seen in all_seen {
             all.times.add(seen.times).map_err(std::io::Error::other)?;
             all.failed += seen.failed;
             all.error = all.error.or(seen.error);
@@ -136,13 +141,14 @@ async fn call<C: Caller>(
         failed: 0,
         error: None,
     };
+    let mut ended = now();
     loop {
         let began = match &mut pace {
-            None => now(),
+            None => ended,
             Some(pace) => {
                 let due = pace.next;
                 pace.next += pace.step;
-                if due > now() {
+                if ended < due && due < until {
                     tokio::time::sleep_until(due).await;
                 }
                 due
@@ -152,7 +158,7 @@ async fn call<C: Caller>(
             return seen;
         }
         let called = caller.call().await;
-        let ended = now();
+        ended = now();
         if began < from || ended > until + LONGEST {
             continue;
         }
@@ -191,4 +197,32 @@ fn cpu_of(processes: &[u32]) -> std::io::Result<Duration> {
             .sum::<u32>();
     }
     Ok(TICK * ticks)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Is answered a hundred times a second at most.
+    struct Slow;
+
+    impl Caller for Slow {
+        async fn call(&mut self) -> Result<(), String> {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            Ok(())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_rate_that_was_not_kept_up_with_is_not_reported() {
+        let load = Load {
+            callers: 1,
+            rate: Some(200.0),
+            warm_up: Duration::ZERO,
+            duration: Duration::from_millis(500),
+            processes: Vec::new(),
+        };
+        let measured = load.run(|_| Slow, &Done::default()).await.unwrap();
+        assert!(measured.per_second() <= 100.0, "{}", measured.per_second());
+    }
 }

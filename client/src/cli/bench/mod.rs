@@ -252,7 +252,7 @@ fn print(measured: &Measured, output: &mut Output) -> Result<(), Failure> {
         calls: measured.times.len(),
         failed: measured.failed,
         error: measured.error.clone(),
-        seconds: measured.elapsed.as_secs_f64(),
+        seconds: measured.elapsed.as_millis() as f64 / 1e3,
         per_second: measured.per_second().round(),
         p50_us: us(measured.at(0.5)),
         p90_us: us(measured.at(0.9)),
