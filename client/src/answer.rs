@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use holdfast_proto::{Revision, Token, v1};
+use tokio::time::Instant;
 
 use crate::error::Error;
 
@@ -229,6 +230,7 @@ pub struct MatchedPolicy {
 pub(crate) struct Position {
     pub(crate) replica: Option<v1::Replica>,
     pub(crate) token: Bytes,
+    pub(crate) came_at: Instant,
 }
 
 /// One page of a Scan.
@@ -333,6 +335,7 @@ impl From<i32> for Role {
 }
 
 impl From<v1::Answer> for Answer {
+    #[inline]
     fn from(answer: v1::Answer) -> Self {
         Self {
             value: answer.value,
@@ -494,6 +497,7 @@ impl Inspection {
 }
 
 /// As `Found::from_wire`, of an answer that has its position in common with others.
+#[inline]
 pub(crate) fn found(answer: v1::Answer, position: &Position) -> Result<Found, Error> {
     Ok(Found {
         answer: answer.into(),

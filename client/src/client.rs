@@ -281,6 +281,11 @@ impl Client {
         self.session.forget_epoch(epoch);
     }
 
+    /// [`Self::token`] as reads carry it.
+    pub(crate) fn encoded_token(&self) -> Bytes {
+        self.session.encoded()
+    }
+
     /// A call's time begins.
     pub(crate) fn deadline(&self, timeout: Option<Duration>) -> Deadline {
         Deadline::after(timeout.unwrap_or(self.shared.timeout))

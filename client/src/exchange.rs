@@ -130,6 +130,7 @@ impl Default for State {
 }
 
 impl Exchange {
+    #[inline]
     pub(crate) fn send(
         &self,
         channel: &Channel,
@@ -254,12 +255,13 @@ impl Line {
 }
 
 impl Stream {
+    #[inline]
     fn send(&self, call: Call, traceparent: String, left: Duration) -> Sent {
+        let (sender, receiver) = oneshot::channel();
         let mut calls = self.0.lock();
         if calls.is_closing || calls.under_way() >= UNDER_WAY_MAX {
             return Sent::Alone(Box::new(call));
         }
-        let (sender, receiver) = oneshot::channel();
         let id = match calls.free_ids.pop() {
             Some(id) => id,
             None => {
@@ -291,14 +293,19 @@ impl Stream {
             token,
             ..
         } = message;
-        let position = Arc::new(Position { replica, token });
-        let mut calls = self.0.lock();
+        let position = Arc::new(Position {
+            replica,
+            token,
+            came_at: now(),
+        });
+        // Nobody is woken under the lock: the first thing he does is to send his next call.
+        let callers: Vec<_> = {
+            let mut calls = self.0.lock();
+            replies.iter().map(|reply| calls.finish(reply.id)).collect()
+        };
         let mut answered = 0;
-        for v1::ExchangeReply { id, reply, leader } in replies {
-            let Some(waiting) = calls.waiting.get_mut(id as usize).and_then(Option::take) else {
-                continue;
-            };
-            calls.free_ids.push(id);
+        for (v1::ExchangeReply { reply, leader, .. }, waiting) in replies.into_iter().zip(callers) {
+            let Some(waiting) = waiting else { continue };
             answered += 1;
             let outcome = match reply {
                 None => Err(Status::internal("a reply has nothing in it")),
@@ -337,6 +344,13 @@ impl Stream {
 }
 
 impl Calls {
+    /// Who waits for the call with this id, which is free from now on.
+    fn finish(&mut self, id: u64) -> Option<oneshot::Sender<Outcome>> {
+        let waiting = self.waiting.get_mut(id as usize)?.take()?;
+        self.free_ids.push(id);
+        Some(waiting)
+    }
+
     fn under_way(&self) -> usize {
         self.waiting.len() - self.free_ids.len()
     }
@@ -366,11 +380,6 @@ impl futures::Stream for Sending {
 }
 
 impl Asked {
-    /// The reply, if it comes before then; else it is still to come.
-    pub(crate) async fn until(&mut self, instant: Instant) -> Option<Outcome> {
-        tokio::time::timeout_at(instant, self).await.ok()
-    }
-
     /// Takes back what it has given.
     pub(crate) fn give_back(&mut self, outcome: Outcome) {
         *self = Self::Replied(Some(Box::new(outcome)));
@@ -380,6 +389,7 @@ impl Asked {
 impl Future for Asked {
     type Output = Outcome;
 
+    #[inline]
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
         match &mut *self {
             Self::Waiting(reply) => {

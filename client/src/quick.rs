@@ -1,76 +1,104 @@
 //! The usual Get: one node, connected, with a stream that small calls share. It does without all that only
 //! failures need; what turns out otherwise goes on as any other read, from where it is.
 
+use std::{sync::Arc, time::Duration};
+
 use holdfast_proto::v1::{self, exchange_call::Call, exchange_reply::Reply};
+use tokio::time::{Instant, Timeout};
 use tonic::{Response, Status};
 
 use crate::{
     answer::{self, Found},
-    call::Begun,
-    client::Client,
+    call::{Begun, Patience},
+    client::Shared,
     deadline::Deadline,
     error::Error,
-    exchange::{Replied, Sent},
+    exchange::{Asked, Outcome, Replied, Sent},
+    node::Node,
 };
 
-/// What there is instead of an answer: what was begun, if anything was.
-pub(crate) type Slow = Option<Begun<v1::GetResponse>>;
+/// A Get that was sent to the nearest node.
+pub(crate) struct QuickGet {
+    node: Arc<Node>,
+    generation: u64,
+    asked: Asked,
+    at: Instant,
+    /// As long as nearly all reads take.
+    wait: Duration,
+}
 
-impl Client {
-    /// Waits for as long as nearly all reads take.
-    pub(crate) async fn get_quickly(
-        &self,
-        request: impl Fn() -> v1::GetRequest,
+impl QuickGet {
+    /// `None` if nothing was sent.
+    pub(crate) fn send(
+        shared: &Arc<Shared>,
+        request: impl FnOnce() -> v1::GetRequest,
         deadline: Deadline,
-    ) -> Result<Result<Found, Error>, Slow> {
-        let shared = &self.shared;
+    ) -> Option<Self> {
         shared.members.follow(shared);
-        let patience = &shared.patience;
         // Else what the node says of its replica counts.
-        if patience.lag_max.is_some() {
-            return Err(None);
+        if shared.patience.lag_max.is_some() {
+            return None;
         }
-        let (node, connected) = shared.routes.nearest().ok_or(None)?;
+        let (node, connected) = shared.routes.nearest()?;
         // Each try has a span of its own then.
         if connected.wire.is_traced() {
-            return Err(None);
+            return None;
         }
         // It has only just begun.
         let (at, left) = (deadline.began(), deadline.total());
-        let call = Call::Get(request());
-        let Sent::Shared(mut asked) = connected.wire.share(call, left) else {
-            return Err(None);
+        let Sent::Shared(asked) = connected.wire.share(Call::Get(request()), left) else {
+            return None;
         };
-        let hedging = patience.hedging.as_ref();
-        let wait = hedging
-            .map_or(left, |hedging| hedging.delay())
-            .min(left / 2);
-        match asked.until(at + wait).await {
-            Some(Ok(Replied::Answer(answer, position))) => {
-                let took = at.elapsed();
-                node.answered(took);
-                if let Some(hedging) = hedging {
-                    hedging.took(took);
-                }
-                patience.budget.earn();
-                return Ok(answer::found(answer, &position));
-            }
-            Some(outcome) => asked.give_back(outcome),
-            None => {}
+        let hedging = shared.patience.hedging.as_ref();
+        let wait = hedging.map_or(left, |hedging| hedging.delay());
+        Some(Self {
+            node,
+            generation: connected.generation,
+            asked,
+            at,
+            wait: wait.min(left / 2),
+        })
+    }
+
+    /// The reply, if it comes soon; else it is still to come.
+    pub(crate) fn reply(&mut self) -> Timeout<&mut Asked> {
+        tokio::time::timeout_at(self.at + self.wait, &mut self.asked)
+    }
+
+    /// `None` unless the reply is an answer from memory: any other is kept for [`Self::into_begun`].
+    #[inline]
+    pub(crate) fn finish(
+        &mut self,
+        reply: Outcome,
+        patience: &Patience,
+    ) -> Option<Result<Found, Error>> {
+        let Ok(Replied::Answer(answer, position)) = reply else {
+            self.asked.give_back(reply);
+            return None;
+        };
+        let took = position.came_at.saturating_duration_since(self.at);
+        self.node.answered(took);
+        if let Some(hedging) = &patience.hedging {
+            hedging.took(took);
         }
+        patience.budget.earn();
+        Some(answer::found(answer, &position))
+    }
+
+    pub(crate) fn into_begun(self) -> Begun<v1::GetResponse> {
         let reply = async move {
-            let (metadata, reply, extensions) = asked.await?.into_response().into_parts();
+            let (metadata, reply, extensions) = self.asked.await?.into_response().into_parts();
             match reply {
                 Reply::Get(reply) => Ok(Response::from_parts(metadata, *reply, extensions)),
                 _ => Err(Status::internal("a reply is to another method")),
             }
         };
-        Err(Some(Begun {
-            node,
-            generation: connected.generation,
-            at,
-            waited: wait,
+        Begun {
+            node: self.node,
+            generation: self.generation,
+            at: self.at,
+            waited: self.wait,
             reply: Box::pin(reply),
-        }))
+        }
     }
 }

@@ -9,7 +9,9 @@ use holdfast_proto::{Revision, Token, limits::BATCH_KEYS_MAX, reason, v1};
 use crate::{
     answer::{Batch, Consistency, Found, Inspection},
     client::Client,
+    deadline::Deadline,
     error::Error,
+    quick::QuickGet,
     stub::timed,
     times::duration,
 };
@@ -145,20 +147,57 @@ impl Get {
         self
     }
 
-    async fn send(self) -> Result<Found, Error> {
+    async fn send(&self) -> Result<Found, Error> {
         let Self {
-            client,
-            key,
-            options,
-            demand,
-        } = &self;
-        let token = options.token_for(client);
-        let encoded_token = encoded(token.as_ref());
-        // Made again for each try: the usual Get has one, and need not keep what it has sent.
-        let request = || v1::GetRequest {
-            key: key.clone(),
+            client, options, ..
+        } = self;
+        let (token, deadline) = (
+            options.encoded_token_for(client),
+            client.deadline(options.timeout),
+        );
+        let mut quick = QuickGet::send(&client.shared, || self.request(&token), deadline);
+        if let Some(quick) = &mut quick
+            && let Ok(reply) = quick.reply().await
+            && let Some(found) = quick.finish(reply, &client.shared.patience)
+        {
+            return found.inspect(|found| client.see(&found.token));
+        }
+        self.send_patiently(token, deadline, quick).await
+    }
+
+    /// With other nodes and further tries. Apart, so that the usual Get carries its size neither in its
+    /// future nor on its stack.
+    #[inline(never)]
+    fn send_patiently(
+        &self,
+        token: Bytes,
+        deadline: Deadline,
+        quick: Option<QuickGet>,
+    ) -> BoxFuture<'_, Result<Found, Error>> {
+        Box::pin(async move {
+            let (client, begun) = (&self.client, quick.map(QuickGet::into_begun));
+            let response = client
+                .read(deadline, begun, |wire, left| {
+                    wire.get(self.request(&token), left)
+                })
+                .await;
+            let sent = Token::decode(&token).ok().flatten();
+            let found = Found::from_wire(client.session_of(sent, response)?)?;
+            client.see(&found.token);
+            Ok(found)
+        })
+    }
+
+    /// Made again for each try: the usual Get has one, and need not keep what it has sent.
+    #[inline]
+    fn request(&self, token: &Bytes) -> v1::GetRequest {
+        let Self {
+            options, demand, ..
+        } = self;
+        v1::GetRequest {
+            key: self.key.clone(),
             consistency: options.consistency.to_wire(),
-            token: encoded_token.clone(),
+            token: token.clone(),
             max_staleness: options.max_staleness(),
             on_behind: options.on_behind(),
             max_age: demand.max_age.map(duration),
@@ -167,22 +206,7 @@ impl Get {
             if_version_not: demand.if_version_not,
             fetch_on_miss: FetchOnMiss::to_wire(demand.fetch_on_miss),
             ..Default::default()
-        };
-        let deadline = client.deadline(options.timeout);
-        let begun = match client.get_quickly(&request, deadline).await {
-            Ok(found) => {
-                let found = found?;
-                client.see(&found.token);
-                return Ok(found);
-            }
-            Err(begun) => begun,
-        };
-        // Apart, so that the usual Get does not carry its size.
-        let response =
-            Box::pin(client.read(deadline, begun, |wire, left| wire.get(request(), left)));
-        let found = Found::from_wire(client.session_of(token, response.await)?)?;
-        client.see(&found.token);
-        Ok(found)
+        }
     }
 }
 
@@ -316,7 +340,7 @@ impl IntoFuture for Get {
     type Output = Result<Found, Error>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
+        Box::pin(async move { self.send().await })
     }
 }
 
@@ -366,6 +390,14 @@ impl ReadOptions {
             }
         }
         token
+    }
+
+    /// The same as it is sent.
+    fn encoded_token_for(&self, client: &Client) -> Bytes {
+        match (self.consistency, &self.token) {
+            (Consistency::Session, None) => client.encoded_token(),
+            _ => encoded(self.token_for(client).as_ref()),
+        }
     }
 }
 

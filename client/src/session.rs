@@ -1,34 +1,53 @@
 //! What one session has seen, as the token that its reads carry. Knows no network.
 
+use bytes::Bytes;
 use holdfast_proto::{Revision, ShardId, Token};
 use parking_lot::Mutex;
 
 /// One user's view of the cluster: it never goes backwards.
 #[derive(Default)]
-pub(crate) struct Session {
-    token: Mutex<Token>,
+pub(crate) struct Session(Mutex<Seen>);
+
+#[derive(Default)]
+struct Seen {
+    token: Token,
+    /// Kept until the token changes, which it seldom does between two reads.
+    encoded: Option<Bytes>,
 }
 
 impl Session {
     pub(crate) fn token(&self) -> Token {
-        self.token.lock().clone()
+        self.0.lock().token.clone()
+    }
+
+    /// The token as reads carry it: no bytes if it has seen nothing.
+    pub(crate) fn encoded(&self) -> Bytes {
+        let Seen { token, encoded } = &mut *self.0.lock();
+        match token.is_empty() {
+            true => Bytes::new(),
+            false => encoded.get_or_insert_with(|| token.encode()).clone(),
+        }
     }
 
     /// Whether it waits for more of a shard than this revision.
     pub(crate) fn has_seen_beyond(&self, shard: ShardId, revision: Revision) -> bool {
-        self.token.lock().revision(shard) > revision
+        self.0.lock().token.revision(shard) > revision
     }
 
     pub(crate) fn see(&self, token: &Token) {
-        self.token.lock().merge(token);
+        let mut seen = self.0.lock();
+        if !seen.token.covers(token) {
+            seen.token.merge(token);
+            seen.encoded = None;
+        }
     }
 
     /// The token is from before a restore: what it has seen can be seen no more. One that was
     /// renewed meanwhile stays.
     pub(crate) fn forget_epoch(&self, epoch: u64) {
-        let mut token = self.token.lock();
-        if token.epoch() == epoch {
-            *token = Token::default();
+        let mut seen = self.0.lock();
+        if seen.token.epoch() == epoch {
+            *seen = Seen::default();
         }
     }
 }
@@ -54,6 +73,17 @@ mod tests {
             (session.token().epoch(), session.token().revision(0)),
             (2, 1)
         );
+    }
+
+    #[test]
+    fn what_reads_carry_follows_each_change() {
+        let session = Session::default();
+        for seen in [token(1, 0), token(1, 7), token(2, 1)] {
+            session.see(&seen);
+            assert_eq!(session.encoded(), seen.encode());
+        }
+        session.forget_epoch(2);
+        assert!(session.encoded().is_empty());
     }
 
     #[test]

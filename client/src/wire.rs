@@ -56,6 +56,7 @@ impl Wire {
     }
 
     /// Sends a call over a stream that small ones share, if there is one.
+    #[inline]
     pub(crate) fn share(&self, call: Call, left: Duration) -> Sent {
         match &call {
             Call::Set(set) if set.value.len() > SMALL_BYTES => Sent::Alone(Box::new(call)),

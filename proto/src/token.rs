@@ -58,6 +58,15 @@ impl Token {
         }
     }
 
+    /// Whether merging the other token would change nothing.
+    pub fn covers(&self, other: &Token) -> bool {
+        let has_seen = |(shard, revision)| {
+            self.place(shard)
+                .is_ok_and(|known| self.seen[known].1 >= revision)
+        };
+        self.epoch > other.epoch || self.epoch == other.epoch && other.seen().all(has_seen)
+    }
+
     /// Takes in what another token has seen. A later epoch replaces an earlier one: revisions of
     /// different epochs do not compare.
     pub fn merge(&mut self, other: &Token) {

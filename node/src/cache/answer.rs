@@ -22,6 +22,7 @@ pub(super) struct Behind<'a> {
 }
 
 /// A stored value at an instant.
+#[inline]
 pub(super) fn stored(view: &View, now: Millis, behind: Behind<'_>) -> v1::Answer {
     v1::Answer {
         value: view.value(),

@@ -130,6 +130,7 @@ impl Cache {
     }
 
     /// The answer, or what it has to wait for. `by_others` is asked only of a key that has nothing.
+    #[inline]
     pub(super) fn settle_at_once<'p>(
         &self,
         key: &Key,
@@ -243,6 +244,7 @@ impl Cache {
     }
 
     /// Answers with what is stored, and lets the refresher know of the read.
+    #[inline]
     fn serve(&self, key: &Key, view: &View, now: Millis, policy: Option<&Policy>) -> v1::Answer {
         if let Some(policy) = policy {
             // While the next attempt is ahead a hint is for nothing.
@@ -255,6 +257,7 @@ impl Cache {
     }
 
     /// What is stored, as it is: nothing follows from having seen it.
+    #[inline]
     pub(super) fn shown(
         &self,
         key: &Key,

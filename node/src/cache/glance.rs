@@ -92,6 +92,7 @@ impl Cache {
 
 impl Glance<'_> {
     /// `None` if it would wait for anything, or is wrong.
+    #[inline]
     pub(crate) fn get(&mut self, request: &v1::GetRequest) -> Option<v1::Answer> {
         if !is_plain(request) {
             return None;
@@ -131,6 +132,7 @@ impl Glance<'_> {
         })
     }
 
+    #[inline]
     fn answer(&mut self, key: &Bytes, consistency: i32, token: &Bytes) -> Option<v1::Answer> {
         let is_linearizable = consistency == Consistency::Linearizable as i32;
         if consistency == Consistency::Bounded as i32 || is_linearizable != self.after_a_round {

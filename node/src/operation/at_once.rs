@@ -85,6 +85,7 @@ impl AtOnce<'_> {
 
     /// The answer, if there is a small one at once and it is permitted; else the call is to be taken
     /// in as any other, and is told why.
+    #[inline]
     pub(crate) fn answer<T: Answered>(
         &mut self,
         request: &impl Asks,

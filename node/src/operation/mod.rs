@@ -9,6 +9,7 @@
 //! than this node can hold, and that each ends in time and says whether it was applied. Must never
 //! know what is asked, or by which door.
 
+mod answered;
 mod at_once;
 mod load;
 mod log;
@@ -32,14 +33,18 @@ use futures::{
 };
 use holdfast_proto::{
     limits::{DEADLINE_DEFAULT, FETCH_TIMEOUT_MAX, SCAN_MESSAGE_BYTES},
-    reason, v1,
+    reason,
 };
 use holdfast_raft::{Clock, Deadline, task};
-use prost::Message as _;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
 pub(crate) use self::waits::{Waiting, name_client, waiting_for};
+pub use self::{
+    answered::Answered,
+    load::{Limits, Load},
+    log::{Logged, Logging},
+};
 pub(crate) use self::{
     at_once::AtOnce,
     load::{Full, Place},
@@ -49,10 +54,6 @@ use self::{
     load::STALLED,
     log::{RequestLog, Summary},
     waits::Waits,
-};
-pub use self::{
-    load::{Limits, Load},
-    log::{Logged, Logging},
 };
 use crate::{
     access::{Access, Asked, Asks, Credentials, Principal, Subject},
@@ -161,19 +162,6 @@ pub struct Call {
     until_access_changes: Option<CancellationToken>,
     /// `None` for what another node asks, which has a place there.
     place: Option<Arc<Place>>,
-}
-
-/// What the wrapper asks of an answer.
-pub trait Answered {
-    /// As metrics name it; empty where an answer has none.
-    fn state(&self) -> &'static str {
-        ""
-    }
-
-    /// What it takes on its way, where that is bounded by more than the number of answers.
-    fn bytes(&self) -> usize {
-        0
-    }
 }
 
 impl Operations {
@@ -773,73 +761,10 @@ fn refused(method: &Method, message: &str) -> Error {
     }
 }
 
-impl Answered for v1::Answer {
-    fn state(&self) -> &'static str {
-        let name = self.state().as_str_name();
-        name.strip_prefix("STATE_").unwrap_or(name)
-    }
-
-    fn bytes(&self) -> usize {
-        self.encoded_len()
-    }
-}
-
-impl Answered for v1::GetResponse {
-    fn state(&self) -> &'static str {
-        self.answer.as_ref().map_or("", Answered::state)
-    }
-
-    fn bytes(&self) -> usize {
-        self.encoded_len()
-    }
-}
-
-impl Answered for v1::BatchGetResponse {
-    fn bytes(&self) -> usize {
-        self.encoded_len()
-    }
-}
-
-impl Answered for v1::ScanResponse {
-    fn bytes(&self) -> usize {
-        self.encoded_len()
-    }
-}
-
-/// What it carries was counted call by call.
-impl Answered for v1::ExchangeResponse {}
-impl Answered for v1::SetResponse {}
-impl Answered for v1::CompleteLeaseResponse {}
-impl Answered for v1::AbandonLeaseResponse {}
-impl Answered for v1::DiagnoseResponse {
-    fn bytes(&self) -> usize {
-        self.encoded_len()
-    }
-}
-
-impl Answered for v1::WatchResponse {
-    fn bytes(&self) -> usize {
-        self.encoded_len()
-    }
-}
-
-impl Answered for v1::InspectResponse {}
-impl Answered for v1::WatchMembersResponse {}
-impl Answered for v1::PreviewResponse {}
-impl Answered for v1::RefreshResponse {}
-impl Answered for v1::ListResponse {}
-impl Answered for v1::PauseResponse {}
-impl Answered for v1::ResumeResponse {}
-impl Answered for v1::StatusResponse {}
-impl Answered for v1::AddMemberResponse {}
-impl Answered for v1::PromoteResponse {}
-impl Answered for v1::RemoveResponse {}
-impl Answered for v1::TransferLeaderResponse {}
-impl Answered for v1::DrainResponse {}
-impl Answered for v1::SaveSnapshotResponse {}
-
 #[cfg(test)]
 mod tests {
+    use holdfast_proto::v1;
+
     use super::*;
 
     const GET: &str = "/holdfast.v1.CacheService/Get";

@@ -375,6 +375,7 @@ impl<Q> Gathered<Q> {
 }
 
 impl Done {
+    #[inline]
     fn new(id: u64, reply: Result<Reply, Error>, operation: Option<Arc<Operation>>) -> Self {
         let reply = reply.unwrap_or_else(|error| Reply::Error(error.into()));
         let reply = v1::ExchangeReply {

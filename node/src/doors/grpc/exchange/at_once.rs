@@ -35,6 +35,7 @@ impl<'a> AtOnceGets<'a> {
         }
     }
 
+    #[inline]
     pub(super) fn answer(&mut self, request: &v1::GetRequest, asker: &Asker) -> Option<v1::Answer> {
         let (at_once, glance) = self.begin(asker)?;
         at_once.answer(request, || glance.get(request))

@@ -1,9 +1,11 @@
 //! How messages are written to the wire and read from it: as prost does it, but in plain memory. gRPC's own
 //! buffers handle a number byte by byte at ten times the cost, and answers are mostly small numbers.
 
+mod answers;
+
 use std::marker::PhantomData;
 
-use bytes::{Buf as _, BufMut as _};
+use bytes::{Buf as _, BufMut};
 use prost::Message;
 use tonic::{
     Status,
@@ -57,20 +59,26 @@ fn encoded_of(len: usize, head: &[u8], message: &impl Message) -> Vec<u8> {
     out
 }
 
+/// Writes a message of `len` bytes.
+fn put(len: usize, message: &impl Message, out: &mut impl BufMut) {
+    match len {
+        0..=TOGETHER_MAX => out.put_slice(&encoded_of(len, b"", message)),
+        _ => message.encode_raw(out),
+    }
+}
+
 #[derive(Debug, Clone)]
 pub struct Encoder<T>(PhantomData<T>);
 
-impl<T: Message> codec::Encoder for Encoder<T> {
+impl<T: Message + 'static> codec::Encoder for Encoder<T> {
     type Item = T;
     type Error = Status;
 
-    fn encode(&mut self, message: T, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        match message.encoded_len() {
-            len @ 0..=TOGETHER_MAX => out.put_slice(&encoded_of(len, b"", &message)),
-            _ => message
-                .encode(out)
-                .map_err(|error| Status::internal(error.to_string()))?,
-        }
+    fn encode(&mut self, mut message: T, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        answers::put_leading(&mut message, out);
+        let len = message.encoded_len();
+        out.reserve(len);
+        put(len, &message, out);
         Ok(())
     }
 }

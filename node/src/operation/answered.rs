@@ -1,0 +1,82 @@
+//! What is counted and bounded of each kind of answer.
+
+use holdfast_proto::v1;
+use prost::Message as _;
+
+/// What the wrapper asks of an answer.
+pub trait Answered {
+    /// As metrics name it; empty where an answer has none.
+    fn state(&self) -> &'static str {
+        ""
+    }
+
+    /// What it takes on its way, where that is bounded by more than the number of answers.
+    fn bytes(&self) -> usize {
+        0
+    }
+}
+
+impl Answered for v1::Answer {
+    fn state(&self) -> &'static str {
+        let name = self.state().as_str_name();
+        name.strip_prefix("STATE_").unwrap_or(name)
+    }
+
+    fn bytes(&self) -> usize {
+        self.encoded_len()
+    }
+}
+
+impl Answered for v1::GetResponse {
+    fn state(&self) -> &'static str {
+        self.answer.as_ref().map_or("", Answered::state)
+    }
+
+    fn bytes(&self) -> usize {
+        self.encoded_len()
+    }
+}
+
+impl Answered for v1::BatchGetResponse {
+    fn bytes(&self) -> usize {
+        self.encoded_len()
+    }
+}
+
+impl Answered for v1::ScanResponse {
+    fn bytes(&self) -> usize {
+        self.encoded_len()
+    }
+}
+
+/// What it carries was counted call by call.
+impl Answered for v1::ExchangeResponse {}
+impl Answered for v1::SetResponse {}
+impl Answered for v1::CompleteLeaseResponse {}
+impl Answered for v1::AbandonLeaseResponse {}
+impl Answered for v1::DiagnoseResponse {
+    fn bytes(&self) -> usize {
+        self.encoded_len()
+    }
+}
+
+impl Answered for v1::WatchResponse {
+    fn bytes(&self) -> usize {
+        self.encoded_len()
+    }
+}
+
+impl Answered for v1::InspectResponse {}
+impl Answered for v1::WatchMembersResponse {}
+impl Answered for v1::PreviewResponse {}
+impl Answered for v1::RefreshResponse {}
+impl Answered for v1::ListResponse {}
+impl Answered for v1::PauseResponse {}
+impl Answered for v1::ResumeResponse {}
+impl Answered for v1::StatusResponse {}
+impl Answered for v1::AddMemberResponse {}
+impl Answered for v1::PromoteResponse {}
+impl Answered for v1::RemoveResponse {}
+impl Answered for v1::TransferLeaderResponse {}
+impl Answered for v1::DrainResponse {}
+impl Answered for v1::SaveSnapshotResponse {}
