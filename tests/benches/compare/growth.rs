@@ -7,9 +7,9 @@ use holdfast_client::{Consistency, cli::bench::load::Measured};
 use holdfast_tests::cluster::{Place, Setup};
 
 use crate::{
-    VALUE_BYTES, measure, measure_at,
+    ROUNDS, VALUE_BYTES, measure, measure_at,
     report::{Report, What},
-    servers::{Holdfast, PROGRAMS},
+    servers::{Holdfast, Noop, PROGRAMS},
 };
 
 const CALLERS: usize = 64;
@@ -30,28 +30,54 @@ async fn beside_writers(report: &mut Report) -> anyhow::Result<()> {
     const READS: f64 = 10_000.0;
     const WRITES: f64 = 10_000.0;
     let holdfast = Holdfast::start().await?;
-    let (reads, writes) = (holdfast.reads(Consistency::Session), holdfast.writes());
-    let mut rounds = Vec::new();
-    for _ in 0..3 {
-        let alone = measure_at(&reads, CALLERS, READS).await?;
-        let (beside, written) = tokio::try_join!(
-            measure_at(&reads, CALLERS, READS),
-            measure_at(&writes, 256, WRITES)
-        )?;
-        rounds.push((beside.at(0.99), alone.at(0.99), written.per_second()));
+    // Its readers share nothing with the writers but the cores.
+    let noop = Noop::start().await?;
+    let readers = [
+        ("Holdfast", holdfast.reads(Consistency::Session)),
+        ("a server that does nothing", noop.reads()),
+    ];
+    let writes = holdfast.writes();
+    let mut rounds = [Vec::new(), Vec::new()];
+    for _ in 0..ROUNDS {
+        for ((_, reads), rounds) in readers.iter().zip(&mut rounds) {
+            let alone = measure_at(reads, CALLERS, READS).await?;
+            let (beside, written) = tokio::try_join!(
+                measure_at(reads, CALLERS, READS),
+                measure_at(&writes, 256, WRITES)
+            )?;
+            rounds.push((beside.at(0.99), alone.at(0.99), written.per_second()));
+        }
     }
-    rounds.sort_by_key(|&(beside, ..)| beside);
-    let (beside, alone, written) = rounds[rounds.len() / 2];
-    let ratio = beside.as_secs_f64() / alone.as_secs_f64();
+    let medians = rounds.map(|mut rounds| {
+        rounds.sort_by_key(|&(beside, ..)| beside);
+        rounds[ROUNDS / 2]
+    });
+    let [(beside, alone, _), _] = medians;
     report.goal(
         "Readers' p99 beside 10,000 writes a second",
         "≤ 1.5 x",
-        format!("{ratio:.2} x"),
+        format!("{:.2} x", beside.div_duration_f64(alone)),
     );
+    let rows = readers
+        .iter()
+        .zip(medians)
+        .map(|((name, _), (beside, alone, written))| {
+            vec![
+                (*name).to_owned(),
+                ms(alone),
+                ms(beside),
+                format!("{written:.0}"),
+            ]
+        });
     report.lines(
-        "Readers beside writers, 10,000 reads a second",
-        &["p99 alone", "p99 beside writers", "writes a second"],
-        &[vec![ms(alone), ms(beside), format!("{written:.0}")]],
+        "Readers beside Holdfast's writers, 10,000 reads a second",
+        &[
+            "readers of",
+            "p99 alone",
+            "p99 beside writers",
+            "writes a second",
+        ],
+        &rows.collect::<Vec<_>>(),
     );
     holdfast.stop().await
 }

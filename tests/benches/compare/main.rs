@@ -2,15 +2,16 @@
 //! it finds to `tests/BENCHMARKS.md`, with charts beside it.
 //!
 //! ```text
-//! cargo bench … --bench compare                 all of it: 20 minutes
-//! cargo bench … --bench compare -- reads        one part: idle, reads, writes, threads, callers, load or growth; prints only
+//! cargo bench … --bench compare                 all of it: 25 minutes
+//! cargo bench … --bench compare -- reads        one part: idle, reads, writes, threads, profile, callers, load or growth; prints only
 //! ```
 //! All servers and all callers share the machine's cores: read the ratios and the CPU, not the digits.
-//! It takes Debian's `etcd-server` and `redis-server`, and says so where they are not installed.
+//! It takes Debian's `etcd-server`, `redis-server` and `linux-perf`, and says so where they are not installed.
 
 mod callers;
 mod growth;
 mod noop;
+mod profile;
 mod report;
 mod servers;
 mod threads;
@@ -37,7 +38,7 @@ pub(crate) const KEYS: u64 = 10_000;
 pub(crate) const VALUE_BYTES: usize = 256;
 /// Each is measured so often, in turn with the others: a machine that others use too is not always as
 /// fast.
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 5;
 const TIME: Duration = Duration::from_secs(3);
 const CALLERS: usize = 256;
 /// Keys that are asked for at once, where many are.
@@ -72,6 +73,9 @@ fn main() -> anyhow::Result<()> {
         }
         if is_wanted("threads") {
             contest.threads(&mut report).await?;
+        }
+        if is_wanted("profile") {
+            contest.profile(&mut report).await?;
         }
         if is_wanted("callers") {
             contest.callers(&mut report).await?;
@@ -285,7 +289,7 @@ impl Contest {
         }
         let is_something = |what: &&String| found.iter().any(|took| took[*what] >= 0.05);
         let rows = found[0].keys().filter(is_something).map(|what| {
-            let us = |took: &BTreeMap<String, f64>| format!("{:.1} µs", took[what]);
+            let us = |took: &BTreeMap<String, f64>| format!("{:.1} µs", took[what].abs());
             vec![what.clone(), us(&found[0]), us(&found[1])]
         });
         report.lines(
@@ -294,6 +298,20 @@ impl Contest {
             &rows.collect::<Vec<_>>(),
         );
         Ok(())
+    }
+
+    /// The same by code, of all work that has a goal to explain.
+    async fn profile(&self, report: &mut Report) -> anyhow::Result<()> {
+        let holdfast = &self.holdfast;
+        let works = [
+            ("Get", holdfast.reads(Consistency::Session), CALLERS),
+            ("BatchGet", holdfast.batches(), CALLERS / 16),
+            ("Set", holdfast.writes(), CALLERS),
+            ("Set, follower", holdfast.follower_writes()?, CALLERS),
+            ("Set, a call for each", holdfast.unary_writes(), CALLERS),
+            ("an idle second", holdfast.idle(), 0),
+        ];
+        profile::measure_all(&works, report).await
     }
 
     /// How each goes on with more who ask.
@@ -374,9 +392,11 @@ async fn contest<const N: usize>(
     callers: usize,
 ) -> anyhow::Result<[Row; N]> {
     let mut rows = fleets.each_ref().map(|(name, _)| Row::new(name));
-    for _ in 0..ROUNDS {
-        for ((_, fleet), row) in fleets.iter().zip(&mut rows) {
-            row.add(measure(fleet, callers).await?);
+    for round in 0..ROUNDS {
+        // Each round begins with another one, or what a server does every so many writes, as a flush, could
+        // fall to the same one each time.
+        for turn in (round..round + N).map(|turn| turn % N) {
+            rows[turn].add(measure(&fleets[turn].1, callers).await?);
         }
     }
     Ok(rows)
