@@ -4,19 +4,20 @@
 //! again.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, HashMap},
     fs, io,
     net::SocketAddr,
+    path::Path,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use holdfast_node::dev::distance::carry;
-use holdfast_raft::Clock;
+use holdfast_raft::{Clock, task};
 use parking_lot::Mutex;
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::watch,
+    sync::{OnceCell, watch},
     task::JoinSet,
 };
 
@@ -33,13 +34,26 @@ struct Cuts {
     processes: Mutex<Vec<Option<u32>>>,
     /// Nodes that reach each other and nobody else.
     island: watch::Sender<BTreeSet<usize>>,
+    /// Read by one connection at a time, for all.
+    sockets: tokio::sync::Mutex<Sockets>,
+}
+
+/// Of a connection: its own, and the one that it leads to.
+type Ports = (u16, u16);
+
+/// Which node had which connection.
+#[derive(Default)]
+struct Sockets {
+    read_at: Duration,
+    owners: HashMap<Ports, usize>,
 }
 
 /// A connection to a node.
 struct Way {
     to: usize,
-    from_port: u16,
-    from: OnceLock<Option<usize>>,
+    ports: Ports,
+    accepted_at: Duration,
+    from: OnceCell<Option<usize>>,
     one_way: Duration,
     clock: Clock,
     cuts: Arc<Cuts>,
@@ -51,17 +65,20 @@ impl Distance {
         let cuts = Arc::new(Cuts {
             processes: Mutex::new(vec![None; nodes]),
             island: watch::Sender::new(BTreeSet::new()),
+            sockets: Default::default(),
         });
         let (mut addresses, mut targets, mut accepting) = (Vec::new(), Vec::new(), JoinSet::new());
         for node in 0..nodes {
             let listener = TcpListener::bind("127.0.0.1:0").await?;
             let target = Arc::new(OnceLock::new());
-            addresses.push(listener.local_addr()?);
+            let address = listener.local_addr()?;
+            addresses.push(address);
             let (clock, cuts) = (clock.clone(), cuts.clone());
             let way = move |from: SocketAddr| Way {
                 to: node,
-                from_port: from.port(),
-                from: OnceLock::new(),
+                ports: (from.port(), address.port()),
+                accepted_at: clock.monotonic(),
+                from: OnceCell::new(),
                 one_way: round_trip / 2,
                 clock: clock.clone(),
                 cuts: cuts.clone(),
@@ -135,41 +152,45 @@ impl Way {
     /// Waits while its ends are cut off from each other.
     async fn is_open(&self) {
         let mut island = self.cuts.island.subscribe();
-        // Who made the connection is looked for only once somebody is cut off: it takes long where
-        // there are many sockets.
-        let open = |island: &BTreeSet<usize>| {
-            island.is_empty()
-                || self
-                    .from()
-                    .is_none_or(|from| island.contains(&from) == island.contains(&self.to))
-        };
-        let _ = island.wait_for(open).await;
+        // Who made the connection is looked for only once somebody is cut off.
+        if island.borrow().is_empty() {
+            return;
+        }
+        if let Some(from) = self.from.get_or_init(|| self.owner()).await {
+            let open =
+                |island: &BTreeSet<usize>| island.contains(from) == island.contains(&self.to);
+            let _ = island.wait_for(open).await;
+        }
     }
 
     /// The node that made the connection; `None` for who is none.
-    fn from(&self) -> Option<usize> {
-        *self.from.get_or_init(|| {
-            let socket = format!("socket:[{}]", inode_of(self.from_port)?);
-            let has_it = |process: &Option<u32>| {
-                let files = process.and_then(|id| fs::read_dir(format!("/proc/{id}/fd")).ok());
-                let mut files = files.into_iter().flatten().flatten();
-                files.any(|file| {
-                    fs::read_link(file.path()).is_ok_and(|to| to.as_os_str() == &*socket)
-                })
-            };
-            self.cuts.processes.lock().iter().position(has_it)
-        })
+    async fn owner(&self) -> Option<usize> {
+        let mut sockets = self.cuts.sockets.lock().await;
+        // A list that changes while it is read may leave one out: who is not in it is looked for again.
+        if sockets.read_at <= self.accepted_at || !sockets.owners.contains_key(&self.ports) {
+            let (read_at, processes) = (self.clock.monotonic(), self.cuts.processes.lock().clone());
+            // It takes long where there are many sockets, and a test times its reads on these threads.
+            let owners = task::blocking(move || owners(&processes)).await.ok()?;
+            *sockets = Sockets { read_at, owners };
+        }
+        sockets.owners.get(&self.ports).copied()
     }
 }
 
-/// Of the socket with this local port that is connected.
-fn inode_of(port: u16) -> Option<String> {
-    const ESTABLISHED: &str = "01";
-    let sockets = fs::read_to_string("/proc/net/tcp").ok()?;
-    let local = format!(":{port:04X}");
-    sockets.lines().find_map(|line| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let is_it = fields.get(1)?.ends_with(&local) && *fields.get(3)? == ESTABLISHED;
-        is_it.then(|| fields.get(9).map(|inode| (*inode).to_owned()))?
-    })
+/// Which of these processes has which connection.
+fn owners(processes: &[Option<u32>]) -> HashMap<Ports, usize> {
+    let mut by_file = HashMap::new();
+    for (node, process) in processes.iter().enumerate() {
+        let files = process.and_then(|id| fs::read_dir(format!("/proc/{id}/fd")).ok());
+        let files = files.into_iter().flatten().flatten();
+        by_file.extend(files.filter_map(|file| Some((fs::read_link(file.path()).ok()?, node))));
+    }
+    let port = |address: &str| u16::from_str_radix(address.split_once(':')?.1, 16).ok();
+    let owner = |line: &str| {
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let node = by_file.get(Path::new(&format!("socket:[{}]", fields.get(9)?)))?;
+        Some(((port(fields[1])?, port(fields[2])?), *node))
+    };
+    let sockets = fs::read_to_string("/proc/net/tcp").unwrap_or_default();
+    sockets.lines().filter_map(owner).collect()
 }
