@@ -37,7 +37,7 @@ async fn saved(node: &Node) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_has_what_was_acknowledged_and_leaves_nothing_behind() {
-    let (nodes, _) = formed_of(nodes(1, 1, 2).await).await;
+    let (nodes, _) = formed_of(nodes(1, 1, 2)).await;
     let node = &nodes[0];
     write(&node.replica(), "k").await;
     let file = saved(node).await;
@@ -101,7 +101,7 @@ mod durable {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_recovered_node_has_what_its_log_has_and_a_look_changes_nothing() {
-        let (mut nodes, _) = formed_of(nodes(1, 1, 1).await).await;
+        let (mut nodes, _) = formed_of(nodes(1, 1, 1)).await;
         let node = &mut nodes[0];
         write(&node.replica(), "k").await;
         let before = node.replicas().status().await;
@@ -134,13 +134,13 @@ mod durable {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_restored_node_serves_and_one_snapshot_is_two_clusters() {
-        let (nodes, _) = formed_of(nodes(1, 1, 2).await).await;
+        let (nodes, _) = formed_of(nodes(1, 1, 2)).await;
         write(&nodes[0].replica(), "k").await;
         let file = nodes[0].dir.path().join("saved");
         std::fs::write(&file, saved(&nodes[0]).await).expect("written");
         let mut clusters = std::collections::BTreeSet::new();
         for _ in 0..2 {
-            let mut restored = super::super::group::nodes(1, 1, 2).await;
+            let mut restored = super::super::group::nodes(1, 1, 2);
             let node = &mut restored[0];
             let dir = node.dir.path().join("data");
             let name = &node.options.name;

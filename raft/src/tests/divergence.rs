@@ -103,7 +103,7 @@ async fn a_leader_whose_state_is_not_the_majoritys_hands_over_and_gets_anothers(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_majority_nobody_stops_and_the_leader_says_so() {
-    let mut nodes = nodes(3, 3, 1).await;
+    let mut nodes = nodes(3, 3, 1);
     for node in &mut nodes {
         // Who falls behind on a busy machine gets the log, not a snapshot: that would heal it.
         node.options.log_kept.entries = u64::MAX;

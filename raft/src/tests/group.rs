@@ -1,6 +1,6 @@
 //! Groups of nodes in one process, on real listeners: form, write, read, fail over, restart, join.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -10,6 +10,7 @@ use holdfast_proto::{
     v1::{Origin, RequestId},
 };
 use openraft::type_config::async_runtime::watch::WatchReceiver as _;
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -100,6 +101,18 @@ impl Node {
     }
 }
 
+/// Not given out before, and below the ports that the system hands out: no other test, and no connection,
+/// takes it while its node is stopped.
+pub(super) fn free_address() -> SocketAddr {
+    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    loop {
+        let address = SocketAddr::from(([127, 0, 0, 1], rand::random_range(10_000..32_000)));
+        if GIVEN.lock().insert(address.port()) && std::net::TcpListener::bind(address).is_ok() {
+            return address;
+        }
+    }
+}
+
 async fn bind(address: SocketAddr) -> TcpListener {
     for _ in 0..200 {
         if let Ok(listener) = TcpListener::bind(address).await {
@@ -113,15 +126,8 @@ async fn bind(address: SocketAddr) -> TcpListener {
 }
 
 /// `n` nodes that know of each other; `expect` of them form.
-pub(super) async fn nodes(n: usize, expect: u32, shards: u32) -> Vec<Node> {
-    let mut listeners = Vec::new();
-    for _ in 0..n {
-        listeners.push(TcpListener::bind("127.0.0.1:0").await.expect("a port"));
-    }
-    let addresses: Vec<SocketAddr> = listeners
-        .iter()
-        .map(|listener| listener.local_addr().expect("bound"))
-        .collect();
+pub(super) fn nodes(n: usize, expect: u32, shards: u32) -> Vec<Node> {
+    let addresses: Vec<SocketAddr> = (0..n).map(|_| free_address()).collect();
     let discover: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     let node = |(number, &address): (usize, &SocketAddr)| {
         let dir = tempfile::tempdir().expect("a directory");
@@ -234,7 +240,7 @@ pub(super) async fn leader_of(nodes: &[Node]) -> usize {
 
 /// `n` voters of one shard and which of them leads.
 pub(super) async fn formed(n: u32) -> (Vec<Node>, usize) {
-    formed_of(nodes(n as usize, n, 1).await).await
+    formed_of(nodes(n as usize, n, 1)).await
 }
 
 pub(super) async fn formed_of(mut nodes: Vec<Node>) -> (Vec<Node>, usize) {
@@ -342,7 +348,7 @@ async fn three_nodes_form_replicate_fail_over_and_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lone_node_is_a_cluster_of_three_shards() {
-    let mut nodes = nodes(1, 1, 3).await;
+    let mut nodes = nodes(1, 1, 3);
     nodes[0].options.discover.clear();
     nodes[0].start().await;
     nodes[0].member().await;
@@ -366,7 +372,7 @@ async fn a_lone_node_is_a_cluster_of_three_shards() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_empty_nodes_that_expect_three_form_no_cluster_and_a_fourth_joins_one_that_is_there() {
-    let mut nodes = nodes(4, 3, 1).await;
+    let mut nodes = nodes(4, 3, 1);
     for node in &mut nodes[..3] {
         node.start().await;
     }

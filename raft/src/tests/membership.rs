@@ -1,7 +1,7 @@
 //! Who takes part: what a removed member, a copy, a moved one, one with a log that went back in
 //! time and a stranger may and may not do. On stores that last over a restart, whatever the engine.
 
-use std::{net::SocketAddr, time::Duration};
+use std::time::Duration;
 
 use holdfast_proto::{
     peer::{
@@ -10,10 +10,11 @@ use holdfast_proto::{
     },
     v1,
 };
-use tokio::net::TcpListener;
 use tonic::Code;
 
-use super::group::{Node, PATIENCE, leader_of, nodes, patience, set, value, write_on};
+use super::group::{
+    Node, PATIENCE, free_address, leader_of, nodes, patience, set, value, write_on,
+};
 use crate::{Membership, Seen, peer::Acknowledged, store::Stores};
 
 async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
@@ -27,7 +28,7 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
 }
 
 async fn formed(count: usize) -> Vec<Node> {
-    let mut nodes = nodes(count, u32::try_from(count).unwrap(), 1).await;
+    let mut nodes = nodes(count, u32::try_from(count).unwrap(), 1);
     for node in &mut nodes {
         node.stores = Stores::lasting();
         node.start().await;
@@ -39,13 +40,8 @@ async fn formed(count: usize) -> Vec<Node> {
     nodes
 }
 
-async fn free_address() -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    listener.local_addr().unwrap()
-}
-
-async fn moves(node: &mut Node) {
-    node.address = free_address().await;
+fn moves(node: &mut Node) {
+    node.address = free_address();
     node.options.peer_address = node.address.to_string();
 }
 
@@ -141,7 +137,7 @@ async fn the_copy_of_a_live_member_is_told_so_and_the_member_goes_on() {
     let mut nodes = formed(3).await;
     let leader = leader_of(&nodes).await;
     let original = others(3, leader)[0];
-    let mut copy = super::group::nodes(1, 3, 1).await.remove(0);
+    let mut copy = super::group::nodes(1, 3, 1).remove(0);
     copy.stores = Stores::lasting();
     copy.options.name = nodes[original].options.name.clone();
     copy.options.discover = nodes[leader].options.discover.clone();
@@ -175,7 +171,7 @@ async fn a_member_that_moved_is_found_where_it_is_now() {
     };
     nodes[mover].stop().await;
     write_on(&nodes[leader].replica(), set("k", "while away")).await;
-    moves(&mut nodes[mover]).await;
+    moves(&mut nodes[mover]);
     nodes[mover].options.client_address = "elsewhere:7400".into();
     nodes[mover].start().await;
 
@@ -208,7 +204,7 @@ async fn when_all_have_moved_they_find_each_other_through_discover() {
     write_on(&nodes[0].replica(), set("k", "v")).await;
     stop_all(&mut nodes).await;
     for node in &mut nodes {
-        moves(node).await;
+        moves(node);
     }
     let discover: Vec<String> = nodes.iter().map(|node| node.address.to_string()).collect();
     for node in &mut nodes {
@@ -239,7 +235,7 @@ async fn adding_a_known_member_says_where_it_is_now() {
     let mut nodes = formed(2).await;
     stop_all(&mut nodes).await;
     for node in &mut nodes {
-        moves(node).await;
+        moves(node);
         node.options.discover.clear();
         node.start().await;
     }
@@ -373,7 +369,7 @@ async fn a_voter_whose_log_lost_what_it_acknowledged_elects_nobody_and_says_so()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_of_which_nothing_survives_comes_back_by_itself_while_a_quorum_stays() {
-    let mut nodes = nodes(3, 3, 1).await;
+    let mut nodes = nodes(3, 3, 1);
     for node in &mut nodes {
         node.stores = Stores::memory();
         node.start().await;

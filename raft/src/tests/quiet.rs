@@ -17,7 +17,7 @@ async fn nobody_is_voted_for_within_two_leases_of_a_start() {
         // Has forgotten its vote, and itself.
         return;
     }
-    let mut nodes = nodes(1, 1, 1).await;
+    let mut nodes = nodes(1, 1, 1);
     nodes[0].options.discover.clear();
     nodes[0].start().await;
     nodes[0].member().await;

@@ -184,7 +184,7 @@ fn introduction() -> String {
          read the ratios and what a call costs the servers, not the digits.\n\nValues have {VALUE_BYTES} bytes. Each server is measured \
          {ROUNDS} times for {} s, in turn with the others; the table has the medians. Server CPU is user and system time of all \
          processes of that server. Holdfast and etcd are three nodes; Redis is one with two replicas, and all sync each write to disk.\n\nWhat the hottest paths of a replica take by \
-         themselves: [instructions](benchmarks/instructions.md). Why some goals are missed: [limits](benchmarks/limits.md).\n",
+         themselves: [instructions](benchmarks/instructions.md).\n",
         TIME.as_secs()
     )
 }

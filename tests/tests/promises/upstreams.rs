@@ -277,13 +277,21 @@ async fn a_first_value_too_large_to_store_gets_a_line_in_the_log_and_not_for_eac
     let extra = users(&origin, "", ", max_value_bytes: 8B");
     let cluster = setup.extra(extra).start().await?;
     let client = cluster.client(0);
-    // Each read is one, unless it comes as the call before it ends and shares its answer.
-    let mut reads = 0;
-    while origin.calls() < 7 {
-        reads += 1;
-        ensure!(reads <= 10, "{} calls for 10 reads", origin.calls());
+    for reads in 1..=7 {
         let answer = client.get("user/7").await?.answer;
         ensure!(answer.is_hit() && !answer.stored, "{answer:?}");
+        ensure!(
+            origin.calls() >= reads,
+            "{} calls for {reads} reads",
+            origin.calls()
+        );
+        // Until then, the next read would share its answer.
+        cluster
+            .until("the flight has ended", async || {
+                let inspected = client.inspect("user/7").await;
+                inspected.is_ok_and(|inspected| !inspected.answer.refreshing)
+            })
+            .await?;
     }
     let log = cluster.log_of(0);
     let told = |line: &&str| line.contains("too large to be stored") && line.contains("user/7");
