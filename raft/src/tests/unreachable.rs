@@ -61,7 +61,7 @@ async fn a_bounded_read_does_not_wait_for_a_leader_that_has_been_silent_for_as_l
     }
     nodes[(leader + 2) % 3].stop().await;
     nodes[leader].stop().await;
-    // The silence.
+    // The length of the silence is what is tested: a longer one changes nothing.
     tokio::time::sleep(WAIT * 10).await;
 
     let (seen, deadline) = (Seen::Within(WAIT), patience());

@@ -44,6 +44,7 @@ pub struct Measured {
     pub failed: u64,
     /// Of one that failed.
     pub error: Option<String>,
+    /// Until the last call was answered: longer than the load's duration where callers fell behind.
     pub elapsed: Duration,
     /// What the processes took.
     pub cpu: Option<Duration>,
