@@ -89,6 +89,8 @@ struct Calls {
     waiting: Vec<Option<oneshot::Sender<Outcome>>>,
     free_ids: Vec<u64>,
     sender: Option<Waker>,
+    /// Callers that were answered since the last message was sent: many of them are about to call again.
+    woken: usize,
     is_greeted: bool,
     /// Nothing more is sent on it than is queued.
     is_closing: bool,
@@ -348,6 +350,7 @@ impl Calls {
     fn finish(&mut self, id: u64) -> Option<oneshot::Sender<Outcome>> {
         let waiting = self.waiting.get_mut(id as usize)?.take()?;
         self.free_ids.push(id);
+        self.woken += 1;
         Some(waiting)
     }
 
@@ -366,6 +369,13 @@ impl futures::Stream for Sending {
                 return Poll::Ready(None);
             }
             calls.sender = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        // The runtime runs this task right after the first caller that wakes it, ahead of all the others
+        // that are ready to run. It goes behind them once, as grpc-go's writer does; nothing is waited for.
+        if std::mem::take(&mut calls.woken) > calls.queue.len() {
+            drop(calls);
+            context.waker().wake_by_ref();
             return Poll::Pending;
         }
         let calls = match calls.queue.len() {
@@ -450,10 +460,48 @@ fn ended() -> Status {
 
 #[cfg(test)]
 mod tests {
+    use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
     use tonic::transport::Endpoint;
 
     use super::*;
     use crate::security::Credentials;
+
+    #[tokio::test]
+    async fn callers_that_were_answered_together_get_one_turn_to_call_together() {
+        let stream = Arc::new(Stream::default());
+        let mut sending = Sending(stream.clone()).map(|message| message.calls.len());
+        let call = || drop(stream.send(Call::Get(Default::default()), String::new(), REST));
+        let answer = |ids: std::ops::Range<u64>| {
+            let reply = |id| v1::ExchangeReply {
+                id,
+                ..Default::default()
+            };
+            stream.replied(v1::ExchangeResponse {
+                replies: ids.map(reply).collect(),
+                ..Default::default()
+            })
+        };
+        for _ in 0..2 {
+            answer(0..1);
+            call();
+            assert_eq!(sending.next().now_or_never(), Some(Some(1)), "alone");
+        }
+        (1..8).for_each(|_| call());
+        assert_eq!(sending.next().await, Some(7));
+
+        answer(0..8);
+        call();
+        assert_eq!(sending.next().now_or_never(), None);
+        call();
+        assert_eq!(sending.next().now_or_never(), Some(Some(2)));
+
+        // Nobody else calls: it wakes itself, or it would not be polled again in there.
+        assert_eq!(answer(0..8), 2);
+        call();
+        let mut polled_if_woken = FuturesUnordered::from_iter([sending.next()]);
+        let sent = (0..2).find_map(|_| polled_if_woken.next().now_or_never());
+        assert_eq!(sent, Some(Some(Some(1))));
+    }
 
     #[tokio::test]
     async fn who_has_enough_to_do_with_one_stream_begins_another() {
