@@ -154,6 +154,9 @@ impl Cache {
         policy: &Policy,
         leave: SoftWait,
     ) -> Result<Waited, Error> {
+        if !leave.begin(policy.soft_timeout) {
+            return Ok(Waited::Stored(old));
+        }
         let waits = self.waits_for("soft_timeout");
         let patience = asked.deadline.at_most(policy.soft_timeout);
         let outcome = self

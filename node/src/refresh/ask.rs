@@ -33,6 +33,7 @@ use tracing::Instrument;
 
 use super::{
     Refresher,
+    board::{Board, Notice},
     marks::own_key,
     outcome::{FetchOutcome, Need},
     waiter::{Reporter, Waiter},
@@ -62,13 +63,15 @@ pub(super) struct Link {
     /// The leader takes questions: who is told nothing in time waits for a fetch, not for it.
     is_open: AtomicBool,
     asked: Mutex<Asked>,
+    /// The upstream's.
+    under_way: Arc<Board<Duration>>,
     wake: Notify,
 }
 
 #[derive(Default)]
 struct Asked {
     by_key: HashMap<Want, Arc<Question>>,
-    by_id: BTreeMap<u64, Want>,
+    by_id: BTreeMap<u64, (Want, Notice<Duration>)>,
     last_id: u64,
     unsent: Vec<FetchQuestion>,
     withdrawn: Vec<u64>,
@@ -143,27 +146,6 @@ impl Refresher {
         outcome
     }
 
-    /// Since when this node waits for the leader's answer.
-    pub(super) fn asked_since(
-        &self,
-        shard: ShardId,
-        upstream: &str,
-        key: &Key,
-    ) -> Option<Duration> {
-        let links = self.links.lock();
-        if links.is_empty() {
-            return None;
-        }
-        let link = links.get(&(shard, upstream.to_owned()))?.clone();
-        drop(links);
-        let asked = link.asked.lock();
-        let since = |need| asked.by_key.get(&(key.clone(), need));
-        since(Need::IfDue)
-            .or_else(|| since(Need::Anew))
-            .or_else(|| since(Need::Newest))
-            .map(|question| question.since)
-    }
-
     fn link(self: &Arc<Self>, upstream: &str, replica: &Arc<Replica>, leader: Leader) -> Arc<Link> {
         let place = (replica.shard(), upstream.to_owned());
         let mut links = self.links.lock();
@@ -174,6 +156,7 @@ impl Refresher {
             leader,
             is_open: AtomicBool::new(false),
             asked: Mutex::default(),
+            under_way: self.queue(upstream).under_way.clone(),
             wake: Notify::new(),
         });
         links.insert(place.clone(), link.clone());
@@ -272,7 +255,7 @@ impl Link {
             Some(question) => question.clone(),
             None if asked.by_key.len() >= QUESTIONS_MAX => return Err(FetchOutcome::Overloaded),
             None => {
-                let question = asked.add(want, asked_at, now);
+                let question = asked.add(want, asked_at, now, self.under_way.post(key, now));
                 self.wake.notify_one();
                 question
             }
@@ -304,7 +287,7 @@ impl Link {
 
     fn answered(&self, answer: FetchResponse) {
         let mut asked = self.asked.lock();
-        let Some(want) = asked.by_id.get(&answer.id) else {
+        let Some((want, _)) = asked.by_id.get(&answer.id) else {
             return;
         };
         let Some(question) = asked.by_key.get(want).cloned() else {
@@ -369,7 +352,13 @@ impl Link {
 
 impl Asked {
     /// In the caller's trace.
-    fn add(&mut self, want: Want, asked_at: Revision, since: Duration) -> Arc<Question> {
+    fn add(
+        &mut self,
+        want: Want,
+        asked_at: Revision,
+        since: Duration,
+        notice: Notice<Duration>,
+    ) -> Arc<Question> {
         self.last_id += 1;
         let question = Arc::new(Question {
             id: self.last_id,
@@ -385,13 +374,13 @@ impl Asked {
             anew: want.1 != Need::IfDue,
             newest: want.1 == Need::Newest,
         });
-        self.by_id.insert(question.id, want.clone());
+        self.by_id.insert(question.id, (want.clone(), notice));
         self.by_key.insert(want, question.clone());
         question
     }
 
     fn remove(&mut self, id: u64) -> bool {
-        let Some(want) = self.by_id.remove(&id) else {
+        let Some((want, _)) = self.by_id.remove(&id) else {
             return false;
         };
         self.by_key.remove(&want).is_some()

@@ -12,7 +12,10 @@
 //! Promises that what is one key's trouble never counts, and that no more than the probes ask an
 //! upstream that fails. Must never know a clock, or who is told.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
+};
 
 use holdfast_proto::{peer::UpstreamRecord, timeline::Millis, v1::FailureClass};
 
@@ -52,9 +55,12 @@ pub(crate) struct Breaker {
     /// It has just opened, which the cluster may not know yet.
     opened_at: Option<Millis>,
     tally: Tally,
-    probes: u32,
     probes_answered: u32,
 }
+
+/// Calls under way to an upstream that failed. Apart from the breaker, since readers ask without its lock.
+#[derive(Debug, Default)]
+pub(crate) struct Probes(AtomicU32);
 
 impl Standing {
     /// The breaker alone, paused or not.
@@ -67,23 +73,26 @@ impl Standing {
     }
 }
 
+impl Probes {
+    /// One begins, if there may be another.
+    pub(crate) fn try_begin(&self, settings: &BreakerSettings) -> bool {
+        let another = |running| (running < settings.probes).then(|| running + 1);
+        self.0
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, another)
+            .is_ok()
+    }
+
+    pub(crate) fn may_begin(&self, settings: &BreakerSettings) -> bool {
+        self.0.load(Ordering::Acquire) < settings.probes
+    }
+
+    /// One has ended, however.
+    pub(crate) fn ended(&self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
 impl Breaker {
-    /// A probe begins, if there may be another.
-    pub(crate) fn try_probe(&mut self, settings: &BreakerSettings) -> bool {
-        let may = self.probes < settings.probes;
-        self.probes += u32::from(may);
-        may
-    }
-
-    pub(crate) fn may_probe(&self, settings: &BreakerSettings) -> bool {
-        self.probes < settings.probes
-    }
-
-    /// A probe has ended, however.
-    pub(crate) fn probe_ended(&mut self) {
-        self.probes -= 1;
-    }
-
     pub(crate) fn verdicts(&self) -> u64 {
         self.verdicts
     }
@@ -187,10 +196,10 @@ mod tests {
 
     #[test]
     fn three_probes_close_it_and_one_that_fails_opens_it_again() {
-        let mut breaker = Breaker::default();
+        let (mut breaker, probes) = (Breaker::default(), Probes::default());
         let probe = |breaker: &mut Breaker, failed| {
-            assert!(breaker.try_probe(&SETTINGS));
-            breaker.probe_ended();
+            assert!(probes.try_begin(&SETTINGS));
+            probes.ended();
             let begun = (Standing::HalfOpen, breaker.verdicts());
             breaker.called(begun, failed, &SETTINGS, 1_000)
         };
@@ -204,8 +213,8 @@ mod tests {
         assert_eq!(probe(&mut breaker, false), None);
         assert_eq!(probe(&mut breaker, false), None);
         assert_eq!(probe(&mut breaker, false), Some(Verdict::Closes));
-        (0..3).for_each(|_| assert!(breaker.try_probe(&SETTINGS)));
-        assert!(!breaker.may_probe(&SETTINGS) && !breaker.try_probe(&SETTINGS));
+        (0..3).for_each(|_| assert!(probes.try_begin(&SETTINGS)));
+        assert!(!probes.may_begin(&SETTINGS) && !probes.try_begin(&SETTINGS));
     }
 
     #[test]

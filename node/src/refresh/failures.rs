@@ -9,7 +9,10 @@
 //! what may be tried again soonest is forgotten first. Classes and statuses only, never text. Must
 //! never know an upstream or a clock.
 
-use std::collections::{BTreeSet, HashMap};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use holdfast_proto::{
     Key, Revision,
@@ -20,7 +23,10 @@ use holdfast_proto::{
 use holdfast_raft::View;
 use parking_lot::Mutex;
 
-use super::marks::own_key;
+use super::{
+    board::{Board, Notice},
+    marks::own_key,
+};
 use crate::{policy::Policy, upstream::FetchFailed};
 
 /// Keys whose failures are remembered.
@@ -54,16 +60,19 @@ pub(crate) struct Noted {
 pub(crate) struct Failures {
     keys_max: usize,
     known: Mutex<Known>,
+    /// The same, for readers.
+    board: Arc<Board<Held>>,
 }
 
 #[derive(Default)]
 struct Known {
-    failures: HashMap<Key, Held>,
+    failures: HashMap<Key, (Held, Notice<Held>)>,
     by_next_attempt: BTreeSet<(Millis, Key)>,
     /// Of these, those with a value, as long as nobody was told that they may be tried again.
     untold: BTreeSet<(Millis, Key)>,
 }
 
+#[derive(Clone, Copy)]
 struct Held {
     failure: Failure,
     of: Option<Fetched>,
@@ -93,6 +102,7 @@ impl Default for Failures {
         Self {
             keys_max: KEYS_MAX,
             known: Mutex::default(),
+            board: Arc::default(),
         }
     }
 }
@@ -104,10 +114,8 @@ impl Failures {
     pub(crate) fn last(&self, key: &Key, view: Option<&View>) -> Option<Failure> {
         let of = view.map(Fetched::from);
         let known = self
-            .known
-            .lock()
-            .failures
-            .get(key)
+            .board
+            .read(key)
             .filter(|held| held.of == of)
             .map(|held| held.failure);
         let logged = view.and_then(View::failure).map(Failure::from);
@@ -138,7 +146,7 @@ impl Failures {
             expires_at: None,
         };
         if let Some(key) = own_key(key) {
-            self.known.lock().insert(&key, held, self.keys_max);
+            self.hold(&key, held);
         }
     }
 
@@ -185,14 +193,13 @@ impl Failures {
             at_ms: now,
             next_attempt_ms,
         };
-        self.known.lock().insert(
+        self.hold(
             key,
             Held {
                 failure,
                 of: view.map(Fetched::from),
                 expires_at: view.map(|view| view.timeline().expires_at()),
             },
-            self.keys_max,
         );
         let is_news =
             count.is_power_of_two() || before.is_none_or(|before| before.class != failed.class);
@@ -219,13 +226,27 @@ impl Failures {
     /// none.
     pub(crate) fn first_end(&self) -> Option<Millis> {
         let known = self.known.lock();
-        let ends = known.failures.values().filter_map(|held| held.expires_at);
+        let ends = known
+            .failures
+            .values()
+            .filter_map(|(held, _)| held.expires_at);
         ends.min()
     }
 
     /// A fetch succeeded.
     pub(crate) fn forget(&self, key: &Key) {
         self.known.lock().remove(key);
+    }
+
+    #[cfg(test)]
+    pub(super) fn locked(&self) -> impl Sized {
+        self.known.lock()
+    }
+
+    fn hold(&self, key: &Key, held: Held) {
+        let mut known = self.known.lock();
+        // Posted before the old notice goes, so that readers find one of the two.
+        known.insert(key, held, self.board.post(key, held), self.keys_max);
     }
 }
 
@@ -255,11 +276,11 @@ impl From<FailureRecord> for Failure {
 }
 
 impl Known {
-    fn insert(&mut self, key: &Key, held: Held, keys_max: usize) {
+    fn insert(&mut self, key: &Key, held: Held, notice: Notice<Held>, keys_max: usize) {
         self.remove(key);
         if self.failures.len() >= keys_max
             && let Some((_, soonest)) = self.by_next_attempt.pop_first()
-            && let Some(forgotten) = self.failures.remove(&soonest)
+            && let Some((forgotten, _)) = self.failures.remove(&soonest)
         {
             let attempt = (forgotten.failure.next_attempt_ms, soonest);
             self.untold.remove(&attempt);
@@ -269,11 +290,11 @@ impl Known {
             self.untold.insert(attempt.clone());
         }
         self.by_next_attempt.insert(attempt);
-        self.failures.insert(key.clone(), held);
+        self.failures.insert(key.clone(), (held, notice));
     }
 
     fn remove(&mut self, key: &Key) {
-        if let Some(held) = self.failures.remove(key) {
+        if let Some((held, _)) = self.failures.remove(key) {
             let attempt = (held.failure.next_attempt_ms, key.clone());
             self.by_next_attempt.remove(&attempt);
             self.untold.remove(&attempt);

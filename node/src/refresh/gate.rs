@@ -5,14 +5,15 @@
 //! is paused is left alone, and that failures are written to the log at a bounded rate, however many
 //! keys fail at once. Must never know a clock.
 
-use std::{collections::HashSet, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
+use arc_swap::ArcSwapOption;
 use holdfast_proto::{Key, ShardId, peer::UpstreamRecord, timeline::Millis, v1::FailureClass};
 use holdfast_raft::View;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    breaker::{Breaker, Standing, Verdict, is_trouble},
+    breaker::{Breaker, Probes, Standing, Verdict, is_trouble},
     failures::{Failure, Failures, Noted},
     outcome::FetchOutcome,
     tally::Calls,
@@ -37,11 +38,12 @@ pub(crate) struct Gate {
     /// And in this node's own log.
     told: Mutex<Logged>,
     breaker: Mutex<Breaker>,
+    probes: Probes,
     calls: Mutex<Calls>,
     /// Shards whose leader took back what is known of a breaker that there is no more.
     forgotten: Mutex<HashSet<ShardId>>,
     /// `None` if it has no breaker.
-    settings: Mutex<Option<BreakerSettings>>,
+    settings: ArcSwapOption<BreakerSettings>,
 }
 
 /// Leave to call the upstream once.
@@ -55,7 +57,7 @@ pub(crate) struct Leave<'g> {
 impl Drop for Leave<'_> {
     fn drop(&mut self) {
         if self.standing == Standing::HalfOpen {
-            self.gate.breaker.lock().probe_ended();
+            self.gate.probes.ended();
         }
     }
 }
@@ -68,7 +70,7 @@ impl Leave<'_> {
             return None;
         }
         self.gate.calls.lock().add(failed, now);
-        let settings = (*self.gate.settings.lock())?;
+        let settings = self.gate.breaker()?;
         let failed = failed.is_some_and(is_trouble);
         let mut breaker = self.gate.breaker.lock();
         breaker.called((self.standing, self.verdicts), failed, &settings, now)
@@ -85,12 +87,12 @@ struct Logged {
 impl Gate {
     /// From now on.
     pub(crate) fn set_breaker(&self, settings: Option<BreakerSettings>) {
-        *self.settings.lock() = settings;
+        self.settings.store(settings.map(Arc::new));
         self.forgotten.lock().clear();
     }
 
     pub(crate) fn breaker(&self) -> Option<BreakerSettings> {
-        *self.settings.lock()
+        self.settings.load().as_deref().copied()
     }
 
     /// The failure because of which the key is left alone at `now`: its own, or its upstream's of
@@ -166,7 +168,7 @@ impl Gate {
     pub(crate) fn has_probe(&self, record: Option<&UpstreamRecord>, now: Millis) -> bool {
         let settings = self.breaker();
         match (standing(record, settings.is_some(), now), settings) {
-            (Standing::HalfOpen, Some(settings)) => self.breaker.lock().may_probe(&settings),
+            (Standing::HalfOpen, Some(settings)) => self.probes.may_begin(&settings),
             _ => true,
         }
     }
@@ -185,7 +187,7 @@ impl Gate {
         match (standing(record, settings.is_some(), now), settings) {
             (Standing::Open { until }, _) => Err(refused(record, now, until)),
             (Standing::Paused, _) => Err(refused(record, now, now + LOOK_AGAIN_MS)),
-            (Standing::HalfOpen, Some(settings)) if !self.breaker.lock().try_probe(&settings) => {
+            (Standing::HalfOpen, Some(settings)) if !self.probes.try_begin(&settings) => {
                 Err(refused(record, now, now + LOOK_AGAIN_MS))
             }
             (standing, _) => Ok(Leave {
@@ -258,6 +260,11 @@ impl Gate {
     /// When the first of the values that cannot be refreshed is served no more.
     pub(crate) fn first_end(&self) -> Option<Millis> {
         self.failures.first_end()
+    }
+
+    #[cfg(test)]
+    pub(super) fn locked(&self) -> impl Sized {
+        (self.breaker.lock(), self.failures.locked())
     }
 
     pub(crate) fn succeeded(&self, key: &Key) {

@@ -14,6 +14,7 @@
 mod answer;
 mod ask;
 mod backlog;
+mod board;
 mod breaker;
 mod changes;
 mod cursor;
@@ -392,7 +393,7 @@ impl Refresher {
     /// than a reader waits, or the upstream kept others waiting for nothing.
     pub(crate) fn soft_wait(&self, key: &Key, view: &View, policy: &Policy) -> Option<SoftWait> {
         let replica = self.replicas.of_key(key)?;
-        if policy.soft_timeout.is_zero() || replica.leader().is_none() {
+        if policy.soft_timeout.is_zero() {
             return None;
         }
         let now = self.clock.monotonic();
@@ -402,17 +403,15 @@ impl Refresher {
         {
             return None;
         }
-        self.queue(&policy.upstream).soft_wait(policy.soft_timeout)
+        let leave = self.queue(&policy.upstream).soft_wait()?;
+        // Last, since it takes Raft's lock: a reader who gets here waits anyway, or nobody writes.
+        replica.leader().map(|_| leave)
     }
 
     /// Here, or at the leader as far as this node asked for it.
     fn in_flight_since(&self, key: &Key, policy: &Policy) -> Option<Duration> {
         let queues = self.queues.load();
-        let here = queues.get(&*policy.upstream)?.in_flight_since(key);
-        here.or_else(|| {
-            let shard = self.replicas.of_key(key)?.shard();
-            self.asked_since(shard, &policy.upstream, key)
-        })
+        queues.get(&*policy.upstream)?.under_way.read(key)
     }
 
     fn queue(&self, upstream: &str) -> Arc<Queue> {

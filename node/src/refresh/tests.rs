@@ -864,3 +864,55 @@ async fn the_leaders_policies_judge_and_no_upstream_is_blamed() {
     tokio::time::timeout(PATIENCE, known(true)).await.unwrap();
     join_all(nodes.into_iter().map(Node::stop)).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_learn_of_flights_and_failures_while_the_refresher_holds_its_locks() {
+    let origin = Origin::start().await;
+    let node = Node::alone(&origin, policy(), Clock::system()).await;
+    node.write(set("stored", "good")).await;
+    origin.answers(500);
+    node.fetch(&key("failed"), PATIENCE).await;
+    origin.lets_through(0);
+    let waiting = reader(&node, "flies").await;
+    origin.called(2).await;
+
+    let (refresher, policy) = (&node.refresher, &node.policy);
+    let (queue, view) = (
+        refresher.queue(&policy.upstream),
+        node.view(&key("stored")).unwrap(),
+    );
+    let (tell, told) = std::sync::mpsc::channel();
+    let learned = std::thread::scope(|threads| {
+        let _locked = (queue.locked(), refresher.links.lock());
+        threads.spawn(|| {
+            refresher.note_read(&key("stored"), true);
+            tell.send([
+                refresher.is_refreshing(&key("flies"), policy),
+                !refresher.is_refreshing(&key("stored"), policy),
+                refresher.why_absent(&key("failed"), policy).is_some(),
+                refresher.soft_wait(&key("stored"), &view, policy).is_some(),
+            ])
+        });
+        told.recv_timeout(PATIENCE)
+    });
+    assert_eq!(learned, Ok([true; 4]));
+    waiting.abort();
+    node.stop().await;
+}
+
+/// A Get is looked at twice: for an answer at once, and then by itself.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_probe_of_a_slow_upstream_goes_to_who_waits_and_not_to_who_only_looks() {
+    let origin = Origin::start().await;
+    let node = Node::alone(&origin, policy(), Clock::system()).await;
+    let queue = node.refresher.queue(&node.policy.upstream);
+    for _ in 0..3 {
+        queue.soft_wait().unwrap().ended(false);
+    }
+    let (looks, waits) = (queue.soft_wait().unwrap(), queue.soft_wait().unwrap());
+    assert!(waits.begin(PATIENCE) && !looks.begin(PATIENCE));
+    assert!(queue.soft_wait().is_none());
+    waits.ended(true);
+    assert!(queue.soft_wait().unwrap().begin(PATIENCE));
+    node.stop().await;
+}

@@ -127,7 +127,7 @@ impl Refresher {
         let failing = queue
             .gate
             .closed_by(key, None, record.as_ref(), replica.now());
-        if failing.is_none() && queue.in_flight_since(key).is_none() {
+        if failing.is_none() && queue.under_way.read(key).is_none() {
             let wish = Wish {
                 key,
                 replica,

@@ -25,6 +25,7 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 pub(crate) use self::slots::{Cause, Rank};
 use self::slots::{Entered, Slots};
 use super::{
+    board::{Board, Notice},
     gate::Gate,
     marks::own_key,
     outcome::{FetchOutcome, Need},
@@ -53,6 +54,8 @@ pub(crate) struct Queue {
     upstream: Arc<str>,
     pub(crate) gate: Gate,
     pub(crate) metrics: UpstreamMetrics,
+    /// Since when keys are being fetched, here or by the leader for this node, on the monotonic clock.
+    pub(super) under_way: Arc<Board<Duration>>,
     /// One permit for each reader of this node that waits for this upstream.
     readers: Semaphore,
     /// Room for what is fetched and not yet committed.
@@ -81,10 +84,15 @@ pub(crate) struct UpstreamBacklog {
     pub(crate) first_end: Option<Millis>,
 }
 
-/// One reader's short wait.
+/// One reader's short wait. It takes nothing from others until it begins.
 pub(crate) struct SoftWait(Arc<Queue>);
 
 impl SoftWait {
+    /// False if the upstream is slow and another reader has just begun to find out whether it still is.
+    pub(crate) fn begin(&self, soft_timeout: Duration) -> bool {
+        !self.0.is_slow() || self.0.takes_probe(soft_timeout)
+    }
+
     /// Whether the upstream answered within it.
     pub(crate) fn ended(self, answered: bool) {
         let in_vain = &self.0.waited_for_nothing;
@@ -119,8 +127,6 @@ pub(crate) struct Flight {
     pub(crate) term: u64,
     pub(crate) trace: Trace,
     due_since: Option<Millis>,
-    /// On the monotonic clock.
-    since: Duration,
     /// Some reader has no value: it is fetched though nothing is stored.
     is_missed: AtomicBool,
     /// It is to be there though nobody reads it.
@@ -171,10 +177,16 @@ pub(crate) struct Ready {
 
 #[derive(Default)]
 struct Flights {
-    by_key: HashMap<Key, Arc<Flight>>,
+    by_key: HashMap<Key, Claim>,
     slots: Slots,
     /// Since when refreshes are due that found no place, or lost it.
     passed_over: HashMap<ShardId, Millis>,
+}
+
+/// The flight that a key has.
+struct Claim {
+    flight: Arc<Flight>,
+    _under_way: Notice<Duration>,
 }
 
 impl Queue {
@@ -183,6 +195,7 @@ impl Queue {
             upstream: upstream.into(),
             gate: Gate::default(),
             metrics,
+            under_way: Arc::default(),
             readers: Semaphore::new(READERS_MAX),
             commits: Semaphore::new(COMMITS_MAX as usize),
             clock,
@@ -228,9 +241,14 @@ impl Queue {
     /// Leave for a reader to wait a moment for a better value than it has; `None` if the upstream
     /// kept too many in a row waiting for nothing: then one now and then finds out whether it answers
     /// again.
-    pub(crate) fn soft_wait(self: &Arc<Self>, soft_timeout: Duration) -> Option<SoftWait> {
-        let is_slow = self.waited_for_nothing.load(Ordering::Relaxed) >= SLOW_AFTER;
-        (!is_slow || self.takes_probe(soft_timeout)).then(|| SoftWait(self.clone()))
+    pub(crate) fn soft_wait(self: &Arc<Self>) -> Option<SoftWait> {
+        let is_probe_due =
+            || self.next_probe_ms.load(Ordering::Relaxed) <= self.clock.monotonic_ms();
+        (!self.is_slow() || is_probe_due()).then(|| SoftWait(self.clone()))
+    }
+
+    fn is_slow(&self) -> bool {
+        self.waited_for_nothing.load(Ordering::Relaxed) >= SLOW_AFTER
     }
 
     fn takes_probe(&self, soft_timeout: Duration) -> bool {
@@ -264,10 +282,10 @@ impl Queue {
         let waits = wish.due_since.is_none();
         let now = self.clock.monotonic();
         let mut flights = self.flights.lock();
-        let known = flights.by_key.get(key).filter(|flight| flight.term >= term);
+        let known = flights.of(key).filter(|flight| flight.term >= term);
         if let Some(flight) = known.cloned() {
             if flight.term > term {
-                return self.too_late(wish, now);
+                return self.too_late(wish);
             }
             flight.is_wanted_as(rank.cause, need);
             flight.is_wanted_again.store(true, Ordering::Relaxed);
@@ -280,9 +298,9 @@ impl Queue {
             };
         }
         flights.end(key, &FetchOutcome::NotLeading);
-        let flight = Arc::new(Flight::new(wish, &self.upstream, now));
+        let flight = Arc::new(Flight::new(wish, &self.upstream));
         flight.is_wanted_as(rank.cause, need);
-        let started = flights.start(flight.clone(), rank, now);
+        let started = flights.start(flight.clone(), rank, now, &self.under_way);
         self.count(&flights);
         Joined {
             waiter: (waits && started.is_some()).then(|| self.waiter(&flight)),
@@ -293,8 +311,8 @@ impl Queue {
     }
 
     /// Another term has begun: who waits is told so.
-    fn too_late(self: &Arc<Self>, wish: Wish<'_>, now: Duration) -> Joined {
-        let flight = Arc::new(Flight::new(wish, &self.upstream, now));
+    fn too_late(self: &Arc<Self>, wish: Wish<'_>) -> Joined {
+        let flight = Arc::new(Flight::new(wish, &self.upstream));
         flight.end(FetchOutcome::NotLeading);
         Joined {
             waiter: Some(self.waiter(&flight)),
@@ -353,11 +371,7 @@ impl Queue {
     pub(crate) fn leave(&self, flight: &Arc<Flight>, holds: Option<Held>) -> Left {
         let now = self.clock.monotonic();
         let mut flights = self.flights.lock();
-        if flights
-            .by_key
-            .get(&flight.key)
-            .is_some_and(|known| Arc::ptr_eq(known, flight))
-        {
+        if flights.has(flight) {
             flights.by_key.remove(&flight.key);
         }
         match holds {
@@ -385,6 +399,7 @@ impl Queue {
         let keys: Vec<Key> = flights
             .by_key
             .values()
+            .map(|claim| &claim.flight)
             .filter(ended)
             .map(|flight| flight.key.clone())
             .collect();
@@ -415,13 +430,10 @@ impl Queue {
         self.count.load(Ordering::Relaxed) == 0
     }
 
-    /// When the key's flight began, on the monotonic clock; `None` without one.
-    pub(crate) fn in_flight_since(&self, key: &[u8]) -> Option<Duration> {
-        if self.is_idle() {
-            return None;
-        }
-        let flights = self.flights.lock();
-        flights.by_key.get(key).map(|flight| flight.since)
+    /// All locks of this upstream.
+    #[cfg(test)]
+    pub(super) fn locked(&self) -> impl Sized {
+        (self.flights.lock(), self.gate.locked())
     }
 
     fn waiter(self: &Arc<Self>, flight: &Arc<Flight>) -> Waiter {
@@ -436,11 +448,10 @@ impl Queue {
             return;
         }
         let mut flights = self.flights.lock();
-        let is_current = flights
-            .by_key
-            .get(&flight.key)
-            .is_some_and(|known| Arc::ptr_eq(known, flight));
-        if is_current && !flight.reporter.has_waiters() && flights.slots.withdraw(&flight.key) {
+        if flights.has(flight)
+            && !flight.reporter.has_waiters()
+            && flights.slots.withdraw(&flight.key)
+        {
             flights.by_key.remove(&flight.key);
             flight.end(FetchOutcome::Overloaded);
         }
@@ -454,8 +465,24 @@ impl Queue {
 }
 
 impl Flights {
+    fn of(&self, key: &Key) -> Option<&Arc<Flight>> {
+        self.by_key.get(key).map(|claim| &claim.flight)
+    }
+
+    /// Whether it is still its key's.
+    fn has(&self, flight: &Arc<Flight>) -> bool {
+        self.of(&flight.key)
+            .is_some_and(|known| Arc::ptr_eq(known, flight))
+    }
+
     /// Says which can run now; `None` if too much waits already.
-    fn start(&mut self, flight: Arc<Flight>, rank: Rank, now: Duration) -> Option<Vec<Ready>> {
+    fn start(
+        &mut self,
+        flight: Arc<Flight>,
+        rank: Rank,
+        now: Duration,
+        under_way: &Arc<Board<Duration>>,
+    ) -> Option<Vec<Ready>> {
         let mut ready = Vec::new();
         match self.slots.enter(&flight.key, rank, now) {
             Entered::Refused => {
@@ -469,18 +496,22 @@ impl Flights {
             Entered::Waits { instead_of } => {
                 // One that was dropped only waited: nobody has heard of it yet.
                 if let Some(dropped) = instead_of.and_then(|key| self.by_key.remove(&key)) {
-                    self.give_back(&dropped);
-                    dropped.end(FetchOutcome::Overloaded);
+                    self.give_back(&dropped.flight);
+                    dropped.flight.end(FetchOutcome::Overloaded);
                 }
             }
         }
-        self.by_key.insert(flight.key.clone(), flight);
+        let claim = Claim {
+            _under_way: under_way.post(&flight.key, now),
+            flight,
+        };
+        self.by_key.insert(claim.flight.key.clone(), claim);
         Some(ready)
     }
 
     /// One that runs gives its slot back when it has ended.
     fn end(&mut self, key: &Key, outcome: &FetchOutcome) {
-        if let Some(flight) = self.by_key.remove(key) {
+        if let Some(Claim { flight, .. }) = self.by_key.remove(key) {
             self.slots.withdraw(key);
             flight.end(outcome.clone());
         }
@@ -499,14 +530,14 @@ impl Flights {
 
     fn ready(&mut self, now: Duration) -> Vec<Ready> {
         while let Some(key) = self.slots.expired(now) {
-            if let Some(flight) = self.by_key.get(&key).cloned() {
+            if let Some(flight) = self.of(&key).cloned() {
                 self.give_back(&flight);
             }
             self.end(&key, &FetchOutcome::Overloaded);
         }
         let mut ready = Vec::new();
         while let Some((key, Rank { cause, .. })) = self.slots.next(now) {
-            match self.by_key.get(&key) {
+            match self.of(&key) {
                 Some(flight) => ready.push(Ready {
                     flight: flight.clone(),
                     cause,
@@ -521,7 +552,7 @@ impl Flights {
 impl Flight {
     /// In the caller's trace: what is fetched for a request shows there. What nobody waits for is in
     /// none, and there is much of it.
-    fn new(wish: Wish<'_>, upstream: &str, since: Duration) -> Self {
+    fn new(wish: Wish<'_>, upstream: &str) -> Self {
         let Wish { key, replica, .. } = wish;
         Self {
             // A reader's key is a slice of its whole message, which must not live as long as the
@@ -540,7 +571,6 @@ impl Flight {
                 }),
             },
             due_since: wish.due_since,
-            since,
             is_missed: AtomicBool::new(false),
             is_warm: AtomicBool::new(false),
             is_kept_up: AtomicBool::new(false),
