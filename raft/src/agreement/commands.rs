@@ -19,6 +19,8 @@ use crate::{error::WriteError, task};
 
 /// Commands that wait; more are refused.
 const QUEUE: usize = 16_384;
+/// Where so many set out together there is load, and fewer, larger messages serve it better.
+pub(crate) const MANY_COMMANDS: usize = 16;
 
 /// Emptied by whoever takes the commands, or by their caller, who withdraws them: one of the two.
 type Place = Arc<Mutex<Vec<Command>>>;

@@ -20,7 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::{
     RaftHandle,
-    commands::{Caller, Commands, Outcomes, Pending, Taken, tell_all, tell_each},
+    commands::{Caller, Commands, MANY_COMMANDS, Outcomes, Pending, Taken, tell_all, tell_each},
     leadership::LeaderClock,
     steps::{Steps, Watched},
     types::{self, Types},
@@ -33,7 +33,6 @@ use crate::{error::WriteError, state::record::FORMAT, task::Tasks};
 /// served. Where voters are far, as many as fill in a round trip: nobody waits for an answer from there
 /// to set out.
 const ENTRIES_NEAR: u32 = 4;
-const MANY_COMMANDS: usize = 16;
 const ENTRIES_FAR: u32 = 256;
 const FILLS_FOR: Duration = Duration::from_millis(2);
 /// By size: what a fast link has on its way to a far region.

@@ -279,7 +279,7 @@ async fn exchange<Q: Question>(
     }
 }
 
-fn without_answer(error: CallError, handover: &Handover) -> CallError {
+pub(super) fn without_answer(error: CallError, handover: &Handover) -> CallError {
     match error {
         CallError::Refused(_) => error,
         error if handover.withdraw() => CallError::NeverSent(error.to_string()),
@@ -307,7 +307,7 @@ impl From<Status> for CallError {
 
 /// Who has a question's body.
 #[derive(Default)]
-struct Handover(AtomicU8);
+pub(super) struct Handover(AtomicU8);
 
 impl Handover {
     const WAITING: u8 = 0;
@@ -315,7 +315,7 @@ impl Handover {
     const WITHDRAWN: u8 = 2;
 
     /// Whether the transport may have it.
-    fn send(&self) -> bool {
+    pub(super) fn send(&self) -> bool {
         self.take(Self::SENT)
     }
 

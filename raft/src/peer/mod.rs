@@ -13,6 +13,7 @@ mod dial;
 pub(crate) mod membership_server;
 mod packed;
 mod piggyback;
+pub(crate) mod proposals;
 mod roster;
 mod round_trips;
 pub(crate) mod server;

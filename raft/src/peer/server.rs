@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::packed;
+use super::{packed, proposals};
 use crate::{
     agreement::{
         campaign::voting_past_leases,
@@ -347,6 +347,24 @@ impl ReplicaService for ReplicaServer {
         }))
     }
 
+    type StreamProposeStream = BoxStream<'static, Result<wire::StreamProposeResponse, Status>>;
+
+    async fn stream_propose(
+        &self,
+        request: Request<Streaming<wire::StreamProposeRequest>>,
+    ) -> Result<Response<Self::StreamProposeStream>, Status> {
+        let server = self.clone();
+        // Each is checked as a call is: its sender may have been removed since the last.
+        let (proposals, refusal) = until_refused(request.into_inner().map(move |message| {
+            let message = message?;
+            Ok(propose(server.replica(message.header.as_ref())?, message))
+        }));
+        let answers = proposals.buffer_unordered(proposals::UNDER_WAY_MAX);
+        Ok(Response::new(
+            answers.map(Ok).chain(refusal.map(Err)).boxed(),
+        ))
+    }
+
     async fn read_index(
         &self,
         request: Request<wire::ReadIndexRequest>,
@@ -375,6 +393,36 @@ impl ReplicaService for ReplicaServer {
     }
 }
 
+/// The requests before the first that is refused, and then why, if one was: to be told after the last answer,
+/// so that none that was accepted goes without its own.
+fn until_refused<T>(
+    requests: impl Stream<Item = Result<T, Status>>,
+) -> (impl Stream<Item = T>, impl Stream<Item = Status> + Unpin) {
+    let refused = Arc::new(parking_lot::Mutex::new(None));
+    let accepted = requests.scan(refused.clone(), |refused, request| {
+        futures::future::ready(
+            request
+                .map_err(|status| *refused.lock() = Some(status))
+                .ok(),
+        )
+    });
+    let refusal = std::iter::from_fn(move || refused.lock().take());
+    (accepted, futures::stream::iter(refusal))
+}
+
+async fn propose(
+    replica: Arc<Replica>,
+    message: wire::StreamProposeRequest,
+) -> wire::StreamProposeResponse {
+    let given = Duration::from_micros(message.timeout_us);
+    let results = replica.propose_together(message.commands, given).await;
+    wire::StreamProposeResponse {
+        header: Some(replica.reply()),
+        id: message.id,
+        results: results.into_iter().map(proposed).collect(),
+    }
+}
+
 /// Without a header.
 fn proposed(result: Result<wire::Outcome, WriteError>) -> wire::ProposeResponse {
     wire::ProposeResponse {
@@ -400,18 +448,7 @@ fn answers(
     replica: Arc<Replica>,
     requests: impl Stream<Item = Result<AppendEntriesRequest<Types>, Status>> + Send + 'static,
 ) -> impl Stream<Item = Result<wire::StreamAppendResponse, Status>> + Send + 'static {
-    // openraft's pipeline takes requests only: what is wrong with one ends the stream and is told
-    // after the last answer.
-    let refused = Arc::new(parking_lot::Mutex::new(None));
-    let refusal = refused.clone();
-    let accepted = requests.map(move |request| {
-        request
-            .map_err(|status| *refusal.lock() = Some(status))
-            .ok()
-    });
-    let accepted = accepted
-        .take_while(|request| futures::future::ready(request.is_some()))
-        .filter_map(futures::future::ready);
+    let (accepted, mut refusal) = until_refused(requests);
     // openraft's stream borrows its handle, a response may not: a task in between owns both.
     let (answers, received) = mpsc::channel(APPENDS_IN_PIPELINE);
     let tasks = replica.tasks().clone();
@@ -427,8 +464,7 @@ fn answers(
                 return;
             }
         }
-        let refusal = refused.lock().take();
-        if let Some(status) = refusal {
+        if let Some(status) = refusal.next().await {
             let _ = answers.send(Err(status)).await;
         }
     });

@@ -4,6 +4,9 @@
 //! ```text
 //! write ─► queue ─► one message, while the one before is under way ─► leader's proposer
 //! ```
+//! Messages share one stream. Until the leader has accepted it, and with an older one that never does, each
+//! is a call of its own.
+//!
 //! Promises that a command is sent once, and what its failure says: `NeverSent` holds for all of a
 //! message.
 
@@ -18,20 +21,28 @@ use tokio::sync::{mpsc, watch};
 
 use crate::{
     agreement::{
-        commands::{Caller, Commands, Outcomes, Pending, Taken, tell_all, tell_each},
+        commands::{Commands, MANY_COMMANDS, Outcomes, Pending, Taken, tell_all, tell_each},
         leadership::{Leader, LeaderClock},
     },
     clock::{Clock, Deadline},
     error::WriteError,
-    peer::{CallError, Peers},
+    peer::{
+        CallError, Peers,
+        proposals::{Proposals, UNDER_WAY_MAX},
+    },
     task::Tasks,
 };
 
 /// Between two messages, unless the first is answered sooner: near leaders are sent fewer and larger
 /// ones, and to far ones nobody waits to set out.
 const APART: Duration = Duration::from_millis(1);
-/// At the same time: enough for the longest way between two nodes.
-const UNDER_WAY_MAX: usize = 64;
+/// After one with many commands. A near leader has one such entry under way at a time, so what set out
+/// sooner would wait there, and cost a message more.
+const APART_BUSY: Duration = Duration::from_millis(3);
+/// How long a stream takes messages, and so how soon another is tried after one that failed. A stream does
+/// not learn that its connection is asked to go, as a plain one is once TLS is required: it must have moved
+/// on before that is cut, five seconds later.
+const STREAM_AGE: Duration = Duration::from_secs(2);
 
 /// The way to the leader of one shard.
 #[derive(Clone)]
@@ -46,6 +57,14 @@ pub(super) struct Way {
 pub(super) struct Forwarder {
     queue: Commands,
     way: Way,
+}
+
+/// The stream that was opened last.
+struct Opened {
+    to: Leader,
+    /// On the monotonic clock.
+    at: Duration,
+    stream: Arc<Proposals>,
 }
 
 impl Forwarder {
@@ -69,12 +88,18 @@ impl Forwarder {
 async fn forward_all(way: Way, mut waiting: mpsc::Receiver<Pending>) {
     let mut under_way = FuturesUnordered::new();
     let mut apart = pin!(tokio::time::sleep(Duration::ZERO));
-    let mut held_back = None;
+    let (mut held_back, mut opened) = (None, None);
+    let mut leaders = way.leader.clone();
     loop {
         let first = match held_back.take() {
             Some(first) => first,
             None => tokio::select! {
                 Some(()) = under_way.next() => continue,
+                Ok(()) = leaders.changed() => {
+                    // It ends with the last message that is under way on it.
+                    opened.take_if(|opened: &mut Opened| *leaders.borrow() != Some(opened.to));
+                    continue;
+                }
                 first = waiting.recv() => match first {
                     Some(first) => first,
                     None => return,
@@ -87,22 +112,64 @@ async fn forward_all(way: Way, mut waiting: mpsc::Receiver<Pending>) {
                 () = apart.as_mut(), if !apart.is_elapsed() => {}
             }
         }
-        let taken = Taken::all(first, &mut waiting);
-        held_back = taken.next;
-        // The leader proposes nothing that nobody waits for any more.
-        let deadline = way.clock.deadline(taken.timeout);
-        apart.set(tokio::time::sleep(APART));
-        under_way.push(way.forward(taken.commands, taken.callers, deadline));
+        let mut taken = Taken::all(first, &mut waiting);
+        held_back = taken.next.take();
+        let leader = *leaders.borrow();
+        let Some(leader) = leader.filter(|leader| !leader.is_self) else {
+            tell_all(taken.callers, &WriteError::NotLeader { leader: None });
+            continue;
+        };
+        // All were withdrawn.
+        if taken.commands.is_empty() {
+            continue;
+        }
+        apart.set(tokio::time::sleep(match taken.commands.len() {
+            MANY_COMMANDS.. => APART_BUSY,
+            _ => APART,
+        }));
+        under_way.push(way.forward(taken, leader, way.stream(&mut opened, leader)));
     }
 }
 
 impl Way {
-    async fn forward(&self, commands: Vec<Command>, callers: Vec<Caller>, deadline: Deadline) {
-        let leader = *self.leader.borrow();
-        let Some(leader) = leader.filter(|leader| !leader.is_self) else {
-            tell_all(callers, &WriteError::NotLeader { leader: None });
-            return;
+    /// The stream to this leader, if it takes messages. Opens one for those that follow.
+    fn stream(&self, opened: &mut Option<Opened>, leader: Leader) -> Option<Arc<Proposals>> {
+        let now = self.clock.monotonic();
+        opened.take_if(|opened| opened.to != leader || now >= opened.at + STREAM_AGE);
+        let Opened { stream, .. } = opened.get_or_insert_with(|| Opened {
+            to: leader,
+            at: now,
+            stream: Proposals::open(self.peers.clone(), self.shard, leader.id).into(),
+        });
+        stream.is_open().then(|| stream.clone())
+    }
+
+    async fn forward(&self, taken: Taken, leader: Leader, stream: Option<Arc<Proposals>>) {
+        let Taken {
+            commands, callers, ..
+        } = taken;
+        // The leader proposes nothing that nobody waits for any more.
+        let deadline = self.clock.deadline(taken.timeout);
+        let results = match stream {
+            Some(stream) => {
+                stream
+                    .propose(commands, &deadline, self.deposed(leader))
+                    .await
+            }
+            None => Box::pin(self.call(commands, leader, &deadline)).await,
         };
+        match results {
+            Ok(results) => tell_each(callers, results.into_iter().map(outcome), unanswered),
+            Err(error) => tell_all(callers, &failure(&error)),
+        }
+    }
+
+    async fn call(
+        &self,
+        commands: Vec<Command>,
+        leader: Leader,
+        deadline: &Deadline,
+    ) -> Result<Vec<ProposeResponse>, CallError> {
         let header = self.peers.header(leader.id, self.shard);
         let question = ProposeManyRequest {
             header: None,
@@ -110,12 +177,8 @@ impl Way {
         };
         let answer = self
             .peers
-            .call_until(header, &deadline, question, self.deposed(leader))
-            .await;
-        match answer {
-            Ok(answer) => tell_each(callers, answer.results.into_iter().map(outcome), unanswered),
-            Err(error) => tell_all(callers, &failure(&error)),
-        }
+            .call_until(header, deadline, question, self.deposed(leader));
+        Ok(answer.await?.results)
     }
 
     /// Resolves when another term's leader is known, and the old one had the time to answer what it

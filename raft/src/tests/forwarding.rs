@@ -1,22 +1,52 @@
 //! Writes that a follower passes on, many at a time.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    future::{pending, ready},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::future::join_all;
-use holdfast_proto::peer::{Set, command::Op, outcome::Result as Came};
+use holdfast_proto::peer::{Command, Set, command::Op, outcome::Result as Came};
 
-use super::group::{formed, patience, set};
+use super::group::{Node, formed, patience, set, stop, value, write_on};
+use crate::{CallError, Replica, peer::proposals::Proposals};
+
+async fn until(what: &str, is_so: impl Fn() -> bool) {
+    let deadline = patience();
+    while !is_so() {
+        assert!(!deadline.has_passed(), "never: {what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Three nodes, which of them leads, and a follower's replica.
+async fn forwarding() -> (Vec<Node>, usize, Arc<Replica>) {
+    let (nodes, leader) = formed(3).await;
+    let follower = nodes[(leader + 1) % 3].replica();
+    until("all speak this version", || follower.takes_many()).await;
+    (nodes, leader, follower)
+}
+
+async fn stream_to(nodes: &[Node], leader: usize) -> Proposals {
+    let peers = nodes[(leader + 1) % 3].replicas().peers().unwrap();
+    let stream = Proposals::open(peers, 0, nodes[leader].replica().node_id());
+    until("the stream is accepted", || stream.is_open()).await;
+    stream
+}
+
+fn message(key: &str) -> Vec<Command> {
+    vec![Command {
+        op: Some(set(key, "v")),
+        ..Default::default()
+    }]
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_that_come_together_go_in_few_messages_and_each_has_its_own_outcome() {
-    let (mut nodes, leader) = formed(3).await;
-    let replica = nodes[(leader + 1) % 3].replica();
+    let (nodes, _, replica) = forwarding().await;
     let deadline = patience();
-    while !replica.takes_many() {
-        assert!(!deadline.has_passed(), "all nodes speak this version");
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
-
     let before = replica.applied().index;
     // Every third wants a version that there never was.
     let is_refused = |n: usize| n % 3 == 1;
@@ -40,8 +70,104 @@ async fn writes_that_come_together_go_in_few_messages_and_each_has_its_own_outco
     }
     let entries = replica.applied().index - before;
     assert!(entries < 100, "{entries} entries for 600 writes");
+    stop(nodes).await;
+}
 
-    for node in &mut nodes {
-        node.stop().await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_share_a_stream_also_to_the_next_leader() {
+    let (nodes, leader, follower) = forwarding().await;
+    let next = nodes[(leader + 2) % 3].replica().node_id();
+    for n in 0..60 {
+        if n == 30 {
+            let deadline = patience();
+            while nodes[leader]
+                .replica()
+                .hand_over(Some(next))
+                .await
+                .is_none()
+            {
+                assert!(!deadline.has_passed(), "nobody takes over");
+            }
+        }
+        write_on(&follower, set("k", "v")).await;
     }
+    let calls = nodes.iter().map(|node| node.calls.lock().of("ProposeMany"));
+    let calls: usize = calls.sum();
+    assert!(calls < 20, "{calls} of 60 writes were calls of their own");
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_without_streams_costs_no_write_and_is_not_asked_for_one_each_time() {
+    let (nodes, leader, follower) = forwarding().await;
+    let calls = nodes[leader].calls.clone();
+    calls.lock().unknown = Some("StreamPropose");
+    let began = follower.monotonic();
+    for _ in 0..30 {
+        follower
+            .write(set("k", "v"), None, &patience())
+            .await
+            .unwrap();
+    }
+    let seconds = (follower.monotonic() - began).as_secs() as usize;
+    let asked = calls.lock().of("StreamPropose");
+    assert!((1..=seconds + 3).contains(&asked), "{asked} in {seconds} s");
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_stream_follows_another_and_no_write_fails_between_them() {
+    let (nodes, leader, follower) = forwarding().await;
+    let deadline = patience();
+    let writer = async |_| {
+        while nodes[leader].calls.lock().of("StreamPropose") < 3 {
+            follower
+                .write(set("k", "v"), None, &deadline)
+                .await
+                .unwrap();
+        }
+    };
+    join_all((0..4).map(writer)).await;
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_message_of_a_stream_has_its_own_answer() {
+    let (nodes, leader, _) = forwarding().await;
+    let (stream, deadline) = (stream_to(&nodes, leader).await, patience());
+    let of = |count| vec![message("k"); count].concat();
+    let messages = (1..=20).map(|count| stream.propose(of(count), &deadline, pending()));
+    for (count, results) in (1..).zip(join_all(messages).await) {
+        assert_eq!(results.unwrap().len(), count);
+    }
+    stop(nodes).await;
+}
+
+/// On one thread, so that the transport takes nothing between two statements.
+#[tokio::test]
+async fn a_message_is_said_to_be_never_sent_only_if_it_never_will_be() {
+    let (nodes, leader, _) = forwarding().await;
+    let (stream, deadline) = (stream_to(&nodes, leader).await, patience());
+    let withdrawn = stream
+        .propose(message("withdrawn"), &deadline, ready(()))
+        .await;
+    assert!(
+        matches!(withdrawn, Err(CallError::NeverSent(_))),
+        "{withdrawn:?}"
+    );
+
+    // Behind it on the same stream.
+    stream
+        .propose(message("next"), &deadline, pending())
+        .await
+        .unwrap();
+    let leads = nodes[leader].replica();
+    assert!(value(&leads, "next").is_some());
+    assert_eq!(value(&leads, "withdrawn"), None);
+
+    // It ends the stream at the next message, without a word of that message.
+    nodes[leader].replicas().peers().unwrap().retire();
+    let sent = stream.propose(message("sent"), &deadline, pending()).await;
+    assert!(matches!(sent, Err(CallError::Lost(_))), "{sent:?}");
+    stop(nodes).await;
 }

@@ -257,6 +257,23 @@ fn what_peers_say() {
         },
     );
     sent(
+        "peer/stream-propose-request.7",
+        &peer::StreamProposeRequest {
+            header: Some(header()),
+            id: 3,
+            timeout_us: 5_000_000,
+            commands: vec![peer::Command::default()],
+        },
+    );
+    sent(
+        "peer/stream-propose-response.7",
+        &peer::StreamProposeResponse {
+            header: Some(reply_header()),
+            id: 3,
+            results: vec![peer::ProposeResponse::default()],
+        },
+    );
+    sent(
         "peer/vote-request.1",
         &peer::VoteRequest {
             header: Some(header()),

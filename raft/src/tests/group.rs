@@ -15,6 +15,8 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tower::util::MapRequestLayer;
 
 use crate::{
     Clock, Deadline, LogKept, Membership, Options, Replica, Replicas, Seen,
@@ -27,7 +29,31 @@ pub(super) struct Node {
     pub(super) options: Options,
     pub(super) stores: Stores,
     pub(super) address: SocketAddr,
+    pub(super) calls: Arc<Mutex<Calls>>,
     running: Option<Running>,
+}
+
+/// What peers ask of a node, by the names of the methods.
+#[derive(Default)]
+pub(super) struct Calls {
+    /// The node does not know this one, as an older version.
+    pub(super) unknown: Option<&'static str>,
+    came: Vec<String>,
+}
+
+impl Calls {
+    pub(super) fn of(&self, method: &str) -> usize {
+        self.came.iter().filter(|came| *came == method).count()
+    }
+
+    fn note(&mut self, mut request: http::Request<Body>) -> http::Request<Body> {
+        let method = request.uri().path().rsplit('/').next();
+        self.came.extend(method.map(str::to_owned));
+        if method == self.unknown {
+            *request.uri_mut() = http::Uri::from_static("/unknown");
+        }
+        request
+    }
 }
 
 struct Running {
@@ -54,7 +80,11 @@ impl Node {
         .await
         .expect("opens");
         let stop = CancellationToken::new();
+        let calls = self.calls.clone();
         let served = tonic::transport::Server::builder()
+            .layer(MapRequestLayer::new(move |request| {
+                calls.lock().note(request)
+            }))
             .add_service(replicas.replica_service())
             .add_service(replicas.membership_service())
             .serve_with_incoming_shutdown(
@@ -158,6 +188,7 @@ pub(super) fn nodes(n: usize, expect: u32, shards: u32) -> Vec<Node> {
             options,
             stores,
             address,
+            calls: Arc::default(),
             running: None,
         }
     };

@@ -129,6 +129,15 @@ impl wire::replica_service_server::ReplicaService for Follower {
         no_part()
     }
 
+    type StreamProposeStream = BoxStream<'static, Result<wire::StreamProposeResponse, Status>>;
+
+    async fn stream_propose(
+        &self,
+        _: Request<Streaming<wire::StreamProposeRequest>>,
+    ) -> Result<Response<Self::StreamProposeStream>, Status> {
+        no_part()
+    }
+
     async fn read_index(
         &self,
         _: Request<wire::ReadIndexRequest>,
