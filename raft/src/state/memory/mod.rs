@@ -50,6 +50,7 @@
 mod changes;
 mod entry;
 mod filter;
+mod hits;
 mod queue;
 mod table;
 #[cfg(test)]
@@ -61,13 +62,14 @@ use std::{
 };
 
 use holdfast_proto::Key;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 pub(crate) use self::changes::{FillTicket, FillTickets};
 pub(crate) use self::entry::{Entry, Head, Tags};
 use self::{
     changes::{Changes, stripe},
     filter::Filters,
+    hits::Hits,
     queue::Queues,
     table::{Table, Token},
 };
@@ -114,20 +116,26 @@ pub(crate) struct Memory {
     bytes: AtomicU64,
     entries: AtomicU64,
     evicted: AtomicU64,
+    hits: Hits,
     misses: AtomicU64,
     /// The segment where room is made next.
     hand: AtomicUsize,
 }
 
+/// Readers need only the table. The rest is behind a pointer, so that all segments fit a core's cache and
+/// stay there while a writer locks them.
 #[derive(Default)]
 struct Segment {
     table: Table,
-    /// Held by whoever changes either.
+    eviction: Box<Eviction>,
+}
+
+#[derive(Default)]
+struct Eviction {
+    /// Held by whoever changes them or the table.
     queues: Mutex<Queues>,
     /// `queues.bytes()` for who compares segments without a lock.
     bytes: AtomicU64,
-    /// Counted here and not in one place for all, which every reader would write to.
-    hits: AtomicU64,
 }
 
 impl Memory {
@@ -150,6 +158,7 @@ impl Memory {
             bytes: AtomicU64::new(0),
             entries: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
+            hits: Hits::default(),
             misses: AtomicU64::new(0),
             hand: AtomicUsize::new(0),
         }
@@ -188,7 +197,7 @@ impl Memory {
             return false;
         }
         let segment = self.segment(hash);
-        let mut queues = segment.queues.lock();
+        let mut queues = segment.lock();
         let fits = self.changes.none_since(hash, ticket) && !segment.has(hash, entry.key());
         match fits {
             true => self.insert(segment, &mut queues, hash, entry, cost),
@@ -217,7 +226,7 @@ impl Memory {
         let hash = self.changes.hash(entry.key());
         let cost = entry.cost();
         let segment = self.segment(hash);
-        let mut queues = segment.queues.lock();
+        let mut queues = segment.lock();
         if segment.has(hash, entry.key()) {
             return Loaded::Present;
         }
@@ -267,7 +276,7 @@ impl Memory {
         // Who evicts a key does so under a segment's lock: whoever knew of one filter only is
         // through when each was free once, and what comes to the store later goes into both.
         for segment in &self.segments {
-            drop(segment.queues.lock());
+            drop(segment.lock());
         }
         Some(FilterRebuild {
             memory: self,
@@ -295,8 +304,7 @@ impl Memory {
 
     /// Reads that found their entry here.
     pub(crate) fn hits_total(&self) -> u64 {
-        let hits = |segment: &Segment| segment.hits.load(Ordering::Relaxed);
-        self.segments.iter().map(hits).sum()
+        self.hits.total()
     }
 
     /// Reads that found their entry in the store only.
@@ -311,7 +319,7 @@ impl Memory {
         let segment = self.segment(hash);
         if let Some(entry) = segment.table.get(Token::of(hash), key, counts) {
             if counts {
-                segment.hits.fetch_add(1, Ordering::Relaxed);
+                self.hits.add_one();
             }
             return Lookup::Found(entry);
         }
@@ -325,7 +333,7 @@ impl Memory {
         let hash = self.changes.hash(entry.key());
         let cost = entry.cost();
         let segment = self.segment(hash);
-        let mut queues = segment.queues.lock();
+        let mut queues = segment.lock();
         self.changes.raise(hash);
         // What came without its value is for the next reader to bring.
         if cost > self.bytes_max || !entry.has_value() {
@@ -350,7 +358,7 @@ impl Memory {
     fn remove(&self, key: &[u8]) {
         let hash = self.changes.hash(key);
         let segment = self.segment(hash);
-        let mut queues = segment.queues.lock();
+        let mut queues = segment.lock();
         self.changes.raise(hash);
         self.take_out(segment, &mut queues, hash, key);
     }
@@ -412,8 +420,7 @@ impl Memory {
                 &self.segments[hand % count],
                 &self.segments[hand.wrapping_add(1) % count],
             );
-            let fuller = if one.bytes.load(Ordering::Relaxed) >= other.bytes.load(Ordering::Relaxed)
-            {
+            let fuller = if one.bytes() >= other.bytes() {
                 one
             } else {
                 other
@@ -423,7 +430,7 @@ impl Memory {
     }
 
     fn evict_from(&self, segment: &Segment) -> bool {
-        let mut queues = segment.queues.lock();
+        let mut queues = segment.lock();
         let Some(entry) = queues.next_to_go(&segment.table, self.tokens()) else {
             return false;
         };
@@ -443,12 +450,20 @@ impl Memory {
 }
 
 impl Segment {
+    fn lock(&self) -> MutexGuard<'_, Queues> {
+        self.eviction.queues.lock()
+    }
+
+    fn bytes(&self) -> u64 {
+        self.eviction.bytes.load(Ordering::Relaxed)
+    }
+
     fn has(&self, hash: u64, key: &[u8]) -> bool {
         self.table.get(Token::of(hash), key, false).is_some()
     }
 
     fn note_bytes(&self, queues: &Queues) {
-        self.bytes.store(queues.bytes(), Ordering::Relaxed);
+        self.eviction.bytes.store(queues.bytes(), Ordering::Relaxed);
     }
 }
 

@@ -310,7 +310,7 @@ fn segments_stay_of_a_size_under_eviction() {
     let sizes: Vec<u64> = memory
         .segments
         .iter()
-        .map(|segment| segment.queues.lock().bytes())
+        .map(|segment| segment.lock().bytes())
         .collect();
     assert_eq!(sizes.iter().sum::<u64>(), memory.entry_bytes());
     assert!(memory.evicted_total() > 40_000);
