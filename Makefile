@@ -21,7 +21,7 @@ help:
 	@echo "make verify    what a change must pass: format, lints, docs, tests; changes nothing"
 	@echo "make fix       formats and applies what clippy can; only this and golden rewrite files"
 	@echo "make golden    what tests compare with: what the Helm chart renders, and formats of disk and wire that are new"
-	@echo "make bench     Holdfast, etcd and Redis side by side, into tests/BENCHMARKS.md, with a profile by perf; refreshes, and what distance, tracing and memory cost; instructions of the hottest paths, by valgrind: half an hour"
+	@echo "make bench     Holdfast, etcd and Redis side by side, into tests/BENCHMARKS.md, with a profile by perf; refreshes, and what distance, tracing and memory cost; instructions of the hottest paths, by valgrind: an hour"
 	@echo "make deps      what the build needs, installed when root, named when not"
 
 run: deps

@@ -6,8 +6,9 @@
 //! cargo bench … --bench refresh -- stale            fresh and stale reads in turn, while the upstream hangs
 //! cargo bench … --bench refresh -- revalidations    a million keys that are always refreshed, ttl 60 s
 //! cargo bench … --bench refresh -- http             the same through HTTP/1.1, a connection for each call at once
+//! cargo bench … --bench refresh -- most             more are due than can be revalidated: how many are
 //! ```
-//! The upstream of `revalidations` is called without a network, so that it is the engine that is
+//! The upstream of `revalidations` and `most` is called without a network, so that it is the engine that is
 //! measured: on two cores HTTP on both sides takes more than all the rest.
 //! `HOLDFAST_BENCH_KEYS` and `HOLDFAST_BENCH_NODES` change how many there are.
 
@@ -65,6 +66,9 @@ fn main() -> anyhow::Result<()> {
         }
         if is_wanted("http") {
             revalidations(By::Http).await?;
+        }
+        if is_wanted("most") {
+            most().await?;
         }
         Ok(())
     })
@@ -365,6 +369,40 @@ async fn revalidations(by: By) -> anyhow::Result<()> {
     row(
         "CPU of the nodes a revalidation, µs",
         format!("{:.1}", found.cpu * 1e6 / found.revalidated),
+        "",
+    );
+    cluster.stop().await
+}
+
+/// With as many keys as `revalidations`, and a lifetime that no machine keeps up with.
+async fn most() -> anyhow::Result<()> {
+    const DUE_A_SECOND: u64 = 200_000;
+    let keys: u64 = variable("HOLDFAST_BENCH_KEYS", 1_000_000);
+    let nodes: usize = variable("HOLDFAST_BENCH_NODES", 1);
+    let config = format!(
+        "upstreams: {{u: {{http: {{url: \"http://unused.invalid/{{1}}\"}}, max_concurrent: 256, max_backlog: 100000}}}}\npolicies: [{{match: \"key/*\", upstream: u, ttl: {}s, stale_while_revalidate: 1d, refresh: always}}]",
+        keys.div_ceil(DUE_A_SECOND)
+    );
+    let setup = Setup::new(PROGRAMS, Place::InProcess).source(Arc::new(Unchanging));
+    let cluster = setup.nodes(nodes, nodes).extra(config).start().await?;
+    cluster.until_level(3).await?;
+    load(&cluster, keys).await?;
+    let leader = cluster.leader().await?;
+    println!("\n{keys} keys, {nodes} node(s), more due than is revalidated");
+    let before = Counts::read(&cluster, leader).await?;
+    tokio::time::sleep(MEASURED).await;
+    let found = Counts::read(&cluster, leader).await?.since(&before);
+    let a_second = found.revalidated / MEASURED.as_secs_f64();
+    let cpu = found.cpu * 1e6 / found.revalidated;
+    println!("\n| a minute of it | found | asked |\n|--|--|--|");
+    row(
+        "revalidations a second",
+        format!("{a_second:.0}"),
+        "≥ 60000",
+    );
+    row(
+        "CPU of the nodes a revalidation, µs",
+        format!("{cpu:.1}"),
         "",
     );
     cluster.stop().await

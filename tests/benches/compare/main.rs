@@ -2,7 +2,7 @@
 //! it finds to `tests/BENCHMARKS.md`, with charts beside it.
 //!
 //! ```text
-//! cargo bench … --bench compare                 all of it: 25 minutes
+//! cargo bench … --bench compare                 all of it: half an hour
 //! cargo bench … --bench compare -- reads        one part: idle, reads, writes, threads, profile, callers, load or growth; prints only
 //! ```
 //! All servers and all callers share the machine's cores: read the ratios and the CPU, not the digits.
@@ -38,7 +38,7 @@ pub(crate) const KEYS: u64 = 10_000;
 pub(crate) const VALUE_BYTES: usize = 256;
 /// Each is measured so often, in turn with the others: a machine that others use too is not always as
 /// fast.
-const ROUNDS: usize = 5;
+const ROUNDS: usize = 9;
 const TIME: Duration = Duration::from_secs(3);
 const CALLERS: usize = 256;
 /// Keys that are asked for at once, where many are.

@@ -178,15 +178,28 @@ impl Report {
 }
 
 fn introduction() -> String {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
     format!(
-        "# Holdfast beside etcd and Redis\n\nWritten by `make bench`. All servers and all callers share {cores} cores of one machine, so \
-         read the ratios and what a call costs the servers, not the digits.\n\nValues have {VALUE_BYTES} bytes. Each server is measured \
-         {ROUNDS} times for {} s, in turn with the others; the table has the medians. Server CPU is user and system time of all \
-         processes of that server. Holdfast and etcd are three nodes; Redis is one with two replicas, and all sync each write to disk.\n\nWhat the hottest paths of a replica take by \
-         themselves: [instructions](benchmarks/instructions.md).\n",
+        "# Holdfast beside etcd and Redis\n\n\
+         Written by `make bench`. All servers and all callers share one machine ({}), so read the ratios and \
+         what a call costs the servers, not the digits.\n\n\
+         Values have {VALUE_BYTES} bytes. Each server is measured {ROUNDS} times for {} s, in turn with the others; the \
+         table has the medians. Server CPU is user and system time of all processes of that server. Holdfast \
+         and etcd are three nodes; Redis is one with two replicas, and all sync each write to disk.\n\n\
+         Why some goals are missed: [limits](benchmarks/limits.md). What the hottest paths of a replica take \
+         by themselves: [instructions](benchmarks/instructions.md).\n",
+        machine(),
         TIME.as_secs()
     )
+}
+
+/// Its cores and, where Linux names it, their model.
+fn machine() -> String {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = info
+        .lines()
+        .find_map(|line| line.strip_prefix("model name")?.split(": ").nth(1));
+    format!("{cores} cores, {}", model.unwrap_or(std::env::consts::ARCH))
 }
 
 fn draw(title: &str, (over, unit): (&str, &str), lines: &[(&str, Vec<(f64, f64)>)]) -> String {
