@@ -124,6 +124,11 @@ impl Shared {
         } else {
             16 * self.part
         });
+        // Refreshes rewrite records all over the key space, so each merge of new files rewrites the whole
+        // level below. With twice as many files a merge there are fewer, and filters spare reads the rest.
+        if family == Family::Entry {
+            options.set_level_zero_file_num_compaction_trigger(8);
+        }
         options
     }
 
