@@ -1,11 +1,11 @@
-//! Writes on their way from a follower to the leader: all that wait go in one message, and none waits for
-//! more to come.
+//! Writes on their way from a follower to the leader: all that wait go in one message. It sets out at once,
+//! or waits a few milliseconds at most for the answer to the one before.
 //!
 //! ```text
 //! write ─► queue ─► one message, while the one before is under way ─► leader's proposer
 //! ```
-//! Messages share one stream. Until the leader has accepted it, and with an older one that never does, each
-//! is a call of its own.
+//! Messages share a stream, which is replaced every few seconds. Until the leader has accepted it, and with
+//! an older one that never does, each is a call of its own.
 //!
 //! Promises that a command is sent once, and what its failure says: `NeverSent` holds for all of a
 //! message.
