@@ -5,14 +5,15 @@
 //!                                   └─ a kind that answers many keys at once is behind Batches
 //! ```
 //! Promises a whole value or a failure, nothing between, within the upstream's own timeout; and
-//! that a failure says its class and never any text of the upstream, the URL or a credential. Must
-//! never know who waits for a fetch, when to fetch again, or where values are kept: that is the
-//! refresh.
+//! that a failure never carries a response body, the URL or a credential (`cause` explains it to
+//! operators). Must never know who waits for a fetch, when to fetch again, or where values are kept:
+//! that is the refresh.
 //!
 //! A further kind is a file here that implements `Kind` and `Source` (or `BatchSource`), a variant of
 //! `Spec`, and its section in `config::upstreams`.
 
 pub mod batches;
+pub(crate) mod cause;
 pub mod file;
 pub mod grpc;
 pub mod http;
@@ -33,6 +34,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use ::http::HeaderMap;
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use holdfast_proto::Key;
@@ -104,16 +106,29 @@ pub trait Source: fmt::Debug + Send + Sync {
     fn fetch<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>>;
 
     /// Keys whose values have changed there, as it tells them, for as long as somebody listens; `None`
-    /// if it cannot. It sees to its connection by itself. What changes while there is none is not told:
-    /// lifetimes bound for how long that is not noticed.
+    /// if it cannot. It sees to its connection by itself.
     fn changes(&self) -> Option<BoxStream<'static, Key>> {
         None
+    }
+
+    /// Like `changes`, but also reports each new subscription, so that missed changes are recovered.
+    fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
+        Some(self.changes()?.map(ChangeEvent::Changed).boxed())
     }
 
     /// Around one fetch from the upstream of that name, for a request that is traced.
     fn span(&self, upstream: &str) -> Span {
         tracing::info_span!("upstream.fetch", holdfast.upstream = upstream)
     }
+}
+
+/// An event in an upstream's change notifications.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ChangeEvent {
+    /// Notifications are delivered from now on. Earlier changes may have been missed.
+    Subscribed,
+    /// The value of this key changed at the upstream.
+    Changed(Key),
 }
 
 /// What one fetch asks for.
@@ -288,6 +303,11 @@ impl Upstream {
     /// Around one fetch, for a request that is traced.
     pub(crate) fn span(&self) -> Span {
         self.source.span(&self.name)
+    }
+
+    /// See [`Source::change_events`].
+    pub(crate) fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
+        self.source.change_events()
     }
 
     /// As `Source::changes`.

@@ -27,9 +27,10 @@ use rustls::pki_types::ServerName;
 use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::Status;
 use tonic::body::Body;
 use tower::{BoxError, Service, ServiceExt as _};
+
+use crate::upstream::cause;
 
 /// How long after it was dialled a connection may take another call.
 const AGE_MAX: Duration = Duration::from_secs(60);
@@ -55,7 +56,7 @@ struct Dialer {
 struct Dialled {
     /// On the monotonic clock: no two have the same.
     at: Duration,
-    connection: Shared<BoxFuture<'static, Option<Connection>>>,
+    connection: Shared<BoxFuture<'static, Result<Connection, String>>>,
 }
 
 /// HTTP/2, with as many calls as there are. It closes with its last holder.
@@ -96,12 +97,13 @@ impl Link {
         }
     }
 
-    pub(super) async fn lend(&self) -> Result<Lent<'_>, Status> {
+    /// Returns the shared connection, or the reason why it could not be established.
+    pub(super) async fn lend(&self) -> Result<Lent<'_>, String> {
         let Dialled { at, connection } = self.dialled();
         let connection = connection.await;
         Ok(Lent {
             link: self,
-            connection: connection.ok_or_else(|| Status::unavailable("no connection"))?,
+            connection: connection?,
             dialled_at: at,
             is_dead: true,
         })
@@ -115,7 +117,8 @@ impl Link {
             _ => {
                 // It is made also if who needed it is gone.
                 let dials = task::spawn(self.dialer.clone().dial());
-                let connection = dials.map(|dialled| dialled.ok().flatten());
+                let connection =
+                    dials.map(|dialled| dialled.unwrap_or_else(|error| Err(error.to_string())));
                 let new = Dialled {
                     at: now,
                     connection: connection.boxed().shared(),
@@ -134,20 +137,20 @@ impl fmt::Debug for Link {
 
 impl Dialled {
     fn is_usable(&self, now: Duration) -> bool {
-        let is_open = |made: &Option<Connection>| {
+        let is_open = |made: &Result<Connection, String>| {
             let sender = made.as_ref().map(|connection| &connection.sender);
-            sender.is_some_and(|sender| !sender.is_closed())
+            sender.is_ok_and(|sender| !sender.is_closed())
         };
         now.saturating_sub(self.at) < AGE_MAX && self.connection.peek().is_none_or(is_open)
     }
 }
 
 impl Dialer {
-    async fn dial(self: Arc<Self>) -> Option<Connection> {
-        let dialled = tokio::time::timeout(self.connect_timeout, self.connect()).await;
-        let dialled = dialled.unwrap_or_else(|passed| Err(passed.into()));
-        let failed = |cause: &BoxError| tracing::debug!(%cause, "no connection to a loader");
-        dialled.inspect_err(failed).ok()
+    async fn dial(self: Arc<Self>) -> Result<Connection, String> {
+        match tokio::time::timeout(self.connect_timeout, self.connect()).await {
+            Ok(connected) => connected.map_err(|error| cause::chain(&*error)),
+            Err(_) => Err("no connection within connect_timeout".to_owned()),
+        }
     }
 
     /// Every address of the name is tried.

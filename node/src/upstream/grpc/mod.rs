@@ -21,8 +21,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, join};
 use holdfast_proto::timeline::Millis;
-use holdfast_proto::v1::LoadBatchRequest;
 use holdfast_proto::v1::loader_service_client::LoaderServiceClient;
+use holdfast_proto::v1::{FailureClass, LoadBatchRequest};
 use holdfast_raft::{Clock, Deadline};
 use http::Uri;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -37,7 +37,7 @@ use self::link::{Connection, Link};
 use self::question::Question;
 use super::batches::{BatchSource, Batches, Wanted};
 use super::tls::Tls;
-use super::{Bounds, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Source};
+use super::{Bounds, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Source, cause};
 use crate::secret::Secrets;
 use crate::template::{Refused, TextTemplate};
 
@@ -102,6 +102,22 @@ struct Loader {
 struct Asked {
     headers: HeaderMap,
     deadline: Deadline,
+}
+
+/// Why a call returned no response.
+enum CallError {
+    /// The connection could not be established or was lost, for this reason.
+    Transport(String),
+    Status(Status),
+}
+
+impl From<CallError> for FetchFailed {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::Transport(cause) => Self::from(FailureClass::Connect).because(cause),
+            CallError::Status(status) => question::failed_by(&status),
+        }
+    }
 }
 
 type Client = LoaderServiceClient<Connection>;
@@ -202,14 +218,10 @@ impl Loader {
             async move { client.load(request).await }.boxed()
         });
         // One that hangs is given up while there is time for the answers of the others.
-        let late = |_| {
-            Err(Status::deadline_exceeded(
-                "the loader did not answer in time",
-            ))
-        };
-        match asked.deadline.limit(loaded).await.unwrap_or_else(late) {
+        let loaded = asked.deadline.limit(loaded).await;
+        match loaded.map_err(|_| FailureClass::Timeout)? {
             Ok(response) => question.answered(response),
-            Err(status) => Err(question::failed_by(&status)),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -227,7 +239,7 @@ impl Loader {
         });
         match loaded.await {
             Ok(response) => Some(question::all_answered(&questions, response)),
-            Err(status) if status.code() == Code::Unimplemented => {
+            Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
                 let until = self.clock.monotonic_ms() + WITHOUT_BATCHES_FOR_MS;
                 if self.without_batches_until.swap(until, Ordering::Relaxed) == 0 {
                     let upstream = self.name.as_str();
@@ -236,8 +248,12 @@ impl Loader {
                 None
             }
             // Together they are too large; or one of them is not there, and it says so of all.
-            Err(status) if matches!(status.code(), Code::OutOfRange | Code::NotFound) => None,
-            Err(status) => Some(vec![Err(question::failed_by(&status)); wanted.len()]),
+            Err(CallError::Status(status))
+                if matches!(status.code(), Code::OutOfRange | Code::NotFound) =>
+            {
+                None
+            }
+            Err(error) => Some(vec![Err(error.into()); wanted.len()]),
         }
     }
 
@@ -248,26 +264,29 @@ impl Loader {
         question: Q,
         asked: &Asked,
         method: Method<Q, A>,
-    ) -> Result<A, Status> {
+    ) -> Result<A, CallError> {
         // Never closed.
         let _call = self.calls.acquire().await.ok();
         let began_at = self.clock.monotonic();
         loop {
-            let mut lent = self.link.lend().await?;
+            let mut lent = self.link.lend().await.map_err(CallError::Transport)?;
             let client = LoaderServiceClient::with_origin(lent.connection(), self.url.0.clone())
                 .max_decoding_message_size(self.message_bytes_max());
             let answered = method(client, asked.request(question.clone())).await;
             match answered {
                 // With a source it is no word of the loader's.
                 Err(status) if status.source().is_some() => {
-                    let cause = status.source();
+                    let cause = status
+                        .source()
+                        .map(|error| cause::chain(error))
+                        .unwrap_or_default();
                     tracing::debug!(
                         upstream = self.name,
                         cause,
                         "a call ended without an answer"
                     );
                     if lent.dialled_at >= began_at {
-                        return Err(Status::unavailable("the connection ended"));
+                        return Err(CallError::Transport(cause));
                     }
                 }
                 answered => {
@@ -275,7 +294,9 @@ impl Loader {
                     if let Err(status) = &answered {
                         tracing::debug!(upstream = self.name, code = ?status.code(), "a call failed");
                     }
-                    return answered.map(Response::into_inner);
+                    return answered
+                        .map(Response::into_inner)
+                        .map_err(CallError::Status);
                 }
             }
         }

@@ -58,7 +58,11 @@ impl Question {
             }
             Some(Loaded::NotModified(true)) if is_conditional => Content::Unchanged,
             Some(Loaded::NotFound(true)) => return Err(FetchFailed::NOT_FOUND),
-            _ => return Err(FailureClass::Malformed.into()),
+            Some(Loaded::Value(_)) => return Err(malformed("an invalid content_type")),
+            Some(Loaded::NotModified(true)) => {
+                return Err(malformed("not_modified for a request without an etag"));
+            }
+            _ => return Err(malformed("a response without a result")),
         };
         let etag = Some(response.etag).filter(|etag| (1..=ETAG_BYTES_MAX).contains(&etag.len()));
         Ok(Fetched {
@@ -88,7 +92,7 @@ pub(super) fn all_answered(questions: &[Question], response: LoadBatchResponse) 
         Some(OfKey::Error(LoadError { code, retry_after })) => {
             Err(failed(Code::from_i32(code), retry_after.map(duration)))
         }
-        None => Err(FailureClass::Malformed.into()),
+        None => Err(malformed("a batch without a result for the key")),
     };
     questions.iter().map(answer).collect()
 }
@@ -98,8 +102,24 @@ pub(super) fn failed_by(status: &Status) -> FetchFailed {
     failed(status.code(), retry.and_then(|retry| retry.retry_delay))
 }
 
-/// Codes have the HTTP statuses that google.rpc.Code gives them.
+fn malformed(what: &str) -> FetchFailed {
+    FetchFailed::from(FailureClass::Malformed).because(format_args!("the loader returned {what}"))
+}
+
+/// Names only the code, because the loader's message may quote credentials or data.
 fn failed(code: Code, retry_after: Option<Duration>) -> FetchFailed {
+    let hint = match code {
+        Code::OutOfRange => ": the response may exceed max_body_bytes",
+        Code::Unimplemented => ": the server must implement holdfast.v1.LoaderService",
+        _ => "",
+    };
+    classify(code, retry_after).because(format_args!(
+        "the call ended with gRPC status {code:?}{hint}"
+    ))
+}
+
+/// Codes have the HTTP statuses that google.rpc.Code gives them.
+fn classify(code: Code, retry_after: Option<Duration>) -> FetchFailed {
     let status = match code {
         Code::Unavailable => {
             return FetchFailed {
