@@ -3,11 +3,16 @@
 
 use std::sync::Arc;
 
+use holdfast_proto::tls::ServerVerifier;
+use rustls::{
+    RootCertStore,
+    pki_types::{CertificateDer, pem::PemObject as _},
+};
 use tonic::{
     Request, Status,
     metadata::{Ascii, MetadataValue},
     service::Interceptor,
-    transport::{Certificate, ClientTlsConfig, Endpoint, Identity},
+    transport::{ClientTlsConfig, Endpoint, Identity},
 };
 
 /// Encrypts all connections. Without a CA of its own the system's are trusted.
@@ -71,19 +76,25 @@ impl Tls {
     /// The error is in words.
     pub(crate) fn over(&self, endpoint: Endpoint) -> Result<Endpoint, String> {
         let mut config = ClientTlsConfig::new();
-        config = match &self.ca {
-            Some(pem) => config.ca_certificate(Certificate::from_pem(pem)),
-            None => config.with_native_roots(),
-        };
         if let Some((certificate, key)) = &self.identity {
             config = config.identity(Identity::from_pem(certificate, key));
         }
         if let Some(name) = &self.server_name {
             config = config.domain_name(name);
         }
-        endpoint
-            .tls_config(config)
-            .map_err(|error| crate::error::last_cause(&error))
+        let endpoint = match &self.ca {
+            Some(pem) => {
+                let certificates = CertificateDer::pem_slice_iter(pem)
+                    .collect::<Result<Vec<_>, _>>()
+                    .map_err(|_| "the CA certificate is not valid PEM")?;
+                let mut roots = RootCertStore::empty();
+                roots.add_parsable_certificates(certificates);
+                let verifier = ServerVerifier::new(Arc::new(roots));
+                endpoint.tls_config_with_verifier(config, Arc::new(verifier))
+            }
+            None => endpoint.tls_config(config.with_native_roots()),
+        };
+        endpoint.map_err(|error| crate::error::last_cause(&error))
     }
 }
 

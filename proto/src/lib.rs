@@ -11,6 +11,7 @@ pub mod limits;
 pub mod reason;
 pub mod timeline;
 pub mod timeout;
+pub mod tls;
 
 mod generated;
 #[cfg(test)]
@@ -20,6 +21,7 @@ mod key;
 mod scope;
 mod shard;
 mod token;
+mod upstream_state;
 
 pub use generated::holdfast::{peer::v1 as peer, v1};
 pub use key::{InvalidKey, Key};

@@ -1,0 +1,245 @@
+//! Server certificate verification, shared by upstream connections, the client and imports.
+
+use std::{net::IpAddr, sync::Arc};
+
+use rustls::{
+    CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    client::{
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_cert_signed_by_trust_anchor, verify_server_name,
+    },
+    crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms},
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    server::ParsedCertificate,
+};
+use x509_parser::certificate::X509Certificate;
+
+/// Verifies servers by the Web PKI rules, and also accepts a server certificate that is itself a
+/// trusted root.
+///
+/// `openssl req -x509` marks its certificates as CAs and names the host only in the common name.
+/// The Web PKI rejects both. Accepting them grants no further trust, because the handshake proves
+/// that the server holds the root's key, with which it could issue any certificate. The validity
+/// period, extended key usage and host name are still checked.
+#[derive(Debug)]
+pub struct ServerVerifier {
+    roots: Arc<RootCertStore>,
+    algorithms: WebPkiSupportedAlgorithms,
+    checks_name: bool,
+}
+
+impl ServerVerifier {
+    /// Creates a verifier that trusts `roots`. An empty store rejects every server.
+    pub fn new(roots: Arc<RootCertStore>) -> Self {
+        let algorithms = CryptoProvider::get_default().map_or_else(
+            || crypto::ring::default_provider().signature_verification_algorithms,
+            |installed| installed.signature_verification_algorithms,
+        );
+        Self {
+            roots,
+            algorithms,
+            checks_name: true,
+        }
+    }
+
+    /// Accepts a trusted certificate for any host name, like libpq's `sslmode=verify-ca`.
+    #[must_use]
+    pub fn without_name_check(mut self) -> Self {
+        self.checks_name = false;
+        self
+    }
+
+    /// Returns whether `certificate` has the subject and key of a root without name constraints.
+    fn is_root(&self, certificate: &CertificateDer<'_>) -> bool {
+        let mut presented = RootCertStore::empty();
+        presented.add_parsable_certificates([certificate.clone()]);
+        let anchor = presented.roots.first();
+        anchor.is_some_and(|own| own.name_constraints.is_none() && self.roots.roots.contains(own))
+    }
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let parsed = ParsedCertificate::try_from(end_entity)?;
+        let mut checks_alternative_names = self.checks_name;
+        if self.is_root(end_entity) {
+            let (_, root) = x509_parser::parse_x509_certificate(end_entity)
+                .map_err(|_| CertificateError::BadEncoding)?;
+            check_usable_by_server(&root, now)?;
+            checks_alternative_names &= !matches_common_name(&root, server_name);
+        } else {
+            let (roots, algorithms) = (&self.roots, self.algorithms.all);
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                roots,
+                intermediates,
+                now,
+                algorithms,
+            )
+            .map_err(|error| clarify(error, end_entity))?;
+        }
+        if checks_alternative_names {
+            verify_server_name(&parsed, server_name)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+/// Reports an untrusted self-signed certificate as such, not as a CA that was used by a server.
+fn clarify(error: Error, certificate: &CertificateDer<'_>) -> Error {
+    let is_self_issued = x509_parser::parse_x509_certificate(certificate)
+        .is_ok_and(|(_, parsed)| parsed.subject().as_raw() == parsed.issuer().as_raw());
+    if is_self_issued {
+        CertificateError::UnknownIssuer.into()
+    } else {
+        error
+    }
+}
+
+fn check_usable_by_server(
+    certificate: &X509Certificate<'_>,
+    now: UnixTime,
+) -> Result<(), CertificateError> {
+    let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+    if now < certificate.validity().not_before.timestamp() {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now > certificate.validity().not_after.timestamp() {
+        return Err(CertificateError::Expired);
+    }
+    match certificate.extended_key_usage() {
+        Ok(Some(usage)) if !usage.value.server_auth => Err(CertificateError::InvalidPurpose),
+        Ok(_) => Ok(()),
+        Err(_) => Err(CertificateError::BadEncoding),
+    }
+}
+
+/// Matches the common name, which counts only without alternative names (RFC 6125 §6.4.4).
+fn matches_common_name(certificate: &X509Certificate<'_>, server: &ServerName<'_>) -> bool {
+    let is_match = |name: &str| match server {
+        ServerName::DnsName(host) => name.eq_ignore_ascii_case(host.as_ref()),
+        ServerName::IpAddress(ip) => name.parse::<IpAddr>() == Ok(IpAddr::from(*ip)),
+        _ => false,
+    };
+    let mut names = certificate.subject().iter_common_name();
+    matches!(certificate.subject_alternative_name(), Ok(None))
+        && names.any(|name| name.as_str().is_ok_and(is_match))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use rcgen::{
+        BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+        date_time_ymd,
+    };
+
+    use super::*;
+
+    fn self_signed(
+        common_name: &str,
+        names: &[&str],
+        change: fn(&mut CertificateParams),
+    ) -> CertificateDer<'static> {
+        let names: Vec<String> = names.iter().map(ToString::to_string).collect();
+        let mut params = CertificateParams::new(names).unwrap();
+        params
+            .distinguished_name
+            .push(DnType::CommonName, common_name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        change(&mut params);
+        params
+            .self_signed(&KeyPair::generate().unwrap())
+            .unwrap()
+            .into()
+    }
+
+    fn trusting(root: &CertificateDer<'_>) -> ServerVerifier {
+        let mut roots = RootCertStore::empty();
+        roots.add(root.clone()).unwrap();
+        ServerVerifier::new(Arc::new(roots))
+    }
+
+    fn verify(
+        verifier: &ServerVerifier,
+        certificate: &CertificateDer<'_>,
+        host: &str,
+    ) -> Result<(), Error> {
+        let in_2023 = UnixTime::since_unix_epoch(Duration::from_secs(1_700_000_000));
+        let host = ServerName::try_from(host).unwrap();
+        verifier
+            .verify_server_cert(certificate, &[], &host, &[], in_2023)
+            .map(drop)
+    }
+
+    #[test]
+    fn trusted_self_signed_certificate_is_valid_only_for_its_names() {
+        for (common_name, names, valid, invalid) in [
+            ("API.test", &[][..], "api.test", "other.test"),
+            ("127.0.0.1", &[], "127.0.0.1", "127.0.0.2"),
+            ("ignored.test", &["api.test"], "api.test", "ignored.test"),
+        ] {
+            let certificate = self_signed(common_name, names, |_| {});
+            let verifier = trusting(&certificate);
+            assert_eq!(verify(&verifier, &certificate, valid), Ok(()));
+            assert!(verify(&verifier, &certificate, invalid).is_err());
+            assert_eq!(
+                verify(&verifier.without_name_check(), &certificate, invalid),
+                Ok(())
+            );
+        }
+    }
+
+    #[test]
+    fn same_subject_with_another_key_is_rejected() {
+        let verifier = trusting(&self_signed("api.test", &["api.test"], |_| {}));
+        let other = self_signed("api.test", &["api.test"], |_| {});
+        assert!(verify(&verifier, &other, "api.test").is_err());
+        assert!(verify(&verifier.without_name_check(), &other, "api.test").is_err());
+    }
+
+    #[test]
+    fn validity_period_and_usage_apply_to_a_trusted_certificate() {
+        let error = |change: fn(&mut CertificateParams)| {
+            let certificate = self_signed("api.test", &[], change);
+            verify(&trusting(&certificate), &certificate, "api.test").unwrap_err()
+        };
+        let expired = error(|params| params.not_after = date_time_ymd(2020, 1, 1));
+        assert_eq!(expired, Error::from(CertificateError::Expired));
+        let early = error(|params| params.not_before = date_time_ymd(2030, 1, 1));
+        assert_eq!(early, Error::from(CertificateError::NotValidYet));
+        let client =
+            error(|params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth]);
+        assert_eq!(client, Error::from(CertificateError::InvalidPurpose));
+    }
+}
