@@ -8,17 +8,19 @@
 //! ```text
 //! {key} {1}        in a URL: all bytes but RFC 3986's unreserved ones percent-encoded; elsewhere: as they are
 //! {key:path} {1:path}   URLs and paths only: `/` stays, and each piece between is a path segment of its own
-//! ${secret:name}   headers only
+//! ${secret:name}   headers, and the query of a URL (percent-encoded)
 //! {{ }}            a literal brace
 //! ```
 //! Bodies have rules of their own.
 
 mod body;
 mod path;
+mod proxy;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use url::Url;
 
+pub(crate) use self::proxy::ProxyUrl;
 pub use self::{body::BodyTemplate, path::PathTemplate};
 use crate::secret::Secrets;
 
@@ -41,6 +43,8 @@ pub struct UrlTemplate {
     query: Vec<Part>,
     /// What every filled URL must share with the template.
     origin: url::Origin,
+    /// The forward proxy through which the URL is reached.
+    pub(crate) proxy: Option<ProxyUrl>,
 }
 
 /// A header's value or a tag, with placeholders anywhere.
@@ -144,7 +148,7 @@ impl UrlTemplate {
         let (path, query) = tail.split_at(tail.find('?').unwrap_or(tail.len()));
         let base = literal_only(base)?;
         literal_only(fragment)?;
-        let (path, query) = (parts(path, Kind::Url)?, parts(query, Kind::Url)?);
+        let (path, query) = (parts(path, Kind::Url)?, parts(query, Kind::Query)?);
         let origin = Url::parse(&base)?.origin();
         if segments(&path, |_| Ok(b"x"))
             .is_ok_and(|segments| segments.iter().any(|s| !s.filled && is_dots(&s.bytes)))
@@ -156,6 +160,7 @@ impl UrlTemplate {
             path,
             query,
             origin,
+            proxy: None,
         })
     }
 
@@ -171,7 +176,23 @@ impl UrlTemplate {
         self.fill(&[], &[]).ok().filter(|_| is_fixed)
     }
 
+    /// Returns the names of the secrets in the query.
+    pub fn secrets(&self) -> impl Iterator<Item = &str> {
+        self.query.iter().filter_map(Part::secret)
+    }
+
+    /// Builds the URL for a key, with each secret's name in place of its value.
     pub fn fill(&self, key: &[u8], captures: &[&[u8]]) -> Result<Url, Refused> {
+        self.fill_with(key, captures, None)
+    }
+
+    /// Builds the URL for a key. With `secrets`, the result must never be logged or stored.
+    pub(crate) fn fill_with(
+        &self,
+        key: &[u8],
+        captures: &[&[u8]],
+        secrets: Option<&Secrets>,
+    ) -> Result<Url, Refused> {
         let segments = segments(&self.path, |source| source.bytes(key, captures))?;
         check_filled(&segments)?;
         let mut text = self.base.clone();
@@ -189,7 +210,13 @@ impl UrlTemplate {
                     };
                     text.extend(percent_encode(source.bytes(key, captures)?, set));
                 }
-                Part::Secret(_) => return Err(Refused::Url),
+                Part::Secret(name) => {
+                    let value = match secrets {
+                        Some(secrets) => part.bytes(key, captures, secrets)?,
+                        None => name.as_bytes(),
+                    };
+                    text.extend(percent_encode(value, ENCODED));
+                }
             }
         }
         // Cannot differ after the checks above; a request elsewhere would carry credentials, so it
@@ -333,6 +360,7 @@ impl Source {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Url,
+    Query,
     Text,
 }
 
@@ -390,11 +418,11 @@ fn placeholder(name: &str, dollar: bool, kind: Kind) -> Option<Part> {
     if dollar {
         let secret = name
             .strip_prefix("secret:")
-            .filter(|secret| !secret.is_empty() && kind == Kind::Text)?;
+            .filter(|secret| !secret.is_empty() && kind != Kind::Url)?;
         return Some(Part::Secret(secret.to_owned()));
     }
     let (source, keeps_slashes) = match name.strip_suffix(":path") {
-        Some(source) if kind == Kind::Url => (source, true),
+        Some(source) if kind != Kind::Text => (source, true),
         _ => (name, false),
     };
     let source = match source {

@@ -65,9 +65,20 @@ pub(super) fn value_at(
     })
 }
 
+/// Returns whether `body` is the beginning of a JSON object or array that never ends.
+pub(super) fn is_truncated_json(body: &[u8]) -> bool {
+    matches!(body.trim_ascii_start().first(), Some(b'{' | b'['))
+        && serde_json::from_slice::<IgnoredAny>(body).is_err_and(|error| {
+            // A cut inside a number (`1.`, `-`) is reported as a syntax error instead.
+            error.is_eof()
+                || serde_json::from_slice::<IgnoredAny>(&[body, b"0"].concat())
+                    .is_err_and(|error| error.is_eof())
+        })
+}
+
 /// Without the byte order mark that some put before JSON though none may (RFC 8259 §8.1): those who
 /// read the value would stumble over it.
-fn without_mark(body: Bytes) -> Bytes {
+pub(super) fn without_mark(body: Bytes) -> Bytes {
     if body.starts_with(b"\xef\xbb\xbf") {
         body.slice(3..)
     } else {
@@ -76,7 +87,7 @@ fn without_mark(body: Bytes) -> Bytes {
 }
 
 /// `application/json` or any `+json`, whatever its parameters.
-fn is_json(content_type: &str) -> bool {
+pub(super) fn is_json(content_type: &str) -> bool {
     let essence = content_type
         .split(';')
         .next()

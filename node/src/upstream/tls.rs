@@ -7,13 +7,14 @@
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
+use holdfast_proto::tls::ServerVerifier;
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::tls::{Identity, provider};
 
 /// What the system trusts, read when it is first asked for: once for all upstreams.
 #[derive(Debug, Clone, Default)]
-pub(super) struct SystemRoots(Arc<OnceLock<Arc<RootCertStore>>>);
+pub(crate) struct SystemRoots(Arc<OnceLock<Arc<RootCertStore>>>);
 
 /// What the configuration says of one upstream's TLS.
 #[derive(Debug, Clone, Default)]
@@ -29,7 +30,7 @@ impl SystemRoots {
     /// `SSL_CERT_FILE` and `SSL_CERT_DIR` count as the system's. Without any root every https fetch
     /// fails; that is no reason for the node not to start, for what it has stored is still to be
     /// served.
-    pub(super) fn get(&self) -> Arc<RootCertStore> {
+    pub(crate) fn get(&self) -> Arc<RootCertStore> {
         let read = || {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -43,9 +44,9 @@ impl SystemRoots {
 }
 
 impl Tls {
-    /// For who belongs to an upstream and is another server: trusted if the system or the upstream's own
-    /// CA vouches for it, and shown no certificate.
-    pub(super) fn of_another(&self, system: &SystemRoots) -> Self {
+    /// Returns the settings for the upstream's token issuer: the system's roots in addition to the
+    /// upstream's CA, and the same client certificate, to which tokens may be bound (RFC 8705).
+    pub(super) fn for_issuer(&self, system: &SystemRoots) -> Self {
         let roots = self.roots.as_ref().map(|own| {
             let mut roots = RootCertStore::clone(&system.get());
             roots.extend(own.roots.iter().cloned());
@@ -53,7 +54,7 @@ impl Tls {
         });
         Self {
             roots,
-            ..Self::default()
+            ..self.clone()
         }
     }
 
@@ -65,11 +66,12 @@ impl Tls {
         }
     }
 
-    pub(super) fn client(&self, system: &SystemRoots) -> Result<ClientConfig, rustls::Error> {
+    pub(crate) fn client(&self, system: &SystemRoots) -> Result<ClientConfig, rustls::Error> {
         let roots = self.roots.clone().unwrap_or_else(|| system.get());
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots);
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(ServerVerifier::new(roots)));
         let mut config = match self.identity.as_deref() {
             Some(identity) => {
                 builder.with_client_auth_cert(identity.chain().to_vec(), identity.key())?

@@ -131,9 +131,9 @@ fn a_wrong_configuration_ends_with_2_its_line_and_its_reason() -> anyhow::Result
         "unknown key `colour` in `reads`",
     )?;
     refused(
-        "upstreams:\n  u:\n    http:\n      url: http://h/\n      proxy: http://p/\n",
-        5,
-        "`proxy` in `upstreams.u.http` is not built yet",
+        "doors:\n  memcached: on\n",
+        2,
+        "`memcached` in `doors` is not built yet",
     )?;
     refused(
         &format!("{UPSTREAM}policies:\n  - match: 'a[b'\n    upstream: u\n"),

@@ -42,14 +42,17 @@ async fn what_is_no_value_though_the_status_is_fine_replaces_nothing() -> anyhow
         (
             "any/closed",
             (
-                raw("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{}"),
+                raw("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n[{}"),
                 "INCOMPLETE",
             ),
         ),
         (
             "any/elsewhere",
             (
-                Behaviour::redirect(302, "http://elsewhere.invalid/"),
+                Behaviour::redirect(
+                    302,
+                    format!("http://localhost:{}/", origin.address().port()),
+                ),
                 "REDIRECT",
             ),
         ),

@@ -1,6 +1,8 @@
 //! How upstreams of the kind `http` are shown who asks: tokens of an issuer (OAuth 2), and signatures
 //! (Hawk), which an origin of the tests checks by itself.
 
+mod issuers;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;

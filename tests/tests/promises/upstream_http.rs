@@ -1,15 +1,22 @@
 //! The upstream `http` against a real server that misbehaves in every way: what it sends, what it
 //! takes for a value, and by which class each failure is known.
 
+mod close_delimited;
+mod connections;
+pub(crate) mod daemons;
+mod proxy;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
+use holdfast_node::config::{Config, Overrides};
 use holdfast_node::secret::{Secret, Secrets};
 use holdfast_node::template::{TextTemplate, UrlTemplate};
 use holdfast_node::upstream::http::{Http, HttpSpec, Unframed};
 use holdfast_node::upstream::{
-    Bounds, Content, FetchFailed, Limits, Parts, Question, Said, Shared, Source as _, Value,
+    Bounds, Content, FetchFailed, Limits, Parts, Question, Said, Shared, Source as _, Spec, Value,
 };
 use holdfast_proto::Key;
 use holdfast_proto::peer::Validators;
@@ -37,6 +44,20 @@ pub(crate) fn spec(url: &str) -> HttpSpec {
             ..Bounds::default()
         },
         ..HttpSpec::new(UrlTemplate::parse(url).unwrap())
+    }
+}
+
+/// Loads the settings of an `http` section, in YAML flow style. They may use the secret `token`.
+pub(crate) fn configured(settings: &str) -> HttpSpec {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let upstream = format!("http: {{{settings}}}, fetch_timeout: 60s, connect_timeout: 30s");
+    let yaml = format!("secrets: {{token: {{env: TOKEN}}}}\nupstreams: {{u: {{{upstream}}}}}");
+    std::fs::write(file.path(), yaml).unwrap();
+    let environment = [("TOKEN".into(), "hunter2".into())];
+    let mut config = Config::load(Some(file.path()), environment, &Overrides::default()).unwrap();
+    match config.upstreams.remove(0).spec {
+        Spec::Http(spec) => *spec,
+        other => panic!("not an HTTP upstream: {other:?}"),
     }
 }
 
@@ -80,6 +101,13 @@ async fn outcome(behaviour: Behaviour) -> Result<Value, FetchFailed> {
     let origin = Origin::start().await.unwrap();
     origin.respond(behaviour);
     fetch(spec(&origin.url("/users/{1}"))).await
+}
+
+async fn body_or_class(spec: HttpSpec) -> Result<Bytes, FailureClass> {
+    fetch(spec)
+        .await
+        .map(|value| value.body)
+        .map_err(|failed| failed.class)
 }
 
 async fn class(behaviour: Behaviour) -> FailureClass {

@@ -132,9 +132,9 @@ fn an_unknown_key_is_no_key_not_built() {
     );
     refused("touch: {}\n", 1, "unknown key `touch`");
     refused(
-        "upstreams:\n  u:\n    http:\n      url: http://h/\n      proxy: http://p/\n",
-        5,
-        "`proxy` in `upstreams.u.http` is not built yet",
+        "doors:\n  memcached: on\n",
+        2,
+        "`memcached` in `doors` is not built yet",
     );
     refused(
         &policy_with("colour: red"),

@@ -36,6 +36,71 @@ fn right(line: &str) -> HttpSpec {
 }
 
 #[test]
+fn proxy_is_an_http_address_with_a_secret_password() {
+    for proxy in [
+        "http://p",
+        "http://[::1]:3128/",
+        "http://a%40b:${secret:s}@p:1",
+    ] {
+        let spec = right(&format!("proxy: '{proxy}'"));
+        assert!(spec.urls[0].proxy.is_some(), "{proxy}");
+    }
+    for proxy in [
+        "p:3128",
+        "socks5://p",
+        "https://p",
+        "http://",
+        "http://p/a",
+        "http://{1}",
+    ] {
+        wrong(
+            &format!("proxy: '{proxy}'"),
+            6,
+            "expected `http://host:port`",
+        );
+    }
+    wrong(
+        "proxy: http://u:inline@p",
+        6,
+        "declare the password in `secrets`",
+    );
+    wrong(
+        "proxy: http://u:${secret:t}@p",
+        6,
+        "secret `t` is not declared",
+    );
+    wrong(
+        "proxy: http://p\n      unix: /s",
+        6,
+        "cannot be combined with `unix`",
+    );
+}
+
+#[test]
+fn heroku_preset_takes_a_proxy() {
+    let (_secrets, yaml) =
+        upstream("heroku: {app: a, token: '${secret:s}', config_vars: [A], proxy: 'http://p:1'}");
+    assert!(http(&load(&yaml)).urls[0].proxy.is_some());
+}
+
+#[test]
+fn host_override_is_a_fixed_authority() {
+    for host in ["", "{1}", "a/b", "u@h", "h:port", "http://h"] {
+        wrong(
+            &format!("headers: {{host: '{host}'}}"),
+            6,
+            "expected `name` or `name:port`",
+        );
+    }
+}
+
+#[test]
+fn secret_in_a_query_must_be_declared() {
+    let (_secrets, yaml) = upstream("http: {url: 'http://h/?key=${secret:t}'}");
+    refused(&yaml, 4, "secret `t` is not declared");
+}
+
+#[test]
 fn a_method_has_a_body_that_its_content_type_allows() {
     wrong(
         "method: HEAD",

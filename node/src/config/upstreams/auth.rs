@@ -11,6 +11,7 @@ use crate::template::UrlTemplate;
 use crate::upstream::http::auth::AuthSpec;
 use crate::upstream::http::auth::hawk::{Answers, Hawk};
 use crate::upstream::http::auth::oauth2::{OAuth2, SecretIn};
+use crate::upstream::tls::Tls;
 
 pub(in crate::config) const AUTH: Keys = Keys {
     built: &["oauth2", "hawk"],
@@ -24,6 +25,7 @@ pub(in crate::config) const OAUTH2: Keys = Keys {
         "secret_in",
         "scope",
         "audience",
+        "resource",
     ],
     not_built: &[],
 };
@@ -33,13 +35,19 @@ pub(in crate::config) const HAWK: Keys = Keys {
 };
 
 /// `None` if it is not there, or wrong.
-pub(super) fn auth(http: &mut Fields<'_>, secrets: &DeclaredSecrets) -> Option<AuthSpec> {
+pub(super) fn auth(
+    http: &mut Fields<'_>,
+    secrets: &DeclaredSecrets,
+    tls: &Tls,
+) -> Option<AuthSpec> {
     if !http.has("auth") {
         return None;
     }
     let mut auth = http.section("auth", &AUTH);
     match (auth.has("oauth2"), auth.has("hawk")) {
-        (true, false) => oauth2(auth.section("oauth2", &OAUTH2), secrets).map(AuthSpec::OAuth2),
+        (true, false) => {
+            oauth2(auth.section("oauth2", &OAUTH2), secrets, tls).map(AuthSpec::OAuth2)
+        }
         (false, true) => hawk(auth.section("hawk", &HAWK), secrets).map(AuthSpec::Hawk),
         _ if auth.is_section => {
             let reason = format!("`{}` needs one of `oauth2` and `hawk`", auth.name);
@@ -83,7 +91,7 @@ pub(super) fn needed<T, E: Display>(
     fields.parsed(key, parse).map(|set| set.value)
 }
 
-fn oauth2(mut fields: Fields<'_>, secrets: &DeclaredSecrets) -> Option<OAuth2> {
+fn oauth2(mut fields: Fields<'_>, secrets: &DeclaredSecrets, tls: &Tls) -> Option<OAuth2> {
     let url = |text: &str| {
         let url = UrlTemplate::parse(text).map_err(|error| error.to_string())?;
         url.fixed()
@@ -91,19 +99,33 @@ fn oauth2(mut fields: Fields<'_>, secrets: &DeclaredSecrets) -> Option<OAuth2> {
     };
     let token_url = needed(&mut fields, "token_url", url);
     let client_id = needed(&mut fields, "client_id", not_empty);
-    let client_secret = secret(&mut fields, "client_secret", secrets);
+    let client_secret = if tls.identity.is_some() && !fields.has("client_secret") {
+        Some(String::new())
+    } else {
+        secret(&mut fields, "client_secret", secrets)
+    };
+    let resources = if fields.peek_text("resource").is_some() {
+        Vec::from_iter(fields.text("resource"))
+    } else {
+        fields.texts("resource")
+    };
     let places = [("header", SecretIn::Header), ("body", SecretIn::Body)];
     let secret_in = fields.choice("secret_in", &places);
     let mut text = |key| fields.text(key).map(|set| set.value);
     let (scope, audience) = (text("scope"), text("audience"));
-    Some(OAuth2 {
+    let auth = OAuth2 {
         token_url: token_url?,
         client_id: client_id?,
         client_secret: client_secret?,
         secret_in: secret_in.map_or(SecretIn::Header, |set: Set<_>| set.value),
         scope,
         audience,
-    })
+    };
+    Some(
+        resources
+            .iter()
+            .fold(auth, |auth, resource| auth.with_resource(&resource.value)),
+    )
 }
 
 fn hawk(mut fields: Fields<'_>, secrets: &DeclaredSecrets) -> Option<Hawk> {

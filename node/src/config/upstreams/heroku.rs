@@ -15,7 +15,7 @@ pub(super) const KIND: Kind = Kind {
     read,
 };
 pub(in crate::config) const HEROKU: Keys = Keys {
-    built: &["app", "token", "config_vars", "api"],
+    built: &["app", "token", "config_vars", "api", "proxy"],
     not_built: &[],
 };
 const API: &str = "https://api.heroku.com";
@@ -44,6 +44,7 @@ fn read(mut heroku: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         true => heroku.parsed("api", api).map(|set| set.value),
         false => Some(API.to_owned()),
     };
+    let proxy = super::http::proxy(&mut heroku, around.secrets);
     let had_vars = heroku.has("config_vars") && !heroku.is_empty_list("config_vars");
     let select = super::http::names(&mut heroku, "config_vars");
     if heroku.is_section && !had_vars {
@@ -66,11 +67,12 @@ fn read(mut heroku: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         let template = TextTemplate::parse(&text).ok()?;
         Some((name.to_owned(), template))
     });
-    Some(Spec::Http(Box::new(HttpSpec {
+    let spec = HttpSpec {
         kind: KIND.name,
         headers: headers.collect(),
         select,
         bounds: around.bounds,
         ..HttpSpec::new(url.ok()?)
-    })))
+    };
+    Some(Spec::Http(Box::new(spec.with_proxy(proxy.as_ref()))))
 }

@@ -13,8 +13,8 @@ use crate::config::fields::{Fields, Keys, Set, text};
 use crate::config::secrets::DeclaredSecrets;
 use crate::config::tls::{self, Files};
 use crate::config::tree::Tree;
-use crate::template::{BodyTemplate, TextTemplate, UrlTemplate};
-use crate::upstream::http::{HttpSpec, Tls, Unframed, Verb};
+use crate::template::{BodyTemplate, ProxyUrl, TextTemplate, UrlTemplate};
+use crate::upstream::http::{HttpSpec, Tls, Unframed, Verb, is_valid_host};
 use crate::upstream::{Pointer, Spec};
 
 pub(super) const KIND: Kind = Kind {
@@ -29,6 +29,7 @@ pub(in crate::config) const HTTP: Keys = Keys {
         "url",
         "endpoints",
         "unix",
+        "proxy",
         "method",
         "headers",
         "auth",
@@ -40,7 +41,7 @@ pub(in crate::config) const HTTP: Keys = Keys {
         "redirects",
         "tls",
     ],
-    not_built: &["proxy"],
+    not_built: &[],
 };
 pub(in crate::config) const ENDPOINT: Keys = Keys {
     built: &["url", "region"],
@@ -50,12 +51,28 @@ const HEADERS_MAX: usize = 64;
 
 fn read(mut http: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
     let problems = http.problems;
-    let urls = urls(&mut http, &around.place, around.upstream, around.region);
+    let urls = urls(&mut http, around);
     let socket = socket(&mut http, urls.as_ref().map_or(0, Vec::len));
-    let name = http.full("headers");
+    if socket.is_some() && http.has("proxy") {
+        let reason = format!("`{}` cannot be combined with `unix`", http.full("proxy"));
+        problems.add(&http.place_of("proxy"), reason);
+    }
+    let proxy = proxy(&mut http, around.secrets);
+    let tls = tls(http.section("tls", &tls::UPSTREAM));
+    let (name, headers_place) = (http.full("headers"), http.place_of("headers"));
     let headers = headers(name, http.take("headers"), around.secrets, problems);
+    let host = headers
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case("host"));
+    if host.is_some_and(|(_, value)| !is_valid_host(value)) {
+        let reason = format!(
+            "`{}`: expected `name` or `name:port`, without placeholders",
+            http.full("headers.host")
+        );
+        problems.add(&headers_place, reason);
+    }
     let auth_place = http.place_of("auth");
-    let auth = auth(&mut http, around.secrets);
+    let auth = auth(&mut http, around.secrets, &tls);
     let has_header = |(name, _): &(String, _)| name.eq_ignore_ascii_case("authorization");
     if auth.is_some() && headers.iter().any(has_header) {
         let reason = format!(
@@ -72,8 +89,7 @@ fn read(mut http: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         &[("refuse", Unframed::Refuse), ("allow", Unframed::Allow)],
     );
     let redirects = redirects(&mut http);
-    let tls = tls(http.section("tls", &tls::UPSTREAM));
-    Some(Spec::Http(Box::new(HttpSpec {
+    let spec = HttpSpec {
         kind: KIND.name,
         urls: urls?,
         verb,
@@ -82,23 +98,45 @@ fn read(mut http: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         pointer: pointer.map(|set| set.value),
         select,
         accept_status,
-        unframed: unframed.map_or(Unframed::Refuse, |set| set.value),
+        unframed: unframed.map_or(Unframed::Allow, |set| set.value),
         redirects,
         socket,
         tls,
         bounds: around.bounds,
-    })))
+    };
+    Some(Spec::Http(Box::new(spec.with_proxy(proxy.as_ref()))))
+}
+
+pub(super) fn proxy(fields: &mut Fields<'_>, secrets: &DeclaredSecrets) -> Option<ProxyUrl> {
+    let Set { value, place } = fields.parsed("proxy", ProxyUrl::parse)?;
+    let named = value.password_secret.as_deref().into_iter();
+    check_secrets(
+        named,
+        &fields.full("proxy"),
+        &place,
+        secrets,
+        fields.problems,
+    );
+    Some(value)
+}
+
+fn url_template(fields: &mut Fields<'_>, secrets: &DeclaredSecrets) -> Option<Set<UrlTemplate>> {
+    let url = fields.parsed("url", UrlTemplate::parse)?;
+    check_secrets(
+        url.value.secrets(),
+        &fields.full("url"),
+        &url.place,
+        secrets,
+        fields.problems,
+    );
+    Some(url)
 }
 
 /// In the order that a node of `region` asks them: what is there first.
-fn urls(
-    http: &mut Fields<'_>,
-    place: &Place,
-    upstream: &str,
-    region: &str,
-) -> Option<Vec<UrlTemplate>> {
+fn urls(http: &mut Fields<'_>, around: &Around<'_>) -> Option<Vec<UrlTemplate>> {
+    let (place, upstream, region) = (&around.place, around.upstream, around.region);
     let (had_url, endpoints) = (http.has("url"), http.list("endpoints"));
-    let url = http.parsed("url", UrlTemplate::parse);
+    let url = url_template(http, around.secrets);
     if had_url && !endpoints.is_empty() {
         let reason = format!(
             "upstream `{upstream}` has both `url` and `endpoints`: the one url goes there as well"
@@ -123,7 +161,7 @@ fn urls(
         let is_here = endpoint
             .text("region")
             .is_some_and(|its| its.value == region);
-        let url = endpoint.parsed("url", UrlTemplate::parse);
+        let url = url_template(&mut endpoint, around.secrets);
         urls.extend(url.map(|url| (!is_here, url.value)));
     }
     urls.sort_by_key(|&(is_elsewhere, _)| is_elsewhere);

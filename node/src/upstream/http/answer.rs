@@ -8,7 +8,7 @@ use holdfast_proto::v1::FailureClass;
 use http::header::{self, HeaderMap};
 use http::{Response, StatusCode, Version};
 
-use super::{HttpSpec, Unframed};
+use super::{HttpSpec, Unframed, failure};
 use crate::upstream::FetchFailed;
 use crate::upstream::coding::Coding;
 
@@ -22,6 +22,7 @@ pub(super) struct Wanted {
     pub(super) coding: Coding,
     /// As declared, before decoding.
     pub(super) body_bytes: Option<u64>,
+    pub(super) is_close_delimited: bool,
 }
 
 pub(super) fn judge<B: http_body::Body>(
@@ -36,12 +37,12 @@ pub(super) fn judge<B: http_body::Body>(
             retry_after: retry_after(status, headers),
         });
     }
-    let has_body = !answer.body().is_end_stream();
-    let is_open = has_body && !is_framed(answer.version(), headers);
-    if is_open && spec.unframed == Unframed::Refuse {
-        return Err(FailureClass::Incomplete.into());
+    let is_close_delimited = is_close_delimited(answer);
+    if is_close_delimited && spec.unframed == Unframed::Refuse {
+        let cause = "the response has no Content-Length and is not chunked; set `unframed: allow` to accept it";
+        return Err(failure(FailureClass::Incomplete, cause));
     }
-    let coding = Coding::of(headers).ok_or(FailureClass::Malformed)?;
+    let coding = coding(headers)?;
     let body_bytes = answer.body().size_hint().exact();
     if body_bytes.is_some_and(|bytes| bytes > spec.bounds.max_body_bytes) {
         return Err(FailureClass::TooLarge.into());
@@ -50,7 +51,28 @@ pub(super) fn judge<B: http_body::Body>(
         content_type: content_type(headers),
         coding,
         body_bytes,
+        is_close_delimited,
     })
+}
+
+/// Returns whether only the end of the connection marks the end of the body (RFC 9112 §6.3).
+pub(super) fn is_close_delimited<B: http_body::Body>(response: &Response<B>) -> bool {
+    !response.body().is_end_stream() && !is_framed(response.version(), response.headers())
+}
+
+/// Returns the content coding, or fails if the body would still be encoded after decoding it.
+pub(super) fn coding(headers: &HeaderMap) -> Result<Coding, FetchFailed> {
+    let is_decoded = |name: &[u8]| {
+        name.eq_ignore_ascii_case(b"chunked") || name.eq_ignore_ascii_case(b"identity")
+    };
+    let values = headers.get_all(header::TRANSFER_ENCODING).into_iter();
+    let names = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    if !names.map(<[u8]>::trim_ascii).all(is_decoded) {
+        let cause = "unsupported Transfer-Encoding: expected chunked";
+        return Err(failure(FailureClass::Malformed, cause));
+    }
+    let cause = "unsupported Content-Encoding: expected gzip, zstd or identity";
+    Coding::of(headers).ok_or_else(|| failure(FailureClass::Malformed, cause))
 }
 
 pub(super) fn is_redirect(status: StatusCode) -> bool {

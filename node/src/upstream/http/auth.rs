@@ -6,11 +6,13 @@
 pub mod hawk;
 pub mod oauth2;
 
+mod token_response;
+
 use std::sync::Arc;
 
 use holdfast_proto::v1::FailureClass;
-use http::HeaderMap;
 use http::header::{self, HeaderValue};
+use http::{HeaderMap, StatusCode};
 
 use self::hawk::{Hawk, Signed, SignedBody, Signer};
 use self::oauth2::{OAuth2, Token, Tokens};
@@ -86,17 +88,20 @@ impl Auth {
         Ok(proof)
     }
 
-    /// Another proof after one was refused (401), if there is reason to think that it will do.
+    /// Another proof after one was refused (401 or 403), if there is reason to think that it will do.
     pub(super) async fn prove_anew(
         &self,
         refused: &Proof,
+        status: StatusCode,
         answer: &HeaderMap,
         asked: &mut Asked,
     ) -> Option<Proof> {
         let is_worth_it = match (self, refused) {
-            (Self::Tokens(tokens), Proof::Token(token)) => tokens.may_have_another_than(token),
+            (Self::Tokens(tokens), Proof::Token(token)) => {
+                tokens.may_have_another_than(token, status)
+            }
             (Self::Signer(signer), Proof::Signed(refused)) => {
-                signer.takes_over_the_time(answer, refused)
+                status == StatusCode::UNAUTHORIZED && signer.takes_over_the_time(answer, refused)
             }
             _ => false,
         };
@@ -118,7 +123,7 @@ impl Proof {
     }
 }
 
-fn secret<'s>(name: &str, secrets: &'s Secrets) -> Result<&'s Secret, InvalidHttp> {
+pub(super) fn secret<'s>(name: &str, secrets: &'s Secrets) -> Result<&'s Secret, InvalidHttp> {
     let found = secrets.get(name);
     found.ok_or_else(|| InvalidHttp::NoSuchSecret(name.to_owned()))
 }

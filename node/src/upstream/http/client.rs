@@ -4,13 +4,14 @@
 //! that a body is bounded while it streams. Must never know what an answer is for.
 
 use std::error::Error as _;
+use std::io;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use h2::Reason;
 use holdfast_proto::v1::FailureClass;
 use holdfast_raft::Clock;
-use http::Response;
+use http::{Response, StatusCode};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -19,10 +20,11 @@ use super::connection::Connection;
 use super::dial::{DialError, Dialer};
 use super::origin::Origin;
 use super::pool::Pool;
+use super::proxy::ProxyError;
 use super::redirect::Reach;
 use super::request::Asked;
-use crate::upstream::FetchFailed;
 use crate::upstream::bodies::{Held, ROOM_FREE_BYTES, Room};
+use crate::upstream::{FetchFailed, cause};
 
 /// An answer that is not wanted is read so far and so long, to keep its connection.
 const DRAIN_BYTES_MAX: u64 = 16 << 10;
@@ -47,11 +49,11 @@ pub(super) type Answered = (Response<Incoming>, Connection);
 pub(super) enum NoAnswer {
     #[error(transparent)]
     Dial(#[from] DialError),
-    #[error("the connection ended before the answer: {0}")]
+    #[error("no valid response: {0}")]
     Send(#[from] hyper::Error),
-    #[error("the body is not whole: {0}")]
+    #[error("the response body is incomplete: {0}")]
     Body(#[source] hyper::Error),
-    #[error("the url is too long or has what no request may have")]
+    #[error("the URL is too long or contains invalid characters")]
     Url,
 }
 
@@ -73,15 +75,23 @@ impl Client {
     /// asked with: that is a read too, which each refresh sends again.
     pub(super) async fn send(&self, asked: &Asked, reach: &Reach) -> Result<Answered, FetchFailed> {
         let answered = Box::pin(self.try_to_send(asked, reach)).await;
-        answered.map_err(|error| self.failed(&error))
+        let (response, connection) = answered.map_err(|error| self.failed(&error))?;
+        let status = response.status();
+        if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED
+            && self.dialer.forwarding_proxy(&connection.origin).is_some()
+        {
+            return Err(self.failed(&NoAnswer::Dial(ProxyError::Refused(status).into())));
+        }
+        Ok((response, connection))
     }
 
     async fn try_to_send(&self, asked: &Asked, reach: &Reach) -> Result<Answered, NoAnswer> {
         let origin = Origin::of(&asked.url).ok_or(NoAnswer::Url)?;
+        let proxy = self.dialer.forwarding_proxy(&origin);
         let now = self.clock.monotonic();
         if let Some(mut used) = self.pool.take(&origin, reach, now).await {
             match used
-                .send(asked.to_send(used.is_http2()).ok_or(NoAnswer::Url)?)
+                .send(asked.to_send(used.is_http2(), proxy).ok_or(NoAnswer::Url)?)
                 .await
             {
                 Ok(answer) => return Ok((answer, used)),
@@ -97,22 +107,30 @@ impl Client {
             self.keep(shared);
         }
         let answer = new
-            .send(asked.to_send(new.is_http2()).ok_or(NoAnswer::Url)?)
+            .send(asked.to_send(new.is_http2(), proxy).ok_or(NoAnswer::Url)?)
             .await?;
         Ok((answer, new))
     }
 
     /// All of a body, as it comes. Beyond what any may hold it first waits for room, once.
+    ///
+    /// Many servers close TLS without `close_notify`, which looks like truncation (RFC 9112 §9.8).
+    /// Set `allows_abrupt_end` for a close-delimited body whose format proves that it is complete.
     pub(super) async fn read(
         &self,
         mut body: Incoming,
         bytes_max: u64,
         room_bytes: u64,
+        allows_abrupt_end: bool,
     ) -> Result<(Bytes, Option<Held>), FetchFailed> {
         let mut held = None;
         let mut read = BytesMut::new();
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| self.failed(&NoAnswer::Body(error)))?;
+            let frame = match frame {
+                Ok(frame) => frame,
+                Err(error) if allows_abrupt_end && is_unexpected_eof(&error) => break,
+                Err(error) => return Err(self.failed(&NoAnswer::Body(error))),
+            };
             // What is no data are trailers, which nobody asked for.
             let Ok(data) = frame.into_data() else {
                 continue;
@@ -158,9 +176,9 @@ impl Client {
 
     /// The cause goes to the log; no URL is in it, for a key would be in that.
     fn failed(&self, error: &NoAnswer) -> FetchFailed {
-        let cause: &dyn std::error::Error = error;
+        let cause = cause::chain(error);
         tracing::debug!(upstream = self.name, cause, "fetch failed");
-        error.class().into()
+        FetchFailed::from(error.class()).because(cause)
     }
 }
 
@@ -172,6 +190,13 @@ impl NoAnswer {
             Self::Send(_) | Self::Body(_) => FailureClass::Incomplete,
         }
     }
+}
+
+fn is_unexpected_eof(error: &hyper::Error) -> bool {
+    let source = error
+        .source()
+        .and_then(|source| source.downcast_ref::<io::Error>());
+    source.is_some_and(|source| source.kind() == io::ErrorKind::UnexpectedEof)
 }
 
 /// Whether the connection ended with no answer on it. What an origin did answer, if only by ending

@@ -36,7 +36,8 @@ const READY_TIMEOUT: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) origin: Origin,
-    /// What was dialled: names may lead elsewhere by now. `None` for a Unix socket.
+    /// What was dialled: names may lead elsewhere by now. `None` for a Unix socket, or a name that a
+    /// proxy resolved.
     pub(super) address: Option<SocketAddr>,
     /// On the monotonic clock.
     pub(super) dialled_at: Duration,

@@ -3,7 +3,8 @@
 //! Promises an end within the connect timeout, that one dead address of several costs a quarter of
 //! a second (RFC 8305), and that no address is dialled that the request may not reach: it is the
 //! address that is judged, not the name. Where the configuration names a Unix socket, everything goes
-//! there and nothing to the network. Must never know what is asked for.
+//! there and nothing to the network. A proxy resolves names itself, so behind one only literal addresses
+//! are judged. Must never know what is asked for.
 
 use std::fmt;
 use std::io;
@@ -16,8 +17,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_proto::v1::FailureClass;
 use holdfast_raft::Clock;
-use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use rustls::{CertificateError, ClientConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::Semaphore;
@@ -26,6 +27,7 @@ use url::Host;
 
 use super::connection::Connection;
 use super::origin::Origin;
+use super::proxy::{Proxy, ProxyError};
 use super::redirect::Reach;
 
 /// How long an address may be tried alone (RFC 8305 §5).
@@ -39,6 +41,7 @@ const LOOK_UPS_MAX: usize = 4;
 pub(super) struct Dialer {
     /// Instead of every host.
     socket: Option<PathBuf>,
+    proxy: Option<Proxy>,
     tls: TlsConnector,
     /// Where a redirect leads away from who may know our certificate.
     tls_elsewhere: TlsConnector,
@@ -50,18 +53,24 @@ pub(super) struct Dialer {
 /// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DialError {
-    #[error("connecting took longer than the connect timeout")]
+    #[error("no connection within connect_timeout")]
     Timeout,
-    #[error("the name cannot be resolved: {0}")]
+    #[error("cannot resolve the host name: {0}")]
     Resolve(io::Error),
-    #[error("no address of the redirect's host may be reached")]
+    #[error("the redirect leads to a loopback, link-local or metadata address, or to this node")]
     Forbidden,
-    #[error("no connection: {0}")]
+    #[error("cannot connect: {0}")]
     Connect(io::Error),
-    #[error("no tls: {0}")]
+    #[error("TLS handshake failed: {0}")]
     Tls(io::Error),
-    #[error("no http: {0}")]
+    #[error(
+        "the server's certificate is not trusted; set `tls.ca` to its CA, or to the certificate if it is self-signed"
+    )]
+    Untrusted,
+    #[error("HTTP handshake failed: {0}")]
     Handshake(#[from] hyper::Error),
+    #[error(transparent)]
+    Proxy(#[from] ProxyError),
 }
 
 impl Dialer {
@@ -69,6 +78,7 @@ impl Dialer {
         let tls = TlsConnector::from(Arc::new(tls));
         Self {
             socket: None,
+            proxy: None,
             tls_elsewhere: tls.clone(),
             tls,
             connect_timeout,
@@ -88,6 +98,17 @@ impl Dialer {
         Self { socket, ..self }
     }
 
+    pub(super) fn with_proxy(self, proxy: Option<Proxy>) -> Self {
+        Self { proxy, ..self }
+    }
+
+    /// Returns the proxy if it forwards the requests for `origin` instead of tunnelling them.
+    pub(super) fn forwarding_proxy(&self, origin: &Origin) -> Option<&Proxy> {
+        self.proxy
+            .as_ref()
+            .filter(|proxy| proxy.forwards_to(origin))
+    }
+
     pub(super) async fn dial(
         &self,
         origin: &Origin,
@@ -105,6 +126,21 @@ impl Dialer {
             let stream = stream.map_err(DialError::Connect)?;
             return self.speak(stream, origin, reach, None, dialled_at).await;
         }
+        if let Some(proxy) = &self.proxy {
+            let address = origin.literal_address();
+            if address.is_some_and(|address| !reach.permits(address)) {
+                return Err(DialError::Forbidden);
+            }
+            let stream = self
+                .connect_to_proxy(proxy)
+                .await
+                .map_err(ProxyError::Connect)?;
+            if proxy.forwards_to(origin) {
+                return self.speak(stream, origin, reach, address, dialled_at).await;
+            }
+            let tunnel = proxy.tunnel(stream, origin).await?;
+            return self.speak(tunnel, origin, reach, address, dialled_at).await;
+        }
         let mut addresses = self.resolve(origin).await.map_err(DialError::Resolve)?;
         addresses.retain(|address| reach.permits(*address));
         if addresses.is_empty() {
@@ -117,6 +153,13 @@ impl Dialer {
         stream.set_nodelay(true).map_err(DialError::Connect)?;
         self.speak(stream, origin, reach, Some(address), dialled_at)
             .await
+    }
+
+    async fn connect_to_proxy(&self, proxy: &Proxy) -> io::Result<TcpStream> {
+        let addresses = self.resolve(&proxy.address).await?;
+        let stream = first_to_answer(interleaved(addresses)).await?;
+        stream.set_nodelay(true)?;
+        Ok(stream)
     }
 
     /// TLS where the url asks for it, and HTTP.
@@ -139,7 +182,7 @@ impl Dialer {
         let stream = tls
             .connect(server_name(&origin.host)?, stream)
             .await
-            .map_err(DialError::Tls)?;
+            .map_err(DialError::from_tls)?;
         let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
         Ok(Connection::open(stream, is_http2, own, address, dialled_at).await?)
     }
@@ -179,6 +222,18 @@ impl fmt::Debug for Dialer {
 }
 
 impl DialError {
+    fn from_tls(error: io::Error) -> Self {
+        match error
+            .get_ref()
+            .and_then(|inner| inner.downcast_ref::<rustls::Error>())
+        {
+            Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                Self::Untrusted
+            }
+            _ => Self::Tls(error),
+        }
+    }
+
     pub(super) fn class(&self) -> FailureClass {
         match self {
             Self::Forbidden => FailureClass::Redirect,

@@ -9,19 +9,19 @@ use std::hash::Hash;
 
 use holdfast_proto::Key;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use url::Url;
 
 use super::InvalidHttp;
 use crate::secret::Secrets;
 use crate::template::{Refused, TextTemplate};
 use crate::upstream::coding::Coding;
 
-const USER_AGENT: HeaderValue =
+pub(super) const USER_AGENT: HeaderValue =
     HeaderValue::from_static(concat!("holdfast/", env!("CARGO_PKG_VERSION")));
 
 /// Headers that say how a message is framed, where it goes, or which part of a value is asked for
 /// and when: ours to set.
-const RESERVED: [HeaderName; 13] = [
-    header::HOST,
+const RESERVED: [HeaderName; 12] = [
     header::CONNECTION,
     header::CONTENT_LENGTH,
     header::TRANSFER_ENCODING,
@@ -49,7 +49,7 @@ impl Headers {
         for (text, template) in headers {
             let name = HeaderName::from_bytes(text.as_bytes())
                 .map_err(|_| InvalidHttp::HeaderName(text.clone()))?;
-            if RESERVED.contains(&name) {
+            if RESERVED.contains(&name) || name == header::HOST && !is_valid_host(template) {
                 return Err(InvalidHttp::ReservedHeader(text.clone()));
             }
             if name == header::ACCEPT_ENCODING {
@@ -89,6 +89,15 @@ impl Headers {
         }
         Ok(headers)
     }
+}
+
+/// Returns whether `value` may override `Host`. It must be fixed, so that no key can choose the
+/// virtual host that receives the upstream's credentials.
+pub(crate) fn is_valid_host(value: &TextTemplate) -> bool {
+    value.literal().is_some_and(|host| {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte);
+        host.bytes().all(is_allowed) && Url::parse(&format!("http://{host}")).is_ok()
+    })
 }
 
 /// What every request says, also one to a host that may not know the others.

@@ -20,6 +20,7 @@ mod freshness;
 mod headers;
 mod origin;
 mod pool;
+mod proxy;
 mod redirect;
 mod request;
 mod spec;
@@ -44,7 +45,9 @@ use self::auth::{Auth, Proof};
 use self::client::{Answered, Client};
 use self::dial::Dialer;
 use self::headers::Headers;
+pub(crate) use self::headers::is_valid_host;
 use self::origin::Origin;
+use self::proxy::Proxy;
 pub use self::redirect::OwnListeners;
 use self::redirect::{Network, Reach};
 use self::request::Asked;
@@ -60,6 +63,8 @@ use crate::template::{BodyTemplate, Refused, UrlTemplate};
 const REDIRECTS_MAX: usize = 5;
 /// A url that was down is asked last for so long.
 const DOWN_FOR_MS: u64 = 10_000;
+const REDIRECT_NOT_ALLOWED: &str = "Location is invalid, leaves https, or changes the host or scheme without an entry in `redirects`";
+const BAD_SIGNATURE: &str = "the response's Hawk signature is missing or wrong";
 
 /// One http upstream, with its own connections.
 #[derive(Debug)]
@@ -122,6 +127,9 @@ impl Http {
         if let Some(unknown) = spec.verb.body().and_then(|body| undeclared(body, secrets)) {
             return Err(InvalidHttp::NoSuchSecret(unknown.to_owned()));
         }
+        for name in spec.urls.iter().flat_map(UrlTemplate::secrets) {
+            auth::secret(name, secrets)?;
+        }
         if let Some(field) = headers::repeated(spec.select.iter()) {
             return Err(InvalidHttp::RepeatedField(field.clone()));
         }
@@ -131,6 +139,7 @@ impl Http {
         let dialer = Dialer::new(tls, bounds.connect_timeout, clock.clone());
         let dialer = dialer.anonymous_elsewhere(anonymous);
         let dialer = dialer.through(spec.socket.clone());
+        let dialer = dialer.with_proxy(Proxy::of(&spec, secrets)?);
         let HttpSpec {
             headers: sent,
             auth,
@@ -163,7 +172,12 @@ impl Http {
         if let Some(auth) = &self.auth {
             // Before any url is asked, so that none counts as down because an issuer is.
             let ready = tokio::time::timeout(deadline.left(), Box::pin(auth.ready())).await;
-            ready.unwrap_or(Err(FailureClass::Timeout.into()))?;
+            ready.map_err(|_| {
+                failure(
+                    FailureClass::Timeout,
+                    "the token issuer did not respond in time",
+                )
+            })??;
         }
         let now = self.clock.monotonic_ms();
         let is_down = |place: &usize| self.down_until[*place].load(Ordering::Relaxed) > now;
@@ -189,7 +203,7 @@ impl Http {
 
     async fn ask_at(
         &self,
-        url: &UrlTemplate,
+        template: &UrlTemplate,
         question: &Question<'_>,
     ) -> Result<Fetched, FetchFailed> {
         let &Question {
@@ -199,7 +213,7 @@ impl Http {
             known,
             is_waited_for: _,
         } = question;
-        let url = url.fill(key, captures).map_err(refused)?;
+        let mut url = template.fill(key, captures).map_err(refused)?;
         let span = request_span();
         span.record("server.address", url.host_str());
         span.record("server.port", url.port_or_known_default().map(i64::from));
@@ -217,6 +231,12 @@ impl Http {
         let source = (method == Method::GET).then(|| self.source(&url));
         if let Some(known) = known.filter(|known| Some(known.source) == source) {
             freshness::ask_whether(known, &mut headers);
+        }
+        // The source hash is stored, so secrets go into the URL only after it is computed.
+        if template.secrets().next().is_some() {
+            url = template
+                .fill_with(key, captures, Some(&self.secrets))
+                .map_err(refused)?;
         }
         let asked = Asked {
             method,
@@ -256,11 +276,13 @@ impl Http {
             }
             // Where it leads nobody has signed.
             if self.auth.as_ref().is_some_and(Auth::wants_signed) {
-                return Err(FailureClass::Redirect.into());
+                return Err(bad_redirect("`hawk.verify` allows no redirects"));
             }
             let hosts = &self.spec.redirects;
-            let next = redirect::target(&configured, &asked.url, answer.headers(), hosts)
-                .ok_or(FailureClass::Redirect)?;
+            let next = asked
+                .redirect_to_virtual_host(answer.headers())
+                .or_else(|| redirect::target(&configured, &asked.url, answer.headers(), hosts))
+                .ok_or_else(|| bad_redirect(REDIRECT_NOT_ALLOWED))?;
             if let Reach::Configured = reach {
                 let address = connection.address;
                 reach = Reach::Redirected {
@@ -273,9 +295,9 @@ impl Http {
             is_at_home &= next.origin() == configured.origin();
             asked = asked
                 .redirected(status, next)
-                .ok_or(FailureClass::Redirect)?;
+                .ok_or_else(|| bad_redirect("it would send the request body to another origin"))?;
         }
-        Err(FailureClass::Redirect.into())
+        Err(bad_redirect("too many redirects"))
     }
 
     /// One request and the head of its answer. Where the origin refuses what proves who asks, it is
@@ -292,15 +314,23 @@ impl Http {
         let proof = auth.prove(asked).await?;
         let answered = self.client.send(asked, reach).await?;
         let answer = &answered.0;
-        if answer.status() != StatusCode::UNAUTHORIZED {
+        if !matches!(
+            answer.status(),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+        ) {
             return Ok((answered, Some(proof)));
         }
-        let another = Box::pin(auth.prove_anew(&proof, answer.headers(), asked)).await;
+        let another =
+            Box::pin(auth.prove_anew(&proof, answer.status(), answer.headers(), asked)).await;
         let Some(another) = another else {
             return Ok((answered, Some(proof)));
         };
         self.client.drain(answered).await;
-        Ok((self.client.send(asked, reach).await?, Some(another)))
+        let answered = self.client.send(asked, reach).await?;
+        if let (Proof::Token(token), StatusCode::FORBIDDEN) = (&another, answered.0.status()) {
+            token.mark_forbidden_when_new();
+        }
+        Ok((answered, Some(another)))
     }
 
     /// The value that an answer holds, if it is wanted and whole.
@@ -310,7 +340,10 @@ impl Http {
             proof,
             is_conditional,
         } = begun;
-        let check = || proof.map_or(Ok(None), |proof| proof.check(answer.headers()));
+        let check = || {
+            let checked = proof.map_or(Ok(None), |proof| proof.check(answer.headers()));
+            checked.map_err(|class| failure(class, BAD_SIGNATURE))
+        };
         let said = freshness::said(answer.headers());
         let validators = source.and_then(|source| freshness::validators(answer.headers(), source));
         if is_conditional && answer.status() == StatusCode::NOT_MODIFIED {
@@ -334,6 +367,7 @@ impl Http {
             content_type,
             coding,
             body_bytes,
+            is_close_delimited,
         } = wanted;
         let bytes_max = self.spec.bounds.max_body_bytes;
         // For what is declared, else for the most there may be, and for what that may unpack to.
@@ -341,8 +375,18 @@ impl Http {
         if coding != Coding::Identity {
             room_bytes += bytes_max;
         }
-        let read = self.client.read(answer.into_body(), bytes_max, room_bytes);
+        let is_json = self.spec.pointer.is_some()
+            || !self.spec.select.is_empty()
+            || body::is_json(&content_type);
+        let allows_abrupt_end = is_close_delimited && (is_json || coding != Coding::Identity);
+        let read = self
+            .client
+            .read(answer.into_body(), bytes_max, room_bytes, allows_abrupt_end);
         let (body, mut held) = read.await?;
+        if is_close_delimited && coding != Coding::Identity && body.is_empty() {
+            let cause = "the connection closed before the compressed body began";
+            return Err(failure(FailureClass::Incomplete, cause));
+        }
         self.client.keep(connection);
         let mut work_bytes = body.len() as u64;
         if coding != Coding::Identity {
@@ -354,18 +398,40 @@ impl Http {
         let spec = self.spec.clone();
         let work = move || {
             let _held = held;
-            let body = coding.decode(body, bytes_max)?;
+            let body = coding
+                .decode(body, bytes_max)
+                .map_err(|class| match class {
+                    FailureClass::TooLarge => {
+                        (class, "the decompressed body exceeds max_body_bytes")
+                    }
+                    _ => (class, "the compressed body is truncated or corrupt"),
+                })?;
             if let Some(signed) = signed {
-                signed.check(&body)?;
+                signed
+                    .check(&body)
+                    .map_err(|class| (class, BAD_SIGNATURE))?;
             }
-            match &spec.pointer {
+            // JSON is often served with another content type, or none.
+            if is_close_delimited && !is_json && body::is_truncated_json(&body) {
+                return Err((
+                    FailureClass::Incomplete,
+                    "the connection closed in the middle of a JSON body",
+                ));
+            }
+            let value = match &spec.pointer {
                 Some(pointer) => body::value_at(pointer, body, &spec.select),
                 None => body::value(body, content_type, &spec.select),
-            }
+            };
+            value.map_err(|class| match class {
+                FailureClass::MissingField => {
+                    (class, "a field in `pointer` or `select` is missing")
+                }
+                _ => (class, "the body is truncated or not the expected JSON"),
+            })
         };
         match self.workers.run(work_bytes, work).await {
             Ok(worked) => Ok(Fetched {
-                content: Content::Value(worked?),
+                content: Content::Value(worked.map_err(|(class, cause)| failure(class, cause))?),
                 said,
                 validators,
             }),
@@ -424,5 +490,16 @@ fn may_be_had_elsewhere(failed: FetchFailed) -> bool {
 
 fn refused(reason: Refused) -> FetchFailed {
     tracing::debug!(%reason, "fetch refused");
-    FailureClass::Refused.into()
+    failure(FailureClass::Refused, reason)
+}
+
+fn bad_redirect(reason: &str) -> FetchFailed {
+    failure(
+        FailureClass::Redirect,
+        format!("redirect not followed: {reason}"),
+    )
+}
+
+fn failure(class: FailureClass, cause: impl std::fmt::Display) -> FetchFailed {
+    FetchFailed::from(class).because(cause)
 }

@@ -1,5 +1,7 @@
 //! Where a URL leads: what a connection goes to, and what it is found again by.
 
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
 use url::{Host, Url};
 
 /// One origin: scheme, host and port.
@@ -22,5 +24,16 @@ impl Origin {
             host: url.host()?.to_owned(),
             port: url.port_or_known_default()?,
         })
+    }
+
+    /// Returns the address if it is known without a DNS lookup.
+    pub(super) fn literal_address(&self) -> Option<SocketAddr> {
+        let ip = match &self.host {
+            Host::Ipv4(ip) => IpAddr::V4(*ip),
+            Host::Ipv6(ip) => IpAddr::V6(*ip),
+            Host::Domain(name) if name == "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
+            Host::Domain(_) => return None,
+        };
+        Some(SocketAddr::new(ip, self.port))
     }
 }

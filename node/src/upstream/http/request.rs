@@ -3,6 +3,8 @@
 //! Promises that neither a header of the configuration nor a body ever leaves for another origin than
 //! the one that it was made for. Must never know what comes back.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Request, StatusCode, Uri, Version};
@@ -10,7 +12,8 @@ use http_body_util::Full;
 use url::{Position, Url};
 
 use super::connection::Sent;
-use super::headers;
+use super::proxy::Proxy;
+use super::{headers, redirect};
 
 /// What an origin is asked. Has no `Debug`: a body may hold a secret.
 #[derive(Clone)]
@@ -48,9 +51,35 @@ impl Asked {
         Some(self)
     }
 
+    /// Returns the URL as the origin sees it: with the authority of an overridden `Host`.
+    pub(super) fn effective_url(&self) -> Cow<'_, Url> {
+        let overridden = self.headers.get(header::HOST).and_then(|host| {
+            let (scheme, host) = (self.url.scheme(), host.to_str().ok()?);
+            Url::parse(&format!(
+                "{scheme}://{host}{}",
+                &self.url[Position::BeforePath..]
+            ))
+            .ok()
+        });
+        overridden.map_or(Cow::Borrowed(&self.url), Cow::Owned)
+    }
+
+    /// Maps a redirect to the overridden `Host` back to the server that was asked. Servers build
+    /// `Location` from that name and either its port or the port they listen on.
+    pub(super) fn redirect_to_virtual_host(&self, response: &HeaderMap) -> Option<Url> {
+        self.headers.get(header::HOST)?;
+        let effective = self.effective_url();
+        let mut to = redirect::target(&effective, &effective, response, &[])
+            .filter(|to| [effective.port(), self.url.port()].contains(&to.port()))?;
+        to.set_host(self.url.host_str()).ok()?;
+        to.set_port(self.url.port()).ok()?;
+        Some(to)
+    }
+
     /// As it is sent. HTTP/1.1 names the path in its first line and the host in a header, HTTP/2 all of
     /// it in fields of its own. `None` if its URL is too long or has what no request may have.
-    pub(super) fn to_send(&self, is_http2: bool) -> Option<Sent> {
+    /// A `proxy` that forwards the request gets the absolute URL and its credentials.
+    pub(super) fn to_send(&self, is_http2: bool, proxy: Option<&Proxy>) -> Option<Sent> {
         let mut request = Request::new(Full::new(self.body.clone()));
         *request.method_mut() = self.method.clone();
         *request.headers_mut() = self.headers.clone();
@@ -59,13 +88,23 @@ impl Asked {
             let length = HeaderValue::from(self.body.len());
             request.headers_mut().insert(header::CONTENT_LENGTH, length);
         }
-        let target = if is_http2 {
-            &self.url[..Position::AfterQuery]
+        if let Some(credentials) = proxy.and_then(|proxy| proxy.authorization.clone()) {
+            request
+                .headers_mut()
+                .insert(header::PROXY_AUTHORIZATION, credentials);
+        }
+        let url = self.effective_url();
+        if is_http2 {
+            request.headers_mut().remove(header::HOST);
         } else {
-            let host = &self.url[Position::BeforeHost..Position::AfterPort];
-            let host = HeaderValue::from_str(host).ok()?;
-            request.headers_mut().insert(header::HOST, host);
-            &self.url[Position::BeforePath..Position::AfterQuery]
+            let host =
+                HeaderValue::from_str(&url[Position::BeforeHost..Position::AfterPort]).ok()?;
+            request.headers_mut().entry(header::HOST).or_insert(host);
+        }
+        let target = if is_http2 || proxy.is_some() {
+            &url[..Position::AfterQuery]
+        } else {
+            &url[Position::BeforePath..Position::AfterQuery]
         };
         *request.uri_mut() = Uri::try_from(target).ok()?;
         if is_http2 {

@@ -10,7 +10,7 @@ use url::Host;
 
 use super::Http;
 use super::auth::AuthSpec;
-use crate::template::{BodyTemplate, TextTemplate, UrlTemplate};
+use crate::template::{BodyTemplate, ProxyUrl, TextTemplate, UrlTemplate};
 use crate::upstream::tls::Tls;
 use crate::upstream::{Bounds, InvalidUpstream, Kind, Parts, Pointer, Source};
 
@@ -68,12 +68,25 @@ impl HttpSpec {
             pointer: None,
             select: Vec::new(),
             accept_status: Self::ACCEPT_STATUS.to_vec(),
-            unframed: Unframed::Refuse,
+            unframed: Unframed::Allow,
             redirects: Vec::new(),
             socket: None,
             tls: Tls::default(),
             bounds: Bounds::default(),
         }
+    }
+
+    /// Routes all URLs and the token issuer through `proxy`. It is kept in the URLs because a new
+    /// field would break programs that build this struct with a literal.
+    pub(crate) fn with_proxy(mut self, proxy: Option<&ProxyUrl>) -> Self {
+        for url in &mut self.urls {
+            url.proxy = proxy.cloned();
+        }
+        self
+    }
+
+    pub(super) fn proxy(&self) -> Option<&ProxyUrl> {
+        self.urls.iter().find_map(|url| url.proxy.as_ref())
     }
 }
 

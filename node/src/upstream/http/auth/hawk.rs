@@ -93,7 +93,8 @@ impl Signer {
     pub(super) fn sign(self: &Arc<Self>, asked: &Asked) -> Option<Signed> {
         let content_type = essence(&asked.headers);
         let hash = PayloadHasher::hash(content_type, self.algorithm, &asked.body).ok()?;
-        let request = RequestBuilder::from_url(asked.method.as_str(), &asked.url).ok()?;
+        let url = asked.effective_url();
+        let request = RequestBuilder::from_url(asked.method.as_str(), &url).ok()?;
         let request = request.hash(&hash[..]).request();
         let nonce = format!("{:016x}", rand::random::<u64>());
         let ahead_ms = self.ahead_ms.load(Ordering::Relaxed);
@@ -104,7 +105,7 @@ impl Signer {
             signer: self.clone(),
             header: header.ok()?,
             method: asked.method.clone(),
-            url: asked.url.clone(),
+            url: url.into_owned(),
             ahead_ms,
         })
     }

@@ -9,6 +9,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -19,18 +20,19 @@ use holdfast_raft::Clock;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
-use serde::Deserialize;
 use tokio::sync::Semaphore;
 use url::Url;
-use url::form_urlencoded::{Serializer, byte_serialize};
+use url::form_urlencoded::{self, Serializer, byte_serialize};
 
 use super::secret;
-use crate::upstream::http::client::Client;
+use super::token_response::{self, Grant};
+use crate::upstream::http::client::{Answered, Client};
 use crate::upstream::http::dial::Dialer;
+use crate::upstream::http::proxy::Proxy;
 use crate::upstream::http::redirect::Reach;
 use crate::upstream::http::request::Asked;
-use crate::upstream::http::{HttpSpec, InvalidHttp, answer, headers};
-use crate::upstream::{FetchFailed, Parts};
+use crate::upstream::http::{HttpSpec, InvalidHttp, answer, failure, headers};
+use crate::upstream::{FetchFailed, Parts, body, cause};
 
 /// Share of a token's life after which the next one is asked for.
 const RENEW_AT: f64 = 0.8;
@@ -38,6 +40,11 @@ const RENEW_AT: f64 = 0.8;
 const LIFE_MIN: Duration = Duration::from_secs(1);
 /// A token that is refused though it was given so recently is not refused for its age.
 const SURELY_GOOD: Duration = Duration::from_secs(10);
+/// How long 403 responses cause no renewal once a renewal has failed to cure one. Otherwise a single
+/// forbidden key would use up the issuer's token quota.
+const FORBIDDEN_RENEWAL_PAUSE: Duration = Duration::from_secs(600);
+/// How long to wait for the body of an error response, which only adds detail.
+const ERROR_BODY_TIMEOUT: Duration = Duration::from_millis(500);
 /// After a failure; twice as long after each further one.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -48,7 +55,7 @@ const ANSWER_BYTES_MAX: u64 = 64 << 10;
 pub struct OAuth2 {
     pub token_url: Url,
     pub client_id: String,
-    /// The name of a secret.
+    /// The name of a secret. Empty if the client certificate alone authenticates (RFC 8705 §2).
     pub client_secret: String,
     pub secret_in: SecretIn,
     pub scope: Option<String>,
@@ -86,6 +93,8 @@ struct TokenCache {
     failures: u32,
     /// Why there was none, and until when nobody asks again.
     failed: Option<(FetchFailed, Duration)>,
+    /// The explanation of `failed`.
+    cause: String,
 }
 
 /// Instants are on the monotonic clock.
@@ -94,15 +103,54 @@ pub(in crate::upstream::http) struct Token {
     given_at: Duration,
     renew_at: Duration,
     expires_at: Duration,
+    was_forbidden_when_new: AtomicBool,
 }
 
-/// The issuer's answer (RFC 6749 §5.1).
-#[derive(Deserialize)]
-struct Granted {
-    access_token: String,
-    token_type: Option<String>,
-    /// Seconds; a text at some issuers.
-    expires_in: Option<serde_json::Value>,
+impl OAuth2 {
+    /// Adds a `resource` parameter to token requests (RFC 8707).
+    ///
+    /// It is kept in the fragment of `token_url`, which is never sent, because a new field would
+    /// break programs that build this struct with a literal.
+    pub(crate) fn with_resource(mut self, resource: &str) -> Self {
+        let earlier = self.token_url.fragment().unwrap_or_default().to_owned();
+        let all = Serializer::new(earlier)
+            .append_pair("resource", resource)
+            .finish();
+        self.token_url.set_fragment(Some(&all));
+        self
+    }
+
+    fn resources(&self) -> form_urlencoded::Parse<'_> {
+        form_urlencoded::parse(self.token_url.fragment().unwrap_or_default().as_bytes())
+    }
+}
+
+impl Token {
+    fn new(grant: Grant, now: Duration) -> Self {
+        // A token without a stated lifetime is used until the origin rejects it.
+        let life = grant.lifetime.unwrap_or(Duration::MAX).max(LIFE_MIN);
+        Self {
+            header: grant.authorization,
+            given_at: now,
+            renew_at: now.saturating_add(life.mul_f64(RENEW_AT)),
+            expires_at: now.saturating_add(life),
+            was_forbidden_when_new: AtomicBool::new(false),
+        }
+    }
+
+    /// Records that a retry with this new token got a 403, so revocation was not the reason.
+    pub(in crate::upstream::http) fn mark_forbidden_when_new(&self) {
+        self.was_forbidden_when_new.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the age from which a response with `status` suggests that the token was revoked.
+    fn suspect_after(&self, status: StatusCode) -> Duration {
+        if status == StatusCode::FORBIDDEN && self.was_forbidden_when_new.load(Ordering::Relaxed) {
+            FORBIDDEN_RENEWAL_PAUSE
+        } else {
+            SURELY_GOOD
+        }
+    }
 }
 
 impl Tokens {
@@ -112,10 +160,14 @@ impl Tokens {
         parts: Parts<'_>,
     ) -> Result<Self, InvalidHttp> {
         let (clock, bounds) = (&parts.shared.clock, spec.bounds);
-        let tls = spec.tls.of_another(&parts.shared.system_roots);
+        let tls = spec.tls.for_issuer(&parts.shared.system_roots);
         let tls = tls.client(&parts.shared.system_roots)?;
         let dialer = Dialer::new(tls, bounds.connect_timeout, clock.clone());
-        let secret = secret(&auth.client_secret, parts.secrets)?.expose();
+        let dialer = dialer.with_proxy(Proxy::of(spec, parts.secrets)?);
+        let secret = match auth.client_secret.as_str() {
+            "" if spec.tls.identity.is_some() => None,
+            name => Some(secret(name, parts.secrets)?.expose()),
+        };
         Ok(Self {
             name: parts.name.to_owned(),
             request: request(auth, secret)?,
@@ -145,7 +197,7 @@ impl Tokens {
     }
 
     /// After the origin refused one. It is given up, unless it is too young to have ended.
-    pub(super) fn may_have_another_than(&self, refused: &Arc<Token>) -> bool {
+    pub(super) fn may_have_another_than(&self, refused: &Arc<Token>, status: StatusCode) -> bool {
         let mut kept = self.kept.lock();
         let is_kept = kept
             .token
@@ -156,7 +208,7 @@ impl Tokens {
         }
         let now = self.clock.monotonic();
         let may_ask = kept.failed.is_none_or(|(_, until)| now >= until);
-        let may_have_ended = now.saturating_sub(refused.given_at) >= SURELY_GOOD;
+        let may_have_ended = now.saturating_sub(refused.given_at) >= refused.suspect_after(status);
         if may_have_ended && may_ask {
             kept.refused = kept.token.take();
         }
@@ -184,10 +236,18 @@ impl Tokens {
         let now = self.clock.monotonic();
         let failed = self.kept.lock().failed;
         if let Some((failed, _)) = failed.filter(|(_, until)| now < *until) {
-            return Err(failed);
+            return Err(failed.because(&self.kept.lock().cause));
         }
-        let asked = tokio::time::timeout(self.timeout, Box::pin(self.ask(now))).await;
-        let answered = asked.unwrap_or(Err(FailureClass::Timeout.into()));
+        let (answered, causes) = cause::capture(async {
+            let asked = tokio::time::timeout(self.timeout, Box::pin(self.ask(now))).await;
+            asked.unwrap_or_else(|_| {
+                Err(failure(
+                    FailureClass::Timeout,
+                    "no response within half of fetch_timeout",
+                ))
+            })
+        })
+        .await;
         let mut kept = self.kept.lock();
         match answered {
             Ok(token) => {
@@ -199,7 +259,12 @@ impl Tokens {
                 Ok(token)
             }
             Err(failed) => {
-                tracing::warn!(upstream = self.name, %failed, "the issuer gave no token");
+                kept.cause = format!("token issuer: {}", causes.of(&failed));
+                tracing::warn!(
+                    upstream = self.name,
+                    cause = kept.cause,
+                    "the issuer gave no token"
+                );
                 let pause = PAUSE_MIN * 2_u32.pow(kept.failures.min(16));
                 let asked_for = failed.retry_after.unwrap_or_default();
                 let pause = pause.min(PAUSE_MAX).max(asked_for.min(10 * PAUSE_MAX));
@@ -208,7 +273,7 @@ impl Tokens {
                     kept.token = kept.refused.take();
                 }
                 kept.failed = Some((failed, self.clock.monotonic() + pause));
-                Err(failed)
+                Err(failed.because(&kept.cause))
             }
         }
     }
@@ -216,15 +281,35 @@ impl Tokens {
     async fn ask(&self, now: Duration) -> Result<Token, FetchFailed> {
         let asked = self.client.send(&self.request, &Reach::Configured);
         let (answer, connection) = asked.await?;
-        if answer.status() != StatusCode::OK {
-            let refused = refusal(answer.status(), answer.headers());
-            self.client.drain((answer, connection)).await;
-            return Err(refused);
+        let status = answer.status();
+        if !status.is_success() {
+            let refused = refusal(status, answer.headers());
+            let body =
+                tokio::time::timeout(ERROR_BODY_TIMEOUT, self.read((answer, connection))).await;
+            let body = body.ok().and_then(Result::ok).unwrap_or_default();
+            return Err(refused.because(token_response::describe_error(status, &body)));
         }
-        let body = answer.into_body();
-        let (body, _) = self.client.read(body, ANSWER_BYTES_MAX, 0).await?;
+        let body = self.read((answer, connection)).await?;
+        let grant = Grant::parse(&body).map_err(|cause| failure(FailureClass::Malformed, cause))?;
+        Ok(Token::new(grant, now))
+    }
+
+    async fn read(&self, (response, connection): Answered) -> Result<Bytes, FetchFailed> {
+        let coding = answer::coding(response.headers())?;
+        let allows_abrupt_end = answer::is_close_delimited(&response);
+        let read = self
+            .client
+            .read(response.into_body(), ANSWER_BYTES_MAX, 0, allows_abrupt_end)
+            .await;
+        let decoded = read.and_then(|(bytes, _)| Ok(coding.decode(bytes, ANSWER_BYTES_MAX)?));
+        let decoded = decoded.map_err(|failed| match failed.class {
+            FailureClass::TooLarge => {
+                failed.because(format!("the response exceeds {ANSWER_BYTES_MAX} bytes"))
+            }
+            _ => failed,
+        })?;
         self.client.keep(connection);
-        Ok(token(&body, now).ok_or(FailureClass::Malformed)?)
+        Ok(body::without_mark(decoded))
     }
 }
 
@@ -234,7 +319,7 @@ impl fmt::Debug for Tokens {
     }
 }
 
-fn request(auth: &OAuth2, secret: &str) -> Result<Asked, InvalidHttp> {
+fn request(auth: &OAuth2, secret: Option<&str>) -> Result<Asked, InvalidHttp> {
     let mut headers = headers::plain();
     let form = HeaderValue::from_static("application/x-www-form-urlencoded");
     headers.insert(header::CONTENT_TYPE, form);
@@ -247,8 +332,12 @@ fn request(auth: &OAuth2, secret: &str) -> Result<Asked, InvalidHttp> {
             body.append_pair(name, value);
         }
     }
-    match auth.secret_in {
-        SecretIn::Header => {
+    body.extend_pairs(auth.resources());
+    match (secret, auth.secret_in) {
+        (None, _) => {
+            body.append_pair("client_id", &auth.client_id);
+        }
+        (Some(secret), SecretIn::Header) => {
             let [id, secret] = [&auth.client_id, secret]
                 .map(|text| byte_serialize(text.as_bytes()).collect::<String>());
             let basic = format!("Basic {}", STANDARD.encode(format!("{id}:{secret}")));
@@ -257,7 +346,7 @@ fn request(auth: &OAuth2, secret: &str) -> Result<Asked, InvalidHttp> {
             basic.set_sensitive(true);
             headers.insert(header::AUTHORIZATION, basic);
         }
-        SecretIn::Body => {
+        (Some(secret), SecretIn::Body) => {
             body.append_pair("client_id", &auth.client_id);
             body.append_pair("client_secret", secret);
         }
@@ -284,27 +373,4 @@ fn refusal(status: StatusCode, headers: &HeaderMap) -> FetchFailed {
         status: shown.as_u16().into(),
         retry_after: answer::retry_after(status, headers),
     }
-}
-
-/// `None` if the answer holds none that can be shown.
-fn token(body: &Bytes, now: Duration) -> Option<Token> {
-    let granted: Granted = serde_json::from_slice(body).ok()?;
-    let kind = granted.token_type.as_deref().unwrap_or("Bearer");
-    if !kind.eq_ignore_ascii_case("bearer") || granted.access_token.is_empty() {
-        return None;
-    }
-    let header = HeaderValue::from_str(&format!("Bearer {}", granted.access_token)).ok()?;
-    let seconds = granted.expires_in.and_then(|said| {
-        let text = said.as_str().and_then(|text| text.parse().ok());
-        said.as_f64().or(text)
-    });
-    let life = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    // One whose end nobody tells is shown until it is refused.
-    let life = life.unwrap_or(Duration::MAX).max(LIFE_MIN);
-    Some(Token {
-        header,
-        given_at: now,
-        renew_at: now.saturating_add(life.mul_f64(RENEW_AT)),
-        expires_at: now.saturating_add(life),
-    })
 }
