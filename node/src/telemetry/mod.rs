@@ -1,9 +1,11 @@
 //! Logs and traces: where they go.
 //!
 //! Promises: logs as text on a terminal and JSON otherwise; spans leave the process only if
-//! `OTEL_EXPORTER_OTLP_ENDPOINT` is set; flushing them is bounded. Initialised once by `main`,
+//! an OTLP endpoint is set; flushing them is bounded. Initialised once by `main`,
 //! never by a node: many nodes share a test process. Must never know a value or a credential (P8).
 
+mod exporter;
+mod http_client;
 mod recent;
 pub(crate) mod request;
 mod sampling;
@@ -12,7 +14,7 @@ pub(crate) mod trace;
 use std::{io::IsTerminal, time::Duration};
 
 use opentelemetry::trace::TracerProvider;
-use opentelemetry_otlp::{ExporterBuildError, SpanExporter};
+use opentelemetry_otlp::ExporterBuildError;
 use opentelemetry_sdk::{
     Resource,
     trace::{Sampler, SdkTracerProvider},
@@ -24,9 +26,8 @@ use tracing_subscriber::{
 };
 
 pub(crate) use self::recent::recent;
-use self::{recent::Recent, sampling::Sampling};
+use self::{exporter::Exporter, recent::Recent, sampling::Sampling};
 
-const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 const SAMPLER: &str = "OTEL_TRACES_SAMPLER";
 const SAMPLER_ARGUMENT: &str = "OTEL_TRACES_SAMPLER_ARG";
 const SERVICE_NAME: &str = "holdfastd";
@@ -43,7 +44,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum TelemetryError {
     #[error("RUST_LOG: {0}")]
     Filter(#[from] tracing_subscriber::filter::ParseError),
-    #[error("{ENDPOINT}: {0}")]
+    #[error("OpenTelemetry: {0}")]
     Exporter(#[from] ExporterBuildError),
     #[error("logging is set up already")]
     Twice(#[from] tracing_subscriber::util::TryInitError),
@@ -65,10 +66,8 @@ impl Telemetry {
         }
         // Whatever else is said or not.
         .add_directive("audit=info".parse()?);
-        let spans = std::env::var_os(ENDPOINT)
-            .filter(|endpoint| !endpoint.is_empty())
-            .map(|_| exporting())
-            .transpose()?;
+        let mut warnings = Vec::new();
+        let spans = Exporter::from_env(&mut warnings)?.map(provider);
         let exporting = spans.as_ref().map(|provider| {
             let wanted = Targets::new().with_target(EXPORTED, LevelFilter::INFO);
             tracing_opentelemetry::layer()
@@ -86,6 +85,9 @@ impl Telemetry {
             .with(logs().with_filter(filter))
             .with(exporting)
             .try_init()?;
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
         if spans.is_some() {
             let _ = trace::SAMPLING.set(sampling());
         }
@@ -122,14 +124,13 @@ fn logs() -> Box<dyn Layer<Registry> + Send + Sync> {
     }
 }
 
-fn exporting() -> Result<SdkTracerProvider, ExporterBuildError> {
-    let exporter = SpanExporter::builder().with_tonic().build()?;
-    Ok(SdkTracerProvider::builder()
+fn provider(exporter: Exporter) -> SdkTracerProvider {
+    SdkTracerProvider::builder()
         .with_batch_exporter(exporter)
         // What is not to be recorded has no span.
         .with_sampler(Sampler::AlwaysOn)
         .with_resource(resource())
-        .build())
+        .build()
 }
 
 /// As every program takes it that sends traces: what cannot be understood ends none.

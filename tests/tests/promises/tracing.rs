@@ -1,6 +1,8 @@
 //! A caller's trace goes through the cluster: over the node that is asked, the leader's log and the
 //! upstream, to whatever collects it.
 
+mod exporters;
+
 use std::{
     collections::BTreeSet,
     net::{Ipv4Addr, SocketAddr, TcpListener},
