@@ -1,19 +1,28 @@
-//! What upstreams tell by themselves: a key that has changed there is stale here from then on, and
-//! refreshed.
+//! Applies change notifications from upstreams: a changed key is invalidated and refetched.
 //!
-//! Every node listens, and whoever leads the key's shard acts: so nothing is missed for want of a
-//! listener when leadership moves. Must never know how an upstream tells.
+//! Every node listens, and the leader of the key's shard acts. Notifications that were missed or
+//! could not be applied are made up for by [`recovery`].
 
-use std::{sync::Arc, time::Duration};
+mod recovery;
 
-use futures::{StreamExt as _, stream::select_all};
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use futures::{
+    FutureExt as _, StreamExt as _,
+    future::{join, join_all},
+};
 use holdfast_proto::{
     Key,
     peer::{Invalidate, command::Op, outcome},
 };
-use holdfast_raft::task;
+use holdfast_raft::{Membership, task};
 
+use self::recovery::GapRecovery;
 use super::{Refresher, queue::Cause};
+use crate::{
+    rules::Rules,
+    upstream::{ChangeEvent, Upstream},
+};
 
 /// Keys that are invalidated at once: they share their commits.
 const AT_ONCE: usize = 256;
@@ -22,18 +31,22 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 impl Refresher {
     /// Listens to the upstreams that there are, and anew when there are others.
     pub(super) async fn follow_changes(self: Arc<Self>) {
+        let mut membership = self.replicas.membership();
+        if membership
+            .wait_for(|now| *now == Membership::Member)
+            .await
+            .is_err()
+        {
+            return;
+        }
         loop {
             let rules = self.rules.load_full();
-            let told = rules.upstreams().filter_map(|upstream| {
-                let (name, changes) = (upstream.name().to_owned(), upstream.changes()?);
-                Some(changes.map(move |key| (name.clone(), key)))
-            });
-            // Each goes on to its end, also where other rules come meanwhile.
-            let followed = select_all(told).for_each_concurrent(AT_ONCE, |(upstream, key)| {
-                let this = self.clone();
-                let changed = task::spawn(async move { this.changed(&upstream, key).await });
-                async { _ = changed.await }
-            });
+            self.gaps.lock().clear();
+            let followed = join_all(
+                rules
+                    .upstreams()
+                    .map(|upstream| self.follow_upstream(&rules, upstream)),
+            );
             tokio::select! {
                 () = self.other_rules.notified() => {}
                 () = async {
@@ -44,30 +57,74 @@ impl Refresher {
         }
     }
 
-    /// An upstream tells of its own keys only; of most nobody here has heard.
-    async fn changed(self: &Arc<Self>, upstream: &str, key: Key) {
-        let rules = self.rules.load_full();
-        let leads = self.replicas.of_key(&key);
-        let leads = leads.filter(|replica| replica.leads().is_some());
-        let policy = rules.policy(&key);
-        let policy = policy.filter(|policy| *policy.upstream == *upstream);
-        let (Some(replica), Some(policy)) = (leads, policy) else {
+    async fn follow_upstream(self: &Arc<Self>, rules: &Arc<Rules>, upstream: &Upstream) {
+        let Some(events) = upstream.change_events() else {
             return;
         };
+        let mut recoveries = HashMap::new();
+        for replica in self.replicas.replicas() {
+            recoveries.insert(
+                replica.shard(),
+                GapRecovery::new(self, rules, upstream.name(), replica),
+            );
+        }
+        let recoveries = &recoveries;
+        let apply = |event: ChangeEvent| async move {
+            let ChangeEvent::Changed(key) = event else {
+                return recoveries.values().for_each(GapRecovery::report_gap);
+            };
+            let replica = self.replicas.of_key(&key);
+            let recovery = replica.and_then(|replica| recoveries.get(&replica.shard()));
+            let (this, name) = (self.clone(), upstream.name().to_owned());
+            // In its own task, so that a reload does not interrupt it.
+            let applied = task::spawn(async move { this.apply_change(&name, &key).await });
+            if !applied.await.unwrap_or(false)
+                && let Some(recovery) = recovery
+            {
+                recovery.report_gap();
+            }
+        };
+        let applied = events.for_each_concurrent(AT_ONCE, apply).boxed();
+        let recovered = join_all(recoveries.values().map(GapRecovery::run));
+        join(applied, recovered).await;
+    }
+
+    /// Invalidates and refetches `key` if it belongs to `upstream` and is stored or being fetched.
+    /// Returns false if this node does not lead the key's shard or cannot commit.
+    async fn apply_change(self: &Arc<Self>, upstream: &str, key: &Key) -> bool {
+        let rules = self.rules.load_full();
+        let Some(policy) = rules
+            .policy(key)
+            .filter(|policy| *policy.upstream == *upstream)
+        else {
+            return true;
+        };
+        let Some(replica) = self
+            .replicas
+            .of_key(key)
+            .filter(|replica| replica.leads().is_some())
+        else {
+            return false;
+        };
         // In this order: what is being fetched may be the value from before.
-        if !self.is_refreshing(&key, policy) && matches!(replica.peek(&key).await, Ok(None)) {
-            return;
+        if !self.is_refreshing(key, policy) && matches!(replica.peek(key).await, Ok(None)) {
+            return true;
         }
         let op = Op::Invalidate(Invalidate {
             key: key.as_bytes().clone(),
         });
         let written = replica.write(op, None, &self.clock.deadline(TIMEOUT)).await;
         match written.map(|outcome| outcome.result) {
-            Ok(Some(outcome::Result::Done(done))) if done.existed => self.ask(&key, Cause::Asked),
-            Ok(_) => {}
-            // Its lifetime bounds for how long it is wrong.
+            Ok(Some(outcome::Result::Done(done))) => {
+                if done.existed {
+                    self.ask(key, Cause::Asked);
+                }
+                true
+            }
+            Ok(_) => false,
             Err(error) => {
-                tracing::warn!(%error, "what an upstream changed could not be invalidated")
+                tracing::warn!(upstream, %error, "cannot invalidate a changed key; it will be revalidated");
+                false
             }
         }
     }
@@ -88,10 +145,9 @@ mod tests {
     };
     use crate::{
         policy::Policies,
-        rules::Rules,
         upstream::{
             Content, Embedded, FetchFailed, Fetched, Limits, Question, Said, Shared, Source, Spec,
-            Upstream, Upstreams, Value,
+            Upstreams, Value,
         },
     };
 

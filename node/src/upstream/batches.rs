@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use holdfast_proto::Key;
@@ -25,7 +26,9 @@ use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::{Bounds, Content, FetchFailed, Fetched, Limits, Parts, Question, Source};
+use super::{
+    Bounds, ChangeEvent, Content, FetchFailed, Fetched, Limits, Parts, Question, Source, cause,
+};
 
 /// So many times as long as said waits for others whoever is waited for by nobody: a value that is refreshed
 /// ahead has the time, and batches are fuller.
@@ -44,6 +47,11 @@ pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
     /// As `Source::changes`.
     fn changes(&self) -> Option<BoxStream<'static, Key>> {
         None
+    }
+
+    /// As `Source::change_events`.
+    fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
+        Some(self.changes()?.map(ChangeEvent::Changed).boxed())
     }
 }
 
@@ -90,8 +98,11 @@ struct Seat {
     headers: HeaderMap,
     /// When it has waited long enough.
     leaves_at: Duration,
-    answer: oneshot::Sender<Result<Fetched, FetchFailed>>,
+    answer: oneshot::Sender<KeyResult>,
 }
+
+/// The result for one key. A failure carries its cause, since it crosses to another task.
+type KeyResult = Result<Fetched, (FetchFailed, String)>;
 
 impl Wanted {
     fn of(question: Question<'_>) -> Self {
@@ -133,14 +144,19 @@ impl<S: BatchSource> Source for Batches<S> {
                 true => 1,
                 false => PATIENCE,
             };
-            line.join(wanted, question.headers.clone(), patience)
-                .await
-                .unwrap_or_else(|_| gone())
+            match line.join(wanted, question.headers.clone(), patience).await {
+                Ok(result) => result.map_err(|(failed, cause)| failed.because(cause)),
+                Err(_) => gone(),
+            }
         })
     }
 
     fn changes(&self) -> Option<BoxStream<'static, Key>> {
         self.0.source.changes()
+    }
+
+    fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
+        self.0.source.change_events()
     }
 }
 
@@ -151,7 +167,7 @@ impl<S: BatchSource> Line<S> {
         wanted: Wanted,
         headers: HeaderMap,
         patience: u32,
-    ) -> oneshot::Receiver<Result<Fetched, FetchFailed>> {
+    ) -> oneshot::Receiver<KeyResult> {
         let (answer, answered) = oneshot::channel();
         let mut waiting = self.waiting.lock();
         let leaves_at = self.clock.monotonic() + self.limits.batch.wait * patience;
@@ -242,21 +258,13 @@ impl<S: BatchSource> Line<S> {
             .into_iter()
             .map(|seat| (seat.wanted, seat.answer))
             .unzip();
-        let fetched = tokio::select! {
-            fetched = self.ask(&wanted, &headers) => fetched,
+        let (fetched, causes) = tokio::select! {
+            captured = cause::capture(self.ask(&wanted, &headers)) => captured,
             () = all_gone(&mut askers) => return,
         };
-        match fetched {
-            Ok(answers) => {
-                for (asker, answer) in askers.into_iter().zip(answers) {
-                    let _ = asker.send(answer);
-                }
-            }
-            Err(failed) => {
-                for asker in askers {
-                    let _ = asker.send(Err(failed));
-                }
-            }
+        let answers = fetched.unwrap_or_else(|failed| vec![Err(failed); askers.len()]);
+        for (asker, answer) in askers.into_iter().zip(answers) {
+            let _ = asker.send(answer.map_err(|failed| (failed, causes.of(&failed))));
         }
     }
 

@@ -20,7 +20,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream, StreamExt as _};
 use holdfast_proto::Key;
 use holdfast_proto::peer::Validators;
 use holdfast_proto::v1::FailureClass;
@@ -33,8 +33,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use self::changes::Asked;
 use super::bodies::{ROOM_FREE_BYTES, Room, Workers};
 use super::{
-    Bounds, Content, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Question, Said, Source,
-    body,
+    Bounds, ChangeEvent, Content, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Question,
+    Said, Source, body,
 };
 use crate::template::PathTemplate;
 
@@ -206,7 +206,8 @@ impl Files {
             let _place = place;
             work()
         });
-        worked.await.unwrap_or(Err(FailureClass::Incomplete.into()))
+        let result = worked.await.unwrap_or(Err(FailureClass::Incomplete.into()));
+        result.map_err(with_cause)
     }
 }
 
@@ -221,7 +222,23 @@ impl Source for Files {
 
     fn changes(&self) -> Option<BoxStream<'static, Key>> {
         let directory = self.spec.path.directory().to_owned();
-        Some(changes::of(directory, self.asked.clone()))
+        let asked = self.asked.clone();
+        // The watcher starts when the stream is first polled.
+        Some(
+            stream::once(async move { changes::of(directory, asked) })
+                .flatten()
+                .boxed(),
+        )
+    }
+
+    /// Only files that this instance has fetched are watched, so revalidation also restores watches.
+    fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
+        let changes = self.changes()?.map(ChangeEvent::Changed);
+        Some(
+            stream::iter([ChangeEvent::Subscribed])
+                .chain(changes)
+                .boxed(),
+        )
     }
 }
 
@@ -293,4 +310,16 @@ fn failed(error: Errno) -> FetchFailed {
         Errno::NXIO => FailureClass::Malformed.into(),
         _ => FailureClass::Incomplete.into(),
     }
+}
+
+/// Explains a failure to open or read a file in file system terms.
+fn with_cause(failed: FetchFailed) -> FetchFailed {
+    failed.because(match (failed.class, failed.status) {
+        (FailureClass::Connect, _) => "the directory does not exist or cannot be opened",
+        (FailureClass::Status, 404) => "no such file",
+        (FailureClass::Status, _) => "permission denied",
+        (FailureClass::Redirect, _) => "a symbolic link loops or leads out of the directory",
+        (FailureClass::Malformed, _) => "not a regular file",
+        _ => "reading the file failed, or it changed while being read",
+    })
 }

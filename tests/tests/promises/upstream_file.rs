@@ -20,12 +20,12 @@ use holdfast_node::{
 };
 use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use holdfast_raft::Clock;
-use holdfast_tests::cluster::PATIENCE;
+use holdfast_tests::cluster::{Cluster, PATIENCE};
 use http::HeaderMap;
 use rustix::fs::{CWD, Mode, mkfifoat};
 use tracing::info;
 
-use crate::{in_process, stored};
+use crate::{in_process, processes, reload::until_reloaded, stored};
 
 const SECRET: &str = "outside";
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -289,5 +289,46 @@ async fn a_mounted_volume_is_served_as_it_is_now_and_as_it_was_while_it_is_gone(
         })
         .await?;
     ensure!(is_new().await);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stored_files_are_watched_after_reload_election_and_restart() -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("a");
+    let extra = format!(
+        "upstreams: {{flags: {{file: {{path: \"{}/{{1}}\"}}}}}}\npolicies: [{{match: \"flag/*\", upstream: flags, ttl: 1h}}]",
+        directory.path().display()
+    );
+    let mut cluster = processes().extra(extra).start().await?;
+    // Revalidation may pick up the first change. Only a watch can pick up the second.
+    let follows_changes = async |cluster: &Cluster, phase: &str| {
+        let client = cluster.client_of_all();
+        for text in [format!("{phase} 1"), format!("{phase} 2")] {
+            replace(&file, &text)?;
+            let is_served = async || {
+                let answer = client.get("flag/a").await.map(|found| found.answer);
+                answer.is_ok_and(|answer| {
+                    answer.stored && answer.value.as_deref() == Some(text.as_bytes())
+                })
+            };
+            cluster.until(&text, is_served).await?;
+        }
+        anyhow::Ok(())
+    };
+    follows_changes(&cluster, "start").await?;
+
+    let leader = cluster.leader().await?;
+    cluster.hang_up(leader)?;
+    until_reloaded(&cluster, leader, "taken", 1.0).await?;
+    follows_changes(&cluster, "reload").await?;
+
+    cluster.stop_node(leader).await?;
+    follows_changes(&cluster, "election").await?;
+
+    cluster.stop_node((leader + 1) % 3).await?;
+    cluster.stop_node((leader + 2) % 3).await?;
+    cluster.start_together(&[0, 1, 2]).await?;
+    follows_changes(&cluster, "restart").await?;
     cluster.stop().await
 }
