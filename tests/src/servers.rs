@@ -35,6 +35,13 @@ pub struct Postgres {
     options: Vec<String>,
 }
 
+/// PgBouncer in front of a [`Postgres`]. It accepts any client and connects as the superuser.
+pub struct PgBouncer {
+    address: SocketAddr,
+    process: Child,
+    _directory: TempDir,
+}
+
 /// Redis without persistence.
 pub struct Redis {
     address: SocketAddr,
@@ -103,15 +110,7 @@ impl Postgres {
 
     /// As its superuser, for as long as the client is kept: what it locks is locked.
     pub async fn connect(&self) -> anyhow::Result<tokio_postgres::Client> {
-        let mut config = tokio_postgres::Config::new();
-        config
-            .host(self.address.ip().to_string())
-            .port(self.address.port())
-            .user("postgres")
-            .password(Self::PASSWORD);
-        let (client, connection) = config.connect(NoTls).await?;
-        tokio::spawn(connection);
-        Ok(client)
+        connect_as_superuser(self.address).await
     }
 
     /// Runs statements, and returns how many rows the last query gave.
@@ -192,9 +191,69 @@ impl Postgres {
     }
 }
 
+impl PgBouncer {
+    /// Starts a pooler that rotates through at most `pool_size` server connections.
+    pub async fn start(
+        server: &Postgres,
+        pool_mode: &str,
+        pool_size: usize,
+    ) -> anyhow::Result<Self> {
+        let (address, directory) = (free_ports(1)?[0], tempfile::tempdir()?);
+        let file = directory.path().join("pgbouncer.ini");
+        let config = format!(
+            "[databases]\npostgres = host=127.0.0.1 port={} user=postgres password={}\n\
+             [pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {}\nunix_socket_dir =\nauth_type = any\n\
+             pool_mode = {pool_mode}\ndefault_pool_size = {pool_size}\nserver_round_robin = 1\n",
+            server.address.port(),
+            Postgres::PASSWORD,
+            address.port(),
+        );
+        fs::write(&file, config)?;
+        server.give_away(&file)?;
+        server.give_away(directory.path())?;
+        // Debian installs it outside an ordinary user's path.
+        let debian = Some("/usr/sbin/pgbouncer").filter(|path| Path::new(path).exists());
+        let mut command = Command::new(debian.unwrap_or("pgbouncer"));
+        if is_root() {
+            command.uid(NOBODY).gid(NOBODY);
+        }
+        let process = command
+            .arg(file)
+            .stdin(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .context("PgBouncer is missing: apt-get install pgbouncer, or `make deps` as root")?;
+        let started = Self {
+            address,
+            process,
+            _directory: directory,
+        };
+        until("PgBouncer accepts clients", async || {
+            started.connect().await.is_ok()
+        })
+        .await?;
+        Ok(started)
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    pub async fn connect(&self) -> anyhow::Result<tokio_postgres::Client> {
+        connect_as_superuser(self.address).await
+    }
+}
+
 impl Redis {
     pub async fn start() -> anyhow::Result<Self> {
         Self::with(&[]).await
+    }
+
+    /// Starts a Sentinel that monitors nothing and keeps its state in `directory`.
+    pub async fn sentinel(directory: &Path) -> anyhow::Result<Self> {
+        let file = directory.join("sentinel.conf");
+        fs::write(&file, "")?;
+        Self::with(&[&file.to_string_lossy(), "--sentinel"]).await
     }
 
     /// With further options of its command line: `--requirepass`, `secret`.
@@ -244,9 +303,10 @@ impl Redis {
     pub async fn resume(&mut self) -> anyhow::Result<()> {
         let (address, port) = (self.address, self.address.port().to_string());
         let process = Command::new("redis-server")
+            // A configuration file has to come first.
+            .args(&self.options)
             .args(["--port", &port, "--bind", "127.0.0.1"])
             .args(["--save", "", "--appendonly", "no", "--daemonize", "no"])
-            .args(&self.options)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .spawn()
@@ -265,10 +325,29 @@ impl Drop for Postgres {
     }
 }
 
+impl Drop for PgBouncer {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
 impl Drop for Redis {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+async fn connect_as_superuser(address: SocketAddr) -> anyhow::Result<tokio_postgres::Client> {
+    let mut config = tokio_postgres::Config::new();
+    config
+        .host(address.ip().to_string())
+        .port(address.port())
+        .user("postgres")
+        .password(Postgres::PASSWORD);
+    let (client, connection) = config.connect(NoTls).await?;
+    tokio::spawn(connection);
+    Ok(client)
 }
 
 fn is_root() -> bool {

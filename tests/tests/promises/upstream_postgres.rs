@@ -1,7 +1,10 @@
 //! Values that come from PostgreSQL: what its queries give, byte for byte; keys that mean no harm whatever
 //! is in them; and a database that hangs or is another one.
 
+mod gaps;
+mod pooled;
 mod served;
+mod urls;
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
@@ -177,8 +180,6 @@ async fn what_a_query_gives_comes_in_postgresqls_own_form() -> anyhow::Result<()
         (&picture.body[..], &*picture.content_type),
         (&[0, 255][..], "application/octet-stream")
     );
-    // Of these the binary form is no text: the node's log says which type, and what to write instead.
-    assert_eq!(class(&column("score")?, "1").await, FailureClass::Malformed);
     assert_eq!(
         class(&column("name, id")?, "1").await,
         FailureClass::Malformed
@@ -470,5 +471,74 @@ async fn a_connection_is_used_for_a_minute_and_then_a_new_one_is_made() -> anyho
     let by_name = yaml.replace("@127.0.0.1:", "@localhost:");
     ensure!(by_name != yaml);
     text(&database.source_by(&clock, &by_name)?, "").await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_value_of_any_type_needs_no_cast() -> anyhow::Result<()> {
+    const PLAIN: &str = "text/plain; charset=utf-8";
+    let database = Database::with(
+        "CREATE EXTENSION citext; CREATE DOMAIN blob AS bytea; CREATE DOMAIN document AS jsonb",
+    )
+    .await?;
+    for (value, expected) in [
+        ("9007199254740993::int8", Some(("9007199254740993", PLAIN))),
+        ("'Zoë'::citext", Some(("Zoë", PLAIN))),
+        ("1.50", Some(("1.50", PLAIN))),
+        ("ARRAY[1, 2]", Some(("{1,2}", PLAIN))),
+        ("'a'::char(3)", Some(("a  ", PLAIN))),
+        ("chr(92) || 'x41'", Some((r"\x41", PLAIN))),
+        ("''", Some(("", PLAIN))),
+        ("'raw'::blob", Some(("raw", "application/octet-stream"))),
+        ("'[1]'::document", Some(("[1]", "application/json"))),
+        ("'<a/>'::xml", Some(("<a/>", "application/xml"))),
+        ("NULL::char(3)", None),
+    ] {
+        let expected = expected.map(|(body, kind)| (body.to_owned(), kind.to_owned()));
+        for (key, batch) in [("", ""), (", unnest($1::int[]) AS key", ", batch_size: 2")] {
+            let source = database.source(
+                &format!("query: \"SELECT {value}{key}\", result: value"),
+                batch,
+            )?;
+            assert_eq!(
+                text(&source, "1").await,
+                expected.clone().ok_or(FetchFailed::NOT_FOUND),
+                "{value}{key}"
+            );
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_row_that_raises_fails_only_its_own_key() -> anyhow::Result<()> {
+    let database = Database::with(
+        "CREATE TABLE users AS SELECT generate_series(0, 19) AS id;
+         CREATE DOMAIN small AS int CHECK (VALUE < 19);
+         CREATE FUNCTION name_of(id int) RETURNS text LANGUAGE plpgsql AS $$ BEGIN
+            IF id = 3 THEN RAISE 'broken'; END IF;
+            IF id = 4 THEN RAISE insufficient_privilege; END IF;
+            IF id = 11 THEN RAISE object_not_in_prerequisite_state; END IF;
+            RETURN 'n' || id::small;
+         END $$",
+    )
+    .await?;
+    let source = database.source(
+        "query: \"SELECT id AS key, name_of(id) FROM users WHERE id = ANY($1)\", result: value",
+        ", batch_size: 20, batch_buffer_timeout: 1s, fetch_timeout: 1min",
+    )?;
+    let ids: Vec<String> = (0..20).map(|id| id.to_string()).collect();
+    let results = join_all(ids.iter().map(|id| text(&source, id))).await;
+    for (id, result) in results.into_iter().enumerate() {
+        let expected = if [3, 4, 11, 19].contains(&id) {
+            Err(500)
+        } else {
+            Ok(format!("n{id}"))
+        };
+        assert_eq!(
+            result.map(|(body, _)| body).map_err(|failed| failed.status),
+            expected
+        );
+    }
     Ok(())
 }

@@ -71,8 +71,8 @@ fn what_is_wrong_with_a_query_or_its_server_is_said_before_it_is_asked() {
             "credentials are secrets",
         ),
         (
-            format!("{QUERY}, url: 'postgres://me@db/app?sslmode=prefer'"),
-            "verify-full or disable",
+            format!("{QUERY}, url: 'postgres://me@db/app?sslmode=always'"),
+            "verify-ca or verify-full",
         ),
     ] {
         let complaints = complaints(&postgres, "");

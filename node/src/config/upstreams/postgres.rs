@@ -42,7 +42,10 @@ fn read(mut postgres: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
     let has_tls = postgres.has("tls");
     let server = postgres.parsed("url", |url| Server::parse(url, has_tls));
     let password = password(&mut postgres, around);
-    let tls = tls(postgres.section("tls", &files::UPSTREAM));
+    let mut tls = tls(postgres.section("tls", &files::UPSTREAM));
+    if let Some(server) = &server {
+        tls.files.extend_from_slice(server.value.files());
+    }
     let query = postgres.parsed("query", Statement::parse);
     let version_query = postgres.parsed("version_query", Statement::parse);
     let result = postgres.choice(

@@ -1,38 +1,49 @@
-//! What the database tells of by itself: the payloads of a NOTIFY channel, which are keys.
+//! Listens to a NOTIFY channel whose payloads are changed keys.
 //!
-//! Promises to listen again whenever the connection is lost, at growing intervals, and that what comes
-//! waits with the server while nobody takes it. Must never know what becomes of a key.
+//! Reconnects with backoff and reports each new subscription, because PostgreSQL does not keep
+//! notifications for a disconnected listener. A transaction pooler accepts LISTEN but delivers
+//! nothing, so each subscription is tested with a notification on a separate channel.
 
-use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
+use std::{future::poll_fn, sync::Arc, time::Duration};
 
-use futures::{
-    Stream,
-    future::{Either, select},
-    stream,
-};
+use futures::{Stream, stream};
+use holdfast_postgres::{ConnectError, Connection, drive};
 use holdfast_proto::{InvalidKey, Key};
+use holdfast_raft::task;
 use tokio_postgres::{AsyncMessage, Client};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    connection::{Connection, Dialer},
+    connection::Dialer,
     failure::{NoAnswer, Redacted},
     query::quoted,
 };
+use crate::upstream::ChangeEvent;
 
 const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
+const PROBE_CHANNEL: &str = "holdfast_listen_probe";
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Who listens to one channel.
+/// The listener of one channel.
 pub(super) struct Listener {
     upstream: String,
     channel: String,
     dialer: Arc<Dialer>,
-    /// The client is held: the connection ends with it.
-    listening: Option<(Client, Connection)>,
+    subscription: Option<Subscription>,
     /// Before the next connection; none before the first.
     pause: Duration,
     /// Payloads that were no keys.
     ignored: u64,
+}
+
+struct Subscription {
+    /// Dropping the client closes the connection.
+    _client: Client,
+    connection: Connection,
+    /// Logs a warning unless a notification arrives first and aborts it.
+    probe: Option<AbortOnDropHandle<()>>,
 }
 
 impl Listener {
@@ -41,57 +52,69 @@ impl Listener {
             upstream,
             channel,
             dialer,
-            listening: None,
+            subscription: None,
             pause: Duration::ZERO,
             ignored: 0,
         }
     }
 
-    /// Without an end.
-    pub(super) fn keys(self) -> impl Stream<Item = Key> {
+    /// Returns an endless stream, which connects when first polled.
+    pub(super) fn events(self) -> impl Stream<Item = ChangeEvent> {
         stream::unfold(self, |mut listener| async move {
-            let key = listener.next().await;
-            Some((key, listener))
+            let event = listener.next().await;
+            Some((event, listener))
         })
     }
 
-    async fn next(&mut self) -> Key {
-        loop {
-            let Some((_, connection)) = &mut self.listening else {
-                self.listen().await;
-                continue;
-            };
-            match poll_fn(|context| connection.poll_message(context)).await {
-                Some(Ok(AsyncMessage::Notification(told))) => {
-                    match Key::new(told.payload().to_owned()) {
-                        Ok(key) => return key,
-                        Err(error) => self.ignore(error),
+    async fn next(&mut self) -> ChangeEvent {
+        while let Some(subscription) = &mut self.subscription {
+            match poll_fn(|context| subscription.connection.poll_message(context)).await {
+                Some(Ok(AsyncMessage::Notification(notification))) => {
+                    subscription.probe = None;
+                    if notification.channel() == self.channel {
+                        match Key::new(notification.payload().to_owned()) {
+                            Ok(key) => return ChangeEvent::Changed(key),
+                            Err(error) => self.ignore(error),
+                        }
                     }
                 }
                 Some(Ok(_)) => {}
                 ended => {
                     let error = ended.and_then(Result::err);
                     let error = error.as_ref().map(|error| Redacted(error).to_string());
-                    tracing::warn!(upstream = self.upstream, error, "changes are not heard of");
-                    self.listening = None;
+                    tracing::warn!(
+                        upstream = self.upstream,
+                        error,
+                        "lost the connection for change notifications"
+                    );
+                    self.subscription = None;
                 }
             }
         }
+        self.reconnect().await;
+        ChangeEvent::Subscribed
     }
 
-    async fn listen(&mut self) {
-        tokio::time::sleep(self.pause.mul_f64(rand::random_range(0.5..=1.0))).await;
-        self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-        let listening = connect(&self.dialer, &self.channel);
-        let listening = tokio::time::timeout(PAUSE_MAX, listening).await;
-        match listening.unwrap_or(Err(NoAnswer::ConnectTimeout)) {
-            Ok(listening) => {
-                tracing::info!(upstream = self.upstream, "changes are heard of");
-                self.listening = Some(listening);
-                self.pause = PAUSE_MIN;
-            }
-            Err(error) => {
-                tracing::debug!(upstream = self.upstream, %error, "changes are not heard of yet");
+    async fn reconnect(&mut self) {
+        for attempt in 1_u64.. {
+            tokio::time::sleep(self.pause.mul_f64(rand::random_range(0.5..=1.0))).await;
+            self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+            let subscribing = Box::pin(subscribe(&self.upstream, &self.dialer, &self.channel));
+            let subscribed = tokio::time::timeout(SUBSCRIBE_TIMEOUT, subscribing).await;
+            match subscribed.unwrap_or(Err(NoAnswer::Connect(ConnectError::Timeout))) {
+                Ok(subscription) => {
+                    tracing::info!(
+                        upstream = self.upstream,
+                        "listening for change notifications"
+                    );
+                    self.subscription = Some(subscription);
+                    self.pause = PAUSE_MIN;
+                    return;
+                }
+                Err(error) if attempt.is_power_of_two() => {
+                    tracing::warn!(upstream = self.upstream, attempt, %error, "cannot listen for change notifications");
+                }
+                Err(_) => {}
             }
         }
     }
@@ -111,19 +134,40 @@ impl Listener {
     }
 }
 
-async fn connect(dialer: &Dialer, channel: &str) -> Result<(Client, Connection), NoAnswer> {
+async fn subscribe(
+    upstream: &str,
+    dialer: &Arc<Dialer>,
+    channel: &str,
+) -> Result<Subscription, NoAnswer> {
     let (client, mut connection) = dialer.dial().await?;
-    let statement = format!("LISTEN {}", quoted(channel));
-    {
-        let mut listening = pin!(client.batch_execute(&statement));
-        loop {
-            let message = poll_fn(|context| connection.poll_message(context));
-            match select(listening.as_mut(), pin!(message)).await {
-                Either::Left((listens, _)) => break listens?,
-                Either::Right((Some(Err(error)), _)) => return Err(error.into()),
-                Either::Right(_) => {}
-            }
-        }
+    let listen = format!("LISTEN {}; LISTEN {PROBE_CHANNEL}", quoted(channel));
+    drive(&mut connection, client.batch_execute(&listen)).await?;
+    let probe = task::spawn(probe(upstream.to_owned(), dialer.clone()));
+    Ok(Subscription {
+        _client: client,
+        connection,
+        probe: Some(AbortOnDropHandle::new(probe)),
+    })
+}
+
+/// Sends a test notification. It needs a second connection: a pooler does deliver a notification
+/// to the client that sent it.
+async fn probe(upstream: String, dialer: Arc<Dialer>) {
+    let notify = async {
+        let (client, mut connection) = dialer.dial().await?;
+        let notify = format!("NOTIFY {PROBE_CHANNEL}");
+        drive(&mut connection, client.batch_execute(&notify)).await?;
+        drop(client);
+        Ok::<_, NoAnswer>(connection.await?)
+    };
+    if let Err(error) = notify.await {
+        tracing::debug!(upstream, %error, "cannot send a test notification");
+        return;
     }
-    Ok((client, connection))
+    tokio::time::sleep(PROBE_TIMEOUT).await;
+    tracing::warn!(
+        upstream,
+        "a test notification did not arrive, so changes are noticed only after the ttl: LISTEN does not work \
+         through a transaction pooler such as PgBouncer; connect directly or use session pooling"
+    );
 }

@@ -5,18 +5,20 @@
 
 use std::{error::Error as _, fmt};
 
+use holdfast_postgres::ConnectError;
 use holdfast_proto::v1::FailureClass;
-use tokio_postgres::{Error, error::SqlState};
+use tokio_postgres::{
+    Error,
+    error::{DbError, ErrorPosition, SqlState},
+};
 
 use crate::upstream::FetchFailed;
 
 /// Why a call came to nothing, for all its keys.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NoAnswer {
-    #[error("connecting took longer than connect_timeout")]
-    ConnectTimeout,
-    #[error("no connection: {}", Redacted(.0))]
-    Connect(Error),
+    #[error("no connection: {}", connect_failure(.0))]
+    Connect(ConnectError),
     #[error("{}", Redacted(.0))]
     Query(#[from] Error),
     /// It is asked as it should be, and no value can be made of what comes.
@@ -33,7 +35,7 @@ impl NoAnswer {
         match self {
             Self::Query(error) => error.code() == Some(&SqlState::QUERY_CANCELED),
             Self::Unfit(_) => true,
-            Self::ConnectTimeout | Self::Connect(_) => false,
+            Self::Connect(_) => false,
         }
     }
 }
@@ -41,21 +43,25 @@ impl NoAnswer {
 impl From<&NoAnswer> for FetchFailed {
     fn from(why: &NoAnswer) -> Self {
         match why {
-            NoAnswer::ConnectTimeout | NoAnswer::Connect(_) => FailureClass::Connect.into(),
+            NoAnswer::Connect(_) => FailureClass::Connect.into(),
             NoAnswer::Unfit(_) => FailureClass::Malformed.into(),
             NoAnswer::Query(error) => failed(error),
         }
     }
 }
 
-/// What an error says of the one key that was asked for; `None` if it is no key's fault.
-pub(super) fn of_the_key(error: &Error) -> Option<FetchFailed> {
-    match error.code()?.code().get(..2)? {
-        // Data exception: no number where one is needed.
+/// Returns the failure of a key if its parameter or its rows can have caused `error`. Returns `None`
+/// for errors of the connection or the server, and for errors in the text of the query.
+pub(super) fn key_failure(error: &Error) -> Option<FetchFailed> {
+    let details = error.as_db_error()?;
+    match details.code().code().get(..2)? {
+        // Data exception, such as text where a number is needed.
         "22" => Some(FailureClass::Refused.into()),
         // Cardinality violation: several rows where there may be one.
         "21" => Some(FailureClass::Malformed.into()),
-        _ => None,
+        _ if is_raised(details) => Some(status(500)),
+        _ if matches!(details.position(), Some(ErrorPosition::Original(_))) => None,
+        _ => Some(failed(error)).filter(|failed| failed.status == 500),
     }
 }
 
@@ -65,14 +71,19 @@ fn failed(error: &Error) -> FetchFailed {
     let Some(code) = error.code() else {
         return FailureClass::Connect.into();
     };
-    let status = match (code.code(), code.code().get(..2).unwrap_or_default()) {
-        ("57014", _) => return FailureClass::Timeout.into(),
-        // Connection, authorization, no such database, shutdown; too many connections.
-        (_, "08" | "28" | "3D" | "57") | ("53300", _) => return FailureClass::Connect.into(),
-        // Rollback, resources, state of an object, system.
-        (_, "40" | "53" | "55" | "58") => 503,
-        _ => 500,
-    };
+    status(
+        match (code.code(), code.code().get(..2).unwrap_or_default()) {
+            ("57014", _) => return FailureClass::Timeout.into(),
+            // Connection, authorization, no such database, shutdown; too many connections.
+            (_, "08" | "28" | "3D" | "57") | ("53300", _) => return FailureClass::Connect.into(),
+            // Rollback, resources, state of an object, system.
+            (_, "40" | "53" | "55" | "58") => 503,
+            _ => 500,
+        },
+    )
+}
+
+fn status(status: u32) -> FetchFailed {
     FetchFailed {
         class: FailureClass::Status,
         status,
@@ -81,16 +92,32 @@ fn failed(error: &Error) -> FetchFailed {
 }
 
 /// Errors whose message may have a value in it: of data, of constraints, and what functions raise.
-fn may_show_a_value(code: &SqlState) -> bool {
-    ["22", "23", "P0"]
-        .iter()
-        .any(|class| code.code().starts_with(class))
+fn may_show_a_value(error: &DbError) -> bool {
+    is_raised(error) || matches!(error.code().code().get(..2), Some("22" | "23" | "P0"))
+}
+
+/// Recognizes PL/pgSQL's `RAISE`, which can use any SQLSTATE and message.
+fn is_raised(error: &DbError) -> bool {
+    error.routine() == Some("exec_stmt_raise")
+}
+
+fn connect_failure(error: &ConnectError) -> String {
+    let ConnectError::Postgres(error) = error else {
+        return error.to_string();
+    };
+    let mut text = Redacted(error).to_string();
+    if text.contains("invalid peer certificate") {
+        text.push_str(
+            "; give the server's CA as `tls.ca` or `sslrootcert`, or choose another `sslmode`",
+        );
+    }
+    text
 }
 
 impl fmt::Display for Redacted<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.0.as_db_error(), self.0.source()) {
-            (Some(error), _) if may_show_a_value(error.code()) => {
+            (Some(error), _) if may_show_a_value(error) => {
                 write!(f, "SQLSTATE {}", error.code().code())
             }
             (Some(error), _) => {

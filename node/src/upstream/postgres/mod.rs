@@ -17,6 +17,7 @@ mod query;
 mod server;
 mod sessions;
 mod statement;
+mod transaction;
 
 use std::{
     path::PathBuf,
@@ -36,8 +37,9 @@ use self::{
     connection::Dialer,
     failure::NoAnswer,
     parameters::Text,
-    query::{Found, Prepared, Query},
+    query::{Found, Query},
     sessions::{Lent, Sessions},
+    transaction::ReadTransaction,
 };
 pub use self::{
     query::Shape,
@@ -45,7 +47,8 @@ pub use self::{
     statement::{InvalidStatement, Statement},
 };
 use super::{
-    Bounds, Content, FetchFailed, Fetched, InvalidUpstream, Kind, Limits, Parts, Said, Source,
+    Bounds, ChangeEvent, Content, FetchFailed, Fetched, InvalidUpstream, Kind, Limits, Parts, Said,
+    Source,
     batches::{BatchSource, Batches, Wanted},
     tls::Tls,
 };
@@ -163,6 +166,7 @@ impl Postgres {
             shape,
             is_batch: parts.limits.batch.keys > 1,
             bytes_max: spec.bounds.max_body_bytes,
+            transaction: ReadTransaction::new(spec.bounds.fetch_timeout),
         };
         let asked_with = (&spec.server, &spec.query, spec.result, &spec.version_query);
         Ok(Self {
@@ -216,36 +220,26 @@ impl Postgres {
         answers: &mut [Result<Fetched, FetchFailed>],
     ) -> Result<(), NoAnswer> {
         let session = &mut lent.session;
-        let prepared = match session.prepared.take() {
-            Some(prepared) => prepared,
-            None => self.prepare(&session.client).await?,
-        };
-        let prepared = session.prepared.insert(prepared);
         let mut changed = questions;
-        if let Some(version) = &prepared.version {
+        if let Some(version) = &self.version_query {
             let parameters = parameters_of(&changed);
-            let versions = version.ask(&session.client, &parameters).await?;
+            let versions = version
+                .fetch(&session.client, &mut session.version_sql, &parameters)
+                .await?;
             changed = compared(changed, versions, answers);
         }
         if changed.is_empty() {
             return Ok(());
         }
         let parameters = parameters_of(&changed);
-        let found = prepared.query.ask(&session.client, &parameters).await?;
+        let found = self
+            .query
+            .fetch(&session.client, &mut session.query_sql, &parameters)
+            .await?;
         for (question, found) in changed.iter().zip(found) {
             answers[question.place] = question.answer(found);
         }
         Ok(())
-    }
-
-    async fn prepare(&self, client: &tokio_postgres::Client) -> Result<Prepared, NoAnswer> {
-        Ok(Prepared {
-            query: self.query.prepare(client).await?,
-            version: match &self.version_query {
-                Some(version) => Some(version.prepare(client).await?),
-                None => None,
-            },
-        })
     }
 
     /// What is the same again and again is said at the first time and at each doubling.
@@ -258,7 +252,7 @@ impl Postgres {
             true => tracing::warn!(upstream, failures, %why, "no answer from the database"),
             false => tracing::debug!(upstream, failures, %why, "no answer from the database"),
         }
-        why.into()
+        FetchFailed::from(why).because(why)
     }
 }
 
@@ -300,9 +294,19 @@ impl BatchSource for Postgres {
     }
 
     fn changes(&self) -> Option<BoxStream<'static, Key>> {
+        let keys = self.change_events()?.filter_map(|event| {
+            std::future::ready(match event {
+                ChangeEvent::Changed(key) => Some(key),
+                ChangeEvent::Subscribed => None,
+            })
+        });
+        Some(keys.boxed())
+    }
+
+    fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
         let channel = self.listen.clone()?;
         let listener = Listener::new(self.name.clone(), channel, self.dialer.clone());
-        Some(listener.keys().boxed())
+        Some(listener.events().boxed())
     }
 }
 

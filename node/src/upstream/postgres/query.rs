@@ -9,26 +9,21 @@
 //! says, by the server's own comparison, and that what is wrong with one key is no other's trouble. Must
 //! never know a connection's life.
 
-use std::{error, pin::pin};
-
 use bytes::Bytes;
-use futures::TryStreamExt;
 use holdfast_proto::v1::FailureClass;
-use tokio_postgres::{
-    Client, Column, Error, Row, Statement as Known,
-    types::{FromSql, Kind, Type},
-};
+use tokio_postgres::{Client, Error, Row, error::SqlState, types::Type};
 
 use super::{
-    failure::{NoAnswer, of_the_key},
+    failure::{NoAnswer, Redacted, key_failure},
     parameters::Text,
     statement::Statement,
+    transaction::ReadTransaction,
 };
 use crate::upstream::{FetchFailed, Value};
 
 /// Says in the query of a batch whose row it is.
 const KEY: &str = "key";
-const JSON: &str = "application/json";
+const ONE_COLUMN: &str = "`result: value` needs exactly one column";
 /// Of what one query gives, and of the messages that it comes in.
 const ROWS_BYTES_MAX: usize = 128 << 20;
 
@@ -51,90 +46,192 @@ pub(super) struct Query {
     /// Whether it is asked for many keys at once.
     pub(super) is_batch: bool,
     pub(super) bytes_max: u64,
-}
-
-/// It, known to the server on one connection.
-#[derive(Debug)]
-pub(super) struct PreparedQuery {
-    query: Query,
-    known: Known,
-    content_type: &'static str,
-}
-
-/// What is asked over one connection.
-#[derive(Debug)]
-pub(super) struct Prepared {
-    pub(super) query: PreparedQuery,
-    pub(super) version: Option<PreparedQuery>,
+    pub(super) transaction: ReadTransaction,
 }
 
 /// What there is for one key: `None` if there is nothing.
 pub(super) type Found = Result<Option<Value>, FetchFailed>;
 
 impl Query {
-    /// What it gives and takes is asked of the server first: a value's type and a batch's columns decide
-    /// how the rest is written.
-    pub(super) async fn prepare(&self, client: &Client) -> Result<PreparedQuery, NoAnswer> {
-        let described = client.prepare(&self.statement.to_string()).await?;
-        let mut columns: Vec<&Column> = described.columns().iter().collect();
-        if self.is_batch {
-            take_key(&mut columns)?;
-            check_is_array(described.params())?;
-        }
-        let content_type = match (self.shape, &columns[..]) {
-            (Shape::Value, [column]) => content_type(column)?,
-            (Shape::Value, columns) => {
-                let reason = format!("`result: value` is of one column, not of {}", columns.len());
-                return Err(NoAnswer::Unfit(reason));
+    /// Returns a result for each key's parameters, in order. `cached_sql` belongs to the session.
+    pub(super) async fn fetch(
+        &self,
+        client: &Client,
+        cached_sql: &mut Option<String>,
+        keys: &[&[Text]],
+    ) -> Result<Vec<Found>, NoAnswer> {
+        let sql = match cached_sql.take() {
+            Some(sql) => sql,
+            None if self.is_batch => {
+                self.limit_size(&self.batch_sql(&self.describe(client).await?))
             }
-            _ => JSON,
+            None => self.limit_size(&self.single_sql()),
         };
-        let inner = match self.is_batch {
-            true => self.of_many(&columns),
-            false => self.of_one(),
+        let sql = cached_sql.insert(sql);
+        let mut found = Vec::with_capacity(keys.len());
+        let mut pending = vec![keys];
+        while let Some(part) = pending.pop() {
+            let error = match self.run(client, sql, part).await {
+                Ok(results) => {
+                    found.extend(results);
+                    continue;
+                }
+                Err(error) => error,
+            };
+            let Some(failed) = key_failure(&error) else {
+                return Err(self.query_failure(error));
+            };
+            if part.len() == 1 {
+                found.push(Err(failed.because(Redacted(&error))));
+                continue;
+            }
+            // A query that fails without any key, as for a missing privilege, is not worth splitting.
+            if part.len() == keys.len() && failed.class == FailureClass::Status {
+                self.run(client, sql, &[]).await?;
+            }
+            let (first, second) = part.split_at(part.len() / 2);
+            pending.extend([second, first]);
+        }
+        Ok(found)
+    }
+
+    async fn run(&self, client: &Client, sql: &str, keys: &[&[Text]]) -> Result<Vec<Found>, Error> {
+        let parameters = if self.is_batch {
+            vec![Text::array(keys.iter().filter_map(|key| key.first()))]
+        } else {
+            let all = keys.iter().copied().flatten();
+            all.take(self.statement.parameters()).cloned().collect()
         };
-        // An array of bytes is twice as long in text. The exact bound is the upstream's own to keep.
-        let sent_max = 2 * self.bytes_max + 2;
-        let outer = format!(
-            "SELECT place, number, octet_length(value::text), \
-             CASE WHEN octet_length(value::text) <= {sent_max} THEN value END \
-             FROM ({inner} OFFSET 0) AS holdfast_answer(place, number, value)"
-        );
-        Ok(PreparedQuery {
-            query: self.clone(),
-            known: client.prepare(&outer).await?,
-            content_type,
+        let no_rows = (self.shape == Shape::Rows).then(|| value(b"[]", Type::JSON.oid()));
+        let mut found: Vec<Found> = vec![Ok(no_rows); keys.len()];
+        let mut left = ROWS_BYTES_MAX;
+        let on_row = |row: Row| {
+            left = left.saturating_sub(row.raw_size_bytes());
+            let place = row.try_get::<_, i64>(0)?.checked_sub(1);
+            let place = place.and_then(|place| usize::try_from(place).ok());
+            if let Some(found) = place.and_then(|place| found.get_mut(place)) {
+                *found = match left {
+                    0 => Err(FailureClass::Overloaded.into()),
+                    _ => self.found(&row)?,
+                };
+            }
+            Ok(())
+        };
+        self.transaction
+            .query(client, sql, parameters, on_row)
+            .await?;
+        Ok(found)
+    }
+
+    fn found(&self, row: &Row) -> Result<Found, Error> {
+        let (rows, is_null): (i64, bool) = (row.try_get(1)?, row.try_get(2)?);
+        if rows > 1 && self.shape != Shape::Rows {
+            let failed = FetchFailed::from(FailureClass::Malformed);
+            return Ok(Err(
+                failed.because("the query returns more than one row for a key")
+            ));
+        }
+        Ok(match row.try_get::<_, Option<&[u8]>>(4)? {
+            Some(body) => Ok(Some(value(body, row.try_get(3)?))),
+            None if is_null => Ok(None),
+            None => Err(FailureClass::TooLarge.into()),
         })
     }
 
+    fn query_failure(&self, error: Error) -> NoAnswer {
+        let has_extra_columns = error.as_db_error().is_some_and(|error| {
+            *error.code() == SqlState::SYNTAX_ERROR && error.routine() == Some("transformSubLink")
+        });
+        if has_extra_columns && self.shape == Shape::Value {
+            NoAnswer::Unfit(ONE_COLUMN.to_owned())
+        } else {
+            error.into()
+        }
+    }
+
+    /// Checks a batch query without reading a row, and returns its column names other than `key`.
+    /// This uses SQL because `tokio-postgres` describes only named statements.
+    async fn describe(&self, client: &Client) -> Result<Vec<String>, NoAnswer> {
+        let sql = format!(
+            "SELECT json_object_keys(row_to_json(holdfast_row)), pg_typeof($1)::text LIKE '%[]' \
+             FROM (SELECT holdfast_empty.* FROM (SELECT 1) AS holdfast_one \
+             LEFT JOIN (SELECT * FROM ({}) AS holdfast_query LIMIT 0) AS holdfast_empty ON true) AS holdfast_row",
+            self.statement
+        );
+        let (mut columns, mut takes_array) = (Vec::<String>::new(), false);
+        let on_row = |row: Row| {
+            columns.push(row.try_get(0)?);
+            takes_array = row.try_get(1)?;
+            Ok(())
+        };
+        let no_keys = vec![Text::array(std::iter::empty())];
+        match self.transaction.query(client, &sql, no_keys, on_row).await {
+            // `$1` has a scalar type that cannot parse an empty array.
+            Err(error) if error.code() == Some(&SqlState::INVALID_TEXT_REPRESENTATION) => {}
+            described => described?,
+        }
+        let all = columns.len();
+        columns.retain(|column| column != KEY);
+        let problem = if !takes_array {
+            "with `batch_size`, `$1` must be an array, as in `WHERE id = ANY($1)`"
+        } else if all - columns.len() != 1 {
+            "with `batch_size`, it must return one column named `key` that identifies each row"
+        } else if self.shape == Shape::Value && columns.len() != 1 {
+            ONE_COLUMN
+        } else {
+            return Ok(columns);
+        };
+        Err(NoAnswer::Unfit(problem.to_owned()))
+    }
+
+    /// Wraps a query for `(place, row count, type OID, text)` so that it returns the value as bytes,
+    /// or null if the value is too large.
+    fn limit_size(&self, inner: &str) -> String {
+        // An array of bytes is twice as long in text. The exact bound is the upstream's own to keep.
+        let sent_max = 2 * self.bytes_max + 2;
+        format!(
+            "SELECT place, number, value IS NULL, type, \
+             CASE WHEN octet_length(value) > {sent_max} THEN NULL \
+             WHEN type = 'bytea'::regtype THEN value::bytea ELSE convert_to(value, 'UTF8') END \
+             FROM ({inner} OFFSET 0) AS holdfast_answer(place, number, type, value)"
+        )
+    }
+
     /// One row, whose value is null if there is none. More than one is an error of the server's.
-    fn of_one(&self) -> String {
+    fn single_sql(&self) -> String {
         let query = &self.statement;
         let value = match self.shape {
             Shape::Rows => format!(
-                "SELECT coalesce(json_agg(holdfast_row), '[]')::text FROM ({query}) AS holdfast_row"
+                "SELECT coalesce(json_agg(holdfast_row), '[]') FROM ({query}) AS holdfast_row"
             ),
             Shape::Row => {
-                format!("SELECT row_to_json(holdfast_row)::text FROM ({query}) AS holdfast_row")
+                format!("SELECT row_to_json(holdfast_row) FROM ({query}) AS holdfast_row")
             }
             Shape::Value => query.to_string(),
         };
-        format!("SELECT 1::bigint, 1::bigint, ({value})")
+        let (oid, text) = type_and_text("value");
+        format!(
+            "SELECT 1::bigint, 1::bigint, {oid}, {text} FROM (SELECT ({value}) OFFSET 0) AS holdfast_value(value)"
+        )
     }
 
     /// A row for each place in the array `$1` that has any, with their number. The server knows the type
     /// of `$1` from the query, which therefore comes first.
-    fn of_many(&self, columns: &[&Column]) -> String {
+    fn batch_sql(&self, columns: &[String]) -> String {
         let query = &self.statement;
-        let names = columns.iter().map(|column| quoted(column.name()));
+        let names = columns.iter().map(|column| quoted(column));
         let columns: Vec<String> = names.map(|name| format!("holdfast_rows.{name}")).collect();
         let columns = columns.join(", ");
+        let json = Type::JSON.oid();
         let value = match self.shape {
-            Shape::Rows => {
-                "json_agg(holdfast_row ORDER BY holdfast_rows.holdfast_number)::text".to_owned()
+            Shape::Rows => format!(
+                "{json}::oid, json_agg(holdfast_row ORDER BY holdfast_rows.holdfast_number)::text"
+            ),
+            Shape::Row => format!("{json}::oid, (array_agg(row_to_json(holdfast_row)::text))[1]"),
+            Shape::Value => {
+                let (oid, text) = type_and_text(&columns);
+                format!("min({oid}), (array_agg({text}))[1]")
             }
-            Shape::Row => "(array_agg(row_to_json(holdfast_row)::text))[1]".to_owned(),
-            Shape::Value => format!("(array_agg({columns}))[1]"),
         };
         format!(
             "SELECT holdfast_wanted.place, count(*), {value} \
@@ -146,146 +243,31 @@ impl Query {
     }
 }
 
-impl PreparedQuery {
-    /// For each of these its own, in their order.
-    pub(super) async fn ask(
-        &self,
-        client: &Client,
-        questions: &[&[Text]],
-    ) -> Result<Vec<Found>, Error> {
-        match self.run(client, questions).await {
-            Err(error) if questions.len() > 1 && of_the_key(&error).is_some() => {}
-            found => return or_of_the_key(found),
-        }
-        // One of them is at fault: it is in one half, and the other is through with one query more.
-        let (some, others) = questions.split_at(questions.len() / 2);
-        let mut found = Box::pin(self.ask(client, some)).await?;
-        found.extend(Box::pin(self.ask(client, others)).await?);
-        Ok(found)
-    }
-
-    async fn run(&self, client: &Client, questions: &[&[Text]]) -> Result<Vec<Found>, Error> {
-        let rows = match self.query.is_batch {
-            true => {
-                let keys = questions.iter().filter_map(|question| question.first());
-                client.query_raw(&self.known, [Text::array(keys)]).await?
-            }
-            false => {
-                let taken = self.query.statement.parameters();
-                let parameters = questions.first().into_iter().copied().flatten().take(taken);
-                let parameters: Vec<&Text> = parameters.collect();
-                client.query_raw(&self.known, parameters).await?
-            }
-        };
-        let mut found: Vec<Found> = questions.iter().map(|_| Ok(self.nothing())).collect();
-        let mut rows = pin!(rows);
-        let mut left = ROWS_BYTES_MAX;
-        while let Some(row) = rows.try_next().await? {
-            left = left.saturating_sub(row.raw_size_bytes());
-            let place = row.try_get::<_, i64>(0)?.checked_sub(1);
-            let place = place.and_then(|place| usize::try_from(place).ok());
-            if let Some(found) = place.and_then(|place| found.get_mut(place)) {
-                *found = match left {
-                    0 => Err(FailureClass::Overloaded.into()),
-                    _ => self.found(&row)?,
-                };
-            }
-        }
-        Ok(found)
-    }
-
-    /// What there is without a row.
-    fn nothing(&self) -> Option<Value> {
-        (self.query.shape == Shape::Rows).then(|| self.value(Bytes::from_static(b"[]")))
-    }
-
-    fn found(&self, row: &Row) -> Result<Found, Error> {
-        let (rows, size): (i64, Option<i32>) = (row.try_get(1)?, row.try_get(2)?);
-        if rows > 1 && self.query.shape != Shape::Rows {
-            tracing::debug!(rows, "the query gives more than one row for a key");
-            return Ok(Err(FailureClass::Malformed.into()));
-        }
-        let value: Option<Raw> = row.try_get(3)?;
-        Ok(match (size, value) {
-            (None, _) => Ok(None),
-            (Some(_), None) => Err(FailureClass::TooLarge.into()),
-            (_, Some(Raw(body))) => Ok(Some(self.value(body))),
-        })
-    }
-
-    fn value(&self, body: Bytes) -> Value {
-        Value {
-            body,
-            content_type: self.content_type.to_owned(),
-        }
-    }
-}
-
-/// What is wrong with the one key that was asked for is its answer.
-fn or_of_the_key(found: Result<Vec<Found>, Error>) -> Result<Vec<Found>, Error> {
-    found.or_else(|error| {
-        let failed = of_the_key(&error).ok_or(error)?;
-        Ok(vec![Err(failed)])
-    })
-}
-
-/// The column that says whose row it is, which is no part of the value.
-fn take_key(columns: &mut Vec<&Column>) -> Result<(), NoAnswer> {
-    let all = columns.len();
-    columns.retain(|column| column.name() != KEY);
-    match all - columns.len() {
-        1 => Ok(()),
-        _ => Err(NoAnswer::Unfit(
-            "with `batch_size` it gives one column `key`, which says whose row it is".to_owned(),
-        )),
-    }
-}
-
-fn check_is_array(parameters: &[Type]) -> Result<(), NoAnswer> {
-    match parameters.first().map(Type::kind) {
-        Some(Kind::Array(_)) => Ok(()),
-        _ => Err(NoAnswer::Unfit(
-            "with `batch_size` its `$1` is an array, as in `WHERE id = ANY($1)`".to_owned(),
-        )),
-    }
-}
-
-/// Of a column whose binary form is its own text or bytes.
-fn content_type(column: &Column) -> Result<&'static str, NoAnswer> {
-    match (column.type_(), column.type_().kind()) {
-        (&Type::BYTEA, _) => Ok("application/octet-stream"),
-        (&Type::JSON | &Type::JSONB, _) => Ok(JSON),
-        (&Type::XML, _) => Ok("application/xml"),
-        (&Type::TEXT | &Type::VARCHAR | &Type::BPCHAR | &Type::NAME, _) | (_, Kind::Enum(_)) => {
-            Ok("text/plain; charset=utf-8")
-        }
-        (other, _) => Err(NoAnswer::Unfit(format!(
-            "column `{}` is of type {other}, which `result: value` cannot hand over: cast it to text, as in `{0}::text`",
-            column.name()
-        ))),
-    }
-}
-
 /// A name as it is, whatever is in it.
 pub(super) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// A value's own bytes.
-struct Raw(Bytes);
+/// Returns SQL expressions for the type OID and the text of a column of any type.
+fn type_and_text(column: &str) -> (String, String) {
+    // `coalesce` with an untyped null resolves a domain to its base type.
+    let oid = format!("pg_typeof(coalesce({column}, NULL))::oid");
+    // A cast would strip the padding of `char(n)`.
+    let text = format!(
+        "CASE WHEN {oid} = 'bpchar'::regtype AND {column} IS NOT NULL THEN concat({column}) ELSE {column}::text END"
+    );
+    (oid, text)
+}
 
-impl<'r> FromSql<'r> for Raw {
-    fn from_sql(of: &Type, raw: &'r [u8]) -> Result<Self, Box<dyn error::Error + Sync + Send>> {
-        // Its binary form begins with a version, which has always been 1.
-        let raw = match (of, raw) {
-            (&Type::JSONB, [1, text @ ..]) => text,
-            (&Type::JSONB, _) => return Err("an unknown form of jsonb".into()),
-            _ => raw,
-        };
-        Ok(Self(Bytes::copy_from_slice(raw)))
-    }
-
-    fn accepts(_: &Type) -> bool {
-        true
+fn value(body: &[u8], type_oid: u32) -> Value {
+    let content_type = match Type::from_oid(type_oid).as_ref() {
+        Some(&Type::BYTEA) => "application/octet-stream",
+        Some(&Type::JSON | &Type::JSONB) => "application/json",
+        Some(&Type::XML) => "application/xml",
+        _ => "text/plain; charset=utf-8",
+    };
+    Value {
+        body: Bytes::copy_from_slice(body),
+        content_type: content_type.to_owned(),
     }
 }

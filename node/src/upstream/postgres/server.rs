@@ -1,32 +1,13 @@
-//! Where a PostgreSQL server is, and as whom we come: a url as every program of PostgreSQL's takes it.
-//!
-//! Promises that no password is in it, and that an error never shows what stands where one might. Must
-//! never know a socket.
+//! The `url` of a PostgreSQL upstream: a libpq connection URL without a password, and with stricter
+//! TLS defaults than libpq's.
 
-use std::net::IpAddr;
+use std::path::PathBuf;
 
-use tokio_postgres::{
-    Config,
-    config::{Host, SslMode},
-};
-
-const SCHEMES: [&str; 2] = ["postgres://", "postgresql://"];
-/// What may stand behind the `?`, beside `sslmode`. Timeouts are the upstream's own.
-const OPTIONS: [&str; 9] = [
-    "application_name",
-    "channel_binding",
-    "dbname",
-    "host",
-    "load_balance_hosts",
-    "options",
-    "port",
-    "target_session_attrs",
-    "user",
-];
+use holdfast_postgres::{ConnectOptions, SslMode, UrlError};
 
 /// All but the password.
 #[derive(Debug, Clone)]
-pub struct Server(pub(super) Config);
+pub struct Server(pub(super) ConnectOptions);
 
 /// Why a url is none of a server.
 #[derive(Debug, thiserror::Error)]
@@ -41,11 +22,10 @@ pub enum InvalidServer {
     NoUser,
     #[error("it names no host, as postgres://user@host/database does")]
     NoHost,
-    #[error("behind the `?` there may be sslmode, {}", OPTIONS.join(", "))]
+    /// Kept for source compatibility. Unsupported options are named in [`Self::Malformed`].
+    #[error("it has an unsupported option")]
     Option,
-    #[error(
-        "`sslmode` may be verify-full or disable: all others may go on without encryption, or without knowing with whom"
-    )]
+    #[error("`sslmode` must be disable, allow, prefer, require, verify-ca or verify-full")]
     Encryption,
     #[error("`sslmode=disable` and `tls` contradict each other")]
     Contradiction,
@@ -57,58 +37,37 @@ impl Server {
     /// Encrypted, unless the url says otherwise or every host is this machine. `has_tls`: the
     /// configuration says how.
     pub fn parse(url: &str, has_tls: bool) -> Result<Self, InvalidServer> {
-        if !SCHEMES.iter().any(|scheme| url.starts_with(scheme)) {
-            return Err(InvalidServer::Scheme);
-        }
-        let (place, options) = url.split_once('?').unwrap_or((url, ""));
-        let mut is_encrypted = has_tls.then_some(true);
-        let mut kept = Vec::new();
-        for option in options.split('&').filter(|option| !option.is_empty()) {
-            match option.split_once('=').unwrap_or((option, "")) {
-                ("sslmode", "disable") if has_tls => return Err(InvalidServer::Contradiction),
-                ("sslmode", "disable") => is_encrypted = Some(false),
-                // Which is verified too: a certificate that nobody looks at proves nothing.
-                ("sslmode", "verify-full" | "require") => is_encrypted = Some(true),
-                ("sslmode", _) => return Err(InvalidServer::Encryption),
-                ("password", _) => return Err(InvalidServer::Password),
-                (name, _) if OPTIONS.contains(&name) => kept.push(option),
-                _ => return Err(InvalidServer::Option),
-            }
-        }
-        let mut config: Config = format!("{place}?{}", kept.join("&"))
-            .parse()
-            .map_err(malformed)?;
-        if config.get_password().is_some() {
+        let mut options = ConnectOptions::parse(url).map_err(|error| match error {
+            UrlError::Scheme => InvalidServer::Scheme,
+            UrlError::NoHost => InvalidServer::NoHost,
+            UrlError::Value {
+                name: "sslmode", ..
+            } => InvalidServer::Encryption,
+            other => InvalidServer::Malformed(other.to_string()),
+        })?;
+        if options.session.get_password().is_some() {
             return Err(InvalidServer::Password);
         }
-        if config.get_user().is_none_or(str::is_empty) {
+        if options.session.get_user().is_none() {
             return Err(InvalidServer::NoUser);
         }
-        if config.get_hosts().is_empty() {
-            return Err(InvalidServer::NoHost);
-        }
-        let is_here = config.get_hosts().iter().all(is_this_machine);
-        config.ssl_mode(match is_encrypted.unwrap_or(!is_here) {
-            true => SslMode::Require,
-            false => SslMode::Disable,
+        options.tls.mode = Some(match options.tls.mode {
+            Some(SslMode::Disable) if has_tls => return Err(InvalidServer::Contradiction),
+            // libpq would accept any certificate here, but configurations rely on verification.
+            Some(SslMode::Require) if options.tls.roots.is_none() => SslMode::VerifyFull,
+            Some(mode) => mode,
+            None if options.is_local() && !has_tls && options.tls.files.is_empty() => {
+                SslMode::Disable
+            }
+            None => SslMode::VerifyFull,
         });
-        Ok(Self(config))
+        Ok(Self(options))
     }
-}
 
-fn is_this_machine(host: &Host) -> bool {
-    match host {
-        Host::Tcp(name) => {
-            name == "localhost" || name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-        }
-        Host::Unix(_) => true,
+    /// Returns the certificate and key files that the URL names.
+    pub(crate) fn files(&self) -> &[PathBuf] {
+        &self.0.tls.files
     }
-}
-
-/// What is wrong, without what was written: it names options and positions only.
-fn malformed(error: tokio_postgres::Error) -> InvalidServer {
-    let cause = error.into_source().map(|cause| cause.to_string());
-    InvalidServer::Malformed(cause.unwrap_or_else(|| "it cannot be read".to_owned()))
 }
 
 #[cfg(test)]
@@ -117,7 +76,7 @@ mod tests {
 
     fn is_encrypted(url: &str, has_tls: bool) -> bool {
         let server = Server::parse(url, has_tls).unwrap_or_else(|error| panic!("{url}: {error}"));
-        server.0.get_ssl_mode() == SslMode::Require
+        server.0.tls.mode == Some(SslMode::VerifyFull)
     }
 
     #[test]
@@ -130,6 +89,8 @@ mod tests {
             ("postgres://u@127.0.0.1/app", false),
             ("postgres://u@[::1]/app", false),
             ("postgres://u@%2Frun%2Fpostgresql/app", false),
+            ("postgres://u@localhost/app?hostaddr=10.0.0.1", true),
+            ("postgres://u@db/app?sslmode=require", true),
             ("postgres://u@localhost,db/app", true),
             ("postgres://u@localhost/app?sslmode=verify-full", true),
         ] {
@@ -145,11 +106,11 @@ mod tests {
             ("postgres://u:hunter2@db/app", "secret"),
             ("postgres://u:hunter2/x@db/app", "secret"),
             ("postgres://u@db/app?password=hunter2", "secret"),
-            ("postgres://u:hun?ter2@db/app", "sslmode"),
+            ("postgres://u:hun?ter2@db/app", "secret"),
             ("postgres://db/app", "user"),
             ("postgres://u@/app", "host"),
-            ("postgres://u@db/app?sslmode=prefer", "verify-full"),
-            ("postgres://u@db/app?connect_timeout=3", "sslmode"),
+            ("postgres://u@db/app?sslmode=always", "verify-full"),
+            ("postgres://u@db/app?sslcrl=revoked.pem", "`sslcrl`"),
             ("postgres://u@db:hunter2/app", "port"),
         ] {
             let error = Server::parse(url, false).unwrap_err().to_string();

@@ -23,7 +23,6 @@ use tokio_postgres::{CancelToken, Client};
 use super::{
     connection::Dialer,
     failure::{NoAnswer, Redacted},
-    query::Prepared,
 };
 
 const AGE_MAX: Duration = Duration::from_secs(60);
@@ -47,8 +46,9 @@ struct Idle {
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) client: Client,
-    /// What is asked over it, once it was.
-    pub(super) prepared: Option<Prepared>,
+    /// The generated SQL of the two queries. It depends on the schema, so it ends with the session.
+    pub(super) query_sql: Option<String>,
+    pub(super) version_sql: Option<String>,
     opened_at: Duration,
 }
 
@@ -108,7 +108,8 @@ impl Sessions {
         });
         Ok(Session {
             client,
-            prepared: None,
+            query_sql: None,
+            version_sql: None,
             opened_at,
         })
     }

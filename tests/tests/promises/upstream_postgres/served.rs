@@ -176,12 +176,12 @@ async fn a_password_can_be_changed_and_is_found_nowhere() -> anyhow::Result<()> 
     assert_eq!(none.state, State::Negative);
 
     info!("--- what somebody has to mend is said");
-    change(&cluster, "SELECT name", "SELECT id")?;
+    change(&cluster, "SELECT name", "SELECT id, name")?;
     cluster.hang_up(0)?;
     until_reloaded(&cluster, 0, "taken", 2.0).await?;
     assert_eq!(client.refresh("user/1").wait().await?.failed, 1);
     let log = cluster.log_of(0);
-    for why in ["password authentication failed", "`id` is of type int4"] {
+    for why in ["password authentication failed", "needs exactly one column"] {
         ensure!(log.contains(why), "{why} is not in {log}");
     }
     let (_, metrics) = cluster.admin(0, "/metrics").await?;

@@ -1,0 +1,68 @@
+//! Runs one query in its own read-only transaction, in a single round trip.
+//!
+//! A transaction pooler such as PgBouncer may use a different server connection for every
+//! transaction, so nothing may depend on session state. Statements are unnamed and settings are
+//! `LOCAL`. Result columns must have built-in types, because `tokio-postgres` looks up any other
+//! type with a named prepared statement.
+
+use std::{pin::pin, time::Duration};
+
+use futures::{TryStreamExt as _, future::join3};
+use tokio_postgres::{
+    Client, Error, Row,
+    types::{Kind, Type},
+};
+
+use super::parameters::Text;
+
+/// The settings under which an upstream's queries run.
+#[derive(Debug, Clone)]
+pub(super) struct ReadTransaction {
+    begin: String,
+    /// OID 0, which makes the server infer the type of a parameter.
+    inferred: Type,
+}
+
+impl ReadTransaction {
+    pub(super) fn new(fetch_timeout: Duration) -> Self {
+        // The server times out first, so that it reports the reason.
+        let timeout_ms = (fetch_timeout * 9 / 10).as_millis().max(1);
+        Self {
+            begin: format!(
+                "BEGIN READ ONLY; SET LOCAL statement_timeout = {timeout_ms}; \
+                 SET LOCAL client_min_messages = error; SET LOCAL standard_conforming_strings = on"
+            ),
+            inferred: Type::new(String::new(), 0, Kind::Pseudo, String::new()),
+        }
+    }
+
+    /// Runs `sql` and passes each row to `on_row`.
+    pub(super) async fn query(
+        &self,
+        client: &Client,
+        sql: &str,
+        parameters: Vec<Text>,
+        mut on_row: impl FnMut(Row) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let parameters = parameters
+            .into_iter()
+            .map(|text| (text, self.inferred.clone()));
+        let parameters: Vec<(Text, Type)> = parameters.collect();
+        let query = async {
+            let mut rows = pin!(client.query_typed_raw(sql, parameters).await?);
+            while let Some(row) = rows.try_next().await? {
+                on_row(row)?;
+            }
+            Ok(())
+        };
+        // Each future sends its request when first polled, and `join3` polls in order. COMMIT also
+        // ends a transaction that has failed.
+        let (begun, queried, committed) = join3(
+            client.batch_execute(&self.begin),
+            query,
+            client.batch_execute("COMMIT"),
+        )
+        .await;
+        begun.and(queried).and(committed)
+    }
+}
