@@ -42,6 +42,8 @@ use crate::template::TextTemplate;
 const LONG_BYTES_MAX: u64 = 64 << 20;
 /// What is sent of one key, and comes back.
 const COMMANDS: usize = 5;
+const NO_DATA_COMMANDS: &str = "the server does not know the commands for reading keys; if it is a Redis Sentinel, \
+    which is not supported, set `url` to the primary or a replica";
 
 /// What the configuration says of a redis upstream.
 #[derive(Debug, Clone)]
@@ -297,11 +299,20 @@ impl Redis {
 
     /// As HTTP would say it. What is wrong with more than the key goes into the log too, in our words.
     fn failed(&self, error: &ServerError) -> FetchFailed {
-        let (failed, told) = meaning(error.code());
-        if let Some(told) = told {
-            self.server.tell(told);
+        let (failed, mut problem) = meaning(error.code());
+        if error
+            .details()
+            .is_some_and(|details| details.starts_with("unknown command"))
+        {
+            problem = Some(NO_DATA_COMMANDS);
         }
-        failed
+        match problem {
+            Some(problem) => {
+                self.server.tell(problem);
+                failed.because(problem)
+            }
+            None => failed.because(format_args!("the server replied {}", error.code())),
+        }
     }
 }
 

@@ -422,3 +422,35 @@ async fn a_redis_is_known_by_its_ca_and_knows_us_by_our_certificate() -> anyhow:
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sentinel_and_missing_select_permission_are_explained() -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let sentinel = Redis::sentinel(directory.path()).await?;
+    let redis = Redis::start().await?;
+    redis
+        .execute::<()>(cmd("ACL").arg(&["SETUSER", "default", "-select"]))
+        .await?;
+    for (server, database, hint) in [
+        (&sentinel, 0, "Sentinel"),
+        (&sentinel, 1, "Sentinel"),
+        (&redis, 1, "`+select`"),
+    ] {
+        let extra = format!(
+            "upstreams: {{old: {{redis: {{url: \"redis://{}/{database}\"}}}}}}\npolicies: [{{match: \"*\", upstream: old}}]",
+            server.address()
+        );
+        let cluster = processes()
+            .in_memory()
+            .nodes(1, 1)
+            .extra(extra)
+            .start()
+            .await?;
+        failure(&cluster.client(0), "key").await?;
+        cluster
+            .until(hint, async || cluster.log_of(0).contains(hint))
+            .await?;
+        cluster.stop().await?;
+    }
+    Ok(())
+}

@@ -83,7 +83,7 @@ pub(super) struct Dialer {
 }
 
 /// Under way, there, or failed.
-type Dialled = Shared<BoxFuture<'static, Result<Arc<Connection>, FetchFailed>>>;
+type Dialled = Shared<BoxFuture<'static, Result<Arc<Connection>, Arc<NoConnection>>>>;
 
 #[derive(Debug)]
 struct Connection {
@@ -170,7 +170,9 @@ impl Server {
     }
 
     async fn ask_once(&self, commands: &Pipeline) -> Result<Vec<Value>, FetchFailed> {
-        let connection = self.connection().await?;
+        let connection = self.connection().await;
+        let connection =
+            connection.map_err(|error| FetchFailed::from(FailureClass::Connect).because(error))?;
         let mut unanswered = Unanswered(Some(&connection));
         let mut shared = connection.commands.clone();
         let replies = shared
@@ -227,7 +229,7 @@ impl Dialer {
         }
     }
 
-    async fn dial(&self) -> Result<Connection, FetchFailed> {
+    async fn dial(&self) -> Result<Connection, Arc<NoConnection>> {
         let connected = tokio::time::timeout(self.connect_timeout, self.connect()).await;
         connected
             .unwrap_or(Err(NoConnection::Timeout))
@@ -236,7 +238,7 @@ impl Dialer {
                     NoConnection::Refused(why) => self.tell(why),
                     _ => tracing::debug!(upstream = self.upstream, %error, "no connection"),
                 }
-                FailureClass::Connect.into()
+                Arc::new(error)
             })
     }
 
@@ -304,8 +306,11 @@ fn no_connection(error: &RedisError) -> NoConnection {
         ErrorKind::AuthenticationFailed => {
             NoConnection::Refused("the server refuses the user or the password")
         }
+        _ if error.to_string().contains("unknown command") => {
+            NoConnection::Refused(super::NO_DATA_COMMANDS)
+        }
         ErrorKind::Server(_) => NoConnection::Refused(
-            "the server refuses the number of the database, or its user may not select it",
+            "the server refuses the number of the database, or its user may not select it: add `+select` to its ACL",
         ),
         ErrorKind::Io => io::Error::from(io::ErrorKind::ConnectionAborted).into(),
         _ => NoConnection::Protocol,
