@@ -119,8 +119,10 @@ impl Timeline {
         self
     }
 
+    /// Returns the value's age. A value that was stored already stale, as by an import, is at least
+    /// as old as the end of its freshness.
     pub fn age(&self, now: Millis) -> Millis {
-        now.saturating_sub(self.fetched_at)
+        now.saturating_sub(self.fetched_at.min(self.fresh_until))
     }
 
     /// Until the value stops being fresh, negative when it has; `None` if it never does.

@@ -5,9 +5,10 @@ use std::{fs, net::SocketAddr, path::Path, process::Stdio, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use holdfast_tests::{
+    certificates::Authority,
     cluster::{Cluster, free_ports, until},
     origin::{Behaviour, Origin},
-    servers::{Postgres, Redis},
+    servers::{PgBouncer, Postgres, Redis},
 };
 use serde_json::{Value, json};
 use tracing::info;
@@ -384,6 +385,11 @@ items:
             &json!("application/json")
         )
     );
+    let year_ms = 365 * 24 * 3_600_000;
+    ensure!(
+        found["age_ms"].as_u64() > Some(year_ms),
+        "not as old as its file: {found}"
+    );
     assert_eq!(user.done("get flags --raw").await?.text(), "[1, 2]");
 
     info!("--- it answers again");
@@ -489,5 +495,68 @@ async fn a_line_that_is_wrong_keeps_no_other_out() -> anyhow::Result<()> {
         ensure!(ran.stderr.contains(line), "{line}: {ran:?}");
     }
     assert_eq!(user.done("scan -o raw").await?.text(), "a\ne\n");
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dache_import_accepts_libpq_urls_and_poolers() -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let authority = Authority::new("databases")?;
+    let ca = directory.path().join("ca");
+    fs::write(&ca, authority.pem())?;
+    let postgres =
+        Postgres::encrypted(&authority.issue(directory.path(), "server", &["127.0.0.1"])?).await?;
+    postgres
+        .execute(&format!("{TABLE} INSERT INTO dache VALUES ('a', '1')"))
+        .await?;
+    let pooler = PgBouncer::start(&postgres, "transaction", 1).await?;
+    // Another client of the pool has left statements under the names that the driver generates.
+    let leftovers = "PREPARE s0 AS SELECT 0; PREPARE s1 AS SELECT 1; PREPARE s2 AS SELECT 2";
+    pooler.connect().await?.batch_execute(leftovers).await?;
+    let (cluster, user) = alone().await?;
+    let direct = dache_at(postgres.address());
+    for line in [
+        dache_at(pooler.address()),
+        direct.clone(),
+        format!("{direct}?sslmode=require&target_session_attrs=primary"),
+        format!("{direct}?sslmode=verify-full&sslrootcert={}", ca.display()),
+    ] {
+        let (tally, code) = counted(&user, &line).await?;
+        assert_eq!((&tally["read"], code), (&json!(1), Some(0)), "{line}");
+    }
+    let untrusted = user.types(&format!("{direct}?sslmode=verify-full")).await?;
+    ensure!(
+        untrusted.code == Some(4) && untrusted.stderr.contains("certificate"),
+        "{untrusted:?}"
+    );
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redis_import_warns_of_a_cluster_and_rejects_a_sentinel() -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (path, bus) = (
+        directory.path().to_string_lossy(),
+        free_ports(1)?[0].port().to_string(),
+    );
+    let node = Redis::with(&[
+        "--cluster-enabled",
+        "yes",
+        "--cluster-port",
+        &bus,
+        "--dir",
+        &path,
+    ])
+    .await?;
+    let sentinel = Redis::sentinel(directory.path()).await?;
+    let (cluster, user) = alone().await?;
+    for (server, code, message) in [(node, 0, "every master"), (sentinel, 2, "Sentinel")] {
+        let url = format!("redis://{}", server.address());
+        let ran = imports(&user, &["import", "redis", &url], None).await?;
+        ensure!(
+            ran.code == Some(code) && ran.stderr.contains(message),
+            "{ran:?}"
+        );
+    }
     cluster.stop().await
 }

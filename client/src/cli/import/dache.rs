@@ -12,10 +12,10 @@ use std::{
 
 use clap::Args;
 use futures::{StreamExt as _, stream};
+use holdfast_postgres::{ConnectError, ConnectOptions, Connector};
 use holdfast_proto::limits::VALUE_BYTES_MAX;
-use rustls::{ClientConfig, RootCertStore};
-use tokio_postgres::{Client, Config, Error, config::Host, error::SqlState};
-use tokio_postgres_rustls::MakeRustlsConnect;
+use rustls::RootCertStore;
+use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
 use super::{
     Entry, Failure, ImportArguments, Row, SILENCE_MAX, Source, Url, Why, entry::Life, shown,
@@ -28,7 +28,7 @@ const YEAR_10000_MS: f64 = 253_402_300_800_000.0;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct DacheArguments {
-    /// As postgres://USER@HOST:5432/DATABASE; the password in the variable PGPASSWORD, where nobody else
+    /// A libpq URL, as postgres://USER@HOST:5432/DATABASE; the password in the variable PGPASSWORD, where nobody else
     /// can read it
     #[arg(long, value_name = "URL")]
     postgres: Url,
@@ -48,16 +48,18 @@ pub(super) async fn open(arguments: &DacheArguments) -> Result<Source, Failure> 
     let table = quoted(&arguments.table);
     let count = format!("SELECT count(*) FROM {table}");
     let total: i64 = client
-        .query_one(&count, &[])
+        .query_typed_one(&count, &[])
         .await
         .and_then(|row| row.try_get(0))
         .map_err(|error| failed(&error))?;
     // What is too large does not even come.
     let query = format!(
-        "SELECT key, octet_length(value), CASE WHEN octet_length(value) <= {VALUE_BYTES_MAX} THEN value END, \
+        "SELECT key::text, octet_length(value), CASE WHEN octet_length(value) <= {VALUE_BYTES_MAX} THEN value END, \
          (extract(epoch FROM expiry AT TIME ZONE $1::text) * 1000)::float8 FROM {table}"
     );
-    let rows = client.query_raw(&query, [&time_zone]).await;
+    let rows = client
+        .query_typed_raw(&query, [(&time_zone, Type::TEXT)])
+        .await;
     let rows = rows.map_err(|error| failed(&error))?;
     // The connection lasts as long as its client.
     let rows = stream::unfold((client, Box::pin(rows)), |(client, mut rows)| async {
@@ -105,54 +107,33 @@ fn instant(ms: f64) -> Option<SystemTime> {
 }
 
 async fn connect(url: &Url) -> Result<Client, Failure> {
-    // What is wrong with it is not told in the parser's words, which may quote a password.
-    let invalid = "not as postgres://USER@HOST:5432/DATABASE, or with an option that is not known; in a password, letters like @ and / are written as %40 and %2F";
-    let mut config: Config = match url.0.starts_with("postgres") {
-        true => url.0.parse().ok(),
-        false => None,
-    }
-    // Of a password with an `@` the rest would be taken for a host, and shown.
-    .filter(|config: &Config| {
-        let has_at = |host: &Host| matches!(host, Host::Tcp(name) if name.contains('@'));
-        !config.get_hosts().iter().any(has_at)
-    })
-    .ok_or_else(|| Failure::usage("postgres", invalid))?;
-    if let Some(password) = std::env::var_os(PASSWORD).filter(|_| config.get_password().is_none()) {
-        config.password(password.into_encoded_bytes());
-    }
-    config
-        .application_name("holdfast")
-        .connect_timeout(SILENCE_MAX);
-    // Without TLS only where the server has none, or the URL says `sslmode=disable`: who shows a wrong
-    // certificate is not told a password in plain text.
-    let connected = config.connect(tls()).await;
-    let (client, connection) = connected.map_err(|error| unconnected(&config, &error))?;
+    let options = ConnectOptions::parse_with_environment(&url.0, |name| std::env::var(name).ok());
+    let mut options = options.map_err(|error| Failure::usage("postgres", error.to_string()))?;
+    options.host_timeout.get_or_insert(SILENCE_MAX);
+    let connector = Connector::new(options, system_roots)
+        .map_err(|error| Failure::usage("postgres", error.to_string()))?;
+    let connected = connector.connect().await;
+    let (client, connection) = connected.map_err(|error| unconnected(&connector, &error))?;
     // Ends with its client; what went wrong is told to who waits for an answer.
     tokio::spawn(connection);
-    // It lasts as long as the import.
-    let unlimited = client.batch_execute("SET statement_timeout = 0").await;
-    unlimited.map_err(|error| failed(&error))?;
+    // One transaction and unnamed statements leave no state on a pooler's server connections.
+    let begun = client.batch_execute("BEGIN READ ONLY; SET LOCAL statement_timeout = 0; SET LOCAL idle_in_transaction_session_timeout = 0").await;
+    begun.map_err(|error| failed(&error))?;
     Ok(client)
 }
 
-/// Verified by what the system trusts, or `SSL_CERT_FILE`.
-fn tls() -> MakeRustlsConnect {
+/// Loads the system's CAs, or those in `SSL_CERT_FILE`.
+fn system_roots() -> Arc<RootCertStore> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .expect("the provider has them")
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    MakeRustlsConnect::new(config)
+    Arc::new(roots)
 }
 
 /// As PostgreSQL spells it. What it would take for an offset is none of its zones: to it `UTC+2` is west
 /// of Greenwich.
 async fn time_zone(client: &Client, named: &str) -> Result<String, Failure> {
     let known = "SELECT name FROM pg_timezone_names WHERE lower(name) = lower($1)";
-    let found = client.query_opt(known, &[&named]).await;
+    let found = client.query_typed_opt(known, &[(&named, Type::TEXT)]).await;
     match found.map_err(|error| failed(&error))? {
         Some(row) => row.try_get(0).map_err(|error| failed(&error)),
         None => {
@@ -171,23 +152,17 @@ fn quoted(table: &str) -> String {
     parts.collect::<Vec<_>>().join(".")
 }
 
-fn unconnected(config: &Config, error: &Error) -> Failure {
-    let why = told(error);
+fn unconnected(connector: &Connector, error: &ConnectError) -> Failure {
+    let why = match error {
+        ConnectError::Postgres(error) if error.as_db_error().is_some() => return failed(error),
+        ConnectError::Postgres(error) => told(error),
+        other => other.to_string(),
+    };
     if why.ends_with("password missing") {
         let message = format!("it wants a password: {PASSWORD} may have it");
         return failure(message, Code::Unauthenticated);
     }
-    let host = config.get_hosts().first().map(|host| match host {
-        Host::Tcp(name) => name.clone(),
-        Host::Unix(path) => path.display().to_string(),
-    });
-    match error.as_db_error() {
-        Some(_) => failed(error),
-        None => failure(
-            format!("{}: {why}", host.unwrap_or_default()),
-            Code::Unavailable,
-        ),
-    }
+    failure(format!("{}: {why}", connector.hosts()), Code::Unavailable)
 }
 
 fn failed(error: &Error) -> Failure {

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use holdfast_proto::content_hash;
 
+use super::now;
 use crate::{Client, FOREVER, Inspection, Set, State, StoredEntry};
 
 /// Sources that say how long a value has left are as exact as their answers are fast.
@@ -28,6 +29,8 @@ pub(super) struct Life {
     fresh_until: Option<SystemTime>,
     stale_until: Option<SystemTime>,
     expires_at: Option<SystemTime>,
+    /// The source gave durations, so the instants are on this machine's clock and not the cluster's.
+    is_relative: bool,
 }
 
 impl Life {
@@ -43,7 +46,39 @@ impl Life {
             fresh_until: first(fresh_until, stale_until),
             stale_until,
             expires_at,
+            is_relative: false,
         }
+    }
+
+    /// Marks the instants as durations that were added to this machine's clock.
+    pub(super) fn relative(self) -> Self {
+        Self {
+            is_relative: true,
+            ..self
+        }
+    }
+
+    /// Converts the instants to the cluster's clock, as reported in `found`.
+    fn in_cluster_time(self, found: &Inspection) -> Self {
+        let Some(cluster_now) = found.now.filter(|_| self.is_relative) else {
+            return self;
+        };
+        let local_now = now();
+        let convert = |at: Option<SystemTime>| match at?.duration_since(local_now) {
+            Ok(left) => cluster_now.checked_add(left),
+            Err(past) => cluster_now.checked_sub(past.duration()),
+        };
+        Self::new(
+            convert(self.fresh_until),
+            convert(self.stale_until),
+            convert(self.expires_at),
+        )
+    }
+
+    /// Returns the remaining freshness, if the source gave a duration and some of it is left.
+    fn ttl(&self) -> Option<Duration> {
+        let left = self.fresh_until?.duration_since(now()).ok()?;
+        (self.is_relative && !left.is_zero()).then_some(left)
     }
 
     /// Fresh until then, and no longer.
@@ -72,14 +107,17 @@ impl Life {
 impl Entry {
     /// Both windows count from the end of freshness, and are said also where they are nothing: else the
     /// key's policy would have others.
-    pub(super) fn set(&self, client: &Client) -> Set {
-        let life = self.life;
+    pub(super) fn set(&self, client: &Client, found: &Inspection) -> Set {
+        let life = self.life.in_cluster_time(found);
         let mut set = client
             .set(&self.key, self.value.clone())
             .content_type(&self.content_type);
         if let Some(from) = life.fresh_until {
+            set = match self.life.ttl() {
+                Some(ttl) => set.ttl(ttl),
+                None => set.expires_at(from),
+            };
             set = set
-                .expires_at(from)
                 .stale_while_revalidate(window(from, life.stale_until))
                 .stale_if_error(window(from, life.expires_at));
         }
@@ -94,7 +132,7 @@ impl Entry {
         stored.content_hash == content_hash(&self.value)
             && found.answer.content_type.as_deref().unwrap_or_default() == self.content_type
             && stored.tags == self.tags
-            && (stored.origin != "PLAIN" || self.life.is_of(stored))
+            && (stored.origin != "PLAIN" || self.life.in_cluster_time(found).is_of(stored))
     }
 }
 

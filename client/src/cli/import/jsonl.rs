@@ -154,17 +154,24 @@ fn entry(line: &[u8]) -> Result<Entry, String> {
     });
     let expires_in = line.expires_in_ms.map(Duration::from_millis);
     let expires_at = expires_in.and_then(|left| now.checked_add(left));
+    let is_relative = fresh_until.or(expires_at).is_some()
+        && line
+            .fresh_until
+            .or(line.stale_until)
+            .or(line.expires_at)
+            .is_none();
+    let life = Life::new(
+        line.fresh_until.or(fresh_until),
+        line.stale_until,
+        line.expires_at.or(expires_at),
+    );
     Ok(Entry {
         made_at: None,
         key: bytes("key", line.key, line.key_base64)?,
         value: bytes("value", line.value, line.value_base64)?.into(),
         content_type: line.content_type.unwrap_or_default(),
         tags: line.tags,
-        life: Life::new(
-            line.fresh_until.or(fresh_until),
-            line.stale_until,
-            line.expires_at.or(expires_at),
-        ),
+        life: if is_relative { life.relative() } else { life },
     })
 }
 

@@ -290,7 +290,7 @@ impl Import<'_> {
             return Ok(Stored::Written);
         }
         self.pace.turn().await;
-        let set = entry.set(self.client);
+        let set = entry.set(self.client, &found);
         match self.how.if_absent {
             false => set.await?,
             true => match set.if_absent().await {

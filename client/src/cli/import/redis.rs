@@ -1,10 +1,10 @@
 //! Redis and Valkey: every string that a SCAN finds, byte by byte, with its time to live. Other types are
 //! counted by their names. A SCAN may show a key twice, which changes nothing.
 
-use std::{ffi::OsString, time::Duration};
+use std::{collections::HashMap, ffi::OsString, time::Duration};
 
 use ::redis::{
-    AsyncConnectionConfig, ErrorKind, IntoConnectionInfo as _, RedisError,
+    AsyncConnectionConfig, ErrorKind, InfoDict, IntoConnectionInfo as _, RedisError, Value,
     aio::MultiplexedConnection, cmd, pipe,
 };
 use clap::Args;
@@ -14,7 +14,7 @@ use holdfast_proto::limits::VALUE_BYTES_MAX;
 use super::{
     Entry, Failure, ImportArguments, Row, SILENCE_MAX, Source, Url, Why, entry::Life, now, shown,
 };
-use crate::Code;
+use crate::{Code, cli::failure::say};
 
 const PASSWORD: &str = "REDISCLI_AUTH";
 /// Keys that a SCAN is asked for at a time: Redis answers nobody else meanwhile.
@@ -35,6 +35,7 @@ pub(in crate::cli) struct RedisArguments {
 
 pub(super) async fn open(arguments: &RedisArguments) -> Result<Source, Failure> {
     let mut redis = connect(&arguments.url).await?;
+    check_mode(&mut redis).await?;
     let pattern = arguments.r#match.clone().map(OsString::into_encoded_bytes);
     let total = match &pattern {
         None => Some(
@@ -72,6 +73,31 @@ pub(super) async fn open(arguments: &RedisArguments) -> Result<Source, Failure> 
     })
 }
 
+/// Rejects a Sentinel, and warns that a cluster node holds only part of the keys.
+async fn check_mode(redis: &mut MultiplexedConnection) -> Result<(), Failure> {
+    // No ACL can forbid HELLO, unlike INFO. Servers before 6.2 need INFO.
+    let hello: Result<HashMap<String, Value>, _> = cmd("HELLO").query_async(redis).await;
+    let mode = match hello.ok().and_then(|mut fields| fields.remove("mode")) {
+        Some(Value::BulkString(mode)) => String::from_utf8(mode).ok(),
+        _ => {
+            let info: Result<InfoDict, _> = cmd("INFO").query_async(redis).await;
+            info.ok().and_then(|info| info.get("redis_mode"))
+        }
+    };
+    match mode.as_deref() {
+        Some("sentinel") => {
+            let message = "this is a Redis Sentinel, which holds no keys; import from the master that `SENTINEL MASTERS` lists";
+            return Err(Failure::usage("url", message));
+        }
+        Some("cluster") => say(
+            "warning: this is one node of a Redis Cluster, and only its own keys are imported; \
+             repeat the import for every master that `CLUSTER NODES` lists",
+        ),
+        _ => {}
+    }
+    Ok(())
+}
+
 async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Failure> {
     let kind: String = cmd("TYPE")
         .arg(&key)
@@ -105,7 +131,7 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
     Ok(Row::Entry(Entry {
         key,
         value: value.into(),
-        life: Life::until(ends_at),
+        life: Life::until(ends_at).relative(),
         ..Entry::default()
     }))
 }
