@@ -1,7 +1,7 @@
 # A fresh machine needs git, make and a Rust toolchain. Plain rules: any make, any shell.
 .POSIX:
 .SUFFIXES:
-.PHONY: help run test test-image test-upgrade soak torture install verify fmt clippy docs fix golden bench deps tools
+.PHONY: help run test test-image test-upgrade soak torture install verify fmt clippy lint-python docs fix golden bench deps tools
 
 # One target directory for all checkouts and one profile for everything, so that RocksDB is compiled once.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -14,7 +14,7 @@ help:
 	@echo "make run       a cluster of three in one process, with a demo upstream"
 	@echo "make test      all tests"
 	@echo "make test-image the image, and a cluster of three containers that is broken; needs root or a Docker engine"
-	@echo "make test-upgrade nodes of an earlier commit, replaced by today's and back under load; builds those once: minutes"
+	@echo "make test-upgrade nodes of the latest release, replaced by today's and back under load; builds those once: minutes"
 	@echo "make soak      all tests ten times in a row (RUNS), up to the first failure: an hour and a half"
 	@echo "make torture   the promises that break a cluster over and over, for much longer"
 	@echo "make install   holdfast and holdfastd into cargo's bin directory"
@@ -59,7 +59,7 @@ install: deps
 	@bin="$${CARGO_INSTALL_ROOT:-$${CARGO_HOME:-$$HOME/.cargo}}/bin"; mkdir -p "$$bin" && \
 	install -m 755 "$(TARGET)/release/holdfast" "$(TARGET)/release/holdfastd" "$$bin" && echo "holdfast and holdfastd are in $$bin."
 
-verify: fmt clippy docs test
+verify: fmt clippy lint-python docs test
 
 fmt:
 	@cargo fmt --all --check
@@ -68,6 +68,12 @@ clippy: deps
 	@$(CARGO) clippy $(ALL) --all-targets -- -D warnings
 	@$(CARGO) clippy $(ALL) --test upgrade -- -D warnings
 	@$(CARGO) clippy $(MEMORY) --all-targets -- -D warnings
+
+# Lints every Python file, and type-checks the client's source.
+lint-python: tools
+	@"$(TARGET)/tools/bin/ruff" check --no-cache client/python
+	@"$(TARGET)/tools/bin/ruff" check --no-cache --config client/python/pyproject.toml --extend-exclude client/python .
+	@target=$$(cd "$(TARGET)" && pwd) && cd client/python && "$$target/tools/bin/mypy" --cache-dir "$$target/mypy"
 
 docs: deps
 	@RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(ALL) --no-deps --document-private-items

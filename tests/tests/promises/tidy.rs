@@ -148,9 +148,15 @@ fn nothing_is_left_unfinished() {
 #[test]
 fn only_tests_unwrap() {
     let is_unwrap = |line: &str| line.contains(".unwrap()") || line.contains(".unwrap_err()");
-    let crates = sources()
-        .into_iter()
-        .filter(|source| source.is_in(&["proto/src/", "raft/src/", "node/src/", "client/src/"]));
+    let crates = sources().into_iter().filter(|source| {
+        source.is_in(&[
+            "proto/src/",
+            "raft/src/",
+            "postgres/src/",
+            "node/src/",
+            "client/src/",
+        ])
+    });
     none(
         "an unwrap outside tests",
         crates

@@ -6,7 +6,17 @@ use std::collections::{BTreeSet, HashMap};
 use super::source::{Source, none};
 
 /// Crate, and what it must not depend on, not for its tests either.
-const FOREIGN: [(&str, &[&str]); 4] = [
+const FOREIGN: [(&str, &[&str]); 5] = [
+    (
+        "postgres",
+        &[
+            "holdfast-raft",
+            "holdfast-node",
+            "holdfast-client",
+            "holdfast-tests",
+            "anyhow",
+        ],
+    ),
     (
         "proto",
         &[
@@ -113,7 +123,7 @@ fn the_client_is_free_of_consensus_and_storage_to_its_last_dependency() {
 
 #[test]
 fn every_crate_keeps_the_workspaces_lints_and_licence() {
-    let crates = ["proto", "raft", "node", "client", "tests"]
+    let crates = ["proto", "raft", "postgres", "node", "client", "tests"]
         .map(|name| Source::read(&format!("{name}/Cargo.toml")));
     let kept = |source: &Source| {
         source.text.contains("[lints]\nworkspace = true")

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const CRATES: [&str; 5] = ["proto", "raft", "node", "client", "tests"];
+const CRATES: [&str; 6] = ["proto", "raft", "postgres", "node", "client", "tests"];
 /// Far fewer than there are; a scan that finds less has looked in the wrong place.
 const SOURCES_MIN: usize = 100;
 
