@@ -20,10 +20,7 @@ use holdfast_proto::{
 use tokio::sync::watch;
 
 use crate::{
-    agreement::{
-        log::{Claim, SharedLog},
-        pace::SharedPace,
-    },
+    agreement::{log::SharedLog, pace::SharedPace},
     backup::{self, ImagePart, SaveError, Saving},
     clock::{Clock, Deadline},
     error::ChangeError,
@@ -333,14 +330,14 @@ impl Replicas {
     /// Belongs to a cluster from now on: opens a replica of each of its shards.
     async fn enter(&self, cluster: ClusterRecord) -> io::Result<()> {
         let record = self.local.identity().record();
-        // Before any state is made: a state beside a log that is nobody's has lost its log.
-        let claim = self.log.claim(&cluster.cluster_id, cluster.node_id).await?;
-        if claim == Claim::New && self.stores.has_state(0)? {
+        // Checked before the log is claimed, or the next start would accept the empty log.
+        if self.log.is_unused()? && self.stores.has_state(0)? {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 "the data directory has a state and an empty log: what the log had acknowledged is gone; restore this node's data whole, or remove it and let the node join again",
             ));
         }
+        self.log.claim(&cluster.cluster_id, cluster.node_id).await?;
         self.log.measure().await?;
         let identity = Identity {
             cluster_id: cluster.cluster_id.clone(),

@@ -73,13 +73,6 @@ pub struct LogKept {
 /// Whose log it is stands among the marks of the shard that every node has.
 const OWNER_SHARD: ShardId = 0;
 
-/// Whether a log was already what it is claimed to be.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Claim {
-    New,
-    Known,
-}
-
 /// One per node. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct SharedLog {
@@ -184,11 +177,11 @@ impl SharedLog {
     }
 
     /// Makes this the log of that node of that cluster, durably, before anything is written for it.
-    /// Refused if it is another's already. `Claim::Known` if it was this one's.
-    pub(crate) async fn claim(&self, cluster_id: &str, node_id: u64) -> io::Result<Claim> {
+    /// Refused if it is another's already.
+    pub(crate) async fn claim(&self, cluster_id: &str, node_id: u64) -> io::Result<()> {
         if let Some(owner) = self.owner()? {
             return if (owner.cluster_id.as_str(), owner.node_id) == (cluster_id, node_id) {
-                Ok(Claim::Known)
+                Ok(())
             } else {
                 Err(io::Error::new(
                     io::ErrorKind::InvalidData,
@@ -208,8 +201,13 @@ impl SharedLog {
         self.enqueue(Write::Owner { owner, done }).await?;
         durable
             .await
-            .map_err(|_| io::Error::other("the log is closed"))??;
-        Ok(Claim::New)
+            .map_err(|_| io::Error::other("the log is closed"))?
+    }
+
+    /// Returns true if no node has used this log. Logs of the first release have a vote but no owner.
+    pub(crate) fn is_unused(&self) -> io::Result<bool> {
+        let vote = self.inner.store()?.mark(OWNER_SHARD, LogMark::Vote)?;
+        Ok(vote.is_none() && self.owner()?.is_none())
     }
 
     /// The cluster and node that the log belongs to; `None` while it is nobody's.

@@ -402,10 +402,12 @@ async fn a_log_belongs_to_one_node_of_one_cluster() {
     let store = counting();
     let shared = open(&store);
     assert_eq!(shared.owner().expect("readable"), None);
-    assert_eq!(shared.claim("a", 1).await.expect("nobody's"), Claim::New);
+    assert!(shared.is_unused().unwrap());
+    shared.claim("a", 1).await.expect("nobody's");
     shared.close().await;
     let shared = open(&store);
-    assert_eq!(shared.claim("a", 1).await.expect("its own"), Claim::Known);
+    assert!(!shared.is_unused().unwrap());
+    shared.claim("a", 1).await.expect("its own");
     for (cluster, node) in [("b", 1), ("a", 2)] {
         let refused = shared.claim(cluster, node).await.expect_err("another's");
         assert!(

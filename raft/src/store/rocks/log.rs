@@ -9,6 +9,8 @@
 //! (`synced.rs`), and the write-ahead files are read before RocksDB replays them (`wal.rs`): a
 //! damaged log does not open, and one that lost what it had acknowledged says so.
 
+mod recovery;
+
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::ops::Range;
@@ -25,7 +27,6 @@ use super::io_error;
 use super::settings::{LOG_ENTRIES, LOG_MARKS, Shared};
 use super::synced::{Changed, Synced};
 use super::waiting::{Waiting, is_no_space};
-use super::wal;
 use crate::store::poison::Poison;
 use crate::store::{LogBatch, LogChange, LogMark, LogStore, Lost, durable};
 
@@ -58,12 +59,7 @@ struct Writer {
 
 impl RocksLog {
     pub(super) fn open(directory: &Path, shared: &Shared) -> io::Result<Self> {
-        // RocksDB's name for what says which of its files count.
-        let exists = directory.join("CURRENT").exists();
-        let mut synced = Synced::open(directory, exists)?;
-        wal::mend_torn(directory)?;
-        let db = DB::open_cf_descriptors(&shared.log(), directory, shared.log_families())
-            .map_err(io_error)?;
+        let (db, mut synced) = recovery::open(directory, shared)?;
         let lost_votes = synced.compare(db.latest_sequence_number())?;
         let writer = Writer {
             synced,

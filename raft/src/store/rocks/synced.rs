@@ -26,7 +26,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::store::{Lost, durable};
 
-const FILE: &str = "SYNCED";
+pub(super) const FILE: &str = "SYNCED";
 const FORMAT: u8 = 1;
 const SLOT_BYTES: u64 = 64 << 10;
 const HEAD_BYTES: usize = 21;
@@ -61,19 +61,26 @@ struct Mark {
 }
 
 impl Synced {
-    /// `log_exists` says whether there is a log already: one without its mark is half a directory.
-    pub(super) fn open(directory: &Path, log_exists: bool) -> io::Result<Self> {
+    pub(super) fn exists(directory: &Path) -> io::Result<bool> {
+        directory.join(FILE).try_exists()
+    }
+
+    /// Creates the file atomically, recording that `shards` are durable up to `sequence`.
+    pub(super) fn create(
+        directory: &Path,
+        sequence: u64,
+        shards: impl IntoIterator<Item = (ShardId, Changed)>,
+    ) -> io::Result<()> {
+        let mut marks = BTreeMap::new();
+        advance_marks(&mut marks, sequence, shards)?;
+        // Both slots are allocated now, so that later writes need no free space.
+        let mut slots = encode(0, &marks);
+        slots.resize(2 * SLOT_BYTES as usize, 0);
+        durable::replace_file(&directory.join(FILE), &slots)
+    }
+
+    pub(super) fn open(directory: &Path) -> io::Result<Self> {
         let path = directory.join(FILE);
-        if !path.exists() {
-            if log_exists {
-                let message = format!(
-                    "{} is missing beside a log: what the log had acknowledged cannot be told. Restore this node's data whole, or remove it and let the node join again",
-                    path.display()
-                );
-                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
-            }
-            durable::replace_file(&path, &blank())?;
-        }
         let file = File::options().read(true).write(true).open(&path);
         let file = file.map_err(|error| durable::named(error, "open", &path))?;
         let (serial, shards) = newest(&file)
@@ -118,18 +125,14 @@ impl Synced {
         sequence: u64,
         changed: impl IntoIterator<Item = (ShardId, Changed)>,
     ) -> io::Result<()> {
-        for (shard, Changed { last_index, vote }) in changed {
-            let mark = self.shards.entry(shard).or_default();
-            mark.sequence = sequence;
-            mark.last_index = last_index;
-            if let Some(vote) = vote {
-                if vote.len() > VOTE_BYTES_MAX {
-                    return Err(io::Error::other("a vote's record is over its bound"));
-                }
-                mark.vote = vote;
-            }
-        }
+        advance_marks(&mut self.shards, sequence, changed)?;
         self.write()
+    }
+
+    /// Returns the sequence number of the last recorded sync.
+    pub(super) fn sequence(&self) -> u64 {
+        let sequences = self.shards.values().map(|mark| mark.sequence);
+        sequences.max().unwrap_or(0)
     }
 
     pub(super) fn lost(&self, shard: ShardId) -> Option<Lost> {
@@ -167,12 +170,23 @@ impl Synced {
     }
 }
 
-/// Two slots that know nothing, with all the room they will take.
-fn blank() -> Vec<u8> {
-    let mut blank = vec![0; 2 * SLOT_BYTES as usize];
-    let slot = encode(0, &BTreeMap::new());
-    blank[..slot.len()].copy_from_slice(&slot);
-    blank
+fn advance_marks(
+    marks: &mut BTreeMap<ShardId, Mark>,
+    sequence: u64,
+    changed: impl IntoIterator<Item = (ShardId, Changed)>,
+) -> io::Result<()> {
+    for (shard, Changed { last_index, vote }) in changed {
+        let mark = marks.entry(shard).or_default();
+        mark.sequence = sequence;
+        mark.last_index = last_index;
+        if let Some(vote) = vote {
+            if vote.len() > VOTE_BYTES_MAX {
+                return Err(io::Error::other("a vote's record is over its bound"));
+            }
+            mark.vote = vote;
+        }
+    }
+    Ok(())
 }
 
 fn encode(serial: u64, shards: &BTreeMap<ShardId, Mark>) -> Vec<u8> {
@@ -243,8 +257,13 @@ mod tests {
     use super::*;
     use crate::golden::golden;
 
+    fn created(home: &Path) -> Synced {
+        Synced::create(home, 0, []).unwrap();
+        reopened(home)
+    }
+
     fn reopened(home: &Path) -> Synced {
-        Synced::open(home, true).unwrap()
+        Synced::open(home).unwrap()
     }
 
     fn at(last_index: u64) -> Changed {
@@ -257,7 +276,7 @@ mod tests {
     #[test]
     fn a_log_that_holds_less_than_it_acknowledged_is_told_and_stays_told_until_it_is_made_good() {
         let home = tempfile::tempdir().unwrap();
-        let mut synced = Synced::open(home.path(), false).unwrap();
+        let mut synced = created(home.path());
         let vote = Bytes::from_static(b"a vote");
         let voted = Changed {
             vote: Some(vote.clone()),
@@ -306,7 +325,7 @@ mod tests {
     #[test]
     fn a_torn_slot_leaves_the_one_before() {
         let home = tempfile::tempdir().unwrap();
-        let mut synced = Synced::open(home.path(), false).unwrap();
+        let mut synced = created(home.path());
         synced.advance(10, [(0, at(1))]).unwrap();
         synced.advance(11, [(0, at(2))]).unwrap();
         let newest = (synced.serial % 2) * SLOT_BYTES;
@@ -318,13 +337,7 @@ mod tests {
 
         synced.file.write_all_at(&[0xFF; 30], 0).unwrap();
         synced.file.write_all_at(&[0xFF; 30], SLOT_BYTES).unwrap();
-        let said = Synced::open(home.path(), true).map(|_| ()).unwrap_err();
+        let said = Synced::open(home.path()).map(|_| ()).unwrap_err();
         assert!(said.to_string().contains("damaged"), "{said}");
-    }
-
-    #[test]
-    fn a_log_without_its_mark_does_not_open() {
-        let home = tempfile::tempdir().unwrap();
-        assert!(Synced::open(home.path(), true).is_err());
     }
 }

@@ -211,6 +211,82 @@ fn what_was_never_synced_is_not_missed() {
 }
 
 #[test]
+fn torn_pages_are_cut_off_only_beyond_the_last_sync() {
+    const PAGE: usize = 4096;
+    // After a restart the torn write is the first record of its file.
+    for restarted in [false, true] {
+        let home = tempfile::tempdir().unwrap();
+        let mut log = disk(home.path()).open_log().unwrap();
+        put_log(&*log, 1, 20, 1000);
+        if restarted {
+            drop(log);
+            log = disk(home.path()).open_log().unwrap();
+        }
+        let synced = fs::read(wal(home.path())).unwrap().len();
+        let mut batch = LogBatch::default();
+        batch.put(0, 21, entry(21, 50_000));
+        log.write(batch, false).unwrap();
+        let good = fs::read(wal(home.path())).unwrap();
+
+        for start in (0..good.len()).step_by(PAGE).chain([synced]) {
+            for filler in [0, 0xA5] {
+                let image = crash(home.path());
+                let mut torn = good.clone();
+                torn[start..good.len().min((start / PAGE + 1) * PAGE)].fill(filler);
+                fs::write(wal(image.path()), &torn).unwrap();
+                let opened = disk(image.path()).open_log();
+                if start < synced {
+                    assert!(opened.is_err(), "byte {start} was synced");
+                    assert!(fs::read(wal(image.path())).unwrap() == torn);
+                } else {
+                    let log = opened.unwrap();
+                    assert_eq!(log.bounds(0).unwrap(), Some((1, 20)), "byte {start}");
+                    assert_eq!(log.lost(0), None);
+                }
+            }
+        }
+    }
+}
+
+/// Writes a log with one mark and 50 entries, and removes its `SYNCED`.
+fn log_without_synced(mark: LogMark) -> TempDir {
+    let home = tempfile::tempdir().unwrap();
+    let log = disk(home.path()).open_log().unwrap();
+    let mut batch = LogBatch::default();
+    batch.set_mark(0, mark, Bytes::from_static(b"mark"));
+    log.write(batch, true).unwrap();
+    put_log(&*log, 1, 50, 300);
+    drop(log);
+    fs::remove_file(home.path().join("log/SYNCED")).unwrap();
+    home
+}
+
+#[test]
+fn log_that_lost_synced_is_refused_at_every_start() {
+    let home = log_without_synced(LogMark::Cluster);
+    for _ in 0..2 {
+        let error = disk(home.path()).open_log().map(drop).unwrap_err();
+        assert!(error.to_string().contains("SYNCED is missing"), "{error}");
+    }
+}
+
+#[test]
+fn interrupted_migration_completes_and_guards_the_old_entries() {
+    let home = log_without_synced(LogMark::Vote);
+    fs::write(home.path().join("log/SYNCED.new"), "half a file").unwrap();
+    let log = disk(home.path()).open_log().unwrap();
+    assert_eq!((log.bounds(0).unwrap(), log.lost(0)), (Some((1, 50)), None));
+
+    let emptied = tempfile::tempdir().unwrap();
+    fs::create_dir(emptied.path().join("log")).unwrap();
+    let [from, to] = [&home, &emptied].map(|dir| dir.path().join("log/SYNCED"));
+    fs::copy(from, to).unwrap();
+    let log = disk(emptied.path()).open_log().unwrap();
+    assert_eq!(log.lost(0), Some(Lost { acknowledged: 50 }));
+    assert_eq!(log.mark(0, LogMark::Vote).unwrap().unwrap(), "mark");
+}
+
+#[test]
 fn a_log_whose_files_are_gone_has_lost_them() {
     let home = tempfile::tempdir().unwrap();
     let log = disk(home.path()).open_log().unwrap();

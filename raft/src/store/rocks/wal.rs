@@ -12,10 +12,13 @@
 //! fragment that looks cut off but whose checksum holds for fewer bytes than its length says: then
 //! the length is what changed. Whether what was cut off had been acknowledged is not seen here
 //! (`synced.rs`).
+//!
+//! Pages of an unsynced write reach the disk in any order, so a power loss can leave anything after
+//! the last sync. Damage there, in the last file that was written to, is cut off as well.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::crc32c::Crc32c;
 use crate::store::durable;
@@ -29,53 +32,83 @@ const SECTOR_BYTES: usize = 512;
 /// of timestamps; what is known of the file before.
 const TYPES: [u8; 7] = [1, 2, 3, 4, 9, 10, 130];
 
-/// An error of the kind `InvalidData` if one of the directory's write-ahead files is damaged. Torn
-/// ones are cut back to what is whole.
-pub(super) fn mend_torn(directory: &Path) -> io::Result<()> {
-    for file in fs::read_dir(directory)? {
-        let path = file?.path();
-        if path.extension().is_some_and(|extension| extension == "log")
-            && let Some(whole_bytes) = torn_at(&path)?
-        {
-            tracing::warn!(file = %path.display(), whole_bytes, "a write that a crash tore is cut off the log");
-            let file = File::options().write(true).open(&path);
-            file.and_then(|file| file.set_len(whole_bytes).and_then(|()| file.sync_all()))
-                .map_err(|error| durable::named(error, "cut", &path))?;
-        }
+/// Truncates torn write-ahead files to their last good fragment, and fails with `InvalidData` if one
+/// is damaged. `synced_is_intact` tells whether every synced record precedes the damage.
+pub(super) fn mend_torn(directory: &Path, synced_is_intact: impl Fn() -> bool) -> io::Result<()> {
+    let files = written_files(directory)?;
+    for path in &files {
+        let whole_bytes = match read_tail(path)? {
+            Tail::Whole => continue,
+            Tail::Torn { at } => at,
+            Tail::Damaged { at, .. } if Some(path) == files.last() && synced_is_intact() => at,
+            Tail::Damaged { at, what } => {
+                let message = format!(
+                    "{} is damaged at byte {at}: {what}. Acknowledged writes may be lost: restore this node's data from a copy, or remove it and let the node join again",
+                    path.display(),
+                );
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+            }
+        };
+        tracing::warn!(file = %path.display(), whole_bytes, "a write that a crash tore is cut off the log");
+        let file = File::options().write(true).open(path);
+        file.and_then(|file| file.set_len(whole_bytes).and_then(|()| file.sync_all()))
+            .map_err(|error| durable::named(error, "cut", path))?;
     }
     Ok(())
 }
 
-/// How much of the file is whole, if a fragment is cut off after it.
-fn torn_at(path: &Path) -> io::Result<Option<u64>> {
+/// Lists the write-ahead files that are not empty, oldest first.
+fn written_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for file in fs::read_dir(directory)? {
+        let path = file?.path();
+        if path.extension().is_some_and(|extension| extension == "log")
+            && path.metadata()?.len() > 0
+        {
+            files.push(path);
+        }
+    }
+    // File numbers are padded to six digits and can outgrow them.
+    files.sort_by_key(|path| (path.as_os_str().len(), path.clone()));
+    Ok(files)
+}
+
+/// The state of a file after its last good fragment, which ends at byte `at`.
+enum Tail {
+    Whole,
+    Torn { at: u64 },
+    Damaged { at: u64, what: &'static str },
+}
+
+fn read_tail(path: &Path) -> io::Result<Tail> {
     let failed = |error| durable::named(error, "read", path);
     let mut file = File::open(path).map_err(failed)?;
     let mut block = Vec::with_capacity(BLOCK_BYTES);
-    let (mut offset, mut torn, mut ended) = (0u64, None, false);
+    let (mut offset, mut tail, mut end) = (0u64, Tail::Whole, None);
     loop {
         block.clear();
         let mut part = Read::by_ref(&mut file).take(BLOCK_BYTES as u64);
         if part.read_to_end(&mut block).map_err(failed)? == 0 {
-            return Ok(torn);
+            return Ok(tail);
         }
-        let checked = match ended {
-            true => zeros_from(&block, 0).map(|()| End::Zeros),
-            false => check_block(&block),
-        };
-        match checked {
-            Ok(End::OfBlock) => {}
-            Ok(End::Zeros) => ended = true,
-            Ok(End::CutOff { at }) => (torn, ended) = (Some(offset + at as u64), true),
+        if let Some(at) = end {
+            if let Err(Damage { what, .. }) = zeros_from(&block, 0) {
+                return Ok(Tail::Damaged { at, what });
+            }
+            continue;
+        }
+        match check_block(&block) {
+            Ok(End::OfBlock) => offset += block.len() as u64,
+            Ok(End::Zeros { at }) => end = Some(offset + at as u64),
+            Ok(End::CutOff { at }) => {
+                let at = offset + at as u64;
+                (tail, end) = (Tail::Torn { at }, Some(at));
+            }
             Err(Damage { at, what }) => {
-                let message = format!(
-                    "{} is damaged at byte {}: {what}. No crash leaves that behind, so what was acknowledged may be lost: restore this node's data from a copy, or remove it and let the node join again",
-                    path.display(),
-                    offset + at as u64
-                );
-                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+                let at = offset + at as u64;
+                return Ok(Tail::Damaged { at, what });
             }
         }
-        offset += block.len() as u64;
     }
 }
 
@@ -83,7 +116,7 @@ fn torn_at(path: &Path) -> io::Result<Option<u64>> {
 #[derive(Debug, PartialEq, Eq)]
 enum End {
     OfBlock,
-    Zeros,
+    Zeros { at: usize },
     CutOff { at: usize },
 }
 
@@ -101,13 +134,13 @@ fn check_block(block: &[u8]) -> Result<End, Damage> {
             return match block.len() {
                 // No header fits: zeros fill the block up.
                 BLOCK_BYTES => zeros_from(block, at).map(|()| End::OfBlock),
-                _ if rest.is_empty() => Ok(End::Zeros),
+                _ if rest.is_empty() => Ok(End::Zeros { at }),
                 _ => Ok(End::CutOff { at }),
             };
         };
         match check_fragment(at, header, payload) {
             Fragment::Good { length } => at += HEADER_BYTES + length,
-            Fragment::Zeros => return Ok(End::Zeros),
+            Fragment::Zeros => return Ok(End::Zeros { at }),
             Fragment::CutOff => return Ok(End::CutOff { at }),
             Fragment::Damaged(what) => return Err(Damage { at, what }),
         }
@@ -177,13 +210,11 @@ fn holds_for_less(kind: u8, payload: &[u8], checksum: u32) -> bool {
 }
 
 fn zeros_from(block: &[u8], at: usize) -> Result<(), Damage> {
-    match block[at..].iter().position(|byte| *byte != 0) {
-        None => Ok(()),
-        Some(position) => Err(Damage {
-            at: at + position,
-            what: "there is something after the last record",
-        }),
+    if block[at..].iter().all(|byte| *byte == 0) {
+        return Ok(());
     }
+    let what = "there is something after the last record";
+    Err(Damage { at, what })
 }
 
 #[cfg(test)]
@@ -206,7 +237,7 @@ mod tests {
     #[test]
     fn a_block_that_was_written_whole_is_good() {
         let (good, _) = two();
-        assert_eq!(check_block(&good), Ok(End::Zeros));
+        assert_eq!(check_block(&good), Ok(End::Zeros { at: good.len() }));
         let full = fragment(2, &vec![9; BLOCK_BYTES - HEADER_BYTES]);
         assert_eq!(check_block(&full), Ok(End::OfBlock));
         let trailer = [
@@ -225,7 +256,7 @@ mod tests {
             assert_eq!(check_block(cut), Ok(End::CutOff { at }), "cut at {end}");
         }
         let zeros = [&good[..], &[0; 1000]].concat();
-        assert_eq!(check_block(&zeros), Ok(End::Zeros));
+        assert_eq!(check_block(&zeros), Ok(End::Zeros { at: good.len() }));
     }
 
     #[test]
@@ -234,7 +265,7 @@ mod tests {
         let at = good.len();
         let ends_in_zeros = [vec![7; 3000], vec![0; 100]].concat();
         good.extend(fragment(1, &ends_in_zeros));
-        assert_eq!(check_block(&good), Ok(End::Zeros));
+        assert_eq!(check_block(&good), Ok(End::Zeros { at: good.len() }));
         for sector in 1..=good.len() / SECTOR_BYTES {
             let mut torn = good.clone();
             torn[sector * SECTOR_BYTES..].fill(0);
@@ -266,7 +297,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("000001.log");
         fs::write(&path, [&good[..], &[0; 2 * BLOCK_BYTES], b"x"].concat()).unwrap();
-        let said = mend_torn(home.path()).unwrap_err();
+        let said = mend_torn(home.path(), || false).unwrap_err();
         assert_eq!(said.kind(), io::ErrorKind::InvalidData);
         assert!(said.to_string().contains("damaged at byte"), "{said}");
     }
@@ -277,7 +308,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("000001.log");
         fs::write(&path, &good[..at + 50]).unwrap();
-        mend_torn(home.path()).unwrap();
+        mend_torn(home.path(), || false).unwrap();
         assert_eq!(fs::read(&path).unwrap(), &good[..at]);
     }
 }
