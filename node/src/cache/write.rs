@@ -34,6 +34,19 @@ pub(super) struct Written {
     pub(super) leader: Option<String>,
 }
 
+impl Written {
+    fn into_set_response(self) -> Acknowledged<v1::SetResponse> {
+        Acknowledged {
+            response: v1::SetResponse {
+                version: self.revision,
+                replica: Some(self.replica),
+                token: self.token.encode(),
+            },
+            leader: self.leader,
+        }
+    }
+}
+
 /// What an outcome says.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Done {
@@ -54,6 +67,22 @@ impl Cache {
             Some(acknowledged) => Ok(acknowledged),
             None => self.set_here(request, &rules, call).await,
         }
+    }
+
+    /// Replaces a key's value but keeps the expiry it has when the write is applied. The request's own
+    /// times are used for an absent key, and below feature level 8.
+    pub(crate) async fn set_keeping_ttl(
+        &self,
+        request: v1::SetRequest,
+        call: &Call,
+    ) -> Result<Acknowledged<v1::SetResponse>, Error> {
+        let formed = self.form_set(request, &self.rules.load_full());
+        let (replica, mut op, request_id) = formed.map_err(Error::not_applied)?;
+        if let Op::Set(set) = &mut op {
+            set.keep_ttl = true;
+        }
+        let written = self.write_to(replica, op, request_id, &call.deadline);
+        written.await.map(Written::into_set_response)
     }
 
     /// A Set that a peer lets this node judge, as the leader of its key.
@@ -99,16 +128,7 @@ impl Cache {
         let formed = self.form_set(request, rules);
         let (replica, op, request_id) = formed.map_err(Error::not_applied)?;
         let written = self.write_to(replica, op, request_id, &call.deadline);
-        let written = written.await?;
-        let response = v1::SetResponse {
-            version: written.revision,
-            replica: Some(written.replica),
-            token: written.token.encode(),
-        };
-        Ok(Acknowledged {
-            response,
-            leader: written.leader,
-        })
+        written.await.map(Written::into_set_response)
     }
 
     /// Gives the value that a key has new times. It is this node's policies that say what the client

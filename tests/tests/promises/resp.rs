@@ -1,6 +1,8 @@
 //! The RESP door, through the clients that are there: redis-cli, redis-benchmark, both of Rust and the
 //! one of Python.
 
+mod consistency;
+
 use std::{net::SocketAddr, process::Command, time::Duration};
 
 use anyhow::{Context as _, ensure};
@@ -201,6 +203,8 @@ async fn a_value_behind_an_upstream_is_fetched_and_refreshed_ahead() -> anyhow::
     let failed: redis::RedisResult<String> = redis.get("user/8").await;
     let failed = failed.unwrap_err().to_string();
     ensure!(failed.contains("upstream `users` failed"), "{failed}");
+    let values: Vec<Option<String>> = redis.mget(&["user/7", "user/8", ""]).await?;
+    ensure!(matches!(values[..], [Some(_), None, None]), "{values:?}");
     cluster.stop().await
 }
 
@@ -227,6 +231,7 @@ async fn a_token_is_the_password_and_grants_are_the_same() -> anyhow::Result<()>
     assert_eq!(as_client("web-token", "GET user/7")?, "x");
     for (printed, word) in [
         (as_client("web-token", "GET order/7")?, "NOPERM"),
+        (as_client("web-token", "MGET user/7 order/7")?, "NOPERM"),
         (as_client("web-token", "SET user/7 y")?, "NOPERM"),
         (cli(address, &[], "GET user/7")?, "NOAUTH"),
         (cli(address, &[], "HELLO 3")?, "NOAUTH"),
@@ -337,6 +342,11 @@ for protocol in (2, 3):
         assert p.set("a", 1).incr("a").get("a").delete("a").execute() == [True, 2, "2", 1]
     assert list(r.scan_iter("k*")) == ["k"] and r.client_getname() == "tests"
     assert r.mget("k", "nothing") == ["värde", None] and r.getdel("k") == "värde" and not r.exists("k")
+    try:
+        r.pipeline().set("in-multi", 1).incr("in-multi").execute()
+        raise SystemExit("the transaction was accepted")
+    except redis.ResponseError as refused:
+        assert not r.exists("in-multi") and "not supported" in str(refused)
     try:
         r.lpush("l", 1)
         raise SystemExit("lists are not here")

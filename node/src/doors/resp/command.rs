@@ -87,6 +87,9 @@ impl Parser {
                     let words = line
                         .split(u8::is_ascii_whitespace)
                         .filter(|word| !word.is_empty());
+                    if words.clone().count() > WORDS_MAX as usize {
+                        return Err(Broken("too many arguments in inline request"));
+                    }
                     let words: Vec<Bytes> = words.map(Bytes::copy_from_slice).collect();
                     if !words.is_empty() {
                         return Ok(Some(words));
@@ -178,6 +181,11 @@ mod tests {
         .concat();
         let (mut parser, mut buffer) = (Parser::default(), BytesMut::from(&both[..]));
         assert_eq!(parser.next(&mut buffer), Err(Broken("invalid bulk length")));
+        let mut inline = BytesMut::from(format!("DEL{}\r\n", " k".repeat(5_000)).as_str());
+        assert_eq!(
+            Parser::default().next(&mut inline),
+            Err(Broken("too many arguments in inline request"))
+        );
         let mut endless = BytesMut::from(&vec![b'x'; LINE_BYTES_MAX][..]);
         assert_eq!(
             Parser::default().next(&mut endless),

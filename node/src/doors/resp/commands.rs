@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{handshake, keys, reply::Reply, session::Session, strings};
+use super::{handshake, keys, multi, reply::Reply, session::Session, strings};
 
 /// Words of an unknown command that are told back, and bytes of them.
 const TOLD_WORDS: usize = 8;
@@ -12,6 +12,9 @@ const TOLD_BYTES: usize = 128;
 pub(super) async fn answer(session: &mut Session, words: Vec<Bytes>) -> Reply {
     let _in_flight = session.caller.asks();
     let name = words[0].to_ascii_uppercase();
+    if let Some(reply) = multi::intercept(session, &name) {
+        return reply;
+    }
     let arguments = &words[1..];
     let answered =
         match name.as_slice() {

@@ -10,13 +10,14 @@ use holdfast_proto::{
 
 use super::{
     reply::Reply,
-    session::{Refused, Session},
+    session::{Expiry, Refused, Session},
 };
 use crate::{cache::FOREVER_SECONDS, glob::Glob};
 
 /// The most that a change waits which somebody else was quicker than, before it is tried again: a random
 /// time, which doubles.
 const PAUSE_MAX_MS: u64 = 100;
+pub(super) const INVALID_EXPIRE: Refused = Refused::Said("ERR invalid expire time");
 const COUNT: u32 = 10;
 const COUNT_MAX: u64 = 1_000;
 
@@ -66,14 +67,17 @@ pub(super) async fn answer(
                 b"EXPIRE" | b"EXPIREAT" => time.checked_mul(1000),
                 _ => Some(time),
             };
-            let millis = millis.ok_or(Refused::Said("ERR invalid expire time"))?;
-            let at = match name {
-                b"EXPIREAT" | b"PEXPIREAT" => millis,
-                _ => wall_ms(session).saturating_add(millis),
+            let millis = millis.ok_or(INVALID_EXPIRE)?;
+            // A relative expiry counts from log time; this node's wall clock may be far from it.
+            let (ttl, expires_at) = if millis > 0 && !name.ends_with(b"AT") {
+                (Some(duration(millis)?), None)
+            } else {
+                (None, Some(instant(millis)))
             };
             let request = v1::TouchRequest {
                 key: key.clone(),
-                expires_at: Some(instant(at)),
+                ttl,
+                expires_at,
                 stale_while_revalidate: Some(prost_types::Duration::default()),
                 stale_if_error: Some(prost_types::Duration::default()),
                 ..Default::default()
@@ -81,7 +85,11 @@ pub(super) async fn answer(
             Ok(Reply::Integer(i64::from(session.touch(request).await?)))
         }
         (b"PERSIST", [key]) => {
-            if session.look(key).await?.expires_in_ms.is_none() {
+            let latest = session.inspect(key, v1::Consistency::Linearizable).await?;
+            if latest
+                .answer
+                .is_none_or(|answer| answer.expires_in_ms.is_none())
+            {
                 return Ok(Reply::Integer(0));
             }
             let request = v1::TouchRequest {
@@ -155,6 +163,7 @@ fn window(
 pub(super) async fn change<T>(
     session: &mut Session,
     key: &Bytes,
+    expiry: Expiry,
     decide: impl Fn(Option<&Found>) -> Result<(Option<v1::SetRequest>, T), Refused>,
 ) -> Result<T, Refused> {
     let deadline = session.resp.clock.deadline(DEADLINE_DEFAULT);
@@ -194,9 +203,11 @@ pub(super) async fn change<T>(
             }
             _ => None,
         };
-        let (request, outcome) = decide(found.as_ref())?;
-        let Some(request) = request else {
-            return Ok(outcome);
+        let (request, outcome) = match decide(found.as_ref()) {
+            Ok((Some(request), outcome)) => (request, outcome),
+            // Without a write, no version check would reveal that the read was stale.
+            _ if consistency != v1::Consistency::Linearizable => continue,
+            unwritten => return unwritten.map(|(_, outcome)| outcome),
         };
         let request = v1::SetRequest {
             key: key.clone(),
@@ -204,7 +215,7 @@ pub(super) async fn change<T>(
             if_absent: found.is_none(),
             ..request
         };
-        match session.set(request).await {
+        match session.set_with(request, expiry).await {
             Ok(()) => return Ok(outcome),
             Err(error) if error.reason() == holdfast_proto::reason::VERSION_CONFLICT => {}
             Err(error) => return Err(error.into()),
@@ -270,6 +281,12 @@ pub(super) fn integer(word: &[u8]) -> Result<i64, Refused> {
 /// Clients say until when by the wall's clock.
 fn wall_ms(session: &Session) -> i64 {
     session.resp.clock.wall_ms().cast_signed()
+}
+
+/// Converts a positive number of milliseconds.
+pub(super) fn duration(millis: i64) -> Result<prost_types::Duration, Refused> {
+    let duration = Duration::from_millis(millis.unsigned_abs());
+    duration.try_into().map_err(|_| INVALID_EXPIRE)
 }
 
 /// What is before 1970 is over as well.

@@ -5,16 +5,18 @@
 //! connection ─► command (bounded, as it comes) ─► commands ─► handshake · strings · keys
 //!                                                                 └─► session: who asks, what it has seen ─► operation ─► cache
 //! ```
-//! A connection is a session: it reads its own writes, whichever node it is on. Promises that nothing is
+//! A connection is a session: it reads the writes of all connections to its node. Promises that nothing is
 //! taken in that is larger than any command may be, and from nobody in particular nothing but who he is;
 //! that commands of one connection happen one after the other; and that what is not here is refused as
 //! Redis refuses what it does not know. Must never know how a value is found.
 
+mod acknowledged;
 mod command;
 mod commands;
 mod cursors;
 mod handshake;
 mod keys;
+mod multi;
 mod reply;
 mod session;
 mod strings;
@@ -31,6 +33,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use self::{
+    acknowledged::AcknowledgedWrites,
     command::{Broken, Parser},
     cursors::Cursors,
     reply::Reply,
@@ -58,6 +61,7 @@ pub(crate) struct Resp {
     cache: Arc<Cache>,
     clock: Clock,
     cursors: Cursors,
+    acknowledged: AcknowledgedWrites,
     room: Arc<Semaphore>,
 }
 
@@ -78,6 +82,7 @@ impl Resp {
             cache,
             clock,
             cursors: Cursors::default(),
+            acknowledged: AcknowledgedWrites::new(),
             room: Arc::new(Semaphore::new(ROOM_KIB)),
         })
     }

@@ -1,8 +1,11 @@
 //! One connection: who asks, and what he has seen.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    slice,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -19,6 +22,13 @@ const SMALL_BYTES: usize = 4 << 10;
 
 static IDS: AtomicU64 = AtomicU64::new(1);
 
+/// How a write treats the key's current expiry.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Expiry {
+    Keep,
+    Replace,
+}
+
 pub(super) struct Session {
     pub(super) resp: Arc<Resp>,
     pub(super) caller: Caller,
@@ -28,7 +38,9 @@ pub(super) struct Session {
     pub(super) name: Bytes,
     pub(super) id: u64,
     /// What it has read and written.
-    token: Option<Token>,
+    token: Token,
+    /// True between MULTI and EXEC or DISCARD.
+    pub(super) in_multi: bool,
     is_over: bool,
     /// Under way until their answers are taken.
     answered: Vec<Arc<Operation>>,
@@ -43,7 +55,8 @@ impl Session {
             authorization: None,
             name: Bytes::new(),
             id: IDS.fetch_add(1, Ordering::Relaxed),
-            token: None,
+            token: Token::default(),
+            in_multi: false,
             is_over: false,
             answered: Vec::new(),
         }
@@ -71,7 +84,8 @@ impl Session {
         self.protocol = Protocol::Two;
         self.authorization = None;
         self.name = Bytes::new();
-        self.token = None;
+        self.token = Token::default();
+        self.in_multi = false;
     }
 
     /// Whether its client is one that may do anything at all.
@@ -112,21 +126,31 @@ impl Session {
     }
 
     fn saw(&mut self, token: &[u8]) {
-        let Ok(Some(seen)) = Token::decode(token) else {
-            return;
-        };
-        match &mut self.token {
-            Some(token) => token.merge(&seen),
-            None => self.token = Some(seen),
+        self.token.merge(&session_part(token));
+    }
+
+    fn wrote(&mut self, key: &[u8], token: &[u8]) {
+        let token = session_part(token);
+        self.token.merge(&token);
+        self.resp.acknowledged.record(key, &token);
+    }
+
+    /// Returns the token for a read of `keys`, or of any key if `None`.
+    fn read_token(&self, keys: Option<&[Bytes]>) -> Bytes {
+        let mut token = self.token.clone();
+        match keys {
+            Some(keys) => self.resp.acknowledged.cover(keys, &mut token),
+            None => self.resp.acknowledged.cover_all(&mut token),
+        }
+        if token.is_empty() {
+            Bytes::new()
+        } else {
+            token.encode()
         }
     }
 
-    fn seen(&self) -> Bytes {
-        self.token.as_ref().map(Token::encode).unwrap_or_default()
-    }
-
     pub(super) async fn get(&mut self, request: v1::GetRequest) -> Result<v1::Answer, Error> {
-        let token = self.seen();
+        let token = self.read_token(Some(slice::from_ref(&request.key)));
         let request = v1::GetRequest { token, ..request };
         let operation = self.begin("/holdfast.v1.CacheService/Get", &request)?;
         let resp = self.resp.clone();
@@ -157,8 +181,8 @@ impl Session {
         keys: Vec<Bytes>,
     ) -> Result<Vec<v1::BatchGetResult>, Error> {
         let request = v1::BatchGetRequest {
+            token: self.read_token(Some(&keys)),
             keys,
-            token: self.seen(),
             ..Default::default()
         };
         let operation = self.begin("/holdfast.v1.CacheService/BatchGet", &request)?;
@@ -169,12 +193,25 @@ impl Session {
     }
 
     pub(super) async fn set(&mut self, request: v1::SetRequest) -> Result<(), Error> {
+        self.set_with(request, Expiry::Replace).await
+    }
+
+    pub(super) async fn set_with(
+        &mut self,
+        request: v1::SetRequest,
+        expiry: Expiry,
+    ) -> Result<(), Error> {
         let operation = self.begin("/holdfast.v1.CacheService/Set", &request)?;
         operation.request_came(request.value.len())?;
-        let resp = self.resp.clone();
-        let write = resp.cache.set(request, operation.call());
+        let (cache, key) = (&self.resp.cache, request.key.clone());
+        let write = async {
+            match expiry {
+                Expiry::Keep => cache.set_keeping_ttl(request, operation.call()).await,
+                Expiry::Replace => cache.set(request, operation.call()).await,
+            }
+        };
         let written = operation.run(Box::pin(write)).await?;
-        self.saw(&written.response.token);
+        self.wrote(&key, &written.response.token);
         Ok(())
     }
 
@@ -186,12 +223,13 @@ impl Session {
             operation.request_came(request.value.len())?;
             let resp = self.resp.clone();
             writes.push(async move {
+                let key = request.key.clone();
                 let write = resp.cache.set(request, operation.call());
-                operation.run(Box::pin(write)).await
+                (key, operation.run(Box::pin(write)).await)
             });
         }
-        for written in join_all(writes).await {
-            self.saw(&written?.response.token);
+        for (key, written) in join_all(writes).await {
+            self.wrote(&key, &written?.response.token);
         }
         Ok(())
     }
@@ -200,9 +238,10 @@ impl Session {
     pub(super) async fn touch(&mut self, request: v1::TouchRequest) -> Result<bool, Error> {
         let operation = self.begin("/holdfast.v1.CacheService/Touch", &request)?;
         let resp = self.resp.clone();
+        let key = request.key.clone();
         let write = resp.cache.touch(request, operation.call());
         let written = operation.run(Box::pin(write)).await?;
-        self.saw(&written.response.token);
+        self.wrote(&key, &written.response.token);
         Ok(written.response.existed)
     }
 
@@ -216,7 +255,7 @@ impl Session {
         let resp = self.resp.clone();
         let write = resp.cache.delete(request, operation.call());
         let written = operation.run(Box::pin(write)).await?;
-        self.saw(&written.response.token);
+        self.wrote(key, &written.response.token);
         Ok(written.response.existed)
     }
 
@@ -229,7 +268,7 @@ impl Session {
         let request = v1::InspectRequest {
             key: key.clone(),
             consistency: consistency.into(),
-            token: self.seen(),
+            token: self.read_token(Some(slice::from_ref(key))),
             ..Default::default()
         };
         let operation = self.begin("/holdfast.v1.CacheService/Inspect", &request)?;
@@ -243,7 +282,7 @@ impl Session {
         request: v1::ScanRequest,
     ) -> Result<(Vec<Bytes>, Bytes), Error> {
         use futures::TryStreamExt as _;
-        let token = self.seen();
+        let token = self.read_token(None);
         let request = v1::ScanRequest { token, ..request };
         let operation = self.begin("/holdfast.v1.CacheService/Scan", &request)?;
         let resp = self.resp.clone();
@@ -256,6 +295,16 @@ impl Session {
         }
         Ok((keys, next))
     }
+}
+
+/// Decodes a response's token without its watch positions, which RESP never uses.
+fn session_part(encoded: &[u8]) -> Token {
+    let full = Token::decode(encoded).ok().flatten().unwrap_or_default();
+    let mut token = Token::new(full.epoch());
+    for (shard, revision) in full.seen() {
+        token.see(shard, revision);
+    }
+    token
 }
 
 /// Why a command has no answer.

@@ -3,15 +3,18 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use holdfast_proto::v1::{self, batch_get_result};
-
-use super::{
-    keys::{Found, change, end_at, ends_there, instant, integer},
-    reply::Reply,
-    session::{Refused, Session},
+use holdfast_proto::{
+    limits::BATCH_BYTES_MAX,
+    reason,
+    v1::{self, batch_get_result},
 };
 
-const INVALID_EXPIRE: Refused = Refused::Said("ERR invalid expire time");
+use super::{
+    keys::{Found, INVALID_EXPIRE, change, duration, end_at, ends_there, instant, integer},
+    reply::Reply,
+    session::{Expiry, Refused, Session},
+};
+use crate::error::{Code, Error};
 
 /// What a value's end is.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -49,15 +52,7 @@ pub(super) async fn answer(
             let value = session.look(key).await?.value;
             Ok(Reply::count(value.map_or(0, |value| value.len())))
         }
-        (b"MGET", [_, ..]) => {
-            let results = session.batch(words.to_vec()).await?;
-            let reply = |result: v1::BatchGetResult| match result.result {
-                Some(batch_get_result::Result::Answer(answer)) => bulk(answer.value),
-                // Redis has no errors within an answer: what cannot be read is not there.
-                _ => Reply::Null,
-            };
-            Ok(Reply::Array(results.into_iter().map(reply).collect()))
-        }
+        (b"MGET", [_, ..]) => mget(session, words).await,
         (b"SET", [key, value, options @ ..]) => {
             set(session, key, value, Options::parse(options)?).await
         }
@@ -102,7 +97,7 @@ pub(super) async fn answer(
                 });
                 Ok((over, bulk(found.map(|found| found.value.clone()))))
             };
-            change(session, key, over).await
+            change(session, key, Expiry::Replace, over).await
         }
         (b"GETEX", [key, options @ ..]) => getex(session, key, options).await,
         (b"INCR" | b"DECR", [key]) => add(session, key, if name == b"INCR" { 1 } else { -1 }).await,
@@ -118,7 +113,7 @@ pub(super) async fn answer(
                 let length = Reply::count(request.value.len());
                 Ok((Some(request), length))
             };
-            change(session, key, append).await
+            change(session, key, Expiry::Keep, append).await
         }
         _ => Err(Refused::Arguments),
     }
@@ -126,6 +121,40 @@ pub(super) async fn answer(
 
 fn bulk(value: Option<Bytes>) -> Reply {
     value.map_or(Reply::Null, Reply::Bulk)
+}
+
+/// Redis has no per-key errors, so a key is nil only if it has no value. Any other failure fails the
+/// whole command.
+async fn mget(session: &mut Session, keys: &[Bytes]) -> Result<Reply, Refused> {
+    let mut values = Vec::with_capacity(keys.len());
+    for (key, result) in keys.iter().zip(session.batch(keys.to_vec()).await?) {
+        values.push(match result.result {
+            Some(batch_get_result::Result::Answer(answer)) => bulk(answer.value),
+            Some(batch_get_result::Result::Error(error)) => {
+                confirm_absent(session, key, Error::from_key_error(error)).await?;
+                Reply::Null
+            }
+            None => return Err(Error::internal("MGET failed", "a key has no result").into()),
+        });
+    }
+    Ok(Reply::Array(values))
+}
+
+/// Succeeds if a key whose read failed with `error` has no value, as after a failed fetch on a miss.
+async fn confirm_absent(session: &mut Session, key: &Bytes, error: Error) -> Result<(), Error> {
+    match (error.reason(), error.code()) {
+        (reason::TOO_LARGE, _) => Err(Error::too_large(
+            "MGET",
+            format_args!("the values exceed {BATCH_BYTES_MAX} bytes; request fewer keys"),
+        )),
+        // An empty or overlong key cannot be stored.
+        (reason::INVALID_FIELD, _) => Ok(()),
+        (_, Code::PermissionDenied | Code::Unauthenticated) => Err(error),
+        _ => match session.look(key).await?.value {
+            Some(_) => Err(error),
+            None => Ok(()),
+        },
+    }
 }
 
 async fn set(
@@ -153,7 +182,7 @@ async fn set(
         };
         return match session.set(request).await {
             Ok(()) => Ok(Reply::OK),
-            Err(error) if error.reason() == holdfast_proto::reason::VERSION_CONFLICT => {
+            Err(error) if error.reason() == reason::VERSION_CONFLICT => {
                 Ok(Reply::Null)
             }
             Err(error) => Err(error.into()),
@@ -179,7 +208,12 @@ async fn set(
         };
         Ok((is_wanted.then_some(request), reply))
     };
-    change(session, key, decide).await
+    let expiry = if life == Life::KeepTtl {
+        Expiry::Keep
+    } else {
+        Expiry::Replace
+    };
+    change(session, key, expiry, decide).await
 }
 
 async fn getex(session: &mut Session, key: &Bytes, options: &[Bytes]) -> Result<Reply, Refused> {
@@ -205,7 +239,7 @@ async fn getex(session: &mut Session, key: &Bytes, options: &[Bytes]) -> Result<
         life.of(&mut same)?;
         Ok((Some(same), Reply::Bulk(found.value.clone())))
     };
-    change(session, key, decide).await
+    change(session, key, Expiry::Replace, decide).await
 }
 
 async fn add(session: &mut Session, key: &Bytes, by: i64) -> Result<Reply, Refused> {
@@ -217,7 +251,7 @@ async fn add(session: &mut Session, key: &Bytes, by: i64) -> Result<Reply, Refus
         request.value = sum.to_string().into();
         Ok((Some(request), Reply::Integer(sum)))
     };
-    change(session, key, decide).await
+    change(session, key, Expiry::Keep, decide).await
 }
 
 impl Life {
@@ -235,8 +269,7 @@ impl Life {
             Self::Endless | Self::KeepTtl => {}
             Self::Until(at) => end_at(request, instant(at)),
             Self::Millis(millis) => {
-                let life = std::time::Duration::from_millis(millis.unsigned_abs());
-                request.ttl = Some(life.try_into().map_err(|_| INVALID_EXPIRE)?);
+                request.ttl = Some(duration(millis)?);
                 ends_there(request);
             }
         }

@@ -1,0 +1,44 @@
+//! The writes that this node has acknowledged to any RESP connection. Pooled clients write on one
+//! connection and read on another, and a follower acknowledges a write before it applies it.
+
+use bytes::Bytes;
+use holdfast_proto::{SLOTS, Slot, Token};
+use parking_lot::Mutex;
+
+/// Session tokens of acknowledged writes, by slot. A write that a partitioned node never receives
+/// therefore blocks reads of one slot, not of the whole shard.
+pub(super) struct AcknowledgedWrites {
+    by_slot: Box<[Mutex<Token>]>,
+    all: Mutex<Token>,
+}
+
+impl AcknowledgedWrites {
+    pub(super) fn new() -> Self {
+        Self {
+            by_slot: (0..SLOTS).map(|_| Mutex::default()).collect(),
+            all: Mutex::default(),
+        }
+    }
+
+    /// Records a write. Call this before the reply is sent.
+    pub(super) fn record(&self, key: &[u8], token: &Token) {
+        self.slot(key).lock().merge(token);
+        self.all.lock().merge(token);
+    }
+
+    /// Extends `token` to cover the writes to `keys`.
+    pub(super) fn cover(&self, keys: &[Bytes], token: &mut Token) {
+        for key in keys {
+            token.merge(&self.slot(key).lock());
+        }
+    }
+
+    /// Extends `token` to cover every write.
+    pub(super) fn cover_all(&self, token: &mut Token) {
+        token.merge(&self.all.lock());
+    }
+
+    fn slot(&self, key: &[u8]) -> &Mutex<Token> {
+        &self.by_slot[usize::from(Slot::of(key).0)]
+    }
+}

@@ -1,0 +1,160 @@
+//! Redis commands give the results of a single server under concurrency, replica lag and clock skew.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use holdfast_raft::Clock;
+use holdfast_tests::{cluster::Cluster, distance::Distance};
+use redis::{AsyncCommands as _, RedisResult, Value, aio::MultiplexedConnection};
+
+use super::{connected, node};
+use crate::in_process;
+
+const LEADER: usize = 0;
+const REPLICA: usize = 1;
+
+async fn run(redis: &mut MultiplexedConnection, line: &str) -> RedisResult<Value> {
+    let words: Vec<&str> = line.split(' ').collect();
+    redis::cmd(words[0])
+        .arg(&words[1..])
+        .query_async(redis)
+        .await
+}
+
+fn bulk(text: &str) -> Value {
+    Value::BulkString(text.into())
+}
+
+/// Starts one voter and a learner whose log arrives late. The learner's own requests are not delayed.
+async fn lagging_replica() -> anyhow::Result<(Cluster, Distance)> {
+    let distance = Distance::between(1, Duration::from_millis(120), &Clock::system()).await?;
+    let setup = in_process().in_memory().nodes(2, 1).shards(2).resp();
+    let mut cluster = setup.learners(&[REPLICA]).configure()?;
+    distance.lead_to(0, cluster.addresses(REPLICA).peer);
+    let file = cluster.config_file(REPLICA);
+    let advertise = format!("advertise: {{peer: \"{}\"}}\n", distance.addresses()[0]);
+    std::fs::write(file, std::fs::read_to_string(file)? + &advertise)?;
+    cluster.start_together(&[LEADER, REPLICA]).await?;
+    for node in [LEADER, REPLICA] {
+        cluster.ready(node).await?;
+    }
+    Ok((cluster, distance))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_modify_write_keeps_an_expiry_the_replica_has_not_seen() -> anyhow::Result<()> {
+    let (cluster, _distance) = lagging_replica().await?;
+    let mut leader = connected(cluster.addresses(LEADER).resp).await?;
+    let mut replica = connected(cluster.addresses(REPLICA).resp).await?;
+    for command in ["INCR k", "APPEND k 0", "SET k 5 KEEPTTL"] {
+        for (set, change, expected) in [
+            ("SET k 1", "EXPIRE k 600", 500..=600),
+            ("SET k 1 EX 600", "PERSIST k", -1..=-1),
+        ] {
+            run(&mut replica, set).await?;
+            assert_eq!(run(&mut replica, "GET k").await?, bulk("1"));
+            assert_eq!(run(&mut leader, change).await?, Value::Int(1));
+            run(&mut replica, command).await?;
+            let ttl: i64 = replica.ttl("k").await?;
+            ensure!(expected.contains(&ttl), "{change}, {command}: TTL {ttl}");
+        }
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_are_not_skipped_on_stale_data() -> anyhow::Result<()> {
+    let (cluster, _distance) = lagging_replica().await?;
+    let mut leader = connected(cluster.addresses(LEADER).resp).await?;
+    let mut replica = connected(cluster.addresses(REPLICA).resp).await?;
+    for (stale, latest, command, expected) in [
+        ("DEL k", "SET k 1", "SET k 2 XX", Value::Okay),
+        ("DEL k", "SET k 1", "GETDEL k", bulk("1")),
+        ("DEL k", "SET k 1", "GETEX k EX 60", bulk("1")),
+        ("SET k 1", "EXPIRE k 60", "PERSIST k", Value::Int(1)),
+        ("SET k 1", "DEL k", "SET k 2 NX GET", Value::Nil),
+        ("SET k text", "SET k 1", "INCR k", Value::Int(2)),
+    ] {
+        run(&mut replica, stale).await?;
+        run(&mut replica, "GET k").await?;
+        run(&mut leader, latest).await?;
+        assert_eq!(run(&mut replica, command).await?, expected, "{command}");
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acknowledged_write_is_visible_on_every_connection() -> anyhow::Result<()> {
+    let (cluster, _distance) = lagging_replica().await?;
+    let mut writer = connected(cluster.addresses(REPLICA).resp).await?;
+    let mut reader = connected(cluster.addresses(REPLICA).resp).await?;
+    let page = Value::Array(vec![bulk("0"), Value::Array(vec![bulk("a")])]);
+    for (write, read, expected) in [
+        ("SET a 0", "SCAN 0", page),
+        ("SET a 1", "GET a", bulk("1")),
+        ("INCR a", "GET a", bulk("2")),
+        (
+            "MSET a 3 b 4",
+            "MGET a b",
+            Value::Array(vec![bulk("3"), bulk("4")]),
+        ),
+        ("EXPIRE a 0", "TTL a", Value::Int(-2)),
+        ("DEL b", "EXISTS b", Value::Int(0)),
+    ] {
+        run(&mut writer, write).await?;
+        assert_eq!(run(&mut reader, read).await?, expected, "{write}");
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn relative_expiry_ignores_the_wall_clock() -> anyhow::Result<()> {
+    let (cluster, _distance) = lagging_replica().await?;
+    let mut redis = connected(cluster.addresses(REPLICA).resp).await?;
+    cluster.skew_clock(REPLICA, -3_600_000);
+    for command in [
+        "EXPIRE k 600",
+        "PEXPIRE k 600000",
+        "GETEX k EX 600",
+        "SETEX k 600 v",
+    ] {
+        run(&mut redis, "SET k v").await?;
+        run(&mut redis, command).await?;
+        let ttl: i64 = redis.ttl("k").await?;
+        ensure!((500..=600).contains(&ttl), "{command}: TTL {ttl}");
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn oversized_mget_fails_instead_of_hiding_values() -> anyhow::Result<()> {
+    let cluster = node("").await?;
+    let mut redis = connected(cluster.addresses(0).resp).await?;
+    let () = redis.set("k", vec![b'x'; 1 << 20]).await?;
+    let values: Vec<Vec<u8>> = redis.mget(&["k"; 8]).await?;
+    assert_eq!(values.concat().len(), 8 << 20);
+    let error = redis.mget::<_, ()>(&["k"; 9]).await.unwrap_err();
+    ensure!(error.to_string().contains("request fewer keys"), "{error}");
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_inside_multi_are_not_applied() -> anyhow::Result<()> {
+    let cluster = node("").await?;
+    let mut redis = connected(cluster.addresses(0).resp).await?;
+    run(&mut redis, "SET credit 100").await?;
+    for (end, code) in [
+        ("EXEC", Some("EXECABORT")),
+        ("DISCARD", None),
+        ("RESET", None),
+    ] {
+        run(&mut redis, "MULTI").await?;
+        run(&mut redis, "DECRBY credit 10").await?;
+        ensure!(run(&mut redis, "MULTI").await.is_err());
+        run(&mut redis, "DEL credit").await?;
+        let error = run(&mut redis, end).await.err();
+        assert_eq!(error.as_ref().and_then(|error| error.code()), code);
+        assert_eq!(run(&mut redis, "GET credit").await?, bulk("100"), "{end}");
+    }
+    cluster.stop().await
+}
