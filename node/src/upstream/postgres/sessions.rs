@@ -17,7 +17,10 @@ use std::{
 
 use holdfast_raft::Clock;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::AbortHandle,
+};
 use tokio_postgres::{CancelToken, Client};
 
 use super::{
@@ -49,6 +52,8 @@ pub(super) struct Session {
     /// The generated SQL of the two queries. It depends on the schema, so it ends with the session.
     pub(super) query_sql: Option<String>,
     pub(super) version_sql: Option<String>,
+    /// The task that owns the socket.
+    driver: AbortHandle,
     opened_at: Duration,
 }
 
@@ -63,6 +68,7 @@ pub(super) struct Lent {
 struct Running {
     is_over: bool,
     cancel: CancelToken,
+    driver: AbortHandle,
     dialer: Arc<Dialer>,
     place: Option<OwnedSemaphorePermit>,
 }
@@ -89,6 +95,7 @@ impl Sessions {
             running: Running {
                 is_over: false,
                 cancel: session.client.cancel_token(),
+                driver: session.driver.clone(),
                 dialer: self.dialer.clone(),
                 place,
             },
@@ -101,7 +108,7 @@ impl Sessions {
         let opened_at = self.clock.monotonic();
         let (client, connection) = self.dialer.dial().await?;
         // It ends with its client, and outlives who asked first: it is in no span.
-        tokio::spawn(async move {
+        let driver = tokio::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(error = %Redacted(&error), "a connection ended");
             }
@@ -110,6 +117,7 @@ impl Sessions {
             client,
             query_sql: None,
             version_sql: None,
+            driver: driver.abort_handle(),
             opened_at,
         })
     }
@@ -172,9 +180,12 @@ impl Drop for Running {
             return;
         }
         let (cancel, dialer) = (self.cancel.clone(), self.dialer.clone());
-        let place = self.place.take();
+        let (place, driver) = (self.place.take(), self.driver.clone());
         tokio::spawn(async move {
             dialer.cancel(cancel).await;
+            // The driver would wait for the response, which a saturated pooler or a hung server
+            // does not send. Connections would pile up beyond the limit.
+            driver.abort();
             drop(place);
         });
     }

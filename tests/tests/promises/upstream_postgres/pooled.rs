@@ -1,10 +1,11 @@
 //! Upstreams behind PgBouncer in transaction mode.
 
 use futures::future::join_all;
+use holdfast_proto::v1::FailureClass;
 use holdfast_raft::Clock;
-use holdfast_tests::servers::PgBouncer;
+use holdfast_tests::{cluster::until, servers::PgBouncer};
 
-use super::{Database, text};
+use super::{Database, class, text};
 use crate::processes;
 
 /// Custom types matter: the driver looks them up with prepared statements of its own.
@@ -107,4 +108,28 @@ async fn listen_warns_only_behind_a_transaction_pooler() -> anyhow::Result<()> {
     assert!(!session.log_of(0).contains(WARNING));
     session.stop().await?;
     transaction.stop().await
+}
+
+#[tokio::test]
+async fn fetches_that_time_out_in_a_full_pool_close_their_connections() -> anyhow::Result<()> {
+    let database = Database::with("").await?;
+    let pooler = PgBouncer::start(&database.server, "transaction", 1).await?;
+    let application = pooler.connect().await?;
+    application.batch_execute("BEGIN").await?;
+    let yaml = pooled(
+        &database,
+        &pooler,
+        "query: \"SELECT 1\"",
+        ", fetch_timeout: 500ms",
+    );
+    let source = database.source_by(&Clock::system(), &yaml)?;
+    let classes = join_all((0..16).map(|_| class(&source, ""))).await;
+    assert!(classes.contains(&FailureClass::Timeout), "{classes:?}");
+    // The remote port, followed by the state ESTABLISHED.
+    let connected = format!(":{:04X} 01 ", pooler.address().port());
+    until("only the application is connected", async || {
+        std::fs::read_to_string("/proc/net/tcp")
+            .is_ok_and(|table| table.matches(&connected).count() == 1)
+    })
+    .await
 }
