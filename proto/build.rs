@@ -26,6 +26,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         // Most entries in memory have none.
         .boxed(".holdfast.peer.v1.EntryRecord.validators")
+        .boxed(".holdfast.peer.v1.EntryRecord.directives")
+        .boxed(".holdfast.peer.v1.Fetched.directives")
+        .boxed(".holdfast.peer.v1.Revalidated.directives")
         // Most answers have no failure, and most Gets a reply that is shared: all others are as large.
         .boxed(".holdfast.v1.Answer.last_error")
         .boxed(".holdfast.v1.ExchangeReply.reply.get")

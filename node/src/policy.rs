@@ -5,6 +5,8 @@
 //! chance and what is known of the upstream come in as arguments. Must never know a clock, a random
 //! source or how values are fetched.
 
+pub(crate) mod directives;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,9 +35,20 @@ const FIRST_REFRESH: std::ops::Range<f64> = 0.3..0.8;
 #[derive(Debug, Clone)]
 pub struct Policies {
     declared: Arc<[Policy]>,
+    /// One for each declared policy.
+    explicit: Arc<[ExplicitSettings]>,
     beginnings: Arc<Beginnings>,
     /// For values of keys that none of them matches, made under a lease.
     others: Arc<Policy>,
+}
+
+/// The settings that a policy or `policy_defaults` sets explicitly. An explicit value takes
+/// precedence over the upstream in cases where the built-in default does not.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ExplicitSettings {
+    pub(crate) stale_while_revalidate: bool,
+    pub(crate) stale_if_error: bool,
+    pub(crate) on_not_found: bool,
 }
 
 /// One policy, every parameter resolved.
@@ -47,7 +60,7 @@ pub struct Policy {
     pub upstream: Arc<str>,
     /// How long a value is fresh whose origin does not say.
     pub ttl: Duration,
-    /// What a lifetime is at least and at most, whoever says it.
+    /// Bounds on the freshness that remains when a value arrives, after its `Age` is subtracted.
     pub min_ttl: Duration,
     pub max_ttl: Duration,
     /// Whether the origin's own words on how long its values are good count.
@@ -196,19 +209,37 @@ impl Policies {
 
     /// With or without an upstream.
     pub fn first(&self, key: &[u8]) -> Option<&Policy> {
+        self.declared.get(self.position(key)?)
+    }
+
+    /// Returns the settings that the policy of `key` sets explicitly.
+    pub(crate) fn explicit(&self, key: &[u8]) -> ExplicitSettings {
+        self.position(key)
+            .map_or_else(ExplicitSettings::default, |position| {
+                self.explicit[position]
+            })
+    }
+
+    fn position(&self, key: &[u8]) -> Option<usize> {
         let matches = |place: usize| self.declared[place].pattern.matches(key);
-        let first = self.beginnings.first(key, matches)?;
-        self.declared.get(first)
+        self.beginnings.first(key, matches)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Policy> {
         self.declared.iter()
     }
 
-    pub(crate) fn with_others(self, others: Policy) -> Self {
+    pub(crate) fn new(
+        declared: impl Iterator<Item = (Policy, ExplicitSettings)>,
+        others: Policy,
+    ) -> Self {
+        let (declared, explicit): (Vec<_>, Vec<_>) = declared.unzip();
+        let patterns = declared.iter().map(|policy| &policy.pattern);
         Self {
+            beginnings: Arc::new(Beginnings::of(patterns)),
+            declared: declared.into(),
+            explicit: explicit.into(),
             others: Arc::new(others),
-            ..self
         }
     }
 }
@@ -219,15 +250,20 @@ impl Default for Policies {
     }
 }
 
+/// In a policy that is built in code, a setting counts as explicit if it differs from the default.
 impl FromIterator<Policy> for Policies {
     fn from_iter<I: IntoIterator<Item = Policy>>(policies: I) -> Self {
-        let declared: Arc<[Policy]> = policies.into_iter().collect();
-        let patterns = declared.iter().map(|policy| &policy.pattern);
-        Self {
-            beginnings: Arc::new(Beginnings::of(patterns)),
-            declared,
-            others: Arc::new(Policy::new(Glob::default(), "")),
-        }
+        let default = Policy::new(Glob::default(), "");
+        let declared = policies.into_iter().map(|policy| {
+            let explicit = ExplicitSettings {
+                stale_while_revalidate: policy.stale_while_revalidate
+                    != default.stale_while_revalidate,
+                stale_if_error: policy.stale_if_error != default.stale_if_error,
+                on_not_found: policy.on_not_found != default.on_not_found,
+            };
+            (policy, explicit)
+        });
+        Self::new(declared, default.clone())
     }
 }
 
@@ -297,26 +333,43 @@ impl Policy {
     ) -> Lifetime {
         let random = random.clamp(0.0, 1.0);
         let life = said.lifetime.unwrap_or(self.ttl);
-        // As `clamp`, which panics where the two contradict each other.
-        let life = life.max(self.min_ttl).min(self.max_ttl);
+        // Not `clamp`, which panics if the bounds contradict each other.
+        let remaining = life
+            .saturating_sub(said.age)
+            .max(self.min_ttl)
+            .min(self.max_ttl);
+        // The origin's stale windows began when the value went stale there.
+        let overdue = said.age.saturating_sub(life);
         let ends_in_ms = said.ends_in.map_or(FOREVER, millis);
-        let fresh_ms = scaled(life, 1.0 - self.ttl_jitter * random).min(ends_in_ms);
+        let remaining_ms = scaled(remaining, 1.0 - self.ttl_jitter * random).min(ends_in_ms);
         let window = |said: Option<Duration>, own: Window| {
-            let window_ms = said.map_or(own, Window::For).as_millis();
+            let window_ms =
+                said.map_or(own.as_millis(), |said| millis(said.saturating_sub(overdue)));
             match ends_in_ms {
                 FOREVER => window_ms,
-                _ => window_ms.min(ends_in_ms - fresh_ms),
+                _ => window_ms.min(ends_in_ms - remaining_ms),
             }
         };
+        let age_ms = millis(said.age);
+        let mut refresh_after_ms =
+            self.refresh_after(remaining_ms, random, usual_fetch, after_miss);
+        let mut min_refresh_interval_ms = millis(self.min_refresh_interval);
+        // The interval is also a lower bound on freshness. Where that could outlast the source's
+        // limit, the refresh point enforces the interval instead.
+        if said.ends_in.is_some() || (age_ms > 0 && remaining_ms < min_refresh_interval_ms) {
+            let earliest = min_refresh_interval_ms.saturating_add(millis(usual_fetch));
+            refresh_after_ms = refresh_after_ms.max(earliest);
+            min_refresh_interval_ms = 0;
+        }
         Lifetime {
-            fresh_ms,
-            refresh_after_ms: self.refresh_after(fresh_ms, random, usual_fetch, after_miss),
+            fresh_ms: remaining_ms.saturating_add(age_ms),
+            refresh_after_ms: refresh_after_ms.saturating_add(age_ms),
             stale_while_revalidate_ms: window(
                 said.stale_while_revalidate,
                 self.stale_while_revalidate,
             ),
             stale_if_error_ms: window(said.stale_if_error, self.stale_if_error),
-            min_refresh_interval_ms: millis(self.min_refresh_interval),
+            min_refresh_interval_ms,
             keep_ms: self.keep.as_millis(),
         }
     }
@@ -334,11 +387,14 @@ impl Policy {
         }
     }
 
-    /// What counts of the origin's words.
+    /// Drops the cache directives if the policy ignores them. Expiry at the source always applies.
     pub fn heeded(&self, said: Said) -> Said {
         match self.origin {
             OriginHeaders::Honour => said,
-            OriginHeaders::Ignore => Said::default(),
+            OriginHeaders::Ignore => Said {
+                ends_in: said.ends_in,
+                ..Said::default()
+            },
         }
     }
 
@@ -406,7 +462,7 @@ pub(crate) fn default_retry_base(ttl: Duration) -> Duration {
     SECOND.max(ttl / 20)
 }
 
-fn millis(duration: Duration) -> Millis {
+pub(crate) fn millis(duration: Duration) -> Millis {
     Millis::try_from(duration.as_millis()).unwrap_or(FOREVER)
 }
 
@@ -419,6 +475,7 @@ fn scaled(duration: Duration, share: f64) -> Millis {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_proto::timeline::Timeline;
     use proptest::prelude::*;
     use rand::{SeedableRng as _, rngs::StdRng};
 
@@ -531,6 +588,43 @@ mod tests {
         assert_eq!(life(30), [30_000, 0, 0]);
         assert_eq!(life(100), [60_000, 40_000, 40_000]);
         assert_eq!(life(3_600), [60_000, 600_000, 3_540_000]);
+    }
+
+    #[test]
+    fn expiry_at_the_source_outranks_every_setting() {
+        let policy = Policy {
+            origin: OriginHeaders::Ignore,
+            min_ttl: 30 * SECOND,
+            min_refresh_interval: 30 * SECOND,
+            ..policy("*")
+        };
+        for ends_in_ms in [50, 2_000, 100_000] {
+            let said = policy.heeded(Said {
+                ends_in: Some(Duration::from_millis(ends_in_ms)),
+                ..unsaid()
+            });
+            let lifetime = policy.lifetime(&said, 0.0, Duration::ZERO, false);
+            // The fetch began at 0 and took 50 ms.
+            let timeline = Timeline::from_lifetime(50, 50, 0, &lifetime);
+            assert_eq!(timeline.expires_at(), ends_in_ms);
+            assert!(timeline.refresh_at >= 30_000);
+        }
+    }
+
+    #[test]
+    fn value_expired_by_age_is_neither_fresh_nor_refetched_at_once() {
+        const NOW: Millis = 1_000_000;
+        let said = Said {
+            lifetime: Some(60 * SECOND),
+            age: 70 * SECOND,
+            stale_while_revalidate: Some(30 * SECOND),
+            ..unsaid()
+        };
+        let lifetime = policy("*").lifetime(&said, 0.0, Duration::ZERO, false);
+        let timeline = Timeline::from_lifetime(NOW, 0, 70_000, &lifetime);
+        assert_eq!(timeline.fresh_until, NOW);
+        assert_eq!(timeline.refresh_at, NOW + 1_000);
+        assert_eq!(timeline.stale_until(), NOW + 20_000);
     }
 
     #[test]

@@ -66,6 +66,10 @@ impl Rules {
         self.policies.find(key)
     }
 
+    pub(crate) fn policy_set(&self) -> &Policies {
+        &self.policies
+    }
+
     pub fn policies(&self) -> impl Iterator<Item = &Policy> {
         self.policies.iter()
     }

@@ -6,6 +6,7 @@
 //! nothing, or expired   no upstream: MISS
 //!                       upstream:    wait for the cluster's fetch, hard_timeout at most (async: PLACEHOLDER)
 //! FRESH, STALE          answer; past the refresh point say so to the refresher
+//! must-revalidate       once stale, wait for the fetch; answer with the old value only if the upstream fails
 //! past that             upstream known to fail, no leader: answer; else wait for the fetch, soft_timeout at most, then answer
 //! ```
 
@@ -24,13 +25,14 @@ use super::{
     controls::{Controls, Demand, Level},
     forward::{Hop, Reached},
     lease,
+    provenance::{FetchStatus, ForwardReason, Provenance},
     times::millis,
     wait::{Asked, Wait, Waited},
 };
 use crate::{
     error::Error,
     operation::Call,
-    policy::{Policy, Read},
+    policy::{Policy, Read, directives},
     refresh::is_due,
     rules::Rules,
 };
@@ -48,10 +50,23 @@ impl Cache {
         request: v1::GetRequest,
         call: &Call,
     ) -> Result<v1::GetResponse, Error> {
+        Ok(self.get_with_provenance(request, call).await?.0)
+    }
+
+    /// Reads like [`Self::get`], and also reports whether the read went to the upstream.
+    pub(crate) async fn get_with_provenance(
+        &self,
+        request: v1::GetRequest,
+        call: &Call,
+    ) -> Result<(v1::GetResponse, Provenance), Error> {
         let known = request.if_version_not;
-        let mut response = match request.lease {
-            true => Box::pin(self.get_leased(request, call)).await?,
-            false => self.get_whole(request, call).await?,
+        let (mut response, provenance) = if request.lease {
+            (
+                Box::pin(self.get_leased(request, call)).await?,
+                Provenance::Cache,
+            )
+        } else {
+            self.get_whole(request, call).await?
         };
         if let Some(answer) = &mut response.answer
             && answer.stored
@@ -59,7 +74,7 @@ impl Cache {
         {
             answer.value = None;
         }
-        Ok(response)
+        Ok((response, provenance))
     }
 
     /// With its value, whatever the caller knows.
@@ -67,7 +82,7 @@ impl Cache {
         &self,
         request: v1::GetRequest,
         call: &Call,
-    ) -> Result<v1::GetResponse, Error> {
+    ) -> Result<(v1::GetResponse, Provenance), Error> {
         let (key, controls) = check(request)?;
         let rules = self.rules.load_full();
         let deadline = &call.deadline;
@@ -79,9 +94,12 @@ impl Cache {
             match reach.await? {
                 Reached::Here => {}
                 Reached::Behind => stale = true,
-                Reached::Leader(response) => return only_answer(response),
+                Reached::Leader(response) => {
+                    return Ok((only_answer(response)?, Provenance::Unknown));
+                }
             }
         }
+        let revisions = self.shard_revisions_for(&controls.level.token);
         let standing = replica.standing();
         let view = replica.read(&key).await;
         let view = view.map_err(|error| Error::disk(&error))?;
@@ -93,19 +111,21 @@ impl Cache {
             hop: Hop::Allowed,
             deadline,
         };
-        match self.settle(asked, view).await? {
-            Settled::Leader(response) => only_answer(response),
+        let (settled, provenance) = self.settle(asked, view).await?;
+        let response = match settled {
+            Settled::Leader(response) => only_answer(response)?,
             Settled::Here(answer) => {
                 let standing = standing.showing(answer.version);
                 let (replica, token) = self.position(&*self.peers()?, &[(replica, standing)]);
-                Ok(v1::GetResponse {
+                v1::GetResponse {
                     answer: Some(answer),
                     replica: Some(v1::Replica { stale, ..replica }),
-                    token: token.encode(),
+                    token: token.with_other_shards(&revisions).encode(),
                     lease: None,
-                })
+                }
             }
-        }
+        };
+        Ok((response, provenance))
     }
 
     /// Turns what was looked up into an answer, waiting only where DESIGN says so.
@@ -113,15 +133,32 @@ impl Cache {
         &self,
         asked: Asked<'_>,
         view: Option<View>,
-    ) -> Result<Settled, Error> {
-        let now = asked.controls.now(asked.replica);
+    ) -> Result<(Settled, Provenance), Error> {
+        let now = asked.replica.now();
         let policy = asked.rules.policy(asked.key);
         let by_others = || self.others_judge(asked.replica, asked.rules);
         let demand = &asked.controls.demand;
-        match self.settle_at_once(asked.key, demand, policy, now, view, by_others) {
-            Ok(answer) => Ok(Settled::Here(answer)),
-            Err(wait) => Box::pin(self.settle_later(asked, *wait, policy)).await,
-        }
+        let phase = view.as_ref().map(|view| view.phase(now));
+        let wait = match self.settle_at_once(asked.key, demand, policy, now, view, by_others) {
+            Ok(answer) => return Ok((Settled::Here(answer), Provenance::Cache)),
+            Err(wait) => wait,
+        };
+        let reason = match (phase, &*wait) {
+            (None, _) => ForwardReason::Miss,
+            (Some(Phase::Fresh), Wait::NetworkFirst { .. }) => ForwardReason::Policy,
+            (Some(Phase::Fresh), _) => ForwardReason::Request,
+            (Some(_), _) => ForwardReason::Stale,
+        };
+        let waited = Box::pin(self.wait(asked, *wait)).await?;
+        let provenance = match &waited {
+            Waited::Stored(_, status) => Provenance::Upstream(reason, *status),
+            Waited::Leader(_) if policy.is_none() => Provenance::Unknown,
+            Waited::Unstored { .. } | Waited::Leader(_) | Waited::Nothing => {
+                Provenance::Upstream(reason, FetchStatus::Succeeded)
+            }
+            Waited::NoUpstream => Provenance::Cache,
+        };
+        Ok((self.settle_waited(asked, waited, policy), provenance))
     }
 
     /// Whether the leader has other rules than this node: then they count for a key that has nothing here.
@@ -167,6 +204,12 @@ impl Cache {
             }
             (Some(live), Some(policy))
                 if live.phase(now) == Phase::StaleOnError
+                    && self.must_revalidate(key, &live, policy) =>
+            {
+                Wait::Revalidation { live, policy }
+            }
+            (Some(live), Some(policy))
+                if live.phase(now) == Phase::StaleOnError
                     && let Some(leave) = self.refresher.soft_wait(key, &live, policy) =>
             {
                 Wait::Softly {
@@ -184,6 +227,14 @@ impl Cache {
         }))
     }
 
+    /// Returns whether the origin forbids serving this stale value and is not known to be failing.
+    fn must_revalidate(&self, key: &Key, view: &View, policy: &Policy) -> bool {
+        view.directives()
+            .is_some_and(|stored| directives::must_revalidate(&stored, policy))
+            && view.failure().is_none()
+            && self.refresher.left_alone(key, policy).is_none()
+    }
+
     /// As `settle`, of what memory alone does not answer.
     pub(super) async fn settle_later(
         &self,
@@ -191,9 +242,24 @@ impl Cache {
         wait: Wait<'_>,
         policy: Option<&Policy>,
     ) -> Result<Settled, Error> {
-        let answer = match self.wait(asked, wait).await? {
-            Waited::Stored(view) => {
-                let now = asked.controls.now(asked.replica);
+        let waited = self.wait(asked, wait).await?;
+        Ok(self.settle_waited(asked, waited, policy))
+    }
+
+    fn settle_waited(&self, asked: Asked<'_>, waited: Waited, policy: Option<&Policy>) -> Settled {
+        let answer = match waited {
+            Waited::Stored(view, FetchStatus::Succeeded) => {
+                // A value can be stale on arrival. That is no error, and no reason to fetch it again.
+                self.refresher.note_read(asked.key, false);
+                let now = asked.replica.now();
+                let mut answer = self.shown(asked.key, &view, now, policy);
+                if answer.state() == v1::State::StaleOnError {
+                    answer.set_state(v1::State::Stale);
+                }
+                answer
+            }
+            Waited::Stored(view, _) => {
+                let now = asked.replica.now();
                 self.serve(asked.key, &view, now, policy)
             }
             Waited::Unstored {
@@ -207,9 +273,9 @@ impl Cache {
             }
             Waited::Nothing => answer::miss(self.behind_nothing(asked.key, policy)),
             Waited::NoUpstream => answer::miss(Behind::default()),
-            Waited::Leader(response) => return Ok(Settled::Leader(response)),
+            Waited::Leader(response) => return Settled::Leader(response),
         };
-        Ok(Settled::Here(answer))
+        Settled::Here(answer)
     }
 
     /// What the refresher knows of a key with a value, whose refresh point has passed or not.

@@ -105,6 +105,7 @@ impl CheckedSet {
             expires_at_ms: self.times.life.until(),
             if_version: request.if_version,
             if_absent: request.if_absent,
+            keep_ttl: false,
             origin: match policy {
                 Some(_) => Origin::Set,
                 None => Origin::Plain,
@@ -246,7 +247,7 @@ fn check_tags(tags: &[String]) -> Result<(), Error> {
     if tags.len() > TAGS_MAX {
         return Err(Error::field(
             "tags",
-            format_args!("there are {}, more than {TAGS_MAX}", tags.len()),
+            format_args!("there are more than {TAGS_MAX}"),
         ));
     }
     match tags

@@ -19,6 +19,7 @@ use super::{
     Cache,
     controls::{Controls, Demand},
     forward::Hop,
+    provenance::FetchStatus,
 };
 use crate::{
     error::{Error, UpstreamFailure},
@@ -46,7 +47,7 @@ pub(super) struct Asked<'a> {
 /// What there is after the wait.
 pub(super) enum Waited {
     /// Stored here, to be served whatever its phase is by now.
-    Stored(View),
+    Stored(View, FetchStatus),
     /// Fetched and not stored.
     Unstored { value: Bytes, content_type: String },
     /// This replica lagged behind a value that the cluster has: the leader answered.
@@ -77,6 +78,8 @@ pub(super) enum Wait<'p> {
         live: Option<View>,
         policy: &'p Policy,
     },
+    /// The revalidation of a stale value that may be served only if the upstream fails.
+    Revalidation { live: View, policy: &'p Policy },
     /// By the rules here there is no upstream.
     NoPolicy,
 }
@@ -86,6 +89,8 @@ struct Wanted {
     need: Need,
     /// It is served already, so that finding it again is nothing new.
     known: Option<View>,
+    /// Whether the stored value is served if the fetch fails.
+    falls_back: bool,
 }
 
 impl Cache {
@@ -107,25 +112,47 @@ impl Cache {
                 let wanted = Wanted {
                     need: Need::Anew,
                     known: live,
+                    falls_back: false,
                 };
                 self.wait_for(asked, policy, &wanted).await
             }
             Wait::NetworkFirst { live, policy } => {
-                let wanted = Wanted {
-                    need: Need::Anew,
-                    known: live,
-                };
-                match self.wait_for(asked, policy, &wanted).await {
-                    // As it is now: a client may have changed it meanwhile.
-                    Err(_) | Ok(Waited::NoUpstream) if wanted.known.is_some() => {
-                        let stored = read(asked).await?;
-                        Ok(stored.map_or(Waited::Nothing, Waited::Stored))
-                    }
-                    waited => waited,
-                }
+                self.fetch_or_fall_back(asked, live, policy).await
+            }
+            Wait::Revalidation { live, .. } if asked.replica.leader().is_none() => {
+                Ok(Waited::Stored(live, FetchStatus::Skipped))
+            }
+            Wait::Revalidation { live, policy } => {
+                self.fetch_or_fall_back(asked, Some(live), policy).await
             }
             Wait::NoPolicy => self.ask_other_rules(asked).await,
         }
+    }
+
+    /// Waits for the upstream, and serves the stored value if that fails.
+    async fn fetch_or_fall_back(
+        &self,
+        asked: Asked<'_>,
+        live: Option<View>,
+        policy: &Policy,
+    ) -> Result<Waited, Error> {
+        let wanted = Wanted {
+            need: Need::Anew,
+            falls_back: live.is_some(),
+            known: live,
+        };
+        let waited = self.wait_for(asked, policy, &wanted).await;
+        // Read again: the value may have changed or expired during the wait.
+        if wanted.falls_back && matches!(waited, Err(_) | Ok(Waited::NoUpstream)) {
+            match read(asked).await? {
+                Some(view) if view.is_live(asked.replica.now()) => {
+                    return Ok(Waited::Stored(view, FetchStatus::Skipped));
+                }
+                Some(_) => {}
+                None => return Ok(Waited::Nothing),
+            }
+        }
+        waited
     }
 
     /// Nothing is stored, and by the rules here no upstream has it either. Where the leader has
@@ -155,8 +182,9 @@ impl Cache {
         leave: SoftWait,
     ) -> Result<Waited, Error> {
         if !leave.begin(policy.soft_timeout) {
-            return Ok(Waited::Stored(old));
+            return Ok(Waited::Stored(old, FetchStatus::Skipped));
         }
+        let began = asked.replica.now();
         let waits = self.waits_for("soft_timeout");
         let patience = asked.deadline.at_most(policy.soft_timeout);
         let outcome = self
@@ -164,6 +192,8 @@ impl Cache {
             .fetch(asked.key, policy, patience.left(), Need::IfDue)
             .instrument(waits.span())
             .await;
+        let failure = FetchStatus::of_fallback(&outcome, began);
+        let is_committed = matches!(outcome, FetchOutcome::Committed { .. });
         leave.ended(matches!(
             outcome,
             FetchOutcome::Committed { .. }
@@ -188,11 +218,17 @@ impl Cache {
             _ => {}
         }
         match read(asked).await? {
-            Some(view) if view.is_live(asked.controls.now(asked.replica)) => {
-                Ok(Waited::Stored(view))
+            Some(view) if view.is_live(asked.replica.now()) => {
+                let is_refreshed = is_committed && view.changed() != old.changed();
+                let status = if is_refreshed {
+                    FetchStatus::Succeeded
+                } else {
+                    failure
+                };
+                Ok(Waited::Stored(view, status))
             }
             // It ran out in these milliseconds; it was being served when the reader came.
-            Some(view) if view.changed() == old.changed() => Ok(Waited::Stored(old)),
+            Some(view) if view.changed() == old.changed() => Ok(Waited::Stored(old, failure)),
             _ => self.wait_for_value(asked, policy).await,
         }
     }
@@ -203,6 +239,7 @@ impl Cache {
         let wanted = Wanted {
             need: Need::IfDue,
             known: None,
+            falls_back: false,
         };
         self.wait_for(asked, policy, &wanted).await
     }
@@ -214,7 +251,12 @@ impl Cache {
         wanted: &Wanted,
     ) -> Result<Waited, Error> {
         let waits = self.waits_for("miss");
-        let patience = asked.deadline.at_most(policy.hard_timeout);
+        let began = asked.replica.now();
+        let mut patience = asked.deadline.at_most(policy.hard_timeout);
+        if wanted.falls_back {
+            // The fallback has to reach the client before its deadline.
+            patience = patience.at_most(asked.deadline.left() / 10 * 9);
+        }
         for _ in 0..FETCHES_MAX {
             let outcome = self
                 .refresher
@@ -238,7 +280,7 @@ impl Cache {
                     // Whose time it was that ran out, if one did.
                     let hurried = !patience.is_before(asked.deadline);
                     return self
-                        .without_fetch(asked, policy, wanted, failed, hurried)
+                        .without_fetch(asked, policy, wanted, failed, hurried, began)
                         .await;
                 }
             };
@@ -246,9 +288,9 @@ impl Cache {
                 return Ok(elsewhere);
             }
             let view = read(asked).await?;
-            let now = asked.controls.now(asked.replica);
+            let now = asked.replica.now();
             if let Some(view) = view.filter(|view| is_fetched(view, revision, now)) {
-                return Ok(Waited::Stored(view));
+                return Ok(Waited::Stored(view, FetchStatus::Succeeded));
             }
         }
         Ok(Waited::Nothing)
@@ -325,8 +367,9 @@ impl Cache {
         wanted: &Wanted,
         outcome: FetchOutcome,
         hurried: bool,
+        began: Millis,
     ) -> Result<Waited, Error> {
-        let now = asked.controls.now(asked.replica);
+        let now = asked.replica.now();
         let live = read(asked).await?.filter(|view| view.is_live(now));
         let why = Unserved {
             upstream: &policy.upstream,
@@ -335,7 +378,10 @@ impl Cache {
             has_value: live.is_some(),
         };
         match live {
-            Some(view) if wanted.is_new(&view) => Ok(Waited::Stored(view)),
+            Some(view) if wanted.falls_back || wanted.is_new(&view) => Ok(Waited::Stored(
+                view,
+                FetchStatus::of_fallback(&outcome, began),
+            )),
             _ => Err(self.sent_to_leader(asked.replica, why.error(outcome))),
         }
     }

@@ -13,10 +13,12 @@ use super::tree::Tree;
 use super::upstreams::DeclaredUpstreams;
 use crate::glob::Glob;
 use crate::policy::{
-    FetchOnMiss, OnNotFound, OriginHeaders, Policies, Policy, Priority, Read, Refresh,
-    default_retry_base,
+    ExplicitSettings, FetchOnMiss, OnNotFound, OriginHeaders, Policies, Policy, Priority, Read,
+    Refresh, default_retry_base,
 };
 use crate::template::TextTemplate;
+use crate::upstream::Spec;
+use crate::upstream::redis::TimeToLive;
 use crate::wanted::{MediaRange, OnEmpty, Wanted};
 
 pub(super) const POLICY: Keys = Keys {
@@ -95,6 +97,7 @@ pub(super) fn policies(
     upstreams: &DeclaredUpstreams,
     problems: &Problems,
 ) -> Policies {
+    let inherited = explicit_settings(&defaults, ExplicitSettings::default());
     let defaults = parameters(defaults, &Policy::new(Glob::default(), ""));
     if let Some(item) = items.get(POLICIES_MAX) {
         problems.add(
@@ -102,20 +105,22 @@ pub(super) fn policies(
             format!("there are more than {POLICIES_MAX} policies"),
         );
     }
-    let read: Vec<(Policy, Place)> = items
+    let read: Vec<(Policy, Place, ExplicitSettings)> = items
         .into_iter()
         .filter_map(|item| {
             let fields = Fields::open("policies[]", item, &POLICY, problems);
-            policy(fields, &defaults, upstreams)
+            let explicit = explicit_settings(&fields, inherited);
+            let (policy, place) = policy(fields, &defaults, explicit, upstreams)?;
+            Some((policy, place, explicit))
         })
         .collect();
-    for (at, (policy, place)) in read.iter().enumerate() {
+    for (at, (policy, place, _)) in read.iter().enumerate() {
         let covering = read[..at]
             .iter()
             // What the command line puts before the file is meant to go over it.
-            .filter(|(_, place)| !matches!(place, Place::Flag(_)))
-            .find(|(earlier, _)| earlier.pattern.covers(&policy.pattern));
-        if let Some((earlier, earlier_place)) = covering {
+            .filter(|(_, place, _)| !matches!(place, Place::Flag(_)))
+            .find(|(earlier, ..)| earlier.pattern.covers(&policy.pattern));
+        if let Some((earlier, earlier_place, _)) = covering {
             let reason = format!(
                 "`{}` can never match: `{}` ({earlier_place}) matches all of its keys before it",
                 policy.pattern, earlier.pattern
@@ -123,15 +128,41 @@ pub(super) fn policies(
             problems.add(place, reason);
         }
     }
-    let policies = read.into_iter().map(|(policy, _)| Policy {
-        redact_keys: policy.redact_keys || redact_keys,
-        ..policy
+    let policies = read.into_iter().map(|(mut policy, _, explicit)| {
+        policy.redact_keys |= redact_keys;
+        (policy, explicit)
     });
     let others = Policy {
         redact_keys: defaults.redact_keys || redact_keys,
         ..defaults
     };
-    policies.collect::<Policies>().with_others(others)
+    Policies::new(policies, others)
+}
+
+fn explicit_settings(fields: &Fields<'_>, inherited: ExplicitSettings) -> ExplicitSettings {
+    ExplicitSettings {
+        stale_while_revalidate: inherited.stale_while_revalidate
+            || fields.has("stale_while_revalidate"),
+        stale_if_error: inherited.stale_if_error || fields.has("stale_if_error"),
+        on_not_found: inherited.on_not_found || fields.has("on_not_found"),
+    }
+}
+
+/// Adjusts the defaults to the kind of upstream that a policy uses.
+fn defaults_for(spec: Option<&Spec>, defaults: &Policy, explicit: ExplicitSettings) -> Policy {
+    let mut defaults = defaults.clone();
+    match spec {
+        // Heroku's API sends `no-cache`, and the preset exists to cache it through outages.
+        Some(spec) if spec.kind().name() == "heroku" => defaults.origin = OriginHeaders::Ignore,
+        // An expiry that was set or shortened after the fetch shows only as a missing key.
+        Some(Spec::Redis(redis))
+            if redis.time_to_live == TimeToLive::Keep && !explicit.on_not_found =>
+        {
+            defaults.on_not_found = OnNotFound::Negative;
+        }
+        _ => {}
+    }
+    defaults
 }
 
 /// The times of a policy that have to fit each other.
@@ -236,6 +267,7 @@ impl Times {
 fn policy(
     mut fields: Fields<'_>,
     defaults: &Policy,
+    explicit: ExplicitSettings,
     upstreams: &DeclaredUpstreams,
 ) -> Option<(Policy, Place)> {
     if !fields.is_section {
@@ -250,7 +282,10 @@ fn policy(
     let warm = warm(&mut fields, pattern.as_ref());
     let (value_place, problems) = (fields.value_place("max_value_bytes"), fields.problems);
     let is_own_maximum = fields.has("max_value_bytes");
-    let parameters = parameters(fields, defaults);
+    let spec = upstream
+        .as_ref()
+        .and_then(|name| upstreams.get(&name.value)?.1);
+    let parameters = parameters(fields, &defaults_for(spec, defaults, explicit));
     if let Some(upstream) = upstream.as_ref().filter(|_| is_own_maximum) {
         let bytes = parameters.max_value_bytes;
         check_max_value_bytes(bytes, &value_place, upstream, upstreams, problems);

@@ -23,8 +23,8 @@ use holdfast_proto::{
     Key, Revision, content_hash,
     limits::{FETCH_TIMEOUT_MAX, VALUE_BYTES_MAX},
     peer::{
-        self, CommitFetch, SetBreaker, UpstreamRecord, Validators, command::Op, commit_fetch,
-        outcome,
+        self, CommitFetch, Directives, SetBreaker, UpstreamRecord, Validators, command::Op,
+        commit_fetch, outcome,
     },
     timeline::Millis,
     v1::{FailureClass, Origin},
@@ -42,10 +42,10 @@ use super::{
     waiter::Waiter,
 };
 use crate::{
-    policy::{Matched, OnNotFound, Policy},
+    policy::{ExplicitSettings, Matched, OnNotFound, Policy, directives, millis},
     rules::Rules,
     telemetry::trace,
-    upstream::{Content, FetchFailed, Question, Said, Upstream, Value},
+    upstream::{Content, FetchFailed, Question, Said, Upstream, Value, cause},
     wanted::Before,
 };
 
@@ -56,6 +56,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// What waiters give a commit at least before they get the value unstored, though the policy says
 /// they never wait for a fetch: the value is here, and a commit takes a few milliseconds.
 const COMMIT_PATIENCE_MIN: Duration = Duration::from_millis(20);
+/// The feature level that has `Directives` and `Withdrawn`.
+const DIRECTIVES_SINCE_LEVEL: u32 = 8;
 
 /// A flight on its way: gives the slot back and ends the claim on the key, however it ends.
 struct Running<'a> {
@@ -317,26 +319,30 @@ impl Refresher {
             if let Some(outcome) = needless(queue, key, policy, live.as_ref(), record, now, need) {
                 return outcome.into();
             }
-            let leave = match queue.gate.leave(record, now) {
-                Ok(leave) => leave,
+            let permit = match queue.gate.permit(key, need, record, now) {
+                Ok(permit) => permit,
                 Err(refused) => return FetchOutcome::Failed(refused).into(),
             };
             let round = Round {
                 flight,
                 queue,
                 policy: matched.policy,
+                explicit: rules.policy_set().explicit(key),
                 started,
                 stored: stored.as_ref(),
                 live: live.as_ref(),
             };
             running.asks();
-            let called = self.call(upstream, &round, &matched).await;
-            if let Some(verdict) = leave.ended(called.as_ref().err(), flight.replica.now()) {
+            let call = Box::pin(self.call(upstream, &round, &matched));
+            let (called, causes) = cause::capture(call).await;
+            if let Some(verdict) =
+                permit.finish(called.as_ref().err(), &causes, flight.replica.now())
+            {
                 self.tell_breakers(queue, verdict);
             }
             let came = match called {
                 Ok(came) => came,
-                Err(failed) => return round.failed(failed),
+                Err(failed) => return round.failed(failed, &causes.of(&failed)),
             };
             // Before the slot is another's: an upstream that answers faster than a quorum writes
             // must not fill the memory.
@@ -346,7 +352,13 @@ impl Refresher {
                 CommitOutcome::Stored(revision) => {
                     queue.gate.succeeded(&flight.key);
                     round.measure();
+                    self.extend_if_reloaded(&flight.replica, key, &rules).await;
                     return FetchOutcome::Committed { revision }.into();
+                }
+                CommitOutcome::Unstored(class) if round.is_withdrawn_by(&came) => {
+                    if let Some(ended) = self.withdraw(&round, &came, class).await {
+                        return ended;
+                    }
                 }
                 CommitOutcome::Unstored(class)
                     if !flight
@@ -356,7 +368,9 @@ impl Refresher {
                 {
                     // With an entry it must not be tried again at once; without one the next reader
                     // may.
-                    let held_back = live.as_ref().map(|_| round.failed(class.into()));
+                    let held_back = live
+                        .as_ref()
+                        .map(|_| round.failed(class.into(), &cause::describe(&class.into())));
                     if held_back.is_none() {
                         round.first_is_unstored(class, came.bytes());
                     }
@@ -395,11 +409,12 @@ impl Refresher {
         let stored = round.stored;
         let known = stored
             .filter(|stored| stored.tags().to_vec().starts_with(&of_policy))
+            .filter(|stored| round.can_apply_not_modified(stored))
             .and_then(View::validators)
             .map(|known| tags::marked(&known, &of_policy));
         let (began, asked_at) = (self.clock.monotonic(), round.flight.replica.now());
         round.flight.called();
-        let call = upstream.fetch(Question {
+        let call = upstream.fetch_with_directives(Question {
             key,
             captures: matched.captures.as_slice(),
             headers: &headers,
@@ -408,6 +423,8 @@ impl Refresher {
         });
         let called = tokio::time::timeout(FETCH_TIMEOUT_MAX, Box::pin(call.instrument(span))).await;
         let called = called.unwrap_or(Err(FailureClass::Timeout.into()));
+        let http_directives = called.as_ref().ok().and_then(|(_, directives)| *directives);
+        let called = called.map(|(fetched, _)| fetched);
         let took = self.clock.monotonic().saturating_sub(began);
         round.queue.metrics.called((&called).into(), took);
         // Log time may pass more slowly. By its clock the fetch began no earlier than it did, or who
@@ -415,7 +432,7 @@ impl Refresher {
         let passed = round.flight.replica.now().saturating_sub(asked_at);
         let took_in_log_time = took.min(Duration::from_millis(passed));
         let mut fetched = match called {
-            Err(failed) if round.is_answer(&failed) => {
+            Err(failed) if self.accepts_not_found(upstream, round, &failed) => {
                 return Ok(Came::nothing(of_policy, took_in_log_time));
             }
             called => called?,
@@ -424,7 +441,16 @@ impl Refresher {
         let validators = validators.map(|new| tags::marked(&new, &of_policy));
         let own_tags = std::mem::take(&mut fetched.said.tags);
         let can_revalidate = round.flight.replica.can_revalidate();
-        let mut said = round.policy.heeded(fetched.said);
+        let received = http_directives.unwrap_or_else(|| directives::from_said(&fetched.said));
+        let inherited = stored
+            .filter(|_| fetched.content == Content::Unchanged)
+            .and_then(View::directives);
+        let directives = directives::merge(inherited.unwrap_or_default(), received);
+        let mut said = round.policy.heeded(Said {
+            age: fetched.said.age,
+            no_store: fetched.said.no_store,
+            ..directives::resolve(&directives, round.policy, round.explicit)
+        });
         if !can_revalidate {
             said.age = Duration::ZERO;
         }
@@ -451,10 +477,77 @@ impl Refresher {
         Ok(Came {
             brought,
             said,
+            directives: round.has_directives().then(|| Box::new(directives)),
             validators: validators.filter(|_| can_revalidate),
             tags,
             took: took_in_log_time,
         })
+    }
+
+    /// Returns whether `failed` is a "not found" that counts as a result rather than a failure.
+    fn accepts_not_found(
+        &self,
+        upstream: &Upstream,
+        round: &Round<'_>,
+        failed: &FetchFailed,
+    ) -> bool {
+        let (flight, policy) = (round.flight, round.policy);
+        let is_not_found =
+            failed.class == FailureClass::Status && matches!(failed.status, 404 | 410);
+        if !is_not_found || !flight.replica.can_revalidate() {
+            return false;
+        }
+        let caches_absence = !policy.negative_ttl.is_zero();
+        let Some(live) = round.live.filter(|live| !live.is_negative()) else {
+            return caches_absence;
+        };
+        // Without a notification, or a gap that may have hidden one, a 404 may be the upstream's fault.
+        let is_notified = (upstream.has_notifications() && live.is_invalidated())
+            || self.may_have_changed(&policy.upstream, &flight.key, live);
+        let is_deleted = policy.on_not_found == OnNotFound::Negative
+            || (!round.explicit.on_not_found && is_notified);
+        is_deleted && (caches_absence || round.has_directives())
+    }
+
+    /// Deletes the entry that an unstored response supersedes. Returns `None` if the key changed
+    /// during the fetch.
+    async fn withdraw(&self, round: &Round<'_>, came: &Came, class: FailureClass) -> Option<Ended> {
+        // After a 304 the waiters' value is the stored one, so read it before it is deleted.
+        let mut response = round.unstored(came, class).await;
+        let withdrawn = peer::Withdrawn {
+            tags: came.tags.clone(),
+        };
+        let op = Op::CommitFetch(round.commit(commit_fetch::Result::Withdrawn(withdrawn)));
+        let deadline = self.clock.deadline(COMMIT_TIMEOUT);
+        let written = round.flight.replica.write(op, None, &deadline).await;
+        let revision = match written.map(|outcome| outcome.result) {
+            Ok(Some(outcome::Result::Done(done))) => done.revision,
+            Ok(Some(outcome::Result::Fenced(_))) => return None,
+            result => {
+                tracing::warn!(?result, "cannot delete a value that its upstream withdrew");
+                return Some(
+                    round.failed(class.into(), "the withdrawn value could not be deleted"),
+                );
+            }
+        };
+        round.queue.gate.succeeded(&round.flight.key);
+        if matches!(came.brought, Brought::Nothing) {
+            let emptied = Round {
+                stored: None,
+                live: None,
+                ..*round
+            };
+            return Some(emptied.failed(
+                FetchFailed::NOT_FOUND,
+                "the upstream no longer has the value",
+            ));
+        }
+        round.first_is_unstored(class, came.bytes());
+        // The flight's own deletion does not make its response outdated.
+        if let Some(FetchOutcome::Unstored { started, .. }) = &mut response {
+            *started = revision;
+        }
+        response.map(Ended::from)
     }
 
     /// Commits, and gives those who wait the value itself if that takes longer than they should
@@ -464,6 +557,7 @@ impl Refresher {
         let bytes_max = policy.max_value_bytes.min(VALUE_BYTES_MAX as u64);
         let refused = match &came.brought {
             _ if came.said.no_store => Some(FailureClass::NoStore),
+            Brought::Nothing if policy.negative_ttl.is_zero() => Some(FailureClass::Unspecified),
             Brought::New(value) if value.body.len() as u64 > bytes_max => {
                 Some(FailureClass::TooLarge)
             }
@@ -515,6 +609,8 @@ impl Refresher {
 struct Came {
     brought: Brought,
     said: Said,
+    /// `None` if the cluster cannot store them yet.
+    directives: Option<Box<Directives>>,
     validators: Option<Validators>,
     tags: Vec<String>,
     took: Duration,
@@ -541,6 +637,7 @@ impl Came {
         Self {
             brought: Brought::Nothing,
             said: Said::default(),
+            directives: None,
             validators: None,
             tags,
             took,
@@ -553,6 +650,7 @@ struct Round<'a> {
     flight: &'a Flight,
     queue: &'a Queue,
     policy: &'a Policy,
+    explicit: ExplicitSettings,
     started: Revision,
     /// Also what is kept only to be asked about.
     stored: Option<&'a View>,
@@ -561,16 +659,22 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// Whether that an upstream has no such thing is what it was asked for, and not a failure.
-    fn is_answer(&self, failed: &FetchFailed) -> bool {
-        let is_not_found =
-            failed.class == FailureClass::Status && matches!(failed.status, 404 | 410);
-        let may_be_replaced = self.live.is_none_or(View::is_negative)
-            || self.policy.on_not_found == OnNotFound::Negative;
-        is_not_found
-            && may_be_replaced
-            && !self.policy.negative_ttl.is_zero()
-            && self.flight.replica.can_revalidate()
+    fn has_directives(&self) -> bool {
+        self.flight.replica.feature_level() >= DIRECTIVES_SINCE_LEVEL
+    }
+
+    /// A 304 may omit the directives, so an entry stored without them is fetched in full once.
+    fn can_apply_not_modified(&self, stored: &View) -> bool {
+        stored.directives().is_some() || !self.has_directives()
+    }
+
+    /// Returns whether the stored entry must go although `came` is not stored in its place.
+    fn is_withdrawn_by(&self, came: &Came) -> bool {
+        let is_superseded = |stored: &View| match came.brought {
+            Brought::Nothing => !stored.is_negative(),
+            Brought::New(_) | Brought::Same(_) => came.said.no_store,
+        };
+        self.stored.is_some_and(is_superseded) && self.has_directives()
     }
 
     /// What a call brought, as a commit says it: of a value that is there already only the times.
@@ -602,6 +706,7 @@ impl Round<'_> {
                     age_ms,
                     content_hash: stored.content_hash(),
                     validators: new.cloned(),
+                    directives: came.directives.clone(),
                 };
                 let result = commit_fetch::Result::Revalidated(revalidated);
                 (result, "revalidated")
@@ -615,6 +720,7 @@ impl Round<'_> {
                     took_ms,
                     age_ms,
                     validators: came.validators.clone(),
+                    directives: came.directives.clone(),
                 };
                 (commit_fetch::Result::Fetched(fetched), "stored")
             }
@@ -680,7 +786,7 @@ impl Round<'_> {
         }
     }
 
-    fn failed(&self, failed: FetchFailed) -> Ended {
+    fn failed(&self, failed: FetchFailed, cause: &str) -> Ended {
         let now = self.flight.replica.now();
         let noted = self.queue.gate.failed(
             &self.flight.key,
@@ -697,6 +803,7 @@ impl Round<'_> {
                 upstream = &**self.queue.upstream(),
                 key = self.policy.shown(&self.flight.key),
                 failure = %failed,
+                cause,
                 in_a_row = failure.count,
                 next_attempt = ?Duration::from_millis(wait_ms),
                 has_value = self.live.is_some(),
@@ -783,6 +890,8 @@ pub(super) fn needless(
                 revision: view.changed(),
             })
         }
+        // An explicit refresh ignores the key's backoff.
+        _ if need == Need::Newest => queue.gate.suspended(record, now).map(FetchOutcome::Failed),
         _ => queue
             .gate
             .closed_by(key, live, record, now)
@@ -811,8 +920,4 @@ fn before(live: &View) -> Before<'_> {
         origin: live.origin(),
         is_empty: live.size_bytes() == 0,
     }
-}
-
-fn millis(duration: Duration) -> Millis {
-    Millis::try_from(duration.as_millis()).unwrap_or(Millis::MAX)
 }

@@ -19,6 +19,7 @@ mod breaker;
 mod changes;
 mod cursor;
 mod due;
+mod extend;
 mod failures;
 mod flight;
 mod gate;
@@ -119,6 +120,8 @@ pub struct Refresher {
     heard_of: parking_lot::Mutex<HashSet<ShardId>>,
     /// By shard this node leads.
     due_backlogs: parking_lot::Mutex<HashMap<ShardId, DueBacklog>>,
+    /// When the last gap in change notifications ended, by upstream and shard.
+    gaps: parking_lot::Mutex<HashMap<(String, ShardId), Millis>>,
     behind: Arc<Semaphore>,
     stop: CancellationToken,
     tasks: Tasks,
@@ -176,6 +179,7 @@ impl Refresher {
             reported: Default::default(),
             heard_of: Default::default(),
             due_backlogs: Default::default(),
+            gaps: Default::default(),
             behind: Arc::new(Semaphore::new(BEHIND_MAX)),
             stop: tasks.stopping().clone(),
             tasks,
@@ -188,6 +192,7 @@ impl Refresher {
         self.duty("refresh.hints", Self::follow_hints);
         self.duty("refresh.report", Self::report_reads);
         self.duty("refresh.pace", Self::pace);
+        self.duty("refresh.extend", Self::extend_stale_windows);
         self.duty("refresh.changes", Self::follow_changes);
         self.duty("refresh.start", |this| async move {
             let mut membership = this.replicas.membership();

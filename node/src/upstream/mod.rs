@@ -32,6 +32,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use ::http::HeaderMap;
 use futures::StreamExt as _;
@@ -39,7 +40,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use holdfast_proto::Key;
 use holdfast_proto::limits::FETCH_TIMEOUT_MAX;
-use holdfast_proto::peer::Validators;
+use holdfast_proto::peer::{Directives, Validators};
 use holdfast_raft::Clock;
 use tracing::Span;
 
@@ -105,6 +106,12 @@ pub trait Source: fmt::Debug + Send + Sync {
     /// Ends within the bounds of its kind. Dropping the future ends the call.
     fn fetch<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>>;
 
+    /// Fetches like [`Self::fetch`], and also returns the response's HTTP cache directives, which are
+    /// more detailed than [`Said`]. Sources that do not speak HTTP return `None`.
+    fn fetch_with_directives<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, FetchResult> {
+        Box::pin(async move { Ok((self.fetch(question).await?, None)) })
+    }
+
     /// Keys whose values have changed there, as it tells them, for as long as somebody listens; `None`
     /// if it cannot. It sees to its connection by itself.
     fn changes(&self) -> Option<BoxStream<'static, Key>> {
@@ -130,6 +137,9 @@ pub enum ChangeEvent {
     /// The value of this key changed at the upstream.
     Changed(Key),
 }
+
+/// The result of a fetch, with the cache directives of an HTTP response.
+pub type FetchResult = Result<(Fetched, Option<Directives>), FetchFailed>;
 
 /// What one fetch asks for.
 #[derive(Debug, Clone, Copy)]
@@ -176,6 +186,7 @@ pub struct Upstream {
     name: String,
     kind: &'static str,
     source: Arc<dyn Source>,
+    has_notifications: AtomicBool,
     limits: Limits,
 }
 
@@ -280,6 +291,7 @@ impl Upstream {
         };
         Ok(Self {
             source: kind.build(parts)?,
+            has_notifications: AtomicBool::new(false),
             kind: kind.name(),
             limits: limits.of_keys(),
             name,
@@ -307,12 +319,19 @@ impl Upstream {
 
     /// See [`Source::change_events`].
     pub(crate) fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
-        self.source.change_events()
+        let events = self.source.change_events()?;
+        self.has_notifications.store(true, Ordering::Relaxed);
+        Some(events)
     }
 
-    /// As `Source::changes`.
-    pub(crate) fn changes(&self) -> Option<BoxStream<'static, Key>> {
-        self.source.changes()
+    /// Returns whether this node has subscribed to the upstream's change notifications.
+    pub(crate) fn has_notifications(&self) -> bool {
+        self.has_notifications.load(Ordering::Relaxed)
+    }
+
+    /// See [`Source::fetch_with_directives`].
+    pub(crate) async fn fetch_with_directives(&self, question: Question<'_>) -> FetchResult {
+        self.source.fetch_with_directives(question).await
     }
 
     /// Dropping the future ends the call.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use holdfast_proto::{
-    peer::{Command, Outcome, ProposeRequest, command::Op},
+    peer::{Command, Outcome, ProposeRequest, command::Op, commit_fetch},
     v1::RequestId,
 };
 
@@ -19,10 +19,13 @@ use crate::{
 
 /// Of one that carries a value: a full disk refuses those alone.
 fn has_value(command: &Command) -> bool {
-    matches!(
-        command.op,
-        Some(Op::Set(_) | Op::CommitFetch(_) | Op::CompleteLease(_))
-    )
+    match &command.op {
+        Some(Op::Set(_) | Op::CompleteLease(_)) => true,
+        Some(Op::CommitFetch(commit)) => {
+            !matches!(commit.result, Some(commit_fetch::Result::Withdrawn(_)))
+        }
+        _ => false,
+    }
 }
 
 impl Replica {

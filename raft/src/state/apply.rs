@@ -11,10 +11,10 @@ use holdfast_proto::{
     Key, Revision, Scope, content_hash,
     limits::TOMBSTONE_KEPT,
     peer::{
-        self, AppliedRecord, Command, CommitFetch, Conflict, EntryRecord, FailureRecord, Fenced,
-        FetchFailed, Fetched, Lifetime, LogEntry, LogId, NotFound, Outcome, RetireBarriers,
-        Revalidated, Set, Settle, SettledBarrier, StateHash, Sweep, SweepKey, Touch, command::Op,
-        commit_fetch, outcome,
+        self, AppliedRecord, Command, CommitFetch, Conflict, EntryRecord, ExtendStaleIfError,
+        FailureRecord, Fenced, FetchFailed, Fetched, Lifetime, LogEntry, LogId, NotFound, Outcome,
+        RetireBarriers, Revalidated, Set, Settle, SettledBarrier, StateHash, Sweep, SweepKey,
+        Touch, command::Op, commit_fetch, outcome,
     },
     reason,
     timeline::{Millis, Timeline, after},
@@ -248,6 +248,7 @@ impl Run<'_> {
         match op {
             Op::Set(set) => self.set(log_id, set),
             Op::Touch(touch) => self.touch(log_id, touch),
+            Op::ExtendStaleIfError(extend) => self.extend_stale_if_error(log_id, extend),
             Op::Delete(delete) => self.delete(&key(log_id, &delete.key)?),
             Op::Invalidate(invalidate) => self.invalidate(&key(log_id, &invalidate.key)?),
             Op::CommitFetch(commit) => self.commit_fetch(log_id, commit),
@@ -284,7 +285,14 @@ impl Run<'_> {
             return Ok(self.conflict(live_version));
         }
 
-        let timeline = self.timeline_from_now(set.lifetime, set.expires_at_ms);
+        let timeline = match self.live(old.as_ref()) {
+            // Older members ignore the field, so it takes effect only once none is left.
+            Some(live) if set.keep_ttl && self.applied.feature_level >= 8 => Timeline {
+                fetched_at: self.applied.log_time_ms,
+                ..Timeline::from(live)
+            },
+            _ => self.timeline_from_now(set.lifetime, set.expires_at_ms),
+        };
         let value = &set.value;
         let record = self.stamped(EntryRecord {
             origin: set.origin,
@@ -325,12 +333,35 @@ impl Run<'_> {
             stale_while_revalidate_ms: timeline.stale_while_revalidate,
             stale_if_error_ms: timeline.stale_if_error,
             keep_ms: timeline.keep,
+            directives: None,
             ..live.clone()
         };
         self.put_entry(&key, old.as_ref(), record, None);
         self.void_lease(&key);
         self.tell_key(ChangeCause::Touch, &key, old.as_ref());
         Ok(self.done(true))
+    }
+
+    /// Lengthens stale-if-error windows. Takes no revision, so that it fences no fetch or lease.
+    fn extend_stale_if_error(
+        &mut self,
+        log_id: LogId,
+        extend: &ExtendStaleIfError,
+    ) -> Result<Outcome, ApplyError> {
+        for extension in &extend.entries {
+            let key = key(log_id, &extension.key)?;
+            if let Some(old) = self.entry(&key)?
+                && old.record.changed == extension.changed
+                && old.record.stale_if_error_ms < extension.stale_if_error_ms
+            {
+                let record = EntryRecord {
+                    stale_if_error_ms: extension.stale_if_error_ms,
+                    ..old.record.clone()
+                };
+                self.put_entry(&key, Some(&old), record, None);
+            }
+        }
+        Ok(self.unchanged())
     }
 
     /// Of a value that a client gives times.
@@ -412,6 +443,7 @@ impl Run<'_> {
         let new_tags = match &commit.result {
             Some(commit_fetch::Result::Fetched(fetched)) => &fetched.tags[..],
             Some(commit_fetch::Result::NotFound(not_found)) => &not_found.tags,
+            Some(commit_fetch::Result::Withdrawn(withdrawn)) => &withdrawn.tags,
             _ => &[],
         };
         let began_at = commit.fetch_started_revision;
@@ -431,6 +463,7 @@ impl Run<'_> {
             Some(commit_fetch::Result::NotFound(not_found)) => {
                 Ok(self.store_negative(&key, old.as_ref(), not_found, commit.fetched_by))
             }
+            Some(commit_fetch::Result::Withdrawn(_)) => self.delete(&key),
             Some(commit_fetch::Result::Failed(failed)) => {
                 Ok(self.record_failure(&key, old.as_ref(), failed))
             }
@@ -489,6 +522,7 @@ impl Run<'_> {
             content_type: fetched.content_type.clone(),
             tags: fetched.tags.clone(),
             validators: fetched.validators.clone().map(Box::new),
+            directives: fetched.directives.clone(),
             fetched_by,
             ..at(timeline)
         });
@@ -533,6 +567,7 @@ impl Run<'_> {
                 Some(validators) => Some(Box::new(validators.clone())),
                 None => old.record.validators.clone(),
             },
+            directives: new.directives.clone(),
             fetched_by,
             ..at(timeline)
         };

@@ -143,6 +143,25 @@ pub(crate) fn entry(key: &[u8], record: &EntryRecord) -> u64 {
             .bytes(validators.last_modified.as_bytes())
             .number(validators.source);
     }
+    if let Some(directives) = &record.directives {
+        let control = directives.cache_control.unwrap_or_default();
+        fields.numbers([
+            b'd'.into(),
+            directives.cache_control.is_some().into(),
+            control.must_revalidate.into(),
+            control.has_s_maxage.into(),
+        ]);
+        for time in [
+            control.max_age_ms,
+            control.stale_while_revalidate_ms,
+            control.stale_if_error_ms,
+            directives.expires_ms,
+            directives.date_ms,
+            directives.ends_in_ms,
+        ] {
+            fields.numbers([time.is_some().into(), time.unwrap_or(0)]);
+        }
+    }
     fields.digest()
 }
 

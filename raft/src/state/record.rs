@@ -40,7 +40,8 @@ pub(crate) const FORMAT: u8 = 1;
 /// | 5     | leases        |
 /// | 6     | `instead_of`  |
 /// | 7     | `Touch`, `ProposeMany` |
-pub(crate) const FEATURE_LEVEL: u32 = 7;
+/// | 8     | `Directives`, `Withdrawn`, `ExtendStaleIfError`, `keep_ttl` |
+pub(crate) const FEATURE_LEVEL: u32 = 8;
 
 pub(crate) const APPLIED: &[u8] = b"applied";
 pub(crate) const ROSTER: &[u8] = b"roster";

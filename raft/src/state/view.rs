@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use holdfast_proto::{
     Revision,
-    peer::{EntryRecord, FailureRecord, Validators},
+    peer::{Directives, EntryRecord, FailureRecord, Validators},
     timeline::{Millis, Phase, Timeline},
     v1::Origin,
 };
@@ -51,6 +51,13 @@ impl View {
     /// where nothing is refreshed ahead. A plain entry is nobody's to refresh.
     pub fn is_due(&self, now: Millis) -> bool {
         self.origin() != Origin::Plain && now >= self.head.timeline.due_at()
+    }
+
+    /// Returns whether the last change was an invalidation. That moves the refresh point to the time
+    /// of the change or earlier, whereas storing a value puts it later. An invalidation by tag or
+    /// prefix counts once it is settled.
+    pub fn is_invalidated(&self) -> bool {
+        self.head.timeline.refresh_at <= self.head.changed_at
     }
 
     pub fn timeline(&self) -> &Timeline {
@@ -121,6 +128,11 @@ impl View {
     /// What its source may be asked with whether the value is still the same.
     pub fn validators(&self) -> Option<Validators> {
         self.entry.validators(&self.head)
+    }
+
+    /// Returns the source's caching instructions, or `None` if they were not recorded.
+    pub fn directives(&self) -> Option<Directives> {
+        self.entry.directives(&self.head)
     }
 }
 

@@ -40,6 +40,7 @@ fn log_entries() {
         ("log/commands.5", ops_of_level_5()),
         ("log/commands.6", ops_of_level_6()),
         ("log/commands.7", ops_of_level_7()),
+        ("log/commands.8", ops_of_level_8()),
     ] {
         let commands = peer::LogEntry {
             format: u32::from(record::FORMAT),
@@ -75,6 +76,7 @@ fn the_state() {
     for family in Family::ALL {
         match family {
             Family::Entry => {
+                stored("state/entry.8", &entry_with_directives());
                 let entry = entry_record();
                 stored("state/entry.4", &entry);
                 let of_level_2 = peer::EntryRecord {
@@ -159,6 +161,10 @@ fn the_hash_of_a_state() {
         (
             "state/hash-entry.1",
             hash::entry(b"user/7", &entry_record()),
+        ),
+        (
+            "state/hash-entry-directives.1",
+            hash::entry(b"user/7", &entry_with_directives()),
         ),
         (
             "state/hash-tombstone.1",
@@ -348,6 +354,7 @@ fn ops_of_level_1() -> Vec<Op> {
             expires_at_ms: Some(1_800_000_060_000),
             if_version: Some(4),
             if_absent: true,
+            keep_ttl: false,
             origin: v1::Origin::Set.into(),
         }),
         Op::Delete(peer::Delete { key: key() }),
@@ -359,6 +366,7 @@ fn ops_of_level_1() -> Vec<Op> {
             lifetime,
             took_ms: 30,
             age_ms: 0,
+            directives: None,
             validators: None,
         }))),
         Op::CommitFetch(commit(Fetch::Failed(peer::FetchFailed {
@@ -396,6 +404,7 @@ fn ops_of_level_2() -> Vec<Op> {
             lifetime,
             took_ms: 30,
             age_ms: 4,
+            directives: None,
             validators: Some(validators()),
         }))),
         Op::CommitFetch(commit(Fetch::Revalidated(peer::Revalidated {
@@ -403,6 +412,7 @@ fn ops_of_level_2() -> Vec<Op> {
             took_ms: 30,
             age_ms: 4,
             content_hash: 11,
+            directives: None,
             validators: Some(validators()),
         }))),
         Op::CommitFetch(commit(Fetch::NotFound(peer::NotFound {
@@ -447,6 +457,34 @@ fn ops_of_level_3() -> Vec<Op> {
         Op::PauseUpstream(peer::PauseUpstream {
             upstream: "profiles".into(),
             paused: true,
+        }),
+    ]
+}
+
+fn ops_of_level_8() -> Vec<Op> {
+    vec![
+        Op::Set(peer::Set {
+            key: "user/7".into(),
+            keep_ttl: true,
+            ..Default::default()
+        }),
+        Op::CommitFetch(commit(Fetch::Fetched(peer::Fetched {
+            directives: Some(Box::new(directives())),
+            ..Default::default()
+        }))),
+        Op::CommitFetch(commit(Fetch::Revalidated(peer::Revalidated {
+            directives: Some(Box::new(directives())),
+            ..Default::default()
+        }))),
+        Op::CommitFetch(commit(Fetch::Withdrawn(peer::Withdrawn {
+            tags: vec!["team".into()],
+        }))),
+        Op::ExtendStaleIfError(peer::ExtendStaleIfError {
+            entries: vec![peer::StaleExtension {
+                key: "user/7".into(),
+                changed: 5,
+                stale_if_error_ms: u64::MAX,
+            }],
         }),
     ]
 }
@@ -610,6 +648,29 @@ fn entry_record() -> peer::EntryRecord {
         is_negative: true,
         fetched_by: 2,
         swept_at_ms: 1_800_000_000_006,
+        directives: None,
+    }
+}
+
+fn entry_with_directives() -> peer::EntryRecord {
+    peer::EntryRecord {
+        directives: Some(Box::new(directives())),
+        ..entry_record()
+    }
+}
+
+fn directives() -> peer::Directives {
+    peer::Directives {
+        cache_control: Some(peer::CacheControl {
+            max_age_ms: Some(60_000),
+            stale_while_revalidate_ms: Some(0),
+            stale_if_error_ms: Some(5_000),
+            must_revalidate: true,
+            has_s_maxage: true,
+        }),
+        expires_ms: Some(1_800_000_060_000),
+        date_ms: Some(1_800_000_000_000),
+        ends_in_ms: Some(90_000),
     }
 }
 

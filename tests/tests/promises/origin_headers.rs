@@ -1,5 +1,10 @@
 //! What an origin says of its values: how long they are good, and that they are still the same.
 
+mod lifetimes;
+mod outages;
+mod status;
+mod withdrawal;
+
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -26,6 +31,28 @@ async fn cluster(extra: String) -> anyhow::Result<Cluster> {
     let cluster = in_process().extra(extra).start().await?;
     cluster.until_level(2).await?;
     Ok(cluster)
+}
+
+async fn single_node(extra: String) -> anyhow::Result<Cluster> {
+    let cluster = in_process()
+        .in_memory()
+        .nodes(1, 1)
+        .extra(extra)
+        .start()
+        .await?;
+    cluster.until_level(2).await?;
+    Ok(cluster)
+}
+
+fn with_headers(answer: Answer, headers: &[(&str, &str)]) -> Answer {
+    headers
+        .iter()
+        .fold(answer, |answer, (name, value)| answer.header(name, *value))
+}
+
+/// Responds with `body` and this `Cache-Control`.
+fn controlled(body: &'static str, control: &str) -> Behaviour {
+    Behaviour::Answer(Answer::text(body).header("cache-control", control))
 }
 
 async fn read(client: &Client, key: &str) -> anyhow::Result<Found> {
@@ -123,16 +150,12 @@ async fn an_origins_lifetime_counts_within_the_policys_bounds() -> anyhow::Resul
             "strict",
             vec![("cache-control", "max-age=900, must-revalidate")],
             15 * MINUTE,
-            15 * MINUTE,
+            35 * MINUTE,
         ),
     ];
     let origin = Origin::start().await?;
     for (key, headers, ..) in &said {
-        let answer = headers
-            .iter()
-            .fold(Answer::text("v"), |answer, (name, value)| {
-                answer.header(name, *value)
-            });
+        let answer = with_headers(Answer::text("v"), headers);
         origin.respond_at(&format!("/{key}"), Behaviour::Answer(answer));
     }
     let bounds = "ttl: 10min, min_ttl: 5min, max_ttl: 1h, stale_while_revalidate: 10min, stale_if_error: 20min";
@@ -170,8 +193,7 @@ async fn an_origin_that_is_to_be_ignored_is() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_must_not_be_stored_is_for_those_who_waited_and_takes_the_place_of_nothing()
--> anyhow::Result<()> {
+async fn no_store_response_is_served_without_being_stored() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let secret = Answer::text("not for you").header("cache-control", "no-store");
     origin.respond(Behaviour::Answer(secret.clone()));
@@ -187,23 +209,19 @@ async fn what_must_not_be_stored_is_for_those_who_waited_and_takes_the_place_of_
         cluster.check_calls(origin.calls(), calls, terms).await?;
     }
     origin.respond(Behaviour::text("for all"));
-    let kept = stored(&client, "user/8").await?.answer;
+    stored(&client, "user/8").await?;
     origin.respond(Behaviour::Answer(secret));
     cluster.advance(2 * MINUTE).await?;
     cluster
-        .until("its reader learns why there is no other", async || {
-            read(&client, "user/8").await.is_ok_and(|answer| {
-                answer
-                    .last_error
-                    .is_some_and(|error| error.class == "NO_STORE")
-            })
-        })
+        .until(
+            "a background refresh has withdrawn the old value",
+            async || {
+                read(&client, "user/8").await.is_ok_and(|answer| {
+                    !answer.stored && answer.value.as_deref() == Some(b"not for you")
+                })
+            },
+        )
         .await?;
-    let answer = read(&client, "user/8").await?;
-    ensure!(
-        answer.value.as_deref() == Some(b"for all") && answer.version == kept.version,
-        "{answer:?}"
-    );
     cluster.stop().await
 }
 

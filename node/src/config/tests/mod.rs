@@ -224,8 +224,8 @@ fn the_documented_examples_load_and_show_the_defaults() {
         "upstreams: {profiles: {http: {url: 'http://h/'}}}\npolicies:\n- {match: user/*/profile, upstream: profiles, tags: ['user:{1}']}\n",
     );
     assert_eq!(
-        format!("{:?}", bare.policies),
-        format!("{:?}", config.policies)
+        format!("{:?}", Vec::from_iter(bare.policies.iter())),
+        format!("{:?}", Vec::from_iter(config.policies.iter()))
     );
     assert_eq!(
         http(&bare).bounds.fetch_timeout,

@@ -24,6 +24,7 @@ use tonic::body::Body;
 
 use super::{Answers, JSON, Taken, plain, problem};
 use crate::{
+    cache::provenance::{FetchStatus, Provenance},
     doors::AtOnce,
     error::{Code, Error},
 };
@@ -108,14 +109,17 @@ pub(super) async fn answer(
         taken.operation.ended(Code::Ok, "MISS");
         return Ok(not_found());
     }
-    let read = || answers.cache.get(request.clone(), taken.operation.call());
-    let answer = taken
-        .operation
-        .run_read(read)
-        .await?
-        .answer
-        .unwrap_or_default();
-    let is_fresh = answer.state() == State::Fresh;
+    let read = || {
+        answers
+            .cache
+            .get_with_provenance(request.clone(), taken.operation.call())
+    };
+    let (response, provenance) = taken.operation.run_read(read).await?;
+    let answer = response.answer.unwrap_or_default();
+    let is_fresh = match provenance {
+        Provenance::Upstream(_, status) => status == FetchStatus::Succeeded,
+        Provenance::Cache | Provenance::Unknown => answer.state() == State::Fresh,
+    };
     let Some(value) = answer.value else {
         return Ok(upstream_failure());
     };

@@ -6,11 +6,12 @@
 //! is none (RFC 9111 §4.2.1). `private` says nothing here: the application asked for the value, and
 //! it is the application that is given it.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use holdfast_proto::peer::Validators;
+use holdfast_proto::peer::{self, Directives, Validators};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
+use crate::policy::{self, ExplicitSettings, millis};
 use crate::upstream::Said;
 
 /// RFC 9111 §1.2.2: a number of seconds that is too large counts as this.
@@ -20,22 +21,38 @@ const VALIDATOR_BYTES_MAX: usize = 256;
 
 /// The answer's own words, whatever the policy makes of them.
 pub(super) fn said(headers: &HeaderMap) -> Said {
-    let control = CacheControl::of(headers);
-    let lifetime = control
-        .shared_max_age
-        .or(control.max_age)
-        .or_else(|| expires(headers));
     Said {
-        lifetime: match control.no_cache {
-            true => Some(Duration::ZERO),
-            false => lifetime,
-        },
         age: age(headers),
-        stale_while_revalidate: control.window(control.stale_while_revalidate),
-        stale_if_error: control.window(control.stale_if_error),
-        ends_in: None,
-        no_store: control.no_store,
-        tags: Vec::new(),
+        no_store: CacheControl::of(headers).no_store,
+        ..policy::directives::interpret(&cache_directives(headers), ExplicitSettings::default())
+    }
+}
+
+/// Parses the headers that are stored with a value, so that a 304 can update them one by one.
+pub(super) fn cache_directives(headers: &HeaderMap) -> Directives {
+    let control = CacheControl::of(headers);
+    let max_age = if control.no_cache {
+        Some(Duration::ZERO)
+    } else {
+        control.shared_max_age.or(control.max_age)
+    };
+    let cache_control = peer::CacheControl {
+        max_age_ms: max_age.map(millis),
+        stale_while_revalidate_ms: control.stale_while_revalidate.map(millis),
+        stale_if_error_ms: control.stale_if_error.map(millis),
+        must_revalidate: control.must_revalidate || control.no_cache,
+        has_s_maxage: control.shared_max_age.is_some(),
+    };
+    Directives {
+        cache_control: headers
+            .contains_key(header::CACHE_CONTROL)
+            .then_some(cache_control),
+        // An invalid date is in the past (RFC 9111 §5.3).
+        expires_ms: headers
+            .get(header::EXPIRES)
+            .map(|expires| date_ms(expires).unwrap_or(0)),
+        date_ms: headers.get(header::DATE).and_then(date_ms),
+        ends_in_ms: None,
     }
 }
 
@@ -116,14 +133,6 @@ impl CacheControl {
             _ => {}
         }
     }
-
-    /// A stale window: none at all where a stale value must not be served.
-    fn window(&self, said: Option<Duration>) -> Option<Duration> {
-        match self.must_revalidate || self.no_cache {
-            true => Some(Duration::ZERO),
-            false => said,
-        }
-    }
 }
 
 /// The directives of one line, their names in lower case, each with its argument, quoted or not.
@@ -184,22 +193,17 @@ fn delta_seconds(text: &str) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// How old the value was when it was sent. One that cannot be read is ignored (RFC 9111 §5.1).
+/// Parses `Age`. Uses the first member of a list and ignores an invalid value (RFC 9111 §5.1).
 fn age(headers: &HeaderMap) -> Duration {
-    let said = headers.get(header::AGE).and_then(|age| age.to_str().ok());
-    said.map_or(Duration::ZERO, |age| delta_seconds(age.trim()))
+    let first = headers
+        .get(header::AGE)
+        .and_then(|age| age.to_str().ok()?.split(',').next());
+    first.map_or(Duration::ZERO, |age| delta_seconds(age.trim()))
 }
 
-/// Counted from the answer's own `Date`, so that the origin's clock need not be right; without one
-/// it says nothing. A date that is none is past (RFC 9111 §5.3).
-fn expires(headers: &HeaderMap) -> Option<Duration> {
-    let text = |name| headers.get(name)?.to_str().ok().map(str::trim);
-    let expires = headers.get(header::EXPIRES)?;
-    let Ok(expires) = httpdate::parse_http_date(expires.to_str().unwrap_or_default().trim()) else {
-        return Some(Duration::ZERO);
-    };
-    let date = httpdate::parse_http_date(text(header::DATE)?).ok()?;
-    Some(expires.duration_since(date).unwrap_or_default())
+fn date_ms(value: &HeaderValue) -> Option<u64> {
+    let date = httpdate::parse_http_date(value.to_str().ok()?.trim()).ok()?;
+    date.duration_since(UNIX_EPOCH).ok().map(millis)
 }
 
 #[cfg(test)]
@@ -320,6 +324,7 @@ mod tests {
     fn an_age_is_a_number_of_seconds() {
         let age = |text: &str| said(&[("age", text)]).age.as_secs();
         assert_eq!((age("7"), age(" 7 "), age("x"), age("-7")), (7, 7, 0, 0));
+        assert_eq!((age("7200, 0"), age("0, 7200")), (7200, 0));
     }
 
     #[test]

@@ -55,7 +55,7 @@ pub use self::spec::{HttpSpec, Unframed, Verb};
 use super::bodies::Workers;
 use super::coding::Coding;
 pub use super::tls::Tls;
-use super::{Content, FetchFailed, Fetched, Parts, Question, Source, body};
+use super::{Content, FetchFailed, FetchResult, Fetched, Parts, Question, Source, body};
 use crate::secret::Secrets;
 use crate::template::{BodyTemplate, Refused, UrlTemplate};
 
@@ -167,7 +167,7 @@ impl Http {
 
     /// One url after the other until one answers, those that were down lately last. Each has its share of
     /// the time that is left.
-    async fn ask_in_order(&self, question: &Question<'_>) -> Result<Fetched, FetchFailed> {
+    async fn ask_in_order(&self, question: &Question<'_>) -> FetchResult {
         let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
         if let Some(auth) = &self.auth {
             // Before any url is asked, so that none counts as down because an issuer is.
@@ -201,11 +201,7 @@ impl Http {
         answer
     }
 
-    async fn ask_at(
-        &self,
-        template: &UrlTemplate,
-        question: &Question<'_>,
-    ) -> Result<Fetched, FetchFailed> {
+    async fn ask_at(&self, template: &UrlTemplate, question: &Question<'_>) -> FetchResult {
         let &Question {
             key,
             captures,
@@ -256,7 +252,7 @@ impl Http {
     /// Follows redirects. The headers stay with the template's own origin, and a chain that left it
     /// gets them never again: who sends us back chooses the path, and must not choose it for a
     /// request with our credentials.
-    async fn follow(&self, mut asked: Asked, source: Option<u64>) -> Result<Fetched, FetchFailed> {
+    async fn follow(&self, mut asked: Asked, source: Option<u64>) -> FetchResult {
         let configured = asked.url.clone();
         let (mut reach, mut is_at_home) = (Reach::Configured, true);
         for _ in 0..=REDIRECTS_MAX {
@@ -334,7 +330,7 @@ impl Http {
     }
 
     /// The value that an answer holds, if it is wanted and whole.
-    async fn take(&self, begun: Begun, source: Option<u64>) -> Result<Fetched, FetchFailed> {
+    async fn take(&self, begun: Begun, source: Option<u64>) -> FetchResult {
         let Begun {
             answered: (answer, connection),
             proof,
@@ -345,15 +341,19 @@ impl Http {
             checked.map_err(|class| failure(class, BAD_SIGNATURE))
         };
         let said = freshness::said(answer.headers());
+        let directives = Some(freshness::cache_directives(answer.headers()));
         let validators = source.and_then(|source| freshness::validators(answer.headers(), source));
         if is_conditional && answer.status() == StatusCode::NOT_MODIFIED {
             check()?;
             self.client.drain((answer, connection)).await;
-            return Ok(Fetched {
-                content: Content::Unchanged,
-                said,
-                validators,
-            });
+            return Ok((
+                Fetched {
+                    content: Content::Unchanged,
+                    said,
+                    validators,
+                },
+                directives,
+            ));
         }
         let wanted = match answer::judge(&answer, &self.spec) {
             Ok(wanted) => wanted,
@@ -430,11 +430,16 @@ impl Http {
             })
         };
         match self.workers.run(work_bytes, work).await {
-            Ok(worked) => Ok(Fetched {
-                content: Content::Value(worked.map_err(|(class, cause)| failure(class, cause))?),
-                said,
-                validators,
-            }),
+            Ok(worked) => Ok((
+                Fetched {
+                    content: Content::Value(
+                        worked.map_err(|(class, cause)| failure(class, cause))?,
+                    ),
+                    said,
+                    validators,
+                },
+                directives,
+            )),
             Err(error) => {
                 tracing::error!(%error, upstream = self.name, "a body could not be worked on");
                 Err(FailureClass::Malformed.into())
@@ -445,6 +450,10 @@ impl Http {
 
 impl Source for Http {
     fn fetch<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
+        Box::pin(async move { Ok(self.fetch_with_directives(question).await?.0) })
+    }
+
+    fn fetch_with_directives<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, FetchResult> {
         Box::pin(async move {
             let fetched = self.ask_in_order(&question).await;
             if let Err(failed) = &fetched {

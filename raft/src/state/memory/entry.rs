@@ -10,7 +10,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes};
 use holdfast_proto::{
     Revision, content_hash,
-    peer::{EntryRecord, FailureRecord, Validators},
+    peer::{Directives, EntryRecord, FailureRecord, Validators},
     timeline::{FOREVER, Millis, Timeline},
     v1::Origin,
 };
@@ -44,7 +44,8 @@ const FAILURE: u64 = 1 << 18;
 const VALIDATORS: u64 = 1 << 11;
 const CONTENT_TYPE: u64 = 1 << 19;
 const TAGS: u64 = 1 << 10;
-const TEXTS: [u64; 4] = [FAILURE, VALIDATORS, CONTENT_TYPE, TAGS];
+const DIRECTIVES: u64 = 1 << 21;
+const TEXTS: [u64; 5] = [FAILURE, VALIDATORS, CONTENT_TYPE, TAGS, DIRECTIVES];
 const NEGATIVE: u64 = 1 << 20;
 
 /// Content types that are said by their number, from 1 on.
@@ -194,6 +195,7 @@ fn pack_record(record: &EntryRecord, value: &[u8], is_hashed_again: bool, packed
             usual_type == 0 && !record.content_type.is_empty(),
         )
         | marked(TAGS, !record.tags.is_empty())
+        | marked(DIRECTIVES, record.directives.is_some())
         | marked(NEGATIVE, record.is_negative);
 
     pack_number(marks, packed);
@@ -220,6 +222,9 @@ fn pack_record(record: &EntryRecord, value: &[u8], is_hashed_again: bool, packed
             pack_text(tag.as_bytes(), &mut tags);
         }
         pack_text(&tags, packed);
+    }
+    if let Some(directives) = &record.directives {
+        pack_text(&directives.encode_to_vec(), packed);
     }
 }
 
@@ -354,6 +359,7 @@ impl Entry {
             is_negative: head.is_negative,
             fetched_by: head.fetched_by,
             swept_at_ms: head.swept_at,
+            directives: self.directives(&head).map(Box::new),
         }
     }
 
@@ -379,6 +385,10 @@ impl Entry {
 
     pub(crate) fn validators(&self, head: &Head) -> Option<Validators> {
         self.message(head, VALIDATORS)
+    }
+
+    pub(crate) fn directives(&self, head: &Head) -> Option<Directives> {
+        self.message(head, DIRECTIVES)
     }
 
     fn message<M: Message + Default>(&self, head: &Head, mark: u64) -> Option<M> {
@@ -502,7 +512,7 @@ mod tests {
     prop_compose! {
         fn record()(numbers in numbers(), size_bytes in 0..700u64, content_hash in any::<u64>(), usual in 0..USUAL_TYPES.len(),
                     content_type in prop_oneof![Just(None), ".*".prop_map(Some)], tags in proptest::collection::vec(".*", 0..4),
-                    failed: bool, etag in proptest::option::of(".*")) -> EntryRecord {
+                    failed: bool, etag in proptest::option::of(".*"), ends: Option<Option<u64>>) -> EntryRecord {
             let failure = FailureRecord { class: FailureClass::Timeout.into(), status: 503, count: 7, at_ms: 5, next_attempt_ms: 9 };
             EntryRecord {
                 size_bytes, content_hash,
@@ -510,6 +520,7 @@ mod tests {
                 tags,
                 failure: failed.then_some(failure),
                 validators: etag.map(|etag| Box::new(Validators { etag, last_modified: "then".into(), source: 3 })),
+                directives: ends.map(|ends_in_ms| Box::new(Directives { ends_in_ms, ..Default::default() })),
                 ..numbers
             }
         }

@@ -54,6 +54,7 @@ fn revalidated(value: &str) -> peer::Revalidated {
         age_ms: 100,
         content_hash: content_hash(value.as_bytes()),
         validators: None,
+        directives: None,
     }
 }
 
@@ -296,4 +297,49 @@ async fn a_fetch_that_outlives_what_fences_it_is_not_stored() {
     assert!(record(&state).is_none());
     assert!(fenced(applied(&state, 1, 2 * HOUR, fetched(1, "old"))));
     assert!(!fenced(applied(&state, 1, 2 * HOUR, fetched(3, "v"))));
+}
+
+#[tokio::test]
+async fn withdrawal_deletes_the_entry_unless_it_changed_during_the_fetch() {
+    let withdraw = |started| {
+        commit(
+            started,
+            peer::commit_fetch::Result::Withdrawn(Default::default()),
+        )
+    };
+    let state = empty();
+    applied(&state, 1, 1_000, fetched(0, "v"));
+    applied(&state, 1, 1_100, withdraw(0));
+    assert!(record(&state).is_some());
+    applied(&state, 1, 1_200, withdraw(1));
+    assert_eq!(record(&state), None);
+    applied(&state, 1, 1_300, fetched(1, "v"));
+    assert_eq!(record(&state), None, "an older fetch is fenced");
+}
+
+#[tokio::test]
+async fn extension_only_lengthens_the_window_of_an_unchanged_entry() {
+    let state = empty();
+    applied(&state, 1, 1_000, fetched(0, "v"));
+    let extend = |changed, stale_if_error_ms| {
+        let entries = vec![peer::StaleExtension {
+            key: "k".into(),
+            changed,
+            stale_if_error_ms,
+        }];
+        applied(
+            &state,
+            1,
+            5_000,
+            Op::ExtendStaleIfError(peer::ExtendStaleIfError { entries }),
+        );
+        record(&state).unwrap().stale_if_error_ms
+    };
+    assert_eq!(extend(0, 60_000), 500);
+    assert_eq!(extend(1, 100), 500);
+    assert_eq!(extend(1, 60_000), 60_000);
+    // A sweep that was planned before the extension must not remove the entry.
+    applied(&state, 1, 20_000, sweep(1));
+    let record = record(&state).unwrap();
+    assert_eq!((record.changed, record.fresh_until_ms), (1, 2_000));
 }

@@ -20,7 +20,15 @@ use super::{
     },
     contract,
 };
-use crate::{cache::Cache, doors::batch_get, error::Error, operation::Call};
+use crate::{
+    cache::{
+        Cache,
+        provenance::{FetchStatus, ForwardReason, Provenance},
+    },
+    doors::batch_get,
+    error::Error,
+    operation::Call,
+};
 
 /// What a session has seen: sent back, it reads its own writes.
 pub(super) const TOKEN: HeaderName = HeaderName::from_static("holdfast-token");
@@ -53,9 +61,15 @@ pub(super) async fn get(
     request.only_if_cached |= control.only_if_cached;
     taken.asks(&request)?;
     let read = || read(&answers.cache, &request, &control, taken.operation.call());
-    let response = taken.operation.run_read(read).await?;
+    let (response, provenance) = taken.operation.run_read(read).await?;
     let is_head = head.method == Method::HEAD;
-    Ok(shown(response, known, request.only_if_cached, is_head))
+    Ok(shown(
+        response,
+        provenance,
+        known,
+        request.only_if_cached,
+        is_head,
+    ))
 }
 
 /// What HTTP's words ask for beyond the contract's.
@@ -64,13 +78,13 @@ async fn read(
     request: &v1::GetRequest,
     control: &CacheControl,
     call: &Call,
-) -> Result<v1::GetResponse, Error> {
+) -> Result<(v1::GetResponse, Provenance), Error> {
     let mut asked = request.clone();
     let max_age = control.max_age.filter(|seconds| *seconds > 0);
     if asked.max_age.is_none() {
         asked.max_age = max_age.and_then(|seconds| Duration::from_secs(seconds).try_into().ok());
     }
-    let found = cache.get(asked, call).await?;
+    let (found, provenance) = cache.get_with_provenance(asked, call).await?;
     let answer = found.answer.as_ref();
     // Nobody has a younger one where there is no upstream: this is the origin then.
     let is_older = !request.only_if_cached
@@ -83,19 +97,22 @@ async fn read(
         .max_stale
         .is_some_and(|seconds| stale_for > seconds.saturating_mul(1000));
     match (is_older, is_too_stale) {
-        (false, false) => Ok(found),
-        (true, _) => cache.get(request.clone(), call).await,
+        (false, false) => Ok((found, provenance)),
+        (true, _) => cache.get_with_provenance(request.clone(), call).await,
         // RFC 9111 §5.2.1.7: nothing else is to be had.
-        (false, true) if request.only_if_cached => Ok(v1::GetResponse {
-            answer: None,
-            ..found
-        }),
+        (false, true) if request.only_if_cached => Ok((
+            v1::GetResponse {
+                answer: None,
+                ..found
+            },
+            provenance,
+        )),
         (false, true) => {
             let anew = v1::GetRequest {
                 no_cache: true,
                 ..request.clone()
             };
-            cache.get(anew, call).await
+            cache.get_with_provenance(anew, call).await
         }
     }
 }
@@ -126,6 +143,7 @@ pub(super) fn level(fields: &mut Map<String, Value>, headers: &HeaderMap) -> Res
 
 fn shown(
     response: v1::GetResponse,
+    provenance: Provenance,
     known: Option<Versions>,
     only_if_cached: bool,
     is_head: bool,
@@ -136,7 +154,12 @@ fn shown(
         Some(Versions::These(versions)) => versions.contains(&answer.version),
         None => false,
     };
-    let headers = headers(&answer, response.replica.as_ref(), &response.token);
+    let headers = headers(
+        &answer,
+        provenance,
+        response.replica.as_ref(),
+        &response.token,
+    );
     let state = state(&answer);
     let mut shown = match &answer.value {
         // Where the query named the version that is stored, it comes without its value.
@@ -191,7 +214,12 @@ fn state(answer: &v1::Answer) -> &'static str {
 }
 
 /// What an answer says of itself.
-fn headers(answer: &v1::Answer, replica: Option<&v1::Replica>, token: &[u8]) -> HeaderMap {
+fn headers(
+    answer: &v1::Answer,
+    provenance: Provenance,
+    replica: Option<&v1::Replica>,
+    token: &[u8],
+) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let mut say = |name: HeaderName, value: String| {
         // None of it can have what no header may: regions are names.
@@ -202,15 +230,7 @@ fn headers(answer: &v1::Answer, replica: Option<&v1::Replica>, token: &[u8]) -> 
     let state = state(answer);
     say(STATE, state.to_owned());
     say(TOKEN, URL_SAFE_NO_PAD.encode(token));
-    let mut status = match is_served(answer) {
-        true => "Holdfast; hit".to_owned(),
-        false => "Holdfast; fwd=uri-miss".to_owned(),
-    };
-    if let Some(ttl) = answer.ttl_ms {
-        let _ = write!(status, "; ttl={}", ttl.div_euclid(1000));
-    }
-    let _ = write!(status, "; detail={state}");
-    say(CACHE_STATUS, status);
+    say(CACHE_STATUS, cache_status(answer, provenance));
     // Whoever keeps it on the way asks each time whether it is still the same.
     say(CACHE_CONTROL, "no-cache".to_owned());
     if answer.version > 0 {
@@ -239,6 +259,44 @@ fn headers(answer: &v1::Answer, replica: Option<&v1::Replica>, token: &[u8]) -> 
         say(REPLICA, said);
     }
     headers
+}
+
+/// Formats `Cache-Status` (RFC 9211). A miss that went nowhere is neither `hit` nor `fwd`.
+fn cache_status(answer: &v1::Answer, provenance: Provenance) -> String {
+    let mut status = "Holdfast".to_owned();
+    match provenance {
+        Provenance::Cache | Provenance::Upstream(_, FetchStatus::Skipped) => {
+            if answer.stored {
+                status.push_str("; hit");
+            } else if answer.state() == State::Placeholder && answer.refreshing {
+                status.push_str("; fwd=uri-miss");
+            }
+        }
+        Provenance::Upstream(reason, fetch) => {
+            status.push_str(match reason {
+                ForwardReason::Miss => "; fwd=uri-miss",
+                ForwardReason::Stale => "; fwd=stale",
+                ForwardReason::Request => "; fwd=request",
+                ForwardReason::Policy => "; fwd=bypass",
+            });
+            match fetch {
+                FetchStatus::Succeeded if answer.stored => status.push_str("; stored"),
+                FetchStatus::Failed { status: Some(code) } => {
+                    let _ = write!(status, "; fwd-status={code}");
+                }
+                _ => {}
+            }
+        }
+        Provenance::Unknown if answer.stored && answer.upstream.is_empty() => {
+            status.push_str("; hit")
+        }
+        Provenance::Unknown => {}
+    }
+    if let Some(ttl) = answer.ttl_ms {
+        let _ = write!(status, "; ttl={}", ttl.div_euclid(1000));
+    }
+    let _ = write!(status, "; detail={}", state(answer));
+    status
 }
 
 pub(super) fn etag(version: u64) -> String {

@@ -1,0 +1,113 @@
+//! Freshness and stale windows under `Age`, `s-maxage`, `stale-if-error` and 304 responses.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn not_modified_replaces_only_the_headers_it_carries() -> anyhow::Result<()> {
+    const DATE: (&str, &str) = ("date", "Fri, 31 Dec 1999 23:00:00 GMT");
+    const LATER: (&str, &str) = ("date", "Fri, 31 Dec 1999 23:05:00 GMT");
+    const EXPIRES: (&str, &str) = ("expires", "Fri, 31 Dec 1999 23:20:00 GMT");
+    const STRICT: (&str, &str) = ("cache-control", "max-age=600, must-revalidate");
+    const DEFAULT_WINDOW: u32 = 30 * 24 * 60;
+    // The headers of the 200 and of the 304, then the minutes fresh and the minutes stale.
+    let cases = [
+        ("bare", vec![STRICT], vec![], 10, 0),
+        ("other-header", vec![STRICT], vec![DATE, EXPIRES], 10, 0),
+        (
+            "replaced",
+            vec![STRICT],
+            vec![("cache-control", "max-age=900")],
+            15,
+            DEFAULT_WINDOW,
+        ),
+        (
+            "cleared",
+            vec![STRICT],
+            vec![("cache-control", "public")],
+            60,
+            DEFAULT_WINDOW,
+        ),
+        (
+            "expires",
+            vec![DATE, EXPIRES],
+            vec![LATER],
+            15,
+            DEFAULT_WINDOW,
+        ),
+    ];
+    let origin = Origin::start().await?;
+    let mut cluster = cluster(users(&origin, "ttl: 1h")).await?;
+    for (name, first, second, ..) in cases.clone() {
+        origin.respond_at(
+            &format!("/{name}"),
+            Behaviour::by_request(move |request| {
+                if request.headers.contains_key("if-none-match") {
+                    with_headers(Answer::new(304, "text/plain", ""), &second)
+                } else {
+                    with_headers(Answer::text("v").header("etag", "\"1\""), &first)
+                }
+            }),
+        );
+        stored(&cluster.client(0), &format!("user/{name}")).await?;
+    }
+
+    // The next leader knows the directives only from the replicated entries.
+    let leader = cluster.leader().await?;
+    cluster.stop_node(leader).await?;
+    let client = cluster.client(cluster.leader().await?);
+    for (name, _, _, fresh, stale) in cases {
+        let key = format!("user/{name}");
+        for _ in 0..2 {
+            client.refresh(key.as_str()).wait().await?;
+            let request = origin.last_request().context("a request")?;
+            ensure!(request.headers.contains_key("if-none-match"), "{name}");
+            let answer = read(&client, &key).await?;
+            ensure!(
+                is_about(ttl(&answer), fresh * MINUTE)
+                    && is_about(answer.expires_in, (fresh + stale) * MINUTE),
+                "{name}: {answer:?}"
+            );
+        }
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ttl_bounds_apply_after_age_is_subtracted() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let cluster = cluster(users(&origin, "min_ttl: 1min, max_ttl: 5min")).await?;
+    for (age, fresh) in [("3600", 5), ("86280, 0", 2), ("90000", 1)] {
+        let headers = [("cache-control", "max-age=86400"), ("age", age)];
+        origin.respond(Behaviour::Answer(with_headers(Answer::text("v"), &headers)));
+        let answer = stored(&cluster.client(0), &format!("user/{fresh}"))
+            .await?
+            .answer;
+        ensure!(
+            is_about(ttl(&answer), fresh * MINUTE) && answer.age >= 60 * MINUTE,
+            "{age}: {answer:?}"
+        );
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn default_stale_windows_yield_to_the_origin() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let cluster = cluster(users(&origin, "ttl: 1h")).await?;
+    for (control, served) in [
+        ("s-maxage=60", 1),
+        ("max-age=60, stale-if-error=60", 2),
+        ("s-maxage=60, stale-while-revalidate=120", 3),
+        ("max-age=240, must-revalidate", 4),
+    ] {
+        origin.respond(controlled("v", control));
+        let answer = stored(&cluster.client(0), &format!("user/{served}"))
+            .await?
+            .answer;
+        ensure!(
+            is_about(answer.expires_in, served * MINUTE),
+            "{control}: {answer:?}"
+        );
+    }
+    cluster.stop().await
+}
