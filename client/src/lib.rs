@@ -169,7 +169,9 @@ pub use service::Calls;
 pub use snapshot::{SavedSnapshot, SnapshotPart};
 pub use times::FOREVER;
 pub use tonic::Code;
-pub use upstreams::{BreakerState, Preview, Previewed, Upstream, UpstreamAtNode, Upstreams};
+pub use upstreams::{
+    BreakerState, Preview, Previewed, Upstream, UpstreamAtNode, UpstreamState, Upstreams,
+};
 pub use value::Value;
 pub use watch::{Cause, Event, Subject, Watch, WatchStream, Watched};
 pub use write::{Delete, Invalidate, Set, Touch};

@@ -65,6 +65,26 @@ pub struct Upstream {
     pub probe_at: Option<SystemTime>,
     /// Those that answered and have to do with it; only who leads a shard calls.
     pub nodes: Vec<UpstreamAtNode>,
+    pub state: UpstreamState,
+    /// The last failure of a node whose calls mostly fail, unless it concerns only its key.
+    pub ongoing_failure: Option<LastError>,
+}
+
+/// The health of an upstream, which can fail while its breaker is closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum UpstreamState {
+    /// Neither the last call nor any call in the last 10 seconds failed.
+    Ok,
+    /// Some calls fail, or the failures concern only their keys.
+    Degraded,
+    /// The breaker is open, or there is an [`Upstream::ongoing_failure`].
+    Failing,
+    /// The breaker is half open.
+    Probed,
+    Paused,
+    /// No failure is known, but a node that may have seen one did not respond.
+    Unknown,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +117,22 @@ pub struct UpstreamAtNode {
     pub usual_fetch: Option<Duration>,
     pub last_success: Option<SystemTime>,
     pub last_failure: Option<LastError>,
+    /// Explains `last_failure` to an operator. Older nodes do not send it.
+    pub last_failure_cause: Option<String>,
+}
+
+impl UpstreamState {
+    /// Returns the name used in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "OK",
+            Self::Degraded => "DEGRADED",
+            Self::Failing => "FAILING",
+            Self::Probed => "PROBED",
+            Self::Paused => "PAUSED",
+            Self::Unknown => "UNKNOWN",
+        }
+    }
 }
 
 impl BreakerState {
@@ -197,7 +233,22 @@ impl<'a> Upstreams<'a> {
 
 impl From<v1::Upstream> for Upstream {
     fn from(upstream: v1::Upstream) -> Self {
+        let state = match upstream.state() {
+            v1::UpstreamState::Unspecified => upstream.derive_state(),
+            state => state,
+        };
         Self {
+            state: match state {
+                v1::UpstreamState::Ok => UpstreamState::Ok,
+                v1::UpstreamState::Degraded => UpstreamState::Degraded,
+                v1::UpstreamState::Failing => UpstreamState::Failing,
+                v1::UpstreamState::Probed => UpstreamState::Probed,
+                v1::UpstreamState::Paused => UpstreamState::Paused,
+                v1::UpstreamState::Unknown | v1::UpstreamState::Unspecified => {
+                    UpstreamState::Unknown
+                }
+            },
+            ongoing_failure: upstream.ongoing_failure().copied().map(Into::into),
             breaker: match upstream.breaker() {
                 v1::BreakerState::Closed => BreakerState::Closed,
                 v1::BreakerState::Open => BreakerState::Open,
@@ -226,6 +277,7 @@ impl From<v1::UpstreamAtNode> for UpstreamAtNode {
             usual_fetch: at.usual_fetch.and_then(|usual| usual.try_into().ok()),
             last_success: instant(at.last_success),
             last_failure: at.last_failure.map(Into::into),
+            last_failure_cause: at.last_failure_cause,
         }
     }
 }

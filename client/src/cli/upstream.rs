@@ -11,7 +11,7 @@ use super::{
     json::{self, LastErrorJson},
     output::{self, Output, OutputFormat, safe},
 };
-use crate::{BreakerState, Client, Previewed, Upstream, UpstreamAtNode};
+use crate::{Client, Previewed, Upstream, UpstreamAtNode};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum UpstreamCommand {
@@ -39,6 +39,7 @@ struct UpstreamsJson<'a> {
 struct UpstreamJson<'a> {
     name: &'a str,
     kind: &'a str,
+    state: &'static str,
     paused: bool,
     breaker: &'static str,
     probe_at: Option<String>,
@@ -57,6 +58,7 @@ struct AtNodeJson<'a> {
     usual_fetch_ms: Option<u64>,
     last_success: Option<String>,
     last_failure: Option<LastErrorJson<'a>>,
+    last_failure_cause: Option<&'a str>,
 }
 
 /// An answer that says nothing but that it was done.
@@ -68,6 +70,7 @@ impl<'a> From<&'a Upstream> for UpstreamJson<'a> {
         Self {
             name: &upstream.name,
             kind: &upstream.kind,
+            state: upstream.state.as_str(),
             paused: upstream.paused,
             breaker: upstream.breaker.as_str(),
             probe_at: upstream.probe_at.map(json::instant),
@@ -89,6 +92,7 @@ impl<'a> From<&'a UpstreamAtNode> for AtNodeJson<'a> {
             usual_fetch_ms: at.usual_fetch.map(json::millis),
             last_success: at.last_success.map(json::instant),
             last_failure: at.last_failure.as_ref().map(LastErrorJson::from),
+            last_failure_cause: at.last_failure_cause.as_deref(),
         }
     }
 }
@@ -204,6 +208,7 @@ fn show(upstream: &Upstream, output: &mut Output) -> io::Result<()> {
                     format!("{}{status} at {at}", failure.class)
                 });
                 fields.push(("last failure", failure));
+                fields.push(("cause", at.last_failure_cause.as_deref().map(safe)));
             }
             output.fields(&fields)
         }
@@ -212,13 +217,7 @@ fn show(upstream: &Upstream, output: &mut Output) -> io::Result<()> {
 
 /// In a word.
 fn standing(upstream: &Upstream) -> String {
-    match (upstream.paused, upstream.breaker) {
-        (true, _) => "paused".to_owned(),
-        (false, BreakerState::Closed) => "ok".to_owned(),
-        (false, BreakerState::Open) => "failing".to_owned(),
-        (false, BreakerState::HalfOpen) => "probed".to_owned(),
-        (false, BreakerState::Unknown) => "unknown".to_owned(),
-    }
+    upstream.state.as_str().to_ascii_lowercase()
 }
 
 fn done(what: &str, name: &str, output: &mut Output) -> io::Result<()> {

@@ -123,6 +123,7 @@ impl Cache {
         let (replica, mut token) = self.position(&peers, &positions);
         for (shard, revision) in count.committed {
             token.see(shard, revision);
+            token.set_watch_start(shard, revision);
         }
         Ok(v1::RefreshResponse {
             keys: count.keys,

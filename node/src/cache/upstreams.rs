@@ -7,7 +7,7 @@ use holdfast_proto::{
     limits::UPSTREAM_NAME_BYTES_MAX,
     peer::{PauseUpstream, ReportUpstreamsRequest, command::Op, outcome},
     timeline::{Millis, timestamp},
-    v1::{self, BreakerState},
+    v1::{self, BreakerState, UpstreamState},
 };
 use holdfast_raft::Replica;
 
@@ -64,9 +64,20 @@ impl Cache {
             listed.probe_at = probe_at.and_then(timestamp);
         }
         let mut reports = self.refresher.upstreams_here();
+        let mut unreachable = Vec::new();
         if let Some(first) = replicas.first() {
-            reports.append(&mut self.reports_of_others(first, call).await?);
+            for (node, response) in self.reports_of_others(first, call).await? {
+                match response {
+                    Some(upstreams) => reports.extend(upstreams),
+                    None => unreachable.push(node),
+                }
+            }
         }
+        let lacks_leader = replicas.iter().any(|replica| {
+            replica
+                .leader()
+                .is_none_or(|leader| unreachable.contains(&leader.id))
+        });
         for report in reports {
             if let Some(listed) = upstreams.get_mut(&report.upstream) {
                 listed.nodes.push(report);
@@ -74,17 +85,26 @@ impl Cache {
         }
         for listed in upstreams.values_mut() {
             listed.nodes.sort_by(|one, other| one.node.cmp(&other.node));
+            // Only leaders call upstreams, and an unreachable node may have led until just now.
+            let has_succeeded = listed.nodes.iter().any(|at| at.last_success.is_some());
+            let is_uncertain = lacks_leader || (!unreachable.is_empty() && !has_succeeded);
+            let state = match listed.derive_state() {
+                UpstreamState::Ok if is_uncertain => UpstreamState::Unknown,
+                state => state,
+            };
+            listed.state = state.into();
         }
         Ok(v1::ListResponse {
             upstreams: upstreams.into_values().collect(),
         })
     }
 
+    /// Returns the id of every other member with its reports, or `None` if it did not respond.
     async fn reports_of_others(
         &self,
         replica: &Replica,
         call: &Call,
-    ) -> Result<Vec<v1::UpstreamAtNode>, Error> {
+    ) -> Result<Vec<(u64, Option<Vec<v1::UpstreamAtNode>>)>, Error> {
         let peers = self.peers()?;
         let deadline = call.deadline.at_most(REPORT_TIMEOUT);
         let me = peers.identity().node_id;
@@ -95,10 +115,10 @@ impl Cache {
             async move {
                 let question = ReportUpstreamsRequest::default();
                 let answer = peers.call(header, deadline, question).await;
-                answer.map(|answer| answer.upstreams).unwrap_or_default()
+                (member.id, answer.ok().map(|answer| answer.upstreams))
             }
         });
-        Ok(join_all(asked).await.into_iter().flatten().collect())
+        Ok(join_all(asked).await)
     }
 
     /// In every shard; whoever does not know what came of it repeats it.

@@ -62,6 +62,7 @@ impl Refresher {
                         at: timestamp(at),
                         ..Default::default()
                     }),
+                    last_failure_cause: calls.last_failure_cause.clone(),
                 }
             })
             .collect()

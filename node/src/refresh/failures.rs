@@ -233,6 +233,13 @@ impl Failures {
         ends.min()
     }
 
+    /// Records the new expiry of a value that cannot be refreshed. Readers of the board do not use it.
+    pub(crate) fn extended(&self, key: &Key, expires_at: Millis) {
+        if let Some((held, _)) = self.known.lock().failures.get_mut(key) {
+            held.expires_at = held.expires_at.and(Some(expires_at));
+        }
+    }
+
     /// A fetch succeeded.
     pub(crate) fn forget(&self, key: &Key) {
         self.known.lock().remove(key);
@@ -524,6 +531,8 @@ mod tests {
         assert_eq!(failures.first_end(), Some(8_000));
         failures.forget(&key(2));
         assert_eq!(failures.first_end(), Some(9_000));
+        failures.extended(&key(3), 50_000);
+        assert_eq!(failures.first_end(), Some(10_000));
     }
 
     #[test]

@@ -1,9 +1,8 @@
 //! Whether a key of one upstream may be fetched now: asked before a flight starts, by readers who
 //! wonder whether to wait, and by what refreshes ahead.
 //!
-//! Promises that nothing is asked for again before its next attempt, that an upstream which fails or
-//! is paused is left alone, and that failures are written to the log at a bounded rate, however many
-//! keys fail at once. Must never know a clock.
+//! Only an explicit refresh fetches a key before its backoff ends, and nothing is fetched while the
+//! upstream is paused or its breaker is open. Failures are logged at a bounded rate.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -13,21 +12,22 @@ use holdfast_raft::View;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    breaker::{Breaker, Probes, Standing, Verdict, is_trouble},
+    breaker::{Attempt, Breaker, Probes, Standing, Verdict, is_trouble},
     failures::{Failure, Failures, Noted},
-    outcome::FetchOutcome,
+    marks::Hashed,
+    outcome::{FetchOutcome, Need},
     tally::Calls,
 };
 use crate::{
     policy::Policy,
-    upstream::{BreakerSettings, FetchFailed},
+    upstream::{BreakerSettings, FetchFailed, cause::Causes},
 };
 
 /// Failures of one upstream that are written down in a second, in the cluster's log and in the
 /// node's own. Of the others the leader alone knows, and the next one to lead tries them once too
 /// often.
 const LOGGED_PER_SECOND: u32 = 100;
-/// When who finds an upstream paused, or all its probes taken, may look again.
+/// When who finds an upstream paused may look again.
 const LOOK_AGAIN_MS: Millis = 1_000;
 
 /// The gate of one upstream.
@@ -46,34 +46,38 @@ pub(crate) struct Gate {
     settings: ArcSwapOption<BreakerSettings>,
 }
 
-/// Leave to call the upstream once.
-pub(crate) struct Leave<'g> {
+/// Permission to call the upstream once.
+pub(crate) struct BreakerPermit<'g> {
     gate: &'g Gate,
-    standing: Standing,
-    /// Of the breaker when it was given.
-    verdicts: u64,
+    /// `None` if the upstream has no breaker.
+    attempt: Option<Attempt>,
 }
 
-impl Drop for Leave<'_> {
+impl Drop for BreakerPermit<'_> {
     fn drop(&mut self) {
-        if self.standing == Standing::HalfOpen {
+        if self.attempt.is_some_and(|attempt| attempt.is_probe()) {
             self.gate.probes.ended();
         }
     }
 }
 
-impl Leave<'_> {
-    /// The call has ended, and says what of the upstream.
-    pub(crate) fn ended(self, failed: Option<&FetchFailed>, now: Millis) -> Option<Verdict> {
-        // Nothing was asked.
+impl BreakerPermit<'_> {
+    /// Records the result of the call and returns the breaker's verdict, if it reaches one.
+    pub(crate) fn finish(
+        self,
+        failed: Option<&FetchFailed>,
+        causes: &Causes,
+        now: Millis,
+    ) -> Option<Verdict> {
+        // No request was sent.
         if failed.is_some_and(|failed| failed.class == FailureClass::Refused) {
             return None;
         }
-        self.gate.calls.lock().add(failed, now);
+        self.gate.calls.lock().add(failed, causes, now);
         let settings = self.gate.breaker()?;
         let failed = failed.is_some_and(is_trouble);
         let mut breaker = self.gate.breaker.lock();
-        breaker.called((self.standing, self.verdicts), failed, &settings, now)
+        breaker.called(self.attempt?, failed, &settings, now)
     }
 }
 
@@ -104,10 +108,18 @@ impl Gate {
         record: Option<&UpstreamRecord>,
         now: Millis,
     ) -> Option<Failure> {
+        self.suspended(record, now)
+            .or_else(|| self.failures.backoff(key, view, now))
+    }
+
+    /// Returns the failure that all keys get while the upstream is paused or its breaker is open.
+    pub(crate) fn suspended(
+        &self,
+        record: Option<&UpstreamRecord>,
+        now: Millis,
+    ) -> Option<Failure> {
         let next_attempt_ms = match self.standing(record, now) {
-            Standing::Closed | Standing::HalfOpen => {
-                return self.failures.backoff(key, view, now);
-            }
+            Standing::Closed | Standing::HalfOpen => return None,
             Standing::Open { until } => until,
             Standing::Paused => now + LOOK_AGAIN_MS,
         };
@@ -147,16 +159,16 @@ impl Gate {
     /// The same for who leads: what its own calls have just come to holds as well, be it that the cluster
     /// hears of it a moment later or, where the leadership was lost in that moment, never.
     pub(crate) fn standing_here(&self, record: Option<&UpstreamRecord>, now: Millis) -> Standing {
-        match (self.standing(record, now), self.open_until(now)) {
+        match (self.standing(record, now), self.open_until(record, now)) {
             (Standing::Closed | Standing::HalfOpen, Some(until)) => Standing::Open { until },
             (standing, _) => standing,
         }
     }
 
     /// Until when nobody asks, whatever the cluster knows.
-    fn open_until(&self, now: Millis) -> Option<Millis> {
+    fn open_until(&self, record: Option<&UpstreamRecord>, now: Millis) -> Option<Millis> {
         let settings = self.breaker()?;
-        self.breaker.lock().open_until(&settings, now)
+        self.breaker.lock().open_until(record, &settings, now)
     }
 
     /// Whether a shard's record of a breaker that there is no more is to be taken back: once.
@@ -173,29 +185,30 @@ impl Gate {
         }
     }
 
-    /// For the leader, which is about to call.
-    pub(crate) fn leave(
+    /// Admits a call that the leader is about to make for `key`.
+    pub(crate) fn permit(
         &self,
+        key: &Key,
+        need: Need,
         record: Option<&UpstreamRecord>,
         now: Millis,
-    ) -> Result<Leave<'_>, Failure> {
-        if let Some(until) = self.open_until(now) {
-            return Err(refused(record, now, until));
+    ) -> Result<BreakerPermit<'_>, Failure> {
+        if let Some(failure) = self.suspended(record, now) {
+            return Err(failure);
         }
-        // Once: a reload may replace them.
-        let settings = self.breaker();
-        match (standing(record, settings.is_some(), now), settings) {
-            (Standing::Open { until }, _) => Err(refused(record, now, until)),
-            (Standing::Paused, _) => Err(refused(record, now, now + LOOK_AGAIN_MS)),
-            (Standing::HalfOpen, Some(settings)) if !self.probes.try_begin(&settings) => {
-                Err(refused(record, now, now + LOOK_AGAIN_MS))
-            }
-            (standing, _) => Ok(Leave {
-                gate: self,
-                standing,
-                verdicts: self.breaker.lock().verdicts(),
-            }),
-        }
+        let (key, is_forced) = (Hashed::of(key), need == Need::Newest);
+        // Admission holds the lock, so no call can take the slot of a probe that has just failed.
+        let admitted = self.breaker().map(|settings| {
+            let breaker = self.breaker.lock();
+            breaker.admit(key, is_forced, record, &self.probes, &settings, now)
+        });
+        let attempt = admitted
+            .transpose()
+            .map_err(|until| refused(record, now, until))?;
+        Ok(BreakerPermit {
+            gate: self,
+            attempt,
+        })
     }
 
     /// What became of the last calls.
@@ -217,7 +230,13 @@ impl Gate {
         now: Millis,
         random: f64,
     ) -> Noted {
-        let noted = self.failures.note(key, view, policy, failed, now, random);
+        let settings = self.breaker().filter(|_| is_trouble(failed));
+        let backoff = settings.and_then(|settings| self.breaker.lock().key_backoff(&settings, now));
+        let failed = FetchFailed {
+            retry_after: failed.retry_after.max(backoff),
+            ..*failed
+        };
+        let noted = self.failures.note(key, view, policy, &failed, now, random);
         Noted {
             is_logged: noted.is_logged && self.logged.lock().may_log(now),
             ..noted
@@ -260,6 +279,11 @@ impl Gate {
     /// When the first of the values that cannot be refreshed is served no more.
     pub(crate) fn first_end(&self) -> Option<Millis> {
         self.failures.first_end()
+    }
+
+    /// Records that a stored value is now served until `expires_at`.
+    pub(crate) fn extended(&self, key: &Key, expires_at: Millis) {
+        self.failures.extended(key, expires_at);
     }
 
     #[cfg(test)]

@@ -45,16 +45,24 @@ pub enum Need {
     IfDue,
     /// What the upstream says; a call that is under way counts.
     Anew,
-    /// What the upstream says to a call that begins from now on.
+    /// What the upstream says to a call that begins from now on. This is an explicit refresh: it
+    /// ignores the key's backoff, but not a pause or an open breaker.
     Newest,
 }
 
 impl Need {
-    /// A flight that found the value to be good enough, and did not call the upstream, did so before
-    /// it knew of who wants it anew: another one has to. Whatever else it came to counts for all.
+    /// Returns false if the flight skipped the upstream for a reason that this need overrides. The
+    /// flight decided that before the caller joined it, so another flight has to run.
     pub(super) fn is_met_by(self, outcome: &FetchOutcome, is_called: bool) -> bool {
-        let is_needless = matches!(outcome, FetchOutcome::Committed { .. }) && !is_called;
-        self == Self::IfDue || !is_needless
+        match outcome {
+            _ if is_called => true,
+            FetchOutcome::Committed { .. } => self == Self::IfDue,
+            FetchOutcome::Failed(failure) if self == Self::Newest => matches!(
+                failure.class,
+                FailureClass::Paused | FailureClass::Breaker | FailureClass::Refused
+            ),
+            _ => true,
+        }
     }
 }
 
@@ -168,6 +176,15 @@ mod tests {
         ] {
             assert!(Need::Anew.is_met_by(&refused, false), "{refused:?}");
         }
+    }
+
+    #[test]
+    fn explicit_refresh_does_not_accept_a_remembered_failure() {
+        let failed = |class| FetchOutcome::Failed(Failure::unstored(class, 1, 0));
+        assert!(!Need::Newest.is_met_by(&failed(FailureClass::Connect), false));
+        assert!(Need::Newest.is_met_by(&failed(FailureClass::Connect), true));
+        assert!(Need::Newest.is_met_by(&failed(FailureClass::Refused), false));
+        assert!(Need::Anew.is_met_by(&failed(FailureClass::Connect), false));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use holdfast_proto::timeline::Millis;
 
-use crate::upstream::FetchFailed;
+use crate::upstream::{FetchFailed, cause::Causes};
 
 /// What operators are shown.
 pub(crate) const SHOWN_SECONDS: u64 = 10;
@@ -34,6 +34,7 @@ pub(crate) struct Calls {
     tally: Tally,
     pub(crate) last_success: Option<Millis>,
     pub(crate) last_failure: Option<(FetchFailed, Millis)>,
+    pub(crate) last_failure_cause: Option<String>,
 }
 
 impl Tally {
@@ -63,10 +64,6 @@ impl Tally {
         self.seconds.iter().fold(Total::default(), add)
     }
 
-    pub(crate) fn clear(&mut self) {
-        self.seconds.clear();
-    }
-
     /// Also what is ahead: the clock was set back.
     fn forget(&mut self, window: u64, now: u64) {
         self.seconds
@@ -75,11 +72,14 @@ impl Tally {
 }
 
 impl Calls {
-    pub(crate) fn add(&mut self, failed: Option<&FetchFailed>, now: Millis) {
+    pub(crate) fn add(&mut self, failed: Option<&FetchFailed>, causes: &Causes, now: Millis) {
         self.tally.add(failed.is_some(), SHOWN_SECONDS, now);
         match failed {
             None => self.last_success = Some(now),
-            Some(failed) => self.last_failure = Some((*failed, now)),
+            Some(failed) => {
+                self.last_failure = Some((*failed, now));
+                self.last_failure_cause = Some(causes.of(failed));
+            }
         }
     }
 

@@ -452,12 +452,19 @@ async fn what_came_due_while_a_breaker_was_open_of_which_nobody_heard_is_made_up
     node.advance(&clock, Duration::from_secs(10)).await;
 
     let queue = node.refresher.queue("u");
-    let opens = || {
-        let now = node.replica().now();
-        let leave = queue.gate.leave(None, now).expect("it is closed");
-        leave.ended(Some(&FailureClass::Connect.into()), now)
+    let opens = |n: u32| {
+        let (key, now) = (key(&n.to_string()), node.replica().now());
+        let permit = queue
+            .gate
+            .permit(&key, Need::IfDue, None, now)
+            .expect("it is closed");
+        permit.finish(
+            Some(&FailureClass::Connect.into()),
+            &Default::default(),
+            now,
+        )
     };
-    assert!((0..100).any(|_| opens() == Some(Verdict::Opens)));
+    assert!((0..100).any(|n| opens(n) == Some(Verdict::Opens)));
     node.write(invalidate("k")).await;
     node.applied(|node| node.value(&key("k")).as_deref() == Some("k#2"))
         .await;

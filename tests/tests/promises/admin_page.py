@@ -25,7 +25,7 @@ with sync_playwright() as playwright:
     wanted = {
         "Cluster": view.get_by_text("♛ leader"),
         "Cache": view.locator("canvas").first,
-        "Refresh": view.get_by_text("Last failures"),
+        "Refresh": view.get_by_text("Bad Gateway").first,
         "Upstreams": view.get_by_role("button", name="Pause").first,
         "Keys": view.get_by_text(SCRIPT),
     }
@@ -35,6 +35,7 @@ with sync_playwright() as playwright:
         page.screenshot(path=f"{directory}/{name.lower()}.png")
 
     page.get_by_role("tab", name="Upstreams").click()
+    expect(view.get_by_text("failing")).to_have_class("bad")
     view.get_by_role("button", name="Pause").first.click()
     expect(view.get_by_text("paused")).to_be_visible()
     view.get_by_role("button", name="Resume").first.click()

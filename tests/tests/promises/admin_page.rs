@@ -33,6 +33,8 @@ async fn every_view_opens_and_what_is_stored_stays_text() -> anyhow::Result<()> 
         .stale_while_revalidate(std::time::Duration::from_secs(3600))
         .await?;
     client.get("user/7").await?;
+    origin.respond(Behaviour::status(502));
+    ensure!(client.get("user/8").await.is_err());
     let pictures = tempfile::tempdir()?;
     let mut python = tool("python3");
     python

@@ -394,22 +394,22 @@ async fn a_dead_upstream_of_thousands_of_keys_is_left_alone_and_fills_no_log() -
         "{entries} entries and {bytes} bytes in {seconds} s"
     );
 
-    for _ in 0..ROUNDS {
-        info!("--- another leads");
-        let (calls, from) = (origin.calls(), cluster.clock.monotonic());
-        hand_over(&cluster).await?;
-        probed(2).await?;
-        let elapsed = cluster.clock.monotonic() - from;
-        let openings = 1 + elapsed.as_secs() / OPEN.as_secs();
-        let calls = origin.calls() - calls;
-        println!("{calls} calls in {elapsed:?}");
-        if calls <= openings * PROBES {
-            return cluster.stop().await;
-        }
-        // Others may find out too until it is known that one did, which takes a busy machine a while.
-        warn!("once more: {calls} calls of {openings} openings");
-    }
-    bail!("each time more than {PROBES} calls after {OPEN:?}")
+    info!("--- another leads");
+    origin.idle().await?;
+    let terms = cluster.terms().await?;
+    let (calls, from) = (origin.calls(), cluster.clock.monotonic());
+    hand_over(&cluster).await?;
+    probed(2).await?;
+    let calls = origin.calls() - calls;
+    let elapsed = cluster.clock.monotonic() - from;
+    let openings = 1 + elapsed.as_secs() / OPEN.as_secs();
+    // An unplanned election can lose an uncommitted verdict, and the next leader probes again.
+    let elections = cluster.terms().await?.saturating_sub(terms + 1);
+    ensure!(
+        (2..=(openings + elections) * PROBES).contains(&calls),
+        "{calls} calls in {openings} openings and {elections} unplanned elections"
+    );
+    cluster.stop().await
 }
 
 // ---- while the upstream is gone ----

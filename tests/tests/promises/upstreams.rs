@@ -1,6 +1,9 @@
 //! An upstream that fails, hangs or is paused is known as such for all its keys, by every node; what
 //! an operator sees of it and may do.
 
+mod breaker;
+mod status;
+
 use std::time::Duration;
 
 use anyhow::{Context, ensure};

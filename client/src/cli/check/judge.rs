@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use crate::{
-    BreakerState, ClusterStatus, LastError, NodeStatus, Role, ShardStatus, Upstream,
-    UpstreamAtNode, cli::output::time,
+    BreakerState, ClusterStatus, NodeStatus, Role, ShardStatus, Upstream, cli::output::time,
 };
 
 /// Log time and clocks that differ less are nothing to speak of.
@@ -128,30 +127,7 @@ pub(in crate::cli) fn voters_well(status: &ClusterStatus, shard: &ShardStatus) -
 /// Whether its calls fail: that its breaker is open, or half of what it was asked lately. One that is
 /// seldom asked never opens its breaker, so its last answer counts.
 pub(in crate::cli) fn is_failing(upstream: &Upstream) -> bool {
-    upstream.breaker == BreakerState::Open || last_trouble(upstream).is_some()
-}
-
-/// How the calls end at a node where they fail.
-fn last_trouble(upstream: &Upstream) -> Option<&LastError> {
-    let fails = |at: &&UpstreamAtNode| match at.calls {
-        0 => at.last_failure.as_ref().and_then(|failed| failed.at) > at.last_success,
-        calls => at.calls_failed * 2 >= calls,
-    };
-    let failures = upstream.nodes.iter().filter(fails);
-    failures
-        .filter_map(|at| at.last_failure.as_ref())
-        .find(|failure| is_trouble(failure))
-}
-
-/// As nodes judge it: the upstream fails, and not only one key is odd.
-fn is_trouble(failure: &LastError) -> bool {
-    match failure.class.as_str() {
-        "CONNECT" | "TIMEOUT" | "INCOMPLETE" => true,
-        "STATUS" => failure
-            .status
-            .is_some_and(|status| status >= 500 || status == 429),
-        _ => false,
-    }
+    upstream.breaker == BreakerState::Open || upstream.ongoing_failure.is_some()
 }
 
 fn of_leaders(status: &ClusterStatus) -> Option<Finding> {
@@ -264,7 +240,8 @@ fn of_upstream(upstream: &Upstream) -> Option<Finding> {
     if !is_failing(upstream) {
         return None;
     }
-    let how = last_trouble(upstream).map_or_else(String::new, |failure| match failure.status {
+    let failure = upstream.ongoing_failure.as_ref();
+    let how = failure.map_or_else(String::new, |failure| match failure.status {
         Some(status) => format!(" ({} {status})", failure.class),
         None => format!(" ({})", failure.class),
     });

@@ -7,9 +7,9 @@ use tokio::time::Instant;
 
 use super::{Sample, metrics::Counted};
 use crate::{
-    BreakerState, ClusterStatus, NodeStatus, ShardStatus, Upstream, UpstreamAtNode,
+    BreakerState, ClusterStatus, NodeStatus, ShardStatus, Upstream, UpstreamAtNode, UpstreamState,
     cli::{
-        check::{Finding, is_failing, judge, voters_well},
+        check::{Finding, judge, voters_well},
         output::safe,
     },
 };
@@ -436,13 +436,14 @@ fn upstream_row(upstream: &Upstream) -> Vec<Cell> {
 
 /// In a word, and whether that is a bad one.
 fn state(upstream: &Upstream) -> (&'static str, bool) {
-    match upstream.breaker {
-        _ if upstream.paused => ("paused", true),
-        BreakerState::Open => ("open", true),
-        BreakerState::HalfOpen => ("probed", true),
-        _ if is_failing(upstream) => ("failing", true),
-        BreakerState::Closed => ("ok", false),
-        BreakerState::Unknown => ("unknown", false),
+    match upstream.state {
+        UpstreamState::Paused => ("paused", true),
+        UpstreamState::Failing if upstream.breaker == BreakerState::Open => ("open", true),
+        UpstreamState::Failing => ("failing", true),
+        UpstreamState::Probed => ("probed", true),
+        UpstreamState::Degraded => ("degraded", true),
+        UpstreamState::Ok => ("ok", false),
+        UpstreamState::Unknown => ("unknown", false),
     }
 }
 

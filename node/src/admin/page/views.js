@@ -86,6 +86,7 @@ export function refresh() {
         ["Upstream", (node) => node.upstream],
         ["Node", (node) => node.node],
         ["Failure", (node) => failure(node.last_failure)],
+        ["Cause", (node) => node.last_failure_cause],
         ["At", (node) => at(node.last_failure.at)],
         ["Last success", (node) => at(node.last_success)],
       ], rows, "No call has failed."));
@@ -109,8 +110,8 @@ export function upstreams(act) {
         return element("button", { click: done }, upstream.paused ? "Resume" : "Pause");
       };
       const state = (upstream) => {
-        const word = upstream.paused ? "paused" : upstream.breaker.toLowerCase().replace("_", " ");
-        return element("span", { class: word === "closed" ? "good" : "bad" }, word === "closed" ? "asked" : word);
+        const word = upstream.state.toLowerCase();
+        return element("span", { class: word === "ok" ? "good" : "bad" }, word);
       };
       place.replaceChildren(element("h2", {}, "Upstreams"), table([
         ["Name", (upstream) => upstream.name],

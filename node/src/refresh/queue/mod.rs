@@ -135,6 +135,8 @@ pub(crate) struct Flight {
     is_kept_up: AtomicBool,
     /// Some reader wants to know what the upstream says, whatever is stored.
     is_wanted_anew: AtomicBool,
+    /// An explicit refresh joined it, so the key's backoff does not apply.
+    is_forced: AtomicBool,
     /// It was wanted again since its round began.
     is_wanted_again: AtomicBool,
     reporter: Reporter,
@@ -409,6 +411,15 @@ impl Queue {
         self.count(&flights);
     }
 
+    /// Returns the keys of a shard whose flights have already called the upstream.
+    pub(crate) fn called_keys(&self, shard: ShardId) -> Vec<Key> {
+        let flights = self.flights.lock();
+        let all = flights.by_key.values().map(|claim| &claim.flight);
+        all.filter(|flight| flight.replica.shard() == shard && flight.reporter.is_called())
+            .map(|flight| flight.key.clone())
+            .collect()
+    }
+
     pub(crate) fn limits(&self) -> Limits {
         self.flights.lock().slots.limits()
     }
@@ -575,6 +586,7 @@ impl Flight {
             is_warm: AtomicBool::new(false),
             is_kept_up: AtomicBool::new(false),
             is_wanted_anew: AtomicBool::new(false),
+            is_forced: AtomicBool::new(false),
             is_wanted_again: AtomicBool::new(false),
             reporter: Reporter::default(),
             stop: Notify::new(),
@@ -627,9 +639,12 @@ impl Flight {
     }
 
     pub(crate) fn need(&self) -> Need {
-        match self.is_wanted_anew.load(Ordering::Relaxed) {
-            true => Need::Anew,
-            false => Need::IfDue,
+        if self.is_forced.load(Ordering::Relaxed) {
+            Need::Newest
+        } else if self.is_wanted_anew.load(Ordering::Relaxed) {
+            Need::Anew
+        } else {
+            Need::IfDue
         }
     }
 
@@ -640,8 +655,10 @@ impl Flight {
             Cause::Always => self.is_kept_up.store(true, Ordering::Relaxed),
             Cause::Due | Cause::Asked => {}
         }
-        if need != Need::IfDue {
-            self.is_wanted_anew.store(true, Ordering::Relaxed);
+        match need {
+            Need::IfDue => {}
+            Need::Anew => self.is_wanted_anew.store(true, Ordering::Relaxed),
+            Need::Newest => self.is_forced.store(true, Ordering::Relaxed),
         }
     }
 }

@@ -276,10 +276,7 @@ impl Loader {
             match answered {
                 // With a source it is no word of the loader's.
                 Err(status) if status.source().is_some() => {
-                    let cause = status
-                        .source()
-                        .map(|error| cause::chain(error))
-                        .unwrap_or_default();
+                    let cause = status.source().map(cause::chain).unwrap_or_default();
                     tracing::debug!(
                         upstream = self.name,
                         cause,

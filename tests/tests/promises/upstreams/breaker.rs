@@ -1,0 +1,126 @@
+//! The breaker tells broken keys from a dead upstream, and an explicit refresh ignores backoff.
+
+use anyhow::ensure;
+use futures::future::join_all;
+use holdfast_client::{BreakerState, Client, Scope};
+use holdfast_tests::origin::{Answer, Behaviour, Origin};
+
+use super::{KEYS, MINUTE, SECOND, listed, until_breaker};
+use crate::{cluster, stored, users};
+
+/// Keeps every call of a test within the breaker's window, however slow the machine is.
+const LONG_WINDOW: &str = ", breaker: {window: 5min, open: 5min}";
+
+fn fails_broken_keys() -> Behaviour {
+    Behaviour::compute(|path, _| {
+        if path.contains("broken") {
+            Answer::status(500)
+        } else {
+            Answer::text("good")
+        }
+    })
+}
+
+async fn read_broken(client: &Client, keys: usize) -> anyhow::Result<()> {
+    let reads = (0..keys).map(|n| client.get(format!("user/broken{n}")).into_future());
+    ensure!(join_all(reads).await.iter().all(Result::is_err));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn few_broken_keys_back_off_without_denying_healthy_ones() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(fails_broken_keys());
+    let cluster = cluster(users(&origin, LONG_WINDOW, "")).await?;
+    let client = cluster.client(cluster.follower().await?);
+    let repeated = cluster.in_one_term(async || {
+        for _ in 0..6 {
+            cluster.advance(2 * SECOND).await?;
+            read_broken(&client, 5).await?;
+        }
+        cluster.advance(10 * MINUTE).await?;
+        read_broken(&client, 5).await?;
+        let calls = origin.calls();
+        cluster.advance(2 * SECOND).await?;
+        read_broken(&client, 5).await?;
+        Ok(origin.calls() - calls)
+    });
+    // So far this is indistinguishable from a dead upstream, which must not be called every second.
+    assert_eq!(repeated.await?, 0);
+    ensure!(origin.calls() > 20, "only {} calls failed", origin.calls());
+    stored(&client, "user/healthy").await?;
+    assert_eq!(listed(&client).await?.breaker, BreakerState::Closed);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn broken_key_does_not_prolong_an_outage() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(fails_broken_keys());
+    let cluster = cluster(users(&origin, LONG_WINDOW, "")).await?;
+    let client = cluster.client(cluster.follower().await?);
+    cluster
+        .in_one_term(async || {
+            cluster.advance(10 * MINUTE).await?;
+            read_broken(&client, KEYS).await?;
+            super::until_listed(&cluster, |upstream| {
+                upstream.breaker != BreakerState::Closed
+            })
+            .await?;
+            cluster.advance(10 * MINUTE).await?;
+            read_broken(&client, 1).await?;
+            until_breaker(&cluster, BreakerState::Open).await?;
+
+            // An open breaker also protects the upstream from explicit refreshes.
+            let calls = origin.calls();
+            ensure!(client.refresh("user/healthy").wait().await?.failed == 1);
+            ensure!(origin.calls() == calls);
+
+            cluster.advance(10 * MINUTE).await?;
+            read_broken(&client, 1).await?;
+            ensure!(origin.calls() > calls, "the broken key probes first");
+            for n in 0..3 {
+                stored(&client, &format!("user/healthy{calls}-{n}")).await?;
+            }
+            until_breaker(&cluster, BreakerState::Closed).await
+        })
+        .await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn explicit_refresh_ignores_backoff_on_every_node() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let policy = ", ttl: 1h, retry_base: 10min, retry_cap: 10min";
+    let cluster = cluster(users(&origin, "", policy)).await?;
+    for node in 0..cluster.len() {
+        let (client, key) = (cluster.client(node), format!("user/{node}"));
+        // The key has no value in the first step.
+        for step in ["absent", "stored", "prefix", "background"] {
+            let unavailable = Answer::status(503).header("retry-after", "600");
+            origin.respond(Behaviour::Answer(unavailable));
+            assert_eq!(client.refresh(&key).wait().await?.failed, 1, "{step}");
+            origin.respond(Behaviour::text(step));
+            let refreshed = match step {
+                "prefix" => {
+                    client
+                        .refresh_many(Scope::Prefix(key.clone().into()))
+                        .wait()
+                        .await?
+                }
+                "background" => client.refresh(&key).await?,
+                _ => client.refresh(&key).wait().await?,
+            };
+            assert_eq!((refreshed.keys, refreshed.failed), (1, 0), "{step}");
+            cluster
+                .until("the new value is stored", async || {
+                    client.get(&key).await.is_ok_and(|found| {
+                        found.answer.stored
+                            && found.answer.value.as_deref() == Some(step.as_bytes())
+                    })
+                })
+                .await?;
+        }
+    }
+    cluster.stop().await
+}
