@@ -18,6 +18,8 @@ affinity:
 networkPolicy:
   clients:
     - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: web}}
+  monitoring:
+    - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
 persistence: {storageClass: fast, retentionPolicy: {whenDeleted: Delete}}
 extraArgs: [--listen-admin=0.0.0.0:7402]
 extraEnv:

@@ -90,6 +90,9 @@ networkPolicy:
   enabled: true
   # Who reaches the client port, as `from` of a NetworkPolicy. Default: everybody.
   clients: []
+  # Additional sources for the admin port, such as Prometheus, in the same form. The admin port is open to all pods only while
+  # both lists are empty.
+  monitoring: []
 
 podDisruptionBudget:
   enabled: true

@@ -212,3 +212,36 @@ fn only_the_releases_own_pods_reach_the_peer_port() {
         }
     }
 }
+
+#[test]
+fn restricting_clients_restricts_every_port() {
+    for (arguments, expected) in [
+        (&[][..], &["web", "monitoring"][..]),
+        (&["--set=networkPolicy.monitoring=null"], &["web"]),
+    ] {
+        let rendered = Rendered::new("extras", arguments);
+        let policy = rendered.of("NetworkPolicy").next().unwrap();
+        let rules = list(&policy["spec"]["ingress"]);
+        let namespaces = |port: &str| -> Vec<&str> {
+            let rules = rules.iter().filter(|rule| rule["ports"][0]["port"] == port);
+            rules
+                .flat_map(|rule| list(&rule["from"]))
+                .filter_map(|source| source.pointer("/namespaceSelector/matchLabels"))
+                .map(|labels| text(&labels["kubernetes.io/metadata.name"]))
+                .collect()
+        };
+        assert_eq!(namespaces("client"), ["web"]);
+        assert_eq!(namespaces("admin"), expected);
+        for rule in rules {
+            let sources = list(&rule["from"]);
+            assert!(!sources.is_empty(), "open to all pods: {rule}");
+            // The instance label alone would match every pod of a parent chart.
+            for selector in sources
+                .iter()
+                .filter_map(|source| source.get("podSelector"))
+            {
+                assert!(keys(&selector["matchLabels"]).len() > 1, "{rule}");
+            }
+        }
+    }
+}

@@ -24,7 +24,7 @@ spec:
             matchLabels:
               app.kubernetes.io/name: holdfast
               app.kubernetes.io/instance: holdfast
-    # Probes and metrics: nothing of what is stored.
+    # Authenticated callers reach data here too, so restricting clients restricts this port. Kubelet probes need no rule.
     - ports: [{port: admin}]
 ---
 # Source: holdfast/templates/poddisruptionbudget.yaml

@@ -23,16 +23,31 @@ spec:
         - namespaceSelector:
             matchLabels:
               kubernetes.io/metadata.name: web
-        # `helm test` is a client too.
-        - podSelector: {matchLabels: {app.kubernetes.io/instance: holdfast}}
+        # The command line runs in the nodes' pods and in `helm test`.
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: holdfast
+              app.kubernetes.io/instance: holdfast
+        - podSelector: {matchLabels: {app.kubernetes.io/instance: holdfast, app.kubernetes.io/component: test}}
     - ports: [{port: peer}]
       from:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: holdfast
               app.kubernetes.io/instance: holdfast
-    # Probes and metrics: nothing of what is stored.
+    # Authenticated callers reach data here too, so restricting clients restricts this port. Kubelet probes need no rule.
     - ports: [{port: admin}]
+      from:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: web
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: monitoring
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: holdfast
+              app.kubernetes.io/instance: holdfast
 ---
 # Source: holdfast/templates/poddisruptionbudget.yaml
 apiVersion: policy/v1

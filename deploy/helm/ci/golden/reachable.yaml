@@ -19,7 +19,7 @@ spec:
   ingress:
     - ports: [{port: client}]
     - ports: [{port: peer}]
-    # Probes and metrics: nothing of what is stored.
+    # Authenticated callers reach data here too, so restricting clients restricts this port. Kubelet probes need no rule.
     - ports: [{port: admin}]
 ---
 # Source: holdfast/templates/poddisruptionbudget.yaml

@@ -15,8 +15,11 @@ spec:
       {{- with .Values.networkPolicy.clients }}
       from:
         {{- toYaml . | nindent 8 }}
-        # `helm test` is a client too.
-        - podSelector: {matchLabels: {app.kubernetes.io/instance: {{ $.Release.Name }}}}
+        # The command line runs in the nodes' pods and in `helm test`.
+        - podSelector:
+            matchLabels:
+              {{- include "holdfast.selector" $ | nindent 14 }}
+        - podSelector: {matchLabels: {app.kubernetes.io/instance: {{ $.Release.Name }}, app.kubernetes.io/component: test}}
       {{- end }}
     - ports: [{port: peer}]
       {{- if not .Values.externalAccess.enabled }}
@@ -25,6 +28,13 @@ spec:
             matchLabels:
               {{- include "holdfast.selector" . | nindent 14 }}
       {{- end }}
-    # Probes and metrics: nothing of what is stored.
+    # Authenticated callers reach data here too, so restricting clients restricts this port. Kubelet probes need no rule.
     - ports: [{port: admin}]
+      {{- with concat (.Values.networkPolicy.clients | default list) (.Values.networkPolicy.monitoring | default list) }}
+      from:
+        {{- toYaml . | nindent 8 }}
+        - podSelector:
+            matchLabels:
+              {{- include "holdfast.selector" $ | nindent 14 }}
+      {{- end }}
 {{- end }}
