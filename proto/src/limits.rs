@@ -18,6 +18,8 @@ pub const APPEND_BATCH_BYTES: usize = 2 << 20;
 pub const PEER_MESSAGE_BYTES_MAX: usize =
     APPEND_BATCH_BYTES + VALUE_BYTES_MAX + MESSAGE_OVERHEAD_BYTES;
 
+/// Calls in one Exchange message.
+pub const EXCHANGE_CALLS_MAX: usize = 1024;
 /// Keys of one BatchGet.
 pub const BATCH_KEYS_MAX: usize = 1000;
 /// Values of one BatchGet answer together; keys beyond it are answered RESOURCE_EXHAUSTED one by

@@ -2,6 +2,7 @@
 listen:
   client: 0.0.0.0:7400
   peer: 0.0.0.0:7401
+  # Other containers get only probes and metrics here, because there is no `auth`.
   admin: 0.0.0.0:7402
 
 cluster:

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use holdfast_proto::{
-    limits::KEY_BYTES_MAX,
+    limits::{KEY_BYTES_MAX, TAG_BYTES_MAX},
     v1::{self, delete_request, invalidate_request, refresh_request, watch_request},
 };
 
@@ -54,6 +54,13 @@ pub(crate) enum Subject {
     All,
     /// An upstream, a member.
     Named(String),
+}
+
+impl Subject {
+    /// Truncates the tag, which has not been validated yet and may be megabytes long.
+    fn tag(tag: &str) -> Self {
+        Self::Tag(tag.chars().take(TAG_BYTES_MAX).collect())
+    }
 }
 
 impl Wide<'_> {
@@ -137,7 +144,7 @@ impl Asks for v1::WatchRequest {
         match &self.target {
             Some(watch_request::Target::Key(key)) => Subject::Key(key.clone()),
             Some(watch_request::Target::Prefix(prefix)) => Subject::Prefix(prefix.clone()),
-            Some(watch_request::Target::Tag(tag)) => Subject::Tag(tag.clone()),
+            Some(watch_request::Target::Tag(tag)) => Subject::tag(tag),
             Some(watch_request::Target::All(_)) => Subject::All,
             None => Subject::None,
         }
@@ -183,7 +190,7 @@ macro_rules! targeted {
                 match &self.target {
                     Some($target::Target::Key(key)) => Subject::Key(key.clone()),
                     Some($target::Target::Prefix(prefix)) => Subject::Prefix(prefix.clone()),
-                    Some($target::Target::Tag(tag)) => Subject::Tag(tag.clone()),
+                    Some($target::Target::Tag(tag)) => Subject::tag(tag),
                     Some($target::Target::All(_)) => Subject::All,
                     None => Subject::None,
                 }

@@ -213,6 +213,25 @@ impl Principal {
         matches!(self.may, May::These { admin: true, .. })
     }
 
+    /// Returns whether `auth` is configured and the caller matches no client.
+    pub(crate) fn is_anonymous(&self) -> bool {
+        matches!(
+            self.may,
+            May::These {
+                is_anonymous: true,
+                ..
+            }
+        )
+    }
+
+    /// Refuses anonymous mutations, and anonymous reads unless some keys are public.
+    pub(crate) fn require_credentials(&self, is_mutation: bool) -> Result<(), Error> {
+        if is_mutation && self.is_anonymous() {
+            return Err(self.refusal("write"));
+        }
+        self.check(&Asked::ReadEach)
+    }
+
     /// Where the keys may go on that it may read, behind one that it may not: `None` if nowhere.
     pub(crate) fn reads_on_from(&self, key: &[u8]) -> Option<Vec<u8>> {
         let behind = [key, &[0]].concat();

@@ -2,8 +2,9 @@
 //!
 //! Promises that `/livez` says only that the process turns: a node without leader or quorum must
 //! not be restarted for it. Must never know a key, a value or a credential: what the page asks for is
-//! answered by the same REST door as on the port for clients.
+//! answered by the same REST door as on the port for clients, behind [`guard`].
 
+mod guard;
 mod page;
 
 use std::{
@@ -26,6 +27,7 @@ use holdfast_raft::Replicas;
 use hyper::body::Incoming;
 use tower::Service;
 
+pub(crate) use self::guard::{DataPolicy, Guarded};
 use crate::{
     metrics::{self, Metrics, Seen},
     operation::Operations,

@@ -47,13 +47,18 @@ pub(super) fn tls(mut fields: Fields<'_>) -> (Tls, Vec<PathBuf>) {
         listener(
             fields.section("client", &LISTENER),
             &[b"h2", b"http/1.1"],
+            Clients::Unasked,
             &mut files,
         )
     });
+    let client = client.flatten();
     let admin = fields.has("admin").then(|| {
         listener(
             fields.section("admin", &LISTENER),
             &[b"http/1.1"],
+            client
+                .as_ref()
+                .map_or(Clients::Unasked, Accepted::deferred_clients),
             &mut files,
         )
     });
@@ -61,7 +66,7 @@ pub(super) fn tls(mut fields: Fields<'_>) -> (Tls, Vec<PathBuf>) {
         .has("peer")
         .then(|| peer(fields.section("peer", &PEER), &mut files));
     let tls = Tls {
-        client: client.flatten(),
+        client,
         peer: peer.flatten(),
         admin: admin.flatten(),
     };
@@ -71,6 +76,7 @@ pub(super) fn tls(mut fields: Fields<'_>) -> (Tls, Vec<PathBuf>) {
 fn listener(
     mut fields: Fields<'_>,
     protocols: &[&[u8]],
+    without_ca: Clients,
     paths: &mut Vec<PathBuf>,
 ) -> Option<Accepted> {
     let or_plain = is_permissive(&mut fields);
@@ -92,7 +98,7 @@ fn listener(
         return None;
     };
     let clients = match (files.roots, required.is_some_and(|required| required.value)) {
-        (None, _) => Clients::Unasked,
+        (None, _) => without_ca,
         (Some(roots), false) => Clients::Optional(roots),
         (Some(roots), true) => Clients::Required(roots),
     };

@@ -18,6 +18,7 @@ use base64::{
     Engine as _,
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
+use bytes::Bytes;
 use holdfast_proto::reason;
 use prost::Message;
 use prost_reflect::{
@@ -217,8 +218,8 @@ pub(super) fn read<M: Message + Default>(
     name: &str,
     object: Map<String, Value>,
 ) -> Result<M, Error> {
-    let message = fill(described(name), object, "")?;
-    M::decode(message.encode_to_vec().as_slice())
+    let encoded = fill(described(name), object, "")?.encode_to_vec();
+    M::decode(Bytes::from(encoded))
         .map_err(|error| Error::internal("a request could not be read", error))
 }
 

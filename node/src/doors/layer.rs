@@ -47,6 +47,11 @@ pub(crate) trait Talk: Send + 'static {
     /// As the caller named it.
     fn timeout(&self, headers: &HeaderMap) -> Option<Duration>;
 
+    /// Checks the request before any of its body is read.
+    fn before_body(&self, _operation: &Operation) -> Result<(), Error> {
+        Ok(())
+    }
+
     fn refuse(&self, error: Error) -> http::Response<Body>;
 
     /// An answer as the caller gets it, and how the request ended, where the rules have not said so.
@@ -153,6 +158,10 @@ where
             Ok(operation) => operation,
             Err(refused) => return at_once(talk.refuse(refused)),
         };
+        if let Err(refused) = trace.enter(|| talk.before_body(&operation)) {
+            operation.ended(refused.code(), "");
+            return at_once(talk.refuse(refused));
+        }
         request.extensions_mut().insert(operation.clone());
         let arriving = request.map(|body| Arriving {
             body,

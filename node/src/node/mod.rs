@@ -14,6 +14,7 @@ mod tests;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
+use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use holdfast_raft::{
     Budget, Clock, IdentityError, LogKept, Membership, OpenError, Options, PeerLinks, Replicas,
@@ -35,12 +36,12 @@ use self::{
     reload::Secured,
 };
 use crate::{
-    admin::{Admin, Shown},
+    admin::{Admin, DataPolicy, Guarded, Shown},
     cache::{self, Cache},
     config::{self, Address, Config, ConfigError, Engine, Place, Role},
     diagnosis::Diagnosis,
     doors::{
-        Doors, Operated, OperationLayer, grpc,
+        Door, Doors, Operated, OperationLayer, grpc,
         http::{Answers, Http, cachish::Items},
         resp::Resp,
     },
@@ -124,6 +125,7 @@ pub struct Node {
     operations: Arc<Operations>,
     diagnosis: Arc<Diagnosis>,
     cachish: Arc<Items>,
+    admin_policy: Arc<ArcSwap<DataPolicy>>,
     peer_links: Arc<PeerLinks>,
     client: Serving,
     peer: Serving,
@@ -403,7 +405,8 @@ impl Parts {
         ready::tell(&health, false).await;
         let client = self.serve_clients(client, health_service)?;
         let peer = self.serve_peers(peer);
-        let admin = self.serve_admin(admin);
+        let admin_policy = Arc::new(ArcSwap::from_pointee(DataPolicy::new(&self.config)));
+        let admin = self.serve_admin(admin, admin_policy.clone());
         let resp = resp.map(|resp| self.serve_resp(resp));
         self.raft_threads.enter(|| self.replicas.start());
         self.refresher.start();
@@ -449,6 +452,7 @@ impl Parts {
             operations,
             diagnosis,
             cachish,
+            admin_policy,
             peer_links,
             client,
             peer,
@@ -479,14 +483,22 @@ impl Parts {
             self.cache.stopping().clone(),
         ))
         .add_service(grpc::upstream_service(self.cache.clone()))
-        .add_service(health)
-        .add_service(described().build_v1()?)
-        .add_service(described().build_v1alpha()?);
+        .add_service(health.max_decoding_message_size(grpc::CONTROL_MESSAGE_BYTES_MAX))
+        .add_service(
+            described()
+                .build_v1()?
+                .max_decoding_message_size(grpc::CONTROL_MESSAGE_BYTES_MAX),
+        )
+        .add_service(
+            described()
+                .build_v1alpha()?
+                .max_decoding_message_size(grpc::CONTROL_MESSAGE_BYTES_MAX),
+        );
         let grpc = OperationLayer::new(grpc::Grpc, self.operations.clone());
         let gets = grpc::GetLayer::new(self.cache.clone(), self.operations.clone());
         let service = Doors {
             grpc: gets.layer(grpc.layer(routes.prepare())),
-            http: self.http_door(),
+            http: self.http_service(Http::new(self.cachish.clone())),
         };
         let known = self.listeners.client.clone();
         Ok(Serving::start(self.metrics.clone(), |drain, close| {
@@ -500,8 +512,7 @@ impl Parts {
         }))
     }
 
-    fn http_door(&self) -> Operated<Answers, Http> {
-        let door = Http::new(self.cachish.clone());
+    fn http_service<D: Door>(&self, door: D) -> Operated<Answers, D> {
         let answers = Answers::new(self.cache.clone(), self.replicas.clone());
         OperationLayer::new(door, self.operations.clone()).layer(answers)
     }
@@ -541,8 +552,13 @@ impl Parts {
         })
     }
 
-    fn serve_admin(&self, listener: TcpListener) -> Serving {
-        let service = Admin::new(self.shown.clone(), self.http_door());
+    fn serve_admin(&self, listener: TcpListener, policy: Arc<ArcSwap<DataPolicy>>) -> Serving {
+        let guarded = Guarded {
+            inner: Http::new(self.cachish.clone()),
+            policy,
+            operations: self.operations.clone(),
+        };
+        let service = Admin::new(self.shown.clone(), self.http_service(guarded));
         let known = self.listeners.admin.clone();
         Serving::start(self.metrics.clone(), |drain, close| {
             serve::serve(listener, Protocol::Http1, known, service, (drain, close))

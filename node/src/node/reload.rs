@@ -11,6 +11,7 @@ use holdfast_raft::PeerLinks;
 
 use super::{Node, upstreams};
 use crate::{
+    admin::DataPolicy,
     config::{Config, ConfigError},
     doors::http::cachish::Items,
     metrics::Metrics,
@@ -69,6 +70,7 @@ impl Node {
             metrics: &self.metrics,
         };
         everywhere.by(&new, self.rules.load_full());
+        self.admin_policy.store(DataPolicy::new(&new).into());
         self.diagnosis.configured(&new);
         *config = new;
         Ok(())

@@ -354,8 +354,7 @@ impl Operations {
         }
         let shown = Credentials::of(caller, authorization);
         let known = self.access.load().identify(&shown);
-        let principal =
-            known.map_err(|error| self.refuse(method, &Principal::default(), caller, error))?;
+        let principal = known.map_err(|error| self.refuse_unidentified(method, caller, error))?;
         self.take_turn(method, &principal, caller)?;
         Ok(principal)
     }
@@ -385,6 +384,16 @@ impl Operations {
         known.is_ok_and(|principal| principal.check(&Asked::ReadEach).is_ok())
     }
 
+    /// Counts and logs a request that is refused before its client is known.
+    pub(crate) fn refuse_unidentified(
+        &self,
+        method: &'static Method,
+        caller: Option<&Caller>,
+        error: Error,
+    ) -> Error {
+        self.refuse(method, &Principal::default(), caller, error)
+    }
+
     /// Counts and logs what has not begun, and never will.
     fn refuse(
         &self,
@@ -408,7 +417,7 @@ impl Operations {
             waited: String::new(),
             trace_id: trace::id(&task::request_span()),
         };
-        if code == Code::Unauthenticated {
+        if matches!(code, Code::Unauthenticated | Code::PermissionDenied) {
             self.log.refused(now, &summary, &error);
         }
         if self.log.wants(false, Duration::ZERO) {
@@ -436,15 +445,9 @@ impl Operation {
     pub(crate) fn asks(&self, request: &impl Asks) -> Result<(), Error> {
         let _ = self.subject.set(request.subject());
         let (asked, principal) = (request.asked(), &self.call.principal);
-        principal.check(&asked).map_err(|error| {
-            let (code, now) = (error.code().name(), self.clock.monotonic());
-            self.log
-                .refused(now, &self.summary(code, "", Duration::ZERO), &error);
-            match self.method.is_mutation {
-                true => error.not_applied(),
-                false => error,
-            }
-        })?;
+        principal
+            .check(&asked)
+            .map_err(|error| self.audit_refusal(error))?;
         let changes = match asked {
             Asked::Read(_) | Asked::ReadEach => false,
             Asked::Write(_) | Asked::WriteMany(_) | Asked::Lease(_) => true,
@@ -453,6 +456,25 @@ impl Operation {
         let is_admins = changes && principal.is_admin();
         self.is_admins.store(is_admins, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Refuses an anonymous caller whom no request body could entitle to this method.
+    pub(crate) fn require_credentials(&self) -> Result<(), Error> {
+        let checked = self
+            .call
+            .principal
+            .require_credentials(self.method.is_mutation);
+        checked.map_err(|error| self.audit_refusal(error))
+    }
+
+    fn audit_refusal(&self, error: Error) -> Error {
+        let summary = self.summary(error.code().name(), "", Duration::ZERO);
+        self.log.refused(self.clock.monotonic(), &summary, &error);
+        if self.method.is_mutation {
+            error.not_applied()
+        } else {
+            error
+        }
     }
 
     /// Of a batch these keys were refused: some are named, the rest counted.

@@ -26,6 +26,7 @@ use bytes::Bytes;
 use holdfast_raft::Clock;
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
+use rustls::pki_types::CertificateDer;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
@@ -82,7 +83,9 @@ pub(crate) struct Connections {
 pub(crate) struct Remote {
     pub(crate) address: SocketAddr,
     pub(crate) certificate: Option<Certificate>,
-    is_encrypted: bool,
+    /// The chain that `certificate` is the leaf of.
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+    pub(crate) is_encrypted: bool,
 }
 
 /// Who is at the other end of a connection. In the extensions of every request.
@@ -220,6 +223,7 @@ impl Connections {
                 let remote = Remote {
                     address,
                     certificate,
+                    chain: encryption::chain(&wire).to_vec(),
                     is_encrypted: matches!(wire, Wire::Right(_)),
                 };
                 Some((wire, remote))
@@ -423,6 +427,19 @@ impl Caller {
         }
     }
 
+    /// Returns the same connection as if the client had presented no certificate.
+    pub(crate) fn without_certificate(&self) -> Self {
+        let remote = self.remote().map(|remote| Remote {
+            certificate: None,
+            chain: Vec::new(),
+            ..*remote
+        });
+        Self {
+            remote: remote.map(Arc::new),
+            ..self.clone()
+        }
+    }
+
     /// `None` where nobody connected, as in tests.
     pub(crate) fn remote(&self) -> Option<&Remote> {
         self.remote.as_deref()
@@ -544,6 +561,7 @@ mod tests {
         Remote {
             address: SocketAddr::from(([127, 0, 0, 1], 1)),
             certificate: None,
+            chain: Vec::new(),
             is_encrypted,
         }
     }

@@ -4,7 +4,7 @@
 
 use std::io;
 
-use rustls::CertificateError;
+use rustls::{CertificateError, pki_types::CertificateDer};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
@@ -28,11 +28,19 @@ pub(super) async fn accept(
         return Ok((Either::Left(stream), None));
     }
     let stream = TlsAcceptor::from(tls.server.clone()).accept(stream).await?;
-    let shown = stream.get_ref().1.peer_certificates();
-    let shown = shown.and_then(|chain| chain.first());
+    let wire = Either::Right(stream);
+    let shown = chain(&wire).first();
     let certificate = shown.map(|der| Certificate::parse(der)).transpose();
     let certificate = certificate.map_err(io::Error::other)?;
-    Ok((Either::Right(stream), certificate))
+    Ok((wire, certificate))
+}
+
+/// Returns the certificate chain that the client presented, leaf first.
+pub(super) fn chain(wire: &Wire) -> &[CertificateDer<'static>] {
+    match wire {
+        Either::Left(_) => &[],
+        Either::Right(stream) => stream.get_ref().1.peer_certificates().unwrap_or_default(),
+    }
 }
 
 async fn speaks_tls(stream: &TcpStream) -> io::Result<bool> {

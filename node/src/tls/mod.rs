@@ -9,6 +9,7 @@
 //! Must never know a socket, nor what is asked.
 
 mod certificate;
+mod deferred;
 mod peers;
 mod pem;
 
@@ -17,9 +18,11 @@ use std::sync::Arc;
 use rustls::{
     RootCertStore, ServerConfig,
     crypto::CryptoProvider,
+    pki_types::{CertificateDer, UnixTime},
     server::{WebPkiClientVerifier, danger::ClientCertVerifier},
 };
 
+use self::deferred::DeferredVerifier;
 pub(crate) use self::peers::between_peers;
 pub use self::{
     certificate::{Certificate, NamePattern},
@@ -34,6 +37,7 @@ pub struct Accepted {
     pub(crate) or_plain: bool,
     /// When our certificate, or one that vouches for it, ends: seconds since 1970.
     pub(crate) expires_at: i64,
+    verifier: Arc<dyn ClientCertVerifier>,
 }
 
 /// Whose certificates a listener asks for.
@@ -44,6 +48,8 @@ pub(crate) enum Clients {
     /// Who shows one is known by it.
     Optional(Arc<RootCertStore>),
     Required(Arc<RootCertStore>),
+    /// Optional, and checked for each request by another listener's verifier.
+    Deferred(Arc<dyn ClientCertVerifier>),
 }
 
 /// For clients, probes and scrapers; `protocols` as ALPN names them, the best first.
@@ -53,7 +59,8 @@ pub(crate) fn for_clients(
     protocols: &[&[u8]],
     or_plain: bool,
 ) -> Result<Accepted, String> {
-    let verifier = match clients {
+    let verifier: Arc<dyn ClientCertVerifier> = match clients {
+        Clients::Deferred(verifier) => Arc::new(DeferredVerifier(verifier)),
         Clients::Unasked => WebPkiClientVerifier::no_client_auth(),
         Clients::Optional(roots) => WebPkiClientVerifier::builder_with_provider(roots, provider())
             .allow_unauthenticated()
@@ -67,6 +74,31 @@ pub(crate) fn for_clients(
 }
 
 impl Accepted {
+    /// Returns whether this listener would accept a client's certificate chain.
+    pub(crate) fn trusts(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let Some((leaf, intermediates)) = chain.split_first() else {
+            return false;
+        };
+        let verifier = &self.verifier;
+        verifier.offer_client_auth()
+            && verifier
+                .verify_client_cert(leaf, intermediates, UnixTime::now())
+                .is_ok()
+    }
+
+    pub(crate) fn requires_certificate(&self) -> bool {
+        self.verifier.client_auth_mandatory()
+    }
+
+    /// Returns the setting that lets this listener's clients present their certificates elsewhere.
+    pub(crate) fn deferred_clients(&self) -> Clients {
+        if self.verifier.offer_client_auth() {
+            Clients::Deferred(self.verifier.clone())
+        } else {
+            Clients::Unasked
+        }
+    }
+
     fn new(
         identity: &Identity,
         verifier: Arc<dyn ClientCertVerifier>,
@@ -77,7 +109,7 @@ impl Accepted {
             .with_safe_default_protocol_versions()
             .and_then(|builder| {
                 builder
-                    .with_client_cert_verifier(verifier)
+                    .with_client_cert_verifier(verifier.clone())
                     .with_single_cert(identity.chain().to_vec(), identity.key())
             })
             .map_err(|error| error.to_string())?;
@@ -86,6 +118,7 @@ impl Accepted {
             server: Arc::new(server),
             or_plain,
             expires_at: identity.expires_at()?,
+            verifier,
         })
     }
 }

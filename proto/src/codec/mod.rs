@@ -2,6 +2,7 @@
 //! buffers handle a number byte by byte at ten times the cost, and answers are mostly small numbers.
 
 mod answers;
+mod bounded;
 
 use std::marker::PhantomData;
 
@@ -86,13 +87,13 @@ impl<T: Message + 'static> codec::Encoder for Encoder<T> {
 #[derive(Debug, Clone)]
 pub struct Decoder<U>(PhantomData<U>);
 
-impl<U: Message + Default> codec::Decoder for Decoder<U> {
+impl<U: Message + Default + 'static> codec::Decoder for Decoder<U> {
     type Item = U;
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         // Split off, not copied.
-        let message = U::decode(buffer.copy_to_bytes(buffer.remaining()));
+        let message = bounded::decode::<U>(buffer.copy_to_bytes(buffer.remaining()));
         message
             .map(Some)
             .map_err(|error| Status::internal(error.to_string()))

@@ -1,5 +1,9 @@
 //! Who is let in, what he may do, and what he is told if not: TLS, tokens, certificates.
 
+mod admin_port;
+#[cfg(target_os = "linux")]
+mod request_limits;
+
 use std::{
     path::Path,
     sync::{

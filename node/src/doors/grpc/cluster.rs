@@ -14,7 +14,7 @@ use holdfast_raft::{ChangeError, ImagePart, Replicas, SaveError};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::taken;
+use super::{CONTROL_MESSAGE_BYTES_MAX, taken};
 use crate::{
     diagnosis::Diagnosis,
     error::{Code, Error},
@@ -33,6 +33,7 @@ pub fn cluster_service(
         diagnosis,
         stopping,
     })
+    .max_decoding_message_size(CONTROL_MESSAGE_BYTES_MAX)
 }
 
 pub struct ClusterServer {

@@ -6,10 +6,12 @@ use holdfast_proto::{limits::CLIENT_MESSAGE_BYTES_MAX, reason};
 use http::HeaderMap;
 use tonic::{Status, body::Body};
 
+use super::CONTROL_MESSAGE_BYTES_MAX;
 use crate::{
     doors::{AtOnce, Door, Talk},
     error::{Code, Error},
     methods::Method,
+    operation::Operation,
 };
 
 #[derive(Debug, Clone, Copy)]
@@ -26,6 +28,11 @@ impl Door for Grpc {
 impl Talk for Grpc {
     fn timeout(&self, headers: &HeaderMap) -> Option<Duration> {
         holdfast_proto::timeout::parse(headers.get("grpc-timeout")?.to_str().ok()?)
+    }
+
+    /// tonic decodes the message before any handler can check permissions.
+    fn before_body(&self, operation: &Operation) -> Result<(), Error> {
+        operation.require_credentials()
     }
 
     fn refuse(&self, error: Error) -> http::Response<Body> {
@@ -70,7 +77,11 @@ fn of_codec(answer: http::Response<Body>, method: &Method) -> http::Response<Bod
 
 /// Of a Set only the value can be so large.
 fn too_large(method: &Method) -> Error {
-    let message = format!("the message has more than {CLIENT_MESSAGE_BYTES_MAX} bytes");
+    let limit = match method.rpc() {
+        Some(rpc) if rpc.starts_with("holdfast.v1.CacheService/") => CLIENT_MESSAGE_BYTES_MAX,
+        _ => CONTROL_MESSAGE_BYTES_MAX,
+    };
+    let message = format!("the message has more than {limit} bytes");
     match method.has_value {
         true => Error::too_large("value", message),
         false => Error::new(reason::TOO_LARGE, message),

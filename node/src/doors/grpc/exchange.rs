@@ -25,7 +25,10 @@ use bytes::Bytes;
 use futures::{
     FutureExt as _, Stream, StreamExt as _, future::BoxFuture, stream::FuturesUnordered,
 };
-use holdfast_proto::v1::{self, exchange_call::Call, exchange_reply::Reply};
+use holdfast_proto::{
+    limits::EXCHANGE_CALLS_MAX,
+    v1::{self, exchange_call::Call, exchange_reply::Reply},
+};
 use holdfast_raft::task;
 use prost::Message;
 use tokio::time::Interval;
@@ -47,8 +50,6 @@ use crate::{
     telemetry::{request, trace::Trace},
 };
 
-/// Calls of one message. More are no use: it is sent when the one before is.
-const CALLS_MAX: usize = 1024;
 /// Calls of one stream that wait for something. Beyond it nothing more is read of it.
 const UNDER_WAY_MAX: usize = 4096;
 /// A message with so many bytes is sent though more is done.
@@ -247,8 +248,8 @@ impl Exchange {
             };
             match message.transpose()? {
                 None => self.is_complete = true,
-                Some(message) if message.calls.len() > CALLS_MAX => {
-                    let message = format!("there are more than {CALLS_MAX}");
+                Some(message) if message.calls.len() > EXCHANGE_CALLS_MAX => {
+                    let message = format!("there are more than {EXCHANGE_CALLS_MAX}");
                     return Err(Error::field("calls", message).into());
                 }
                 // Whether the stream works.

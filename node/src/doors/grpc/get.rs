@@ -90,11 +90,11 @@ impl GetLayer {
         B: Body<Data = Bytes> + Unpin,
     {
         let message = request.body().message()?;
-        let asked = holdfast_proto::v1::GetRequest::decode(message).ok()?;
         let caller = request.extensions().get::<Caller>();
         let authorization = authorization_of(request.headers());
         let method = Method::of(GET);
         let mut at_once = self.operations.at_once_for(caller, authorization, method)?;
+        let asked = holdfast_proto::v1::GetRequest::decode(message).ok()?;
         let mut glance = self.cache.glance();
         let answer = at_once.answer(&asked, || glance.get(&asked))?;
         let (replica, token) = glance.position()?;

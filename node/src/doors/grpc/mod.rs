@@ -26,6 +26,10 @@ pub use self::{
 pub(crate) use self::{get::GetLayer, status::error_of};
 use crate::{access::Asks, error::Error, operation::Operation};
 
+/// Largest request to the cluster, upstream, health and reflection services. These carry only names,
+/// which error responses quote at several times their size.
+pub(crate) const CONTROL_MESSAGE_BYTES_MAX: usize = 16 << 10;
+
 /// A request, and what the layer began for it. The only way to either, so that nothing is answered to
 /// whoever may not ask it.
 fn taken<T: Asks>(request: Request<T>) -> Result<(Arc<Operation>, T), Status> {

@@ -8,12 +8,13 @@ use holdfast_proto::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use super::taken;
+use super::{CONTROL_MESSAGE_BYTES_MAX, taken};
 use crate::cache::Cache;
 
 /// What the client listener serves of upstreams.
 pub fn upstream_service(cache: Arc<Cache>) -> UpstreamServiceServer<UpstreamServer> {
     UpstreamServiceServer::new(UpstreamServer { cache })
+        .max_decoding_message_size(CONTROL_MESSAGE_BYTES_MAX)
 }
 
 pub struct UpstreamServer {

@@ -6,10 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_proto::v1;
 use http::{Method as Verb, Response, StatusCode};
-use serde_json::{Map, Value, json as object};
+use serde_json::{Map, json as object};
 use tonic::body::Body;
 
-use super::{Answers, Taken, head, json, plain, problem};
+use super::{Answers, Taken, head, json, json_body, plain, problem};
 use crate::{
     doors::AtOnce,
     error::{Code, Error},
@@ -115,19 +115,23 @@ async fn set(answers: &Answers, key: Bytes, mut taken: Taken) -> Result<Response
     };
     taken.asks(&request)?;
     let body = taken.body("value").await?;
-    let body: Value = serde_json::from_slice(&body)
-        .map_err(|error| Error::field("body", format_args!("it is no JSON: {error}")))?;
-    let Some(Value::String(value)) = body.get("value") else {
+    let members = json_body::raw_members(&body)?;
+    let value = members.get("value").map(|raw| raw.get());
+    let Some(value) = value.filter(|raw| raw.starts_with('"')) else {
         return Ok(refused(&taken, VALUE));
     };
-    let expiry = match body.get("expiry") {
-        None | Some(Value::Null) => None,
-        Some(expiry) => match expiry.as_f64().and_then(instant) {
+    let expiry = match members.get("expiry").map(|raw| raw.get()) {
+        None | Some("null") => None,
+        Some(expiry) => match expiry.parse().ok().and_then(instant) {
             Some(at) => Some(at),
             None => return Ok(refused(&taken, EXPIRY)),
         },
     };
-    request.value = value.clone().into();
+    let value = body.slice_ref(value.as_bytes());
+    // Leaves `value` as the buffer's only owner.
+    drop(members);
+    drop(body);
+    request.value = json_body::unescape(value)?;
     request.expires_at = expiry;
     let write = answers.cache.set(request, taken.operation.call());
     taken.operation.run(Box::pin(write)).await?;

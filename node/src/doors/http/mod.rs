@@ -13,6 +13,7 @@
 pub(crate) mod cachish;
 mod dache;
 mod head;
+mod json_body;
 mod problem;
 mod rest;
 
@@ -42,7 +43,7 @@ use tower::Service;
 use self::cachish::Items;
 use super::{AtOnce, Door, Talk, grpc::error_of, layer::Arriving};
 use crate::{
-    access::{Asked as Allowed, Asks},
+    access::Asks,
     cache::Cache,
     error::{Code, Error},
     methods::Method,
@@ -53,6 +54,8 @@ use crate::{
 const TIMEOUT: HeaderName = HeaderName::from_static("holdfast-timeout");
 const NOTHING_RUNS: HeaderValue = HeaderValue::from_static("sandbox; default-src 'none'");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
+/// Beyond this size a body's buffer is allocated once, because each doubling leaves a copy resident.
+const GROWING_BODY_BYTES_MAX: usize = 256 << 10;
 
 /// Finds which door a request means.
 #[derive(Debug, Clone)]
@@ -204,6 +207,9 @@ impl Taken {
 
     /// All of the body, which `field` names where it is too large.
     async fn body(&mut self, field: &'static str) -> Result<Bytes, Error> {
+        let declared = self.body.size_hint().upper();
+        let declared = declared.and_then(|bytes| usize::try_from(bytes).ok());
+        let capacity = declared.unwrap_or(usize::MAX).min(CLIENT_MESSAGE_BYTES_MAX);
         let mut whole = BytesMut::new();
         while let Some(frame) = self.body.frame().await {
             let frame = frame.map_err(|status| {
@@ -217,6 +223,9 @@ impl Taken {
                 let message = format!("the body has more than {CLIENT_MESSAGE_BYTES_MAX} bytes");
                 return Err(Error::too_large(field, message));
             }
+            if whole.len() + data.len() > GROWING_BODY_BYTES_MAX {
+                whole.reserve(capacity.saturating_sub(whole.len()));
+            }
             whole.extend_from_slice(&data);
         }
         Ok(whole.freeze())
@@ -224,17 +233,12 @@ impl Taken {
 
     /// The body as an object; none at all is an empty one.
     async fn object(&mut self) -> Result<Map<String, Value>, Error> {
-        // Nobody's body is taken in who may ask nothing.
-        self.operation
-            .call()
-            .principal()
-            .check(&Allowed::ReadEach)?;
+        self.operation.require_credentials()?;
         let body = self.body("body").await?;
         if body.is_empty() {
             return Ok(Map::new());
         }
-        serde_json::from_slice(&body)
-            .map_err(|error| Error::field("body", format_args!("it is no JSON object: {error}")))
+        json_body::object(&body)
     }
 }
 

@@ -1,0 +1,267 @@
+//! Decodes requests without building lists longer than the API allows.
+//!
+//! An empty list item takes two bytes on the wire and hundreds in memory, so counts cannot wait until
+//! after decoding. Decoding of a message stops at the first item over a limit. That item is kept, so
+//! request validation rejects the message as usual, and one bad call of an Exchange fails alone.
+
+use std::any::Any;
+
+use bytes::{Buf as _, Bytes};
+use prost::{
+    DecodeError, Message,
+    encoding::{DecodeContext, WireType, decode_key, merge_loop, skip_field},
+};
+
+use crate::{
+    limits::{BATCH_KEYS_MAX, EXCHANGE_CALLS_MAX, TAGS_MAX},
+    peer,
+    v1::{self, exchange_call::Call},
+};
+
+const EXCHANGE_CALLS_FIELD: u32 = 1;
+const CALL_SET_FIELD: u32 = 5;
+const FORWARDED_SET_FIELD: u32 = 2;
+
+/// Decodes a message, applying list limits if it is a request that has any.
+pub(super) fn decode<M: Message + Default + 'static>(mut input: Bytes) -> Result<M, DecodeError> {
+    let mut message = M::default();
+    let any: &mut dyn Any = &mut message;
+    if let Some(request) = any.downcast_mut::<v1::ExchangeRequest>() {
+        merge(request, &mut input)?;
+    } else if let Some(request) = any.downcast_mut::<v1::BatchGetRequest>() {
+        merge(request, &mut input)?;
+    } else if let Some(request) = any.downcast_mut::<v1::SetRequest>() {
+        merge(request, &mut input)?;
+    } else if let Some(request) = any.downcast_mut::<v1::CompleteLeaseRequest>() {
+        merge(request, &mut input)?;
+    } else if let Some(request) = any.downcast_mut::<peer::ReadRequest>() {
+        merge(request, &mut input)?;
+    } else if let Some(request) = any.downcast_mut::<peer::ForwardSetRequest>() {
+        merge(request, &mut input)?;
+    } else {
+        message.merge(input)?;
+    }
+    Ok(message)
+}
+
+/// A message that contains a limited list, directly or in a nested message.
+trait Bounded: Message + Sized {
+    fn is_over_limit(&self) -> bool {
+        false
+    }
+
+    /// Decodes field `tag` if it is a nested `Bounded` message. Returns `None` for other fields.
+    fn merge_child(&mut self, _tag: u32, _input: &mut Bytes) -> Option<Result<(), DecodeError>> {
+        None
+    }
+}
+
+fn merge(message: &mut impl Bounded, input: &mut Bytes) -> Result<(), DecodeError> {
+    while input.has_remaining() && !message.is_over_limit() {
+        merge_field(message, input, DecodeContext::default())?;
+    }
+    Ok(())
+}
+
+fn merge_nested(message: &mut impl Bounded, input: &mut Bytes) -> Result<(), DecodeError> {
+    merge_loop(message, input, DecodeContext::default(), merge_field)
+}
+
+#[inline]
+fn merge_field(
+    message: &mut impl Bounded,
+    input: &mut Bytes,
+    context: DecodeContext,
+) -> Result<(), DecodeError> {
+    let (tag, wire_type) = decode_key(input)?;
+    if message.is_over_limit() {
+        return skip_field(wire_type, tag, input, context);
+    }
+    if wire_type == WireType::LengthDelimited
+        && let Some(result) = message.merge_child(tag, input)
+    {
+        return result;
+    }
+    message.merge_field(tag, wire_type, input, context)
+}
+
+impl Bounded for v1::ExchangeRequest {
+    fn is_over_limit(&self) -> bool {
+        self.calls.len() > EXCHANGE_CALLS_MAX
+    }
+
+    fn merge_child(&mut self, tag: u32, input: &mut Bytes) -> Option<Result<(), DecodeError>> {
+        (tag == EXCHANGE_CALLS_FIELD).then(|| {
+            let mut call = v1::ExchangeCall::default();
+            merge_nested(&mut call, input)?;
+            self.calls.push(call);
+            Ok(())
+        })
+    }
+}
+
+impl Bounded for v1::ExchangeCall {
+    fn merge_child(&mut self, tag: u32, input: &mut Bytes) -> Option<Result<(), DecodeError>> {
+        (tag == CALL_SET_FIELD).then(|| {
+            // Protobuf merges repeated occurrences of a message field, so their tags add up.
+            if let Some(Call::Set(set)) = &mut self.call {
+                return merge_nested(set, input);
+            }
+            let mut set = v1::SetRequest::default();
+            merge_nested(&mut set, input)?;
+            self.call = Some(Call::Set(set));
+            Ok(())
+        })
+    }
+}
+
+impl Bounded for v1::BatchGetRequest {
+    fn is_over_limit(&self) -> bool {
+        self.keys.len() > BATCH_KEYS_MAX
+    }
+}
+
+impl Bounded for v1::SetRequest {
+    fn is_over_limit(&self) -> bool {
+        self.tags.len() > TAGS_MAX
+    }
+}
+
+impl Bounded for v1::CompleteLeaseRequest {
+    fn is_over_limit(&self) -> bool {
+        self.tags.len() > TAGS_MAX
+    }
+}
+
+impl Bounded for peer::ReadRequest {
+    fn is_over_limit(&self) -> bool {
+        self.keys.len() > BATCH_KEYS_MAX
+    }
+}
+
+impl Bounded for peer::ForwardSetRequest {
+    fn merge_child(&mut self, tag: u32, input: &mut Bytes) -> Option<Result<(), DecodeError>> {
+        (tag == FORWARDED_SET_FIELD).then(|| merge_nested(self.set.get_or_insert_default(), input))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeSet, HashMap};
+
+    use prost_types::{FileDescriptorSet, field_descriptor_proto::Label};
+
+    use super::*;
+
+    fn round_trip<M: Message + Default + 'static>(message: &M) -> M {
+        decode(message.encode_to_vec().into()).unwrap()
+    }
+
+    fn set(tags: usize) -> v1::SetRequest {
+        v1::SetRequest {
+            key: "key".into(),
+            tags: vec!["tag".into(); tags],
+            ..Default::default()
+        }
+    }
+
+    fn exchange(tag_counts: &[usize]) -> v1::ExchangeRequest {
+        let call = |&tags| v1::ExchangeCall {
+            id: 7,
+            call: Some(Call::Set(set(tags))),
+            ..Default::default()
+        };
+        v1::ExchangeRequest {
+            calls: tag_counts.iter().map(call).collect(),
+        }
+    }
+
+    fn assert_limit<M>(limit: usize, with_items: impl Fn(usize) -> M)
+    where
+        M: Message + Default + PartialEq + 'static,
+    {
+        assert!(round_trip(&with_items(limit)) == with_items(limit));
+        assert!(round_trip(&with_items(limit * 3)) == with_items(limit + 1));
+    }
+
+    #[test]
+    fn lists_stop_one_item_over_their_limit() {
+        assert_limit(TAGS_MAX, set);
+        assert_limit(TAGS_MAX, |tags| exchange(&[1, tags, 2]));
+        assert_limit(EXCHANGE_CALLS_MAX, |calls| exchange(&vec![1; calls]));
+        assert_limit(TAGS_MAX, |tags| v1::CompleteLeaseRequest {
+            tags: set(tags).tags,
+            ..Default::default()
+        });
+        assert_limit(TAGS_MAX, |tags| peer::ForwardSetRequest {
+            set: Some(set(tags)),
+            ..Default::default()
+        });
+        assert_limit(BATCH_KEYS_MAX, |keys| v1::BatchGetRequest {
+            keys: vec!["key".into(); keys],
+            ..Default::default()
+        });
+        assert_limit(BATCH_KEYS_MAX, |keys| peer::ReadRequest {
+            keys: vec!["key".into(); keys],
+            ..Default::default()
+        });
+    }
+
+    #[test]
+    fn split_message_shares_one_limit() {
+        let call = exchange(&[1]).calls[0].encode_to_vec().repeat(1000);
+        let mut input = Vec::new();
+        prost::encoding::bytes::encode(EXCHANGE_CALLS_FIELD, &call, &mut input);
+        assert_eq!(decode(input.into()), Ok(exchange(&[TAGS_MAX + 1])));
+    }
+
+    #[test]
+    fn corrupted_input_decodes_as_with_prost() {
+        let valid = exchange(&[2, 0]).encode_to_vec();
+        for position in 0..valid.len() {
+            for byte in 0..=u8::MAX {
+                let mut input = valid.clone();
+                input[position] = byte;
+                let expected = v1::ExchangeRequest::decode(input.as_slice()).ok();
+                assert_eq!(decode(input.into()).ok(), expected, "{byte} at {position}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_list_in_a_client_request_is_bounded() {
+        let files = FileDescriptorSet::decode(crate::DESCRIPTORS).unwrap().file;
+        let (mut messages, mut pending) = (HashMap::new(), Vec::new());
+        for file in files.iter().filter(|file| file.package() == "holdfast.v1") {
+            for message in &file.message_type {
+                messages.insert(format!(".holdfast.v1.{}", message.name()), message);
+            }
+            if !file.name().ends_with("loader.proto") {
+                let methods = file.service.iter().flat_map(|service| &service.method);
+                pending.extend(methods.map(|rpc| (rpc.name().to_owned(), rpc.input_type())));
+            }
+        }
+        let mut lists = BTreeSet::new();
+        while let Some((path, name)) = pending.pop() {
+            for field in messages
+                .get(name)
+                .into_iter()
+                .flat_map(|found| &found.field)
+            {
+                let path = format!("{path}.{}", field.name());
+                if field.label() == Label::Repeated {
+                    lists.insert(path.clone());
+                }
+                pending.push((path, field.type_name()));
+            }
+        }
+        let bounded = [
+            "BatchGet.keys",
+            "CompleteLease.tags",
+            "Exchange.calls",
+            "Exchange.calls.set.tags",
+            "Set.tags",
+        ];
+        assert_eq!(Vec::from_iter(lists), bounded, "a new list needs a limit");
+    }
+}
