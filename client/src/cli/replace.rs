@@ -28,11 +28,13 @@ pub(super) struct Replacement {
     /// The newcomer's, for peers.
     address: Option<String>,
     removed: Option<Removed>,
-    /// It did not vote when this began.
+    /// The node named `new` is the replacement, not a member from before.
     is_newcomer: bool,
     has_handed_over: bool,
-    /// The id of the member that did not answer, and how often in a row.
-    silent: (u64, u32),
+    /// The id that had the name when this run began: the only one that it may remove in place.
+    original: Option<u64>,
+    /// Consecutive polls in which that member did not answer.
+    silent: u32,
     refused: u32,
     /// What is done or waited for, in words.
     state: String,
@@ -82,7 +84,8 @@ impl Replacement {
             removed: None,
             is_newcomer: false,
             has_handed_over: false,
-            silent: (0, 0),
+            original: None,
+            silent: 0,
             refused: 0,
             state: String::new(),
             tells,
@@ -243,24 +246,32 @@ impl Replacement {
         }
     }
 
-    /// Who answers has come back; who does not is the one that was lost.
+    /// Removes the member if it stays silent, and waits for its replacement however long that takes.
     fn next_in_place(&mut self, status: &ClusterStatus, node: &NodeStatus) -> Step {
-        // How it is comes from itself, its version too.
-        if !node.version.is_empty() {
-            self.silent = (0, 0);
+        // The version is known only from the node's own response.
+        let answers = !node.version.is_empty();
+        // An earlier run may have removed the lost member already.
+        let is_name_reused = status.removed.contains(&self.old);
+        let original = *self.original.get_or_insert(node.id);
+        self.is_newcomer |=
+            node.id != original || is_name_reused && (answers || is_joining(status, node));
+        if answers {
+            self.silent = 0;
             let is_to_vote = match self.removed {
                 Some(lost) => lost.voted,
                 None => lacks_voters(status),
             };
             return self.settle(node, votes(status, node) || !is_to_vote);
         }
-        // Who comes back under the name begins anew.
-        let before = match self.silent {
-            (id, times) if id == node.id => times,
-            _ => 0,
-        };
-        self.silent = (node.id, before + 1);
-        if self.silent.1 < ENOUGH {
+        if self.is_newcomer {
+            return Step::Wait(format!(
+                "the new `{name}` has joined but does not answer at {}; if it is lost too, run `holdfast member remove {name}`",
+                node.peer_address,
+                name = self.new,
+            ));
+        }
+        self.silent += 1;
+        if self.silent < ENOUGH {
             return Step::Wait(format!("`{}` does not answer", self.old));
         }
         Step::Remove(Removal {
@@ -294,6 +305,11 @@ impl Replacement {
 fn votes(status: &ClusterStatus, node: &NodeStatus) -> bool {
     let mut others = status.per_shard.iter().filter(|shard| shard.shard != 0);
     is_voter(node) || others.any(|shard| shard.voters.contains(&node.name))
+}
+
+/// Returns whether the node is a learner that was never heard from, or that is to fill a vacant vote.
+fn is_joining(status: &ClusterStatus, node: &NodeStatus) -> bool {
+    !votes(status, node) && (node.revision == 0 || lacks_voters(status) && !node.learner_only)
 }
 
 fn is_voter(node: &NodeStatus) -> bool {
@@ -397,6 +413,46 @@ mod tests {
         assert_eq!(next(&mut b, &back), Step::Done(4));
         // Nothing is lost: nobody goes.
         assert_eq!(next(&mut replacement("b", None), &back), Step::Done(4));
+    }
+
+    /// A `b` was removed, and the current one does not answer.
+    fn with_silent_b(id: u64, role: v1::Role) -> v1::StatusResponse {
+        let mut status = status();
+        status.removed = vec!["b".into()];
+        let b = node(&mut status, "b");
+        (b.id, b.role, b.version, b.healthy) = (id, role.into(), String::new(), false);
+        status
+    }
+
+    fn first_action(run: &mut Replacement, status: &v1::StatusResponse) -> Option<Step> {
+        let mut steps = (0..3 * ENOUGH).map(|_| next(run, status));
+        steps.find(|step| !matches!(step, Step::Wait(_)))
+    }
+
+    #[test]
+    fn unreachable_replacement_is_never_removed() {
+        let mut run = replacement("b", None);
+        let lost = with_silent_b(2, v1::Role::Voter);
+        assert_eq!(first_action(&mut run, &lost), Some(removal(2, None)));
+        for role in [v1::Role::Voter, v1::Role::Learner] {
+            assert_eq!(first_action(&mut run, &with_silent_b(4, role)), None);
+        }
+    }
+
+    #[test]
+    fn resumed_run_does_not_remove_the_replacement() {
+        let joined = with_silent_b(4, v1::Role::Learner);
+        assert_eq!(first_action(&mut replacement("b", None), &joined), None);
+
+        let promoted = with_silent_b(4, v1::Role::Voter);
+        let (mut absent, mut catching_up) = (promoted.clone(), promoted.clone());
+        absent.nodes.remove(1);
+        node(&mut catching_up, "b").version = "1".into();
+        for start in [absent, catching_up] {
+            let mut run = replacement("b", None);
+            assert_eq!(first_action(&mut run, &start), None);
+            assert_eq!(first_action(&mut run, &promoted), None);
+        }
     }
 
     #[test]
