@@ -118,21 +118,20 @@ impl Upkeep {
         if roster.members.is_empty() {
             return;
         }
-        let groups = opened.replicas().flat_map(|group| group.members());
+        let groups = opened.replicas().flat_map(|group| group.participants());
         let groups: Vec<Member> = groups.collect();
         let me = opened.peers.identity().node_id;
-        let is_in = |members: &[Member]| members.iter().any(|member| member.id == me);
-        if me < roster.next_id && !is_in(&roster.members) {
+        if me < roster.next_id && roster.members.iter().all(|member| member.id != me) {
             let reason = format!(
                 "this node was removed from cluster {}",
                 opened.peers.identity().cluster_id
             );
-            match is_in(&groups) {
-                // Those that stay may need its vote to let it go.
-                true => self
-                    .local
-                    .show_retired(self.local.what_to_do(Standing::Removed, &reason)),
-                false => self.local.retire(Standing::Removed, reason),
+            if opened.replicas().all(|group| group.has_released(me)) {
+                self.local.retire(Standing::Removed, reason);
+            } else {
+                // The remaining voters may need its vote or its log to commit the removal.
+                self.local
+                    .show_retired(self.local.what_to_do(Standing::Removed, &reason));
             }
         }
         opened.peers.roster().set(&roster, groups);

@@ -19,6 +19,7 @@ pub(crate) mod proposer;
 pub(crate) mod quorum;
 mod rcu;
 pub(crate) mod read_rounds;
+pub(crate) mod replication_monitor;
 pub(crate) mod state_machine;
 pub(crate) mod steps;
 pub(crate) mod types;

@@ -81,6 +81,13 @@ impl LogPins {
         }
     }
 
+    /// Keeps the pin of a follower that is still receiving its next entries.
+    pub(crate) fn renew(&self, follower: u64) {
+        if let Some(pin) = self.pins.lock().get_mut(&follower) {
+            pin.moved_at = self.clock.monotonic();
+        }
+    }
+
     /// The first index to keep, where `kept` is what is kept for everybody.
     pub(crate) fn keep_from(&self, kept: u64) -> u64 {
         let now = self.clock.monotonic();
@@ -158,6 +165,18 @@ mod tests {
         pins.moved(1, 100);
         assert_eq!(pins.keep_from(100), 100);
         assert_eq!(pins.keep_from(200), 200, "level once, it is one of all");
+    }
+
+    #[test]
+    fn pin_outlasts_the_slow_transfer_of_one_entry() {
+        let clock = Clock::system();
+        let pins = LogPins::new(clock.clone());
+        pins.pin(1, 10).arrived();
+        for _ in 0..4 {
+            clock.advance(HALF);
+            assert_eq!(pins.keep_from(100), 10);
+            pins.renew(1);
+        }
     }
 
     #[test]

@@ -345,7 +345,9 @@ impl Changes {
         };
         self.wait_until(|group| {
             let voters = group.voters().into_iter().chain(group.settled_voters());
-            !voters.chain(group.learners()).any(|member| member == id)
+            // A node that removes itself may hear of the result only from a peer's verdict.
+            let has_retired = id == group.node_id() && self.local.is_retired();
+            has_retired || !voters.chain(group.learners()).any(|member| member == id)
         })
         .await?;
         Ok(id)

@@ -204,7 +204,7 @@ impl Contact {
             return Verdict::new(Standing::Unspecified, "it belongs to another cluster");
         }
         let Some(known) = roster.member(member.id) else {
-            return match roster.is_removed(member.id) {
+            return match roster.is_removed(member.id) && is_removal_committed(opened, member.id) {
                 true => Verdict::new(
                     Standing::Removed,
                     format!("this node was removed from cluster {cluster_id}"),
@@ -290,6 +290,15 @@ impl Contact {
         let found = answer.self_?;
         (found.id == member.id && found.incarnation == member.incarnation).then_some(answer.session)
     }
+}
+
+/// Checks this node's own replicas, because the verdict is final: a roster learned from a peer drops a
+/// member before the Raft groups do.
+fn is_removal_committed(opened: &Opened, id: u64) -> bool {
+    let knows_member = opened
+        .replica(0)
+        .is_some_and(|first| id < first.state().roster().next_id);
+    knows_member && opened.replicas().all(|group| group.has_released(id))
 }
 
 // ---- what voters have acknowledged ----

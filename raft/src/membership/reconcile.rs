@@ -40,8 +40,13 @@ impl Reconciler {
         if roster.members.is_empty() {
             return;
         }
-        for group in opened.replicas() {
-            if group.leads().is_some() && rules::next_step(&group_of(group), &roster).is_some() {
+        // Once shard 0 has dropped this node, it cannot confirm the roster and so cannot change a group.
+        let is_stranded =
+            opened.peers.roster().is_leaving(first.node_id()) && first.leader().is_none();
+        for group in opened.replicas().filter(|group| group.leads().is_some()) {
+            if is_stranded && group.shard() != 0 {
+                group.hand_over(None).await;
+            } else if rules::next_step(&group_of(group), &roster).is_some() {
                 reconcile(first, group).await;
             }
         }

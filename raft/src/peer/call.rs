@@ -41,13 +41,14 @@ use holdfast_proto::{
     },
 };
 use http_body::{Body as HttpBody, Frame, SizeHint};
-use tonic::{Request, Response, Status, Streaming, TimeoutExpired, body::Body, transport::Channel};
+use tonic::{Request, Response, Status, Streaming, TimeoutExpired, body::Body};
 use tower::Service;
 
 use super::{
     Peers,
     channel::{Purpose, dial},
     dial::PeerLinks,
+    pacing::PeerChannel,
 };
 use crate::clock::Deadline;
 
@@ -131,8 +132,8 @@ questions! {
     VoteRequest => VoteResponse by ReplicaServiceClient::vote over Control;
     PreVoteRequest => PreVoteResponse by ReplicaServiceClient::pre_vote over Control;
     TransferLeaderRequest => TransferLeaderResponse by ReplicaServiceClient::transfer_leader over Control;
-    ProposeRequest => ProposeResponse by ReplicaServiceClient::propose over Control;
-    ProposeManyRequest => ProposeManyResponse by ReplicaServiceClient::propose_many over Control;
+    ProposeRequest => ProposeResponse by ReplicaServiceClient::propose over Forward;
+    ProposeManyRequest => ProposeManyResponse by ReplicaServiceClient::propose_many over Forward;
     ReadIndexRequest => ReadIndexResponse by ReplicaServiceClient::read_index over Control;
     ReportReadsRequest => ReportReadsResponse by RefreshServiceClient::report_reads over Fetch;
     ReadRequest => ReadResponse by RefreshServiceClient::read over Fetch;
@@ -246,7 +247,7 @@ pub(crate) async fn ask_stranger<Q: Question>(
 ) -> Result<Q::Reply, CallError> {
     let never = std::future::pending();
     exchange(
-        dial(address, links),
+        PeerChannel::unpaced(dial(address, links)),
         deadline,
         Request::new(question),
         never,
@@ -255,7 +256,7 @@ pub(crate) async fn ask_stranger<Q: Question>(
 }
 
 async fn exchange<Q: Question>(
-    channel: Channel,
+    channel: PeerChannel,
     deadline: &Deadline,
     mut request: Request<Q>,
     given_up: impl Future<Output = ()> + Send,
@@ -335,14 +336,14 @@ impl Handover {
 /// A channel for one question, which knows whether it was sent.
 #[derive(Clone)]
 pub struct Connection {
-    channel: Channel,
+    channel: PeerChannel,
     handover: Arc<Handover>,
 }
 
 impl Service<http::Request<Body>> for Connection {
     type Response = http::Response<Body>;
     type Error = tonic::transport::Error;
-    type Future = <Channel as Service<http::Request<Body>>>::Future;
+    type Future = tonic::transport::channel::ResponseFuture;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.channel.poll_ready(context)

@@ -6,7 +6,11 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 
-use super::dial::{PeerLinks, connect};
+use super::{
+    dial::{PeerLinks, connect},
+    pacing::PeerChannel,
+};
+use crate::clock::Clock;
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -18,6 +22,8 @@ const WINDOW_BYTES: u32 = 16 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Purpose {
     Append,
+    /// Writes that a follower forwards to its leader.
+    Forward,
     Control,
     /// Reads and fetches that readers wait for: they may be many, slow and large.
     Fetch,
@@ -28,30 +34,38 @@ pub(super) struct Channels {
     /// Where Raft runs: whoever uses its channels first, their bytes move there.
     runtime: Handle,
     links: Arc<PeerLinks>,
-    open: Mutex<HashMap<(String, Purpose), Channel>>,
+    clock: Clock,
+    open: Mutex<HashMap<(String, Purpose), PeerChannel>>,
 }
 
 impl Channels {
     /// To be called on the threads that Raft runs on.
-    pub(super) fn new(links: Arc<PeerLinks>) -> Self {
+    pub(super) fn new(links: Arc<PeerLinks>, clock: Clock) -> Self {
         Self {
             runtime: Handle::current(),
             links,
+            clock,
             open: Mutex::default(),
         }
     }
 
-    pub(super) fn to(&self, address: &str, purpose: Purpose) -> Channel {
+    pub(super) fn to(&self, address: &str, purpose: Purpose) -> PeerChannel {
         let mut open = self.open.lock();
         if let Some(channel) = open.get(&(address.to_owned(), purpose)) {
             return channel.clone();
         }
         let channel = match purpose {
             Purpose::Fetch => dial(address, &self.links),
-            Purpose::Append | Purpose::Control | Purpose::Bulk => {
+            Purpose::Append | Purpose::Forward | Purpose::Control | Purpose::Bulk => {
                 let _entered = self.runtime.enter();
                 dial(address, &self.links)
             }
+        };
+        let channel = match purpose {
+            Purpose::Append | Purpose::Forward | Purpose::Bulk => {
+                PeerChannel::paced(channel, self.clock.clone())
+            }
+            Purpose::Control | Purpose::Fetch => PeerChannel::unpaced(channel),
         };
         open.insert((address.to_owned(), purpose), channel.clone());
         channel

@@ -7,10 +7,12 @@
 //! channel and wait behind no append.
 #![allow(clippy::result_large_err, reason = "openraft's own error types")]
 
+mod preflight;
 #[cfg(test)]
 mod tests;
 
 use std::{
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -42,7 +44,11 @@ use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use super::{
-    CallError, Peers, Purpose, call::MemberQuestion, packed, piggyback::piggyback,
+    CallError, Peers, Purpose,
+    call::MemberQuestion,
+    pacing::{PeerChannel, Upload},
+    packed,
+    piggyback::piggyback,
     snapshot::SnapshotError,
 };
 use crate::{
@@ -50,14 +56,19 @@ use crate::{
         agreed::Agreed,
         leadership::LeaderClock,
         pins::LogPins,
+        replication_monitor::ReplicationMonitor,
         state_machine::SnapshotData,
         types::{Types, Vote, entry_to, log_id_from, log_id_to, vote_from, vote_to},
     },
     state::State,
 };
 
-/// A stream on which nothing was answered for this long, though something was asked, is dead.
+/// A stream with an unanswered request is dead once its upload has not advanced for this long.
 const STREAM_STALLED: Duration = Duration::from_secs(2);
+/// How often an unanswered transfer is checked for progress.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// A snapshot attempt that lasts this long has outlived the keepalive, so its connection carries data.
+const SNAPSHOT_UNDER_WAY: Duration = Duration::from_secs(5);
 /// What a call may take that waits for nothing.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// A vote counts for as long as its candidate stands: slow disks, whose pace nobody may know yet,
@@ -85,6 +96,7 @@ pub(crate) struct Network {
     pub(crate) snapshots: Arc<super::snapshot::Sender>,
     pub(crate) leader_clock: Arc<LeaderClock>,
     pub(crate) pins: LogPins,
+    pub(crate) monitor: Arc<ReplicationMonitor>,
     pub(crate) agreed: Arc<Agreed>,
     pub(crate) refuses_values: Arc<AtomicBool>,
 }
@@ -175,7 +187,7 @@ impl PeerClient {
     fn client(
         &self,
         purpose: Purpose,
-    ) -> wire::replica_service_client::ReplicaServiceClient<tonic::transport::Channel> {
+    ) -> wire::replica_service_client::ReplicaServiceClient<PeerChannel> {
         self.network.peers.replica_client(&self.address(), purpose)
     }
 
@@ -241,6 +253,7 @@ impl PeerClient {
         };
         let (peers, address, target) = (self.network.peers.clone(), self.address(), self.target);
         let (leader_clock, term) = (self.network.leader_clock.clone(), rpc.vote.leader_id.term);
+        let monitor = self.network.monitor.clone();
         let call = crate::task::spawn(async move {
             let _permit = permit;
             let sent_at = leader_clock.monotonic();
@@ -248,7 +261,7 @@ impl PeerClient {
             let response = peers.call_at(&address, header, &deadline, message).await?;
             let took = leader_clock.monotonic().saturating_sub(sent_at);
             peers.measured(target, took, response.header.as_ref());
-            if is_acknowledged(response.result.as_ref()) {
+            if is_acknowledged(response.result.as_ref()) && !monitor.is_stalled(term) {
                 leader_clock.acknowledged(target, term, sent_at);
             }
             Ok::<_, CallError>(response.result)
@@ -352,7 +365,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         async move {
             // openraft paces its retries inside this stream: asked before anything can fail, or what
             // fails at once would be tried again without a pause.
-            let Some(first) = input.next().await else {
+            let Some(mut first) = input.next().await else {
                 return Ok(futures::stream::empty().boxed());
             };
             self.open()?;
@@ -373,24 +386,28 @@ impl RaftNetworkV2<Types> for PeerClient {
                 let answer = answer.into_stream_result(first.prev_log_id, last);
                 return Ok(futures::stream::once(futures::future::ready(Ok(answer))).boxed());
             }
+            if let Some(answer) = self.preflight(&mut first).await? {
+                self.move_pin(&answer);
+                return Ok(futures::stream::iter([Ok(answer)]).boxed());
+            }
             let input = futures::stream::iter([first]).chain(input);
-            let progress = Arc::new(Progress::default());
-            let requests = self.outgoing(input, progress.clone());
+            let (progress, upload) = (Arc::new(Progress::default()), Arc::new(Upload::default()));
+            let requests = upload.request(self.outgoing(input, progress.clone()));
+            let mut client = self.client(self.purpose);
             let responses = self
-                .client(self.purpose)
-                .stream_append(requests)
-                .await
+                .unless_stalled(client.stream_append(requests), &progress, &upload)
+                .await?
                 .map_err(|status| self.stream_failed(status))?
                 .into_inner();
             let this: &'s PeerClient = self;
             let answers =
                 futures::stream::unfold((responses, false), move |(mut responses, ended)| {
-                    let progress = progress.clone();
+                    let (progress, upload) = (progress.clone(), upload.clone());
                     async move {
                         if ended {
                             return None;
                         }
-                        let answer = this.next_answer(&mut responses, &progress).await?;
+                        let answer = this.next_answer(&mut responses, &progress, &upload).await?;
                         let ended = !matches!(answer, Ok(Ok(_)));
                         Some((answer, (responses, ended)))
                     }
@@ -432,9 +449,15 @@ impl RaftNetworkV2<Types> for PeerClient {
             .as_ref()
             .map_or(0, |last| last.index());
         drop(snapshot);
-        tokio::select! {
-            closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = self.send_snapshot(&vote, announced, option.hard_ttl()) => sent.map_err(unhurried),
+        let mut cancel = pin!(cancel);
+        let mut sending = pin!(self.send_snapshot(&vote, announced, option.hard_ttl()));
+        // A snapshot has its own timeouts. Until one expires, checkpoint and installation are progress too.
+        loop {
+            tokio::select! {
+                closed = &mut cancel => return Err(StreamingError::Closed(closed)),
+                sent = &mut sending => return sent.map_err(unhurried),
+                () = tokio::time::sleep(SNAPSHOT_UNDER_WAY) => self.note_transferring(),
+            }
         }
     }
 
@@ -524,38 +547,74 @@ impl PeerClient {
             .filter_map(futures::future::ready)
     }
 
+    /// Waits for `response` as long as the stream is idle or its upload advances.
+    async fn unless_stalled<T>(
+        &self,
+        response: impl Future<Output = T>,
+        progress: &Progress,
+        upload: &Upload,
+    ) -> Rpc<T> {
+        let mut response = pin!(response);
+        let (mut was_waiting, mut silent_for) = (false, Duration::ZERO);
+        loop {
+            if let Ok(response) = tokio::time::timeout(CHECK_EVERY, &mut response).await {
+                return Ok(response);
+            }
+            let has_advanced = upload.has_advanced();
+            if !was_waiting {
+                // The first check proves nothing: even a dead link takes one window of data.
+                was_waiting = progress.sent.load(Ordering::Relaxed)
+                    > progress.answered.load(Ordering::Relaxed);
+            } else if has_advanced {
+                silent_for = Duration::ZERO;
+                self.note_transferring();
+            } else {
+                silent_for += CHECK_EVERY;
+            }
+            if silent_for
+                >= self
+                    .network
+                    .leader_clock
+                    .pace()
+                    .answer_timeout(STREAM_STALLED)
+            {
+                return Err(RPCError::Network(NetworkError::from_string(
+                    "the peer answers no appends",
+                )));
+            }
+        }
+    }
+
+    fn note_transferring(&self) {
+        let now = self.network.leader_clock.monotonic();
+        self.network.monitor.transferring(self.target, now);
+        self.network.pins.renew(self.target);
+    }
+
+    fn move_pin(&self, answer: &StreamAppendResult<Types>) {
+        if let Ok(Some(matched)) = answer {
+            self.network.pins.moved(self.target, matched.index());
+        }
+    }
+
     async fn next_answer(
         &self,
         responses: &mut tonic::Streaming<wire::StreamAppendResponse>,
         progress: &Progress,
+        upload: &Upload,
     ) -> Option<Rpc<StreamAppendResult<Types>>> {
-        let response = loop {
-            let stalled = self
-                .network
-                .leader_clock
-                .pace()
-                .answer_timeout(STREAM_STALLED);
-            match tokio::time::timeout(stalled, responses.message()).await {
-                Ok(response) => break response,
-                Err(_)
-                    if progress.sent.load(Ordering::Relaxed)
-                        == progress.answered.load(Ordering::Relaxed) => {}
-                Err(_) => {
-                    return Some(Err(RPCError::Network(NetworkError::from_string(
-                        "the peer answers no appends",
-                    ))));
-                }
-            }
+        let response = match self
+            .unless_stalled(responses.message(), progress, upload)
+            .await
+        {
+            Ok(response) => response,
+            Err(stalled) => return Some(Err(stalled)),
         };
         match response {
             Ok(Some(response)) => {
                 progress.answered.fetch_add(1, Ordering::Relaxed);
                 self.heard(response.header.as_ref());
-                let answer = append_answer(response.result);
-                if let Ok(Ok(Some(matched))) = &answer {
-                    self.network.pins.moved(self.target, matched.index());
-                }
-                Some(answer)
+                Some(append_answer(response.result).inspect(|answer| self.move_pin(answer)))
             }
             Ok(None) if progress.behind.load(Ordering::Relaxed) => Some(Err(RPCError::Network(
                 NetworkError::from_string("the follower needs entries that are to be purged"),

@@ -61,7 +61,10 @@ impl PeerLinks {
         connector.enforce_http(false);
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        Ok(connector.oneshot(to).await?.into_inner())
+        let stream = connector.oneshot(to).await?.into_inner();
+        // Unsent data of an abandoned connection must not compete with its replacement for the link.
+        stream.set_zero_linger()?;
+        Ok(stream)
     }
 }
 

@@ -11,6 +11,7 @@ mod channel;
 pub(crate) mod client;
 mod dial;
 pub(crate) mod membership_server;
+mod pacing;
 mod packed;
 mod piggyback;
 pub(crate) mod proposals;
@@ -35,14 +36,14 @@ use holdfast_proto::{
     timeline::Millis,
 };
 use parking_lot::Mutex;
-use tonic::{Status, metadata::AsciiMetadataValue, transport::Channel};
+use tonic::{Status, metadata::AsciiMetadataValue};
 
-use self::channel::Channels;
 pub use self::{
     call::CallError,
     dial::{Encrypted, PeerLinks},
 };
 pub(crate) use self::{call::ask_stranger, channel::Purpose};
+use self::{channel::Channels, pacing::PeerChannel};
 
 pub(crate) use self::{acknowledged::Acknowledged, roster::Roster};
 use self::{roster::Stranger, round_trips::RoundTrips};
@@ -135,10 +136,10 @@ impl Peers {
         links: Arc<PeerLinks>,
     ) -> Self {
         Self {
+            channels: Channels::new(links, clock.clone()),
             clock,
             identity,
             events,
-            channels: Channels::new(links),
             views: Mutex::default(),
             roster: Roster::default(),
             acknowledged: Acknowledged::default(),
@@ -441,7 +442,7 @@ impl Peers {
         &self,
         address: &str,
         purpose: Purpose,
-    ) -> ReplicaServiceClient<Channel> {
+    ) -> ReplicaServiceClient<PeerChannel> {
         ReplicaServiceClient::new(self.channels.to(address, purpose))
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)

@@ -131,7 +131,7 @@ impl Shared {
         address: &str,
         queued: mpsc::Receiver<Queued>,
     ) -> Result<(), Status> {
-        let mut client = self.peers.replica_client(address, Purpose::Control);
+        let mut client = self.peers.replica_client(address, Purpose::Forward);
         let accepted = client.stream_propose(self.clone().messages(queued)).await?;
         self.is_accepted.store(true, Ordering::Relaxed);
         let mut answers = accepted.into_inner();

@@ -173,6 +173,12 @@ impl Roster {
         known.is_removed(id)
     }
 
+    /// Returns whether the roster has dropped this member, even if a Raft group still needs it.
+    pub(crate) fn is_leaving(&self, id: u64) -> bool {
+        let known = self.known.lock();
+        id < known.next_id && !known.members.contains_key(&id)
+    }
+
     // ---- sessions ----
 
     /// Whether a message of `from` counts.

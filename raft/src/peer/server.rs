@@ -209,6 +209,14 @@ impl ReplicaService for ReplicaServer {
         Self::may_vote(&replica)?;
         let candidate = vote_from(message.vote).map_err(missing)?;
         let last = message.last_log_id.map(log_id_from);
+        // A committed vote comes from a leader that looks for a successor. Placement would otherwise
+        // return leadership to this node, and stop all writes, every few seconds.
+        let has_placement = !self.local.options().leader_regions.is_empty();
+        if candidate.committed && has_placement && replica.stalled_recently() {
+            return Err(Status::unavailable(
+                "this node recently failed to replicate as leader",
+            ));
+        }
         let granted = replica.campaign().would_vote(&candidate, last);
         Ok(Response::new(wire::PreVoteResponse {
             // Nothing was waited for.
@@ -387,6 +395,7 @@ impl ReplicaService for ReplicaServer {
                 ..replica.reply()
             }),
             confirmed: index.is_ok(),
+            log_time_ms: replica.now(),
             read_log_id: index.ok().map(|index| wire::LogId { term: 0, index }),
             leader: replica.leader().map_or(0, |leader| leader.id),
         }))

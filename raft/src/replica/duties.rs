@@ -14,6 +14,7 @@ use crate::{
         leadership::Leader,
         pace::{Governor, Pace},
         quorum::Quorum,
+        replication_monitor::ReplicationSample,
     },
     task::{DUTY, every},
 };
@@ -24,6 +25,8 @@ const WATCH_EVERY: Duration = Duration::from_millis(50);
 const PACE_EVERY: Duration = Duration::from_millis(500);
 /// What was measured of a voter that has not been heard for longer does not count.
 const MEASURE_COUNTS_FOR: Duration = Duration::from_secs(10);
+/// How often the leader checks that its log reaches a quorum.
+const MONITOR_EVERY: Duration = Duration::from_millis(500);
 /// Log time moves at least this often while there is a leader.
 const TICK_EVERY: Duration = Duration::from_millis(500);
 
@@ -36,6 +39,7 @@ impl Replica {
         self.duty("replica.stand", |replica| async move {
             replica.campaign.stand_when_due().await;
         });
+        self.duty("replica.monitor", Self::monitor_replication);
         self.duty("replica.pace", Self::keep_pace);
         self.duty("replica.tick", Self::tick);
         self.duty("replica.sweep", Self::sweep);
@@ -164,6 +168,39 @@ impl Replica {
                 };
                 let _ = self.propose_here(tick, TICK_EVERY).await;
                 last_index = self.applied().index;
+            }
+        }
+    }
+
+    async fn monitor_replication(self: Arc<Self>) {
+        let mut every = every(MONITOR_EVERY);
+        loop {
+            every.tick().await;
+            let (term, matched) = (self.term(), self.matched());
+            // Only a leader has match indexes.
+            if matched.is_empty() {
+                continue;
+            }
+            let (shard, now, pace) = (self.shard, self.clock.monotonic(), self.pace());
+            let acknowledged = self.leader_clock.quorum_acknowledged_ago(term, now);
+            let sample = ReplicationSample {
+                leader: self.node_id(),
+                term,
+                quorum: Quorum::of(&self.raft),
+                last_index: self.log_last_index(),
+                matched,
+                is_connected: acknowledged.is_some_and(|ago| ago < pace.abandoned_after()),
+            };
+            let was_stalled = self.monitor.is_stalled(term);
+            let is_stalled = self.monitor.observe(&sample, now, pace);
+            if is_stalled && !was_stalled {
+                tracing::error!(
+                    shard,
+                    term,
+                    "stepping down: heartbeats reach a quorum but log entries do not; check the MTU and packet loss between the voters"
+                );
+            } else if was_stalled && !is_stalled {
+                tracing::info!(shard, term, "log entries reach a quorum again");
             }
         }
     }

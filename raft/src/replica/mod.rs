@@ -49,6 +49,7 @@ use crate::{
         pins::LogPins,
         proposer::Proposer,
         read_rounds::ReadRounds,
+        replication_monitor::ReplicationMonitor,
         types::LogId,
     },
     clock::{Clock, Deadline},
@@ -96,6 +97,7 @@ pub struct Replica {
     snapshots: Arc<snapshot::Sender>,
     keep_from: Arc<AtomicU64>,
     pins: LogPins,
+    monitor: Arc<ReplicationMonitor>,
     log_kept: LogKept,
     events: Arc<dyn Events>,
     campaign: Arc<Campaign>,
@@ -453,6 +455,27 @@ impl Replica {
         let metrics = metrics.borrow_watched();
         let nodes = metrics.membership_config.nodes();
         nodes.map(|(_, member)| member.clone()).collect()
+    }
+
+    /// Returns the members of the committed membership, then those of the latest one. A member whose
+    /// removal is not committed may still be needed to replicate that change or to elect a leader.
+    pub(crate) fn participants(&self) -> Vec<peer::Member> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let committed = metrics.committed_membership_config.nodes();
+        let nodes = committed.chain(metrics.membership_config.nodes());
+        nodes.map(|(_, member)| member.clone()).collect()
+    }
+
+    /// Returns whether the group is known to do without this member.
+    pub(crate) fn has_released(&self, id: u64) -> bool {
+        let participants = self.participants();
+        !participants.is_empty() && participants.iter().all(|member| member.id != id)
+    }
+
+    /// Returns whether this replica recently lost leadership because it could not replicate.
+    pub(crate) fn stalled_recently(&self) -> bool {
+        self.monitor.stalled_recently(self.clock.monotonic())
     }
 
     pub(crate) fn heard_append(&self, vote: Option<&peer::Vote>, header: Option<&Header>) {

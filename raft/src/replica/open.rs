@@ -27,6 +27,7 @@ use crate::{
         pins::LogPins,
         proposer::Proposer,
         read_rounds::ReadRounds,
+        replication_monitor::ReplicationMonitor,
         state_machine::{StateMachine, replay},
     },
     clock::Clock,
@@ -88,6 +89,7 @@ impl Replica {
         ));
         leader_clock.follow_pace();
         let pins = LogPins::new(clock.clone());
+        let monitor = Arc::new(ReplicationMonitor::default());
         let network = Network {
             peers: peers.clone(),
             state: state.clone(),
@@ -96,6 +98,7 @@ impl Replica {
             snapshots: snapshots.clone(),
             leader_clock: leader_clock.clone(),
             pins: pins.clone(),
+            monitor: monitor.clone(),
             agreed: agreed.clone(),
             refuses_values: refuses_values.clone(),
         };
@@ -167,6 +170,7 @@ impl Replica {
             snapshots,
             keep_from,
             pins,
+            monitor,
             log_kept,
             events,
             must_catch_up: AtomicBool::new(must_catch_up || lost.is_some()),

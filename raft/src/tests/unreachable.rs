@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use holdfast_proto::peer::{ReadIndexRequest, SetPace, command::Op};
+use holdfast_proto::peer::{ProposeRequest, SetPace, command::Op};
 
 use super::group::{formed, patience, set};
 use crate::{CallError, ReadError, Seen, WriteError};
@@ -27,7 +27,7 @@ async fn a_write_whose_leader_cannot_be_reached_was_not_applied() {
     let deadline = patience();
     loop {
         let header = peers.header(id, 0);
-        let asked = peers.call(header, &deadline, ReadIndexRequest::default());
+        let asked = peers.call(header, &deadline, ProposeRequest::default());
         if let Err(CallError::NeverSent(_)) = asked.await {
             break;
         }

@@ -193,6 +193,7 @@ impl Pair {
             snapshot::Sender::new(stores, scratch, Arc::new(()), space).expect("snapshots");
         let network = Network {
             agreed: Arc::default(),
+            monitor: Arc::default(),
             refuses_values: Arc::default(),
             leader_clock: Arc::new(LeaderClock::new(
                 0,

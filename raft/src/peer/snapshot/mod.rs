@@ -26,22 +26,19 @@ use std::{
 };
 
 use futures::StreamExt;
-use holdfast_proto::{
-    image,
-    peer::{
-        AppliedRecord, Header, InstallSnapshotRequest, InstallSnapshotResponse, SnapshotFile,
-        SnapshotHeader, install_snapshot_request::Part,
-        replica_service_client::ReplicaServiceClient,
-    },
+use holdfast_proto::peer::{
+    AppliedRecord, Header, InstallSnapshotRequest, InstallSnapshotResponse, SnapshotFile,
+    SnapshotHeader, install_snapshot_request::Part, replica_service_client::ReplicaServiceClient,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tonic::{Status, Streaming, transport::Channel};
+use tonic::{Status, Streaming};
 
 pub(crate) use self::{receive::is_plain_name, send::read_chunk};
 use self::{
     receive::receive_files,
     send::{Progress, chunks, list_files, stalled, sum_up},
 };
+use super::pacing::PeerChannel;
 use crate::{
     agreement::types::{Vote, vote_to},
     events::Events,
@@ -52,13 +49,15 @@ use crate::{
 };
 
 const FORMAT: u32 = 1;
-const CHUNK_BYTES: usize = image::PART_BYTES;
+/// Small enough to arrive well within [`STALLED`] at the lowest rate.
+const CHUNK_BYTES: usize = 256 << 10;
 /// A transfer on which nothing moves for this long has failed.
 pub(crate) const STALLED: Duration = Duration::from_secs(30);
 /// Snapshots that are sent at a time, each with its checkpoint, and received.
 const AT_A_TIME: usize = 2;
-/// What a link must carry at least: a transfer that takes longer has failed.
-const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
+/// What a link must carry at least: a transfer that takes longer has failed. It is far below
+/// 1 Mbit/s because snapshots share such a link with each other and with the log.
+const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
@@ -175,7 +174,7 @@ impl Sender {
     pub(crate) async fn send(
         &self,
         state: &Arc<State>,
-        client: ReplicaServiceClient<Channel>,
+        client: ReplicaServiceClient<PeerChannel>,
         header: Option<Header>,
         vote: &Vote,
         install_timeout: Duration,
@@ -192,7 +191,7 @@ impl Sender {
     pub(crate) async fn repair(
         &self,
         state: &Arc<State>,
-        client: ReplicaServiceClient<Channel>,
+        client: ReplicaServiceClient<PeerChannel>,
         header: Option<Header>,
         vote: &Vote,
         install_timeout: Duration,
@@ -209,7 +208,7 @@ impl Sender {
     async fn send_as(
         &self,
         state: &Arc<State>,
-        mut client: ReplicaServiceClient<Channel>,
+        mut client: ReplicaServiceClient<PeerChannel>,
         header: SnapshotHeader,
         install_timeout: Duration,
     ) -> Result<InstallSnapshotResponse, SnapshotError> {

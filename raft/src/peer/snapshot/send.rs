@@ -84,7 +84,7 @@ fn read_chunks(
     number: usize,
 ) -> impl Stream<Item = InstallSnapshotRequest> + Send {
     futures::stream::unfold(file, move |mut file| async move {
-        match read_chunk(&mut file).await {
+        match read_up_to(&mut file, CHUNK_BYTES).await {
             Ok(data) if data.is_empty() => None,
             Ok(data) => {
                 let chunk = SnapshotChunk {
@@ -109,9 +109,13 @@ fn read_chunks(
 
 /// What comes next of a file; nothing at its end.
 pub(crate) async fn read_chunk(file: &mut tokio::fs::File) -> io::Result<Vec<u8>> {
+    read_up_to(file, holdfast_proto::image::PART_BYTES).await
+}
+
+async fn read_up_to(file: &mut tokio::fs::File, bytes: usize) -> io::Result<Vec<u8>> {
     // With room for a checksum behind it.
-    let mut data = Vec::with_capacity(CHUNK_BYTES + size_of::<u64>());
-    file.take(CHUNK_BYTES as u64).read_to_end(&mut data).await?;
+    let mut data = Vec::with_capacity(bytes + size_of::<u64>());
+    file.take(bytes as u64).read_to_end(&mut data).await?;
     Ok(data)
 }
 

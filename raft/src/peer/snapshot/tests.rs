@@ -61,6 +61,13 @@ async fn so_many_snapshots_are_received_at_a_time_and_no_more() {
     drop(sender.begin_receiving().expect("one has ended"));
 }
 
+#[test]
+fn concurrent_snapshots_have_time_to_share_one_mbit_with_the_log() {
+    let bytes_per_second = 125_000 / 2 / AT_A_TIME as u64;
+    let bytes = 1 << 30;
+    assert!(transfer_timeout(bytes).as_secs() > bytes / bytes_per_second);
+}
+
 /// Waits until the snapshots of a node take no place.
 async fn nothing_left(scratch: &Path) {
     let emptied = async {

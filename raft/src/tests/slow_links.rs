@@ -1,0 +1,174 @@
+//! Replication over links that are slow, or that lose entries while heartbeats pass.
+
+use std::time::Duration;
+
+use holdfast_proto::peer::{SetPace, command::Op};
+use rand::distr::{Alphanumeric, SampleString as _};
+
+use super::{
+    group::{Node, formed_of, leader_of, nodes, patience, set, stop, value},
+    link::Uplink,
+};
+use crate::{Replica, store::Stores};
+
+const ONE_MBIT: u32 = 125_000;
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns the uplinks and the leader too. The lease is long enough that a busy machine causes no election.
+async fn start(mut nodes: Vec<Node>) -> (Vec<Node>, Vec<Uplink>, usize) {
+    let uplinks = Uplink::install(&mut nodes).await;
+    for node in &mut nodes {
+        node.stores = Stores::lasting();
+    }
+    let (nodes, leader) = formed_of(nodes).await;
+    let pace = SetPace {
+        sync_ms: 200,
+        round_trip_ms: 0,
+    };
+    write(&nodes[leader].replica(), Op::SetPace(pace)).await;
+    let leader = leader_of(&nodes).await;
+    (nodes, uplinks, leader)
+}
+
+async fn write(replica: &Replica, op: Op) {
+    let deadline = replica.deadline(TRANSFER_TIMEOUT);
+    replica.write(op, None, &deadline).await.expect("committed");
+}
+
+async fn until(what: &str, holds: impl Fn() -> bool) {
+    let wait = async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(TRANSFER_TIMEOUT, wait)
+        .await
+        .expect(what);
+}
+
+fn noise(bytes: usize) -> String {
+    Alphanumeric.sample_string(&mut rand::rng(), bytes)
+}
+
+/// Lets a follower miss a large value and fetch it at 1 Mbit/s. Returns the number of snapshots it received.
+async fn catch_up(purge_log: bool) -> usize {
+    let (mut nodes, uplinks, leader) = start(nodes(3, 3, 1)).await;
+    let (replica, behind) = (nodes[leader].replica(), (leader + 1) % 3);
+    nodes[behind].stop().await;
+    let large = noise(1 << 20);
+    write(&replica, set("large", &large)).await;
+    write(&replica, set("last", "v")).await;
+    if purge_log {
+        replica.purge_for_space().await;
+    }
+    let link = &uplinks[leader].state;
+    link.lock().bytes_per_second = Some(ONE_MBIT);
+    link.lock().carried_bytes = 0;
+    nodes[behind].start().await;
+    let follower = nodes[behind].replica();
+    until("the follower catches up", || {
+        value(&follower, "last").is_some()
+    })
+    .await;
+
+    assert!(value(&follower, "large").is_some_and(|value| value == large));
+    let carried = link.lock().carried_bytes;
+    assert!(
+        (large.len()..2 * large.len()).contains(&carried),
+        "{carried} bytes"
+    );
+    let snapshots = nodes[behind].calls.lock().of("InstallSnapshot");
+    stop(nodes).await;
+    snapshots
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_catches_up_from_the_log_at_one_mbit() {
+    assert_eq!(catch_up(false).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_catches_up_from_a_snapshot_at_one_mbit() {
+    assert_eq!(catch_up(true).await, 1);
+}
+
+/// Both copies share the uplink, so the commit takes longer than the stall timeout.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_on_a_slow_link_commits_a_large_value_and_keeps_its_term() {
+    let (nodes, uplinks, leader) = start(nodes(3, 3, 1)).await;
+    let replica = nodes[leader].replica();
+    let term = replica.term();
+    uplinks[leader].state.lock().bytes_per_second = Some(ONE_MBIT);
+    write(&replica, set("large", &noise(1 << 20))).await;
+    assert_eq!(replica.term(), term);
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_forwards_a_large_value_over_a_slow_link() {
+    let (nodes, uplinks, leader) = start(nodes(2, 2, 1)).await;
+    uplinks[1 - leader].state.lock().bytes_per_second = Some(ONE_MBIT);
+    let large = noise(700_000);
+    write(&nodes[1 - leader].replica(), set("large", &large)).await;
+    assert!(value(&nodes[leader].replica(), "large").is_some_and(|value| value == large));
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_leader_does_not_resend_entries_that_followers_have() {
+    const VALUE_BYTES: usize = 1 << 20;
+    let (nodes, uplinks, leader) = start(nodes(2, 2, 1)).await;
+    let (old, new) = (nodes[leader].replica(), nodes[1 - leader].replica());
+    write(&old, set("large", &noise(VALUE_BYTES))).await;
+    assert_eq!(old.hand_over(None).await, Some(new.node_id()));
+    write(&new, set("small", "v")).await;
+    let carried = uplinks[1 - leader].state.lock().carried_bytes;
+    assert!((1..VALUE_BYTES / 2).contains(&carried), "{carried} bytes");
+    stop(nodes).await;
+}
+
+/// Gives the leader an entry that its uplink loses on every attempt.
+async fn block_replication(leader: &Replica, uplink: &Uplink) {
+    let has_value = |data: &[u8]| data.windows(64).any(|run| run == [b'x'; 64]);
+    uplink.state.lock().drops = Some(Box::new(has_value));
+    let soon = leader.deadline(Duration::from_secs(2));
+    let blocked = leader
+        .write(set("blocked", &"x".repeat(50_000)), None, &soon)
+        .await;
+    assert!(!blocked.expect_err("no quorum has it").not_applied());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_that_cannot_replicate_is_replaced_and_not_placed_back() {
+    let mut nodes = nodes(3, 3, 1);
+    for node in &mut nodes {
+        node.options.leader_regions = vec!["home".into()];
+    }
+    let (nodes, uplinks, leader) = start(nodes).await;
+    let old = nodes[leader].replica();
+    block_replication(&old, &uplinks[leader]).await;
+    until("another voter leads", || {
+        old.leader().is_some_and(|leader| !leader.is_self)
+    })
+    .await;
+    write(&old, set("small", "v")).await;
+    let new = nodes[leader_of(&nodes).await].replica();
+    assert_eq!(value(&new, "blocked"), None);
+    assert!(!new.campaign().could_lead(old.node_id()).await);
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_leader_without_a_successor_resumes_when_the_link_recovers() {
+    let (nodes, uplinks, leader) = start(nodes(2, 2, 1)).await;
+    let replica = nodes[leader].replica();
+    block_replication(&replica, &uplinks[leader]).await;
+    until("the lease lapses", || replica.leader().is_none()).await;
+    uplinks[leader].state.lock().drops = None;
+    replica
+        .write(set("small", "v"), None, &patience())
+        .await
+        .expect("committed");
+    assert!(value(&replica, "blocked").is_some());
+    stop(nodes).await;
+}
