@@ -25,7 +25,9 @@ impl Session {
         let Seen { token, encoded } = &mut *self.0.lock();
         match token.is_empty() {
             true => Bytes::new(),
-            false => encoded.get_or_insert_with(|| token.encode()).clone(),
+            false => encoded
+                .get_or_insert_with(|| token.encode_for_read())
+                .clone(),
         }
     }
 

@@ -1,5 +1,5 @@
 //! Watch: every change as it is applied, told by whichever node can. A watch whose node is gone goes
-//! on at another one, where it was.
+//! on at another one, where it was. So does one whose node has lost the leader: the node ends it.
 //!
 //! ```text
 //! begin ─► messages ─► lost ─► another node, from the last token ─► messages …
@@ -148,6 +148,8 @@ impl Watch {
 
     /// Everything after what this token has seen, instead of from now on. With
     /// [`first_state`](Self::first_state): what is stored is no older than that.
+    ///
+    /// The token of any read or write will do. Of a scan with several pages, use the first page's.
     pub fn after(mut self, token: Token) -> Self {
         self.token = Some(token);
         self

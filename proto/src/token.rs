@@ -1,4 +1,9 @@
 //! What a session has seen: `{epoch, shard → revision}`, opaque to clients, merged by maximum.
+//!
+//! A token is also a watch position. That differs from the session's revision in shards that the
+//! operation did not touch, and where writes were applied during a read. The differences are encoded
+//! as *watch hints*: pairs with shard numbers that no cluster has. Clients and nodes that predate them
+//! pass them on, and they stay valid when merged by maximum.
 
 use bytes::{Buf, Bytes};
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
@@ -9,11 +14,24 @@ use crate::{Revision, ShardId, shard::SLOTS};
 /// First byte of an encoded token, so that it can change.
 const FORMAT: u8 = 1;
 
+/// Pairs from this number on are watch hints. A hint's number is its base plus the shard.
+const HINTS: u32 = 3072;
+/// Where a watch starts in a shard that the token has not seen.
+const UNSEEN_START: u32 = HINTS;
+/// Where a watch starts in a shard that the token has seen further.
+const REWIND_TO: u32 = HINTS + Token::SHARDS_MAX;
+/// The seen revision that `REWIND_TO` belongs to. Seeing a later one cancels the rewind.
+const REWIND_FROM: u32 = HINTS + 2 * Token::SHARDS_MAX;
+/// The encoded pair (4095, 1), which sorts last. Only older clients keep it and send it back.
+const NEAR_CACHE_MARK: [u8; 3] = [0xff, 0x1f, 0x01];
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Token {
     epoch: u64,
     /// In the order of the shards, of which there are few.
     seen: SmallVec<[(ShardId, Revision); 2]>,
+    /// Sorted by number; only those that are in effect.
+    hints: Vec<(u32, Revision)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -21,10 +39,14 @@ pub struct Token {
 pub struct InvalidToken;
 
 impl Token {
+    /// The most shards for which a token can hold a watch position.
+    pub const SHARDS_MAX: u32 = 256;
+
     pub fn new(epoch: u64) -> Self {
         Self {
             epoch,
             seen: SmallVec::new(),
+            hints: Vec::new(),
         }
     }
 
@@ -52,13 +74,78 @@ impl Token {
     }
 
     pub fn see(&mut self, shard: ShardId, revision: Revision) {
+        self.raise(shard, revision);
+        self.drop_obsolete_hints();
+    }
+
+    fn raise(&mut self, shard: ShardId, revision: Revision) {
         match self.place(shard) {
             Ok(known) => self.seen[known].1 = revision.max(self.seen[known].1),
             Err(place) => self.seen.insert(place, (shard, revision)),
         }
     }
 
-    /// Whether merging the other token would change nothing.
+    /// Returns the revision after which a watch from this token begins; 0 if the token has none.
+    pub fn watch_start(&self, shard: ShardId) -> Revision {
+        let hint = |base| hint(&self.hints, base, shard);
+        let start = hint(REWIND_TO).or_else(|| hint(UNSEEN_START));
+        start.unwrap_or_else(|| self.revision(shard))
+    }
+
+    /// Makes a watch begin after `start` in a shard that the token has seen, at the latest after the
+    /// revision seen. What the token requires of reads does not change.
+    pub fn set_watch_start(&mut self, shard: ShardId, start: Revision) {
+        if shard >= Self::SHARDS_MAX {
+            return;
+        }
+        let (to, from) = (REWIND_TO + shard, REWIND_FROM + shard);
+        self.hints
+            .retain(|&(number, _)| number != to && number != from);
+        let seen = self.revision(shard);
+        if start < seen {
+            self.raise_hint(to, start);
+            self.raise_hint(from, seen);
+        }
+    }
+
+    /// Makes a watch begin after these revisions in the shards that the token has not seen.
+    #[must_use]
+    pub fn with_other_shards(mut self, revisions: &[(ShardId, Revision)]) -> Self {
+        self.hints.reserve(revisions.len());
+        for &(shard, revision) in revisions {
+            if revision > 0 && shard < Self::SHARDS_MAX && self.place(shard).is_err() {
+                self.raise_hint(UNSEEN_START + shard, revision);
+            }
+        }
+        self
+    }
+
+    fn raise_hint(&mut self, number: u32, revision: Revision) {
+        match self.hints.binary_search_by_key(&number, |hint| hint.0) {
+            Ok(known) => self.hints[known].1 = revision.max(self.hints[known].1),
+            Err(place) => self.hints.insert(place, (number, revision)),
+        }
+    }
+
+    fn drop_obsolete_hints(&mut self) {
+        let is_in_effect = |&(number, _): &(u32, Revision)| {
+            let shard = number % Self::SHARDS_MAX;
+            match number - shard {
+                UNSEEN_START => self.place(shard).is_err(),
+                REWIND_TO | REWIND_FROM => {
+                    let seen = self.revision(shard);
+                    hint(&self.hints, REWIND_FROM, shard) == Some(seen)
+                        && hint(&self.hints, REWIND_TO, shard).is_some_and(|to| to < seen)
+                }
+                _ => false,
+            }
+        };
+        if !self.hints.iter().all(is_in_effect) {
+            self.hints = self.hints.iter().copied().filter(is_in_effect).collect();
+        }
+    }
+
+    /// Returns whether this token has seen everything that the other has.
     pub fn covers(&self, other: &Token) -> bool {
         let has_seen = |(shard, revision)| {
             self.place(shard)
@@ -74,15 +161,45 @@ impl Token {
             *self = other.clone();
         } else if other.epoch == self.epoch {
             for &(shard, revision) in &other.seen {
-                self.see(shard, revision);
+                self.raise(shard, revision);
             }
+            for &(number, revision) in &other.hints {
+                self.raise_hint(number, revision);
+            }
+            self.drop_obsolete_hints();
         }
     }
 
     pub fn encode(&self) -> Bytes {
+        self.encode_with(&self.hints)
+    }
+
+    /// Encodes only what a read needs: the token without its watch hints.
+    pub fn encode_for_read(&self) -> Bytes {
+        self.encode_with(&[])
+    }
+
+    /// Encodes a watch's position so that near caches that predate watch hints keep working. They wait
+    /// until the position reaches every pair of a scan's token, so it repeats each revision as a rewind.
+    /// They also need a Get's token to have one pair, so it has a mark that their Gets carry back.
+    pub fn encode_for_near_cache(&self) -> Bytes {
+        let pairs = |base: u32| self.seen().map(move |(shard, seen)| (base + shard, seen));
+        let rewinds: Vec<_> = pairs(REWIND_TO).chain(pairs(REWIND_FROM)).collect();
+        [&self.encode_with(&rewinds)[..], &NEAR_CACHE_MARK[..]]
+            .concat()
+            .into()
+    }
+
+    /// Returns whether an encoded token has the mark of [`Self::encode_for_near_cache`].
+    pub fn is_from_older_near_cache(encoded: &[u8]) -> bool {
+        encoded.ends_with(&NEAR_CACHE_MARK)
+    }
+
+    fn encode_with(&self, hints: &[(u32, Revision)]) -> Bytes {
         let seen = self
             .seen
             .iter()
+            .chain(hints)
             .flat_map(|&(shard, revision)| [shard.into(), revision]);
         let numbers = std::iter::once(self.epoch).chain(seen);
         let length = numbers.clone().map(encoded_len_varint).sum::<usize>();
@@ -107,14 +224,20 @@ impl Token {
             let shard = u32::try_from(varint(&mut bytes)?).map_err(|_| InvalidToken)?;
             let revision = varint(&mut bytes)?;
             match token.place(shard) {
-                Err(place) if shard < u32::from(SLOTS) => {
-                    token.seen.insert(place, (shard, revision));
-                }
+                Err(place) if shard < HINTS => token.seen.insert(place, (shard, revision)),
+                Err(_) if shard < u32::from(SLOTS) => token.raise_hint(shard, revision),
                 _ => return Err(InvalidToken),
             }
         }
+        token.drop_obsolete_hints();
         Ok(Some(token))
     }
+}
+
+fn hint(hints: &[(u32, Revision)], base: u32, shard: ShardId) -> Option<Revision> {
+    let number = (shard < Token::SHARDS_MAX).then(|| base + shard)?;
+    let place = hints.binary_search_by_key(&number, |hint| hint.0).ok()?;
+    Some(hints[place].1)
 }
 
 #[cfg(test)]
@@ -124,14 +247,61 @@ mod tests {
     use super::*;
 
     fn token() -> impl Strategy<Value = Token> {
-        (
-            0..3u64,
-            proptest::collection::btree_map(0..4096u32, any::<u64>(), 0..8),
-        )
-            .prop_map(|(epoch, seen)| Token {
-                epoch,
-                seen: seen.into_iter().collect(),
-            })
+        let pairs = || {
+            let shard = prop_oneof![0..4u32, 0..HINTS];
+            proptest::collection::vec((shard, prop_oneof![0..4u64, any::<u64>()]), 0..8)
+        };
+        (0..3u64, pairs(), pairs(), pairs()).prop_map(|(epoch, seen, starts, others)| {
+            let mut token = Token::new(epoch);
+            for (shard, revision) in seen {
+                token.see(shard, revision);
+            }
+            for (shard, start) in starts {
+                token.set_watch_start(shard, start);
+            }
+            token.with_other_shards(&others)
+        })
+    }
+
+    /// Merges as clients do that take every pair for a shard.
+    fn merged_by_older_client(tokens: [&Token; 2]) -> Bytes {
+        let mut merged = Token::new(tokens[0].epoch);
+        for token in tokens {
+            for &(number, revision) in token.seen.iter().chain(&token.hints) {
+                merged.raise(number, revision);
+            }
+        }
+        merged.encode()
+    }
+
+    #[test]
+    fn watch_hints_move_the_watch_start_but_not_the_session() {
+        let mut plain = Token::new(1);
+        plain.see(0, 8);
+        let mut token = plain.clone().with_other_shards(&[(0, 2), (1, 30)]);
+        token.set_watch_start(0, 5);
+        assert_eq!([0, 1, 2].map(|shard| token.watch_start(shard)), [5, 30, 0]);
+        assert_eq!(token.seen().collect::<Vec<_>>(), [(0, 8)]);
+        assert_eq!(token.encode_for_read(), plain.encode());
+        assert!(plain.covers(&token));
+        assert_eq!(
+            token.encode()[..],
+            *b"\x01\x01\x00\x08\x81\x18\x1e\x80\x1a\x05\x80\x1c\x08"
+        );
+
+        token.see(0, 9);
+        token.see(1, 20);
+        assert_eq!([0, 1].map(|shard| token.watch_start(shard)), [9, 20]);
+    }
+
+    #[test]
+    fn decoding_drops_what_only_older_near_caches_need() {
+        let mut position = Token::new(1);
+        position.see(0, 8);
+        let encoded = position.encode_for_near_cache();
+        assert!(Token::is_from_older_near_cache(&encoded));
+        assert!(!Token::is_from_older_near_cache(&position.encode()));
+        assert_eq!(Token::decode(&encoded), Ok(Some(position)));
     }
 
     #[test]
@@ -139,6 +309,7 @@ mod tests {
         let token = Token {
             epoch: 3,
             seen: [(0, 300), (7, 1)].into_iter().collect(),
+            hints: Vec::new(),
         };
         let kept = crate::golden::golden("client/token.1", &token.encode());
         assert_eq!(Token::decode(&kept), Ok(Some(token)));
@@ -153,6 +324,14 @@ mod tests {
         #[test]
         fn decoding_any_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let _ = Token::decode(&bytes);
+        }
+
+        #[test]
+        fn older_clients_merge_to_the_same_token(a in token(), b in token()) {
+            let b = Token { epoch: a.epoch, ..b };
+            let mut merged = a.clone();
+            merged.merge(&b);
+            prop_assert_eq!(Token::decode(&merged_by_older_client([&a, &b])), Ok(Some(merged)));
         }
 
         #[test]

@@ -101,3 +101,11 @@ def test_in_an_event_loop_no_change_is_lost_where_waiting_is_given_up(cluster: C
             watch.close()
 
     asyncio.run(asyncio.wait_for(story(), 2 * PATIENCE))
+
+
+def test_a_token_keeps_its_watch_hints_apart_from_what_it_has_seen() -> None:
+    encoded = bytes.fromhex("0101 0008 81181e 801a05 801c08")
+    token = holdfast.Token.decode(encoded)
+    assert token.seen == {0: 8}
+    assert token.encode() == holdfast.Token(1, {0: 2}).merge(token).encode() == encoded
+    assert holdfast.Token.decode(encoded + bytes.fromhex("ff1f01")).encode() == encoded

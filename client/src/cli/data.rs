@@ -314,7 +314,17 @@ pub(super) async fn scan(
             break Ok(Outcome::Ok);
         };
         match scan.clone().cursor(cursor).await {
-            Ok(next) => page = next,
+            Ok(mut next) => {
+                // A watch from the printed token must include changes to the earlier pages.
+                for (shard, _) in page.token.seen() {
+                    let start = page
+                        .token
+                        .watch_start(shard)
+                        .min(next.token.watch_start(shard));
+                    next.token.set_watch_start(shard, start);
+                }
+                page = next;
+            }
             // What was read stands, complete in its form, and says where to go on.
             Err(error) => break Err(error.into()),
         }

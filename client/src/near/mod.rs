@@ -362,6 +362,12 @@ async fn follow(shared: Weak<Shared>, client: Client) {
 async fn keep_proving(shared: Weak<Shared>, client: Client) {
     while let Some(near) = shared.upgrade() {
         let (every, prefix) = (near.probe_every(), near.prefix.clone());
+        // While the watch runs, some node has a leader: a bound moves the probe off one that is cut off.
+        let consistency = if near.is_watching.load(Ordering::Acquire) {
+            Consistency::Bounded(near.staleness_max.max(AGAIN))
+        } else {
+            Consistency::Local
+        };
         drop(near);
         let asked_at = now();
         let page = client
@@ -369,7 +375,7 @@ async fn keep_proving(shared: Weak<Shared>, client: Client) {
             .prefix([&prefix, NO_KEY].concat())
             .limit(1)
             .keys_only()
-            .consistency(Consistency::Local)
+            .consistency(consistency)
             .timeout(every.max(AGAIN))
             .await;
         if let (Ok(page), Some(near)) = (page, shared.upgrade()) {

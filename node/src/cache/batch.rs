@@ -1,6 +1,9 @@
 //! BatchGet: many keys, each answered for itself. Also what a leader answers to a peer's read.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -10,7 +13,7 @@ use holdfast_proto::{
     reason,
     v1::{self, batch_get_result::Result as KeyResult},
 };
-use holdfast_raft::{Deadline, ReadManyError, Replica};
+use holdfast_raft::{Deadline, ReadManyError, Replica, Standing};
 
 use super::{
     Cache,
@@ -18,6 +21,7 @@ use super::{
     forward::{Hop, Reached},
     get::Settled,
     wait::Asked,
+    watch_start::ConcurrentWrites,
     with_other,
 };
 use crate::{access::Principal, error::Error, operation::Call, rules::Rules};
@@ -42,6 +46,8 @@ struct GroupRead {
     seen: Token,
     /// This replica is behind what was asked for.
     stale: bool,
+    /// What the results reflect, if this replica looked them up.
+    standing: Option<Standing>,
 }
 
 impl Cache {
@@ -91,6 +97,7 @@ impl Cache {
         let (peers, rules) = (self.peers()?, self.rules.load_full());
         let mut by_place: Vec<Option<KeyResult>> = vec![None; keys.len()];
         let groups = self.group(keys, call.principal(), &mut by_place)?;
+        let revisions = self.shard_revisions_for(&controls.level.token);
         let standings: Vec<_> = groups
             .iter()
             .map(|group| group.replica.standing())
@@ -111,7 +118,7 @@ impl Cache {
                 Ok(read) => {
                     match read.leader {
                         Some(position) => leaders.push(position),
-                        None => here.push((&**group.replica, standing)),
+                        None => here.push((&**group.replica, read.standing.unwrap_or(standing))),
                     }
                     leaders.extend(read.leaders);
                     stale |= read.stale;
@@ -141,6 +148,10 @@ impl Cache {
         }
         let (position, token) = self.position(&peers, &here);
         seen.merge(&token);
+        // The leader may have answered some keys of a shard at a later revision than the others.
+        for (replica, standing) in &here {
+            seen.set_watch_start(replica.shard(), standing.revision);
+        }
         let first = match here.is_empty() {
             true => leaders.pop().unwrap_or(position),
             false => v1::Replica { stale, ..position },
@@ -154,7 +165,7 @@ impl Cache {
         Ok(v1::BatchGetResponse {
             results,
             replica: Some(position),
-            token: seen.encode(),
+            token: seen.with_other_shards(&revisions).encode(),
         })
     }
 
@@ -228,9 +239,10 @@ impl Cache {
                 ..Default::default()
             });
         }
+        let standing = group.replica.standing();
         // No more than one answer can hold.
         let views = group.replica.read_many(&group.keys, BATCH_BYTES_MAX).await;
-        let now = controls.now(group.replica);
+        let now = group.replica.now();
         let mut others_judge = None;
         let mut waits = Vec::new();
         for (place, (key, view)) in group.keys.iter().zip(views).enumerate() {
@@ -276,7 +288,26 @@ impl Cache {
                 Err(error) => KeyResult::Error(error.into()),
             };
         }
+        read.standing = Some(group.reflected(standing, &read.results));
         Ok(read)
+    }
+}
+
+impl Group<'_> {
+    /// Advances `before` over the writes that the results already show, such as their own fetches.
+    fn reflected(&self, before: Standing, results: &[KeyResult]) -> Standing {
+        let mut concurrent = ConcurrentWrites::after(before.revision);
+        let mut requested = HashSet::with_capacity(self.keys.len());
+        for (key, result) in self.keys.iter().zip(results) {
+            // A repeated key may have two different results.
+            if !requested.insert(&key[..]) {
+                return before;
+            }
+            if let KeyResult::Answer(answer) = result {
+                concurrent.record(key, answer.version);
+            }
+        }
+        before.showing(concurrent.watch_start(self.replica, |key| requested.contains(key)))
     }
 }
 
@@ -285,7 +316,7 @@ fn check(keys: &[Bytes], level: Level) -> Result<Controls, Error> {
         0 => Err(Error::field("keys", "there are none")),
         count if count > BATCH_KEYS_MAX => Err(Error::field(
             "keys",
-            format_args!("there are {count}, more than {BATCH_KEYS_MAX}"),
+            format_args!("there are more than {BATCH_KEYS_MAX}"),
         )),
         _ => Controls::parse(level),
     }

@@ -8,7 +8,7 @@ use holdfast_proto::{
     timeline::Millis,
     v1::{Consistency, FetchOnMiss, OnBehind},
 };
-use holdfast_raft::{Replica, Seen, View};
+use holdfast_raft::{Seen, View};
 
 use super::times::millis;
 use crate::{
@@ -16,8 +16,7 @@ use crate::{
     policy::{self, Policy},
 };
 
-/// How much a read must have seen, what becomes of it where that cannot be, and what it judges
-/// instants by.
+/// How much a read must have seen, and what becomes of it where that cannot be.
 #[derive(Debug, Clone)]
 pub(super) struct Controls {
     pub(super) seen: Seen,
@@ -128,15 +127,6 @@ impl Controls {
             demand: demand.check()?,
             ..self
         })
-    }
-
-    /// Linearizable reads judge by log time, as apply does: two of them in a row never disagree
-    /// about what has expired.
-    pub(super) fn now(&self, replica: &Replica) -> Millis {
-        match self.seen {
-            Seen::Everything => replica.applied().log_time,
-            Seen::Anything | Seen::Token(_) | Seen::Within(_) => replica.now(),
-        }
     }
 }
 

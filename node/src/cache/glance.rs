@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_proto::{
-    Key, Token,
+    Key, Revision, ShardId, Token,
     limits::BATCH_BYTES_MAX,
     timeline::Millis,
     v1::{self, Consistency, FetchOnMiss},
@@ -29,6 +29,8 @@ pub(crate) struct Glance<'c> {
     shards: Vec<Shard<'c>>,
     /// What the last session had seen: those who come together mostly are one.
     session: (Bytes, Seen),
+    /// Of all shards, before the first lookup.
+    revisions: Vec<(ShardId, Revision)>,
 }
 
 struct Shard<'c> {
@@ -86,6 +88,7 @@ impl Cache {
             after_a_round: false,
             shards: Vec::with_capacity(1),
             session: (Bytes::new(), Seen::Anything),
+            revisions: self.shard_revisions(),
         }
     }
 }
@@ -145,6 +148,9 @@ impl Glance<'_> {
             let seen = Token::decode(token).ok()?;
             let seen = seen.map_or(Seen::Anything, Seen::Token);
             self.session = (token.clone(), seen);
+            if Token::is_from_older_near_cache(token) {
+                self.revisions.clear();
+            }
         }
         let seen = match consistency == Consistency::Local as i32 || is_linearizable {
             true => &Seen::Anything,
@@ -161,14 +167,19 @@ impl Glance<'_> {
             InMemory::Absent => None,
             InMemory::Unknown => return None,
         };
+        // All answers share one revision. Raising it for this key would skip changes to the others.
+        if view
+            .as_ref()
+            .is_some_and(|view| view.version() > shard.standing.revision)
+        {
+            return None;
+        }
         let (cache, policy) = (self.cache, self.rules.policy(&key));
         let (replica, rules, known) = (shard.replica, &self.rules, &mut shard.others_judge);
         let by_others = || *known.get_or_insert_with(|| cache.others_judge(replica, rules));
         let demand = Demand::default();
         let settled = cache.settle_at_once(&key, &demand, policy, shard.now, view, by_others);
-        let answer = settled.ok()?;
-        shard.standing = shard.standing.showing(answer.version);
-        Some(answer)
+        settled.ok()
     }
 
     /// Who answered, and what the answers reflect. After the last of them.
@@ -180,7 +191,7 @@ impl Glance<'_> {
             .collect();
         let peers = self.cache.peers().ok()?;
         let (replica, token) = self.cache.position(&peers, &told);
-        Some((replica, token.encode()))
+        Some((replica, token.with_other_shards(&self.revisions).encode()))
     }
 
     fn shard_of(&mut self, key: &Key) -> Option<usize> {
@@ -195,11 +206,7 @@ impl Glance<'_> {
         self.shards.push(Shard {
             replica,
             standing: replica.standing(),
-            // As each LINEARIZABLE read judges.
-            now: match self.after_a_round {
-                true => replica.applied().log_time,
-                false => replica.now(),
-            },
+            now: replica.now(),
             others_judge: None,
         });
         Some(self.shards.len() - 1)

@@ -54,6 +54,7 @@ impl Cache {
         let replica = self.replica_of(&key)?;
         let stale = !self.seen_here(replica, &controls, &call.deadline).await?;
 
+        let revisions = self.shard_revisions();
         let standing = replica.standing();
         let inspected = replica.inspect(&key).await;
         let Inspected {
@@ -61,7 +62,8 @@ impl Cache {
             in_memory,
             tombstone,
         } = inspected.map_err(|error| Error::disk(&error))?;
-        let now = controls.now(replica);
+        let standing = standing.showing(view.as_ref().map_or(0, View::version));
+        let now = replica.now();
         let rules = self.rules.load_full();
         let matched = rules.matched(&key);
         let policy = matched.as_ref().map(|matched| matched.policy);
@@ -107,7 +109,7 @@ impl Cache {
         Ok(v1::InspectResponse {
             answer: Some(answer),
             replica: Some(v1::Replica { stale, ..position }),
-            token: token.encode(),
+            token: token.with_other_shards(&revisions).encode(),
             why: why(&known).into_iter().chain(lease).collect(),
             shard: replica.shard(),
             slot: Slot::of(&key).0.into(),

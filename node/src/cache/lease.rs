@@ -111,6 +111,7 @@ impl Cache {
         let seen = replica.wait_until_seen(seen, deadline.left(), deadline);
         seen.await
             .map_err(|error| self.sent_to_leader(replica, error.into()))?;
+        let revisions = self.shard_revisions();
         let standing = replica.standing();
         let (answer, lease) = self.answer_leased(&asked, replica, deadline).await?;
         let standing = standing.showing(answer.version);
@@ -118,7 +119,7 @@ impl Cache {
         Ok(v1::GetResponse {
             answer: Some(answer),
             replica: Some(position),
-            token: token.encode(),
+            token: token.with_other_shards(&revisions).encode(),
             lease,
         })
     }
@@ -134,7 +135,7 @@ impl Cache {
         // By log time, which counts.
         let mut is_good = false;
         loop {
-            let now = asked.controls.now(replica);
+            let now = replica.now();
             let view = replica.read(&asked.key).await;
             let view = view.map_err(|error| Error::disk(&error))?;
             let live = view.filter(|view| view.is_live(now));
@@ -207,7 +208,7 @@ impl Cache {
         live: Option<&View>,
         deadline: &Deadline,
     ) -> Maker {
-        let now = asked.controls.now(replica);
+        let now = replica.now();
         let known = replica.lease(&asked.key, live);
         if let Some(lease) = known.filter(|lease| now < lease.until()) {
             let (until, failure) = (lease.until(), lease.failure().copied().map(Failure::from));
@@ -277,7 +278,7 @@ impl Cache {
         patience: &Deadline,
     ) {
         let waits = self.waits_for("lease");
-        let now = asked.controls.now(replica);
+        let now = replica.now();
         let ended = async {
             match replica.lease(&asked.key, live) {
                 Some(lease) if now < lease.until() => {
@@ -341,6 +342,7 @@ impl Cache {
         };
         let (replica, op, request_id) = form().map_err(Error::not_applied)?;
         let peers = self.peers().map_err(Error::not_applied)?;
+        let revisions = self.shard_revisions();
         let outcome = self.proposed(&peers, replica, op, request_id, &call.deadline);
         let outcome = outcome.await?;
         if matches!(outcome.result, Some(outcome::Result::Fenced(_))) {
@@ -352,7 +354,7 @@ impl Cache {
         let response = v1::CompleteLeaseResponse {
             version: written.revision,
             replica: Some(written.replica),
-            token: written.token.encode(),
+            token: written.token.with_other_shards(&revisions).encode(),
         };
         Ok(Acknowledged {
             response,
@@ -392,6 +394,7 @@ impl Cache {
         };
         let (replica, op, request_id) = form().map_err(Error::not_applied)?;
         let peers = self.peers().map_err(Error::not_applied)?;
+        let revisions = self.shard_revisions();
         let outcome = self.proposed(&peers, replica, op, request_id, &call.deadline);
         let mut outcome = outcome.await?;
         let ended = match outcome.result {
@@ -410,7 +413,7 @@ impl Cache {
         let response = v1::AbandonLeaseResponse {
             existed: written.existed,
             replica: Some(written.replica),
-            token: written.token.encode(),
+            token: written.token.with_other_shards(&revisions).encode(),
         };
         Ok(Acknowledged {
             response,

@@ -20,6 +20,7 @@ mod inspect;
 mod judged;
 mod lease;
 mod preview;
+pub(crate) mod provenance;
 mod refresh;
 mod scan;
 mod set;
@@ -28,6 +29,7 @@ mod together;
 mod upstreams;
 mod wait;
 mod watch;
+mod watch_start;
 mod write;
 
 use std::{sync::Arc, time::Duration};
@@ -36,6 +38,7 @@ use holdfast_proto::{Key, Token, v1};
 use holdfast_raft::{Deadline, Peers, Replica, Replicas, Standing};
 use tokio_util::sync::CancellationToken;
 
+use self::watch_start::AcknowledgedRevisions;
 use crate::{
     error::{Code, Error},
     metrics::Metrics,
@@ -81,6 +84,7 @@ pub struct Cache {
     refresher: Arc<Refresher>,
     settings: Settings,
     watches: Watches,
+    acknowledged: AcknowledgedRevisions,
     metrics: Arc<Metrics>,
 }
 
@@ -98,6 +102,7 @@ impl Cache {
             refresher,
             settings,
             watches: Watches::new(metrics.clone()),
+            acknowledged: AcknowledgedRevisions::new(),
             metrics,
         })
     }
@@ -179,12 +184,15 @@ impl Cache {
 
     /// Who answers, and what the answer reflects: each replica with how far it was before the
     /// look-ups, so that the revision is no more and the lag no less than what they show. Call after
-    /// them: then the token claims no less than they showed.
+    /// them: then the token claims no less than they showed, and a watch from it starts before them.
     fn position(&self, peers: &Peers, replicas: &[(&Replica, Standing)]) -> (v1::Replica, Token) {
         let identity = peers.identity();
         let mut token = Token::new(identity.epoch);
         for (replica, _) in replicas {
             token.see(replica.shard(), replica.visible());
+        }
+        for (replica, standing) in replicas {
+            token.set_watch_start(replica.shard(), standing.revision);
         }
         let lag = replicas
             .iter()

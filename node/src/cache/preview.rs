@@ -94,7 +94,7 @@ impl Cache {
         for replica in &replicas {
             stale |= !self.seen_here(replica, &controls, &call.deadline).await?;
             standings.push(replica.standing());
-            let now = controls.now(replica);
+            let now = replica.now();
             let mut from = Some(previewed.prefix());
             while let Some(next) = from {
                 if call.deadline.has_passed() {

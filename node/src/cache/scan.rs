@@ -21,6 +21,7 @@ use super::{
     Cache, answer,
     controls::{Controls, Level},
     inspect::stored_entry,
+    watch_start::ConcurrentWrites,
 };
 use crate::{access::Principal, error::Error, operation::Call, rules::Rules};
 
@@ -58,7 +59,6 @@ struct Page {
     prefix: Bytes,
     shown: Shown,
     with_entries: bool,
-    controls: Controls,
     /// A replica is behind what was asked for.
     stale: bool,
     /// While the caller still waits: where much is passed over, a page may be short, or empty.
@@ -79,6 +79,7 @@ struct ShardRows {
     replica: Arc<Replica>,
     /// Before its first row was read.
     standing: Standing,
+    concurrent: ConcurrentWrites,
     ahead: VecDeque<(Key, View)>,
     /// Where reading goes on; `None` after the last row.
     from: Option<Bytes>,
@@ -108,6 +109,7 @@ impl Cache {
         }
         let rows = |replica: Arc<Replica>| ShardRows {
             standing: replica.standing(),
+            concurrent: ConcurrentWrites::after(replica.applied().revision),
             ahead: VecDeque::new(),
             from: Some(from.clone()),
             rows: 1,
@@ -120,7 +122,6 @@ impl Cache {
             prefix,
             shown,
             with_entries,
-            controls,
             stale,
             ends_at: call.deadline.at_most(call.deadline.left() * 3 / 4),
             has_moved: false,
@@ -203,6 +204,9 @@ impl Page {
             message.entries.push(self.row(shard, key, view, now));
             self.left -= 1;
             let shown = self.shards[shard].ahead.pop_front();
+            if let Some((key, view)) = &shown {
+                self.shards[shard].concurrent.record(key, view.version());
+            }
             self.last_shown = shown.map(|(key, _)| key);
             self.has_moved = true;
         }
@@ -230,7 +234,7 @@ impl Page {
                 return Ok(None);
             };
             let rows = &mut self.shards[first];
-            let now = self.controls.now(&rows.replica);
+            let now = rows.replica.now();
             let Some((key, view)) = rows.ahead.front() else {
                 continue;
             };
@@ -274,7 +278,11 @@ impl Page {
         self.ended = true;
         let shards = self.shards.iter();
         let replicas: Vec<_> = shards
-            .map(|shard| (&*shard.replica, shard.standing))
+            .map(|shard| {
+                let is_requested = |key: &[u8]| key.starts_with(&self.prefix);
+                let start = shard.concurrent.watch_start(&shard.replica, is_requested);
+                (&*shard.replica, shard.standing.showing(start))
+            })
             .collect();
         let (replica, token) = self.cache.position(&*self.cache.peers()?, &replicas);
         let next = self.shards.iter().filter_map(ShardRows::next).min();

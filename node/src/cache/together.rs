@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
-use holdfast_proto::{Token, peer::command::Op, v1};
+use holdfast_proto::{peer::command::Op, v1};
 use holdfast_raft::{Deadline, Replica};
 
 use super::{Acknowledged, Cache, write::done};
@@ -81,19 +81,18 @@ impl Cache {
         let Ok(peers) = self.peers() else {
             return Vec::new();
         };
+        let revisions = self.shard_revisions();
         let outcomes = replica.write_together(commands, deadline).await;
         let leader = self.leader_elsewhere(replica);
         let (position, _) = self.position(&peers, &[(replica, replica.standing())]);
         let epoch = peers.identity().epoch;
         let written = |outcome| {
             let version = done(outcome)?.revision;
-            // As of one by itself: what this replica shows is not in it.
-            let mut token = Token::new(epoch);
-            token.see(replica.shard(), version);
+            let token = self.write_token(epoch, replica.shard(), version);
             let response = v1::SetResponse {
                 version,
                 replica: Some(position.clone()),
-                token: token.encode(),
+                token: token.with_other_shards(&revisions).encode(),
             };
             let leader = leader.clone();
             Ok(Acknowledged { response, leader })

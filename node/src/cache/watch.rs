@@ -41,7 +41,7 @@ use crate::{
     operation::Call,
     rules::Rules,
     target::Target,
-    watch::{Begin, Lost, Taken, Watching},
+    watch::{Begin, Lost, Taken, Watching, has_lost_leader},
 };
 
 pub type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Error>>;
@@ -63,6 +63,7 @@ struct Checked {
     first_state: bool,
     wanted: Wanted,
     progress: Duration,
+    may_be_near_cache: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,6 +86,8 @@ struct Watch {
     until_access_changes: Option<CancellationToken>,
     /// The first state was told, and then a token.
     has_begun: bool,
+    /// The request has the form that near caches send.
+    may_be_near_cache: bool,
 }
 
 /// What decides whether and how a change is told.
@@ -131,6 +134,7 @@ impl Cache {
             first_state,
             wanted,
             progress,
+            may_be_near_cache,
         } = check(request)?;
         self.goes_on()?;
         let epoch = self.peers()?.identity().epoch;
@@ -138,8 +142,18 @@ impl Cache {
             Target::Key(key) => vec![self.replica_of(key)?.clone()],
             Target::Many(_) => self.all_replicas()?,
         };
+        let mut required = controls.seen.clone();
+        // A first state is a read, which a node without a leader still serves.
+        if !first_state {
+            for replica in &replicas {
+                check_has_leader(replica)?;
+                if let Seen::Token(token) = &mut required {
+                    token.see(replica.shard(), token.watch_start(replica.shard()));
+                }
+            }
+        }
         for replica in &replicas {
-            self.has_seen(replica, &controls.seen, call).await?;
+            self.has_seen(replica, &required, call).await?;
         }
 
         let wake = Arc::new(Notify::new());
@@ -148,7 +162,9 @@ impl Cache {
         let mut is_compacted = false;
         for replica in replicas {
             let begin = match &controls.seen {
-                Seen::Token(token) if !first_state => Begin::After(token.revision(replica.shard())),
+                Seen::Token(token) if !first_state => {
+                    Begin::After(token.watch_start(replica.shard()))
+                }
                 _ => Begin::Now,
             };
             match self.watches.watch(&replica, target.clone(), begin, &wake) {
@@ -187,6 +203,7 @@ impl Cache {
             progress,
             until_access_changes: call.until_access_changes(),
             has_begun: false,
+            may_be_near_cache,
         };
         let messages = stream::unfold(Some(watch), |watch| async {
             let mut watch = watch?;
@@ -246,6 +263,7 @@ impl Watch {
             if !message.events.is_empty() || !self.has_begun && self.is_complete() {
                 return self.message(message, &standings);
             }
+            self.replicas().try_for_each(check_has_leader)?;
             let (stopping, access) = (self.cache.watches.stopping(), &self.until_access_changes);
             tokio::select! {
                 () = self.wake.notified() => {}
@@ -301,9 +319,12 @@ impl Watch {
         self.has_begun = self.has_begun || self.is_complete();
         Ok(v1::WatchResponse {
             events: message.events,
-            token: match self.has_begun {
-                true => token.encode(),
-                false => Bytes::new(),
+            token: if !self.has_begun {
+                Bytes::new()
+            } else if self.may_be_near_cache {
+                token.encode_for_near_cache()
+            } else {
+                token.encode()
             },
             replica: Some(replica),
         })
@@ -521,6 +542,18 @@ impl Message {
     }
 }
 
+/// Fails with BEHIND, on which clients try another node at once. On NO_LEADER they would wait for this one.
+fn check_has_leader(replica: &Replica) -> Result<(), Error> {
+    if !has_lost_leader(replica) {
+        return Ok(());
+    }
+    let message = format!(
+        "this node has lost the leader of shard {} and receives no changes: resume the watch on another node from its last token",
+        replica.shard()
+    );
+    Err(Error::new(reason::BEHIND, message))
+}
+
 fn lost(lost: Lost) -> Error {
     match lost {
         Lost::Behind => Error::new(
@@ -559,8 +592,13 @@ fn check(request: v1::WatchRequest) -> Result<Checked, Error> {
             ));
         }
     };
+    let target = target.try_into()?;
     Ok(Checked {
-        target: target.try_into()?,
+        may_be_near_cache: matches!(target, Target::Many(Scope::All | Scope::Prefix(_)))
+            && progress_interval.is_some()
+            && !first_state
+            && !with_values,
+        target,
         controls: Controls::parse(Level {
             token,
             ..Default::default()

@@ -303,8 +303,11 @@ impl Cache {
         deadline: &Deadline,
     ) -> Result<Written, Error> {
         let peers = self.peers().map_err(Error::not_applied)?;
+        let revisions = self.shard_revisions();
         let outcome = self.proposed(&peers, replica, op, request_id, deadline);
-        self.written(&peers, replica, outcome.await?)
+        let mut written = self.written(&peers, replica, outcome.await?)?;
+        written.token = written.token.with_other_shards(&revisions);
+        Ok(written)
     }
 
     /// What a command came to, once a quorum has it.
@@ -341,9 +344,7 @@ impl Cache {
         let Done { revision, existed } =
             done(outcome).map_err(|error| error.with_leader(leader.clone()))?;
         let (position, _) = self.position(peers, &[(replica, replica.standing())]);
-        // The write itself and no more: it says nothing of what this replica shows.
-        let mut token = Token::new(peers.identity().epoch);
-        token.see(replica.shard(), revision);
+        let token = self.write_token(peers.identity().epoch, replica.shard(), revision);
         Ok(Written {
             revision,
             existed,

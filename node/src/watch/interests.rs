@@ -113,6 +113,14 @@ impl Interests {
         }
     }
 
+    /// Returns the wakers of all watchers.
+    pub(super) fn wakers(&self) -> Vec<Arc<Notify>> {
+        self.watchers
+            .values()
+            .map(|watcher| watcher.wake.clone())
+            .collect()
+    }
+
     /// What there is for a watcher, once.
     pub(super) fn take_news(&mut self, id: Id) -> News {
         let watcher = self.watchers.get_mut(&id);

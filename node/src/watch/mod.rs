@@ -11,7 +11,7 @@
 
 mod interests;
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use holdfast_proto::{Revision, Scope, ShardId};
 use holdfast_raft::{Change, Compacted, Events, FeedPosition, Replica, What, task::Tasks};
@@ -21,6 +21,17 @@ use tokio_util::sync::CancellationToken;
 
 use self::interests::{Id, Interests, News};
 use crate::target::Target;
+
+/// How long watches stay on a replica after its leader's lease has ended: enough for an election.
+const ELECTION_GRACE: Duration = Duration::from_secs(3);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns whether the replica has had no leader for so long that other nodes may be going on without it.
+pub(crate) fn has_lost_leader(replica: &Replica) -> bool {
+    let since_start = || replica.lag_since(Duration::ZERO);
+    let lag = replica.lag().unwrap_or_else(since_start);
+    lag > replica.pace().heard_for() + ELECTION_GRACE && replica.leader().is_none()
+}
 
 /// All watchers of a node.
 pub(crate) struct Watches {
@@ -120,6 +131,11 @@ impl Watches {
             let span = tracing::info_span!(parent: None, "watch.tell", shard = replica.shard());
             self.tasks
                 .duty("watch.tell", span, move || told.clone().tell());
+            let checked = shard.clone();
+            let span = tracing::info_span!(parent: None, "watch.leader", shard = replica.shard());
+            self.tasks.duty("watch.leader", span, move || {
+                checked.clone().wake_without_leader()
+            });
             shard
         });
         watched.clone()
@@ -127,6 +143,18 @@ impl Watches {
 }
 
 impl Shard {
+    /// Wakes idle watchers when the leader is lost, so that they end before their next progress message.
+    async fn wake_without_leader(self: Arc<Self>) {
+        let mut leader = self.replica.watch_leader();
+        while leader.wait_for(Option::is_none).await.is_ok() {
+            if has_lost_leader(&self.replica) {
+                let wakers = self.interests.lock().wakers();
+                wake(wakers);
+            }
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+        }
+    }
+
     async fn tell(self: Arc<Self>) {
         let mut changes = self.replica.watch_changes();
         let mut known = *changes.borrow();

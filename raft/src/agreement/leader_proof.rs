@@ -133,6 +133,7 @@ impl LeaderProof {
         match response.read_log_id {
             Some(log_id) if response.confirmed => {
                 self.leader_clock.proven(began, log_id.index);
+                self.leader_clock.catch_up_to(response.log_time_ms);
                 Ok(log_id.index)
             }
             _ => Err(Unproven::NoQuorum),
@@ -172,6 +173,11 @@ impl LeaderProof {
             .get_read_linearizer(option)
             .await
             .map_err(|_| Unproven::NoQuorum)?;
+
+        // After a restart, log time is the last stamp until the voters' clocks account for the downtime.
+        if !self.leader_clock.synchronize() {
+            return Err(Unproven::NoQuorum);
+        }
 
         // After it: whoever was elected by other voters before the question, this node had made
         // them voters before. Their addresses are the group's too: the roster forgets a voter

@@ -4,16 +4,18 @@
 //! So does nothing here: a node has a leader while it leads itself and a quorum acknowledged it
 //! within one lease, or while it heard that term's append or heartbeat within two.
 
+mod replica_time;
+
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{ShardId, peer, timeline::Millis};
 use parking_lot::Mutex;
 
+use self::replica_time::ReplicaTime;
 use super::{
     alarms::Alarms,
     lag::{Confirmations, Currency},
     lease::Lease,
-    log_time::LogTime,
     pace::{Pace, SharedPace},
     quorum::Quorum,
     rcu::Rcu,
@@ -57,13 +59,6 @@ impl Heard {
     }
 }
 
-/// Log time here, and whether a leader said what it is since this node started.
-#[derive(Clone)]
-struct Time {
-    log: LogTime,
-    is_known: bool,
-}
-
 /// What a replica knows of its leader and its time.
 pub(crate) struct LeaderClock {
     shard: ShardId,
@@ -73,7 +68,7 @@ pub(crate) struct LeaderClock {
     pace: Arc<SharedPace>,
     lease: Lease,
     heard: Mutex<Option<Heard>>,
-    time: Rcu<Time>,
+    time: Rcu<ReplicaTime>,
     quorum: Mutex<Quorum>,
     currency: Currency,
     confirmations: Confirmations,
@@ -88,7 +83,7 @@ impl LeaderClock {
         peers: Arc<Peers>,
         pace: Arc<SharedPace>,
     ) -> Self {
-        let log = LogTime::new(state.applied().log_time, clock.monotonic());
+        let time = ReplicaTime::new(state.applied().log_time, clock.monotonic());
         Self {
             shard,
             clock,
@@ -97,10 +92,7 @@ impl LeaderClock {
             pace,
             lease: Lease::default(),
             heard: Mutex::default(),
-            time: Rcu::new(Time {
-                log,
-                is_known: false,
-            }),
+            time: Rcu::new(time),
             quorum: Mutex::default(),
             currency: Currency::new(),
             confirmations: Confirmations::default(),
@@ -137,10 +129,7 @@ impl LeaderClock {
             });
         }
         self.lease.superseded(vote.term);
-        self.time.set(Time {
-            log: LogTime::new(header.now_ms, at),
-            is_known: true,
-        });
+        self.time.update(|time| time.follow(header.now_ms, at));
         if let Some(confirmed) = header
             .proof
             .as_ref()
@@ -218,9 +207,10 @@ impl LeaderClock {
 
     /// The voters of the group, whoever leads it: a new leader needs them with its first stamp.
     pub(crate) fn know_voters(&self, quorum: Quorum) {
+        // Before the lease, which allows proposals.
+        self.quorum.lock().clone_from(&quorum);
         self.lease
-            .know_quorum(self.peers.identity().node_id, quorum.clone());
-        *self.quorum.lock() = quorum;
+            .know_quorum(self.peers.identity().node_id, quorum);
     }
 
     // ---- how far behind it a replica may be ----
@@ -288,19 +278,31 @@ impl LeaderClock {
     pub(crate) fn now(&self) -> Millis {
         let applied = self.state.applied().log_time;
         let (at, time) = (self.clock.monotonic(), self.time.read());
-        let now = if time.is_known {
-            time.log.at(at)
-        } else {
-            self.clock.wall_ms()
-        };
-        now.max(applied)
+        time.for_reads(at)
+            .unwrap_or_else(|| self.clock.wall_ms())
+            .max(applied)
     }
 
-    /// What a leader tells its followers of its time: never later than its next stamp.
+    /// What a leader tells its followers of its time: never later than its next stamp; 0 if unknown.
     pub(crate) fn log_time(&self) -> Millis {
         // The instant first: log time may be slowed down right after it was read.
         let at = self.clock.monotonic();
-        self.time.read().log.at(at)
+        self.time.read().for_followers(at)
+    }
+
+    /// Takes in the leader's time from a read round, so that the read sees as expired whatever earlier
+    /// reads on other nodes did.
+    pub(crate) fn catch_up_to(&self, leader_time: Millis) {
+        let at = self.clock.monotonic();
+        if self.time.read().for_followers(at) < leader_time {
+            self.time.update(|time| time.follow(leader_time, at));
+        }
+    }
+
+    /// Brings this leader's time up to the voters' clocks. Returns whether the time is known.
+    pub(crate) fn synchronize(&self) -> bool {
+        self.stamp();
+        self.time.read().is_known()
     }
 
     /// The time of a log entry that this leader proposes; never before the one before.
@@ -308,9 +310,7 @@ impl LeaderClock {
         self.time.update(|time| {
             let now = self.clock.monotonic();
             let voters = self.voters_clock(now);
-            time.log.advance(now, voters, self.state.applied().log_time);
-            time.is_known = true;
-            time.log.at(now)
+            time.advance(now, voters, self.state.applied().log_time)
         })
     }
 
@@ -319,7 +319,7 @@ impl LeaderClock {
         self.stamp();
         let now = self.clock.monotonic();
         if let Some(voters) = self.voters_clock(now) {
-            let ahead_ms = self.time.read().log.ahead_ms(now, voters);
+            let ahead_ms = self.time.read().ahead_ms(now, voters);
             self.alarms
                 .note(difference_ms(self.clock.wall_ms(), voters), ahead_ms);
         }

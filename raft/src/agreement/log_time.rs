@@ -25,7 +25,9 @@ pub(crate) struct LogTime {
     /// Since 1970, finer than a millisecond: a tenth of little time is not lost.
     since_epoch: Duration,
     at: Duration,
-    slewed: bool,
+    /// The most that slewing may leave out: how far it was ahead. A leader that loses its quorum takes no
+    /// further step, and must not run slow for the whole outage.
+    excess: Duration,
 }
 
 impl LogTime {
@@ -33,7 +35,7 @@ impl LogTime {
         Self {
             since_epoch: Duration::from_millis(log_time),
             at,
-            slewed: false,
+            excess: Duration::ZERO,
         }
     }
 
@@ -51,7 +53,8 @@ impl LogTime {
         // Where it would be at its full pace: a clock within what was slewed is level with it.
         let full = self.since_epoch + now.saturating_sub(self.at);
         // Clocks are read in whole milliseconds: less than one is no difference.
-        self.slewed = voters.is_some_and(|voters| voters + CLOCK_STEP <= full);
+        let behind = voters.filter(|&voters| voters + CLOCK_STEP <= full);
+        self.excess = behind.map_or(Duration::ZERO, |voters| full - voters);
         self.since_epoch = going_on
             .max(voters.unwrap_or_default())
             .max(Duration::from_millis(applied));
@@ -66,11 +69,7 @@ impl LogTime {
 
     fn continued(&self, now: Duration) -> Duration {
         let passed = now.saturating_sub(self.at);
-        let left_out = if self.slewed {
-            passed / SLEWED_SHARE
-        } else {
-            Duration::ZERO
-        };
+        let left_out = (passed / SLEWED_SHARE).min(self.excess);
         self.since_epoch + (passed - left_out)
     }
 }
@@ -125,6 +124,13 @@ mod tests {
         let level_at = level_at.expect("it came to be level");
         assert!((99_000..=101_000).contains(&level_at), "{level_at} ms");
         assert_eq!(time.at(at(120_000)), NOW + 120_000, "and is not late then");
+    }
+
+    #[test]
+    fn slewing_ends_without_a_further_step() {
+        let mut time = LogTime::new(NOW + 2, at(0));
+        time.advance(at(0), Some(NOW), 0);
+        assert_eq!(time.at(at(3_600_000)), NOW + 3_600_000);
     }
 
     #[test]

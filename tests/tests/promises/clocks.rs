@@ -186,3 +186,109 @@ async fn after_all_clocks_were_ahead_and_were_put_right_time_goes_on() -> anyhow
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn linearizable_reads_do_not_serve_what_the_leader_saw_expire() -> anyhow::Result<()> {
+    let cluster = in_process().in_memory().start().await?;
+    let leader = cluster.client(cluster.leader().await?);
+    for node in 0..cluster.len() {
+        let client = cluster.client(node);
+        leader
+            .set("lock", "v")
+            .ttl(Duration::from_millis(50))
+            .await?;
+        let is_gone = async || {
+            leader
+                .get("lock")
+                .await
+                .is_ok_and(|found| found.answer.state == State::Miss)
+        };
+        cluster.until("the value expires", is_gone).await?;
+        let found = client
+            .get("lock")
+            .consistency(Consistency::Linearizable)
+            .await?;
+        assert_eq!(found.answer.state, State::Miss, "node {node}");
+        let page = client.scan().consistency(Consistency::Linearizable).await?;
+        ensure!(page.entries.is_empty(), "node {node}");
+    }
+    cluster.stop().await
+}
+
+/// Reads `key` without a pause until the node has had a leader for a while; every answer must be a miss.
+#[cfg(feature = "rocksdb")]
+async fn stays_expired(
+    client: holdfast_client::Client,
+    key: &str,
+    consistency: Consistency,
+) -> anyhow::Result<()> {
+    let mut misses = 0;
+    while misses < 20 {
+        if let Ok(found) = client.get(key).consistency(consistency).await {
+            ensure!(
+                found.answer.state == State::Miss,
+                "{key}, {consistency:?}: {found:?}"
+            );
+            misses += usize::from(found.replica.lag.is_some_and(|lag| lag < HOUR));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(feature = "rocksdb")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn value_that_expired_during_an_outage_is_never_served() -> anyhow::Result<()> {
+    let mut cluster = in_process().in_memory().start().await?;
+    for (key, down) in [("no quorum", &[1, 2][..]), ("all down", &[0, 1, 2])] {
+        let token = cluster.client_of_all().set(key, "v").ttl(HOUR).await?.token;
+        for node in 0..cluster.len() {
+            let found = cluster.client(node).get(key).token(token.clone()).await?;
+            assert_eq!(found.answer.state, State::Fresh);
+        }
+        for &node in down {
+            cluster.stop_node(node).await?;
+        }
+        cluster.clock.advance(HOUR + Duration::from_secs(5));
+        cluster.start_together(down).await?;
+        let levels = [
+            Consistency::Local,
+            Consistency::Session,
+            Consistency::Bounded(TTL),
+            Consistency::Linearizable,
+        ];
+        let readers = (0..cluster.len())
+            .flat_map(|node| levels.map(|level| stays_expired(cluster.client(node), key, level)));
+        let readers = futures::future::try_join_all(readers);
+        tokio::time::timeout(holdfast_tests::cluster::PATIENCE, readers).await??;
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn imported_ttl_does_not_depend_on_the_importers_clock() -> anyhow::Result<()> {
+    for skew in [HOUR_MS, -HOUR_MS] {
+        let mut cluster = in_process().nodes(1, 1).in_memory().configure()?;
+        cluster.skew_clock(0, skew);
+        cluster.start_node(0).await?;
+        cluster.ready(0).await?;
+        let file = cluster.dir().join("entries.jsonl");
+        let lines = [
+            r#"{"key":"fresh","value":"v","ttl_ms":600000,"expires_in_ms":600000}"#,
+            r#"{"key":"stale","value":"v","ttl_ms":-5000,"expires_in_ms":600000}"#,
+        ];
+        std::fs::write(&file, lines.join("\n"))?;
+        let arguments = ["import", "jsonl", file.to_str().context("a path")?];
+        let output = tokio::task::block_in_place(|| cluster.holdfast(0, &arguments))?;
+        ensure!(output.status.success(), "{output:?}");
+        for (key, state) in [("fresh", State::Fresh), ("stale", State::Stale)] {
+            let answer = cluster.client(0).get(key).await?.answer;
+            let left = answer.expires_in.unwrap_or_default().as_secs();
+            ensure!(
+                answer.state == state && (540..=600).contains(&left),
+                "{key}, {skew}: {answer:?}"
+            );
+        }
+        cluster.stop().await?;
+    }
+    Ok(())
+}

@@ -1,6 +1,10 @@
 //! Watch: every change once and in order, on whichever node one listens, or a clear word that some
 //! are not known any more.
 
+#[cfg(target_os = "linux")]
+mod cut_off;
+mod tokens;
+
 use std::{
     collections::{BTreeMap, HashMap},
     io::{BufRead as _, BufReader},

@@ -12,6 +12,10 @@ from dataclasses import dataclass, field
 #: First byte of an encoded token, so that it can change.
 _FORMAT = 1
 _SHARDS_MAX = 4096
+#: Pairs from this number on are not shards: they tell a node where a watch starts.
+_HINTS = 3072
+#: A pair that only older near caches send back.
+_NEAR_CACHE_MARK = 4095
 
 
 class InvalidToken(ValueError):
@@ -24,6 +28,7 @@ class Token:
 
     epoch: int = 0
     seen: Mapping[int, int] = field(default_factory=dict)
+    _hints: Mapping[int, int] = field(default_factory=dict, repr=False, compare=False)
 
     def __bool__(self) -> bool:
         """Whether it has seen anything."""
@@ -37,15 +42,14 @@ class Token:
             return max(self, other, key=lambda token: token.epoch)
         if all(self.seen.get(shard, 0) >= revision for shard, revision in other.seen.items()):
             return self
-        shards = self.seen.keys() | other.seen.keys()
-        return Token(self.epoch, {shard: max(self.seen.get(shard, 0), other.seen.get(shard, 0)) for shard in shards})
+        return Token(self.epoch, _maxima(self.seen, other.seen), _maxima(self._hints, other._hints))
 
     def encode(self) -> bytes:
         out = bytearray([_FORMAT])
         _put(out, self.epoch)
-        for shard in sorted(self.seen):
-            _put(out, shard)
-            _put(out, self.seen[shard])
+        for number, revision in sorted({**self.seen, **self._hints}.items()):
+            _put(out, number)
+            _put(out, revision)
         return bytes(out)
 
     @classmethod
@@ -59,7 +63,10 @@ class Token:
         epoch, shards, revisions = numbers[0], numbers[1::2], numbers[2::2]
         if len(set(shards)) < len(shards) or any(shard >= _SHARDS_MAX for shard in shards):
             raise InvalidToken("the token is not one of ours")
-        return cls(epoch, dict(zip(shards, revisions)))
+        pairs = list(zip(shards, revisions))
+        seen = {shard: revision for shard, revision in pairs if shard < _HINTS}
+        hints = {number: revision for number, revision in pairs if _HINTS <= number < _NEAR_CACHE_MARK}
+        return cls(epoch, seen, hints)
 
     def export(self) -> str:
         """As text that fits a header, a cookie or a message."""
@@ -71,6 +78,10 @@ class Token:
             return cls.decode(base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True))
         except binascii.Error:
             raise InvalidToken("the token is not one of ours") from None
+
+
+def _maxima(one: Mapping[int, int], other: Mapping[int, int]) -> dict[int, int]:
+    return {number: max(one.get(number, 0), other.get(number, 0)) for number in one.keys() | other.keys()}
 
 
 def _put(out: bytearray, number: int) -> None:

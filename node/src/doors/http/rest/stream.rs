@@ -9,7 +9,7 @@ use std::{convert::Infallible, fmt::Write as _};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
-use holdfast_proto::v1;
+use holdfast_proto::{reason, v1};
 use http::{
     HeaderName, HeaderValue, Response,
     header::{CACHE_CONTROL, CONTENT_TYPE},
@@ -91,8 +91,16 @@ pub(super) async fn watch(answers: &Answers, taken: Taken) -> Result<Response<Bo
     }
     let request: v1::WatchRequest = contract::read_query("WatchRequest", fields)?;
     taken.asks(&request)?;
+    let is_reconnect = taken.head.headers.contains_key(LAST_EVENT);
     let watch = answers.cache.watch(request, taken.operation.call());
-    let messages = taken.operation.run_stream(Box::pin(watch)).await?;
+    let messages = match taken.operation.run_stream(Box::pin(watch)).await {
+        Ok(messages) => messages,
+        // EventSource gives up for good on an error status, but reconnects when a stream ends.
+        Err(error) if is_reconnect && error.reason() == reason::BEHIND => {
+            stream::iter([Err(error)]).boxed()
+        }
+        Err(error) => return Err(error),
+    };
     let parts = messages.map(|message| Ok::<_, Infallible>(Bytes::from(events(message))));
     // At once, so that the other side knows that it listens.
     let begins = stream::once(async { Ok(Bytes::from_static(b": watching\n\n")) });
