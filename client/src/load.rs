@@ -7,11 +7,14 @@
 //! nothing     one caller makes it, the others wait for it
 //! ```
 
+mod state;
+
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
+pub(crate) use self::state::LoadState;
 use crate::{
     answer::{LastError, State},
     client::Client,
@@ -110,10 +113,12 @@ where
         // Any node answers this, and most of the time it is all.
         let found = self.client.get(&self.key).timeout(deadline.left()).await;
         if let Ok(found) = found
-            && found.answer.state == State::Fresh
-            && !found.answer.refresh_due
-            && let Some(value) = found.into_value()
+            && matches!(found.answer.state, State::Fresh | State::Stale)
+            && let Some(value) = found.answer.value
         {
+            if found.answer.state == State::Stale || found.answer.refresh_due {
+                self.refresh_in_background(found.answer.version);
+            }
             return Ok(value);
         }
         let leased = leased(&self.client, &self.key, self.lasts, &deadline);
@@ -130,6 +135,11 @@ where
                 tokio::spawn(async move { drop(self.make(lease).await) });
                 Ok(old)
             }
+            // Holding the lease would make the other callers queue for a value that is never stored.
+            (Maker::Caller(lease), None) if self.client.shared.loads.is_oversized(&self.key) => {
+                let _ = lease.abandon().await;
+                self.load_unstored().await
+            }
             (Maker::Caller(lease), old) => match (self.make(lease).await, old) {
                 (Ok(value), _) | (Err(_), Some(value)) => Ok(value),
                 (Err(error), None) => Err(LoadError::Load(error)),
@@ -142,12 +152,40 @@ where
         }
     }
 
+    /// Requests the lease in the background too, because that takes a quorum.
+    fn refresh_in_background(self, version: u64) {
+        let Some(permit) = self.client.shared.loads.admit(&self.key) else {
+            return;
+        };
+        tokio::spawn(async move {
+            let deadline = self.client.deadline(self.timeout);
+            let leased = leased(&self.client, &self.key, self.lasts, &deadline).await;
+            drop(permit);
+            match leased {
+                // The lease does not fence a write or a deletion that came before it.
+                Ok(Leased {
+                    found,
+                    maker: Maker::Caller(lease),
+                }) if found.answer.version == version => {
+                    drop(self.make(lease).await);
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "cannot get the lease for a background refresh")
+                }
+            }
+        });
+    }
+
     /// The value is this caller's whether the cluster takes it or not.
     async fn make(self, lease: Lease) -> Result<Bytes, E> {
         match (self.load)().await {
             Ok(value) => {
                 let value = value.into().into_bytes();
-                let _ = (self.store)(lease.complete(&value)).await;
+                let stored = (self.store)(lease.complete(&value)).await;
+                if matches!(stored, Err(Error::TooLarge { .. })) {
+                    self.client.shared.loads.mark_oversized(self.key);
+                }
                 Ok(value)
             }
             Err(error) => {

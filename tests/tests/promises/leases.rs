@@ -1,6 +1,8 @@
 //! Values that only applications can make: one caller makes each, and what it makes never goes over
 //! anything newer.
 
+mod queueing;
+
 use std::{
     sync::{
         Arc,

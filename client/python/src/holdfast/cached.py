@@ -11,7 +11,9 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Callable, Generic, TypeVar, cast
 
 from .answer import Answer, Done, Stored
+from .arguments import Arguments
 from .deadline import Timer
+from .job import FunctionJob, FunctionState
 from .load import Load, Loads, Terms
 from .naming import Key, Naming, Tags
 from .serializer import Json, Serializer
@@ -73,6 +75,7 @@ class Cached(Generic[P, R]):
         self._client = client
         self._rules = rules
         self._naming = Naming(function, rules.key, rules.tags)
+        self._state = FunctionState(self._naming, rules.serializer, client._shared.waiting)
         self._bound: tuple[Any, ...] = ()
         #: The function itself, uncached.
         self.fn = function
@@ -96,18 +99,21 @@ class Cached(Generic[P, R]):
         the old one until then. In a transaction, call this after its commit: what is made before that is made of the
         old data.
         """
-        done = await self._client.invalidate(self._key(args, kwargs))
+        load = self._load(args, kwargs)
+        await load.await_lease_request()
+        done = await self._client.invalidate(load.key)
         if done.existed:
-            load = self._load(args, kwargs)
-            self._client._shared.waiting.start(load.refresh)
+            await load.refresh_soon()
         return done
 
     async def refresh(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Makes the result for these arguments now, be it stale or not; or what there is, if somebody else makes it at
         this moment.
         """
-        await self._client.invalidate(self._key(args, kwargs))
-        data = await self._load(args, kwargs).refresh()
+        load = self._load(args, kwargs)
+        await load.await_lease_request()
+        await self._client.invalidate(load.key)
+        data = await load.refresh()
         return cast(R, self._rules.placeholder if data is None else self._rules.serializer.loads(data))
 
     async def raw_get(self, *args: P.args, **kwargs: P.kwargs) -> Answer[R] | None:
@@ -124,14 +130,14 @@ class Cached(Generic[P, R]):
         the last of the positional arguments.
         """
         *args_of, value = args
-        terms = self._load(tuple(args_of), kwargs).terms
+        terms = self._rules.terms
         return await self._client.set(
             self._key(tuple(args_of), kwargs),
             self._rules.serializer.dumps(value),
             ttl=terms.ttl,
             stale_while_revalidate=terms.stale_while_revalidate,
             stale_if_error=terms.stale_if_error,
-            tags=terms.tags,
+            tags=self._naming.tags(self._bound + tuple(args_of), kwargs),
             content_type=terms.content_type,
         )
 
@@ -143,11 +149,6 @@ class Cached(Generic[P, R]):
         return self._naming.key(self._bound + args, kwargs)
 
     def _load(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Load:
-        args = self._bound + args
-
-        async def make() -> bytes:
-            result = await self._client._shared.waiting.result(lambda: self.fn(*args, **kwargs))
-            return self._rules.serializer.dumps(result)
-
-        terms = replace(self._rules.terms, tags=self._naming.tags(args, kwargs))
-        return Load(self._client, self._naming.key(args, kwargs), make, terms)
+        key = self._key(args, kwargs)
+        job = FunctionJob(self.fn, self._state, key, Arguments(self._bound, args, kwargs))
+        return Load(self._client, key, job, self._rules.terms)

@@ -13,3 +13,6 @@ class Timer:
     def left(self) -> float:
         """In seconds, never below 0."""
         return max(0.0, self._at - time.monotonic())
+
+    def expire(self) -> None:
+        self._at = time.monotonic()

@@ -21,6 +21,7 @@ from .deadline import Timer
 from .endpoint import addresses
 from .error import Error
 from .fork import renew_in_child
+from .load_state import LoadState
 from .mutation import Mutation, Mutations
 from .retry import Budget, Kind
 from .route import Node, Routes
@@ -66,12 +67,14 @@ class Shared:
         #: must not wait.
         self.watches = Routes(nodes, False, self.waiting.dial)
         self.mutations = Mutations()
+        self.loads = LoadState()
         self.patience = Patience(retries, retries, Budget())
         self.timeout = seconds(timeout)
         renew_in_child(self)
 
     def renew(self) -> None:
         self.mutations = Mutations()
+        self.loads = LoadState()
         self.waiting.renew()
 
 

@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 from . import contract
 from .answer import Consistency, Done, Found, Stored
 from .error import Error, LeaseLost
+from .mutation import lease_request_id
 from .read import Reads, level, on_miss
 from .retry import Kind
 from .times import Seconds, duration, milliseconds, timestamp
 from .v1 import cache_pb2 as v1
-from .value import Bytes, as_bytes, value_bytes
+from .value import Bytes, as_bytes, as_tuple, value_bytes
 from .write import Writes
 
 if TYPE_CHECKING:
@@ -74,6 +75,17 @@ class Leases(Reads, Writes):
         :param consistency: How much the answer must have seen.
         :param timeout: This call's total time instead of the client's.
         """
+        return await self._lease(key, lease_request_id(), lease_timeout, fetch_on_miss, timeout, consistency)
+
+    async def _lease(
+        self,
+        key: Bytes,
+        request_id: v1.RequestId,
+        lease_timeout: Seconds | None,
+        fetch_on_miss: bool | None,
+        timeout: Seconds | None,
+        consistency: Consistency = Consistency.SESSION,
+    ) -> Leased[Lease]:
         timer = self._timer(timeout)
         request = v1.GetRequest(
             key=as_bytes(key),
@@ -81,10 +93,9 @@ class Leases(Reads, Writes):
             fetch_on_miss=on_miss(fetch_on_miss),
             lease=True,
             lease_timeout=duration(lease_timeout),
+            request_id=request_id,
         )
-        # The name of this mutation is the lease's too: asked again after an answer was lost, the caller still has it.
-        with await self._named(timer) as mutation, self._sending(self._token_for(consistency)) as request.token:
-            request.request_id.CopyFrom(mutation.request_id)
+        with self._sending(self._token_for(consistency)) as request.token:
             response = await self._call(Kind.WRITE, contract.GET, request, timer)
         found = self._found(response)
         if not response.HasField("lease"):
@@ -129,7 +140,7 @@ class Lease:
             expires_at=timestamp(expires_at),
             stale_while_revalidate=duration(stale_while_revalidate),
             stale_if_error=duration(stale_if_error),
-            tags=tags,
+            tags=as_tuple(tags),
             content_type=content_type,
         )
         try:

@@ -9,26 +9,40 @@ nothing     one caller makes it, the others wait for it, or are answered at once
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Iterable
-from dataclasses import dataclass
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, Callable
 
 import grpc
 
 from . import status
-from .answer import Answer, State
+from .answer import Answer, Found, State
 from .deadline import Timer
 from .error import Connect, Deadline, Error, Failing, LeaseLost, Overloaded, Unavailable
+from .job import CallbackJob, Job, JobResult
 from .lease import Lease, Leased, Leases, Maker
-from .retry import Backoff
-from .times import Seconds, span
-from .value import Bytes, as_bytes
+from .lease_wait import LeaseWait
+from .load_state import KeyState
+from .mutation import lease_request_id
+from .times import Seconds, seconds, span
+from .value import Bytes, as_bytes, as_tuple
 
 _log = logging.getLogger("holdfast")
 
 #: Then each caller makes its own value.
 OUT_OF_REACH = (Unavailable, Connect, Overloaded, Deadline)
+
+#: The server's default and maximum lease durations.
+_LEASE_SECONDS = 60.0
+_LEASE_SECONDS_MAX = 300.0
+#: A replica that lags by more than this may have lost its quorum.
+_LAG_MAX = timedelta(seconds=1)
+#: The interval between lease requests while there is no quorum.
+_NO_QUORUM_SECONDS = 5.0
+#: How long callers do not wait for each other after the cluster has refused a key's value.
+_REFUSED_SECONDS = 60.0
 
 
 @dataclass(frozen=True)
@@ -38,7 +52,6 @@ class Terms:
     ttl: Seconds | None = None
     stale_while_revalidate: Seconds | None = None
     stale_if_error: Seconds | None = None
-    tags: Iterable[str] = ()
     content_type: str = ""
     lease_timeout: Seconds | None = None
     fetch_on_miss: bool = True
@@ -80,90 +93,132 @@ class Loads(Leases):
             ttl=ttl,
             stale_while_revalidate=stale_while_revalidate,
             stale_if_error=stale_if_error,
-            tags=tags,
             content_type=content_type,
             lease_timeout=lease_timeout,
             fetch_on_miss=fetch_on_miss,
             fetch_on_stale_threshold=None if fetch_on_stale_threshold is None else span(fetch_on_stale_threshold),
         )
-        load = Load(self, as_bytes(key), lambda: self._shared.waiting.result(make), terms)
-        return await load.run(self._timer(timeout))
+        job = CallbackJob(lambda: self._shared.waiting.result(make), as_tuple(tags))
+        return await Load(self, as_bytes(key), job, terms).run(self._timer(timeout))
 
 
 class Load:
-    def __init__(self, client: Leases, key: bytes, make: Callable[[], Awaitable[Bytes]], terms: Terms) -> None:
+    def __init__(self, client: Leases, key: bytes, job: Job, terms: Terms) -> None:
         self._client = client._impatient()
         self._waiting = client._shared.waiting
-        self._key = key
-        self._make = make
+        self._loads = client._shared.loads
+        self._job = job
+        self.key = key
         self.terms = terms
 
     async def run(self, timer: Timer) -> bytes | None:
         """`timer` is for the cluster, and for a value that somebody else makes."""
-        old = None
+        old = leased = None
         try:
-            old = await self._found(timer)
-            # Any node answers this, and most of the time it is all. What could be made in the background only is not
-            # asked for where there is no room for it: another reader will.
-            is_good = old and old.state is State.FRESH and not old.refresh_due
-            if old and (is_good or (self._will_do(old) and not self._waiting.has_room())):
+            found = await self._found(timer)
+            old = found.answer if found and found.value is not None else None
+            # Any node answers this, and most of the time it is all.
+            if old and old.state is State.FRESH and not old.refresh_due:
                 return old.value
-            leased = await self._leased(timer)
+            if not (found and self._lacks_quorum(found)):
+                if old and self._will_do(old) and await self._defer_once(old):
+                    return old.value
+                leased = await self._leased(timer, has_old=old is not None)
         except OUT_OF_REACH as error:
             _log.warning("the cluster is out of reach: %s", error)
-            return old.value if old else await self._made()
+        if leased is None:
+            return old.value if old else (await self._job.run()).value
         answer, lease = leased.found.answer, leased.lease
         if lease is None:
             return self._others(answer, timer)
-        if self._will_do(answer):
-            if not self._waiting.start(lambda: self._store(lease)):
-                await lease.abandon()
+        if self._will_do(answer) and await self._defer(lease=lease):
             return answer.value
         try:
             return await self._stored(lease)
         except Exception:
-            if answer.value is None:
+            if answer.value is None and self.terms.fetch_on_miss:
                 raise
             _log.exception("a value could not be made: the old one is served")
             return answer.value
 
     async def refresh(self) -> bytes | None:
         """Makes the next value if it is due, unless somebody else does: then what there is."""
-        leased = await self._client.lease(self._key, lease_timeout=self.terms.lease_timeout, fetch_on_miss=False)
+        leased = await self._acquire()
         return await self._stored(leased.lease) if leased.lease else leased.found.value
 
-    async def _found(self, timer: Timer) -> Answer[bytes] | None:
-        """What is stored, if it is something."""
+    async def refresh_soon(self) -> None:
+        """Refreshes in the background where that is possible, and otherwise now. Failures are only logged."""
+        if not await self._defer():
+            await self._refresh_quietly(None, None)
+
+    async def await_lease_request(self) -> None:
+        """Lets an earlier call's background refresh take its lease, so that an invalidation after this fences it."""
+        acquiring = self._state.acquiring
+        while acquiring.left() and self._waiting.can_defer():
+            await self._waiting.sleep(0.002)
+
+    @property
+    def _state(self) -> KeyState:
+        """Looked up on demand, because a fresh hit needs none."""
+        return self._loads.of(self.key)
+
+    async def _found(self, timer: Timer) -> Found | None:
         try:
-            found = await self._client.get(self._key, timeout=self._question(timer))
+            return await self._client.get(self.key, timeout=self._question(timer))
         except OUT_OF_REACH:
             raise
         except Error:
             # Who asks for the lease is told too, and a session from before a restore is over by then.
             return None
-        return found.answer if found.value is not None else None
 
-    async def _leased(self, timer: Timer) -> Leased[Lease]:
-        """Until there is a value, or this caller is to make it, or nobody is, or the time is over."""
-        leased, backoff = None, Backoff()
+    def _lacks_quorum(self, found: Found) -> bool:
+        lag = found.replica.lag
+        return bool(self._loads.no_quorum.left()) and (lag is None or lag > _LAG_MAX)
+
+    async def _leased(self, timer: Timer, has_old: bool) -> Leased[Lease] | None:
+        """Until there is a value, or this caller is to make it, or nobody is, or the time is over.
+
+        Returns None if the caller should compute the value without a lease, because the holders do not store one.
+        """
+        wait = LeaseWait()
+        # With an old value, the node waits for the new one for as long as the key's policy allows.
+        leased = await self._acquire(self._question(timer), node_waits=has_old and self.terms.fetch_on_miss)
         while True:
-            try:
-                leased = await self._client.lease(
-                    self._key,
-                    lease_timeout=self.terms.lease_timeout,
-                    fetch_on_miss=self.terms.fetch_on_miss,
-                    timeout=self._question(timer),
-                )
-            except Deadline:
-                # Somebody makes it, and the cluster answers: it was told a moment ago.
-                if leased is None:
-                    raise
             answer = leased.found.answer
             waits_on = answer.value is None and answer.last_error is None and leased.maker is Maker.OTHER
-            if not (waits_on and self.terms.fetch_on_miss and timer.left()):
+            if not (waits_on and self.terms.fetch_on_miss):
                 return leased
-            # The node has waited already; one that did not is not asked all the time.
-            await self._waiting.sleep(min(backoff.pause() or 0, timer.left()))
+            wait.observe(leased.expires_in)
+            if self._state.refused.left() or wait.is_futile():
+                return None
+            await wait.pause(self._waiting, timer)
+            if not timer.left():
+                return None if wait.handovers else leased
+            try:
+                leased = await self._acquire(self._question(timer))
+            except Deadline:
+                # Somebody makes it, and the cluster answers: it was told a moment ago.
+                leased = replace(leased, expires_in=None)
+
+    async def _acquire(self, timeout: float | None = None, node_waits: bool = False) -> Leased[Lease]:
+        """Requests the lease once. If the outcome stays unknown, the key's next request repeats this one."""
+        request = self._request = self._state.take_interrupted_request() or lease_request_id()
+        self._requested_at, self._requested_seconds = time.monotonic(), self._lease_seconds()
+        try:
+            leased = await self._client._lease(self.key, request, self._requested_seconds, node_waits, timeout)
+        except BaseException as error:
+            self._state.interrupted_request = request
+            if isinstance(error, Unavailable):
+                self._loads.no_quorum = Timer(_NO_QUORUM_SECONDS)
+            raise
+        if leased.maker is Maker.UNAVAILABLE:
+            self._state.interrupted_request = request
+            self._loads.no_quorum = Timer(_NO_QUORUM_SECONDS)
+        return leased
+
+    def _lease_seconds(self) -> float:
+        configured = self.terms.lease_timeout
+        return max(_LEASE_SECONDS if configured is None else seconds(configured), self._state.lease_seconds)
 
     def _question(self, timer: Timer) -> float:
         """However long a value may be waited for: each question has a call's time, so that a silent cluster is found
@@ -188,33 +243,101 @@ class Load:
         error.last_error = answer.last_error
         raise error
 
-    async def _store(self, lease: Lease) -> None:
-        """In the background, where nobody waits for the outcome."""
+    async def _defer_once(self, old: Answer[bytes]) -> bool:
+        """Like `_defer`, but starts nothing if the key is being refreshed or there is no room: a later call will."""
+        if not self._waiting.can_defer():
+            return False
+        if self._state.refreshing.left() or not self._waiting.has_room():
+            return True
+        return await self._defer(version=old.version)
+
+    async def _defer(self, lease: Lease | None = None, version: int | None = None) -> bool:
+        """Leaves the refresh to the background. Returns False if the caller has to do it."""
+        job = self._job.detach() if self._waiting.can_defer() else None
+        if job is None:
+            return False
+        self._job, state = job, self._state
+        refreshing = state.refreshing = Timer(self._lease_seconds())
+        acquiring = state.acquiring = Timer(0 if lease else self._client._shared.timeout)
+
+        async def work() -> None:
+            nonlocal lease
+            # A second run needs a new lease.
+            held, lease = lease, None
+            try:
+                await self._refresh_quietly(held, version, acquiring)
+            finally:
+                acquiring.expire()
+                refreshing.expire()
+
+        if not self._waiting.start(work):
+            acquiring.expire()
+            refreshing.expire()
+            if lease:
+                await lease.abandon()
+        return True
+
+    async def _refresh_quietly(self, lease: Lease | None, version: int | None, acquiring: Timer | None = None) -> None:
+        """Refreshes the key, unless `version` was replaced or deleted before the lease could fence that."""
         try:
-            await self._stored(lease)
+            if lease is None:
+                leased = await self._acquire()
+                lease = leased.lease
+                if acquiring:
+                    acquiring.expire()
+                if lease and version not in (None, leased.found.answer.version):
+                    await lease.abandon()
+                    return
+            if lease:
+                await self._stored(lease)
+        except OUT_OF_REACH as error:
+            _log.warning("the cluster is out of reach: %s", error)
         except Exception:
             _log.exception("a value could not be made in the background")
 
     async def _stored(self, lease: Lease) -> bytes:
         """The value is this caller's whether the cluster takes it or not."""
         async with lease:
-            value = await self._made()
-            terms = self.terms
             try:
-                await lease.complete(
-                    value,
-                    ttl=terms.ttl,
-                    stale_while_revalidate=terms.stale_while_revalidate,
-                    stale_if_error=terms.stale_if_error,
-                    tags=terms.tags,
-                    content_type=terms.content_type,
-                )
-            except Error as error:
-                _log.warning("a value was made and is not stored: %s", error)
+                result = await self._job.run()
+            except GeneratorExit:
+                # The event loop is closed, so the lease cannot be abandoned. The next call takes it over.
                 lease.keep()
-                if not isinstance(error, LeaseLost):
-                    self._waiting.start(lease.abandon)
-        return value
+                self._state.interrupted_request = self._request
+                raise
+            if result.matches_key:
+                await self._complete(lease, result)
+        return result.value
 
-    async def _made(self) -> bytes:
-        return as_bytes(await self._make())
+    async def _complete(self, lease: Lease, result: JobResult) -> None:
+        terms = self.terms
+        try:
+            await lease.complete(
+                result.value,
+                ttl=terms.ttl,
+                stale_while_revalidate=terms.stale_while_revalidate,
+                stale_if_error=terms.stale_if_error,
+                tags=result.tags,
+                content_type=terms.content_type,
+            )
+            self._state.refused.expire()
+        except Error as error:
+            _log.warning("a value was made and is not stored: %s", error)
+            if isinstance(error, LeaseLost):
+                self._lengthen_lease()
+            elif isinstance(error, OUT_OF_REACH):
+                lease.keep()
+                self._waiting.start(lease.abandon)
+            else:
+                self._state.refused = Timer(_REFUSED_SECONDS)
+
+    def _lengthen_lease(self) -> None:
+        """Gives a slow job more time next time. Storing its late result could undo a deletion or an invalidation."""
+        took = time.monotonic() - self._requested_at
+        if took >= self._requested_seconds:
+            self._state.lease_seconds = min(2 * took, _LEASE_SECONDS_MAX)
+            _log.warning(
+                "a job took %.1f s, longer than its lease of %.1f s: raise `refresh_timeout` or `lease_timeout`",
+                took,
+                self._requested_seconds,
+            )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 from collections.abc import Coroutine
 from typing import Any, Callable
 
@@ -13,11 +12,10 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from .contract import Method, serialize
+from .loop_state import LoopStates
 from .route import Node
 from .security import Wiring
 from .status import error_of, leader_of, watch_ended
-
-_log = logging.getLogger("holdfast")
 
 #: Things done in the background at once.
 _BACKGROUND_MAX = 128
@@ -30,11 +28,7 @@ class Loop:
     def __init__(self, wiring: Wiring) -> None:
         self._wiring = wiring
         #: A client may outlive a loop, as one that a module has: connections belong to one.
-        self._loop: asyncio.AbstractEventLoop | None = None
-        #: Of calls, and of watches, which have connections of their own.
-        self._channels: dict[tuple[str, bool], grpc.aio.Channel] = {}
-        #: Nothing else holds a task.
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._loops = LoopStates()
         self._inherited: list[Any] = []
 
     async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, str | None]:
@@ -66,33 +60,31 @@ class Loop:
         made = make()
         return await made if inspect.isawaitable(made) else made
 
+    def can_defer(self) -> bool:
+        return self._loops.can_defer()
+
     def has_room(self) -> bool:
-        return len(self._tasks) < _BACKGROUND_MAX
+        return len(self._loops.current().tasks) < _BACKGROUND_MAX
 
     def start(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
         if not self.has_room():
             return False
-        task = asyncio.get_running_loop().create_task(work())
-        self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        self._loops.current().start(work)
         return True
 
     def renew(self) -> None:
         global _is_stranded
-        _is_stranded |= bool(self._channels)
+        _is_stranded |= bool(self._loops.channels())
         # Kept, since to close them is the parent's to do.
-        self._inherited.append(self._channels)
-        self._loop, self._channels, self._tasks = None, {}, set()
+        self._inherited.append(self._loops)
+        self._loops = LoopStates()
 
     async def close(self) -> None:
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        for channel in self._channels.values():
+        state = self._loops.current()
+        while state.tasks:
+            await asyncio.wait(state.tasks)
+        for channel in state.channels.values():
             await channel.close()
-
-    def _ended(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and task.exception():
-            _log.error("what was done in the background has failed", exc_info=task.exception())
 
     def _channel(self, node: Node, is_watch: bool = False) -> grpc.aio.Channel:
         if _is_stranded:
@@ -100,13 +92,11 @@ class Loop:
                 "this process was forked while a holdfast.aio.Client had connections, which gRPC does not survive: "
                 "close it before, or make its first call in the child"
             )
-        loop = asyncio.get_running_loop()
-        if loop is not self._loop:
-            self._loop, self._channels, self._tasks = loop, {}, set()
+        channels = self._loops.current().channels
         key = (node.address, is_watch)
-        if key not in self._channels:
-            self._channels[key] = self._wiring.channel(grpc.aio, node.address)
-        return self._channels[key]
+        if key not in channels:
+            channels[key] = self._wiring.channel(grpc.aio, node.address)
+        return channels[key]
 
 
 class LoopStream:

@@ -19,6 +19,11 @@ _CLIENT_BYTES = 16
 _OUTCOMES_MAX = 1024
 
 
+def lease_request_id() -> v1.RequestId:
+    """Returns an id that names a lease: a repeated request wins the same lease. Nodes keep no outcome for it."""
+    return v1.RequestId(client=os.urandom(_CLIENT_BYTES), seq=1)
+
+
 class Mutations:
     def __init__(self) -> None:
         #: Drawn once per client and process: a child that went on with its parent's would be taken for it, and told the

@@ -14,7 +14,7 @@ import json
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, Union
 
-from .value import Bytes, as_bytes
+from .value import Bytes, as_bytes, as_tuple
 
 #: A text with the function's parameters in braces, as of `str.format`; or a function of the same arguments.
 Key = Union[str, Callable[..., Bytes]]
@@ -33,7 +33,7 @@ class Naming:
             raise TypeError(f"other functions may be named `{name}` too: say which `key` its results have")
         self._name = f"{getattr(function, '__module__', None)}.{name}"
         self._key = key
-        self._tags = tags if callable(tags) else tuple(tags)
+        self._tags = tags if callable(tags) else as_tuple(tags)
 
     def key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         if callable(self._key):
@@ -50,7 +50,7 @@ class Naming:
     def tags(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[str]:
         """Found when they are asked for: most calls store nothing."""
         if callable(self._tags):
-            yield from self._tags(*args, **kwargs)
+            yield from as_tuple(self._tags(*args, **kwargs))
         elif self._tags:
             arguments = self._arguments(args, kwargs)
             yield from (tag.format(**arguments) for tag in self._tags)

@@ -15,7 +15,7 @@ from .status import said_error, status_code
 from .times import Seconds, duration
 from .token import Token
 from .v1 import cache_pb2 as v1
-from .value import Bytes, as_bytes
+from .value import Bytes, as_bytes, as_tuple
 
 
 class Reads(Handle):
@@ -73,7 +73,7 @@ class Reads(Handle):
     ) -> Batch:
         """Reads up to 1,000 keys, each answered for itself: there is no common snapshot. The parameters are `get`'s."""
         request = v1.BatchGetRequest(
-            keys=map(as_bytes, keys),
+            keys=map(as_bytes, as_tuple(keys)),
             consistency=level(consistency),
             max_staleness=duration(consistency.max_staleness) if isinstance(consistency, Bounded) else None,
             on_behind=v1.ON_BEHIND_SERVE if serve_behind else v1.ON_BEHIND_UNSPECIFIED,

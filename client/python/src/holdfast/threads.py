@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 
 from .contract import Method, serialize
 from .fork import LOCK
+from .greenlets import close_excluded_channel, cooperate_with_gevent, exclude_new_channel
 from .route import Node
 from .security import Wiring
 from .status import error_of, leader_of, watch_ended
@@ -79,6 +80,9 @@ class Threads:
     async def result(self, make: Callable[[], Any]) -> Any:
         return make()
 
+    def can_defer(self) -> bool:
+        return True
+
     def has_room(self) -> bool:
         return len(self._background) < _BACKGROUND_MAX
 
@@ -116,13 +120,15 @@ class Threads:
         for thread in list(self._background):
             thread.join()
         for channel in self._channels.values():
-            channel.close()
+            close_excluded_channel(channel)
 
     def _channel(self, node: Node, is_watch: bool = False) -> grpc.Channel:
+        cooperate_with_gevent()
         key = (node.address, is_watch)
         with LOCK:
             if key not in self._channels:
                 self._channels[key] = self._wiring.channel(grpc, node.address)
+                exclude_new_channel()
             return self._channels[key]
 
 

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Union
+from collections.abc import Iterable
+from typing import TypeVar, Union, cast
 
 from .status import too_large
 
 Bytes = Union[str, bytes, bytearray, memoryview]
+T = TypeVar("T")
 
 _VALUE_BYTES_MAX = 8 << 20
 
 
 def as_bytes(given: Bytes) -> bytes:
     return given.encode() if isinstance(given, str) else bytes(given)
+
+
+def as_tuple(given: Iterable[T]) -> tuple[T, ...]:
+    """Returns the items of a list of tags or keys. A single string is one item, or none if it is empty."""
+    if isinstance(given, (str, bytes, bytearray, memoryview)):
+        return (cast(T, given),) if given else ()
+    return tuple(given) if given is not None else ()
 
 
 def value_bytes(given: Bytes) -> bytes:

@@ -36,11 +36,14 @@ class Waiting(Protocol):
     async def result(self, make: Callable[[], Any]) -> Any:
         """Of a function of the caller's."""
 
+    def can_defer(self) -> bool:
+        """Whether background work can be expected to continue after the current call returns."""
+
     def has_room(self) -> bool:
         """Whether one more thing can be done in the background."""
 
     def start(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
-        """Does it in the background, if there is room."""
+        """Does it in the background, if there is room. Work that is cancelled may be run once more."""
 
     def renew(self) -> None:
         """In a child process: lets go of the parent's connections."""

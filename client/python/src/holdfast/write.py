@@ -11,7 +11,7 @@ from .answer import Done, Stored
 from .handle import Handle
 from .times import Seconds, duration, timestamp
 from .v1 import cache_pb2 as v1
-from .value import Bytes, as_bytes, value_bytes
+from .value import Bytes, as_bytes, as_tuple, value_bytes
 
 
 class Writes(Handle):
@@ -48,7 +48,7 @@ class Writes(Handle):
             expires_at=timestamp(expires_at),
             stale_while_revalidate=duration(stale_while_revalidate),
             stale_if_error=duration(stale_if_error),
-            tags=tags,
+            tags=as_tuple(tags),
             content_type=content_type,
             if_version=if_version,
             if_absent=if_absent,

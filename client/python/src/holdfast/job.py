@@ -1,0 +1,99 @@
+"""Jobs: the application code that computes one key's value, in the caller's own call or in the background."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Iterable
+from dataclasses import dataclass, field, replace
+from typing import Any, Callable, Protocol
+
+from .arguments import Arguments
+from .deadline import Timer
+from .naming import Naming
+from .serializer import Serializer
+from .value import Bytes, as_bytes
+from .waiting import Waiting
+
+_log = logging.getLogger("holdfast")
+
+#: How long a function is refreshed in the foreground after its arguments changed under a background refresh.
+_FOREGROUND_SECONDS = 600
+
+
+@dataclass(frozen=True)
+class JobResult:
+    value: bytes
+    tags: Iterable[str]
+    #: False if the value may belong to another key, and so must not be stored.
+    matches_key: bool = True
+
+
+class Job(Protocol):
+    async def run(self) -> JobResult: ...
+
+    def detach(self) -> Job | None:
+        """Returns a job that can run after the call has returned, or None if that would not be safe."""
+
+
+@dataclass(frozen=True)
+class CallbackJob:
+    """The callback of `get_or_load`, which takes no arguments."""
+
+    callback: Callable[[], Awaitable[Bytes]]
+    tags: tuple[str, ...]
+
+    async def run(self) -> JobResult:
+        return JobResult(as_bytes(await self.callback()), self.tags)
+
+    def detach(self) -> Job:
+        return self
+
+
+@dataclass
+class FunctionState:
+    """The state that all calls of a cached function share."""
+
+    naming: Naming
+    serializer: Serializer
+    waiting: Waiting
+    foreground: Timer = field(default_factory=lambda: Timer(0))
+
+
+@dataclass(frozen=True)
+class FunctionJob:
+    """One call of a cached function."""
+
+    function: Callable[..., Any]
+    state: FunctionState
+    key: bytes
+    arguments: Arguments
+    is_detached: bool = False
+
+    async def run(self) -> JobResult:
+        # A detached job may run twice, and the function may modify its arguments.
+        arguments = self.arguments.copy() if self.is_detached else self.arguments
+        matches_key = self._matches_key()
+        result = await self.state.waiting.result(lambda: self.function(*arguments.positional, **arguments.kwargs))
+        if self.is_detached and not (matches_key and self._matches_key()):
+            matches_key = False
+            self.state.foreground = Timer(_FOREGROUND_SECONDS)
+            _log.warning("the key of a call of %r changed during its refresh: using the foreground", self.function)
+        tags = self.state.naming.tags(arguments.positional, arguments.kwargs)
+        return JobResult(as_bytes(self.state.serializer.dumps(result)), tags, matches_key)
+
+    def detach(self) -> Job | None:
+        if self.state.foreground.left():
+            return None
+        try:
+            job = replace(self, arguments=self.arguments.copy(), is_detached=True)
+        except Exception:
+            _log.debug("the arguments of %r cannot be copied", self.function, exc_info=True)
+            return None
+        return job if job._matches_key() else None
+
+    def _matches_key(self) -> bool:
+        try:
+            return self.state.naming.key(self.arguments.positional, self.arguments.kwargs) == self.key
+        except Exception:
+            # The key could be computed at the call, so something that it depends on has changed.
+            return False

@@ -1,0 +1,118 @@
+"""Callers wait only for a lease that can give them a value."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from cluster import PATIENCE, Cluster, until
+from scripted import Node
+
+import holdfast
+from holdfast.v1 import cache_pb2 as v1
+
+CALLERS = 8
+
+
+@pytest.mark.parametrize("clients", [1, CALLERS])
+def test_callers_do_not_queue_behind_an_oversized_result(cluster: Cluster, key: str, clients: int) -> None:
+    running, overlapped, runs = threading.Lock(), threading.Event(), itertools.count()
+
+    def report() -> str:
+        if running.acquire(blocking=False):
+            overlapped.wait(0.5 if next(runs) < 4 else PATIENCE)
+            running.release()
+        else:
+            overlapped.set()
+        return "x" * 1_200_000
+
+    with contextlib.ExitStack() as stack, ThreadPoolExecutor(CALLERS) as pool:
+        connected = [stack.enter_context(holdfast.Client(cluster.endpoints, timeout=PATIENCE)) for _ in range(clients)]
+        values = pool.map(lambda caller: connected[caller % clients].get_or_load(key, report), range(CALLERS))
+        assert {len(value) for value in values} == {1_200_000}
+    assert overlapped.is_set()
+
+
+def test_one_abandoned_lease_causes_no_stampede(client: holdfast.Client, key: str) -> None:
+    runs = []
+
+    def report() -> str:
+        runs.append(None)
+        time.sleep(0.5)
+        return "value"
+
+    with ThreadPoolExecutor(CALLERS) as pool:
+        with client.lease(key).lease:
+            values = pool.map(lambda _: client.get_or_load(key, report), range(CALLERS))
+            time.sleep(0.5)
+        assert set(values) == {b"value"}
+    assert len(runs) == 1
+
+
+class NodeWithoutQuorum(Node):
+    """Serves a stale value, and holds lease requests until it is released."""
+
+    def __init__(self, state: v1.State) -> None:
+        self.released = threading.Event()
+        self.lease_responses = 0
+        answer = v1.Answer(value=b"old", state=state, version=1, refresh_due=True)
+        super().__init__([v1.GetResponse(answer=answer, lease=v1.Lease(state=v1.LEASE_STATE_UNAVAILABLE))])
+
+    def _answer(self, request: Any, context: Any) -> Any:
+        if request.lease:
+            self.released.wait(PATIENCE / 3)
+            self.lease_responses += 1
+        return super()._answer(request, context)
+
+
+def test_a_stale_value_does_not_wait_for_the_lease(connect: Any) -> None:
+    with NodeWithoutQuorum(v1.STATE_STALE) as node:
+        with connect(node.address, timeout=PATIENCE) as client:
+            for _ in range(20):
+                assert client.get_or_load("key", lambda: "new") == b"old"
+                assert node.lease_responses == 0
+            node.released.set()
+        assert node.lease_responses == 1
+
+
+def test_foreground_refreshes_back_off_without_a_quorum(connect: Any) -> None:
+    with NodeWithoutQuorum(v1.STATE_STALE_ON_ERROR) as node, connect(node.address, timeout=PATIENCE) as client:
+        node.released.set()
+        assert {client.get_or_load("key", lambda: "new") for _ in range(20)} == {b"old"}
+        assert 1 <= node.lease_responses <= 3
+
+
+def test_an_explicit_refresh_overtakes_a_background_one(client: holdfast.Client, key: str) -> None:
+    cached = client.cached(key=key)(lambda value: value)
+    for number in range(10):
+        cached.set(None, "old")
+        client.invalidate(key)
+        assert cached("superseded") == "old"
+        assert cached.refresh(number) == number
+        assert cached.raw_get(None).value == number
+
+
+@pytest.mark.parametrize("fetch_on_miss", [True, False])
+def test_a_job_that_outlasts_its_lease_delivers(client: holdfast.Client, key: str, fetch_on_miss: bool) -> None:
+    @client.cached(key=key, refresh_timeout=0.2, fetch_on_miss=fetch_on_miss)
+    def slow() -> str:
+        time.sleep(0.5)
+        return "value"
+
+    assert slow() == ("value" if fetch_on_miss else None)
+    until("it is stored", lambda: slow() == "value" and slow.raw_get())
+
+
+def test_a_late_result_does_not_undo_a_deletion(client: holdfast.Client, key: str) -> None:
+    def slow() -> str:
+        time.sleep(0.2)
+        client.delete(key)
+        return "withdrawn"
+
+    assert client.get_or_load(key, slow, lease_timeout=0.1) == b"withdrawn"
+    assert client.get(key).value is None
