@@ -1,6 +1,9 @@
 //! A replica that starts again may have acknowledged a lease that it no longer knows of: it votes
 //! for nobody until that is over.
 
+// The memory engine keeps no vote across a restart.
+#![cfg(feature = "rocksdb")]
+
 use std::sync::Arc;
 
 use holdfast_proto::peer::{
@@ -9,14 +12,10 @@ use holdfast_proto::peer::{
 use tonic::{Code, Request};
 
 use super::group::{leader_of, nodes};
-use crate::{Clock, Replicas, peer::server::ReplicaServer, store::Engine};
+use crate::{Clock, Replicas, peer::server::ReplicaServer};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_is_voted_for_within_two_leases_of_a_start() {
-    if Engine::DEFAULT == Engine::Memory {
-        // Has forgotten its vote, and itself.
-        return;
-    }
     let mut nodes = nodes(1, 1, 1);
     nodes[0].options.discover.clear();
     nodes[0].start().await;
@@ -24,7 +23,7 @@ async fn nobody_is_voted_for_within_two_leases_of_a_start() {
     leader_of(&nodes).await;
     nodes[0].stop().await;
 
-    let clock = Clock::system();
+    let clock = Clock::paused();
     let replicas = Replicas::open(
         nodes[0].options.clone(),
         nodes[0].stores.clone(),
@@ -71,13 +70,10 @@ async fn nobody_is_voted_for_within_two_leases_of_a_start() {
             .map(|_| ())
             .map_err(|status| status.code()),
     ];
-    // On a machine that was busy for so long the lease is over by itself.
     // Twice the lease, since clocks do not run equally fast.
     let quiet_for = replica.pace().lease() * 2;
-    if clock.monotonic() < quiet_for {
-        assert!(replica.campaign().is_quiet());
-        assert_eq!(refused, [Err(Code::Unavailable), Err(Code::Unavailable)]);
-    }
+    assert!(replica.campaign().is_quiet());
+    assert_eq!(refused, [Err(Code::Unavailable), Err(Code::Unavailable)]);
     clock.advance(quiet_for);
     assert!(!replica.campaign().is_quiet());
     let answer = service

@@ -15,7 +15,7 @@ use anyhow::{bail, ensure};
 use holdfast_client::{Applied, Client, Consistency, Error};
 use holdfast_raft::Clock;
 use holdfast_tests::{
-    cluster::Cluster,
+    cluster::{Cluster, until},
     history::{self, Action, Held, Operation},
 };
 use parking_lot::Mutex;
@@ -38,12 +38,16 @@ const OPERATIONS_A_KEY: u64 = 300;
 /// Between two operations of a client: enough for several at the same time on each key, and for
 /// nodes on few cores to keep up.
 const PAUSE: Duration = Duration::from_millis(3);
+/// Reads that returned a value, which every node must serve after each fault.
+const READS_A_NODE_MIN: u64 = 20;
 
 struct Workload {
     clock: Clock,
     begun: AtomicU64,
     values: AtomicU64,
     stop: AtomicBool,
+    /// Successful reads that returned a value, by node.
+    reads: Vec<AtomicU64>,
     histories: Mutex<HashMap<String, Vec<Operation>>>,
 }
 
@@ -99,6 +103,7 @@ async fn is_linearizable(
         begun: AtomicU64::new(0),
         values: AtomicU64::new(1),
         stop: AtomicBool::new(false),
+        reads: (0..cluster.len()).map(|_| AtomicU64::new(0)).collect(),
         histories: Mutex::default(),
     });
     let mut clients = JoinSet::new();
@@ -106,11 +111,12 @@ async fn is_linearizable(
         for _ in 0..CLIENTS_A_NODE {
             // Each asks one node only: a fault is seen, not routed around.
             let random = StdRng::seed_from_u64(random.random());
-            clients.spawn(work(workload.clone(), cluster.client(node), random));
+            clients.spawn(work(workload.clone(), node, cluster.client(node), random));
         }
     }
     for cycle in 0..from_environment("HOLDFAST_CYCLES").unwrap_or(CYCLES) {
         breaks(&mut cluster, cycle, &mut random).await?;
+        workload.until_every_node_reads().await?;
     }
     workload.stop.store(true, Ordering::Relaxed);
     while let Some(ended) = clients.join_next().await {
@@ -165,12 +171,16 @@ async fn break_something(
     Ok(())
 }
 
-async fn work(workload: Arc<Workload>, client: Client, mut random: StdRng) {
+async fn work(workload: Arc<Workload>, node: usize, client: Client, mut random: StdRng) {
     while !workload.stop.load(Ordering::Relaxed) {
         let number = workload.begun.fetch_add(1, Ordering::Relaxed);
         let key = format!("{}/{}", number % KEYS, number / KEYS / OPERATIONS_A_KEY);
         match random.random_range(0..10) {
-            0..5 => _ = read(&workload, &client, &key).await,
+            0..5 => {
+                if let Some((Some(_), _)) = read(&workload, &client, &key).await {
+                    workload.reads[node].fetch_add(1, Ordering::Relaxed);
+                }
+            }
             5..8 => write(&workload, &client, &key).await,
             _ => swap(&workload, &client, &key).await,
         }
@@ -225,6 +235,18 @@ async fn swap(workload: &Workload, client: &Client, key: &str) {
 }
 
 impl Workload {
+    /// Waits for new successful reads on every node: a history without reads proves nothing.
+    async fn until_every_node_reads(&self) -> anyhow::Result<()> {
+        for reads in &self.reads {
+            reads.store(0, Ordering::Relaxed);
+        }
+        for (node, reads) in self.reads.iter().enumerate() {
+            let enough = async || reads.load(Ordering::Relaxed) >= READS_A_NODE_MIN;
+            until(&format!("node {node} serves linearizable reads"), enough).await?;
+        }
+        Ok(())
+    }
+
     fn record(&self, key: &str, action: Action, called: Duration, answered: bool) {
         let operation = Operation {
             action,

@@ -128,7 +128,7 @@ async fn completion_is_what_the_shell_takes() -> anyhow::Result<()> {
             "`{line}` is completed to {ran:?}"
         );
     }
-    info!("--- the others, where they are installed");
+    info!("--- zsh and fish");
     for (shell, says) in [
         ("zsh", "#compdef holdfast"),
         ("fish", "complete -c holdfast"),
@@ -138,16 +138,7 @@ async fn completion_is_what_the_shell_takes() -> anyhow::Result<()> {
             text.contains(says) && text.contains("transfer-leader") && text.contains("if-version"),
             "{text}"
         );
-        if run(
-            Command::new("sh").args(["-c", &format!("command -v {shell}")]),
-            b"",
-        )
-        .await?
-        .code
-            == Some(0)
-        {
-            accepts(shell, &file).await?;
-        }
+        accepts(shell, &file).await?;
     }
     Ok(())
 }
