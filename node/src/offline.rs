@@ -1,7 +1,11 @@
 //! The commands that make a new cluster of a data directory in which no node runs. They say on stdout
 //! what they made of what, and what an operator does next.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    io::{self, IsTerminal as _},
+    path::PathBuf,
+    time::Duration,
+};
 
 use clap::Args;
 use holdfast_raft::{Clock, FoundError, Founded, Recovered, Recovery};
@@ -15,7 +19,7 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// What `holdfast snapshot save` made
+    /// What `holdfast snapshot save` made: a file or a pipe; `-` is stdin
     #[arg(long, value_name = "FILE")]
     from: PathBuf,
     #[command(flatten)]
@@ -44,13 +48,15 @@ pub(crate) fn restore(arguments: &Restore) -> Result<(), Failure> {
     let config = durable(&arguments.data_dir, &overrides)?;
     let (data_dir, name) = (&config.node.data_dir, &config.node.name);
     let bar = bar("{wide_bar} {bytes} of {total_bytes}, {eta} left");
-    let founded = holdfast_raft::restore(
-        &arguments.from,
-        data_dir,
-        name,
-        &Clock::system(),
-        told(&bar),
-    );
+    let clock = Clock::system();
+    let founded = if arguments.from.as_os_str() != "-" {
+        holdfast_raft::restore(&arguments.from, data_dir, name, &clock, told(&bar))
+    } else if io::stdin().is_terminal() {
+        let message = "stdin is a terminal: pipe a snapshot into `--from -`, or name a file";
+        Err(FoundError::Refused(message.to_owned()))
+    } else {
+        holdfast_raft::restore_stream(io::stdin(), data_dir, name, &clock, told(&bar))
+    };
     bar.finish_and_clear();
     let founded = founded?;
     println!("{}", described(&founded));

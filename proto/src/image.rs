@@ -78,13 +78,13 @@ impl ImageWriter {
 pub fn size_bytes(header: &ImageHeader) -> u64 {
     let begin = MAGIC.len() + 4 + header.encoded_len() + CHECKSUM_BYTES;
     let files = header.shards.iter().flat_map(|shard| &shard.files);
-    let files: u64 = files
-        .map(|file| {
+    // Saturates, because the header of a stream is read before the data that would bound it.
+    files
+        .flat_map(|file| {
             let parts = file.size_bytes.div_ceil(PART_BYTES as u64);
-            file.size_bytes + parts * CHECKSUM_BYTES as u64
+            [file.size_bytes, parts * CHECKSUM_BYTES as u64]
         })
-        .sum();
-    (begin + CHECKSUM_BYTES) as u64 + files
+        .fold((begin + CHECKSUM_BYTES) as u64, u64::saturating_add)
 }
 
 /// An image whose header was read and is whole.

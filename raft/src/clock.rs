@@ -53,6 +53,16 @@ impl Clock {
         }
     }
 
+    /// Returns a clock whose monotonic time moves only with [`advance`](Self::advance).
+    #[cfg(all(test, feature = "rocksdb"))]
+    pub(crate) fn paused() -> Self {
+        let mut clock = Self::system();
+        let inner = Arc::get_mut(&mut clock.inner).expect("it has no clones yet");
+        // The time since an instant in the future is zero.
+        inner.started += Duration::from_secs(86_400);
+        clock
+    }
+
     /// The same time with a wall clock of its own, which can be set off alone. For tests.
     pub fn of_another_machine(&self) -> Self {
         Self {

@@ -50,6 +50,7 @@ mod upkeep;
 pub use agreement::{commands::Outcomes, leadership::Leader, log::LogKept};
 pub use backup::{
     FoundError, Founded, FoundedShard, ImagePart, Recovered, Recovery, SaveError, recover, restore,
+    restore_stream,
 };
 pub use clock::{Clock, Deadline};
 pub use error::{ChangeError, ReadError, ReadManyError, WriteError};

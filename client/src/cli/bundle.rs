@@ -12,9 +12,7 @@
 use std::{
     collections::BTreeSet,
     ffi::OsString,
-    fs::OpenOptions,
     io::{self, Write},
-    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     time::SystemTime,
 };
@@ -27,6 +25,7 @@ use super::{
     Outcome,
     check::{self, CheckArguments, CheckFormat},
     cluster::{self, ClusterCommand},
+    destination::{Destination, is_stdout},
     failure::{Failure, say},
     output::{Memory, Output, OutputFormat, safe},
     upstream::{self, UpstreamCommand},
@@ -62,7 +61,7 @@ pub(super) async fn bundle(
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
     let BundleArguments { file } = arguments;
-    let to_stdout = file == "-";
+    let to_stdout = is_stdout(Path::new(&file));
     if to_stdout && output.is_terminal() {
         let message = "a bundle is not for a terminal: name a file, or send it into a pipe";
         return Err(Failure::usage("file", message));
@@ -175,11 +174,9 @@ impl Bundle {
 
     /// For its owner only: what is no secret is not for everybody either.
     fn write_file(&mut self, path: &Path) -> io::Result<()> {
-        let mut options = OpenOptions::new();
-        options.create(true).truncate(true).write(true).mode(0o600);
-        let mut file = options.open(path)?;
-        self.write(&mut file)?;
-        file.sync_all()
+        let destination = Destination::in_place(path)?;
+        self.write(&mut destination.file())?;
+        destination.finish()
     }
 
     fn write(&mut self, to: &mut dyn Write) -> io::Result<()> {

@@ -4,9 +4,7 @@
 
 use std::{
     ffi::OsString,
-    fs::{self, OpenOptions},
     io::{BufWriter, Write},
-    os::unix::fs::OpenOptionsExt as _,
     path::Path,
     time::SystemTime,
 };
@@ -19,10 +17,11 @@ use serde::Serialize;
 
 use super::{
     Outcome,
+    destination::{Destination, is_stdout},
     failure::{Failure, say},
     json::{KeyJson, instant},
     output::{Output, OutputFormat},
-    snapshot::{beside, unusable},
+    snapshot::unusable,
 };
 use crate::{Client, Consistency, Error, ScanStream, Scanned};
 
@@ -34,7 +33,8 @@ pub(super) enum ExportCommand {
 
 #[derive(Debug, Args)]
 pub(super) struct ExportArguments {
-    /// Replaced once the new one is complete; `-` is stdout
+    /// A regular file is replaced once the new one is complete; a pipe, link or device is
+    /// written through; `-` is stdout
     #[arg(default_value = "-")]
     file: OsString,
     /// Only keys that begin with this
@@ -83,22 +83,19 @@ pub(super) async fn export(
         .prefix(arguments.prefix.as_encoded_bytes())
         .consistency(consistency)
         .with_entries();
-    if arguments.file == "-" {
+    let file = Path::new(&arguments.file);
+    if is_stdout(file) {
         let entries = write(scan.stream(), output.writer()).await?;
         output.flush()?;
         say(&format!("{} entries", HumanCount(entries)));
         return Ok(Outcome::Ok);
     }
-    let file = Path::new(&arguments.file);
-    let part = beside(file);
-    let written = write_file(scan.stream(), &part).await.and_then(|entries| {
-        fs::rename(&part, file).map_err(|why| unusable(file, why))?;
-        Ok(entries)
-    });
-    if written.is_err() {
-        let _ = fs::remove_file(&part);
-    }
-    let entries = written?;
+    let destination = Destination::atomic(file).map_err(|why| unusable(file, why))?;
+    let entries = match write_file(scan.stream(), destination).await {
+        // Unlike on stdout, a broken pipe is an error here.
+        Err(Failure::Output(why)) => return Err(unusable(file, why)),
+        written => written?,
+    };
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => output.object(&ExportedJson { entries })?,
         OutputFormat::Raw => output.line(&entries.to_string())?,
@@ -107,16 +104,11 @@ pub(super) async fn export(
     Ok(Outcome::Ok)
 }
 
-/// For its owner only.
-async fn write_file(entries: ScanStream, path: &Path) -> Result<u64, Failure> {
-    let mut options = OpenOptions::new();
-    options.create(true).truncate(true).write(true).mode(0o600);
-    let file = options.open(path).map_err(|why| unusable(path, why))?;
-    let mut to = BufWriter::new(file);
+async fn write_file(entries: ScanStream, destination: Destination) -> Result<u64, Failure> {
+    let mut to = BufWriter::new(destination.file());
     let written = write(entries, &mut to).await?;
-    let file = to.into_inner().map_err(|error| error.into_error());
-    file.and_then(|file| file.sync_all())
-        .map_err(|why| unusable(path, why))?;
+    to.into_inner().map_err(|error| error.into_error())?;
+    destination.finish()?;
     Ok(written)
 }
 

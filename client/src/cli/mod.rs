@@ -8,6 +8,7 @@ mod bundle;
 mod check;
 mod cluster;
 mod data;
+mod destination;
 mod errors;
 mod export;
 mod failure;

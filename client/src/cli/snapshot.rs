@@ -1,11 +1,9 @@
-//! The commands on snapshots of the cluster's data. A file is complete or is not there: it is written
-//! beside, read again, and then gets its name.
+//! The snapshot commands. A saved snapshot is verified before it replaces a regular file.
 
 use std::{
     ffi::OsString,
-    fs::{self, File, OpenOptions},
-    io::{self, BufReader, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    fs::File,
+    io::{self, BufReader, IsTerminal as _, Read, Write as _},
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
@@ -20,6 +18,7 @@ use serde::Serialize;
 
 use super::{
     Outcome,
+    destination::{Destination, is_stdout},
     failure::{Failure, say},
     json,
     output::{Output, OutputFormat, safe},
@@ -31,11 +30,15 @@ pub(super) enum SnapshotCommand {
     /// Save everything that is stored, from any node and while it serves; `holdfastd restore` makes a
     /// new cluster of it
     Save {
-        /// Replaced once the new one is complete; `-` is stdout
+        /// A regular file is replaced once the new one is complete; a pipe, link or device is
+        /// written through; `-` is stdout
         file: OsString,
     },
     /// Check such a file, and tell what is in it; asks no cluster
-    Status { file: PathBuf },
+    Status {
+        /// `-` is stdin
+        file: PathBuf,
+    },
 }
 
 #[derive(Serialize)]
@@ -64,7 +67,9 @@ pub(super) async fn snapshot(
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
     match command {
-        SnapshotCommand::Save { file } if file == "-" => save_to_stdout(client, output).await,
+        SnapshotCommand::Save { file } if is_stdout(Path::new(&file)) => {
+            save_to_stdout(client, output).await
+        }
         SnapshotCommand::Save { file } => save(client, file.into(), output).await,
         SnapshotCommand::Status { file } => status(&file, output),
     }
@@ -77,42 +82,34 @@ pub(super) fn status(file: &Path, output: &mut Output) -> Result<Outcome, Failur
 }
 
 async fn save(client: &Client, file: PathBuf, output: &mut Output) -> Result<Outcome, Failure> {
-    let part = beside(&file);
-    let saved = save_beside(client, &part).await.and_then(|header| {
-        fs::rename(&part, &file).map_err(|why| unusable(&file, why))?;
-        Ok(header)
-    });
-    if saved.is_err() {
-        let _ = fs::remove_file(&part);
-    }
-    print(&saved?, output)?;
+    let unwritten = |why| unusable(&file, why);
+    // Opened first: a named pipe blocks until it has a reader, which must not count as a timeout.
+    let destination = Destination::atomic(&file).map_err(unwritten)?;
+    let mut out = destination.file();
+    refuse_terminal(out.is_terminal())?;
+    let saved = client.cluster().save_snapshot().await?;
+    let write = |data: &[u8]| out.write_all(data).map_err(unwritten);
+    let checked = if let Some(staged) = destination.staged_path() {
+        take(saved, write).await?;
+        check(staged)?
+    } else {
+        take_checked(saved, &file, write).await?
+    };
+    destination.finish().map_err(unwritten)?;
+    print(&checked, output)?;
     Ok(Outcome::Ok)
 }
 
-/// Where a file is written before it gets its name.
-pub(super) fn beside(file: &Path) -> PathBuf {
-    let mut part = file.to_owned().into_os_string();
-    part.push(".part");
-    part.into()
-}
-
-/// The file is opened before the cluster is asked for anything.
-async fn save_beside(client: &Client, part: &Path) -> Result<(ImageHeader, u64), Failure> {
-    let unwritten = |why| unusable(part, why);
-    let mut options = OpenOptions::new();
-    options.create(true).truncate(true).write(true).mode(0o600);
-    let mut out = options.open(part).map_err(unwritten)?;
-    let saved = client.cluster().save_snapshot().await?;
-    take(saved, |data| out.write_all(data).map_err(unwritten)).await?;
-    out.sync_all().map_err(unwritten)?;
-    check(part)
+fn refuse_terminal(is_terminal: bool) -> Result<(), Failure> {
+    if is_terminal {
+        let message = "a snapshot is not for a terminal: name a file, or use a pipe";
+        return Err(Failure::usage("file", message));
+    }
+    Ok(())
 }
 
 async fn save_to_stdout(client: &Client, output: &mut Output) -> Result<Outcome, Failure> {
-    if output.is_terminal() {
-        let message = "a snapshot is not for a terminal: name a file, or send it into a pipe";
-        return Err(Failure::usage("file", message));
-    }
+    refuse_terminal(output.is_terminal())?;
     // Half a snapshot is none: that its reader went away is an error here.
     let unwritten = |why| unusable(Path::new("stdout"), why);
     let saved = client.cluster().save_snapshot().await?;
@@ -136,15 +133,48 @@ async fn take(
     Ok(())
 }
 
+/// Verifies the snapshot while it is written, for a destination that cannot be read back.
+async fn take_checked(
+    saved: SavedSnapshot,
+    file: &Path,
+    mut write: impl FnMut(&[u8]) -> Result<(), Failure>,
+) -> Result<(ImageHeader, u64), Failure> {
+    let (reader, mut writer) = io::pipe()?;
+    let verifier = std::thread::Builder::new().spawn(|| verify(reader))?;
+    let taken = take(saved, |data| {
+        // This fails only after the verifier has stopped, and its error is reported below.
+        let _ = writer.write_all(data);
+        write(data)
+    })
+    .await;
+    drop(writer);
+    let verified = verifier
+        .join()
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    taken?;
+    verified.map_err(|why| unusable(file, why))
+}
+
 /// Reads all of it.
 fn check(file: &Path) -> Result<(ImageHeader, u64), Failure> {
+    if file == Path::new("-") {
+        refuse_terminal(io::stdin().is_terminal())?;
+        return verify(io::stdin()).map_err(|why| unusable(Path::new("stdin"), why));
+    }
     let open = File::open(file).map_err(|why| unusable(file, why))?;
     let size_bytes = open.metadata().map_err(|why| unusable(file, why))?.len();
     let bar = bar(size_bytes, "checking");
-    let header = image::check(bar.wrap_read(BufReader::new(open)));
+    let verified = verify(bar.wrap_read(open));
     bar.finish_and_clear();
-    let header = header.map_err(|why| unusable(file, io::Error::other(why)))?;
-    Ok((header, size_bytes))
+    verified.map_err(|why| unusable(file, why))
+}
+
+/// Returns the header and the size of an undamaged snapshot.
+fn verify(input: impl Read) -> io::Result<(ImageHeader, u64)> {
+    // A pipe has no length, so the limit serves as a byte counter.
+    let mut input = BufReader::new(input).take(u64::MAX);
+    let header = image::check(&mut input).map_err(io::Error::other)?;
+    Ok((header, u64::MAX - input.limit()))
 }
 
 /// On stderr, and only at a terminal.

@@ -22,7 +22,7 @@ use holdfast_proto::{Revision, image::ImageError, peer::LogId, timeline::Millis}
 pub(crate) use self::{place::finish, save::Saving};
 pub use self::{
     recover::{Recovered, Recovery, recover},
-    restore::restore,
+    restore::{restore, restore_stream},
     save::{ImagePart, SaveError},
 };
 use crate::identity::IdentityError;

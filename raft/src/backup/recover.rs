@@ -158,9 +158,11 @@ fn check_owner(log: &dyn LogStore, cluster: &ClusterRecord) -> io::Result<()> {
     let owner: Option<ClusterRecord> = owner
         .map(|owner| record::decode("log mark", &owner))
         .transpose()?;
-    let is_its = owner.is_some_and(|owner| {
-        (&owner.cluster_id, owner.node_id) == (&cluster.cluster_id, cluster.node_id)
-    });
+    let is_its = match owner {
+        Some(owner) => (&owner.cluster_id, owner.node_id) == (&cluster.cluster_id, cluster.node_id),
+        // Logs of the first release have a vote but no owner.
+        None => log.mark(0, LogMark::Vote)?.is_some(),
+    };
     match is_its {
         true => Ok(()),
         false => Err(io::Error::new(

@@ -25,12 +25,13 @@ use crate::{
 const UNPACKED: &str = "unpacked";
 /// Whose files outlive a process.
 const ENGINE: &str = "rocksdb";
+const LOCK: &str = "lock";
 /// What an empty data directory may have.
-const NOTHING: [&str; 2] = ["lock", "lost+found"];
+const NOTHING: [&str; 2] = [LOCK, "lost+found"];
 
 /// Makes `data_dir`, which is empty or not there, the data of node `name`: the first one of a new
-/// cluster, which has what is in the image. The image is read twice, the first time before anything
-/// is written.
+/// cluster, which has what is in the image. A regular file is verified before anything is written;
+/// a pipe or a device is read as by [`restore_stream`].
 pub fn restore(
     image: &Path,
     data_dir: &Path,
@@ -38,38 +39,55 @@ pub fn restore(
     clock: &Clock,
     progress: impl Progress,
 ) -> Result<Founded, FoundError> {
-    let mut file = open(image)?;
-    let size_bytes = file
-        .metadata()
-        .map_err(image::ImageError::Unreadable)?
-        .len();
-    let read = Cell::new(0);
-    let told = |more: u64| {
-        read.set(read.get() + more);
-        progress(read.get(), 2 * size_bytes);
-    };
-    let header = image::check(BufReader::new(ProgressReader(&file, &told)))?;
-    check_header(&header)?;
-    file.rewind().map_err(image::ImageError::Unreadable)?;
+    let unreadable =
+        |error| FoundError::Refused(format!("the snapshot {}: {error}", image.display()));
+    let mut file = File::open(image).map_err(unreadable)?;
+    let metadata = file.metadata().map_err(unreadable)?;
+    if !metadata.is_file() {
+        return restore_stream(file, data_dir, name, clock, progress);
+    }
+    let size_bytes = metadata.len();
+    let first_pass = |read| progress(read, 2 * size_bytes);
+    image::check(ProgressReader::buffered(&file, first_pass))?;
+    file.rewind().map_err(unreadable)?;
+    let second_pass = |read: u64, _: u64| progress(size_bytes + read, 2 * size_bytes);
+    restore_stream(file, data_dir, name, clock, second_pass)
+}
+
+/// Like [`restore`], but reads the image once. It is verified while it is unpacked into a staging
+/// directory, which is removed if the image is damaged or truncated.
+pub fn restore_stream(
+    image: impl Read,
+    data_dir: &Path,
+    name: &str,
+    clock: &Clock,
+    progress: impl Progress,
+) -> Result<Founded, FoundError> {
+    let size_bytes = Cell::new(0);
+    let report = |read: u64| progress(read, read.max(size_bytes.get()));
+    let reader = ImageReader::open(ProgressReader::buffered(image, report))?;
+    check_header(reader.header())?;
+    size_bytes.set(image::size_bytes(reader.header()));
 
     let failed = |error| FoundError::Io {
         dir: data_dir.to_owned(),
         error,
     };
+    let is_new = !data_dir.exists();
     private::create_directories(data_dir).map_err(failed)?;
     let _lock = lock(data_dir)?;
     place::undo(data_dir).map_err(failed)?;
     refuse_data(data_dir)?;
-    refuse_too_large(data_dir, &header)?;
+    refuse_too_large(data_dir, reader.header())?;
     place::begin(data_dir).map_err(failed)?;
-    let built = build(
-        BufReader::new(ProgressReader(&file, &told)),
-        data_dir,
-        name,
-        clock,
-    );
+    let built = build(reader, data_dir, name, clock);
     if built.is_err() {
         place::undo(data_dir).map_err(failed)?;
+        if is_new {
+            // Best effort: an empty directory does not prevent another attempt.
+            let _ = std::fs::remove_file(data_dir.join(LOCK));
+            let _ = std::fs::remove_dir(data_dir);
+        }
     }
     built
 }
@@ -88,21 +106,6 @@ fn check_header(header: &ImageHeader) -> Result<(), FoundError> {
         false => Err(FoundError::Refused(
             "the snapshot has no shards, or a file in it has no plain name".into(),
         )),
-    }
-}
-
-fn open(image: &Path) -> Result<File, FoundError> {
-    let unreadable = |error| {
-        let message = format!("the snapshot {}: {error}", image.display());
-        FoundError::Refused(message)
-    };
-    let file = File::open(image).map_err(unreadable)?;
-    match file.metadata().map_err(unreadable)?.is_file() {
-        true => Ok(file),
-        false => Err(FoundError::Refused(format!(
-            "{} is no file: a snapshot is read twice, so that a damaged one changes nothing",
-            image.display()
-        ))),
     }
 }
 
@@ -136,14 +139,13 @@ fn refuse_too_large(data_dir: &Path, header: &ImageHeader) -> Result<(), FoundEr
 }
 
 fn build(
-    image: impl Read,
+    reader: ImageReader<impl Read>,
     data_dir: &Path,
     name: &str,
     clock: &Clock,
 ) -> Result<Founded, FoundError> {
     let anew = data_dir.join(UNFINISHED);
     let unpacked = |shard: usize| anew.join(format!("{UNPACKED}-{shard}"));
-    let reader = ImageReader::open(image)?;
     for shard in 0..reader.header().shards.len() {
         private::create_directory(&unpacked(shard)).map_err(image::ImageError::Unwritable)?;
     }
@@ -173,13 +175,28 @@ fn build(
     })
 }
 
-/// Says how many bytes were read.
-struct ProgressReader<'f, F>(&'f File, &'f F);
+/// Reports the total number of bytes read.
+struct ProgressReader<R, F> {
+    input: R,
+    total: u64,
+    report: F,
+}
 
-impl<F: Fn(u64)> Read for ProgressReader<'_, F> {
+impl<R: Read, F: Fn(u64)> ProgressReader<R, F> {
+    fn buffered(input: R, report: F) -> BufReader<Self> {
+        BufReader::new(Self {
+            input,
+            total: 0,
+            report,
+        })
+    }
+}
+
+impl<R: Read, F: Fn(u64)> Read for ProgressReader<R, F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.0.read(buffer)?;
-        (self.1)(read as u64);
+        let read = self.input.read(buffer)?;
+        self.total += read as u64;
+        (self.report)(self.total);
         Ok(read)
     }
 }

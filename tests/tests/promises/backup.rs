@@ -1,6 +1,8 @@
 //! A cluster's data outside of its nodes: saved under load, restored into a new cluster, and got back
 //! from the one node that is left. What is damaged or wrong is refused before anything changes.
 
+mod streams;
+
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},

@@ -2,6 +2,7 @@
 //! where, and how it ends.
 
 mod answers;
+mod destinations;
 mod endings;
 mod itself;
 mod words;
