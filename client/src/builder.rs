@@ -8,6 +8,7 @@ use crate::{
     call::Patience,
     client::{Client, Shared},
     hedge::Hedging,
+    load::LoadState,
     members::Members,
     mutation::Mutations,
     node::InvalidEndpoint,
@@ -212,6 +213,7 @@ impl Builder {
             routes: routes(security.clone())?,
             watches: routes(security)?,
             mutations: Mutations::new(),
+            loads: LoadState::default(),
             members: Members::default(),
             timeout: self.timeout,
             patience: Patience {
@@ -227,6 +229,10 @@ impl Builder {
 }
 
 /// Without the token.
+// Only the `trace_parent` callback prevents the automatic implementations, and a builder never calls it.
+impl std::panic::UnwindSafe for Builder {}
+impl std::panic::RefUnwindSafe for Builder {}
+
 impl std::fmt::Debug for Builder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Builder")

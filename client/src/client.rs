@@ -16,6 +16,7 @@ use crate::{
     cluster::Cluster,
     deadline::Deadline,
     error::Error,
+    load::LoadState,
     members::{Member, Members},
     mutation::Mutations,
     read::{BatchGet, Get, Inspect},
@@ -46,6 +47,7 @@ pub(crate) struct Shared {
     /// and calls must not wait behind it.
     pub(crate) watches: Routes,
     pub(crate) mutations: Mutations,
+    pub(crate) loads: LoadState,
     pub(crate) members: Members,
     pub(crate) timeout: Duration,
     pub(crate) patience: Patience,
@@ -86,7 +88,7 @@ impl Client {
     }
 
     /// Replaces a key's value, times and tags. What owns its bytes is moved; what is borrowed is
-    /// copied.
+    /// copied. For any other type that is `Into<Bytes>`, see [`Value`].
     pub fn set(&self, key: impl AsRef<[u8]>, value: impl Into<Value>) -> Set {
         Set::new(self.clone(), key_bytes(key), value.into().into_bytes())
     }
@@ -173,6 +175,7 @@ impl Client {
             routes: self.shared.routes.only(address)?,
             watches: self.shared.watches.only(address)?,
             mutations: Mutations::new(),
+            loads: LoadState::default(),
             members: Members::default(),
             timeout: self.shared.timeout,
             patience: Patience {

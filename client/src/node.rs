@@ -92,6 +92,13 @@ pub enum InvalidEndpoint {
     Tls(String),
 }
 
+/// Keeps `InvalidEndpoint(text)` valid as an expression and as a pattern. The enum shadows the glob
+/// import in the type namespace only.
+mod tuple_constructor {
+    pub use super::InvalidEndpoint::Address as InvalidEndpoint;
+}
+pub use self::tuple_constructor::*;
+
 impl Node {
     pub(crate) fn new(
         text: &str,

@@ -1,9 +1,16 @@
 //! What can be stored: everything that is bytes, owned or borrowed. A type of its own, because
 //! `Bytes` takes no borrowed text.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use tonic::metadata::{
+    AsciiMetadataKey, AsciiMetadataValue, BinaryMetadataKey, BinaryMetadataValue,
+};
 
-/// The bytes of a value. Made by `into()` from text, byte slices, vectors and [`Bytes`].
+/// The bytes of a value. Made by `into()` from text, byte slices, vectors, [`Bytes`] and
+/// [`BytesMut`].
+///
+/// Convert any other `T: Into<Bytes>` to [`Bytes`] first. A blanket conversion would overlap with
+/// those from `&str` and `&[u8]`, which `Bytes` accepts only when they are `'static`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value(Bytes);
 
@@ -19,23 +26,23 @@ impl From<Bytes> for Value {
     }
 }
 
-impl From<Vec<u8>> for Value {
-    fn from(bytes: Vec<u8>) -> Self {
-        Self(bytes.into())
-    }
+macro_rules! from_owned {
+    ($($source:ty),+) => {$(
+        impl From<$source> for Value {
+            fn from(owned: $source) -> Self {
+                Self(owned.into())
+            }
+        }
+    )+};
 }
 
-impl From<String> for Value {
-    fn from(text: String) -> Self {
-        Self(text.into())
-    }
-}
-
-impl From<Box<[u8]>> for Value {
-    fn from(bytes: Box<[u8]>) -> Self {
-        Self(bytes.into())
-    }
-}
+from_owned!(Vec<u8>, String, Box<[u8]>, BytesMut);
+from_owned!(
+    AsciiMetadataKey,
+    AsciiMetadataValue,
+    BinaryMetadataKey,
+    BinaryMetadataValue
+);
 
 impl From<&[u8]> for Value {
     fn from(bytes: &[u8]) -> Self {

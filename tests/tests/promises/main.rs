@@ -9,6 +9,7 @@ mod bad_input;
 mod bundle;
 mod busy_threads;
 mod cachish_door;
+mod client_api;
 #[cfg(feature = "rocksdb")]
 mod client_library;
 mod clocks;
@@ -72,6 +73,8 @@ mod slow_disks;
 #[cfg(feature = "rocksdb")]
 mod snapshots;
 mod stale;
+#[cfg(feature = "rocksdb")]
+mod stored_releases;
 mod tidy;
 #[path = "../deploy/tools.rs"]
 mod tools;
