@@ -28,6 +28,7 @@ pub enum SslMode {
     Allow,
     /// TLS, if the server offers it.
     Prefer,
+    /// TLS. Unlike in libpq, the certificate is verified even if no CA is given.
     Require,
     /// TLS with a certificate from the given CA, for any name.
     VerifyCa,
@@ -117,8 +118,8 @@ impl TlsOptions {
         let verifier: Arc<dyn ServerCertVerifier> = match (self.mode, self.roots.clone()) {
             (Some(SslMode::VerifyFull), Some(roots)) => Arc::new(ServerVerifier::new(roots)),
             (_, Some(roots)) => Arc::new(ServerVerifier::new(roots).without_name_check()),
-            // Anyone can get a certificate from a public CA, so the name is checked in both modes.
-            (Some(SslMode::VerifyCa | SslMode::VerifyFull), None) => {
+            // Anyone can get a certificate from a public CA, so the name is checked in these modes.
+            (Some(SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull), None) => {
                 Arc::new(ServerVerifier::new(system_roots()))
             }
             (_, None) => Arc::new(AnyCertificate(provider.signature_verification_algorithms)),

@@ -518,17 +518,19 @@ async fn dache_import_accepts_libpq_urls_and_poolers() -> anyhow::Result<()> {
     for line in [
         dache_at(pooler.address()),
         direct.clone(),
-        format!("{direct}?sslmode=require&target_session_attrs=primary"),
+        format!("{direct}?sslmode=prefer&target_session_attrs=primary"),
         format!("{direct}?sslmode=verify-full&sslrootcert={}", ca.display()),
     ] {
         let (tally, code) = counted(&user, &line).await?;
         assert_eq!((&tally["read"], code), (&json!(1), Some(0)), "{line}");
     }
-    let untrusted = user.types(&format!("{direct}?sslmode=verify-full")).await?;
-    ensure!(
-        untrusted.code == Some(4) && untrusted.stderr.contains("certificate"),
-        "{untrusted:?}"
-    );
+    for mode in ["require", "verify-full"] {
+        let untrusted = user.types(&format!("{direct}?sslmode={mode}")).await?;
+        ensure!(
+            untrusted.code == Some(4) && untrusted.stderr.contains("certificate"),
+            "{untrusted:?}"
+        );
+    }
     cluster.stop().await
 }
 

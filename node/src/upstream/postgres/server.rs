@@ -53,7 +53,7 @@ impl Server {
         }
         options.tls.mode = Some(match options.tls.mode {
             Some(SslMode::Disable) if has_tls => return Err(InvalidServer::Contradiction),
-            // libpq would accept any certificate here, but configurations rely on verification.
+            // A CA given as `tls.ca` must not turn the name check off, as `sslrootcert` does.
             Some(SslMode::Require) if options.tls.roots.is_none() => SslMode::VerifyFull,
             Some(mode) => mode,
             None if options.is_local() && !has_tls && options.tls.files.is_empty() => {
