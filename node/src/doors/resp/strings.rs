@@ -182,9 +182,7 @@ async fn set(
         };
         return match session.set(request).await {
             Ok(()) => Ok(Reply::OK),
-            Err(error) if error.reason() == reason::VERSION_CONFLICT => {
-                Ok(Reply::Null)
-            }
+            Err(error) if error.reason() == reason::VERSION_CONFLICT => Ok(Reply::Null),
             Err(error) => Err(error.into()),
         };
     }

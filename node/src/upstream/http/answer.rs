@@ -31,11 +31,18 @@ pub(super) fn judge<B: http_body::Body>(
 ) -> Result<Wanted, FetchFailed> {
     let (status, headers) = (answer.status(), answer.headers());
     if !spec.accept_status.contains(&status) {
-        return Err(FetchFailed {
+        let failed = FetchFailed {
             class: FailureClass::Status,
             status: status.as_u16().into(),
             retry_after: retry_after(status, headers),
-        });
+        };
+        if spec.proxy().is_some() {
+            // A proxy's own errors look like the origin's: tinyproxy rejects a password with 401.
+            let cause =
+                format!("status {status} from the upstream or, without TLS, from its proxy");
+            return Err(failed.because(cause));
+        }
+        return Err(failed);
     }
     let is_close_delimited = is_close_delimited(answer);
     if is_close_delimited && spec.unframed == Unframed::Refuse {

@@ -92,6 +92,7 @@ async fn failures_log_their_cause_but_no_secret() -> anyhow::Result<()> {
     let nginx = Daemon::nginx(&self_signed(directory.path(), "localhost"), "").await;
     let (origin, proxy) = (Origin::start().await?, Origin::start().await?);
     proxy.respond(Behaviour::status(407));
+    proxy.respond_at(&origin.url("/denied"), Behaviour::status(401));
     let rejection = r#"{"error": "invalid_scope", "error_description": "planted"}"#;
     origin.respond_at(
         "/token",
@@ -123,6 +124,7 @@ async fn failures_log_their_cause_but_no_secret() -> anyhow::Result<()> {
             oauth.as_str(),
             "token issuer: status 400 (invalid_scope)",
         ),
+        (origin.url("/denied"), proxied.as_str(), "from its proxy"),
         (origin.url("/"), proxied.as_str(), refused),
         (nginx.https_url("/"), proxied.as_str(), refused),
     ];
@@ -140,7 +142,7 @@ async fn failures_log_their_cause_but_no_secret() -> anyhow::Result<()> {
         .await?;
     cluster.ready(0).await?;
     for (n, &(_, _, cause)) in cases.iter().enumerate() {
-        let error = cluster.client(0).get(&format!("k{n}")).await.unwrap_err();
+        let error = cluster.client(0).get(format!("k{n}")).await.unwrap_err();
         assert!(!format!("{error:?}").contains("planted"));
         let upstream = format!("\"u{n}\"");
         let names_cause = |line: &str| {
