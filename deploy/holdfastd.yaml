@@ -29,7 +29,7 @@ listen:
   client: 127.0.0.1:7400
   ## The other nodes.
   peer: 127.0.0.1:7401
-  ## /livez /readyz /metrics
+  ## /livez /readyz /metrics, and the web page at /ui. Beyond loopback, the page's data routes need `auth` credentials.
   admin: 127.0.0.1:7402
   ## The protocol of Redis, for strings and their times: clients of Redis need not change. A token is the password.
   ## Default: none.
@@ -70,12 +70,17 @@ cluster:
 #   profiles:
 #     http:
 #       ## {key}, {1} for what the pattern's first `*` captured: all but unreserved characters encoded. {1:path} keeps `/`.
+#       ## The query may contain a secret: ?api_key=${secret:name}
 #       url: https://api.example.com/users/{1}
 #       ## Or several, in order of preference, what is in the leader's own region first:
 #       ##   endpoints: [{url: "https://eu.example.com/users/{1}", region: eu-west}, {url: "https://us.example.com/users/{1}"}]
 #       ## The next one is asked while one is down: no connection, no answer in its share of fetch_timeout, or 5xx.
 #       ## A socket that stands for every host. The url still says path and `Host`: url: http://localhost/users/{1}
 #       # unix: /run/app.sock
+#       ## A forward proxy for this upstream and its token issuer. HTTP_PROXY and similar variables are ignored. https requests, and
+#       ## those with a `host` header, are tunnelled with CONNECT. The proxy resolves names, so the address rules of `redirects`
+#       ## apply only to literal addresses. With Basic authentication: http://user:${secret:name}@proxy.example.com:3128
+#       # proxy: http://proxy.example.com:3128
 #       ## GET, POST or PUT. Whichever it is, it has to be a read, as a search or GraphQL is: each refresh sends it again, and
 #       ## so does a fetch whose connection ended without an answer.
 #       method: GET
@@ -83,21 +88,25 @@ cluster:
 #       ## string, or, outside of one, a number and nothing else; in a form; in XML. In what is none of these they stand as
 #       ## they are: there a key says what it likes. {{key} is {key}; all other braces are the body's own.
 #       # body: '{"query": "query($id: ID!) {user(id: $id) {plan}}", "variables": {"id": "{1}"}}'
-#       ## Default: none. ${secret:name} stands for a secret.
+#       ## Default: none. ${secret:name} stands for a secret. `host` selects a virtual host; TLS still verifies the url's host.
 #       headers:
 #         authorization: Bearer ${secret:profiles_token}
 #       ## Where more than a header says who asks, one of:
 #       ##   auth:
 #       ##     ## OAuth 2 client credentials: a token is asked for, shown as `Bearer`, and renewed before it ends.
+#       ##     ## A 401 or 403 renews a token that is at least 10s old. If that does not cure a 403, further ones wait 10min.
 #       ##     oauth2:
 #       ##       token_url: https://login.example.com/oauth2/token
 #       ##       client_id: holdfast
+#       ##       ## Optional with `tls.cert`, which is also presented to the issuer (RFC 8705).
 #       ##       client_secret: ${secret:login}
 #       ##       ## Where the issuer looks for id and secret. Default: header, as `Basic`. Or: body.
 #       ##       secret_in: header
 #       ##       ## What the token is for, if the issuer wants to know. Default: not said.
 #       ##       scope: read:users
 #       ##       audience: https://api.example.com
+#       ##       ## One resource indicator or a list (RFC 8707).
+#       ##       resource: https://api.example.com
 #       ##     ## Requests signed by Hawk. An answer that is signed has to be so rightly; verify: true: each has to be signed.
 #       ##     hawk:
 #       ##       id: holdfast
@@ -112,14 +121,15 @@ cluster:
 #       select: [name, plan]
 #       ## Statuses whose body is a value, of 200 to 299 without 206. All others fail the fetch.
 #       accept_status: [200, 203]
-#       ## A body that ends only with its connection (HTTP/1.0, `Connection: close` without a length) may be cut
-#       ## short without a sign of it. refuse: the fetch fails. allow: it is taken for whole.
-#       unframed: refuse
+#       ## A body that ends only with its connection (HTTP/1.0, `Connection: close` without a length). allow: it is accepted,
+#       ## unless the connection was reset or it is truncated JSON, gzip or zstd. Over TLS, other formats need close_notify.
+#       ## Without TLS, their truncation cannot be detected. refuse: the fetch always fails.
+#       unframed: allow
 #       ## Hosts beside the url's own, and https beside http, that redirects may lead to. None leads to a loopback,
 #       ## link-local or metadata address unless the url's own host is one, nor to this node's own ports.
 #       redirects: []
 #       ## Default: the system's roots, and no certificate of ours. `ca` stands instead of the system's roots.
-#       ## Files in PEM:
+#       ## It may be the server's own self-signed certificate. Files in PEM:
 #       ##   ca: /tls/ca.crt
 #       ##   cert: /tls/tls.crt
 #       ##   key: /tls/tls.key
@@ -136,9 +146,11 @@ cluster:
 #     max_concurrent: 32
 #     max_backlog: 10000
 #     # rate_limit: 100/s
-#     ## When so many of its calls failed (no connection, no answer in time, 5xx, 429), of so many at least, it is not
-#     ## asked for a while by anybody, and then by a few calls at a time until as many have been answered. Or: off.
-#     ## That while is a quarter of the time for which it has failed: 1s at least, `open` at most.
+#     ## The breaker opens when, within `window`, `share` of the calls failed (no connection, timeout, 5xx, 429) for at least
+#     ## `calls` different keys. It stays open for a quarter of the outage so far (1s to `open`), then admits `probes` calls
+#     ## at a time until that many have succeeded. Fewer keys never open it: if `calls` calls fail and none succeeds, only
+#     ## those keys back off for that long. `holdfast refresh` ignores a key's backoff and Retry-After, but not an open
+#     ## breaker, which `holdfast upstream resume` closes. `breaker: off` disables it.
 #     breaker: {share: 0.5, calls: 20, window: 10s, open: 10s, probes: 3}
 #     ## Where the kind can: keys that one call asks for, and how long the first of them waits for the others; five times as
 #     ## long if nobody waits for it. `max_concurrent` and `rate_limit` count calls then.
@@ -166,9 +178,10 @@ cluster:
 #       ## Default: by the ending .csv .html .json .txt .xml .yaml, else none. What says that it is JSON must be.
 #       content_type: application/json
 #   sessions:
-#     ## Strings of a Redis or Valkey, which may be a replica and is never written to; no Redis Cluster.
+#     ## Strings of a Redis or Valkey, which may be a replica and is never written to; no Redis Cluster or Sentinel.
 #     redis:
-#       ## redis:// for plain text. A user may stand before the host, as in me@cache; it needs `+@read +@transaction`.
+#       ## redis:// for plain text. A user may stand before the host, as in me@cache; it needs `+@read +@transaction`,
+#       ## and `+select` for a database other than 0.
 #       url: rediss://cache.example.com:6379/0
 #       ## Default: none.
 #       ##   password: ${secret:sessions_password}
@@ -177,15 +190,17 @@ cluster:
 #       ## What the key is called there: {key}, {1} as they are, whatever bytes they hold.
 #       key: "{key}"
 #       ## keep: a value is served no longer than it has to live there, fresh or stale, so that no session outlives its end;
-#       ## a key that is deleted there needs `on_not_found: negative` to go here. ignore: only the policy counts.
+#       ## `on_not_found` defaults to negative, and `origin: ignore` has no effect on it. ignore: only the policy counts.
 #       ttl: keep
 #     batch_size: 100
 #   plans:
-#     ## A query of PostgreSQL, in sessions that can only read. There are a quarter as many connections as `max_concurrent`, and
-#     ## each is used for a minute. Behind PgBouncer, which needs `ignore_startup_parameters = options`, only the user's rights
-#     ## forbid writing.
+#     ## A query of PostgreSQL, in a read-only transaction. There are a quarter as many connections as `max_concurrent`, and
+#     ## each is used for a minute. PgBouncer works in session and transaction mode, without special settings.
 #     postgres:
-#       ## Encrypted, and the server's certificate verified, unless its host is this machine or it says `?sslmode=disable`.
+#       ## A libpq URL: several hosts, `target_session_attrs`, every `sslmode`, `sslrootcert`, `sslcert`, `sslkey`, keepalives. Not
+#       ## supported: `service`, `passfile`, `sslcrl`, `sslpassword`, `require_auth`, GSSAPI. Stricter than libpq: the default is
+#       ## verify-full (disable for this machine), and `require` without `sslrootcert` means verify-full. `prefer` needs no CA.
+#       ## `connect_timeout` in the URL limits each host, within the upstream's own. `tls` overrides the URL's files.
 #       url: postgres://holdfast@db.example.com:5432/app
 #       ## Only as a secret.
 #       password: ${secret:plans_password}
@@ -198,11 +213,13 @@ cluster:
 #       ## fails for that key alone. Default: {1}, {2} … as many as there are.
 #       params: ["{1}"]
 #       ## rows: a JSON array of all rows, also of none. row: the one row as a JSON object. value: the one column of the one row,
-#       ## text, bytes or JSON as it is. Of the last two none, or null, is "no such thing", and several rows are a failure.
+#       ## bytea as bytes, any other type as text. Of the last two none, or null, is "no such thing", and several rows are a failure.
 #       result: rows
 #       ## A cheap query with the same parameters: while it gives the same, so would the other one, which is not asked then.
 #       # version_query: SELECT max(updated_at) FROM users WHERE id = $1
 #       ## A channel whose notifications are keys that have changed: SELECT pg_notify('users_changed', 'user/7/plan')
+#       ## Needs the primary, directly or through session pooling. Each node tests this with a notification on the channel
+#       ## holdfast_listen_probe, and logs a warning if it does not arrive.
 #       # listen: users_changed
 ##   ## Configuration variables of an app at Heroku, as a JSON object. Those that are not named never leave the node.
 ##   shop:
@@ -213,6 +230,8 @@ cluster:
 ##       config_vars: [DATABASE_URL]
 ##       ## Where Heroku is asked.
 ##       api: https://api.heroku.com
+##       ## As for http. Default: none.
+##       proxy: http://proxy.example.com:3128
 
 ## What holds where a policy does not say: every key of a policy but match, upstream, leases, warm and tags.
 # policy_defaults:
@@ -228,11 +247,13 @@ cluster:
 #     # leases: true
 #     ## How long a value is fresh whose origin does not say, at most 1y.
 #     ttl: 60s
-#     ## What a lifetime is at least and at most, whoever says it.
+#     ## Bounds on the freshness that remains when a value arrives, after its Age is subtracted.
 #     min_ttl: 0s
 #     max_ttl: 1y
 #     ## The origin's own words: Cache-Control (max-age, s-maxage, no-store, no-cache, must-revalidate,
 #     ## stale-while-revalidate, stale-if-error), Age and Expires. honour: they count before ttl and the stale windows. ignore.
+#     ## A heroku upstream defaults to ignore. no-store deletes the stored value. no-cache, must-revalidate and s-maxage
+#     ## turn off the default stale windows. A 304 keeps the stored headers that it does not repeat.
 #     origin: honour
 #     ## Share by which a lifetime may be shorter, 0 to 1, so that keys do not expire together.
 #     ttl_jitter: 0.1
@@ -254,9 +275,12 @@ cluster:
 #     ## also where `read` is network_first.
 #     fetch_on_miss: sync
 #     # placeholder: ""
-#     ## After the fresh time: served at once while a refresh runs. Or forever.
+#     ## After the fresh time: served at once while a refresh runs. Or forever. Unless set here or in policy_defaults, it
+#     ## ends no later than the origin's stale-if-error.
 #     stale_while_revalidate: 10min
-#     ## After the fresh time: served while the upstream fails. Or forever.
+#     ## After the fresh time: served while the upstream fails. Or forever. If set here or in policy_defaults, it overrides
+#     ## no-cache, must-revalidate and s-maxage, but not no-store or the origin's own stale-if-error. Raising it extends
+#     ## stored values, including those within `keep`; lowering it takes effect at each value's next fetch.
 #     stale_if_error: 30d
 #     ## After all of these: not served, but kept in case that the origin says it is still the same (ETag or Last-Modified,
 #     ## 304). Or forever.
@@ -267,6 +291,7 @@ cluster:
 #     hard_timeout: 4s
 #     ## An upstream that says there is no such thing (404, 410): how long that is told, and once more so long while it is
 #     ## asked again. 0s: it is a failure. Over a stored value: keep_old, it is a failure. negative: the value goes.
+#     ## If on_not_found is not set, the value also goes after a change notification (PostgreSQL `listen`, files).
 #     negative_ttl: 5s
 #     on_not_found: keep_old
 #     ## How long a failed fetch of a key without a value is remembered.
@@ -325,6 +350,7 @@ reads:
 ##       ca: /tls/ca.crt
 ##       ## Names that peers' certificates have; `*.` is for one label. Peers always show theirs to each other.
 ##       allowed_names: ["*.holdfast-peers.cache.svc"]
+##     ## A `ca` here decides who may connect. Only certificates of `client.ca` identify a client on data routes.
 ##     admin:
 ##       cert: /tls/tls.crt
 ##       key: /tls/tls.key
