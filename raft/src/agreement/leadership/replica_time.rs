@@ -13,15 +13,34 @@ use crate::agreement::log_time::LogTime;
 const UNKNOWN: Millis = 0;
 /// How long reads wait for a leader's earlier time to catch up. After that the leader is believed.
 const HOLD_MAX: Duration = Duration::from_secs(10);
+/// A leader that has been silent for this long is not catching up.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone)]
 pub(super) struct ReplicaTime {
     log: LogTime,
     is_known: bool,
-    /// The time that reads had reached before the leader's last message.
-    held: Millis,
-    /// Monotonic.
-    held_until: Duration,
+    hold: Option<Hold>,
+}
+
+/// A time that reads have reached and the leader's messages have not. Instants are monotonic.
+#[derive(Debug, Clone, Copy)]
+struct Hold {
+    reached: Millis,
+    since: Duration,
+    last_contact: Duration,
+}
+
+impl Hold {
+    /// Stands still while a leader can catch up. If the messages stop, the last ones may have been
+    /// delayed, so time runs on from where reads were.
+    fn at(self, now: Duration) -> Millis {
+        if now > self.last_contact + CONTACT_TIMEOUT {
+            LogTime::new(self.reached, self.since).at(now)
+        } else {
+            self.reached
+        }
+    }
 }
 
 impl ReplicaTime {
@@ -29,8 +48,7 @@ impl ReplicaTime {
         Self {
             log: LogTime::new(last_stamp, now),
             is_known: false,
-            held: 0,
-            held_until: Duration::ZERO,
+            hold: None,
         }
     }
 
@@ -39,7 +57,7 @@ impl ReplicaTime {
     }
 
     pub(super) fn for_reads(&self, now: Duration) -> Option<Millis> {
-        let held = if now < self.held_until { self.held } else { 0 };
+        let held = self.hold.map_or(0, |hold| hold.at(now));
         self.is_known.then(|| self.log.at(now).max(held))
     }
 
@@ -57,10 +75,8 @@ impl ReplicaTime {
             return;
         }
         let reached = self.for_reads(now).unwrap_or(0);
-        if reached != self.held {
-            (self.held, self.held_until) = (reached, now + HOLD_MAX);
-        }
         self.log = LogTime::new(leader_time, now);
+        self.update_hold(reached, now);
         self.is_known = true;
     }
 
@@ -72,12 +88,27 @@ impl ReplicaTime {
         applied: Millis,
     ) -> Millis {
         self.log.advance(now, voters, applied);
+        if let Some(hold) = self.hold {
+            self.update_hold(hold.at(now), now);
+        }
         self.is_known |= voters.is_some();
         self.log.at(now)
     }
 
     pub(super) fn ahead_ms(&self, now: Duration, voters: Millis) -> i64 {
         self.log.ahead_ms(now, voters)
+    }
+
+    /// Holds reads at `reached` until log time catches up, or has failed to for [`HOLD_MAX`].
+    fn update_hold(&mut self, reached: Millis, now: Duration) {
+        let continued = self.hold.filter(|hold| hold.reached == reached);
+        let since = continued.map_or(now, |hold| hold.since);
+        let is_needed = reached > self.log.at(now) && now < since + HOLD_MAX;
+        self.hold = is_needed.then_some(Hold {
+            reached,
+            since,
+            last_contact: now,
+        });
     }
 }
 
@@ -116,6 +147,16 @@ mod tests {
         }
         time.follow(NOW + HOUR + 5, at(HOUR + 5));
         assert_eq!(time.for_reads(at(HOUR + 9)), Some(NOW + HOUR + 9));
+    }
+
+    #[test]
+    fn time_runs_on_when_a_delayed_message_is_the_last() {
+        let mut time = ReplicaTime::new(0, at(0));
+        time.follow(NOW, at(0));
+        time.follow(NOW + 50, at(HOUR));
+        for later in [0, 3_000, 60_000] {
+            assert_eq!(time.for_reads(at(HOUR + later)), Some(NOW + HOUR + later));
+        }
     }
 
     #[test]
