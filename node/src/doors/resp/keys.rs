@@ -45,21 +45,17 @@ pub(super) async fn answer(
             Some(_) => Reply::Simple("string"),
             None => Reply::Simple("none"),
         }),
-        (b"TTL" | b"PTTL" | b"EXPIRETIME" | b"PEXPIRETIME", [key]) => {
+        (b"TTL" | b"PTTL", [key]) => {
             let answer = session.look(key).await?;
-            let left = match (&answer.value, answer.expires_in_ms) {
-                (None, _) => return Ok(Reply::Integer(-2)),
-                (Some(_), None) => return Ok(Reply::Integer(-1)),
-                (Some(_), Some(left)) => left.cast_signed(),
-            };
-            let at = wall_ms(session).saturating_add(left);
-            Ok(Reply::Integer(match name {
-                // Rounded, as Redis does it.
-                b"TTL" => (left + 500) / 1000,
-                b"PTTL" => left,
-                b"EXPIRETIME" => (at + 500) / 1000,
-                _ => at,
-            }))
+            let left = answer.expires_in_ms.map(u64::cast_signed);
+            Ok(expiry_reply(name, answer.value.is_some(), left))
+        }
+        (b"EXPIRETIME" | b"PEXPIRETIME", [key]) => {
+            let exists = session.look(key).await?.value.is_some();
+            let entry = session.inspect(key, v1::Consistency::Session).await?.entry;
+            let exists = exists && entry.is_some();
+            let at = entry.and_then(|entry| entry.expires_at).map(millis);
+            Ok(expiry_reply(name, exists, at))
         }
         (b"EXPIRE" | b"PEXPIRE" | b"EXPIREAT" | b"PEXPIREAT", [key, time]) => {
             let time = integer(time)?;
@@ -101,6 +97,16 @@ pub(super) async fn answer(
         (b"SCAN", [cursor, options @ ..]) => scan(session, cursor, options).await,
         _ => Err(Refused::Arguments),
     }
+}
+
+/// Formats a time as Redis does: -2 for an absent key, -1 for no expiry, and seconds rounded.
+fn expiry_reply(command: &[u8], exists: bool, time_ms: Option<i64>) -> Reply {
+    Reply::Integer(match time_ms {
+        _ if !exists => -2,
+        None => -1,
+        Some(time_ms) if command.starts_with(b"P") => time_ms,
+        Some(time_ms) => (time_ms + 500) / 1000,
+    })
 }
 
 /// What a key has before it is changed.
@@ -145,7 +151,6 @@ fn window(
     from: Option<prost_types::Timestamp>,
     until: Option<prost_types::Timestamp>,
 ) -> Option<prost_types::Duration> {
-    let millis = |at: prost_types::Timestamp| at.seconds * 1000 + i64::from(at.nanos) / 1_000_000;
     let length = match until {
         Some(until) => millis(until).saturating_sub(millis(from?)).max(0),
         None => {
@@ -215,6 +220,12 @@ pub(super) async fn change<T>(
             if_absent: found.is_none(),
             ..request
         };
+        // A new key has no expiry to keep, and gets the defaults of the leader's policy.
+        let expiry = if found.is_some() {
+            expiry
+        } else {
+            Expiry::Replace
+        };
         match session.set_with(request, expiry).await {
             Ok(()) => return Ok(outcome),
             Err(error) if error.reason() == holdfast_proto::reason::VERSION_CONFLICT => {}
@@ -278,9 +289,8 @@ pub(super) fn integer(word: &[u8]) -> Result<i64, Refused> {
     number.ok_or(Refused::NO_INTEGER)
 }
 
-/// Clients say until when by the wall's clock.
-fn wall_ms(session: &Session) -> i64 {
-    session.resp.clock.wall_ms().cast_signed()
+fn millis(at: prost_types::Timestamp) -> i64 {
+    at.seconds * 1000 + i64::from(at.nanos) / 1_000_000
 }
 
 /// Converts a positive number of milliseconds.

@@ -123,6 +123,11 @@ async fn relative_expiry_ignores_the_wall_clock() -> anyhow::Result<()> {
         let ttl: i64 = redis.ttl("k").await?;
         ensure!((500..=600).contains(&ttl), "{command}: TTL {ttl}");
     }
+    run(&mut redis, "PEXPIREAT k 4102444800123").await?;
+    assert_eq!(
+        run(&mut redis, "PEXPIRETIME k").await?,
+        Value::Int(4_102_444_800_123)
+    );
     cluster.stop().await
 }
 
