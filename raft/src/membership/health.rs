@@ -103,24 +103,27 @@ fn of_followers(local: &Local, opened: &Opened, replica: &Replica) -> Vec<Accusa
         let stuck_for = local
             .progress()
             .stuck_for(shard, id, matched, committed, now);
-        let problem = if silent_for.is_none_or(|silent| silent >= SILENT_AFTER) {
-            format!("the leader of shard {shard} does not hear from it")
-        } else if stuck_for >= STUCK_AFTER {
+        // A hung disk causes both, because responses to heartbeats wait for the sync.
+        let silent = silent_for
+            .is_none_or(|silent| silent >= SILENT_AFTER)
+            .then(|| format!("the leader of shard {shard} does not hear from it"));
+        let stuck = (stuck_for >= STUCK_AFTER).then(|| {
             format!(
                 "it has taken nothing of shard {shard} for {} s: it is at index {matched} of {committed}",
                 stuck_for.as_secs()
             )
-        } else {
-            return None;
-        };
-        Some(Accusation {
-            id,
-            problem,
-            is_refused: false,
-        })
+        });
+        silent
+            .into_iter()
+            .chain(stuck)
+            .map(move |problem| Accusation {
+                id,
+                problem,
+                is_refused: false,
+            })
     };
     let others = replica.matched().into_iter().filter(|&(id, _)| id != me);
-    others.filter_map(follower).collect()
+    others.flat_map(follower).collect()
 }
 
 /// Too far behind the others to be counted on.
