@@ -43,6 +43,13 @@ pub fn restore(
         |error| FoundError::Refused(format!("the snapshot {}: {error}", image.display()));
     let mut file = File::open(image).map_err(unreadable)?;
     let metadata = file.metadata().map_err(unreadable)?;
+    if metadata.is_dir() {
+        let message = format!(
+            "{} is no file: name a snapshot, not a directory",
+            image.display()
+        );
+        return Err(FoundError::Refused(message));
+    }
     if !metadata.is_file() {
         return restore_stream(file, data_dir, name, clock, progress);
     }
