@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
+    sync::Notify,
     task::JoinSet,
 };
 
@@ -25,6 +26,8 @@ pub(super) struct LinkState {
     pub(super) drops: Option<DropRule>,
     pub(super) dropped: usize,
     pub(super) carried_bytes: usize,
+    /// Closes the connections that are open when it is notified.
+    pub(super) reset: Arc<Notify>,
     free_at: Duration,
 }
 
@@ -108,7 +111,9 @@ async fn relay(
         }
         io::Result::Ok(())
     };
+    let reset = state.lock().reset.clone();
     tokio::select! {
+        () = reset.notified() => Ok(()),
         ended = outbound => ended,
         ended = tokio::io::copy(&mut from_far, &mut to_near) => ended.map(drop),
     }

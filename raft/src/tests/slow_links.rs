@@ -50,21 +50,37 @@ fn noise(bytes: usize) -> String {
     Alphanumeric.sample_string(&mut rand::rng(), bytes)
 }
 
-/// Lets a follower miss a large value and fetch it at 1 Mbit/s. Returns the number of snapshots it received.
-async fn catch_up(purge_log: bool) -> usize {
-    let (mut nodes, uplinks, leader) = start(nodes(3, 3, 1)).await;
+/// Makes a follower miss `large`, and restarts it with every uplink limited to 1 Mbit/s.
+async fn restart_behind(
+    nodes: &mut [Node],
+    uplinks: &[Uplink],
+    leader: usize,
+    large: &str,
+    purge_log: bool,
+) -> usize {
     let (replica, behind) = (nodes[leader].replica(), (leader + 1) % 3);
     nodes[behind].stop().await;
-    let large = noise(1 << 20);
-    write(&replica, set("large", &large)).await;
+    // Unlike a process that exits, a node stopped in this process keeps its streams open. It
+    // would delete the restarted node's snapshot directory when the last of them ends.
+    uplinks[leader].state.lock().reset.notify_waiters();
+    write(&replica, set("large", large)).await;
     write(&replica, set("last", "v")).await;
     if purge_log {
         replica.purge_for_space().await;
     }
-    let link = &uplinks[leader].state;
-    link.lock().bytes_per_second = Some(ONE_MBIT);
-    link.lock().carried_bytes = 0;
+    for uplink in uplinks {
+        let mut link = uplink.state.lock();
+        (link.bytes_per_second, link.carried_bytes) = (Some(ONE_MBIT), 0);
+    }
     nodes[behind].start().await;
+    behind
+}
+
+/// Lets a follower fetch a large value at 1 Mbit/s. Returns the number of snapshots it received.
+async fn catch_up(purge_log: bool) -> usize {
+    let (mut nodes, uplinks, leader) = start(nodes(3, 3, 1)).await;
+    let (large, link) = (noise(1 << 20), &uplinks[leader].state);
+    let behind = restart_behind(&mut nodes, &uplinks, leader, &large, purge_log).await;
     let follower = nodes[behind].replica();
     until("the follower catches up", || {
         value(&follower, "last").is_some()
@@ -90,6 +106,23 @@ async fn follower_catches_up_from_the_log_at_one_mbit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_catches_up_from_a_snapshot_at_one_mbit() {
     assert_eq!(catch_up(true).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cancelled_snapshot_stops_using_the_link() {
+    let (mut nodes, uplinks, leader) = start(nodes(3, 3, 1)).await;
+    let large = noise(1 << 20);
+    let behind = restart_behind(&mut nodes, &uplinks, leader, &large, true).await;
+    let carried = || uplinks[leader].state.lock().carried_bytes;
+    until("the snapshot is in flight", || carried() > 50_000).await;
+    assert!(nodes[leader].replica().hand_over(None).await.is_some());
+    let follower = nodes[behind].replica();
+    until("the follower catches up", || {
+        value(&follower, "last").is_some()
+    })
+    .await;
+    assert!(carried() < large.len() * 3 / 4, "{} bytes", carried());
+    stop(nodes).await;
 }
 
 /// Both copies share the uplink, so the commit takes longer than the stall timeout.

@@ -454,7 +454,8 @@ impl Cluster {
         self.until("all know what all understand", async || {
             for node in 0..self.len() {
                 let known = self.metric(node, "holdfast_feature_level", &[]).await;
-                if known.is_ok_and(|known| known < f64::from(level)) {
+                // The metric is summed over the shards, and a shard is raised from level 1 in one step.
+                if known.is_ok_and(|known| known < f64::from(level * self.setup.shards)) {
                     return false;
                 }
             }

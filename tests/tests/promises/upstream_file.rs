@@ -279,7 +279,8 @@ async fn a_mounted_volume_is_served_as_it_is_now_and_as_it_was_while_it_is_gone(
     };
     cluster.until("the new version is read", is_new).await?;
 
-    fs::remove_dir_all(&directory)?;
+    // In one step, as an unmount: removing the files first would withdraw their values.
+    fs::rename(&directory, directory.with_extension("gone"))?;
     cluster.advance(HOUR).await?;
     cluster
         .until("it is known to be gone", async || {

@@ -22,9 +22,15 @@ async fn no_store_deletes_the_stored_value_on_every_node() -> anyhow::Result<()>
             Answer::text("old").header("etag", "\"1\""),
         ));
         stored(&client, key).await?;
-        origin.respond(Behaviour::Answer(
-            response.header("cache-control", "no-store"),
-        ));
+        // A follower that sees the deletion first fetches again, without a validator.
+        origin.respond(Behaviour::by_request(move |request| {
+            let response = if request.headers.contains_key("if-none-match") {
+                response.clone()
+            } else {
+                Answer::text(value)
+            };
+            response.header("cache-control", "no-store")
+        }));
         let answer = client.get(key).no_cache().await?.answer;
         ensure!(
             !answer.stored && answer.value.as_deref() == Some(value.as_bytes()),
