@@ -240,7 +240,7 @@ impl Replicas {
         self.local.replica(table.shard_of(key))
     }
 
-    #[cfg(test)]
+    #[cfg(all(test, feature = "rocksdb"))]
     pub(crate) fn local(&self) -> Arc<Local> {
         self.local.clone()
     }
