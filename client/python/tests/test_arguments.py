@@ -51,6 +51,16 @@ def test_a_refresh_uses_the_arguments_of_its_call(client: holdfast.Client, key: 
     assert client.get(f"{key}/first").value is None
 
 
+def test_a_refresh_keeps_the_identity_of_a_constant(client: holdfast.Client, key: str) -> None:
+    gold = SlotsQuery(["gold"])
+    price = client.cached(key=key)(lambda tier: 10 if tier == gold else 100)
+    price.set(gold, 0)
+    client.invalidate(key)
+    assert price(gold) == 0
+    until("it is refreshed", lambda: client.get(key).value != b"0")
+    assert client.get(key).value == b"10"
+
+
 def test_a_result_is_dropped_if_a_shared_object_changes_its_key(client: holdfast.Client, key: str) -> None:
     changed = threading.Event()
 

@@ -108,6 +108,12 @@ def test_a_job_that_outlasts_its_lease_delivers(client: holdfast.Client, key: st
     until("it is stored", lambda: slow() == "value" and slow.raw_get())
 
 
+def test_a_caller_does_not_time_out_behind_a_longer_lease(cluster: Cluster, key: str) -> None:
+    with holdfast.Client(cluster.endpoints, timeout=2) as client:
+        assert client.lease(key, lease_timeout=60).lease
+        assert client.cached(key=key, refresh_timeout=0.2)(lambda: "value")() == "value"
+
+
 def test_a_late_result_does_not_undo_a_deletion(client: holdfast.Client, key: str) -> None:
     def slow() -> str:
         time.sleep(0.2)

@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
+_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _SCALARS = (
     type(None),
     str,
@@ -41,17 +42,44 @@ class Arguments:
     def positional(self) -> tuple[Any, ...]:
         return self.bound + self.args
 
-    def copy(self) -> Arguments:
+    def copy(self, keep: Iterable[Any] = ()) -> Arguments:
         """Copies everything that is safe to copy. Raises what an argument's own copy methods raise."""
         values = (self.args, self.kwargs)
-        shared = {id(instance): instance for instance in self.bound}
-        _is_data(values, shared, dict.fromkeys(shared, False))
+        shared = {id(instance): instance for instance in (*self.bound, *keep)}
+        _is_data(values, shared, dict.fromkeys(shared, False), [])
         # deepcopy treats the objects in its memo as already copied.
         args, kwargs = copy.deepcopy(values, shared)
         return Arguments(self.bound, args, kwargs)
 
 
-def _is_data(value: Any, shared: dict[int, Any], visited: dict[int, bool]) -> bool:
+class Originals:
+    """Arguments that keep their data objects without `__eq__`, because a copy of one does not equal the original."""
+
+    def __init__(self, arguments: Arguments) -> None:
+        self.objects: list[Any] = []
+        _is_data((arguments.args, arguments.kwargs), {}, dict.fromkeys(map(id, arguments.bound), False), self.objects)
+        self.arguments = arguments.copy(self.objects) if self.objects else arguments
+        self._contents = _contents(self.objects, set())
+
+    def are_unchanged(self) -> bool:
+        try:
+            return bool(_contents(self.objects, set()) == self._contents)
+        except RuntimeError:
+            # A container changed while it was read.
+            return False
+
+
+def _contents(value: Any, seen: set[int]) -> Any:
+    if issubclass(type(value), _SCALARS):
+        return copy.copy(value)
+    if id(value) in seen:
+        return id(value)
+    seen.add(id(value))
+    items = [*value, *value.values()] if isinstance(value, dict) else value if isinstance(value, _CONTAINERS) else ()
+    return [_contents(item, seen) for item in (*items, *_attributes(value))]
+
+
+def _is_data(value: Any, shared: dict[int, Any], visited: dict[int, bool], by_identity: list[Any]) -> bool:
     """Returns whether all of `value` can be copied, and adds the objects that cannot to `shared`."""
     # Unlike isinstance, this does not evaluate lazy proxies.
     kind = type(value)
@@ -61,15 +89,17 @@ def _is_data(value: Any, shared: dict[int, Any], visited: dict[int, bool]) -> bo
         return visited[id(value)]
     visited[id(value)] = True
     attributes = list(_attributes(value))
-    if issubclass(kind, (dict, list, tuple, set, frozenset, deque)):
+    if issubclass(kind, _CONTAINERS):
         items = [*dict.keys(value), *dict.values(value)] if issubclass(kind, dict) else list(value)
         # A list, so that every item is visited.
-        is_data = all([_is_data(item, shared, visited) for item in items + attributes])
+        is_data = all([_is_data(item, shared, visited, by_identity) for item in items + attributes])
     else:
         is_record = bool(attributes) and not (callable(value) or hasattr(kind, "__del__") or kind is types.ModuleType)
-        is_data = is_record and all(_is_data(item, shared, visited) for item in attributes)
+        is_data = is_record and all(_is_data(item, shared, visited, by_identity) for item in attributes)
         if not is_data:
             shared[id(value)] = value
+        elif not any("__eq__" in vars(base) for base in kind.__mro__[:-1]):
+            by_identity.append(value)
     visited[id(value)] = is_data
     return is_data
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, Callable, Protocol
 
-from .arguments import Arguments
+from .arguments import Arguments, Originals
 from .deadline import Timer
 from .naming import Naming
 from .serializer import Serializer
@@ -68,10 +68,22 @@ class FunctionJob:
     key: bytes
     arguments: Arguments
     is_detached: bool = False
+    originals: Originals | None = None
 
     async def run(self) -> JobResult:
+        originals = self.originals
+        if originals and originals.objects and originals.are_unchanged():
+            try:
+                result = await self._run(originals.arguments.copy(originals.objects))
+                if originals.are_unchanged():
+                    return result
+            except Exception:
+                if originals.are_unchanged():
+                    raise
         # A detached job may run twice, and the function may modify its arguments.
-        arguments = self.arguments.copy() if self.is_detached else self.arguments
+        return await self._run(self.arguments.copy() if self.is_detached else self.arguments)
+
+    async def _run(self, arguments: Arguments) -> JobResult:
         matches_key = self._matches_key()
         result = await self.state.waiting.result(lambda: self.function(*arguments.positional, **arguments.kwargs))
         if self.is_detached and not (matches_key and self._matches_key()):
@@ -85,7 +97,7 @@ class FunctionJob:
         if self.state.foreground.left():
             return None
         try:
-            job = replace(self, arguments=self.arguments.copy(), is_detached=True)
+            job = replace(self, arguments=self.arguments.copy(), is_detached=True, originals=Originals(self.arguments))
         except Exception:
             _log.debug("the arguments of %r cannot be copied", self.function, exc_info=True)
             return None

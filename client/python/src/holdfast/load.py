@@ -193,7 +193,9 @@ class Load:
                 return None
             await wait.pause(self._waiting, timer)
             if not timer.left():
-                return None if wait.handovers else leased
+                # A holder whose lease was lengthened outlasts a wait that was sized for the configured one.
+                configured = _LEASE_SECONDS if self.terms.lease_timeout is None else seconds(self.terms.lease_timeout)
+                return None if wait.handovers or timer.total > configured else leased
             try:
                 leased = await self._acquire(self._question(timer))
             except Deadline:
