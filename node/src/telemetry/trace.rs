@@ -26,6 +26,9 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
 use super::sampling::{Said, Sampling};
 
+/// A longer value in a message is ignored: parsing can allocate 16 times its size.
+const TRACEPARENT_BYTES_MAX: usize = 512;
+
 static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// Vendors' own words in a trace context (§3.3).
 static TRACE_STATE: HeaderName = HeaderName::from_static("tracestate");
@@ -188,7 +191,7 @@ pub(crate) fn of_question(traceparent: &str) -> Trace {
 }
 
 fn headers_of(traceparent: &str) -> HeaderMap {
-    if traceparent.is_empty() {
+    if !(1..=TRACEPARENT_BYTES_MAX).contains(&traceparent.len()) {
         return HeaderMap::new();
     }
     let parent = HeaderValue::from_str(traceparent).ok();
@@ -318,6 +321,12 @@ mod tests {
         }
         assert!(traceparent().is_empty());
         assert!(matches!(of_question(""), Trace::Outside));
+    }
+
+    #[test]
+    fn oversized_traceparent_is_ignored() {
+        let trace = Trace::of_call(&"-".repeat(1 << 20), Span::none);
+        assert!(matches!(trace, Trace::Outside));
     }
 
     /// A duty has no end, and nobody waits for it.

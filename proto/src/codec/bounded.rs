@@ -4,7 +4,7 @@
 //! after decoding. Decoding of a message stops at the first item over a limit. That item is kept, so
 //! request validation rejects the message as usual, and one bad call of an Exchange fails alone.
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 
 use bytes::{Buf as _, Bytes};
 use prost::{
@@ -21,6 +21,31 @@ use crate::{
 const EXCHANGE_CALLS_FIELD: u32 = 1;
 const CALL_SET_FIELD: u32 = 5;
 const FORWARDED_SET_FIELD: u32 = 2;
+
+/// Above what any node sends: 1,024 entries or commands, 10,024 fetches or 8,000 reported keys.
+const PEER_FIELDS_MAX: usize = 1 << 14;
+
+/// Returns whether a peer request has more fields than any node sends, without decoding them. Such a
+/// request must be refused as a whole, because its handler would apply a shortened list.
+pub(super) fn has_too_many_items<M: 'static>(mut input: &[u8]) -> bool {
+    let with_lists = [
+        TypeId::of::<peer::AppendRequest>(),
+        TypeId::of::<peer::StreamAppendRequest>(),
+        TypeId::of::<peer::ProposeManyRequest>(),
+        TypeId::of::<peer::StreamProposeRequest>(),
+        TypeId::of::<peer::FetchRequest>(),
+        TypeId::of::<peer::ReportReadsRequest>(),
+    ];
+    // A field takes at least two bytes.
+    if input.len() <= 2 * PEER_FIELDS_MAX || !with_lists.contains(&TypeId::of::<M>()) {
+        return false;
+    }
+    let mut skip = || {
+        let (tag, wire_type) = decode_key(&mut input)?;
+        skip_field(wire_type, tag, &mut input, DecodeContext::default())
+    };
+    (0..=PEER_FIELDS_MAX).all(|_| skip().is_ok())
+}
 
 /// Decodes a message, applying list limits if it is a request that has any.
 pub(super) fn decode<M: Message + Default + 'static>(mut input: Bytes) -> Result<M, DecodeError> {

@@ -93,8 +93,11 @@ impl<U: Message + Default + 'static> codec::Decoder for Decoder<U> {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         // Split off, not copied.
-        let message = bounded::decode::<U>(buffer.copy_to_bytes(buffer.remaining()));
-        message
+        let input = buffer.copy_to_bytes(buffer.remaining());
+        if bounded::has_too_many_items::<U>(&input) {
+            return Err(Status::invalid_argument("the message has too many items"));
+        }
+        bounded::decode::<U>(input)
             .map(Some)
             .map_err(|error| Status::internal(error.to_string()))
     }

@@ -43,7 +43,13 @@ async fn post(web: Web, path: &str, body: Vec<u8>) -> anyhow::Result<Response<By
 /// Sends one request to a new node, checks the node's peak memory and returns the response.
 async fn post_within_budget(path: &str, body: Vec<u8>) -> anyhow::Result<Response<Bytes>> {
     let cluster = processes().in_memory().nodes(1, 1).start().await?;
-    let web = Web::new(cluster.addresses(0).client);
+    let addresses = cluster.addresses(0);
+    let is_peer = path.starts_with("/holdfast.peer.");
+    let web = Web::new(if is_peer {
+        addresses.peer
+    } else {
+        addresses.client
+    });
     // Pages in the handler's code, which counts as resident memory.
     post(web.clone(), path, Vec::new()).await?;
     let (before, size) = (peak_bytes(&cluster)?, body.len());
@@ -80,6 +86,21 @@ async fn long_grpc_lists_are_refused_cheaply() -> anyhow::Result<()> {
         String::from_utf8_lossy(response.body()).contains("more than 64"),
         "{response:?}"
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn long_peer_lists_are_refused_cheaply() -> anyhow::Result<()> {
+    for (method, list) in [
+        ("ReplicaService/ProposeMany", 2),
+        ("ReplicaService/Append", 4),
+        ("RefreshService/ReportReads", 2),
+    ] {
+        let path = format!("/holdfast.peer.v1.{method}");
+        let response = post_within_budget(&path, empty_items(list)).await?;
+        let message = header(&response, "grpc-message");
+        ensure!(message.contains("items"), "{response:?}");
+    }
     Ok(())
 }
 
