@@ -94,7 +94,7 @@ impl CheckedSet {
         random: f64,
     ) -> Result<Op, Error> {
         check_size(self.request.value.len(), policy)?;
-        let lifetime = self.times.lifetime(policy, now, random, Made::default());
+        let lifetime = self.times.of_write(policy, now, random);
         let request = self.request;
         Ok(Op::Set(peer::Set {
             key: self.key.as_bytes().clone(),
@@ -164,7 +164,7 @@ impl CheckedTouch {
     /// As `CheckedSet::into_op`.
     pub(super) fn into_op(self, policy: Option<&Policy>, now: Millis, random: f64) -> Op {
         Op::Touch(peer::Touch {
-            lifetime: Some(self.times.lifetime(policy, now, random, Made::default())),
+            lifetime: Some(self.times.of_write(policy, now, random)),
             expires_at_ms: self.times.life.until(),
             if_version: self.if_version,
             key: self.key.into(),
@@ -203,6 +203,14 @@ impl Times {
             stale_while_revalidate: window("stale_while_revalidate", stale_while_revalidate)?,
             stale_if_error: window("stale_if_error", stale_if_error)?,
         })
+    }
+
+    /// Returns the lifetime of a Set or Touch. Without stale windows the TTL is an expiry, which the
+    /// policy's jitter must not shorten.
+    fn of_write(&self, policy: Option<&Policy>, now: Millis, random: f64) -> Lifetime {
+        let is_expiry = self.stale_while_revalidate == Some(0) && self.stale_if_error == Some(0);
+        let random = if is_expiry { 0.0 } else { random };
+        self.lifetime(policy, now, random, Made::default())
     }
 
     /// A plain entry lives as the client says; one with an upstream as its policy says where the

@@ -46,6 +46,13 @@ impl Cache {
         self.shard_revisions()
     }
 
+    /// Returns a token that requires `version` of `key`.
+    pub(crate) fn version_token(&self, key: &[u8], version: Revision) -> Option<Token> {
+        let mut token = Token::new(self.replicas.peers()?.identity().epoch);
+        token.see(self.replicas.of_key(key)?.shard(), version);
+        Some(token)
+    }
+
     /// Records a committed write and returns its token, which requires that write and nothing later.
     pub(super) fn write_token(&self, epoch: u64, shard: ShardId, revision: Revision) -> Token {
         if let Some(newest) = self.acknowledged.0.get(shard as usize) {

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::join_all;
-use holdfast_proto::{Token, v1};
+use holdfast_proto::{Token, reason, v1};
 
 use super::{
     Resp,
@@ -135,6 +135,17 @@ impl Session {
         self.resp.acknowledged.record(key, &token);
     }
 
+    /// Makes later reads see the value that defeated a conditional write, as clients expect after
+    /// a refused `SET NX`.
+    fn saw_conflict(&mut self, key: &[u8], error: &Error) {
+        if error.reason() == reason::VERSION_CONFLICT
+            && let Some(Ok(version)) = error.metadata(reason::VERSION).map(str::parse)
+            && let Some(token) = self.resp.cache.version_token(key, version)
+        {
+            self.wrote(key, &token.encode());
+        }
+    }
+
     /// Returns the token for a read of `keys`, or of any key if `None`.
     fn read_token(&self, keys: Option<&[Bytes]>) -> Bytes {
         let mut token = self.token.clone();
@@ -210,7 +221,8 @@ impl Session {
                 Expiry::Replace => cache.set(request, operation.call()).await,
             }
         };
-        let written = operation.run(Box::pin(write)).await?;
+        let written = operation.run(Box::pin(write)).await;
+        let written = written.inspect_err(|error| self.saw_conflict(&key, error))?;
         self.wrote(&key, &written.response.token);
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use holdfast_raft::Clock;
-use holdfast_tests::{cluster::Cluster, distance::Distance};
+use holdfast_tests::{cluster::Cluster, distance::Distance, origin::Origin};
 use redis::{AsyncCommands as _, RedisResult, Value, aio::MultiplexedConnection};
 
 use super::{connected, node};
@@ -160,6 +160,42 @@ async fn commands_inside_multi_are_not_applied() -> anyhow::Result<()> {
         let error = run(&mut redis, end).await.err();
         assert_eq!(error.as_ref().and_then(|error| error.code()), code);
         assert_eq!(run(&mut redis, "GET credit").await?, bulk("100"), "{end}");
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn value_that_blocked_set_nx_is_visible_afterwards() -> anyhow::Result<()> {
+    let (cluster, _distance) = lagging_replica().await?;
+    let mut leader = connected(cluster.addresses(LEADER).resp).await?;
+    let mut writer = connected(cluster.addresses(REPLICA).resp).await?;
+    let mut reader = connected(cluster.addresses(REPLICA).resp).await?;
+    for (key, command, refusal) in [
+        ("a", "SET a 2 NX", Value::Nil),
+        ("b", "SETNX b 2", Value::Int(0)),
+    ] {
+        run(&mut leader, &format!("SET {key} 1")).await?;
+        assert_eq!(run(&mut writer, command).await?, refusal);
+        assert_eq!(run(&mut reader, &format!("GET {key}")).await?, bulk("1"));
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn policy_jitter_does_not_shorten_an_expiry() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let cluster = node(&format!(
+        "upstreams: {{u: {{http: {{url: '{}'}}}}}}\n\
+         policies: [{{match: '*', upstream: u, ttl_jitter: 1}}]",
+        origin.url("/")
+    ))
+    .await?;
+    let mut redis = connected(cluster.addresses(0).resp).await?;
+    for command in ["EXPIRE k 100000", "SETEX k 100000 v", "GETEX k EX 100000"] {
+        run(&mut redis, "SET k v").await?;
+        run(&mut redis, command).await?;
+        let ttl: i64 = redis.ttl("k").await?;
+        ensure!(ttl > 99_900, "{command}: TTL {ttl}");
     }
     cluster.stop().await
 }
