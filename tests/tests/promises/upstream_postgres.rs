@@ -542,3 +542,21 @@ async fn a_row_that_raises_fails_only_its_own_key() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+/// Refused keys are not counted as calls, so a query that always fails would be listed as ok.
+#[tokio::test]
+async fn data_error_in_a_row_is_not_blamed_on_the_key() -> anyhow::Result<()> {
+    let database = Database::with("CREATE TABLE users AS SELECT 1 AS id, 0 AS n").await?;
+    for (query, batch) in [
+        ("SELECT 1 / n FROM users WHERE id = $1", ""),
+        (
+            "SELECT id AS key, 1 / n AS q FROM users WHERE id = ANY($1)",
+            ", batch_size: 10",
+        ),
+    ] {
+        let source = database.source(&format!("query: \"{query}\", result: value"), batch)?;
+        assert_eq!(class(&source, "1").await, FailureClass::Malformed);
+        assert_eq!(class(&source, "one").await, FailureClass::Refused);
+    }
+    Ok(())
+}

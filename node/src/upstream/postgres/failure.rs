@@ -55,10 +55,10 @@ impl From<&NoAnswer> for FetchFailed {
 pub(super) fn key_failure(error: &Error) -> Option<FetchFailed> {
     let details = error.as_db_error()?;
     match details.code().code().get(..2)? {
-        // Data exception, such as text where a number is needed.
-        "22" => Some(FailureClass::Refused.into()),
-        // Cardinality violation: several rows where there may be one.
-        "21" => Some(FailureClass::Malformed.into()),
+        // Data exception in a parameter, such as text where a number is needed.
+        "22" if is_in_parameter(details) => Some(FailureClass::Refused.into()),
+        // Data exception in a row, or several rows where there may be one.
+        "21" | "22" => Some(FailureClass::Malformed.into()),
         _ if is_raised(details) => Some(status(500)),
         _ if matches!(details.position(), Some(ErrorPosition::Original(_))) => None,
         _ => Some(failed(error)).filter(|failed| failed.status == 500),
@@ -94,6 +94,12 @@ fn status(status: u32) -> FetchFailed {
 /// Errors whose message may have a value in it: of data, of constraints, and what functions raise.
 fn may_show_a_value(error: &DbError) -> bool {
     is_raised(error) || matches!(error.code().code().get(..2), Some("22" | "23" | "P0"))
+}
+
+/// Recognizes the context "unnamed portal parameter $1", which PostgreSQL 14 and later give in any language.
+fn is_in_parameter(error: &DbError) -> bool {
+    let outermost = error.where_().and_then(|context| context.lines().last());
+    outermost.is_some_and(|context| context.contains('$'))
 }
 
 /// Recognizes PL/pgSQL's `RAISE`, which can use any SQLSTATE and message.
