@@ -18,7 +18,7 @@ use holdfast_proto::{
 use holdfast_raft::{Membership, task};
 
 use self::recovery::GapRecovery;
-use super::{Refresher, queue::Cause};
+use super::Refresher;
 use crate::{
     rules::Rules,
     upstream::{ChangeEvent, Upstream},
@@ -117,7 +117,7 @@ impl Refresher {
         match written.map(|outcome| outcome.result) {
             Ok(Some(outcome::Result::Done(done))) => {
                 if done.existed {
-                    self.ask(key, Cause::Asked);
+                    self.refetch_changed(key);
                 }
                 true
             }

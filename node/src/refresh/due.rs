@@ -21,6 +21,7 @@ use super::{
     backlog::DueBacklog,
     breaker::{Standing, Verdict},
     cursor::Cursor,
+    outcome::Need,
     overdue::{Overdue, REPORTS_MS, TURNS_A_LOOK, Walk},
     queue::{Cause, Queue},
 };
@@ -277,7 +278,7 @@ impl Refresher {
 
     fn ask_if_due(self: &Arc<Self>, rules: &Rules, replica: &Arc<Replica>, key: &Key) {
         if let Some((policy, cause)) = self.why_due(rules, replica, key) {
-            self.ask_by(policy, replica, key, cause);
+            self.ask_by(policy, replica, key, cause, Need::IfDue);
         }
     }
 

@@ -86,7 +86,9 @@ impl Drop for Running<'_> {
         });
         let left = self.queue.leave(self.flight, holds);
         self.refresher.run_flights(self.queue, left.ready);
-        if left.is_wanted_again {
+        if left.is_notified {
+            self.refresher.refetch_changed(&self.flight.key);
+        } else if left.is_wanted_again {
             self.refresher.ask(&self.flight.key, Cause::Asked);
         }
     }
@@ -115,7 +117,16 @@ impl Refresher {
     pub(super) fn ask(self: &Arc<Self>, key: &Key, cause: Cause) {
         let rules = self.rules.load();
         if let (Some(policy), Some(replica)) = (rules.policy(key), self.replicas.of_key(key)) {
-            self.ask_by(policy, replica, key, cause);
+            self.ask_by(policy, replica, key, cause, Need::IfDue);
+        }
+    }
+
+    /// Refetches a key that its upstream reported as changed. The change may have repaired an earlier
+    /// failure, so the key's backoff does not apply.
+    pub(super) fn refetch_changed(self: &Arc<Self>, key: &Key) {
+        let rules = self.rules.load();
+        if let (Some(policy), Some(replica)) = (rules.policy(key), self.replicas.of_key(key)) {
+            self.ask_by(policy, replica, key, Cause::Asked, Need::Newest);
         }
     }
 
@@ -126,6 +137,7 @@ impl Refresher {
         replica: &Arc<Replica>,
         key: &Key,
         cause: Cause,
+        need: Need,
     ) {
         let queue = self.queue(&policy.upstream);
         let now = replica.now();
@@ -133,8 +145,9 @@ impl Refresher {
             InMemory::Found(view) => {
                 let may_be_fetched = view.is_live(now) || cause == Cause::Always;
                 let record = replica.upstream(&policy.upstream);
-                let closed_by = || queue.gate.closed_by(key, Some(&view), record.as_ref(), now);
-                if !may_be_fetched || !is_due(&view, policy, now) || closed_by().is_some() {
+                let skipped =
+                    || needless(&queue, key, policy, Some(&view), record.as_ref(), now, need);
+                if !may_be_fetched || !is_due(&view, policy, now) || skipped().is_some() {
                     return;
                 }
                 view.timeline().due_at()
@@ -156,7 +169,7 @@ impl Refresher {
                 replica,
                 term,
                 rank: policy.rank(cause),
-                need: Need::IfDue,
+                need,
                 due_since: Some(due_since),
             },
         ));
@@ -333,6 +346,9 @@ impl Refresher {
                 live: live.as_ref(),
             };
             running.asks();
+            if need == Need::Newest {
+                upstream.cut_backoff_short();
+            }
             let call = Box::pin(self.call(upstream, &round, &matched));
             let (called, causes) = cause::capture(call).await;
             if let Some(verdict) =
@@ -447,7 +463,8 @@ impl Refresher {
             .and_then(View::directives);
         let directives = directives::merge(inherited.unwrap_or_default(), received);
         let mut said = round.policy.heeded(Said {
-            age: fetched.said.age,
+            // A timeline cannot begin before the epoch, and the excess would count as freshness.
+            age: fetched.said.age.min(Duration::from_millis(asked_at)),
             no_store: fetched.said.no_store,
             ..directives::resolve(&directives, round.policy, round.explicit)
         });

@@ -123,6 +123,9 @@ pub trait Source: fmt::Debug + Send + Sync {
         Some(self.changes()?.map(ChangeEvent::Changed).boxed())
     }
 
+    /// Lets the next fetch retry a dependency that is in backoff, such as a token issuer.
+    fn cut_backoff_short(&self) {}
+
     /// Around one fetch from the upstream of that name, for a request that is traced.
     fn span(&self, upstream: &str) -> Span {
         tracing::info_span!("upstream.fetch", holdfast.upstream = upstream)
@@ -327,6 +330,11 @@ impl Upstream {
     /// Returns whether this node has subscribed to the upstream's change notifications.
     pub(crate) fn has_notifications(&self) -> bool {
         self.has_notifications.load(Ordering::Relaxed)
+    }
+
+    /// See [`Source::cut_backoff_short`].
+    pub(crate) fn cut_backoff_short(&self) {
+        self.source.cut_backoff_short();
     }
 
     /// See [`Source::fetch_with_directives`].

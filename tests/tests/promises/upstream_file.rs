@@ -333,3 +333,29 @@ async fn stored_files_are_watched_after_reload_election_and_restart() -> anyhow:
     follows_changes(&cluster, "restart").await?;
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn notified_change_is_fetched_during_backoff() -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("a.json");
+    replace(&file, "1")?;
+    let extra = format!(
+        "upstreams: {{flags: {{file: {{path: \"{}/{{1}}.json\"}}}}}}\npolicies: [{{match: \"flag/*\", upstream: flags, ttl: 1h, retry_base: 1h, retry_cap: 1h}}]",
+        directory.path().display()
+    );
+    let cluster = in_process().nodes(1, 1).extra(extra).start().await?;
+    let client = cluster.client(0);
+    stored(&client, "flag/a").await?;
+    let answer = async || client.get("flag/a").await.map(|found| found.answer);
+
+    replace(&file, "{typo")?;
+    let has_failed = async || answer().await.is_ok_and(|it| it.last_error.is_some());
+    cluster.until("the typo is rejected", has_failed).await?;
+    replace(&file, "2")?;
+    let is_repaired = async || {
+        let answer = answer().await;
+        answer.is_ok_and(|it| it.value.as_deref() == Some(b"2"))
+    };
+    cluster.until("the repair is served", is_repaired).await?;
+    cluster.stop().await
+}

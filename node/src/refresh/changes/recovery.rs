@@ -47,6 +47,8 @@ pub(super) struct GapRecovery {
 struct GapEnd {
     term: u64,
     time: Millis,
+    /// Only the first pass overrides the keys' backoff, as the lost notifications would have.
+    need: Need,
 }
 
 /// The result of revalidating one or more entries, from best to worst.
@@ -104,11 +106,14 @@ impl GapRecovery {
             let Ok(Some(term)) = leads.wait_for(Option::is_some).await.map(|term| *term) else {
                 return;
             };
-            let end = self.end_gap(term).await;
+            let mut end = self.end_gap(term).await;
             let mut backoff = RETRY_MIN;
             loop {
                 // A new gap does not interrupt a pass, or frequent gaps would starve the last keys.
                 let progress = self.pass(end).await;
+                if progress != Progress::Blocked {
+                    end.need = Need::Anew;
+                }
                 tokio::time::sleep(RETRY_MIN).await;
                 let retry = async {
                     tokio::time::sleep(backoff).await;
@@ -144,7 +149,8 @@ impl GapRecovery {
             }
         });
         fenced.await;
-        GapEnd { term, time }
+        let need = Need::Newest;
+        GapEnd { term, time, need }
     }
 
     async fn pass(&self, end: GapEnd) -> Progress {
@@ -243,7 +249,7 @@ impl GapRecovery {
             replica: &self.replica,
             term: end.term,
             rank: policy.rank(Cause::Always),
-            need: Need::Anew,
+            need: end.need,
             due_since: None,
         };
         let mut waiter = self.refresher.join_queue(&self.queue, request)?;

@@ -139,6 +139,8 @@ pub(crate) struct Flight {
     is_forced: AtomicBool,
     /// It was wanted again since its round began.
     is_wanted_again: AtomicBool,
+    /// The upstream reported a change since its round began.
+    is_notified: AtomicBool,
     reporter: Reporter,
     /// For the one task that runs it.
     stop: Notify,
@@ -162,6 +164,8 @@ pub(crate) struct Left {
     pub(crate) ready: Vec<Ready>,
     /// Somebody joined it since its last round began: the key may have changed after that.
     pub(crate) is_wanted_again: bool,
+    /// The upstream reported a change since its last round began.
+    pub(crate) is_notified: bool,
 }
 
 /// A slot that a flight has at its end.
@@ -291,6 +295,10 @@ impl Queue {
             }
             flight.is_wanted_as(rank.cause, need);
             flight.is_wanted_again.store(true, Ordering::Relaxed);
+            // A caller that waits repeats its own request if this flight began too early.
+            if need == Need::Newest && !waits {
+                flight.is_notified.store(true, Ordering::Relaxed);
+            }
             flights.slots.promote(key, rank, now);
             return Joined {
                 waiter: waits.then(|| self.waiter(&flight)),
@@ -387,6 +395,7 @@ impl Queue {
         Left {
             ready,
             is_wanted_again: flight.is_wanted_again.load(Ordering::Relaxed),
+            is_notified: flight.is_notified.load(Ordering::Relaxed),
         }
     }
 
@@ -588,6 +597,7 @@ impl Flight {
             is_wanted_anew: AtomicBool::new(false),
             is_forced: AtomicBool::new(false),
             is_wanted_again: AtomicBool::new(false),
+            is_notified: AtomicBool::new(false),
             reporter: Reporter::default(),
             stop: Notify::new(),
         }
@@ -636,6 +646,7 @@ impl Flight {
     pub(crate) fn round_begins(&self) {
         // Before the round looks at the state, which an exchange makes sure of.
         self.is_wanted_again.swap(false, Ordering::AcqRel);
+        self.is_notified.swap(false, Ordering::AcqRel);
     }
 
     pub(crate) fn need(&self) -> Need {

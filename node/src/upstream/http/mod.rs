@@ -465,6 +465,12 @@ impl Source for Http {
         })
     }
 
+    fn cut_backoff_short(&self) {
+        if let Some(Auth::Tokens(tokens)) = &self.auth {
+            tokens.cut_backoff_short();
+        }
+    }
+
     /// By OpenTelemetry's conventions for HTTP, but for the path and the query, which have a key in
     /// them.
     fn span(&self, upstream: &str) -> Span {

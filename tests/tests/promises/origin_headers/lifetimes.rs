@@ -111,3 +111,15 @@ async fn default_stale_windows_yield_to_the_origin() -> anyhow::Result<()> {
     }
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn age_older_than_the_epoch_does_not_extend_freshness() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let cluster = cluster(users(&origin, "min_ttl: 1min")).await?;
+    // RFC 9111 §1.2.2 gives this value for an overflow.
+    let headers = [("cache-control", "max-age=3600"), ("age", "2147483648")];
+    origin.respond(Behaviour::Answer(with_headers(Answer::text("v"), &headers)));
+    let answer = stored(&cluster.client(0), "user/old").await?.answer;
+    ensure!(is_about(ttl(&answer), MINUTE), "{answer:?}");
+    cluster.stop().await
+}

@@ -106,3 +106,32 @@ async fn status_403_renews_a_revoked_token_without_flooding_the_issuer() {
         assert_eq!((failure(&http).await.status, issuer.calls()), (403, tokens));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn explicit_refresh_ignores_the_issuers_backoff() -> anyhow::Result<()> {
+    let (origin, issuer) = (Origin::start().await?, Origin::start().await?);
+    origin.respond(Behaviour::text("v"));
+    let unavailable = Answer::status(503).header("retry-after", "600");
+    issuer.respond(Behaviour::Answer(unavailable));
+    let secret = tempfile::NamedTempFile::new()?;
+    std::fs::write(&secret, KEY)?;
+    let extra = format!(
+        "secrets: {{s: {{file: {:?}}}}}\n\
+         upstreams: {{u: {{http: {{url: '{}', auth: {{oauth2: \
+         {{token_url: '{}', client_id: me, client_secret: '${{secret:s}}'}}}}}}}}}}\n\
+         policies: [{{match: '*', upstream: u}}]",
+        secret.path(),
+        origin.url("/"),
+        issuer.url("/token"),
+    );
+    let cluster = crate::in_process().nodes(1, 1).extra(extra).start().await?;
+    let client = cluster.client(0);
+    assert!(client.get("a").await.is_err());
+    issuer.respond(issuing());
+    cluster.advance(Duration::from_secs(2)).await?;
+    assert!(client.get("b").await.is_err());
+    assert_eq!(issuer.calls(), 1);
+    client.refresh("a").wait().await?;
+    assert_eq!((issuer.calls(), origin.calls()), (2, 1));
+    cluster.stop().await
+}

@@ -188,3 +188,20 @@ async fn fetch_in_flight_during_a_gap_is_repeated() -> anyhow::Result<()> {
     until_value(&client, 0, Some("new")).await?;
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reconnect_revalidates_keys_in_backoff() -> anyhow::Result<()> {
+    let database = Database::with(TABLE).await?;
+    let policy = format!("{POLICY}, retry_base: 1h, retry_cap: 1h");
+    let cluster = database.cluster(QUERY, "", &policy).await?;
+    until_listening(&database, 1).await?;
+    let client = cluster.client(0);
+    until_value(&client, 0, Some("old")).await?;
+    let server = &database.server;
+    server.execute("ALTER TABLE users RENAME TO away").await?;
+    assert!(client.refresh("user/0").wait().await.is_err());
+    let repair = "ALTER TABLE away RENAME TO users; UPDATE users SET name = 'new'";
+    lose(&database, repair).await?;
+    until_value(&client, 0, Some("new")).await?;
+    cluster.stop().await
+}

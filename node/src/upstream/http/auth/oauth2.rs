@@ -93,6 +93,8 @@ struct TokenCache {
     failures: u32,
     /// Why there was none, and until when nobody asks again.
     failed: Option<(FetchFailed, Duration)>,
+    /// When `failed` was recorded.
+    failed_at: Duration,
     /// The explanation of `failed`.
     cause: String,
 }
@@ -215,6 +217,13 @@ impl Tokens {
         may_have_ended && may_ask
     }
 
+    /// Shortens the pause after a failure to its minimum, which still bounds a bulk refresh.
+    pub(in crate::upstream::http) fn cut_backoff_short(&self) {
+        let mut kept = self.kept.lock();
+        let until = kept.failed_at + PAUSE_MIN;
+        kept.failed = kept.failed.map(|(failed, _)| (failed, until));
+    }
+
     fn kept(&self) -> Option<Arc<Token>> {
         let token = self.kept.lock().token.clone();
         token.filter(|token| self.clock.monotonic() < token.expires_at)
@@ -272,7 +281,8 @@ impl Tokens {
                 if kept.token.is_none() {
                     kept.token = kept.refused.take();
                 }
-                kept.failed = Some((failed, self.clock.monotonic() + pause));
+                kept.failed_at = self.clock.monotonic();
+                kept.failed = Some((failed, kept.failed_at + pause));
                 Err(failed.because(&kept.cause))
             }
         }
