@@ -7,7 +7,9 @@ use holdfast_proto::limits::FRAME_BYTES_MAX;
 
 /// The queueing delay to aim for on a near link: a fraction of the shortest lease.
 pub(super) const QUEUE_DELAY: Duration = Duration::from_millis(60);
-const INITIAL_BYTES: u64 = 12 << 10;
+const INITIAL_BYTES: u64 = 8 << 10;
+/// The first ping follows this little data, so that it measures the idle link.
+const FIRST_PING_BYTES: u64 = 256;
 /// Added to every estimate, which makes connections on one bottleneck converge to equal shares.
 const MIN_BYTES: u64 = 4 << 10;
 const MAX_BYTES: u64 = 64 << 20;
@@ -70,7 +72,11 @@ impl SendWindow {
 
     /// Takes the next piece of `available` bytes. Returns its length, and the ping to send after it.
     pub(super) fn send(&mut self, available: usize, now: Duration) -> (usize, Option<Ping>) {
-        let step = self.size.div_ceil(PINGS_PER_WINDOW);
+        let step = if self.idle_round_trip.is_none() && self.confirmed == self.pinged {
+            FIRST_PING_BYTES
+        } else {
+            self.size.div_ceil(PINGS_PER_WINDOW)
+        };
         let bytes = available.min(step.min(FRAME_BYTES_MAX.into()) as usize);
         self.sent += bytes as u64;
         if self.sent - self.pinged < step {
