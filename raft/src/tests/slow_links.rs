@@ -205,3 +205,32 @@ async fn stalled_leader_without_a_successor_resumes_when_the_link_recovers() {
     assert!(value(&replica, "blocked").is_some());
     stop(nodes).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_responds_but_receives_no_entries_is_reported() {
+    let mut nodes = nodes(2, 1, 1);
+    nodes[1].options.learner_only = true;
+    let uplinks = Uplink::install(&mut nodes).await;
+    nodes[0].options.discover.clear();
+    for node in &mut nodes {
+        node.start().await;
+        node.member().await;
+    }
+    let has_value = |data: &[u8]| data.windows(64).any(|run| run == [b'x'; 64]);
+    uplinks[0].state.lock().drops = Some(Box::new(has_value));
+    write(&nodes[0].replica(), set("blocked", &"x".repeat(500))).await;
+    let is_reported = async {
+        loop {
+            let status = nodes[1].replicas().status().await;
+            let mut problems = status.nodes.iter().flat_map(|node| &node.problems);
+            if problems.any(|problem| problem.contains("it has taken nothing of shard 0 for")) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(TRANSFER_TIMEOUT, is_reported)
+        .await
+        .expect("the leader reports the stall");
+    stop(nodes).await;
+}

@@ -83,9 +83,11 @@ async fn is_ill(cluster: &Cluster, ill: usize, disk: &SlowDisk) -> anyhow::Resul
     disk.wait(Duration::ZERO)?;
     all_is_well(cluster).await?;
 
-    info!("--- its disk hangs: it answers, and takes nothing");
+    // The node closes its peer port during a stalled sync, and reports the sync afterwards.
+    info!("--- its disk hangs");
     disk.wait(STUCK)?;
-    health_says(cluster, ill, "it has taken nothing of shard 0 for").await?;
+    health_says(cluster, ill, "it does not answer").await?;
+    health_says(cluster, ill, "its disk is slow: a sync of the log takes").await?;
     disk.wait(Duration::ZERO)?;
     all_is_well(cluster).await?;
 

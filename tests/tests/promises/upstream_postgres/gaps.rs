@@ -199,7 +199,7 @@ async fn reconnect_revalidates_keys_in_backoff() -> anyhow::Result<()> {
     until_value(&client, 0, Some("old")).await?;
     let server = &database.server;
     server.execute("ALTER TABLE users RENAME TO away").await?;
-    assert!(client.refresh("user/0").wait().await.is_err());
+    assert_eq!(client.refresh("user/0").wait().await?.failed, 1);
     let repair = "ALTER TABLE away RENAME TO users; UPDATE users SET name = 'new'";
     lose(&database, repair).await?;
     until_value(&client, 0, Some("new")).await?;
