@@ -7,6 +7,7 @@
 
 pub mod codec;
 pub mod image;
+pub mod input;
 pub mod limits;
 pub mod reason;
 pub mod timeline;
