@@ -50,6 +50,7 @@ const HEADERS: [(HeaderName, &str); 4] = [
 
 pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
     Router::new()
+        .route("/", get(|| async { Redirect::temporary("/ui/") }))
         .route("/ui", get(|| async { Redirect::permanent("/ui/") }))
         .route("/ui/", get(|| async { file("index.html") }))
         .route(
@@ -64,4 +65,23 @@ fn file(name: &str) -> Response {
         || StatusCode::NOT_FOUND.into_response(),
         |(_, kind, text)| (HEADERS, [(CONTENT_TYPE, *kind)], *text).into_response(),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::{
+        body::Body,
+        http::{Request, header::LOCATION},
+    };
+    use tower::Service as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn root_redirects_to_the_page() {
+        let request = Request::get("/").body(Body::empty()).unwrap();
+        let response = routes::<()>().call(request).await.unwrap();
+        assert_eq!(response.status(), StatusCode::TEMPORARY_REDIRECT);
+        assert_eq!(response.headers()[LOCATION], "/ui/");
+    }
 }
