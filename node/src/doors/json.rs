@@ -12,14 +12,18 @@
 //! What comes in may have numbers and booleans as text, as a URL's query does. Promises that a field
 //! nobody knows, or with what it cannot hold, is refused by name. Must never know what a field means.
 
-use std::{fmt::Write as _, sync::LazyLock, time::Duration};
+use std::{
+    fmt::Write as _,
+    sync::LazyLock,
+    time::{Duration, SystemTime},
+};
 
 use base64::{
     Engine as _,
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
 use bytes::Bytes;
-use holdfast_proto::reason;
+use holdfast_proto::{input, reason};
 use prost::Message;
 use prost_reflect::{
     Cardinality, DescriptorPool, DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey,
@@ -187,7 +191,7 @@ fn instant(message: &DynamicMessage) -> Value {
     let at = message.transcode_to::<prost_types::Timestamp>();
     let at = at
         .ok()
-        .and_then(|at| std::time::SystemTime::try_from(at).ok());
+        .and_then(|at| SystemTime::try_from(at).ok());
     let text = at.and_then(|at| {
         // Beyond the year 9999 it has no words.
         let mut text = String::new();
@@ -220,7 +224,7 @@ pub(super) fn read<M: Message + Default>(
 ) -> Result<M, Error> {
     let encoded = fill(described(name), object, "")?.encode_to_vec();
     M::decode(Bytes::from(encoded))
-        .map_err(|error| Error::internal("a request could not be read", error))
+        .map_err(|error| Error::internal("failed to decode the request", error))
 }
 
 fn fill(
@@ -237,19 +241,26 @@ fn fill(
         };
         let field = message.descriptor().get_field_by_name(own);
         let field = field.filter(|field| !is_base64 || field.kind() == Kind::Bytes);
-        let field = field.ok_or_else(|| wrong(&full, "there is no such field"))?;
+        let field = field.ok_or_else(|| wrong(&full, "unknown field"))?;
         if value.is_null() {
             continue;
         }
         if message.has_field(&field) {
-            return Err(wrong(&full, "it is there twice, as text and in base64"));
+            return Err(wrong(
+                &full,
+                "given both as text and in base64; send only one",
+            ));
         }
         let mut others = field.containing_oneof().into_iter().flat_map(|oneof| {
             let fields: Vec<_> = oneof.fields().collect();
             fields
         });
         if let Some(other) = others.find(|other| message.has_field(other)) {
-            let both = format!("at most one of `{}` and `{}`", other.name(), field.name());
+            let both = format!(
+                "set at most one of `{}` and `{}`",
+                other.name(),
+                field.name()
+            );
             return Err(wrong(&full, &both));
         }
         let value = match (field.cardinality(), value) {
@@ -259,11 +270,11 @@ fn fill(
                     .map(|value| taken(&field, value, is_base64, &full))
                     .collect::<Result<_, _>>()?,
             ),
-            (Cardinality::Repeated, _) => return Err(wrong(&full, "it wants a list")),
+            (Cardinality::Repeated, _) => return Err(wrong(&full, "expected a list")),
             (_, value) => taken(&field, value, is_base64, &full)?,
         };
         let fits = message.try_set_field(&field, value);
-        fits.map_err(|_| wrong(&full, "it cannot hold this"))?;
+        fits.map_err(|_| wrong(&full, "invalid value for this field"))?;
     }
     Ok(message)
 }
@@ -278,6 +289,7 @@ fn taken(
         Value::String(text) => Some(text.as_str()),
         _ => None,
     };
+    let unparsed = |error: input::ParseError| wrong(name, &error.to_string());
     let found = match field.kind() {
         Kind::Bool => value
             .as_bool()
@@ -290,11 +302,11 @@ fn taken(
                 Kind::Uint32 => u32::try_from(number).ok().map(Field::U32),
                 _ => Some(Field::U64(number)),
             });
-            field.ok_or("a whole number that is not negative")
+            field.ok_or("a non-negative integer")
         }
         Kind::String => text
             .map(|text| Field::String(text.to_owned()))
-            .ok_or("a text"),
+            .ok_or("a string"),
         Kind::Bytes => text
             .and_then(|text| match (is_base64, OPAQUE.contains(&field.name())) {
                 (true, _) => STANDARD.decode(text).ok(),
@@ -303,22 +315,29 @@ fn taken(
             })
             .map(|bytes| Field::Bytes(bytes.into()))
             .ok_or(match is_base64 {
-                true => "a text in base64",
-                false => "a text",
+                true => "a base64 string",
+                false if OPAQUE.contains(&field.name()) => {
+                    "the unmodified string from an earlier response"
+                }
+                false => "a string",
             }),
         Kind::Enum(named) => text
             .and_then(|text| {
                 let name = prefix(&named) + &text.to_ascii_uppercase();
                 Some(Field::EnumNumber(named.get_value_by_name(&name)?.number()))
             })
-            .ok_or("one of the words that the contract has for it"),
+            .ok_or("a value that the holdfast.v1 API defines for this enum"),
         Kind::Message(described) => match described.full_name() {
             DURATION => text
-                .and_then(|text| humantime::parse_duration(text).ok())
+                .map(input::parse_duration)
+                .transpose()
+                .map_err(unparsed)?
                 .and_then(duration)
-                .ok_or("a time with its unit, such as 60s"),
+                .ok_or("a duration with a unit, such as 60s"),
             "google.protobuf.Timestamp" => text
-                .and_then(|text| humantime::parse_rfc3339_weak(text).ok())
+                .map(parse_time_or_utc)
+                .transpose()
+                .map_err(unparsed)?
                 .map(|at| message(&prost_types::Timestamp::from(at), described))
                 .ok_or("a time such as 2026-01-31T12:00:00Z"),
             _ => match value {
@@ -332,7 +351,13 @@ fn taken(
         // The contract's requests have no others.
         _ => Err("nothing"),
     };
-    found.map_err(|wanted| wrong(name, &format!("it wants {wanted}")))
+    found.map_err(|wanted| wrong(name, &format!("expected {wanted}")))
+}
+
+/// Parses a time, taking one without a zone as UTC because existing REST clients may send that form.
+fn parse_time_or_utc(text: &str) -> Result<SystemTime, input::ParseError> {
+    input::parse_time(text)
+        .or_else(|error| input::parse_time(&format!("{text}Z")).map_err(|_| error))
 }
 
 fn duration(duration: Duration) -> Option<Field> {
@@ -455,6 +480,25 @@ mod tests {
     }
 
     #[test]
+    fn postgres_timestamps_are_accepted() {
+        let expiry = |text: &str| {
+            let request = read::<v1::SetRequest>("SetRequest", object(json!({"expires_at": text})));
+            request.unwrap().expires_at.unwrap().seconds
+        };
+        assert_eq!(expiry("2030-01-31T12:00:00Z"), 1_896_091_200);
+        assert_eq!(expiry("2030-01-31 13:00:00+01"), 1_896_091_200);
+        assert_eq!(expiry("2030-01-31 12:00:00"), 1_896_091_200);
+    }
+
+    #[test]
+    fn invalid_session_token_is_not_echoed() {
+        let written = object(json!({"token": "hunter2!"}));
+        let refused = read::<v1::GetRequest>("GetRequest", written).unwrap_err();
+        assert_eq!(refused.metadata(reason::FIELD), Some("token"));
+        assert!(!refused.to_string().contains("hunter2"), "{refused}");
+    }
+
+    #[test]
     fn what_a_field_cannot_hold_is_refused_by_name() {
         for (written, field) in [
             (json!({"kye": "a"}), "kye"),
@@ -462,6 +506,7 @@ mod tests {
             (json!({"key_base64": "%"}), "key_base64"),
             (json!({"ttl": "60"}), "ttl"),
             (json!({"ttl": 60}), "ttl"),
+            (json!({"ttl": "10M"}), "ttl"),
             (json!({"expires_at": "soon"}), "expires_at"),
             (json!({"if_absent": "yes"}), "if_absent"),
             (json!({"if_version": -1}), "if_version"),

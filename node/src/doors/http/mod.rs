@@ -33,7 +33,7 @@ use ::http::{
     request::Parts,
 };
 use bytes::{Bytes, BytesMut};
-use holdfast_proto::{limits::CLIENT_MESSAGE_BYTES_MAX, reason};
+use holdfast_proto::{input, limits::CLIENT_MESSAGE_BYTES_MAX, reason};
 use holdfast_raft::Replicas;
 use http_body_util::{BodyExt as _, Full};
 use serde_json::{Map, Value};
@@ -125,7 +125,7 @@ impl Asked {
 
 impl Talk for Asked {
     fn timeout(&self, headers: &HeaderMap) -> Option<Duration> {
-        humantime::parse_duration(headers.get(TIMEOUT)?.to_str().ok()?).ok()
+        input::parse_duration(headers.get(TIMEOUT)?.to_str().ok()?).ok()
     }
 
     fn refuse(&self, error: Error) -> Response<Body> {
@@ -183,7 +183,10 @@ where
         let (mut head, body) = request.into_parts();
         let known = (head.extensions.remove(), head.extensions.remove());
         let (Some(asked), Some(operation)) = known else {
-            let error = Error::internal("a request has no operation", "no layer");
+            let error = Error::internal(
+                "the request has no operation context",
+                "the admission layer is missing",
+            );
             return Box::pin(std::future::ready(Ok(problem::of(error))));
         };
         let (asked, answers): (Asked, _) = (asked, self.clone());
@@ -213,14 +216,16 @@ impl Taken {
         let mut whole = BytesMut::new();
         while let Some(frame) = self.body.frame().await {
             let frame = frame.map_err(|status| {
-                let broken = || Error::new(reason::INVALID_FIELD, "the body did not come whole");
+                let broken = || Error::new(reason::INVALID_FIELD, "the request body is incomplete");
                 error_of(&status).unwrap_or_else(broken)
             })?;
             let Ok(data) = frame.into_data() else {
                 continue;
             };
             if whole.len() + data.len() > CLIENT_MESSAGE_BYTES_MAX {
-                let message = format!("the body has more than {CLIENT_MESSAGE_BYTES_MAX} bytes");
+                let message = format!(
+                    "the request body exceeds the limit of {CLIENT_MESSAGE_BYTES_MAX} bytes"
+                );
                 return Err(Error::too_large(field, message));
             }
             if whole.len() + data.len() > GROWING_BODY_BYTES_MAX {
