@@ -136,7 +136,7 @@ impl Error {
     pub fn not_built(field: &'static str) -> Self {
         Self::new(
             reason::NOT_BUILT,
-            format!("{field}: this version does not have it"),
+            format!("{field}: not supported by this version"),
         )
         .with(reason::FIELD, field)
     }
@@ -151,8 +151,8 @@ impl Error {
 
     pub fn conflict(version: u64) -> Self {
         let message = match version {
-            0 => "the key has no value that would be served".to_owned(),
-            version => format!("the key's version is {version}"),
+            0 => "the condition failed: the key has no servable value".to_owned(),
+            version => format!("the condition failed: the key's version is {version}"),
         };
         Self::new(reason::VERSION_CONFLICT, message)
             .with(reason::VERSION, version)
@@ -175,7 +175,7 @@ impl Error {
             format!(" {status}")
         };
         let rest = match has_value {
-            true => "the stored value is not what the read asks for",
+            true => "the stored value does not meet the read's freshness requirements",
             false => "nothing is stored",
         };
         let message = format!("upstream `{upstream}` failed ({class}{said}) and {rest}");
@@ -198,7 +198,7 @@ impl Error {
     }
 
     pub fn disk(error: &io::Error) -> Self {
-        Self::internal("reading the state failed", error)
+        Self::internal("failed to read the state from disk", error)
     }
 
     /// `why` is what the node itself says of it.
@@ -215,18 +215,21 @@ impl Error {
     }
 
     pub fn no_leader() -> Self {
-        Self::new(reason::NO_LEADER, "nobody leads the key's shard")
+        Self::new(
+            reason::NO_LEADER,
+            "the key's shard has no leader; retry later",
+        )
     }
 
     pub fn old_members() -> Self {
         Self::new(
             reason::MEMBERSHIP,
-            "a member runs a version that knows a Delete and an Invalidate of one key only",
+            "a cluster member runs a version that supports Delete and Invalidate only for single keys; upgrade every member first",
         )
     }
 
     pub fn deadline() -> Self {
-        Self::new(reason::DEADLINE, "the deadline passed")
+        Self::new(reason::DEADLINE, "deadline exceeded")
     }
 
     /// Beside the error: one of the names this table knows.
@@ -415,7 +418,7 @@ mod tests {
         };
         assert_eq!(
             Error::upstream_failed(has_value).to_string(),
-            "upstream `profiles` failed (STATUS 503) and the stored value is not what the read asks for"
+            "upstream `profiles` failed (STATUS 503) and the stored value does not meet the read's freshness requirements"
         );
         let said = ["upstream", "class", "status"].map(|name| error.metadata(name));
         assert_eq!(said, [Some("profiles"), Some("STATUS"), Some("503")]);

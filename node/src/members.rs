@@ -46,7 +46,7 @@ pub(crate) fn told(
                 return Some((Ok(told), Some((replicas, stopping, members))));
             }
         }
-        let why = "this node does not take part: another one knows the members";
+        let why = "this node is not participating in the cluster; request the member list from another node";
         Some((Err(Error::new(reason::NOT_READY, why)), None))
     });
     told.boxed()

@@ -46,7 +46,7 @@ impl Target {
             Named::Tag(tag) => many("tag", Scope::tag(tag)),
             Named::Prefix(prefix) => many("prefix", Scope::prefix(prefix)),
             Named::All(true) => Ok(Self::Many(Scope::All)),
-            Named::All(false) => Err(Error::field("all", "it is false: nothing is named")),
+            Named::All(false) => Err(Error::field("all", "must be true when set")),
         }
     }
 
@@ -144,7 +144,10 @@ impl TryFrom<Option<preview_request::Target>> for Previewed {
 }
 
 fn missing() -> Error {
-    Error::field("key", "nothing is named: a key, a tag, a prefix or all")
+    Error::field(
+        "key",
+        "no target given; specify a key, a tag, a prefix or all",
+    )
 }
 
 #[cfg(test)]

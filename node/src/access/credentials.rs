@@ -32,7 +32,7 @@ impl<'a> Credentials<'a> {
         let malformed = || {
             Error::new(
                 reason::UNAUTHENTICATED,
-                "the credentials cannot be read: `authorization` is `Bearer TOKEN`, or `Basic` with the token as the user's name",
+                "malformed `authorization` header: expected `Bearer TOKEN`, or `Basic` with the token as the user name",
             )
             .with(reason::FIELD, "authorization")
         };

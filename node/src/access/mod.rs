@@ -145,7 +145,12 @@ impl Access {
                     found = Some(&client.principal);
                 }
             }
-            let unknown = || Error::new(reason::UNAUTHENTICATED, "nobody has this token");
+            let unknown = || {
+                Error::new(
+                    reason::UNAUTHENTICATED,
+                    "invalid token: it matches no configured client",
+                )
+            };
             return found.cloned().ok_or_else(unknown);
         }
         // A name as it stands there goes before a pattern that matches it too.
@@ -308,11 +313,14 @@ impl Principal {
             ),
             Asked::WriteMany(wide) => {
                 let all = wide.all();
-                (covers(write, &all), "write all that this may be for")
+                (
+                    covers(write, &all),
+                    "write every key that this request can affect: it needs write access to the whole prefix, or to `*` for a tag or all keys",
+                )
             }
-            Asked::Admin => (*admin, "do what only an admin may"),
+            Asked::Admin => (*admin, "perform this operation: it needs admin access"),
             // Somebody, or at least somebody who may read something.
-            Asked::ReadEach => (!is_anonymous || !read.is_empty(), "read anything"),
+            Asked::ReadEach => (!is_anonymous || !read.is_empty(), "read any key"),
         };
         match may {
             true => Ok(()),
@@ -327,11 +335,11 @@ impl Principal {
                 is_anonymous: true, ..
             } => Error::new(
                 reason::UNAUTHENTICATED,
-                "no credentials were shown that a client has, and without them this is not allowed",
+                "authentication required: send a token or client certificate that belongs to a configured client",
             ),
             _ => Error::new(
                 reason::PERMISSION_DENIED,
-                format!("client `{}` may not {what}", self.name),
+                format!("client `{}` is not allowed to {what}", self.name),
             ),
         }
     }
@@ -339,7 +347,10 @@ impl Principal {
     /// One more request, if this client may ask again already.
     pub(crate) fn take_turn(&self, now: Duration) -> Result<(), Error> {
         self.budget.take(now).map_err(|wait| {
-            let message = format!("client `{}` asks more often than it may", self.name);
+            let message = format!(
+                "client `{}` exceeded its request rate limit; retry later",
+                self.name
+            );
             Error::new(reason::RATE_LIMITED, message).with_retry_after(wait)
         })
     }

@@ -73,7 +73,7 @@ impl DataPolicy {
     ) -> Result<Caller, Error> {
         let Some((caller, remote)) = caller.zip(caller.and_then(Caller::remote)) else {
             return Err(Error::internal(
-                "a request has no connection",
+                "the request has no connection information",
                 "admin listener",
             ));
         };

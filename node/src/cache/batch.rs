@@ -313,10 +313,10 @@ impl Group<'_> {
 
 fn check(keys: &[Bytes], level: Level) -> Result<Controls, Error> {
     match keys.len() {
-        0 => Err(Error::field("keys", "there are none")),
+        0 => Err(Error::field("keys", "at least one key is required")),
         count if count > BATCH_KEYS_MAX => Err(Error::field(
             "keys",
-            format_args!("there are more than {BATCH_KEYS_MAX}"),
+            format_args!("too many keys; send at most {BATCH_KEYS_MAX} in one request"),
         )),
         _ => Controls::parse(level),
     }
@@ -328,7 +328,11 @@ fn invalid_key(invalid: InvalidKey) -> KeyResult {
 
 fn missing() -> KeyResult {
     KeyResult::Error(
-        Error::internal("a key of a batch was not answered", "its place is empty").into(),
+        Error::internal(
+            "a key in the batch has no result",
+            "the result slot is empty",
+        )
+        .into(),
     )
 }
 
@@ -343,7 +347,7 @@ fn over_the_bound() -> Error {
     Error::too_large(
         "keys",
         format_args!(
-            "the values before this one fill an answer of {BATCH_BYTES_MAX} bytes: ask for it again"
+            "the response reached its limit of {BATCH_BYTES_MAX} bytes before this key; request the key again"
         ),
     )
 }

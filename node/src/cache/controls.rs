@@ -53,7 +53,7 @@ impl Demand {
         match self.only_if_cached && self.no_cache {
             true => Err(Error::field(
                 "no_cache",
-                "at most one of `only_if_cached` and `no_cache`",
+                "set at most one of `only_if_cached` and `no_cache`",
             )),
             false => Ok(self),
         }
@@ -89,17 +89,17 @@ impl Controls {
         let named = Consistency::try_from(consistency).map_err(|_| {
             Error::field(
                 "consistency",
-                format_args!("{consistency} is none of the known ones"),
+                format_args!("unknown enum value {consistency}"),
             )
         })?;
         let on_behind = OnBehind::try_from(on_behind).map_err(|_| {
-            Error::field(
-                "on_behind",
-                format_args!("{on_behind} is none of the known ones"),
-            )
+            Error::field("on_behind", format_args!("unknown enum value {on_behind}"))
         })?;
         if max_staleness.is_some() && named != Consistency::Bounded {
-            return Err(Error::field("max_staleness", "it goes with BOUNDED only"));
+            return Err(Error::field(
+                "max_staleness",
+                "only valid with BOUNDED consistency",
+            ));
         }
         let session = Token::decode(token)?;
         let seen = match named {
@@ -109,7 +109,7 @@ impl Controls {
             Consistency::Local => Seen::Anything,
             Consistency::Bounded => Seen::Within(bound(max_staleness)?),
             Consistency::Linearizable if on_behind == OnBehind::Serve => {
-                let message = "LINEARIZABLE is never served by a replica that is behind";
+                let message = "SERVE cannot be combined with LINEARIZABLE consistency";
                 return Err(Error::field("on_behind", message));
             }
             Consistency::Linearizable => Seen::Everything,
@@ -132,11 +132,11 @@ impl Controls {
 
 fn bound(max_staleness: Option<prost_types::Duration>) -> Result<Duration, Error> {
     let given = max_staleness
-        .ok_or_else(|| Error::field("max_staleness", "BOUNDED needs it: it is the bound"))?;
+        .ok_or_else(|| Error::field("max_staleness", "required with BOUNDED consistency"))?;
     match millis("max_staleness", given)? {
         0 => Err(Error::field(
             "max_staleness",
-            "no replica is current within no time: LINEARIZABLE sees everything",
+            "must be greater than 0; use LINEARIZABLE consistency to see every write",
         )),
         most => Ok(Duration::from_millis(most)),
     }

@@ -54,7 +54,7 @@ impl Cache {
             if hop == Hop::Taken {
                 return Err(Error::new(
                     reason::NOT_READY,
-                    "this replica has not caught up since it joined",
+                    "this replica has not caught up since it joined; retry on another node",
                 ));
             }
             let reached = self.reach_leader(replica, keys, controls, LEADER_PATIENCE, deadline);
@@ -213,8 +213,8 @@ impl Cache {
         match response.response {
             Some(read) if read.results.len() == keys.len() => Ok(read),
             _ => Err(Error::internal(
-                "the leader answered a read with nothing",
-                "answers are missing",
+                "the leader returned an incomplete response to a forwarded read",
+                "results are missing",
             )),
         }
     }

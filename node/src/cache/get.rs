@@ -1,4 +1,4 @@
-//! Get: one key, and what is answered of what is stored: the steps of DESIGN §4, "Read". What a read
+//! Get: one key, and what is answered of what is stored. What a read
 //! waits for is `wait.rs`'s.
 //!
 //! ```text
@@ -128,7 +128,7 @@ impl Cache {
         Ok((response, provenance))
     }
 
-    /// Turns what was looked up into an answer, waiting only where DESIGN says so.
+    /// Turns what was looked up into an answer, waiting only when the stored entry cannot be served.
     pub(super) async fn settle(
         &self,
         asked: Asked<'_>,
@@ -359,7 +359,7 @@ fn check(request: v1::GetRequest) -> Result<(Key, Controls), Error> {
         only_if_cached: request.only_if_cached,
         no_cache: request.no_cache,
         fetch_on_miss: fetch_on_miss
-            .map_err(|_| Error::field("fetch_on_miss", "it is none of the known ones"))?,
+            .map_err(|_| Error::field("fetch_on_miss", "unknown enum value"))?,
     };
     let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
     let level = Level {
@@ -388,8 +388,8 @@ fn only_answer(response: v1::BatchGetResponse) -> Result<v1::GetResponse, Error>
         }),
         Some(v1::batch_get_result::Result::Error(error)) => Err(Error::from_key_error(error)),
         None => Err(Error::internal(
-            "the leader answered a read with nothing",
-            "the answer is missing",
+            "the leader returned an incomplete response to a forwarded read",
+            "the result is missing",
         )),
     }
 }

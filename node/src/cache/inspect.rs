@@ -175,27 +175,27 @@ fn why(known: &Known<'_>) -> Vec<String> {
         let class = class_name(failure.class);
         let status = if failure.status == 0 { String::new() } else { format!(" {}", failure.status) };
         let next = until(known.now, failure.next_attempt_ms);
-        format!("the last {} fetches failed, most lately with {class}{status}; the next attempt is due {next}", failure.count)
+        format!("the last {} fetches failed, most recently with {class}{status}; the next attempt is due {next}", failure.count)
     }));
     if let Some(tombstone) = known.tombstone {
         let kept = until(known.now, tombstone.expires_at_ms);
         why.push(format!(
-            "it was deleted or invalidated at revision {}; no fetch from before may bring it back (kept until {kept})",
+            "deleted or invalidated at revision {}; fetches that started earlier cannot restore it (the tombstone expires {kept})",
             tombstone.revision
         ));
     }
     why.push(match (known.policy, known.refreshing) {
         (Some(policy), false) => format!(
-            "policy `{}` takes it from upstream `{}`",
+            "policy `{}` fetches this key from upstream `{}`",
             policy.pattern.as_str(),
             policy.upstream
         ),
         (Some(policy), true) => format!(
-            "policy `{}`: a fetch from upstream `{}` is under way",
+            "policy `{}`: a fetch from upstream `{}` is in flight",
             policy.pattern.as_str(),
             policy.upstream
         ),
-        (None, _) => "no policy matches: it changes only by clients".into(),
+        (None, _) => "no policy matches: only clients change this key".into(),
     });
     why.extend(
         known
@@ -209,8 +209,12 @@ fn why(known: &Known<'_>) -> Vec<String> {
 fn leased(lease: &KeyLease, now: Millis) -> Option<String> {
     let ends = until(now, lease.until());
     let told = match lease.failure() {
-        None => format!("a client has its lease, which ends {ends}, and makes the next value"),
-        Some(_) => format!("who had its lease could not make a value: somebody else may {ends}"),
+        None => {
+            format!("a client holds the lease to compute the next value; the lease ends {ends}")
+        }
+        Some(_) => format!(
+            "the lease holder failed to compute a value; another client can take the lease {ends}"
+        ),
     };
     (now < lease.until()).then_some(told)
 }
@@ -220,34 +224,37 @@ fn not_asked(record: &UpstreamRecord, now: Millis) -> Option<String> {
     let name = &record.name;
     Some(match record.probe_at_ms {
         _ if record.paused => {
-            format!("upstream `{name}` is paused: nobody asks it until it is resumed")
+            format!("upstream `{name}` is paused: it receives no calls until it is resumed")
         }
         0 => return None,
         at if now < at => format!(
-            "upstream `{name}` fails: nobody asks it, {} again",
+            "upstream `{name}` is failing: its circuit breaker is open, and the next probe is due {}",
             until(now, at)
         ),
-        _ => format!("upstream `{name}` failed: a few calls find out whether it answers again"),
+        _ => format!("upstream `{name}` failed: probe calls are checking whether it has recovered"),
     })
 }
 
 fn phase(view: &View, now: Millis) -> String {
     let timeline = view.timeline();
     match view.phase(now) {
-        Phase::Fresh if timeline.fresh_until == FOREVER => "fresh for ever".into(),
-        Phase::Fresh => format!("fresh, until {}", until(now, timeline.fresh_until)),
-        Phase::Stale => format!("stale, served until {}", until(now, timeline.stale_until())),
+        Phase::Fresh if timeline.fresh_until == FOREVER => "fresh; never expires".into(),
+        Phase::Fresh => format!("fresh; the TTL ends {}", until(now, timeline.fresh_until)),
+        Phase::Stale => format!(
+            "stale; still served until stale_while_revalidate ends {}",
+            until(now, timeline.stale_until())
+        ),
         Phase::StaleOnError => {
             format!(
-                "past stale_while_revalidate, served if the upstream fails, until {}",
+                "past stale_while_revalidate; served only if the upstream fails, and expires {}",
                 until(now, timeline.expires_at())
             )
         }
         Phase::Expired if now < timeline.kept_until() => format!(
-            "expired: served no more, and kept until {} in case that the upstream says it is still the same",
+            "expired; no longer served, but kept for revalidation (retention ends {})",
             until(now, timeline.kept_until())
         ),
-        Phase::Expired => "expired: served no more, and removed by a later sweep".into(),
+        Phase::Expired => "expired; no longer served, and will be removed by a later sweep".into(),
     }
 }
 
@@ -256,13 +263,13 @@ fn refresh(view: &View, policy: &Policy, known: &Known<'_>) -> String {
     let is_read = known.read_at.is_some_and(|at| at >= timeline.fetched_at);
     match view.is_due(now) {
         true if policy.refresh == Refresh::Always => {
-            "past its refresh point: the leader refreshes it as soon as it may".into()
+            "past its refresh point: the leader will refresh it as soon as possible".into()
         }
-        true => "past its refresh point: the next read lets the leader refresh it".into(),
-        false if view.origin() == Origin::Plain => "never refreshed by itself".into(),
+        true => "past its refresh point: the next read triggers a refresh".into(),
+        false if view.origin() == Origin::Plain => "not refreshed automatically".into(),
         false if timeline.refresh_at == FOREVER => {
             format!(
-                "not refreshed ahead: due once it is stale, {}",
+                "not refreshed ahead of time: a refresh is due when it becomes stale, {}",
                 until(now, timeline.fresh_until)
             )
         }
@@ -270,9 +277,11 @@ fn refresh(view: &View, policy: &Policy, known: &Known<'_>) -> String {
             let due = until(now, timeline.refresh_at);
             match (policy.refresh, is_read) {
                 (Refresh::Always, _) => format!("a refresh is due {due}"),
-                (_, true) => format!("a refresh is due {due}: it was read since its last"),
+                (_, true) => {
+                    format!("a refresh is due {due}: the key was read since the last fetch")
+                }
                 (_, false) => format!(
-                    "a refresh is due {due}, if it is read by then: on this node it was not since its last"
+                    "a refresh is due {due} if the key is read by then; this node has seen no read since the last fetch"
                 ),
             }
         }
@@ -281,12 +290,16 @@ fn refresh(view: &View, policy: &Policy, known: &Known<'_>) -> String {
 
 fn origin(view: &View, has_upstream: bool) -> &'static str {
     match (view.origin(), has_upstream) {
-        _ if view.is_negative() => "the upstream said that it has no such thing",
-        (Origin::Fetched, false) if view.fetched_by().is_none() => {
-            "an application made the value, under a lease"
+        _ if view.is_negative() => {
+            "negative entry: the upstream reported that the key does not exist"
         }
-        (Origin::Fetched, _) => "the value is from the upstream",
-        (Origin::Set, _) => "a client set the value; its upstream refreshes it in time",
+        (Origin::Fetched, false) if view.fetched_by().is_none() => {
+            "an application computed the value under a lease"
+        }
+        (Origin::Fetched, _) => "the value was fetched from the upstream",
+        (Origin::Set, _) => {
+            "a client set the value; it will be refreshed from the upstream when due"
+        }
         (Origin::Plain, true) => "a client set the value before the key had an upstream",
         (Origin::Plain | Origin::Unspecified, _) => "a client set the value",
     }
@@ -299,7 +312,7 @@ fn class_name(class: FailureClass) -> &'static str {
 
 fn until(now: Millis, instant: Millis) -> String {
     match instant {
-        FOREVER => "for ever".into(),
+        FOREVER => "at no set time".into(),
         instant if instant <= now => "now".into(),
         instant => format!(
             "in {}",
@@ -339,20 +352,23 @@ mod tests {
             origin: Origin::Fetched.into(),
             ..Default::default()
         };
-        assert_eq!(told(&record, 1_500)[0], "fresh, until in 500ms");
-        assert_eq!(told(&record, 2_500)[0], "stale, served until in 500ms");
+        assert_eq!(told(&record, 1_500)[0], "fresh; the TTL ends in 500ms");
+        assert_eq!(
+            told(&record, 2_500)[0],
+            "stale; still served until stale_while_revalidate ends in 500ms"
+        );
         assert!(told(&record, 3_500)[0].starts_with("past stale_while_revalidate"));
         assert!(told(&record, 5_000)[0].ends_with("removed by a later sweep"));
         let kept = EntryRecord {
             keep_ms: 2_000,
             ..record.clone()
         };
-        assert!(told(&kept, 5_000)[0].contains("kept until in 2s"));
+        assert!(told(&kept, 5_000)[0].contains("retention ends in 2s"));
         let negative = EntryRecord {
             is_negative: true,
             ..record
         };
-        assert!(told(&negative, 1_500)[1].contains("no such thing"));
+        assert!(told(&negative, 1_500)[1].contains("does not exist"));
         let plain = EntryRecord {
             fresh_until_ms: FOREVER,
             refresh_at_ms: FOREVER,
@@ -362,9 +378,9 @@ mod tests {
         assert_eq!(
             told(&plain, 1),
             [
-                "fresh for ever",
+                "fresh; never expires",
                 "a client set the value",
-                "no policy matches: it changes only by clients"
+                "no policy matches: only clients change this key"
             ]
         );
     }
@@ -385,7 +401,7 @@ mod tests {
         };
         let lines = told(&record, 1_000);
         assert!(
-            lines.contains(&"the last 4 fetches failed, most lately with STATUS 503; the next attempt is due in 2s".to_owned()),
+            lines.contains(&"the last 4 fetches failed, most recently with STATUS 503; the next attempt is due in 2s".to_owned()),
             "{lines:?}"
         );
 

@@ -66,7 +66,11 @@ impl Cache {
             CallError::GivenUp | CallError::Lost(_) => Error::no_leader().maybe_applied(),
         })?;
         let response = response.set.ok_or_else(|| {
-            Error::internal("the leader answered a Set with nothing", "it is empty").maybe_applied()
+            Error::internal(
+                "the leader returned an empty response to a forwarded Set",
+                "the result is missing",
+            )
+            .maybe_applied()
         })?;
         Ok(Acknowledged {
             response,

@@ -86,7 +86,7 @@ pub(super) fn check_without(request: &v1::GetRequest) -> Result<(), Error> {
         ("request_id", request.request_id.is_some()),
     ];
     match fields.into_iter().find(|&(_, given)| given) {
-        Some((field, _)) => Err(Error::field(field, "it means nothing without `lease`")),
+        Some((field, _)) => Err(Error::field(field, "only valid together with `lease`")),
         None => Ok(()),
     }
 }
@@ -104,7 +104,7 @@ impl Cache {
         let asked = Asked::check(request, &rules)?;
         let (replica, deadline) = (self.replica_of(&asked.key)?, &call.deadline);
         if replica.must_catch_up() {
-            let why = "this replica has not caught up since it joined";
+            let why = "this replica has not caught up since it joined; retry on another node";
             return Err(Error::not_ready(Some(why.to_owned())));
         }
         let seen = &asked.controls.seen;
@@ -238,7 +238,7 @@ impl Cache {
                 Maker::Nobody
             }
             Ok(other) => Maker::Unavailable(Error::internal(
-                "a lease came to something that no lease comes to",
+                "a lease request produced an unexpected outcome",
                 format!("{other:?}"),
             )),
             Err(error) => Maker::Unavailable(error),
@@ -252,7 +252,7 @@ impl Cache {
         patience: &Deadline,
     ) -> Result<outcome::Result, Error> {
         if !self.understood(|| replica.has_leases(), patience).await {
-            let message = "a member runs a version that knows no leases";
+            let message = "a cluster member runs a version that does not support leases; upgrade every member first";
             return Err(Error::new(reason::MEMBERSHIP, message));
         }
         let op = Op::AcquireLease(AcquireLease {
@@ -265,7 +265,10 @@ impl Cache {
         match outcome.await?.result {
             Some(outcome::Result::Rejected(rejected)) => Err(refused(rejected)),
             Some(result) => Ok(result),
-            None => Err(Error::internal("a lease came to nothing", "no outcome")),
+            None => Err(Error::internal(
+                "a lease request produced no outcome",
+                "no outcome",
+            )),
         }
     }
 
@@ -377,11 +380,11 @@ impl Cache {
                 .map(|retry_after| millis("retry_after", retry_after))
                 .transpose()?;
             if retry_after.is_some() && !request.failed {
-                let message = "it means nothing without `failed`";
+                let message = "only valid together with `failed`";
                 return Err(Error::field("retry_after", message));
             }
             if retry_after.is_some_and(|retry_after| retry_after > RETRY_AFTER_MAX) {
-                return Err(Error::field("retry_after", "it is over 1 day"));
+                return Err(Error::field("retry_after", "must be at most 1 day"));
             }
             let replica = self.replica_of(&key)?;
             let failed = || failure(replica, &key, rules.leased(&key), retry_after);
@@ -423,7 +426,8 @@ impl Cache {
 }
 
 fn lost() -> Error {
-    let message = "the key changed since the lease was given, or its time ran out";
+    let message =
+        "the lease is no longer valid: it expired, or the key changed after it was granted";
     Error::new(reason::LEASE_LOST, message).not_applied()
 }
 
@@ -463,21 +467,21 @@ impl<'r> Asked<'r> {
             ("no_cache", request.no_cache),
         ];
         if let Some((field, _)) = others.into_iter().find(|&(_, given)| given) {
-            return Err(Error::field(field, "it cannot go with `lease`"));
+            return Err(Error::field(field, "cannot be combined with `lease`"));
         }
         let fetch_on_miss = FetchOnMiss::try_from(request.fetch_on_miss);
         let demand = Demand {
             fetch_on_miss: fetch_on_miss
-                .map_err(|_| Error::field("fetch_on_miss", "it is none of the known ones"))?,
+                .map_err(|_| Error::field("fetch_on_miss", "unknown enum value"))?,
             ..Demand::default()
         };
         let timeout_max = FETCH_TIMEOUT_MAX.as_millis() as Millis;
         let timeout_ms = match request.lease_timeout {
             None => LEASE_TIMEOUT_DEFAULT.as_millis() as Millis,
             Some(timeout) => match millis("lease_timeout", timeout)? {
-                0 => return Err(Error::field("lease_timeout", "it is not above 0")),
+                0 => return Err(Error::field("lease_timeout", "must be greater than 0")),
                 timeout if timeout > timeout_max => {
-                    return Err(Error::field("lease_timeout", "it is over 5 minutes"));
+                    return Err(Error::field("lease_timeout", "must be at most 5 minutes"));
                 }
                 timeout => timeout,
             },
@@ -489,7 +493,9 @@ impl<'r> Asked<'r> {
         let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
         if let Some(policy) = rules.policy(&key) {
             let upstream = &policy.upstream;
-            let message = format_args!("the key's values come from upstream `{upstream}`");
+            let message = format_args!(
+                "not available for this key, because its values come from upstream `{upstream}`"
+            );
             return Err(Error::field("lease", message));
         }
         let policy = rules.leased(&key);

@@ -5,7 +5,7 @@
 //! door ─► cache ─► raft (state, proposals)          every request
 //!               └► refresh ─► upstream              a miss, or a stale value past its window
 //! ```
-//! Promises DESIGN §4 "Read" and §5: a request is checked once, here, before anything happens; a
+//! A request is checked once, here, before anything happens; a
 //! read of a value inside its stale window waits for memory only, or for one disk read; every
 //! answer says what it is and who gave it; every failed mutation says whether it was applied. Must
 //! never know HTTP, gRPC transports, log entries, or how a value is fetched.

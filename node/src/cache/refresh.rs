@@ -142,7 +142,7 @@ impl Cache {
         deadline: &Deadline,
     ) -> Result<Count, Error> {
         if self.rules.load().policy(&key).is_none() {
-            let message = "no policy matches it: it has no upstream";
+            let message = "no policy matches this key, so it has no upstream to refresh from";
             return Err(Error::field("key", message));
         }
         let mut count = Count {
@@ -188,7 +188,7 @@ impl Cache {
             true => Ok(()),
             false => Err(Error::new(
                 reason::OVERLOADED,
-                "enough refreshes that nobody waits for are under way",
+                "too many background refreshes are in flight; retry later",
             )),
         }
     }

@@ -149,7 +149,7 @@ impl Cache {
         }
         let error = Error::new(
             holdfast_proto::reason::NOT_READY,
-            "this replica has not caught up since it joined",
+            "this replica has not caught up since it joined; retry on another node",
         );
         Err(self.sent_to_leader(replica, error))
     }
@@ -304,7 +304,7 @@ impl Page {
         let last = self.last_shown.as_ref().ok_or_else(|| {
             Error::new(
                 holdfast_proto::reason::DEADLINE,
-                "nothing that this client may read was found in time: scan a narrower prefix",
+                "the scan found no key that this client can read before the deadline; scan a narrower prefix",
             )
         })?;
         let behind = [&last[..], &[0]].concat();
@@ -381,7 +381,10 @@ fn check(request: v1::ScanRequest) -> Result<Checked, Error> {
     if prefix.len() > KEY_BYTES_MAX {
         return Err(Error::field(
             "prefix",
-            format_args!("it has {} bytes, more than any key", prefix.len()),
+            format_args!(
+                "{} bytes is longer than the maximum key length",
+                prefix.len()
+            ),
         ));
     }
     let limit = match limit {
@@ -389,7 +392,7 @@ fn check(request: v1::ScanRequest) -> Result<Checked, Error> {
         limit if limit > SCAN_LIMIT_MAX => {
             return Err(Error::field(
                 "limit",
-                format_args!("{limit} is more than {SCAN_LIMIT_MAX}"),
+                format_args!("{limit} exceeds the maximum of {SCAN_LIMIT_MAX}"),
             ));
         }
         limit => limit,
@@ -401,7 +404,7 @@ fn check(request: v1::ScanRequest) -> Result<Checked, Error> {
             .ok_or_else(|| {
                 Error::field(
                     "cursor",
-                    "it is not one of ours, or of a scan with another prefix",
+                    "invalid cursor; pass the `next_cursor` of a scan with the same prefix",
                 )
             })?,
     };

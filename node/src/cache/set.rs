@@ -72,7 +72,7 @@ impl CheckedSet {
         if request.if_version.is_some() && request.if_absent {
             return Err(Error::field(
                 "if_absent",
-                "at most one of `if_version` and `if_absent`",
+                "set at most one of `if_version` and `if_absent`",
             ));
         }
         Ok(Self {
@@ -185,11 +185,11 @@ impl Times {
             (Some(_), Some(_)) => {
                 return Err(Error::field(
                     "expires_at",
-                    "at most one of `ttl` and `expires_at`",
+                    "set at most one of `ttl` and `expires_at`",
                 ));
             }
             (Some(ttl), None) => match millis("ttl", ttl)? {
-                0 => return Err(Error::field("ttl", "it is not above 0")),
+                0 => return Err(Error::field("ttl", "must be greater than 0")),
                 ttl => Life::Ttl(ttl),
             },
             (None, Some(at)) => Life::Until(instant("expires_at", at)?),
@@ -245,7 +245,7 @@ fn check_size(size: usize, policy: Option<&Policy>) -> Result<(), Error> {
     match size as u64 {
         size if size > most => Err(Error::too_large(
             "value",
-            format_args!("it has {size} bytes, more than {most}"),
+            format_args!("{size} bytes exceeds the limit of {most} bytes"),
         )),
         _ => Ok(()),
     }
@@ -255,7 +255,7 @@ fn check_tags(tags: &[String]) -> Result<(), Error> {
     if tags.len() > TAGS_MAX {
         return Err(Error::field(
             "tags",
-            format_args!("there are more than {TAGS_MAX}"),
+            format_args!("a value cannot have more than {TAGS_MAX} tags"),
         ));
     }
     match tags
@@ -265,7 +265,7 @@ fn check_tags(tags: &[String]) -> Result<(), Error> {
     {
         Some(length) => Err(Error::field(
             "tags",
-            format_args!("one has {length} bytes; a tag has 1 to {TAG_BYTES_MAX}"),
+            format_args!("a tag has {length} bytes; each tag must have 1 to {TAG_BYTES_MAX} bytes"),
         )),
         None => Ok(()),
     }
@@ -277,7 +277,7 @@ fn check_content_type(content_type: &str) -> Result<(), Error> {
         let length = content_type.len();
         return Err(Error::field(
             "content_type",
-            format_args!("it has {length} bytes, more than {CONTENT_TYPE_BYTES_MAX}"),
+            format_args!("{length} bytes exceeds the limit of {CONTENT_TYPE_BYTES_MAX} bytes"),
         ));
     }
     match content_type
@@ -287,7 +287,7 @@ fn check_content_type(content_type: &str) -> Result<(), Error> {
         true => Ok(()),
         false => Err(Error::field(
             "content_type",
-            "only printable ASCII may be in it",
+            "must contain only printable ASCII characters",
         )),
     }
 }

@@ -14,10 +14,13 @@ pub(super) fn millis(
 ) -> Result<Millis, Error> {
     let prost_types::Duration { seconds, nanos } = duration;
     if seconds < 0 || nanos < 0 {
-        return Err(Error::field(field, "it is negative"));
+        return Err(Error::field(field, "must not be negative"));
     }
     if nanos > 999_999_999 || seconds > FOREVER_SECONDS {
-        return Err(Error::field(field, "it is no duration of protobuf's"));
+        return Err(Error::field(
+            field,
+            "outside the range of a protobuf Duration",
+        ));
     }
     if seconds == FOREVER_SECONDS {
         return Ok(FOREVER);
@@ -32,7 +35,7 @@ pub(super) fn instant(field: &'static str, at: prost_types::Timestamp) -> Result
     if !(0..=SECONDS_MAX).contains(&seconds) || !(0..=999_999_999).contains(&nanos) {
         return Err(Error::field(
             field,
-            "it is not between the years 1970 and 9999",
+            "must be between the years 1970 and 9999",
         ));
     }
     Ok(seconds.unsigned_abs() * 1000 + u64::from(nanos.unsigned_abs()) / 1_000_000)

@@ -135,7 +135,7 @@ impl Cache {
                 .iter()
                 .any(|replica| replica.upstream(&name).is_some());
         if !is_known || name.len() > UPSTREAM_NAME_BYTES_MAX {
-            let message = format_args!("no upstream `{name}` is configured here");
+            let message = format_args!("no upstream `{name}` is configured on this node");
             return Err(Error::field("name", message).not_applied());
         }
         self.all_understand(&replicas, &call.deadline).await?;

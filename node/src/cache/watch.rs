@@ -220,7 +220,7 @@ impl Cache {
             false => Ok(()),
             true => Err(Error::new(
                 reason::NOT_READY,
-                "the node is stopping: the watch goes on elsewhere from its last token",
+                "the node is shutting down; resume the watch on another node from its last token",
             )),
         }
     }
@@ -278,7 +278,7 @@ impl Watch {
         self.cache.goes_on()?;
         let access = self.until_access_changes.as_ref();
         if access.is_some_and(CancellationToken::is_cancelled) {
-            let message = "who may read what has changed: the watch goes on from its last token";
+            let message = "access rules changed; resume the watch from its last token";
             return Err(Error::new(reason::ACCESS_CHANGED, message));
         }
         for replica in self.replicas() {
@@ -558,17 +558,18 @@ fn lost(lost: Lost) -> Error {
     match lost {
         Lost::Behind => Error::new(
             reason::TOO_SLOW,
-            "the watch was read more slowly than things changed, and what came next is not kept any more",
+            "the client read the watch too slowly, and the next changes are no longer retained",
         ),
         Lost::Replaced => Error::new(
             reason::NOT_READY,
-            "a snapshot took the place of this node's data: the watch goes on elsewhere from its last token",
+            "this node's data was replaced by a snapshot; resume the watch on another node from its last token",
         ),
     }
 }
 
 fn compacted(oldest: &Token) -> Error {
-    let message = "what changed after the token is not all kept here any more";
+    let message =
+        "this node no longer retains all changes after the token; start a new watch without it";
     Error::new(reason::COMPACTED, message)
         .with(reason::FIELD, "token")
         .with(reason::OLDEST, URL_SAFE_NO_PAD.encode(oldest.encode()))
@@ -588,7 +589,7 @@ fn check(request: v1::WatchRequest) -> Result<Checked, Error> {
         Some(_) => {
             return Err(Error::field(
                 "progress_interval",
-                "it is not between 100 ms and 1 min",
+                "must be between 100 ms and 1 min",
             ));
         }
     };

@@ -149,7 +149,7 @@ impl Cache {
             .understood(|| replica.can_touch(), &call.deadline)
             .await
         {
-            let message = "a member runs a version that knows no Touch";
+            let message = "a cluster member runs a version that does not support Touch; upgrade every member first";
             return Err(Error::new(reason::MEMBERSHIP, message).not_applied());
         }
         let rules = self.rules.load_full();
@@ -364,7 +364,7 @@ pub(super) fn done(outcome: Outcome) -> Result<Done, Error> {
         Some(outcome::Result::Conflict(conflict)) => Err(Error::conflict(conflict.version)),
         Some(outcome::Result::Rejected(rejected)) => Err(refused(rejected)),
         other => Err(Error::internal(
-            "a mutation came to something that no mutation comes to",
+            "a write produced an unexpected outcome",
             format!("{other:?}"),
         )
         .maybe_applied()),
@@ -403,18 +403,18 @@ pub(super) fn check_request_id(
         return Err(Error::field(
             "request_id.client",
             format_args!(
-                "it has {} bytes instead of {CLIENT_ID_BYTES}",
+                "must be {CLIENT_ID_BYTES} bytes long, not {}",
                 id.client.len()
             ),
         ));
     }
     if id.seq == 0 {
-        return Err(Error::field("request_id.seq", "it counts up from 1"));
+        return Err(Error::field("request_id.seq", "must be at least 1"));
     }
     if id.done_below > id.seq {
         return Err(Error::field(
             "request_id.done_below",
-            "it is above `seq`: the outcome of this request is not known yet",
+            "must not exceed `seq`, because the outcome of this request is not known yet",
         ));
     }
     Ok(Some(id))

@@ -337,57 +337,57 @@ impl Metrics {
         let registry = &mut self.registry;
         registry.register(
             "requests",
-            "Requests by method, state of the answer and gRPC code",
+            "Requests by method, response state and gRPC code",
             self.requests.clone(),
         );
         registry.register_with_unit(
             "request_duration",
-            "Time of a request, by the state of its answer",
+            "Request latency by response state",
             Unit::Seconds,
             self.request_duration.clone(),
         );
         registry.register(
             "reads_waited",
-            "Reads that waited for more than memory, by why",
+            "Reads that could not be served from memory alone, by what they waited for",
             self.reads_waited.clone(),
         );
         registry.register(
             "commits",
-            "Fetched values by what their commit came to",
+            "Fetched values by commit outcome",
             self.commits.clone(),
         );
         registry.register(
             "leases",
-            "Leases by what became of them; held: a reader found one out",
+            "Leases by outcome; held means that a reader found the lease already taken",
             self.leases.clone(),
         );
         registry.register_with_unit(
             "stale_served",
-            "How long after its fresh time a value was served",
+            "Time past the end of its TTL at which a stale value was served",
             Unit::Seconds,
             self.stale_served.clone(),
         );
         registry.register_with_unit(
             "log_written",
-            "Bytes written into the log",
+            "Bytes written to the Raft log",
             Unit::Bytes,
             self.log_written.clone(),
         );
         let syncs = self.log_sync_duration.clone();
         registry.register_with_unit(
             "log_sync_duration",
-            "Time of one sync of the log, of however many writes",
+            "Duration of one Raft log sync, which may cover many writes",
             Unit::Seconds,
             syncs,
         );
         registry.register(
             "leader_changes",
-            "Leaders that this node did not follow before",
+            "Leader changes seen by this node",
             self.leader_changes.clone(),
         );
         registry.register(
             "tasks_panicked",
-            "Background tasks that panicked: a defect, to be reported",
+            "Background tasks that panicked; any panic is a bug and should be reported",
             self.tasks_panicked.clone(),
         );
         registry.register(
@@ -418,17 +418,17 @@ impl Metrics {
         );
         registry.register(
             "config_reloads",
-            "Configurations read again while the node ran, by what came of it",
+            "Configuration reloads by outcome",
             self.config_reloads.clone(),
         );
         registry.register(
             "config_reload_failed",
-            "1 if the configuration that was read last is not the one that holds",
+            "1 if the last configuration reload failed and the previous configuration is still in effect",
             self.config_reload_failed.clone(),
         );
         registry.register(
             "insecure",
-            "1 if a listener beyond loopback is open without TLS and auth",
+            "1 if a non-loopback listener is open without TLS and authentication",
             self.insecure.clone(),
         );
     }

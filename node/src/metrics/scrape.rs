@@ -116,10 +116,10 @@ impl Metrics {
 
 fn register_node(registry: &mut Registry, seen: Seen<'_>) {
     let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
-    registry.register("build", "The software that runs", build);
+    registry.register("build", "Build information", build);
     registry.register(
         "ready",
-        "1 if the node can answer reads",
+        "1 if the node is ready to serve reads",
         gauge(i64::from(seen.is_ready)),
     );
 }
@@ -155,36 +155,32 @@ fn register_connections(registry: &mut Registry, listeners: &Listeners) {
     registry.register("connections", "Open connections by listener", open);
     registry.register(
         "connections_accepted",
-        "Connections that a listener took in",
+        "Connections accepted by listener",
         accepted,
     );
     registry.register(
         "connections_refused",
-        "Connections that a listener had no room for",
+        "Connections refused because the listener was at capacity",
         refused,
     );
     registry.register(
         "connections_unproven",
-        "Connections that ended before their first request: no TLS, or a certificate that will not do",
+        "Connections that ended before their first request because of missing TLS or a rejected certificate",
         strangers,
     );
     registry.register_with_unit(
         "tls_certificate_expiry_timestamp",
-        "When the certificate ends that a listener shows, or one that vouches for it, since 1970",
+        "Unix time at which a listener's certificate or one of its issuers expires",
         Unit::Seconds,
         expiry,
     );
     if let Some(descriptors) = resources::descriptors_open() {
         let descriptors = gauge(signed(descriptors));
-        registry.register(
-            "descriptors",
-            "Descriptors this process has open",
-            descriptors,
-        );
+        registry.register("descriptors", "Open file descriptors", descriptors);
     }
     registry.register(
         "descriptors_limit",
-        "Descriptors this process may have open",
+        "Maximum number of open file descriptors",
         gauge(signed(resources::descriptors_max())),
     );
 }
@@ -208,12 +204,12 @@ fn register_load(registry: &mut Registry, load: &Load) {
     }
     registry.register(
         "requests_in_flight",
-        "Places taken, by kind; `waiting`: requests that wait beyond memory, which take none",
+        "Requests in flight by kind; `waiting` counts requests that wait for more than memory and hold no permit",
         in_flight,
     );
     registry.register(
         "requests_shed",
-        "Requests refused because too many, or too many bytes of them, were in flight",
+        "Requests refused because the limit on requests or bytes in flight was reached",
         refused,
     );
     let bytes = |bytes| gauge(i64::try_from(bytes).unwrap_or(i64::MAX));
@@ -225,7 +221,7 @@ fn register_load(registry: &mut Registry, load: &Load) {
     );
     registry.register_with_unit(
         "answer_in_flight",
-        "Bytes of answers that are not taken yet",
+        "Bytes of responses that clients have not read yet",
         Unit::Bytes,
         bytes(load.answer_bytes()),
     );
@@ -253,32 +249,32 @@ fn register_refresh(registry: &mut Registry, refresher: &Refresher) {
     }
     registry.register_with_unit(
         "upstream_runway",
-        "How long the first of the values that cannot be refreshed is still served",
+        "Time until the first value that cannot be refreshed stops being served",
         Unit::Seconds,
         runway,
     );
-    registry.register("flights_running", "Fetches under way", running);
+    registry.register("flights_running", "Upstream fetches in flight", running);
     registry.register(
         "flights_waiting",
-        "Fetches that wait for a slot of their upstream",
+        "Fetches waiting for an upstream concurrency slot",
         waiting,
     );
     registry.register(
         "flight_readers",
-        "Requests that wait for a fetch, here or at the leader",
+        "Requests waiting for a fetch on this node or the leader",
         readers,
     );
     let dropped = Counter::<u64>::default();
     dropped.inc_by(refresher.marks_dropped());
     registry.register(
         "reads_unmarked",
-        "Reads from which no refresh follows: there was no room to remember them",
+        "Reads that will not trigger a refresh because the table of recent reads was full",
         dropped,
     );
     let policies = Info::new([("hash", refresher.policy_hash().to_string())]);
     registry.register(
         "policies",
-        "The policies this node judges by: nodes with another hash judge otherwise",
+        "Hash of this node's policies; nodes with different hashes apply different policies",
         policies,
     );
 }
@@ -288,13 +284,13 @@ fn register_peers(registry: &mut Registry, peers: &Peers, disk_bytes_max: u64) {
     let used = gauge(signed(peers.disk_used_bytes()));
     registry.register_with_unit(
         "disk_used",
-        "Disk that state and log take",
+        "Disk space used by the state and the Raft log",
         Unit::Bytes,
         used,
     );
     registry.register(
         "disk_used_permille",
-        "The same in thousandths of storage.max_bytes",
+        "Disk space used, in thousandths of storage.max_bytes",
         gauge(signed(permille)),
     );
     registry.register_with_unit(
@@ -408,7 +404,7 @@ impl Gauges {
         match replica.disk_bytes() {
             Ok(bytes) => _ = self.state_disk.get_or_create(&shard).set(signed(bytes)),
             Err(error) => {
-                tracing::warn!(%error, shard = replica.shard(), "measuring the state on disk failed")
+                tracing::warn!(%error, shard = replica.shard(), "failed to measure the size of the state on disk")
             }
         }
     }
@@ -426,7 +422,7 @@ impl Gauges {
         );
         registry.register_with_unit(
             "replica_lag",
-            "How far behind the leader this replica may be",
+            "Upper bound on this replica's lag behind the leader",
             Unit::Seconds,
             self.lag,
         );
@@ -437,13 +433,13 @@ impl Gauges {
         );
         registry.register(
             "has_leader",
-            "1 if there is a leader for this node",
+            "1 if this node knows a leader for the shard",
             self.has_leader,
         );
-        registry.register("term", "Term of the shard's log", self.term);
+        registry.register("term", "Current Raft term of the shard", self.term);
         registry.register(
             "clock_is_skewed",
-            "1 if this leader's clock is too far from the voters'",
+            "1 if this leader's clock differs too much from the voters' clocks",
             self.clock_skewed,
         );
         registry.register_with_unit(
@@ -454,43 +450,43 @@ impl Gauges {
         );
         registry.register(
             "proposals_waiting",
-            "Writes that wait to be put into the log",
+            "Writes waiting to be appended to the Raft log",
             self.proposals_waiting,
         );
         registry.register(
             "refresh_overdue",
-            "Keys that were overdue when this node began to lead and wait for their turn",
+            "Keys that were overdue when this node became leader and are still waiting for a refresh",
             self.refresh_overdue,
         );
         registry.register_with_unit(
             "refresh_behind",
-            "How far the look at what comes due is behind",
+            "How far the scan for due refreshes is behind schedule",
             Unit::Seconds,
             self.refresh_behind,
         );
         registry.register(
             "feature_level",
-            "What all members of the shard understand: nothing newer is written",
+            "Highest feature level that every member of the shard supports; nothing newer is written",
             self.feature_level,
         );
         registry.register(
             "upstream_breaker_open",
-            "1 while too many calls of the upstream failed for it to be asked as usual",
+            "1 while the upstream's circuit breaker is open",
             self.breaker,
         );
         registry.register(
             "upstream_paused",
-            "1 while an operator keeps the upstream from being asked",
+            "1 while the upstream is paused by an operator",
             self.paused,
         );
         registry.register(
             "barriers",
-            "Invalidates and Deletes of more than one key that are not through: at most ten minutes each",
+            "Bulk invalidations and deletes still in progress; each lasts at most ten minutes",
             self.barriers,
         );
         registry.register(
             "state_is_diverged",
-            "1 if this replica's state is not the majority's and waits for the leader's",
+            "1 if this replica's state differs from the majority's and is waiting for a copy from the leader",
             self.is_diverged,
         );
         registry.register(
@@ -498,7 +494,12 @@ impl Gauges {
             "1 if this leader finds no majority with the same state",
             self.is_split,
         );
-        registry.register_with_unit("memory", "Entries in memory", Unit::Bytes, self.memory);
+        registry.register_with_unit(
+            "memory",
+            "Size of the entries in memory",
+            Unit::Bytes,
+            self.memory,
+        );
         registry.register("memory_entries", "Entries in memory", self.memory_entries);
         registry.register(
             "memory_evicted",
@@ -507,17 +508,17 @@ impl Gauges {
         );
         registry.register(
             "memory_hits",
-            "Reads of a stored entry that memory answered",
+            "Reads of a stored entry served from memory",
             self.memory_hits,
         );
         registry.register(
             "memory_misses",
-            "Reads of a stored entry that needed the disk",
+            "Reads of a stored entry served from disk",
             self.memory_misses,
         );
         registry.register_with_unit(
             "state_disk",
-            "The state of the shard on disk",
+            "Size of the shard's state on disk",
             Unit::Bytes,
             self.state_disk,
         );

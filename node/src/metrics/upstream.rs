@@ -74,12 +74,12 @@ impl Upstreams {
             ("flights_started", "Fetches started", &all.flights_started),
             (
                 "flights_joined",
-                "Readers that joined a fetch under way",
+                "Reads that joined a fetch already in flight",
                 &all.flights_joined,
             ),
             (
                 "flights_refused",
-                "Fetches refused because too many wait",
+                "Fetches refused because too many were waiting",
                 &all.flights_refused,
             ),
         ] {
@@ -93,17 +93,17 @@ impl Upstreams {
         for (name, help, seconds) in [
             (
                 "upstream_call_duration",
-                "Time of a call to an upstream",
+                "Upstream call latency",
                 &all.call_duration,
             ),
             (
                 "refresh_lateness",
-                "How long after its refresh point a value was refreshed",
+                "Delay between a value's refresh point and its refresh",
                 &all.lateness,
             ),
             (
                 "refresh_runway",
-                "How long a value would still have been served when it was refreshed",
+                "Time a value could still have been served when it was refreshed",
                 &all.runway,
             ),
         ] {

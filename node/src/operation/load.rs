@@ -253,7 +253,9 @@ impl Load {
         for list in &self.lists {
             for (_, held) in list.lock().extract_if(|_, held| held.until <= instant) {
                 if !held.caller.is_ended() {
-                    tracing::info!("a connection is ended: its caller does not take its answer");
+                    tracing::info!(
+                        "closing a connection because the client is not reading its response"
+                    );
                     held.caller.end();
                 }
             }

@@ -177,7 +177,7 @@ impl RequestLog {
             from = %Address(summary.caller),
             key = %self.shown(summary.subject),
             code = summary.code,
-            "done by an admin"
+            "admin operation"
         );
     }
 
@@ -201,7 +201,7 @@ impl Throttle {
         if self.second.swap(second, Ordering::Relaxed) != second {
             let lines = self.lines.swap(0, Ordering::Relaxed);
             if let Some(more @ 1..) = lines.checked_sub(LINES_MAX) {
-                tracing::warn!(more, "too many {what} to log each");
+                tracing::warn!(more, "log rate limit reached; some {what} were not logged");
             }
         }
         self.lines.fetch_add(1, Ordering::Relaxed) < LINES_MAX

@@ -274,7 +274,7 @@ impl Operations {
             .load
             .admit(method.kind, held_for, caller.clone())
             .map_err(|Full| {
-                let error = refused(method, "too many requests are in flight");
+                let error = refused(method, "too many requests are in flight; retry later");
                 self.refuse(method, &principal, caller.as_ref(), error)
             })?;
         let reserve = reserve(timeout);
@@ -534,7 +534,7 @@ impl Operation {
                 return Ok(answer);
             };
             drop(answer);
-            let full = |Full| refused(self.method, "the answers in flight are too large together");
+            let full = |Full| refused(self.method, "response buffers are full; retry later");
             let room = place.room_for_answer(bytes, &self.call.deadline);
             room.await.map_err(full)?;
             let answer = read().await?;
@@ -556,8 +556,8 @@ impl Operation {
         }
         let place = self.call.place().filter(|_| self.method.kind == Kind::Read);
         let parked = place.map(Place::park).transpose();
-        let _parked =
-            parked.map_err(|Full| refused(self.method, "too many requests wait already"))?;
+        let _parked = parked
+            .map_err(|Full| refused(self.method, "too many requests are waiting; retry later"))?;
         work.await
     }
 
@@ -605,7 +605,7 @@ impl Operation {
             place.goes_on();
             return parts.next().await;
         }
-        let full = |Full| refused(self.method, "the answers in flight are too large together");
+        let full = |Full| refused(self.method, "response buffers are full; retry later");
         // Most of the time there is nothing: no room is held for it. What comes is shared with others.
         if self.method.kind == Kind::Endless {
             let part = parts.next().await?;
@@ -640,7 +640,7 @@ impl Operation {
                 Ok(done) => return Ok(done),
                 Err(_) if self.request_has_come.load(Ordering::Relaxed) => {}
                 Err(_) => {
-                    let message = "the request did not come whole in time";
+                    let message = "timed out waiting for the complete request";
                     let error = Error::new(reason::DEADLINE, message);
                     return Err(match self.method.is_mutation {
                         true => error.not_applied(),
@@ -711,7 +711,7 @@ impl Operation {
             .hold(self.held.load(Ordering::Relaxed), bytes)
         {
             let message = format!(
-                "client `{}` has as many bytes in flight as it may",
+                "client `{}` reached its limit on bytes in flight; retry later",
                 principal.name()
             );
             let error = Error::new(reason::RATE_LIMITED, message);
@@ -736,7 +736,7 @@ impl Operation {
         };
         place
             .request_came(bytes)
-            .map_err(|Full| refused(self.method, "the requests in flight are too large together"))
+            .map_err(|Full| refused(self.method, "request buffers are full; retry later"))
     }
 }
 

@@ -13,7 +13,7 @@ export function element(name, properties = {}, ...children) {
 }
 
 /** Columns are `[title, cell, isNumber]`; `cell` makes text or an element of a row. */
-export function table(columns, rows, empty = "Nothing.") {
+export function table(columns, rows, empty = "No data.") {
   if (!rows.length) return element("p", { class: "faint" }, empty);
   const kind = (isNumber) => (isNumber ? { class: "number" } : {});
   const head = columns.map(([title, , isNumber]) => element("th", kind(isNumber), title));

@@ -19,10 +19,10 @@ export function cluster() {
         ["Node", (node) => node.name],
         ["Role", (node) => (node.role === "leader" ? "♛ leader" : node.role)],
         ["Region", (node) => [node.region, node.zone].filter(Boolean).join(" · ") || null],
-        ["Behind", (node) => span(node.replica_lag_ms), true],
+        ["Lag", (node) => span(node.replica_lag_ms), true],
         ["Revision", (node) => node.revision.toLocaleString("en"), true],
         ["Version", (node) => node.version],
-        ["Clients", (node) => node.client_address],
+        ["Client address", (node) => node.client_address],
         ["State", (node) => element("span", { class: node.healthy ? "good" : "bad" }, node.healthy ? "healthy" : node.problems.join("; ") || "unhealthy")],
       ], status.nodes);
       const shards = table([
@@ -34,7 +34,7 @@ export function cluster() {
         ["Learners", (shard) => shard.learners.join(", ") || null],
       ], status.per_shard);
       place.replaceChildren(element("h2", {}, "Nodes"), nodes, element("h2", {}, "Shards"), shards,
-        element("p", { class: "faint" }, `Cluster ${status.cluster_id}, epoch ${status.epoch}, of ${status.expect} voters.`));
+        element("p", { class: "faint" }, `Cluster ${status.cluster_id}, epoch ${status.epoch}, ${status.expect} voters expected.`));
     },
   };
 }
@@ -49,9 +49,9 @@ function charts(...all) {
 export function cache() {
   const get = { method: "Get" };
   const drawn = charts(
-    chart("Reads a second, by state", FRESHNESS.map((state) => [state, () => rate("holdfast_requests_total", { ...get, state })])),
-    chart("Time of a read, ms", [["p50", () => quantile(0.5, "holdfast_request_duration_seconds", get)], ["p99", () => quantile(0.99, "holdfast_request_duration_seconds", get)]]),
-    chart("Writes a second", ["Set", "Delete", "Invalidate"].map((method) => [method, () => rate("holdfast_requests_total", { method })])),
+    chart("Reads per second, by state", FRESHNESS.map((state) => [state, () => rate("holdfast_requests_total", { ...get, state })])),
+    chart("Read latency (ms)", [["p50", () => quantile(0.5, "holdfast_request_duration_seconds", get)], ["p99", () => quantile(0.99, "holdfast_request_duration_seconds", get)]]),
+    chart("Writes per second", ["Set", "Delete", "Invalidate"].map((method) => [method, () => rate("holdfast_requests_total", { method })])),
     chart("Requests in flight", [["reads", () => looks.slice(1).map((look) => sum(look, "holdfast_requests_in_flight", { kind: "read" }))], ["waiting", () => looks.slice(1).map((look) => sum(look, "holdfast_requests_in_flight", { kind: "waiting" }))]]),
   );
   const facts = element("p", { class: "faint" });
@@ -70,10 +70,10 @@ export function cache() {
 
 export function refresh() {
   const drawn = charts(
-    chart("Calls to upstreams a second", [["calls", () => rate("holdfast_upstream_calls_total")]]),
-    chart("Refreshed late by, ms", [["p50", () => quantile(0.5, "holdfast_refresh_lateness_seconds", {})], ["p99", () => quantile(0.99, "holdfast_refresh_lateness_seconds", {})]]),
+    chart("Upstream calls per second", [["calls", () => rate("holdfast_upstream_calls_total")]]),
+    chart("Refresh delay (ms)", [["p50", () => quantile(0.5, "holdfast_refresh_lateness_seconds", {})], ["p99", () => quantile(0.99, "holdfast_refresh_lateness_seconds", {})]]),
     chart("Fetches", [["running", () => looks.slice(1).map((look) => sum(look, "holdfast_flights_running"))], ["waiting", () => looks.slice(1).map((look) => sum(look, "holdfast_flights_waiting"))]]),
-    chart("What fetches came to, a second", ["stored", "revalidated", "unstored", "fenced", "failed"].map((outcome) => [outcome, () => rate("holdfast_commits_total", { outcome })])),
+    chart("Fetch outcomes per second", ["stored", "revalidated", "unstored", "fenced", "failed"].map((outcome) => [outcome, () => rate("holdfast_commits_total", { outcome })])),
   );
   const failures = element("div");
   return {
@@ -87,9 +87,9 @@ export function refresh() {
         ["Node", (node) => node.node],
         ["Failure", (node) => failure(node.last_failure)],
         ["Cause", (node) => node.last_failure_cause],
-        ["At", (node) => at(node.last_failure.at)],
+        ["Time", (node) => at(node.last_failure.at)],
         ["Last success", (node) => at(node.last_success)],
-      ], rows, "No call has failed."));
+      ], rows, "No failed calls."));
     },
   };
 }
@@ -117,20 +117,20 @@ export function upstreams(act) {
         ["Name", (upstream) => upstream.name],
         ["Kind", (upstream) => upstream.kind],
         ["State", state],
-        ["Calls in 10 s", total("calls"), true],
+        ["Calls (last 10 s)", total("calls"), true],
         ["Failed", total("calls_failed"), true],
         ["In flight", total("calls_in_flight"), true],
         ["Waiting", total("fetches_waiting"), true],
-        ["Usual time", (upstream) => span(upstream.nodes.map((node) => node.usual_fetch_ms).find((ms) => ms != null)), true],
+        ["Typical latency", (upstream) => span(upstream.nodes.map((node) => node.usual_fetch_ms).find((ms) => ms != null)), true],
         ["", change],
-      ], upstreams, "This node is configured with none."));
+      ], upstreams, "No upstreams are configured on this node."));
     },
   };
   return view;
 }
 
 export function keys(act) {
-  const prefix = element("input", { type: "search", placeholder: "Keys that begin with …", "aria-label": "Prefix" });
+  const prefix = element("input", { type: "search", placeholder: "Key prefix", "aria-label": "Prefix" });
   const [list, shown] = [element("div"), element("section", { "aria-live": "polite" })];
   const name = (entry) => entry.key ?? `base64:${entry.key_base64}`;
 
@@ -143,10 +143,10 @@ export function keys(act) {
       ["Key", open],
       ["State", (entry) => entry.state],
       ["Age", (entry) => span(entry.age_ms), true],
-      ["Fresh for", (entry) => span(entry.ttl_ms) ?? "ever", true],
+      ["Fresh for", (entry) => span(entry.ttl_ms) ?? "no expiry", true],
       ["Version", (entry) => entry.version, true],
       ["Upstream", (entry) => entry.upstream],
-    ], entries, "No key begins so."), more || "");
+    ], entries, "No keys match this prefix."), more || "");
   }
 
   async function show({ key }) {
@@ -158,8 +158,8 @@ export function keys(act) {
       change("Invalidate", () => ask("/v1/invalidate", { method: "POST", body: { key } })), " ",
       change("Refresh", () => ask("/v1/refresh", { method: "POST", body: { key, wait: true } })));
     shown.replaceChildren(element("h2", { class: "key" }, key), buttons,
-      element("pre", {}, preview(answer)), element("h2", {}, "Why"), element("pre", {}, known.why.join("\n")),
-      element("h2", {}, "All that is known"), element("pre", {}, JSON.stringify(known, null, 2)));
+      element("pre", {}, preview(answer)), element("h2", {}, "Explanation"), element("pre", {}, known.why.join("\n")),
+      element("h2", {}, "Details"), element("pre", {}, JSON.stringify(known, null, 2)));
     shown.scrollIntoView({ block: "nearest" });
   }
 

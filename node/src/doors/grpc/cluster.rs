@@ -213,7 +213,7 @@ impl ClusterService for ClusterServer {
 
 fn named<'a>(field: &'static str, text: &'a str) -> Result<&'a str, Error> {
     match text.is_empty() {
-        true => Err(Error::field(field, "it is empty").not_applied()),
+        true => Err(Error::field(field, "must not be empty").not_applied()),
         false => Ok(text),
     }
 }
@@ -236,6 +236,6 @@ fn not_saved(error: SaveError) -> Error {
     match error {
         SaveError::NotReady(why) => Error::not_ready(Some(why)),
         SaveError::Stalled | SaveError::Gone => Error::new(reason::DEADLINE, error.to_string()),
-        SaveError::Io(error) => Error::internal("a snapshot cannot be saved", error),
+        SaveError::Io(error) => Error::internal("failed to save the snapshot", error),
     }
 }

@@ -68,7 +68,7 @@ fn of_codec(answer: http::Response<Body>, method: &Method) -> http::Response<Bod
         tonic::Code::OutOfRange => too_large(method),
         tonic::Code::Internal => Error::new(
             reason::INVALID_FIELD,
-            format!("the message cannot be read: {}", status.message()),
+            format!("failed to decode the request: {}", status.message()),
         ),
         _ => return answer,
     };
@@ -81,7 +81,7 @@ fn too_large(method: &Method) -> Error {
         Some(rpc) if rpc.starts_with("holdfast.v1.CacheService/") => CLIENT_MESSAGE_BYTES_MAX,
         _ => CONTROL_MESSAGE_BYTES_MAX,
     };
-    let message = format!("the message has more than {limit} bytes");
+    let message = format!("the message exceeds the limit of {limit} bytes");
     match method.has_value {
         true => Error::too_large("value", message),
         false => Error::new(reason::TOO_LARGE, message),

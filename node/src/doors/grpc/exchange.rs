@@ -149,7 +149,10 @@ impl Exchange {
         } = call;
         let refused = |error| Done::new(id, Err(error), None);
         let Some(call) = call else {
-            let error = Error::field("call", "it is none that can be exchanged");
+            let error = Error::field(
+                "call",
+                "missing, or of a type that Exchange does not support",
+            );
             return Some(refused(error.not_applied()));
         };
         let trace = Trace::of_call(&traceparent, || {
@@ -249,7 +252,8 @@ impl Exchange {
             match message.transpose()? {
                 None => self.is_complete = true,
                 Some(message) if message.calls.len() > EXCHANGE_CALLS_MAX => {
-                    let message = format!("there are more than {EXCHANGE_CALLS_MAX}");
+                    let message =
+                        format!("too many calls; send at most {EXCHANGE_CALLS_MAX} in one message");
                     return Err(Error::field("calls", message).into());
                 }
                 // Whether the stream works.

@@ -34,8 +34,12 @@ pub(crate) const CONTROL_MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// whoever may not ask it.
 fn taken<T: Asks>(request: Request<T>) -> Result<(Arc<Operation>, T), Status> {
     let operation = request.extensions().get::<Arc<Operation>>().cloned();
-    let operation =
-        operation.ok_or_else(|| Error::internal("a request has no operation", "no layer"))?;
+    let operation = operation.ok_or_else(|| {
+        Error::internal(
+            "the request has no operation context",
+            "the admission layer is missing",
+        )
+    })?;
     let request = request.into_inner();
     operation.asks(&request)?;
     Ok((operation, request))

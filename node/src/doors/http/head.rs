@@ -41,7 +41,7 @@ pub(super) fn key(rest: &str) -> Result<Vec<u8>, Error> {
     }
     if key.contains(&0) {
         return wrong(
-            "a NUL byte is cut off or refused by much that a path passes: name such a key in the body of /v1/batch",
+            "a key in the path cannot contain a NUL byte; send this key in the body of /v1/batch",
         );
     }
     if key
@@ -49,7 +49,7 @@ pub(super) fn key(rest: &str) -> Result<Vec<u8>, Error> {
         .any(|part| part == b"." || part == b"..")
     {
         return wrong(
-            "a `.` or `..` between slashes is taken out of a path on its way: name such a key in the body of /v1/batch",
+            "a key in the path cannot contain a `.` or `..` segment, because clients and proxies remove them; send this key in the body of /v1/batch",
         );
     }
     Ok(key)

@@ -27,11 +27,11 @@ const PIECE_BYTES: usize = 4 << 10;
 pub(super) fn object(body: &[u8]) -> Result<Map<String, Value>, Error> {
     check_limits(body, STRING_BYTES_MAX)?;
     if body.len() > TEXT_CHARS_MAX && unescaped_len(body) > TEXT_CHARS_MAX {
-        let message = format!("it has more than {TEXT_CHARS_MAX} characters");
+        let message = format!("exceeds the limit of {TEXT_CHARS_MAX} characters");
         return Err(Error::too_large("body", message));
     }
     serde_json::from_slice(body)
-        .map_err(|error| Error::field("body", format_args!("it is no JSON object: {error}")))
+        .map_err(|error| Error::field("body", format_args!("expected a JSON object: {error}")))
 }
 
 /// Returns an object's members unparsed. Any other valid JSON has no members.
@@ -145,7 +145,7 @@ fn split_string(input: &[u8]) -> (&[u8], &[u8]) {
 }
 
 fn syntax_error(error: serde_json::Error) -> Error {
-    Error::field("body", format_args!("it is no JSON: {error}"))
+    Error::field("body", format_args!("invalid JSON: {error}"))
 }
 
 #[cfg(test)]

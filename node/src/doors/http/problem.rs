@@ -70,18 +70,13 @@ pub(super) fn problem(
 }
 
 pub(super) fn no_such_path() -> Response<Body> {
-    let detail = "REST is under /v1/: see /v1/openapi.json. gRPC has no paths to look at.";
-    problem(
-        StatusCode::NOT_FOUND,
-        "There is no such path.",
-        detail,
-        Map::new(),
-    )
+    let detail = "The REST API is under /v1/; see /v1/openapi.json. For gRPC, use a gRPC client.";
+    problem(StatusCode::NOT_FOUND, "Path not found.", detail, Map::new())
 }
 
 pub(super) fn of_another_site() -> Response<Body> {
-    let detail = "A page of another site may ask nothing here: have your own server ask.";
-    let title = "The request came from another site's page.";
+    let detail = "Browser requests from another origin are not allowed. Send the request from your own server.";
+    let title = "Cross-origin request refused.";
     problem(StatusCode::FORBIDDEN, title, detail, Map::new())
 }
 
@@ -90,8 +85,8 @@ pub(super) fn not_allowed(allowed: &[Method]) -> Response<Body> {
     let allowed = allowed.join(", ");
     let mut answer = problem(
         StatusCode::METHOD_NOT_ALLOWED,
-        "The path has no such method.",
-        &format!("It has {allowed}."),
+        "Method not allowed for this path.",
+        &format!("Allowed methods: {allowed}."),
         Map::new(),
     );
     if let Ok(allowed) = HeaderValue::from_str(&allowed) {

@@ -50,7 +50,7 @@ impl Parser {
                     }
                 };
                 if !buffer.starts_with(b"\r\n") {
-                    return Err(Broken("a string is longer than its length"));
+                    return Err(Broken("bulk string is longer than its declared length"));
                 }
                 buffer.advance(2);
                 self.words.push(word);
@@ -167,7 +167,10 @@ mod tests {
             (b"*1\r\n$2147483648\r\n", "invalid bulk length"),
             (b"*1\r\n$-1\r\n", "invalid bulk length"),
             (b"*1\r\n+x\r\n", "expected '$'"),
-            (b"*1\r\n$1\r\nxyz", "a string is longer than its length"),
+            (
+                b"*1\r\n$1\r\nxyz",
+                "bulk string is longer than its declared length",
+            ),
         ] {
             assert_eq!(all(bytes), Err(Broken(why)));
         }

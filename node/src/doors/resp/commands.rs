@@ -30,7 +30,7 @@ pub(super) async fn answer(session: &mut Session, words: Vec<Bytes>) -> Reply {
             // A browser's, for the page of some site: what follows would be commands of its making.
             b"POST" | b"HOST:" => {
                 session.ends();
-                return Reply::error("ERR this is no HTTP");
+                return Reply::error("ERR this port speaks the Redis protocol, not HTTP");
             }
             _ => return unknown(&words),
         };

@@ -62,7 +62,7 @@ pub(super) fn answer(
             Ok(config(names))
         }
         (b"CONFIG", _) => Err(Refused::Said(
-            "ERR only CONFIG GET is here: a node is configured by its file",
+            "ERR only CONFIG GET is supported; edit the node's configuration file instead",
         )),
         (b"CLUSTER", [_, ..]) => Err(NO_CLUSTER),
         _ => Err(Refused::Arguments),

@@ -233,7 +233,7 @@ pub(super) async fn change<T>(
         }
     }
     Err(Refused::Said(
-        "TRYAGAIN others change this key all the time",
+        "TRYAGAIN too many concurrent writes to this key",
     ))
 }
 

@@ -51,7 +51,10 @@ pub(super) async fn get(
     level(&mut fields, &head.headers)?;
     let mut request: v1::GetRequest = contract::read_query("GetRequest", fields)?;
     if !request.key.is_empty() {
-        return Err(Error::field("key", "it is in the path already"));
+        return Err(Error::field(
+            "key",
+            "already given in the path; remove it from the query",
+        ));
     }
     if request.lease {
         return Err(Error::not_built("lease"));
@@ -121,7 +124,12 @@ async fn read(
 pub(super) fn level(fields: &mut Map<String, Value>, headers: &HeaderMap) -> Result<(), Error> {
     let text = |name: &HeaderName, field: &'static str| {
         let value = headers.get(name).map(HeaderValue::to_str).transpose();
-        value.map_err(|_| Error::field(field, "the header is no text"))
+        value.map_err(|_| {
+            Error::field(
+                field,
+                "the header must contain only printable ASCII characters",
+            )
+        })
     };
     if let Some(token) = text(&TOKEN, "token")? {
         fields.insert("token".into(), token.into());
@@ -184,13 +192,15 @@ fn shown(
         None => {
             let (status, title) = match only_if_cached {
                 // RFC 9111 §5.2.1.7.
-                true => (StatusCode::GATEWAY_TIMEOUT, "Nothing is stored."),
-                false => (StatusCode::NOT_FOUND, "There is no value."),
+                true => (StatusCode::GATEWAY_TIMEOUT, "The key is not cached."),
+                false => (StatusCode::NOT_FOUND, "Key not found."),
             };
             let detail = match answer.state() {
-                State::Negative => "The upstream said that there is no such thing.",
-                State::Placeholder if answer.refreshing => "It is being fetched: ask again soon.",
-                State::Placeholder => "It could not be fetched, and is not asked for just now.",
+                State::Negative => "The upstream reported that the key does not exist.",
+                State::Placeholder if answer.refreshing => {
+                    "The value is being fetched. Retry shortly."
+                }
+                State::Placeholder => "The value could not be fetched, and no fetch is in flight.",
                 _ => "The key has no value.",
             };
             let more = Map::from_iter([("state".to_owned(), state.into())]);

@@ -86,7 +86,7 @@ pub(super) async fn watch(answers: &Answers, taken: Taken) -> Result<Response<Bo
     {
         let last = last
             .to_str()
-            .map_err(|_| Error::field("token", "Last-Event-ID is no token"))?;
+            .map_err(|_| Error::field("token", "the Last-Event-ID header is not a valid token"))?;
         fields.insert("token".into(), last.into());
     }
     let request: v1::WatchRequest = contract::read_query("WatchRequest", fields)?;

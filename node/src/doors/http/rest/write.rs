@@ -31,7 +31,7 @@ pub(super) async fn set(
     if !request.key.is_empty() || !request.value.is_empty() {
         return Err(Error::field(
             "value",
-            "the path has the key, and the body the value",
+            "not allowed in the query; send the key in the path and the value in the body",
         ));
     }
     match Versions::of(&head.headers, &IF_MATCH) {
@@ -42,7 +42,7 @@ pub(super) async fn set(
         Some(_) => {
             return Err(Error::field(
                 "if_version",
-                "If-Match takes one version: \"7\"",
+                "If-Match must be a single quoted version, such as \"7\"",
             ));
         }
     }
@@ -52,7 +52,7 @@ pub(super) async fn set(
         Some(_) => {
             return Err(Error::field(
                 "if_absent",
-                "If-None-Match takes `*` where a value is set",
+                "If-None-Match must be `*` on a PUT",
             ));
         }
     }
@@ -62,7 +62,12 @@ pub(super) async fn set(
         .filter(|_| request.content_type.is_empty())
     {
         let text = content_type.to_str();
-        let text = text.map_err(|_| Error::field("content_type", "the header is no text"))?;
+        let text = text.map_err(|_| {
+            Error::field(
+                "content_type",
+                "the header must contain only printable ASCII characters",
+            )
+        })?;
         request.content_type = text.to_owned();
     }
     request.key = key.into();
@@ -92,7 +97,7 @@ pub(super) async fn delete(
     {
         return Err(Error::field(
             "key",
-            "a key in the path is deleted alone: without a query",
+            "a DELETE with a key in the path takes no query parameters",
         ));
     }
     for condition in [&IF_MATCH, &IF_NONE_MATCH] {
