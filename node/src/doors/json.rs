@@ -189,9 +189,7 @@ fn millis(message: &DynamicMessage) -> Option<u64> {
 
 fn instant(message: &DynamicMessage) -> Value {
     let at = message.transcode_to::<prost_types::Timestamp>();
-    let at = at
-        .ok()
-        .and_then(|at| SystemTime::try_from(at).ok());
+    let at = at.ok().and_then(|at| SystemTime::try_from(at).ok());
     let text = at.and_then(|at| {
         // Beyond the year 9999 it has no words.
         let mut text = String::new();
