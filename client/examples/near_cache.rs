@@ -1,4 +1,4 @@
-//! Feature flags that are read from this process, and follow the cluster at `HOLDFAST_ENDPOINTS`.
+//! Reads feature flags from an in-process cache that tracks the cluster at `HOLDFAST_ENDPOINTS`.
 
 use std::{error::Error, time::Duration};
 
@@ -12,12 +12,12 @@ pub(crate) async fn run(client: Client) -> Result<(), Box<dyn Error>> {
         .max_staleness(Duration::from_secs(1))
         .start();
 
-    // Until the watch has begun the cluster is asked each time.
+    // Reads go to the cluster until the watch has started.
     while !flags.get("flag/checkout").await?.is_near {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     client.set("flag/checkout", "new").await?;
-    // This session reads its own write, also from here.
+    // The session reads its own write, even through the near cache.
     let found = flags.get("flag/checkout").await?;
     println!(
         "{:?} within {:?}",
@@ -25,7 +25,7 @@ pub(crate) async fn run(client: Client) -> Result<(), Box<dyn Error>> {
     );
     match found.answer.value.as_deref() {
         Some(b"new") => Ok(()),
-        other => Err(format!("an older value: {other:?}").into()),
+        other => Err(format!("read an outdated value: {other:?}").into()),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Writes, reads and removes a key of the cluster at `HOLDFAST_ENDPOINTS`.
+//! Writes, reads and deletes a key in the cluster at `HOLDFAST_ENDPOINTS`.
 
 use std::{error::Error, time::Duration};
 
@@ -12,11 +12,11 @@ pub(crate) async fn run(client: Client) -> Result<(), Box<dyn Error>> {
 
     match client.get("example/greeting").await?.lookup() {
         Lookup::Fresh(value) => println!("fresh: {value:?}"),
-        Lookup::Stale { value, age } => println!("{value:?}, as it was {age:?} ago"),
-        Lookup::Negative | Lookup::Miss => return Err("what was written is not there".into()),
+        Lookup::Stale { value, age } => println!("{value:?}, stale, {age:?} old"),
+        Lookup::Negative | Lookup::Miss => return Err("the key is missing after the write".into()),
     }
 
-    // Only if nobody has changed it meanwhile.
+    // Write only if the value has not changed since the read.
     client
         .set("example/greeting", "good evening")
         .if_version(stored.version)

@@ -1,5 +1,5 @@
-//! Two services and one user, who never sees the second one behind the first: what the session has seen
-//! goes along in a header. Against the cluster at `HOLDFAST_ENDPOINTS`.
+//! Passes a session token between two services in a header, so that the second service sees the
+//! first one's writes. Uses the cluster at `HOLDFAST_ENDPOINTS`.
 
 use std::error::Error;
 

@@ -8,104 +8,109 @@ use tokio::time::Instant;
 
 use crate::error::Error;
 
-/// How much a read must have seen.
+/// The consistency level of a read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consistency {
-    /// Reads its own writes and never goes backwards: the client sends what it has seen with every
-    /// read.
+    /// Read-your-writes and monotonic reads. The client sends its session token with every read.
     #[default]
     Session,
-    /// A committed prefix, however old. Answers from memory even on an isolated node.
+    /// Reads the replica's committed state, however old. Served from memory, even on an isolated
+    /// node.
     Local,
-    /// All that was acknowledged until so long ago, without clocks that agree. Answers from memory
-    /// while that is proven, also on an isolated node.
+    /// Sees every write acknowledged more than this long ago, without relying on synchronized
+    /// clocks. Served from memory while the replica can prove the bound, even on an isolated node.
     Bounded(Duration),
     /// Sees every write acknowledged before the call, on any node.
     Linearizable,
 }
 
-/// What an answer is.
+/// The freshness state of a read result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum State {
-    /// Inside its lifetime.
+    /// The value is within its TTL.
     Fresh,
-    /// Past its lifetime, inside `stale_while_revalidate`.
+    /// The value is past its TTL but within `stale_while_revalidate`.
     Stale,
-    /// Past that, inside `stale_if_error`: no better value could be had in time.
+    /// The value is past `stale_while_revalidate` but within `stale_if_error`, and no newer value
+    /// was available in time.
     StaleOnError,
-    /// The upstream said there is no such thing.
+    /// The upstream reported that the key does not exist.
     Negative,
-    /// The policy's placeholder: nothing is stored, and the reader does not wait for the first fetch.
+    /// Nothing is stored and the read did not wait for the first fetch. The value is the policy's
+    /// placeholder, if it has one.
     Placeholder,
-    /// Nothing to serve.
+    /// There is no value to serve.
     Miss,
-    /// A state of a later version of the contract, by its number.
+    /// A state added in a later API version, identified by its number.
     Other(i32),
 }
 
-/// Time until a value stops being fresh, or since it did.
+/// The time until a value becomes stale, or since it became stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ttl {
     Left(Duration),
     Past(Duration),
 }
 
-/// One key's answer.
+/// The result of reading one key.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Answer {
-    /// None on a miss.
+    /// The value, or `None` on a miss.
     pub value: Option<Bytes>,
     pub state: State,
-    /// The revision of the value: what `if_version` compares. 0 on a miss.
+    /// The revision of the value, which `if_version` compares. 0 on a miss.
     pub version: Revision,
-    /// Since the value was fetched or set.
+    /// The time since the value was fetched or set.
     pub age: Duration,
-    /// None if it never stops being fresh, and on a miss.
+    /// The remaining freshness. `None` if the value never becomes stale, and on a miss.
     pub ttl: Option<Ttl>,
-    /// Until the value is served no more. None if never, and on a miss.
+    /// The time until the value is no longer served. `None` if it never expires, and on a miss.
     pub expires_in: Option<Duration>,
-    /// Past its refresh point.
+    /// Whether the value is due for a refresh.
     pub refresh_due: bool,
-    /// A fetch of the key is known to be under way.
+    /// Whether a fetch of the key is known to be in flight.
     pub refreshing: bool,
-    /// False for a fetched value that could not be stored.
+    /// Whether the value is stored. False for a fetched value that could not be stored.
     pub stored: bool,
-    /// The upstream behind the key.
+    /// The name of the key's upstream.
     pub upstream: Option<String>,
-    /// The last fetch failed, or nobody asks the upstream and why; also without a value.
+    /// Why the last fetch failed, or why the upstream is not being called. May be set without a
+    /// value.
     pub last_error: Option<LastError>,
     pub content_type: Option<String>,
 }
 
-/// A failure of a key's upstream, by class.
+/// A failed fetch from a key's upstream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LastError {
-    /// As in the contract: `CONNECT`, `TIMEOUT`, `STATUS`, …
+    /// The failure class as named in the gRPC API, such as `CONNECT`, `TIMEOUT` or `STATUS`.
     pub class: String,
-    /// The upstream's status, for class `STATUS`.
+    /// The status code returned by the upstream, for class `STATUS`.
     pub status: Option<u16>,
     pub at: Option<SystemTime>,
-    /// Failures in a row.
+    /// The number of consecutive failures.
     pub count: u32,
     pub next_attempt: Option<SystemTime>,
 }
 
-/// Who answered, and how far behind it may be.
+/// The replica that served a request, and its replication lag.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Replica {
     pub node_id: u64,
     pub region: String,
     pub role: Role,
-    /// The answer reflects every command up to this revision of the key's shard.
+    /// The response reflects every command up to this revision of the key's shard.
     pub revision: Revision,
-    /// The answer has all that was acknowledged until so long ago; None if nothing proves any.
+    /// An upper bound on the lag: the response includes every write acknowledged more than this
+    /// long ago. `None` if the replica cannot prove a bound.
     pub lag: Option<Duration>,
-    /// The replica is behind what the read asked for, which takes that (`serve_behind`).
+    /// Whether the replica was behind the requested consistency and responded because of
+    /// `serve_behind`.
     pub stale: bool,
 }
 
@@ -115,11 +120,11 @@ pub enum Role {
     Leader,
     Voter,
     Learner,
-    /// Not known to the node that answered, or a role of a later version.
+    /// The responding node does not know the role, or the role was added in a later API version.
     Unknown,
 }
 
-/// A Get answered.
+/// The response to a Get.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Found {
@@ -128,7 +133,7 @@ pub struct Found {
     pub token: Token,
 }
 
-/// A BatchGet answered: for each key asked for, in order, an answer or why there is none.
+/// The response to a BatchGet: a result or an error for each key, in request order.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Batch {
@@ -137,7 +142,7 @@ pub struct Batch {
     pub token: Token,
 }
 
-/// Why one key of a batch has no answer.
+/// The error for one key of a batch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 #[non_exhaustive]
@@ -148,7 +153,7 @@ pub struct KeyError {
     pub upstream: Option<String>,
 }
 
-/// A Set acknowledged: a quorum has it on disk.
+/// The response to a Set. The write is durable on a quorum.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Stored {
@@ -158,46 +163,46 @@ pub struct Stored {
     pub token: Token,
 }
 
-/// A Touch, Delete or Invalidate acknowledged.
+/// The response to a Touch, Delete or Invalidate.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Done {
-    /// Whether there was a value that would have been served; false for more than one key.
+    /// Whether the key had a servable value. Always false for bulk operations.
     pub existed: bool,
     pub replica: Replica,
     pub token: Token,
 }
 
-/// Everything known of a key, and why.
+/// The state of a key, with an explanation.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Inspection {
-    /// What a Get would answer now, without the value.
+    /// The result that a Get would return now, without the value.
     pub answer: Answer,
     pub replica: Replica,
     pub token: Token,
-    /// In words for people.
+    /// A human-readable explanation of the result.
     pub why: Vec<String>,
     pub shard: u32,
     pub slot: u32,
-    /// The instant the replica judges by.
+    /// The time at which the replica evaluated the entry.
     pub now: Option<SystemTime>,
-    /// None if nothing is stored.
+    /// The stored entry, or `None` if nothing is stored.
     pub entry: Option<StoredEntry>,
     /// The revision of the key's last Delete, while its tombstone is kept.
     pub tombstone_revision: Option<Revision>,
-    /// None if no policy matches.
+    /// The matching policy, if any.
     pub policy: Option<MatchedPolicy>,
 }
 
-/// What is stored of a key. Instants are None if never.
+/// The metadata of a stored entry. A time is `None` if the event never occurs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoredEntry {
     pub version: Revision,
-    /// The revision of its last mutation of any kind.
+    /// The revision of the entry's last mutation of any kind.
     pub changed: Revision,
-    /// As in the contract: `PLAIN`, `SET`, `FETCHED`.
+    /// The source of the value as named in the gRPC API: `PLAIN`, `SET` or `FETCHED`.
     pub origin: String,
     pub size_bytes: u64,
     pub tags: Vec<String>,
@@ -206,15 +211,16 @@ pub struct StoredEntry {
     pub fresh_until: Option<SystemTime>,
     pub stale_until: Option<SystemTime>,
     pub expires_at: Option<SystemTime>,
-    /// XXH3 of the value.
+    /// The XXH3 hash of the value.
     pub content_hash: u64,
     pub in_memory: bool,
-    /// What the upstream can be asked with whether the value is still the same.
+    /// The upstream's ETag, used for revalidation.
     pub etag: Option<String>,
     pub last_modified: Option<String>,
-    /// After `expires_at` it is served no more, and kept until here in case that it still is.
+    /// The time until which the entry is kept for revalidation. It is not served after
+    /// `expires_at`.
     pub kept_until: Option<SystemTime>,
-    /// The node that asked the upstream last.
+    /// The ID of the node that last fetched the key.
     pub fetched_by: Option<u64>,
 }
 
@@ -238,7 +244,7 @@ pub(crate) struct Position {
 #[non_exhaustive]
 pub struct Page {
     pub entries: Vec<Scanned>,
-    /// Where the next page begins; None if this was the last.
+    /// The cursor of the next page, or `None` if this is the last page.
     pub next_cursor: Option<Bytes>,
     pub replica: Replica,
     pub token: Token,
@@ -249,20 +255,20 @@ pub struct Page {
 pub struct Scanned {
     pub key: Bytes,
     pub answer: Answer,
-    /// None if it was not asked for ([`Scan::with_entries`](crate::Scan::with_entries)), and from a node
-    /// of an earlier version.
+    /// The entry's metadata. `None` unless requested with
+    /// [`Scan::with_entries`](crate::Scan::with_entries) from a node that supports it.
     pub entry: Option<StoredEntry>,
 }
 
 impl Answer {
-    /// There is a value: fresh, stale, or a stand-in.
+    /// Returns true if there is a value: fresh, stale or a placeholder.
     pub fn is_hit(&self) -> bool {
         self.value.is_some()
     }
 }
 
 impl State {
-    /// As in the contract, without its prefix.
+    /// Returns the name used in the gRPC API, without its prefix.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Fresh => "FRESH",
@@ -426,17 +432,17 @@ impl From<v1::MatchedPolicy> for MatchedPolicy {
 }
 
 impl Found {
-    /// None on a miss.
+    /// Returns the value, or `None` on a miss.
     pub fn value(&self) -> Option<&Bytes> {
         self.answer.value.as_ref()
     }
 
-    /// None on a miss, and if the value is not UTF-8.
+    /// Returns the value as text, or `None` on a miss or if it is not valid UTF-8.
     pub fn value_str(&self) -> Option<&str> {
         std::str::from_utf8(self.value()?).ok()
     }
 
-    /// None on a miss.
+    /// Consumes the response and returns the value, or `None` on a miss.
     pub fn into_value(self) -> Option<Bytes> {
         self.answer.value
     }
@@ -444,7 +450,7 @@ impl Found {
     pub(crate) fn from_wire(response: v1::GetResponse) -> Result<Self, Error> {
         let answer = response
             .answer
-            .ok_or_else(|| Error::malformed("a Get without an answer", false))?;
+            .ok_or_else(|| Error::malformed("Get has no result", false))?;
         Ok(Self {
             answer: answer.into(),
             replica: replica(response.replica, false)?,
@@ -456,7 +462,7 @@ impl Found {
 impl Batch {
     /// `asked`: how many keys, each of which has a result.
     pub(crate) fn from_wire(response: v1::BatchGetResponse, asked: usize) -> Result<Self, Error> {
-        let malformed = || Error::malformed("a BatchGet without a result for each key", false);
+        let malformed = || Error::malformed("BatchGet lacks a result for some keys", false);
         if response.results.len() != asked {
             return Err(malformed());
         }
@@ -480,7 +486,7 @@ impl Inspection {
     pub(crate) fn from_wire(response: v1::InspectResponse) -> Result<Self, Error> {
         let answer = response
             .answer
-            .ok_or_else(|| Error::malformed("an Inspect without an answer", false))?;
+            .ok_or_else(|| Error::malformed("Inspect has no result", false))?;
         Ok(Self {
             answer: answer.into(),
             replica: replica(response.replica, false)?,
@@ -510,13 +516,13 @@ pub(crate) fn found(answer: v1::Answer, position: &Position) -> Result<Found, Er
 pub(crate) fn replica(replica: Option<v1::Replica>, mutation: bool) -> Result<Replica, Error> {
     replica
         .map(Into::into)
-        .ok_or_else(|| Error::malformed("it does not say who gave it", mutation))
+        .ok_or_else(|| Error::malformed("the replica field is missing", mutation))
 }
 
 /// No bytes are a token that has seen nothing.
 pub(crate) fn token(bytes: &[u8], mutation: bool) -> Result<Token, Error> {
     Ok(Token::decode(bytes)
-        .map_err(|_| Error::malformed("its token", mutation))?
+        .map_err(|_| Error::malformed("invalid session token", mutation))?
         .unwrap_or_default())
 }
 

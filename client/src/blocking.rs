@@ -1,4 +1,4 @@
-//! The client for programs without async: it brings its own runtime, on one thread.
+//! A blocking wrapper for the client, with its own single-threaded runtime.
 
 use std::{io, ops::Deref, sync::Arc};
 
@@ -7,8 +7,10 @@ use tokio::runtime::Runtime;
 
 use crate::client::Client;
 
-/// Waits for what an async client does. All that a [`Client`] offers is here as well: made as ever, and
-/// given to [`wait`](Self::wait). It must not be used, nor dropped, inside an async runtime.
+/// A blocking wrapper around a [`Client`].
+///
+/// Build requests as usual and pass them to [`wait`](Self::wait). Do not use or drop this type
+/// inside an async runtime.
 ///
 /// ```no_run
 /// use holdfast_client::{Blocking, Client};
@@ -34,7 +36,7 @@ pub struct Blocking {
 }
 
 impl Blocking {
-    /// An error if the system gives it no thread.
+    /// Wraps a client. Fails if the runtime's thread cannot be started.
     pub fn new(client: Client) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -47,13 +49,13 @@ impl Blocking {
         })
     }
 
-    /// Sends a request, and waits for what comes of it.
+    /// Sends a request and blocks until it completes.
     pub fn wait<R: IntoFuture>(&self, request: R) -> R::Output {
         // Some begin tasks when they are made into futures.
         self.runtime.block_on(async { request.await })
     }
 
-    /// What a stream has, one after the other; each is waited for.
+    /// Converts a stream into an iterator that blocks for each item.
     pub fn each<S: Stream + Unpin>(&self, mut stream: S) -> impl Iterator<Item = S::Item> {
         std::iter::from_fn(move || self.runtime.block_on(stream.next()))
     }

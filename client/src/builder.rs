@@ -23,9 +23,9 @@ const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
 /// About four seconds of pauses: an election and more.
 const RETRIES_DEFAULT: u32 = 16;
 
-/// From [`Client::builder`].
+/// Configures a [`Client`]. Created by [`Client::builder`].
 #[derive(Clone)]
-#[must_use = "a builder builds nothing until `build`"]
+#[must_use = "call `build` to create the client"]
 pub struct Builder {
     endpoints: Vec<String>,
     timeout: Duration,
@@ -46,9 +46,9 @@ pub struct Builder {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BuildError {
-    #[error("no endpoint is given")]
+    #[error("no endpoints configured: add at least one host:port")]
     NoEndpoint,
-    #[error("the token has a character that no header may have")]
+    #[error("the token contains a character that is not allowed in an HTTP header")]
     Token,
     #[error(transparent)]
     Endpoint(#[from] InvalidEndpoint),
@@ -73,40 +73,42 @@ impl Builder {
         }
     }
 
-    /// Adds nodes to ask, `host:port`, in the order of preference. One is enough, but only others can
-    /// stand in for it. `https://` before all of them is as [`tls`](Self::tls) with the system's CAs.
+    /// Adds endpoints as `host:port`, in order of preference.
+    ///
+    /// One endpoint is enough, but more are needed for failover. If all start with `https://`, the
+    /// client uses [`tls`](Self::tls) with the system's CAs.
     pub fn endpoints<E: Into<String>>(mut self, endpoints: impl IntoIterator<Item = E>) -> Self {
         self.endpoints.extend(endpoints.into_iter().map(Into::into));
         self
     }
 
-    /// Encrypts every connection, and says whom to trust.
+    /// Enables TLS for all connections.
     pub fn tls(mut self, tls: Tls) -> Self {
         self.tls = Some(tls);
         self
     }
 
-    /// Says with every call who this client is. Without [`tls`](Self::tls) whoever is on the way can
-    /// read it.
+    /// Sets the bearer token that authenticates every call. Without [`tls`](Self::tls) it is sent
+    /// in plain text.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(token.into());
         self
     }
 
-    /// The total time of one call, over all its tries. 5 s if not said.
+    /// Sets the total timeout of a call, including retries. Defaults to 5 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// The most that one connection may take, inside the call's time. 1 s if not said.
+    /// Sets the timeout of one connection attempt, within the call's deadline. Defaults to 1 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// How often a call may ask all nodes again after a pause, inside its time. 0: each node once.
-    /// 16 if not said.
+    /// Sets the maximum number of retry rounds within the call's deadline. Each round backs off and
+    /// then tries all nodes again. With 0, each node is tried once. Defaults to 16.
     pub fn retries(mut self, rounds: u32) -> Self {
         self.retries = rounds;
         self
@@ -119,20 +121,22 @@ impl Builder {
         self
     }
 
-    /// Without request ids a mutation whose outcome is unknown is not tried again. On if not said.
+    /// Enables or disables request IDs. Without them, a mutation whose outcome is unknown is not
+    /// retried. Enabled by default.
     pub fn request_ids(mut self, on: bool) -> Self {
         self.request_ids = on;
         self
     }
 
-    /// Whom it asks beside its endpoints. [`Follow::Members`] if not said.
+    /// Sets which nodes the client uses in addition to its endpoints. Defaults to
+    /// [`Follow::Members`].
     pub fn follow(mut self, follow: Follow) -> Self {
         self.follow = follow;
         self
     }
 
-    /// Where this client is, in the words of the nodes' `node.region`: there it reads, as long as a
-    /// node there answers.
+    /// Sets the client's region, matched against each node's `node.region`. Reads stay in the
+    /// region as long as a node there responds.
     ///
     /// ```
     /// # fn example() -> Result<(), holdfast_client::BuildError> {
@@ -149,29 +153,31 @@ impl Builder {
         self
     }
 
-    /// Where in its [`region`](Self::region), in the words of `node.zone`.
+    /// Sets the client's zone within its [`region`](Self::region), matched against `node.zone`.
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.here.zone = zone.into();
         self
     }
 
-    /// Whether a read that takes longer than nineteen of twenty do is asked of a second node too: the
-    /// first answer counts. It adds a twentieth to the load at most. On if not said.
+    /// Enables or disables hedged reads. A read slower than the 95th percentile is also sent to a
+    /// second node, and the first response is used. This adds at most 5% load. Enabled by default.
     pub fn hedging(mut self, on: bool) -> Self {
         self.hedging = on;
         self
     }
 
-    /// How far behind a replica may be. One that is further, or does not know, is left alone for a
-    /// while, and its answer is given only if no other node has a better one:
-    /// [`Replica::lag`](crate::Replica::lag) says what it is.
+    /// Sets the maximum acceptable replica lag.
+    ///
+    /// The client temporarily avoids a replica whose lag is higher or unknown, and returns its
+    /// response only if no other node has a better one. [`Replica::lag`](crate::Replica::lag)
+    /// reports the lag.
     pub fn max_replica_lag(mut self, lag: Duration) -> Self {
         self.lag_max = Some(lag);
         self
     }
 
-    /// Joins the nodes' spans to the caller's trace: asked before each try for its W3C `traceparent`,
-    /// inside a span `node.ask` of its own.
+    /// Sets a callback that links the nodes' spans to the caller's trace. It is called before each
+    /// attempt, inside a `node.ask` span, and returns the W3C `traceparent`.
     ///
     /// ```
     /// # fn current_trace_parent() -> Option<String> { None }
@@ -186,7 +192,7 @@ impl Builder {
         self
     }
 
-    /// Connects to nothing yet. The client must be used inside a tokio runtime.
+    /// Builds the client without connecting. The client must be used inside a tokio runtime.
     pub fn build(self) -> Result<Client, BuildError> {
         if self.endpoints.is_empty() {
             return Err(BuildError::NoEndpoint);
@@ -228,7 +234,7 @@ impl Builder {
     }
 }
 
-/// Without the token.
+/// The output omits the bearer token.
 // Only the `trace_parent` callback prevents the automatic implementations, and a builder never calls it.
 impl std::panic::UnwindSafe for Builder {}
 impl std::panic::RefUnwindSafe for Builder {}

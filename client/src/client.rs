@@ -32,8 +32,10 @@ use crate::{
     write::{Delete, Invalidate, Set, Touch},
 };
 
-/// Cheap to clone; clones share connections, session and request ids. [`Client::session`] makes one
-/// that shares all but the session.
+/// A handle to a Holdfast cluster.
+///
+/// Cloning is cheap. Clones share connections, request IDs and the session. Use [`Client::session`]
+/// for a handle with a separate session.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
@@ -66,10 +68,11 @@ impl Client {
         }
     }
 
-    /// A new session over the same connections: it has seen nothing yet, and what it sees concerns
-    /// no other. A server gives one to each of its users, so that nobody's read waits for what
-    /// somebody else wrote; [`see`](Self::see) continues a session that began elsewhere.
-    #[must_use = "it changes nothing of this client"]
+    /// Returns a client with a new, empty session that shares this client's connections.
+    ///
+    /// A server should give each user a separate session, so that one user's reads do not wait for
+    /// another's writes. Use [`see`](Self::see) to continue a session that started elsewhere.
+    #[must_use = "this returns a new client and does not modify the original"]
     pub fn session(&self) -> Self {
         Self {
             shared: self.shared.clone(),
@@ -77,36 +80,38 @@ impl Client {
         }
     }
 
-    /// Reads one key. A miss is an answer, not an error.
+    /// Reads one key. A miss is a successful response, not an error.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Get {
         Get::new(self.clone(), key_bytes(key))
     }
 
-    /// Reads up to 1,000 keys, each answered for itself: there is no common snapshot.
+    /// Reads up to 1,000 keys. Each key is read independently, not from a common snapshot.
     pub fn batch_get<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> BatchGet {
         BatchGet::new(self.clone(), keys_bytes(keys))
     }
 
-    /// Replaces a key's value, times and tags. What owns its bytes is moved; what is borrowed is
-    /// copied. For any other type that is `Into<Bytes>`, see [`Value`].
+    /// Replaces a key's value, TTL, stale windows and tags. Owned values are moved and borrowed
+    /// values are copied. For other `Into<Bytes>` types, see [`Value`].
     pub fn set(&self, key: impl AsRef<[u8]>, value: impl Into<Value>) -> Set {
         Set::new(self.clone(), key_bytes(key), value.into().into_bytes())
     }
 
-    /// Gives a key's value new times, without sending it: it stays the same version, and as old as it
-    /// is. What is not said is as [`set`](Self::set) would have it, not as it was.
+    /// Resets a key's TTL and stale windows without sending the value. Its version and age do not
+    /// change. Options left unset take the defaults of [`set`](Self::set), not their previous
+    /// values.
     pub fn touch(&self, key: impl AsRef<[u8]>) -> Touch {
         Touch::new(self.clone(), key_bytes(key))
     }
 
-    /// Removes a key. Succeeds on an absent key too, and outranks any fetch that began before it.
+    /// Deletes a key and discards the result of any fetch that started earlier. Succeeds even if
+    /// the key is absent.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Delete {
         let target = delete_request::Target::Key(key_bytes(key));
         Delete::new(self.clone(), target)
     }
 
-    /// Removes everything of a tag, under a prefix, or at all, at the cost of one key. It does not
-    /// say whether there was anything: [`Upstreams::preview`] counts.
+    /// Deletes all keys with a tag, all keys under a prefix, or all keys, at the cost of a single
+    /// write. The response has no count; use [`Upstreams::preview`] for that.
     pub fn delete_many(&self, scope: Scope) -> Delete {
         use delete_request::Target;
         let target = match scope {
@@ -117,14 +122,15 @@ impl Client {
         Delete::new(self.clone(), target)
     }
 
-    /// Makes a key stale now: still served inside its stale windows, and refreshed from its
+    /// Marks a key as stale. It is still served within its stale windows, and is refreshed from its
     /// upstream.
     pub fn invalidate(&self, key: impl AsRef<[u8]>) -> Invalidate {
         let target = invalidate_request::Target::Key(key_bytes(key));
         Invalidate::new(self.clone(), target)
     }
 
-    /// As `invalidate` of everything of a tag, under a prefix, or at all, at the cost of one key.
+    /// Invalidates all keys with a tag, all keys under a prefix, or all keys, at the cost of a
+    /// single write.
     pub fn invalidate_many(&self, scope: Scope) -> Invalidate {
         use invalidate_request::Target;
         let target = match scope {
@@ -135,13 +141,13 @@ impl Client {
         Invalidate::new(self.clone(), target)
     }
 
-    /// Fetches a key from its upstream, be it fresh or not, and also if it is not stored.
+    /// Fetches a key from its upstream, even if it is fresh or not stored.
     pub fn refresh(&self, key: impl AsRef<[u8]>) -> Refresh {
         let target = refresh_request::Target::Key(key_bytes(key));
         Refresh::new(self.clone(), target)
     }
 
-    /// As `refresh` of everything that is stored of a tag, under a prefix, or at all.
+    /// Refreshes all stored keys with a tag, all stored keys under a prefix, or all stored keys.
     pub fn refresh_many(&self, scope: Scope) -> Refresh {
         use refresh_request::Target;
         let target = match scope {
@@ -152,12 +158,12 @@ impl Client {
         Refresh::new(self.clone(), target)
     }
 
-    /// Everything known of a key and why, without side effects.
+    /// Returns the state of a key with an explanation. Has no side effects.
     pub fn inspect(&self, key: impl AsRef<[u8]>) -> Inspect {
         Inspect::new(self.clone(), key_bytes(key))
     }
 
-    /// Reads keys in order: awaited one page, or as a stream all of them.
+    /// Reads keys in order. Await the request for one page, or stream it for all pages.
     pub fn scan(&self) -> Scan {
         Scan::new(self.clone())
     }
@@ -189,12 +195,12 @@ impl Client {
         }))
     }
 
-    /// Follows the changes of one key, from now on if nothing else is said.
+    /// Watches one key for changes, by default starting now.
     pub fn watch(&self, key: impl AsRef<[u8]>) -> Watch {
         Watch::new(self.clone(), watch_request::Target::Key(key_bytes(key)))
     }
 
-    /// As `watch` of everything of a tag, under a prefix, or at all.
+    /// Watches all keys with a tag, all keys under a prefix, or all keys.
     pub fn watch_many(&self, scope: Scope) -> Watch {
         use watch_request::Target;
         let target = match scope {
@@ -205,15 +211,16 @@ impl Client {
         Watch::new(self.clone(), target)
     }
 
-    /// Who belongs to the cluster, as far as this client has learned by now: with its first call it
-    /// begins to ask. Empty before that, and where it keeps to its endpoints
-    /// ([`Builder::follow`]).
+    /// Returns the members that the client has discovered so far.
+    ///
+    /// Discovery starts with the first call. The list is empty before that, and if the client uses
+    /// only its endpoints ([`Builder::follow`]).
     ///
     /// ```no_run
     /// # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
     /// client.get("greeting").await?;
     /// for member in client.members() {
-    ///     println!("{} in {} answers at {}", member.name, member.region, member.client_address);
+    ///     println!("{} in {} listens on {}", member.name, member.region, member.client_address);
     /// }
     /// # Ok(())
     /// # }
@@ -230,28 +237,29 @@ impl Client {
         let _ = tokio::time::timeout(self.shared.routes.connect_timeout(), found).await;
     }
 
-    /// What operators call of upstreams and policies.
+    /// Returns the admin API for upstreams and policies.
     pub fn upstreams(&self) -> Upstreams<'_> {
         Upstreams::new(self)
     }
 
-    /// What operators call.
+    /// Returns the admin API for the cluster.
     pub fn cluster(&self) -> Cluster<'_> {
         Cluster::new(self)
     }
 
-    /// What this session has seen, from all its answers.
+    /// Returns the session token, merged from all responses in this session.
     pub fn token(&self) -> Token {
         self.session.token()
     }
 
-    /// Takes in what another session has seen: session reads from now on see at least that.
+    /// Merges another session's token into this session. Later session reads see at least what that
+    /// session saw.
     pub fn see(&self, token: &Token) {
         self.session.see(token);
     }
 
-    /// What this session has seen, as text that fits a header, a cookie or a message:
-    /// [`continue_session`](Self::continue_session) goes on from it in another service.
+    /// Exports the session token as text that is safe in a header, a cookie or a message. Pass it
+    /// to [`continue_session`](Self::continue_session) in another service.
     ///
     /// ```no_run
     /// # async fn example(here: holdfast_client::Client, there: holdfast_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -267,7 +275,7 @@ impl Client {
         URL_SAFE_NO_PAD.encode(self.token().encode())
     }
 
-    /// A [`session`](Self::session) that has seen what another one had when it was exported.
+    /// Returns a new [`session`](Self::session) that continues from an exported session token.
     pub fn continue_session(&self, exported: &str) -> Result<Self, InvalidToken> {
         let bytes = URL_SAFE_NO_PAD.decode(exported).map_err(|_| InvalidToken)?;
         let session = self.session();

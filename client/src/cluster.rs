@@ -16,13 +16,13 @@ use crate::{
     wire::Wire,
 };
 
-/// From [`Client::cluster`].
+/// The admin API for the cluster. Created by [`Client::cluster`].
 #[derive(Debug, Clone, Copy)]
 pub struct Cluster<'a> {
     client: &'a Client,
 }
 
-/// What the answering node knows of the cluster.
+/// The cluster's status as seen by the responding node.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ClusterStatus {
@@ -33,9 +33,9 @@ pub struct ClusterStatus {
     pub leader: Option<String>,
     pub nodes: Vec<NodeStatus>,
     pub per_shard: Vec<ShardStatus>,
-    /// Voters that there are to be; 0 if the node asked is of a version that does not say.
+    /// The configured number of voters, or 0 if the node is too old to report it.
     pub expect: u32,
-    /// Names of members that were removed lately, the last one at the end.
+    /// The names of recently removed members, oldest first.
     pub removed: Vec<String>,
 }
 
@@ -44,30 +44,30 @@ pub struct ClusterStatus {
 pub struct NodeStatus {
     pub name: String,
     pub id: u64,
-    /// In shard 0.
+    /// The node's role in shard 0.
     pub role: Role,
     pub region: String,
-    /// Where in its region.
+    /// The node's zone within its region.
     pub zone: String,
-    /// Applied by its replica of shard 0.
+    /// The last revision applied by the node's replica of shard 0.
     pub revision: Revision,
-    /// Log entries of shard 0 that are committed and that it has not applied.
+    /// The number of committed log entries of shard 0 that the node has not applied.
     pub lag: u64,
-    /// How far behind the leaders its answers may be; `None` if it does not know.
+    /// An upper bound on how far the node's reads lag behind the leaders, or `None` if unknown.
     pub replica_lag: Option<Duration>,
-    /// Of the software.
+    /// The node's software version.
     pub version: String,
-    /// It answers, keeps up and has no problems.
+    /// Whether the node responds, is caught up and reports no problems.
     pub healthy: bool,
     pub client_address: String,
     pub peer_address: String,
-    /// Why it is not healthy, in words.
+    /// Human-readable reasons why the node is unhealthy.
     pub problems: Vec<String>,
-    /// Of the policies it is configured with; 0 if it does not answer.
+    /// A hash of the node's configured policies, or 0 if it does not respond.
     pub policy_hash: u64,
-    /// They are not those of shard 0's leader.
+    /// Whether the node's policies differ from those of shard 0's leader.
     pub policies_differ: bool,
-    /// It never votes, as it is configured.
+    /// Whether the node is configured never to vote.
     pub learner_only: bool,
 }
 
@@ -80,8 +80,8 @@ pub struct ShardStatus {
     pub revision: Revision,
     pub voters: Vec<String>,
     pub learners: Vec<String>,
-    /// How far log time is ahead of the voters' clocks, or of the asked node's own where it does not
-    /// lead.
+    /// How far log time is ahead of the voters' clocks. If the responding node is not the leader,
+    /// it compares with its own clock.
     pub log_time_ahead_ms: i64,
 }
 
@@ -90,7 +90,7 @@ impl<'a> Cluster<'a> {
         Self { client }
     }
 
-    /// Answers without leader or quorum.
+    /// Returns the cluster's status. Works without a leader or quorum.
     pub async fn status(self) -> Result<ClusterStatus, Error> {
         let response = self.client.call(
             Kind::Read,
@@ -104,7 +104,7 @@ impl<'a> Cluster<'a> {
         Ok(response.await?.into())
     }
 
-    /// Admits a node as a learner and answers its id. Usually nodes join by themselves.
+    /// Adds a node as a learner and returns its ID. Nodes usually join automatically.
     pub async fn add_member(self, name: &str, peer_address: &str) -> Result<u64, Error> {
         let request = v1::AddMemberRequest {
             name: name.to_owned(),
@@ -119,7 +119,7 @@ impl<'a> Cluster<'a> {
         Ok(response.await?.id)
     }
 
-    /// Makes a learner a voter, once it has caught up.
+    /// Promotes a learner to a voter once it has caught up.
     pub async fn promote(self, name: &str) -> Result<(), Error> {
         let request = v1::PromoteRequest {
             name: name.to_owned(),
@@ -133,12 +133,12 @@ impl<'a> Cluster<'a> {
         response.await.map(|_| ())
     }
 
-    /// Removes a member. Its id is never used again.
+    /// Removes a member. Its ID is never reused.
     pub async fn remove(self, name: &str) -> Result<(), Error> {
         self.remove_one(name, None).await
     }
 
-    /// As `remove`, of the member with this id only: one that came back under the name stays.
+    /// Removes a member only if it has this ID. A node that rejoined under the same name is kept.
     pub async fn remove_id(self, name: &str, id: u64) -> Result<(), Error> {
         self.remove_one(name, Some(id)).await
     }
@@ -157,7 +157,7 @@ impl<'a> Cluster<'a> {
         response.await.map(|_| ())
     }
 
-    /// Hands leadership on, to the voter named or to the one that is furthest. Answers the new
+    /// Transfers leadership to the named voter, or to the most up-to-date one. Returns the new
     /// leader's name.
     pub async fn transfer_leader(self, to: Option<&str>) -> Result<String, Error> {
         let request = v1::TransferLeaderRequest {
@@ -172,8 +172,8 @@ impl<'a> Cluster<'a> {
         Ok(response.await?.leader)
     }
 
-    /// Lets a node stop as SIGTERM does, the one that is asked if `name` is empty. Done when it has
-    /// begun.
+    /// Shuts a node down gracefully, as SIGTERM does. An empty `name` means the node that receives
+    /// the request. Returns once the shutdown has started.
     pub async fn drain(self, name: &str) -> Result<(), Error> {
         let request = v1::DrainRequest {
             name: name.to_owned(),
@@ -187,9 +187,11 @@ impl<'a> Cluster<'a> {
         response.await.map(|_| ())
     }
 
-    /// Everything that is stored, as the bytes of one file: what `holdfastd restore` makes a new
-    /// cluster of. Any node saves what it has, and serves on meanwhile; one that a quorum answers has
-    /// every write that was acknowledged before.
+    /// Streams a snapshot file of all stored data, from which `holdfastd restore` creates a new
+    /// cluster.
+    ///
+    /// Any node can save its data, and keeps serving meanwhile. If the node can reach a quorum, the
+    /// snapshot includes every write acknowledged before the call.
     pub async fn save_snapshot(self) -> Result<SavedSnapshot, Error> {
         let parts = self
             .client
@@ -200,7 +202,7 @@ impl<'a> Cluster<'a> {
         Ok(SavedSnapshot::new(parts.await?))
     }
 
-    /// What there is to know of the node that answers: nothing of it is a secret or a value.
+    /// Collects diagnostics from the responding node. They contain no secrets or cached values.
     pub async fn diagnose(self) -> Result<Diagnosis, Error> {
         let deadline = self.client.deadline(None);
         let parts = self
@@ -217,8 +219,8 @@ impl<'a> Cluster<'a> {
 }
 
 impl ClusterStatus {
-    /// What keeps the cluster from its promises: a shard without leader, a voter that does not
-    /// answer, keep up or take part. Empty if nothing.
+    /// Returns the problems that threaten the cluster's guarantees: shards without a leader, and
+    /// voters that are unreachable, lagging or not participating. Empty if there are none.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         if self.leader.is_none() && self.per_shard.iter().all(|shard| shard.shard != 0) {

@@ -10,14 +10,14 @@ use crate::error::Error;
 /// With thousands of upstreams the metrics alone have a few MiB.
 const BYTES_MAX: usize = 64 << 20;
 
-/// From [`Cluster::diagnose`](crate::Cluster::diagnose).
+/// A node's diagnostics. Returned by [`Cluster::diagnose`](crate::Cluster::diagnose).
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Diagnosis {
     /// The node's name.
     pub node: String,
-    /// By their names: `config.json` is what its configuration sets, without secrets, `metrics.txt` what
-    /// `/metrics` shows, `log.txt` the latest of its log.
+    /// File contents by name: `config.json` (the configuration, without secrets), `metrics.txt`
+    /// (the output of `/metrics`) and `log.txt` (recent log lines).
     pub files: BTreeMap<String, Vec<u8>>,
 }
 
@@ -29,7 +29,7 @@ impl Diagnosis {
         while let Some(part) = parts.message().await.map_err(failed)? {
             bytes += part.data.len();
             if bytes > BYTES_MAX {
-                let message = format!("a node tells more than {BYTES_MAX} bytes of itself");
+                let message = format!("the node's diagnostics exceed {BYTES_MAX} bytes");
                 return Err(Error::too_large(None, &message, false));
             }
             told.node = part.name;

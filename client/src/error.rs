@@ -9,110 +9,114 @@ use holdfast_proto::{Token, reason};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
-/// Why a call failed.
+/// The error returned by a failed call.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The request is wrong; `field` names where, by its name in the `.proto`.
+    /// The request is invalid. `field` is the offending field's name in the `.proto` file.
     #[error("{context}")]
     InvalidArgument {
         field: Option<String>,
         context: Context,
     },
-    /// A field or method whose feature is not built.
+    /// The request uses a field or method that the node does not implement.
     #[error("{context}")]
     NotBuilt {
         field: Option<String>,
         context: Context,
     },
-    /// A value, page or batch over its bound.
+    /// A value, page or batch exceeds its size limit.
     #[error("{context}")]
     TooLarge {
         field: Option<String>,
         context: Context,
     },
-    /// `if_version` or `if_absent` did not hold. `version` is the key's now: what the next try may
-    /// name, without another read; 0 if the key has no value.
+    /// The `if_version` or `if_absent` precondition failed. `version` is the key's current version,
+    /// or 0 if it has no value, and can be used in a retry without another read.
     #[error("{context}")]
     Conflict {
         version: Option<u64>,
         context: Context,
     },
-    /// The lease is the caller's no more: its time ran out, or the key was set, deleted or invalidated
-    /// since it was given. The value was not stored.
+    /// The value was not stored because the lease expired, or the key was set, deleted or
+    /// invalidated after the lease was granted.
     #[error("{context}")]
     LeaseLost { context: Context },
-    /// No member of that name.
+    /// No member has the given name.
     #[error("{context}")]
     NoMember { context: Context },
-    /// The membership cannot change that way now.
+    /// The membership change is not possible in the cluster's current state.
     #[error("{context}")]
     Membership { context: Context },
-    /// The session's token is from before a restore. The client has let go of its own: the next
-    /// call begins a new session.
+    /// The session token predates a restore. The client has discarded its own session token, so the
+    /// next call starts a new session.
     #[error("{context}")]
     TokenEpoch { context: Context },
-    /// A watch cannot begin, or go on, after its token: what came next is not kept any more
-    /// (`COMPACTED`), was read too slowly (`TOO_SLOW`), or never was (`TOKEN_AHEAD`, which a read is
-    /// told too). Begin anew, with the first state. `oldest` is where the node could go on, without what lies between.
+    /// A watch cannot start or resume from its session token: the changes are no longer retained
+    /// (`COMPACTED`), the client read too slowly (`TOO_SLOW`), or the token is ahead of the cluster
+    /// (`TOKEN_AHEAD`, also returned for reads).
+    ///
+    /// Restart the watch with the initial state. `oldest` is the earliest position that the node
+    /// can resume from, skipping the changes in between.
     #[error("{context}")]
     OutOfRange {
         oldest: Option<Token>,
         context: Context,
     },
-    /// Too many requests in flight or waiting. `retry_after` is the node's advice.
+    /// Too many requests are in flight or queued. `retry_after` is the delay that the node
+    /// suggests.
     #[error("{context}")]
     Overloaded {
         retry_after: Option<Duration>,
         context: Context,
     },
-    /// The cluster's disks are at their limit.
+    /// The cluster has reached its disk limit.
     #[error("{context}")]
     DiskFull { context: Context },
-    /// The node cannot answer now: no leader, no quorum, not ready, connection lost. `reason` says
-    /// which.
+    /// The node cannot serve the request now: there is no leader or quorum, the node is not ready,
+    /// or the connection was lost. [`Error::reason`] gives the cause.
     #[error("{context}")]
     Unavailable {
         retry_after: Option<Duration>,
         context: Context,
     },
-    /// The upstream behind the key failed, and nothing is stored that would do for the read. `class`
-    /// and `status` say how, never in the upstream's words.
+    /// The key's upstream failed, and no stored value satisfies the read. `class` and `status`
+    /// describe the failure. Text from the upstream is never included.
     #[error("{context}")]
     UpstreamFailed {
         upstream: Option<String>,
         class: Option<String>,
         status: Option<u16>,
-        /// When the upstream is tried again, as far as the node knows.
+        /// The time until the next fetch attempt, if the node knows it.
         retry_after: Option<Duration>,
         context: Context,
     },
-    /// The call's time ran out.
+    /// The call's deadline passed.
     #[error("{context}")]
     Deadline { context: Context },
-    /// No connection could be made to any endpoint, so nothing was sent.
+    /// The client could not connect to any endpoint, so nothing was sent.
     #[error("{context}")]
     Connect { context: Context },
-    /// What is stored is not what the caller takes it for, or what he wants to store cannot be written
-    /// so.
+    /// The stored value could not be decoded as the requested type, or the given value could not be
+    /// encoded.
     #[error("{context}")]
     Value { context: Context },
-    /// Nobody has the credentials that were shown, or without any this is not allowed.
+    /// The credentials are invalid, or the call requires credentials and none were sent.
     #[error("{context}")]
     Unauthenticated { context: Context },
     #[error("{context}")]
     PermissionDenied { context: Context },
-    /// A bug of ours, on the node or here.
+    /// An internal error in the node or the client. This indicates a bug.
     #[error("{context}")]
     Internal { context: Context },
 }
 
-/// Whether a failed mutation may have changed something.
+/// Whether a failed mutation may have been applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Applied {
-    /// It changed nothing and never will.
+    /// The mutation was not applied and never will be.
     No,
-    /// It may have happened, or may still happen.
+    /// The mutation may have been applied, or may be applied later.
     Unknown,
 }
 
@@ -125,7 +129,7 @@ impl Applied {
     }
 }
 
-/// What every error carries. Displays as its message.
+/// The details common to all errors. Displays as the error message.
 #[derive(Debug, Clone)]
 pub struct Context(Box<Words>);
 
@@ -163,9 +167,11 @@ impl Context {
 }
 
 impl Error {
-    /// Whether the same call may succeed later, though nothing about it is changed. This client has
-    /// tried again as often as that made sense; [`retry_after`](Self::retry_after) may say more. For
-    /// a mutation whose [`applied`](Self::applied) is `Unknown`, trying again may do it twice.
+    /// Returns true if the same call may succeed later.
+    ///
+    /// The client has already made its own retries; [`retry_after`](Self::retry_after) may suggest
+    /// a delay. Retrying a mutation whose [`applied`](Self::applied) is `Unknown` may apply it
+    /// twice.
     pub fn is_retryable(&self) -> bool {
         matches!(
             self,
@@ -178,18 +184,18 @@ impl Error {
         )
     }
 
-    /// Whether the failed call may have changed something: `No` for every read.
+    /// Returns whether the failed call may have changed anything. Always `No` for reads.
     pub fn applied(&self) -> Applied {
         self.context().0.applied.unwrap_or(Applied::No)
     }
 
-    /// The stable word for the cause: one of [`holdfast_proto::reason`], or for our side
-    /// of the wire `CONNECT`, `CONNECTION` (lost), `NO_ANSWER` or `VALUE`.
+    /// Returns the stable, machine-readable reason: one of [`holdfast_proto::reason`], or one of
+    /// the client-side reasons `CONNECT`, `CONNECTION` (connection lost), `NO_ANSWER` and `VALUE`.
     pub fn reason(&self) -> &str {
         &self.context().0.reason
     }
 
-    /// How long to wait before the same call, where the node knew.
+    /// Returns how long to wait before retrying, if the node suggested a delay.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Overloaded { retry_after, .. }
@@ -199,7 +205,7 @@ impl Error {
         }
     }
 
-    /// The key's version, of a precondition that did not hold.
+    /// Returns the key's current version if a precondition failed.
     pub fn version(&self) -> Option<u64> {
         match self {
             Self::Conflict { version, .. } => *version,
@@ -207,7 +213,7 @@ impl Error {
         }
     }
 
-    /// The first token after which the node knows what changed, of a watch that cannot go on.
+    /// Returns the earliest position that the node can resume from, if a watch could not continue.
     pub fn oldest(&self) -> Option<&Token> {
         match self {
             Self::OutOfRange { oldest, .. } => oldest.as_ref(),
@@ -215,7 +221,7 @@ impl Error {
         }
     }
 
-    /// Where writes go, as far as the answering node knows.
+    /// Returns the leader's address, if the responding node knows it.
     pub fn leader(&self) -> Option<&str> {
         self.context().0.leader.as_deref()
     }
@@ -224,7 +230,7 @@ impl Error {
         self.context().0.code
     }
 
-    /// What was wrong with the request, by its name in the `.proto`.
+    /// Returns the name of the offending request field, as in the `.proto` file.
     pub fn field(&self) -> Option<&str> {
         match self {
             Self::InvalidArgument { field, .. }
@@ -395,10 +401,7 @@ impl Error {
     /// From how the connection ended while a request may have been on it.
     fn lost(status: &Status, mutation: bool) -> Self {
         if never_connected(status) {
-            return Self::unconnected(
-                format!("cannot connect again: {}", status.message()),
-                mutation,
-            );
+            return Self::unconnected(format!("cannot reconnect: {}", status.message()), mutation);
         }
         let applied = mutation.then_some(Applied::Unknown);
         if is_timeout(status) {
@@ -406,7 +409,7 @@ impl Error {
                 context: Context::new(
                     Code::DeadlineExceeded,
                     reason::DEADLINE,
-                    "the call's time ran out",
+                    "the call's deadline was exceeded",
                     applied,
                 ),
             };
@@ -419,7 +422,7 @@ impl Error {
     }
 
     pub(crate) fn deadline(timeout: Duration, applied: Option<Applied>) -> Self {
-        let message = format!("no answer within {timeout:?}");
+        let message = format!("no response within {timeout:?}");
         Self::Deadline {
             context: Context::new(Code::DeadlineExceeded, reason::DEADLINE, message, applied),
         }
@@ -427,7 +430,7 @@ impl Error {
 
     /// A read that is taken elsewhere.
     pub(crate) fn no_answer(address: &str, within: Duration) -> Self {
-        let message = format!("{address} did not answer within {within:?}");
+        let message = format!("{address} did not respond within {within:?}");
         Self::Unavailable {
             retry_after: None,
             context: Context::new(Code::Unavailable, NO_ANSWER, message, None),
@@ -484,7 +487,7 @@ impl Error {
     /// An answer that the contract does not allow. A mutation so answered was acknowledged, but not
     /// in words we can read.
     pub(crate) fn malformed(what: &str, mutation: bool) -> Self {
-        let message = format!("the node's answer is not understood: {what}");
+        let message = format!("malformed response from the node: {what}");
         Self::Internal {
             context: Context::new(
                 Code::Internal,

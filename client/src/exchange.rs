@@ -310,7 +310,7 @@ impl Stream {
             let Some(waiting) = waiting else { continue };
             answered += 1;
             let outcome = match reply {
-                None => Err(Status::internal("a reply has nothing in it")),
+                None => Err(Status::internal("the node sent an empty reply")),
                 Some(Reply::Error(error)) => Err(status_of(error)),
                 Some(Reply::Answer(answer)) => Ok(Replied::Answer(answer, position.clone())),
                 Some(reply) => Ok(Replied::Other { reply, leader }),
@@ -455,7 +455,7 @@ fn status_of(error: v1::KeyError) -> Status {
 }
 
 fn ended() -> Status {
-    Status::unavailable("the stream ended without an answer")
+    Status::unavailable("the stream ended without a response")
 }
 
 #[cfg(test)]

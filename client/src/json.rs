@@ -9,7 +9,7 @@ use crate::{client::Client, error::Error, lookup::Lookup, read::Get, write::Set}
 
 const CONTENT_TYPE: &str = "application/json";
 
-/// Reads one key as a type of the caller's. From [`Get::json`].
+/// A request that reads one key and deserializes its JSON value. Created by [`Get::json`].
 #[derive(Debug, Clone)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct GetJson<T> {
@@ -18,7 +18,8 @@ pub struct GetJson<T> {
 }
 
 impl Get {
-    /// Takes the value for JSON. One that is none, or not of this type, is [`Error::Value`].
+    /// Deserializes the value from JSON. The read fails with [`Error::Value`] if the value is not
+    /// valid JSON for this type.
     ///
     /// ```no_run
     /// use holdfast_client::Lookup;
@@ -61,8 +62,8 @@ impl<T: DeserializeOwned + Send + 'static> IntoFuture for GetJson<T> {
 }
 
 impl Client {
-    /// As [`set`](Self::set) of a value as JSON, which its content type says too. An error if it
-    /// cannot be written so, as a map whose keys are no text.
+    /// Like [`set`](Self::set), but serializes the value as JSON and sets the content type. Fails
+    /// if the value cannot be serialized, such as a map with non-string keys.
     ///
     /// ```no_run
     /// # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {

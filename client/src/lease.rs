@@ -19,7 +19,8 @@ use crate::{
     write::kind,
 };
 
-/// Reads a key, and takes the lease of its next value if it is to be had. From [`Client::lease`].
+/// A request that reads a key and tries to acquire the lease to compute its next value. Created by
+/// [`Client::lease`].
 #[derive(Debug, Clone)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct GetLease {
@@ -30,32 +31,32 @@ pub struct GetLease {
     lasts: Option<Duration>,
 }
 
-/// What is stored, and who makes the next value.
+/// The stored value and the state of the key's lease.
 #[derive(Debug)]
 pub struct Leased {
     pub found: Found,
     pub maker: Maker,
 }
 
-/// Who makes a key's next value.
+/// Identifies which caller computes a key's next value.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Maker {
-    /// What is stored is good.
+    /// The stored value does not need a refresh.
     Nobody,
-    /// The caller.
+    /// This caller holds the lease.
     Caller(Lease),
-    /// Somebody else, for so long at most; or nobody for so long, since the last one failed: then the
-    /// answer has a `last_error`.
+    /// Another caller holds the lease for at most `expires_in`. If the result has a `last_error`,
+    /// the last attempt failed and no lease is granted for that long.
     Other { expires_in: Duration },
-    /// Nobody can be told to now. What is stored is served all the same.
+    /// No lease can be granted now. The stored value is still served.
     Unavailable,
 }
 
-/// The caller is to make the value. Dropped, it is abandoned in the background, and the next reader
-/// gets it.
+/// The right to compute a key's next value. Dropping it abandons the lease in the background, so
+/// that the next reader can acquire it.
 #[derive(Debug)]
-#[must_use = "dropped, it is abandoned"]
+#[must_use = "dropping a lease abandons it"]
 pub struct Lease {
     client: Client,
     key: Bytes,
@@ -64,8 +65,10 @@ pub struct Lease {
     is_over: bool,
 }
 
-/// Stores the value that a lease was for. From [`Lease::complete`] and [`Client::complete_lease`].
-/// Its lifetime counts from when the lease was given, and is the key's policy's if nothing is said.
+/// A request that stores the value computed under a lease. Created by [`Lease::complete`] and
+/// [`Client::complete_lease`].
+///
+/// The TTL counts from when the lease was granted, and defaults to that of the key's policy.
 #[derive(Debug)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct CompleteLease {
@@ -76,7 +79,8 @@ pub struct CompleteLease {
     lease: Option<Lease>,
 }
 
-/// Lets the next reader make the value. From [`Lease::abandon`] and [`Client::abandon_lease`].
+/// A request that releases a lease to the next reader. Created by [`Lease::abandon`] and
+/// [`Client::abandon_lease`].
 #[derive(Debug, Clone)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct AbandonLease {
@@ -86,8 +90,10 @@ pub struct AbandonLease {
 }
 
 impl Client {
-    /// Reads a key whose values applications make, and tells the caller if it is to make the next.
-    /// Without any value, others wait for it. [`get_or_load`](Self::get_or_load) does all of it.
+    /// Reads a key whose values the application computes, and reports whether this caller should
+    /// compute the next one. If there is no value, other callers wait for it.
+    ///
+    /// [`get_or_load`](Self::get_or_load) handles the whole sequence.
     pub fn lease(&self, key: impl AsRef<[u8]>) -> GetLease {
         GetLease {
             client: self.clone(),
@@ -98,7 +104,7 @@ impl Client {
         }
     }
 
-    /// As [`Lease::complete`], by the lease's id: whoever has it may have got it elsewhere.
+    /// Like [`Lease::complete`], but takes the lease ID, which may have been acquired elsewhere.
     pub fn complete_lease(
         &self,
         key: impl AsRef<[u8]>,
@@ -118,7 +124,7 @@ impl Client {
         }
     }
 
-    /// As [`Lease::abandon`], by the lease's id.
+    /// Like [`Lease::abandon`], but takes the lease ID.
     pub fn abandon_lease(&self, key: impl AsRef<[u8]>, id: u64) -> AbandonLease {
         AbandonLease {
             client: self.clone(),
@@ -133,25 +139,26 @@ impl Client {
 }
 
 impl GetLease {
-    /// How long the caller may take to make the value: 1 minute if not said, 5 at most.
+    /// Sets how long the caller has to compute the value. Defaults to 1 minute; the maximum is 5
+    /// minutes.
     pub fn lasts(mut self, time: Duration) -> Self {
         self.lasts = Some(time);
         self
     }
 
-    /// Whether a miss waits for the value that somebody else makes.
+    /// Sets whether a miss waits for the value that another caller is computing.
     pub fn fetch_on_miss(mut self, fetch_on_miss: FetchOnMiss) -> Self {
         self.fetch_on_miss = Some(fetch_on_miss);
         self
     }
 
-    /// SESSION if not said.
+    /// Sets the consistency level. Defaults to [`Consistency::Session`].
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.options.consistency = consistency;
         self
     }
 
-    /// This call's total time instead of the client's.
+    /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = Some(timeout);
         self
@@ -216,13 +223,13 @@ impl Lease {
         self.id
     }
 
-    /// How long it lasted when it was given.
+    /// Returns the time that remained on the lease when it was granted.
     pub fn expires_in(&self) -> Duration {
         self.expires_in
     }
 
-    /// Stores the value, unless the key was set, deleted or invalidated meanwhile, or the lease ran
-    /// out: then it is [`Error::LeaseLost`].
+    /// Stores the value. Fails with [`Error::LeaseLost`] if the lease expired, or the key was set,
+    /// deleted or invalidated in the meantime.
     pub fn complete(self, value: impl Into<Value>) -> CompleteLease {
         let client = self.client.clone();
         let complete = client.complete_lease(&self.key, self.id, value);
@@ -232,14 +239,14 @@ impl Lease {
         }
     }
 
-    /// There will be no value: the next reader may make it.
+    /// Releases the lease without a value, so that the next reader can acquire it.
     pub fn abandon(self) -> AbandonLease {
         let abandon = self.client.abandon_lease(&self.key, self.id);
         self.keep();
         abandon
     }
 
-    /// Leaves it to whoever knows its id: it is not abandoned when this is dropped.
+    /// Returns the lease ID without abandoning the lease, so that it can be completed elsewhere.
     pub fn keep(mut self) -> u64 {
         self.is_over = true;
         self.id
@@ -262,7 +269,7 @@ impl Drop for Lease {
 times!(CompleteLease);
 
 impl CompleteLease {
-    /// Adds a tag, 1 to 256 bytes; at most 64.
+    /// Adds a tag of 1 to 256 bytes. An entry can have at most 64 tags.
     pub fn tag(mut self, tag: impl Into<String>) -> Self {
         self.request.tags.push(tag.into());
         self
@@ -273,7 +280,7 @@ impl CompleteLease {
         self
     }
 
-    /// This call's total time instead of the client's.
+    /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -289,7 +296,7 @@ impl CompleteLease {
         let size = request.value.len();
         // As for a Set: it might not fit a message.
         if size > VALUE_BYTES_MAX {
-            let message = format!("the value has {size} bytes, more than {VALUE_BYTES_MAX}");
+            let message = format!("the value has {size} bytes; the limit is {VALUE_BYTES_MAX}");
             return Err(Error::too_large(Some("value"), &message, true));
         }
         let deadline = client.deadline(timeout);
@@ -315,19 +322,20 @@ impl CompleteLease {
 }
 
 impl AbandonLease {
-    /// The value could not be made: nobody tries again for as long as the key's policy says.
+    /// Reports that computing the value failed. No new lease is granted until the backoff of the
+    /// key's policy has passed.
     pub fn failed(mut self) -> Self {
         self.request.failed = true;
         self
     }
 
-    /// As `failed`, and for how long.
+    /// Like [`failed`](Self::failed), but with an explicit backoff.
     pub fn retry_after(mut self, wait: Duration) -> Self {
         self.request.retry_after = Some(duration(wait));
         self.failed()
     }
 
-    /// This call's total time instead of the client's.
+    /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self

@@ -1,6 +1,8 @@
-//! The Holdfast client: one handle on a whole cluster, cheap to clone, with every call's time
-//! bounded. Knows the contract (`holdfast-proto`) and nothing of how a cluster keeps it: no
-//! consensus, no storage.
+//! The Rust client for Holdfast, a replicated cache.
+//!
+//! A [`Client`] is a handle to a whole cluster. It is cheap to clone, and every call has a
+//! deadline. The crate depends on the API definitions (`holdfast-proto`), not on the server's
+//! consensus or storage code.
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -20,12 +22,12 @@
 //! // A read that sees every write acknowledged before it, by anyone, on any node.
 //! let found = client.get("greeting").consistency(Consistency::Linearizable).await?;
 //!
-//! // Only if nobody has changed it meanwhile.
+//! // Write only if the value has not changed since the read.
 //! client.set("greeting", "good evening").if_version(found.answer.version).await?;
 //!
-//! // A value that only the application can make: one caller in the cluster does, the others wait.
+//! // One caller in the cluster computes the value; the others wait for it.
 //! let report = client
-//!     .get_or_load("report/7", || async { Ok::<_, std::io::Error>("made of much else") })
+//!     .get_or_load("report/7", || async { Ok::<_, std::io::Error>("an expensive result") })
 //!     .await?;
 //!
 //! // All keys under a prefix, page by page.
@@ -35,7 +37,7 @@
 //!     println!("{:?}", entry.key);
 //! }
 //!
-//! // All that is stored under it, and every change from then on; on any node, and none left out.
+//! // The stored entries under a prefix, then every later change, without gaps.
 //! # use holdfast_client::Scope;
 //! let mut users = client.watch_many(Scope::Prefix("user/".into())).first_state().stream();
 //! while let Some(watched) = users.try_next().await? {
@@ -47,53 +49,61 @@
 //! # }
 //! ```
 //!
-//! **What was seen stays seen.** Every answer carries a token of what the answering replica
-//! reflects. The client merges them and sends the result with each [`Consistency::Session`] read, so
-//! that it reads its own writes and never goes backwards, whichever node answers. A server that acts
-//! for many users gives each a [`Client::session`] of its own. To carry what was seen to another
-//! service, pass the token on:
+//! # Sessions
+//!
+//! Every response carries a session token that records the revisions the replica had applied. The
+//! client merges these tokens and sends the result with each [`Consistency::Session`] read, so it
+//! reads its own writes and never sees older data than before, whichever node responds. A server
+//! that acts for many users should give each user a separate [`Client::session`]. To continue a
+//! session in another service, pass the session token along:
 //!
 //! ```no_run
 //! # use holdfast_client::Client;
 //! # async fn example(here: Client, there: Client) -> Result<(), Box<dyn std::error::Error>> {
 //! here.set("order/7", "paid").await?;
-//! let header = here.export_session();          // into a message, a header, a cookie
+//! let header = here.export_session();          // send it in a message, header or cookie
 //!
-//! let there = there.continue_session(&header)?; // this user's, not everybody's
+//! let there = there.continue_session(&header)?; // a separate session for this user
 //! let paid = there.get("order/7").await?;      // never older than that write
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! **What failed says so.** An [`Error`] answers whether the same call may succeed later, and
-//! whether a mutation may have happened:
+//! # Errors
+//!
+//! An [`Error`] reports whether a retry may succeed, and whether a failed mutation may have been
+//! applied:
 //!
 //! ```no_run
 //! # use holdfast_client::{Applied, Client, Error};
 //! # async fn example(client: Client) {
 //! match client.delete("order/7").await {
 //!     Ok(done) => println!("existed: {}", done.existed),
-//!     Err(Error::Conflict { version, .. }) => println!("somebody was first: {version:?}"),
-//!     Err(error) if error.applied() == Applied::No => println!("nothing happened: {error}"),
-//!     Err(Error::Deadline { .. }) => println!("it may have happened, or may still"),
+//!     Err(Error::Conflict { version, .. }) => println!("version conflict: {version:?}"),
+//!     Err(error) if error.applied() == Applied::No => println!("not applied: {error}"),
+//!     Err(Error::Deadline { .. }) => println!("outcome unknown"),
 //!     Err(error) => println!("{error} (retryable: {})", error.is_retryable()),
 //! }
 //! # }
 //! ```
 //!
-//! **Tries.** A call is tried on further endpoints, and again after a pause, until its time runs out
-//! or its rounds are used up. Reads are tried again when a node is unavailable or its connection is
-//! lost. A mutation is tried again if the node said that it did not happen, if no connection was
-//! made, or because it carries a request id, which makes it happen once however often it is sent;
-//! the client gives every mutation of values one ([`Builder::request_ids`]). Writes go straight to
-//! the leader that answers name, once a connection to it stands.
+//! # Retries
 //!
-//! **Which node.** The client learns who the members are from any of its endpoints, and follows their
-//! changes. Reads go to the nearest one: in its [`zone`](Builder::zone), else in its
-//! [`region`](Builder::region), and of several the one that answers fastest. Where it takes longer than
-//! nearly all reads do, a second node is asked too, and the first answer counts
-//! ([`Builder::hedging`]). Where the addresses that nodes advertise mean nothing to the client, as
-//! behind a load balancer, it keeps to its endpoints ([`Builder::follow`]).
+//! The client tries the other endpoints, then backs off and starts another round, until the
+//! deadline passes or the retry limit is reached. Reads are retried when a node is unavailable or
+//! the connection is lost. A mutation is retried if the node reported that it was not applied, if
+//! no connection was made, or if it carries a request ID, which lets the cluster apply it at most
+//! once. By default every mutation of values has a request ID ([`Builder::request_ids`]). Writes go
+//! directly to the leader named in responses, once the client is connected to it.
+//!
+//! # Routing
+//!
+//! The client discovers the members through any endpoint and follows membership changes. Reads go
+//! to the nearest member: one in the client's [`zone`](Builder::zone), or else in its
+//! [`region`](Builder::region), preferring the lowest latency. An unusually slow read is also sent
+//! to a second node, and the first response is used ([`Builder::hedging`]). If the addresses that
+//! nodes advertise are unreachable, for example behind a load balancer, restrict the client to its
+//! endpoints with [`Builder::follow`].
 
 mod answer;
 #[cfg(feature = "blocking")]

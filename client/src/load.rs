@@ -26,7 +26,7 @@ use crate::{
 
 type Store = Box<dyn FnOnce(CompleteLease) -> CompleteLease + Send>;
 
-/// From [`Client::get_or_load`].
+/// A request that reads a key and computes its value if needed. Created by [`Client::get_or_load`].
 #[must_use = "nothing is read until it is awaited"]
 pub struct GetOrLoad<F> {
     client: Client,
@@ -37,29 +37,31 @@ pub struct GetOrLoad<F> {
     timeout: Option<Duration>,
 }
 
-/// Why there is no value.
+/// The error returned by [`Client::get_or_load`].
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoadError<E> {
-    /// This caller could not make it.
+    /// This caller's load function failed.
     #[error("{0}")]
     Load(E),
-    /// Whoever tried last could not, and nobody is to try again yet.
-    #[error("the value could not be made a moment ago")]
+    /// The last attempt to compute the value failed, and its backoff has not passed.
+    #[error("the last load failed; retry later")]
     Failing(LastError),
     #[error(transparent)]
     Call(#[from] Error),
 }
 
 impl Client {
-    /// The key's value. If there is none, or it is due, `load` makes the next, for one caller in the
-    /// cluster at a time; a cluster that is out of reach has each caller make its own.
+    /// Returns the key's value, calling `load` if it is missing or due for a refresh.
+    ///
+    /// Only one caller in the cluster runs `load` at a time. If the cluster is unreachable, each
+    /// caller computes its own value.
     ///
     /// ```no_run
     /// # use std::{io, time::Duration};
     /// # async fn example(client: holdfast_client::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let report = client
-    ///     .get_or_load("report/7", || async { Ok::<_, io::Error>("made of much else") })
+    ///     .get_or_load("report/7", || async { Ok::<_, io::Error>("an expensive result") })
     ///     .store(|value| value.ttl(Duration::from_secs(600)).tag("reports"))
     ///     .await?;
     /// # Ok(())
@@ -78,7 +80,7 @@ impl Client {
 }
 
 impl<F> GetOrLoad<F> {
-    /// What is said of a value that this caller makes: its times, its tags.
+    /// Sets the options, such as the TTL and tags, for storing a value that this caller computes.
     pub fn store(
         mut self,
         say: impl FnOnce(CompleteLease) -> CompleteLease + Send + 'static,
@@ -87,14 +89,15 @@ impl<F> GetOrLoad<F> {
         self
     }
 
-    /// How long `load` may take before somebody else tries: 1 minute if not said, 5 at most.
+    /// Sets how long `load` may run before another caller takes over. Defaults to 1 minute; the
+    /// maximum is 5 minutes.
     pub fn lasts(mut self, time: Duration) -> Self {
         self.lasts = Some(time);
         self
     }
 
-    /// How long to wait for the cluster, and for a value that somebody else makes, instead of the
-    /// client's time. What `load` takes does not count.
+    /// Overrides the client's timeout for waiting on the cluster and on another caller's load. Time
+    /// spent in `load` does not count.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self

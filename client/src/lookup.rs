@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::answer::{Answer, Found, State};
 
-/// What came of looking up a key. From [`Found::lookup`], and from typed reads.
+/// The outcome of looking up a key. Returned by [`Found::lookup`] and by typed reads.
 ///
 /// ```no_run
 /// use holdfast_client::Lookup;
@@ -14,32 +14,32 @@ use crate::answer::{Answer, Found, State};
 /// # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
 /// match client.get("greeting").await?.lookup() {
 ///     Lookup::Fresh(value) => println!("{value:?}"),
-///     Lookup::Stale { value, age } => println!("{value:?}, as it was {age:?} ago"),
-///     Lookup::Negative => println!("its upstream says that there is none"),
-///     Lookup::Miss => println!("nothing is known of it"),
+///     Lookup::Stale { value, age } => println!("{value:?}, stale, {age:?} old"),
+///     Lookup::Negative => println!("the upstream has no such key"),
+///     Lookup::Miss => println!("not cached"),
 /// }
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lookup<T = Bytes> {
-    /// Inside its lifetime.
+    /// The value is within its TTL.
     Fresh(T),
-    /// Past its lifetime, or a stand-in: the best there is.
+    /// The value is past its TTL or is a placeholder, and nothing newer is available.
     Stale {
-        /// What was stored.
+        /// The stored value.
         value: T,
-        /// Since it was fetched or set.
+        /// The time since the value was fetched or set.
         age: Duration,
     },
-    /// The upstream said that there is no such thing.
+    /// The upstream reported that the key does not exist.
     Negative,
-    /// Nothing to serve.
+    /// There is no value to serve.
     Miss,
 }
 
 impl<T> Lookup<T> {
-    /// Fresh or stale.
+    /// Returns the value, whether fresh or stale.
     ///
     /// ```
     /// use holdfast_client::Lookup;
@@ -54,7 +54,7 @@ impl<T> Lookup<T> {
         }
     }
 
-    /// As [`value`](Self::value), to keep.
+    /// Like [`value`](Self::value), but returns the value by ownership.
     ///
     /// ```
     /// assert_eq!(holdfast_client::Lookup::Fresh("a").into_value(), Some("a"));
@@ -66,7 +66,7 @@ impl<T> Lookup<T> {
         }
     }
 
-    /// The same of another value, unless that cannot be made.
+    /// Converts the value with a fallible function, keeping its state.
     ///
     /// ```
     /// use holdfast_client::Lookup;
@@ -88,7 +88,7 @@ impl<T> Lookup<T> {
 }
 
 impl Found {
-    /// The value and whether it is fresh, without the rest.
+    /// Returns only the value and its freshness.
     pub fn lookup(self) -> Lookup {
         self.answer.into()
     }

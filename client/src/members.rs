@@ -27,21 +27,22 @@ const SILENCE_MAX: Duration = Duration::from_secs(16);
 /// A cluster that does not tell, or not this client, is asked again after this.
 const NOT_TOLD: Duration = Duration::from_secs(60);
 
-/// A node of the cluster, as clients find it. From [`Client::members`](crate::Client::members).
+/// A cluster member as discovered by the client. Returned by
+/// [`Client::members`](crate::Client::members).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Member {
-    /// Unique in the cluster.
+    /// The member's name, unique in the cluster.
     pub name: String,
-    /// Never used again.
+    /// The member's ID, which is never reused.
     pub id: u64,
-    /// In shard 0.
+    /// The member's role in shard 0.
     pub role: Role,
-    /// Empty if nobody said.
+    /// The member's region, or empty if not configured.
     pub region: String,
-    /// Where in its region; empty if nobody said.
+    /// The member's zone within its region, or empty if not configured.
     pub zone: String,
-    /// Where it answers, by its own word.
+    /// The client address that the member advertises.
     pub client_address: String,
 }
 

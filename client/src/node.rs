@@ -78,17 +78,17 @@ pub(crate) struct Connected {
     pub(crate) generation: u64,
 }
 
-/// Why an endpoint cannot be used.
+/// The error returned for an unusable endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidEndpoint {
     #[error("endpoint `{0}` is not host:port, http://host:port or https://host:port")]
     Address(String),
-    #[error("endpoint `{0}` is http, and the client is told to use TLS")]
+    #[error("endpoint `{0}` uses http, but TLS is enabled: use https:// or omit the scheme")]
     Plain(String),
-    #[error("endpoint `{0}` is https, and others are not")]
+    #[error("endpoint `{0}` uses https, but others do not: use the same scheme for all")]
     Mixed(String),
-    #[error("TLS cannot be set up: {0}")]
+    #[error("cannot configure TLS: {0}")]
     Tls(String),
 }
 
@@ -191,7 +191,7 @@ impl Node {
             return Ok(connected);
         }
         if self.link.lock().failures > failures {
-            return Err("the connection attempt of a call beside this one failed".to_owned());
+            return Err("a concurrent connection attempt failed".to_owned());
         }
         // Names are resolved again each time.
         let began = now();

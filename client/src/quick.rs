@@ -90,7 +90,7 @@ impl QuickGet {
             let (metadata, reply, extensions) = self.asked.await?.into_response().into_parts();
             match reply {
                 Reply::Get(reply) => Ok(Response::from_parts(metadata, *reply, extensions)),
-                _ => Err(Status::internal("a reply is to another method")),
+                _ => Err(Status::internal("the reply does not match the request")),
             }
         };
         Begun {

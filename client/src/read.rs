@@ -16,7 +16,7 @@ use crate::{
     times::duration,
 };
 
-/// Reads one key. From [`Client::get`].
+/// A request that reads one key. Created by [`Client::get`].
 #[derive(Debug, Clone)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct Get {
@@ -26,11 +26,11 @@ pub struct Get {
     demand: Demand,
 }
 
-/// Whether a miss waits for its fetch. Without a word, as the key's policy says.
+/// Whether a miss waits for the fetch. Defaults to the setting of the key's policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FetchOnMiss {
     Sync,
-    /// Answered at once, with [`State::Placeholder`](crate::State::Placeholder).
+    /// Returns immediately with [`State::Placeholder`](crate::State::Placeholder).
     Async,
 }
 
@@ -44,7 +44,7 @@ struct Demand {
     fetch_on_miss: Option<FetchOnMiss>,
 }
 
-/// Reads many keys. From [`Client::batch_get`].
+/// A request that reads many keys. Created by [`Client::batch_get`].
 #[derive(Debug, Clone)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct BatchGet {
@@ -53,7 +53,7 @@ pub struct BatchGet {
     options: ReadOptions,
 }
 
-/// Explains one key. From [`Client::inspect`].
+/// A request that explains the state of one key. Created by [`Client::inspect`].
 #[derive(Debug, Clone)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct Inspect {
@@ -92,39 +92,39 @@ impl Get {
         }
     }
 
-    /// SESSION if not said.
+    /// Sets the consistency level. Defaults to [`Consistency::Session`].
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.options.consistency = consistency;
         self
     }
 
-    /// Where no replica has in time what SESSION or a bound asks for, the answer is what there is, and
-    /// [`Replica::stale`](crate::Replica::stale) says so. Without it that is an error.
+    /// Returns the available data instead of an error if no replica can satisfy a session or
+    /// bounded read in time. [`Replica::stale`](crate::Replica::stale) is then true.
     pub fn serve_behind(mut self) -> Self {
         self.options.serve_behind = true;
         self
     }
 
-    /// No value that is older will do: the upstream is asked, and what is older is not served though
-    /// that fails.
+    /// Refetches the value if it is older than `max_age`. The older value is not served even if the
+    /// fetch fails.
     pub fn max_age(mut self, max_age: Duration) -> Self {
         self.demand.max_age = Some(max_age);
         self
     }
 
-    /// Nobody is asked or waited for, now or because of this read: what is stored, or a miss.
+    /// Returns the stored value or a miss. The read never starts or waits for a fetch.
     pub fn only_if_cached(mut self) -> Self {
         self.demand.only_if_cached = true;
         self
     }
 
-    /// The upstream is asked whatever is stored, which is not served though that fails.
+    /// Always fetches from the upstream. The stored value is not served even if the fetch fails.
     pub fn no_cache(mut self) -> Self {
         self.demand.no_cache = true;
         self
     }
 
-    /// Without the value if its version is this one.
+    /// Omits the value from the response if it has this version.
     pub fn if_version_not(mut self, version: Revision) -> Self {
         self.demand.if_version_not = Some(version);
         self
@@ -135,13 +135,13 @@ impl Get {
         self
     }
 
-    /// For this call only: see at least what this token has seen, beside what the client has.
+    /// Adds a session token for this call only, on top of the client's own.
     pub fn token(mut self, token: Token) -> Self {
         self.options.token = Some(token);
         self
     }
 
-    /// This call's total time instead of the client's.
+    /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = Some(timeout);
         self
@@ -219,26 +219,26 @@ impl BatchGet {
         }
     }
 
-    /// SESSION if not said.
+    /// Sets the consistency level. Defaults to [`Consistency::Session`].
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.options.consistency = consistency;
         self
     }
 
-    /// Where no replica has in time what SESSION or a bound asks for, the answer is what there is, and
-    /// [`Replica::stale`](crate::Replica::stale) says so. Without it that is an error.
+    /// Returns the available data instead of an error if no replica can satisfy a session or
+    /// bounded read in time. [`Replica::stale`](crate::Replica::stale) is then true.
     pub fn serve_behind(mut self) -> Self {
         self.options.serve_behind = true;
         self
     }
 
-    /// For this call only: see at least what this token has seen, beside what the client has.
+    /// Adds a session token for this call only, on top of the client's own.
     pub fn token(mut self, token: Token) -> Self {
         self.options.token = Some(token);
         self
     }
 
-    /// This call's total time instead of the client's.
+    /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = Some(timeout);
         self
@@ -255,7 +255,7 @@ impl BatchGet {
         if asked > BATCH_KEYS_MAX {
             return Err(Error::too_large(
                 Some("keys"),
-                &format!("{asked} keys are more than {BATCH_KEYS_MAX}"),
+                &format!("the batch has {asked} keys; the limit is {BATCH_KEYS_MAX}"),
                 false,
             ));
         }
@@ -286,26 +286,26 @@ impl Inspect {
         }
     }
 
-    /// SESSION if not said.
+    /// Sets the consistency level. Defaults to [`Consistency::Session`].
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.options.consistency = consistency;
         self
     }
 
-    /// Where no replica has in time what SESSION or a bound asks for, the answer is what there is, and
-    /// [`Replica::stale`](crate::Replica::stale) says so. Without it that is an error.
+    /// Returns the available data instead of an error if no replica can satisfy a session or
+    /// bounded read in time. [`Replica::stale`](crate::Replica::stale) is then true.
     pub fn serve_behind(mut self) -> Self {
         self.options.serve_behind = true;
         self
     }
 
-    /// For this call only: see at least what this token has seen, beside what the client has.
+    /// Adds a session token for this call only, on top of the client's own.
     pub fn token(mut self, token: Token) -> Self {
         self.options.token = Some(token);
         self
     }
 
-    /// This call's total time instead of the client's.
+    /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = Some(timeout);
         self

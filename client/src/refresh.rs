@@ -17,7 +17,8 @@ use crate::{
     stub::timed,
 };
 
-/// Fetches one key or many anew. From [`Client::refresh`] and [`Client::refresh_many`].
+/// A request that refetches one or more keys. Created by [`Client::refresh`] and
+/// [`Client::refresh_many`].
 #[derive(Debug, Clone)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct Refresh {
@@ -26,15 +27,15 @@ pub struct Refresh {
     timeout: Option<Duration>,
 }
 
-/// What came of a Refresh.
+/// The response to a Refresh.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Refreshed {
-    /// Keys that are asked for.
+    /// The number of keys selected for refresh.
     pub keys: u64,
-    /// Of them, if it waited: those that have the upstream's answer, …
+    /// The number of keys refreshed. Set only with [`Refresh::wait`].
     pub refreshed: u64,
-    /// … and those that the upstream failed or that were not asked for.
+    /// The number of keys whose fetch failed or was not started. Set only with [`Refresh::wait`].
     pub failed: u64,
     /// The last failure.
     pub last_error: Option<LastError>,
@@ -55,13 +56,13 @@ impl Refresh {
         }
     }
 
-    /// Until the upstream has answered for each key.
+    /// Waits until the upstream has responded for every key.
     pub fn wait(mut self) -> Self {
         self.request.wait = true;
         self
     }
 
-    /// This call's total time instead of the client's.
+    /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self

@@ -29,16 +29,16 @@ const STANDBY_MAX: usize = 4;
 /// Among nodes equally far, one that takes twice as long as the fastest, and this, is not near.
 const TIME_SLACK: Duration = Duration::from_millis(1);
 
-/// Whom a client asks beside its endpoints: nodes are known by the addresses that they advertise.
+/// The nodes that a client uses in addition to its endpoints, at their advertised addresses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Follow {
-    /// All members, once a connection to them stands: reads go to the nearest, writes to the leader.
+    /// Uses all members, once connected. Reads go to the nearest member and writes to the leader.
     #[default]
     Members,
-    /// The leader, for writes. Reads keep to the endpoints, in their order.
+    /// Sends writes to the leader. Reads use the endpoints, in order.
     Leader,
-    /// Nobody. For where the advertised addresses mean nothing to this client, as behind a load
-    /// balancer: a node that does not lead forwards what it is asked to write.
+    /// Uses only the endpoints; followers forward writes to the leader. Choose this if the
+    /// advertised addresses are unreachable, for example behind a load balancer.
     Nobody,
 }
 

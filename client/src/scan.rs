@@ -21,8 +21,8 @@ use crate::{
     stub::timed,
 };
 
-/// Reads keys in order. From [`Client::scan`]. Awaited it is one page; [`stream`](Self::stream)
-/// gives all of them.
+/// A request that reads keys in order. Created by [`Client::scan`]. Await it for one page, or call
+/// [`stream`](Self::stream) for all pages.
 #[derive(Debug, Clone)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct Scan {
@@ -40,63 +40,64 @@ impl Scan {
         }
     }
 
-    /// Only keys that begin with this.
+    /// Restricts the scan to keys with this prefix.
     pub fn prefix(mut self, prefix: impl AsRef<[u8]>) -> Self {
         self.request.prefix = Bytes::copy_from_slice(prefix.as_ref());
         self
     }
 
-    /// Entries of the page, at most 1,000. 100 if not said.
+    /// Sets the page size. Defaults to 100 entries; the maximum is 1,000.
     pub fn limit(mut self, entries: u32) -> Self {
         self.request.limit = entries;
         self
     }
 
-    /// Where the page before said that this one begins.
+    /// Starts at the cursor returned with the previous page.
     pub fn cursor(mut self, cursor: impl Into<Bytes>) -> Self {
         self.request.cursor = cursor.into();
         self
     }
 
-    /// Without values.
+    /// Omits the values.
     pub fn keys_only(mut self) -> Self {
         self.request.keys_only = true;
         self
     }
 
-    /// Each with its [`StoredEntry`](crate::StoredEntry): what it takes to store the same elsewhere.
+    /// Includes each key's [`StoredEntry`](crate::StoredEntry), the metadata needed to copy it
+    /// elsewhere.
     pub fn with_entries(mut self) -> Self {
         self.request.with_entries = true;
         self
     }
 
-    /// SESSION if not said.
+    /// Sets the consistency level. Defaults to [`Consistency::Session`].
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.options.consistency = consistency;
         self
     }
 
-    /// Where the replica does not have in time what SESSION or a bound asks for, the page is what there
-    /// is, and [`Replica::stale`](crate::Replica::stale) says so. Without it that is an error.
+    /// Returns the available data instead of an error if the replica cannot satisfy a session or
+    /// bounded read in time. [`Replica::stale`](crate::Replica::stale) is then true.
     pub fn serve_behind(mut self) -> Self {
         self.options.serve_behind = true;
         self
     }
 
-    /// For this call only: see at least what this token has seen, beside what the client has.
+    /// Adds a session token for this call only, on top of the client's own.
     pub fn token(mut self, token: Token) -> Self {
         self.options.token = Some(token);
         self
     }
 
-    /// This call's total time instead of the client's.
+    /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = Some(timeout);
         self
     }
 
-    /// Entry by entry to the end, reading page after page as they are taken; each page has the time
-    /// of a call, and is a read of its own: there is no common snapshot.
+    /// Returns a stream of all entries, reading pages on demand. Each page is a separate read with
+    /// its own timeout, so the pages do not form a snapshot.
     pub fn stream(self) -> ScanStream {
         let next = Some(self.request.cursor.clone());
         ScanStream {
@@ -134,7 +135,7 @@ impl Scan {
     }
 }
 
-/// All entries of a scan, in order. From [`Scan::stream`]. Ends after an error.
+/// A stream of all entries of a scan, in order. Created by [`Scan::stream`]. Ends after an error.
 #[must_use = "a stream reads nothing until it is polled"]
 pub struct ScanStream {
     scan: Scan,
@@ -149,8 +150,10 @@ pub struct ScanStream {
 }
 
 impl ScanStream {
-    /// Where to go on ([`Scan::cursor`]) after an error, or later: with the first page of which not
-    /// all was taken, so that its entries may come again. Empty at the beginning, none at the end.
+    /// Returns the cursor from which to resume with [`Scan::cursor`], for example after an error.
+    ///
+    /// It points to the first page that was not fully consumed, so entries may repeat. It is empty
+    /// at the start and `None` at the end.
     pub fn cursor(&self) -> Option<&Bytes> {
         let within = !self.page.as_slice().is_empty() || self.reading.is_some() || self.failed;
         if within {
@@ -223,7 +226,7 @@ async fn whole_page(
         page.token = message.token;
         if page.entries.len() > SCAN_LIMIT_MAX as usize {
             return Err(Status::internal(
-                "a scan page has more entries than the contract allows",
+                "a scan page has more entries than the API allows",
             ));
         }
     }
@@ -236,7 +239,7 @@ fn page(response: v1::ScanResponse) -> Result<Page, Error> {
     let scanned = |entry: v1::ScanEntry| {
         let answer = entry
             .answer
-            .ok_or_else(|| Error::malformed("a scanned key without an answer", false))?;
+            .ok_or_else(|| Error::malformed("a scanned key has no result", false))?;
         Ok(Scanned {
             key: entry.key,
             answer: answer.into(),

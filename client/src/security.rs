@@ -15,7 +15,7 @@ use tonic::{
     transport::{ClientTlsConfig, Endpoint, Identity},
 };
 
-/// Encrypts all connections. Without a CA of its own the system's are trusted.
+/// TLS settings for all connections. The system's CAs are trusted unless a CA is set.
 ///
 /// ```
 /// # fn pem() -> Vec<u8> { Vec::new() }
@@ -51,22 +51,23 @@ impl Tls {
         Self::default()
     }
 
-    /// Who vouches for the nodes, in PEM; several are all trusted, as while one is replaced.
+    /// Sets the CA certificates, in PEM, that verify the nodes. All of them are trusted, which
+    /// allows CA rotation.
     #[must_use]
     pub fn ca(mut self, pem: impl Into<Vec<u8>>) -> Self {
         self.ca = Some(pem.into());
         self
     }
 
-    /// This client's own certificate and its key, in PEM.
+    /// Sets the client certificate and its private key, in PEM.
     #[must_use]
     pub fn identity(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         self.identity = Some((certificate.into(), key.into()));
         self
     }
 
-    /// The name that the nodes' certificates have, where it is not the address: behind a port that is
-    /// forwarded.
+    /// Sets the name to verify in the nodes' certificates if it differs from the address, for
+    /// example with port forwarding.
     #[must_use]
     pub fn server_name(mut self, name: impl Into<String>) -> Self {
         self.server_name = Some(name.into());

@@ -7,8 +7,8 @@ use tower::Service;
 
 use crate::error::Error;
 
-/// Sends whatever request it is called with, so that it can be put behind layers of `tower`'s: limits,
-/// load shedding, measurements. The requests carry their client.
+/// A `tower` service that sends the request it is called with. Use it to add layers such as rate
+/// limits, load shedding or metrics. Each request carries its own client.
 ///
 /// ```no_run
 /// use tower::{ServiceBuilder, ServiceExt as _};

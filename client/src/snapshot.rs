@@ -11,16 +11,17 @@ use crate::error::Error;
 /// A node makes its checkpoints before the first byte comes.
 const STALLED: Duration = Duration::from_secs(60);
 
-/// From [`Cluster::save_snapshot`](crate::Cluster::save_snapshot). It takes as long as there is data.
+/// A snapshot download, which has no overall timeout. Returned by
+/// [`Cluster::save_snapshot`](crate::Cluster::save_snapshot).
 #[derive(Debug)]
 pub struct SavedSnapshot(Streaming<SaveSnapshotResponse>);
 
-/// What comes next of a snapshot's file.
+/// One chunk of a snapshot file.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct SnapshotPart {
     pub data: Bytes,
-    /// Of the whole file.
+    /// The size of the whole file.
     pub size_bytes: u64,
 }
 
@@ -29,7 +30,8 @@ impl SavedSnapshot {
         Self(parts)
     }
 
-    /// None at the end. After an error what came is of no use.
+    /// Returns the next chunk, or `None` at the end. After an error, discard the chunks received so
+    /// far.
     pub async fn next(&mut self) -> Result<Option<SnapshotPart>, Error> {
         let part = tokio::time::timeout(STALLED, self.0.message()).await;
         let part = part.map_err(|_| Error::deadline(STALLED, None))?;

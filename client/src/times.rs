@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// As a stale window: for ever. 10,000 years, the longest duration of the contract.
+/// An unlimited stale window: 10,000 years, the longest duration that the API accepts.
 pub const FOREVER: Duration = Duration::from_secs(315_576_000_000);
 
 /// Longer than for ever is for ever.
@@ -14,27 +14,27 @@ pub(crate) fn duration(duration: Duration) -> prost_types::Duration {
 macro_rules! times {
     ($builder:ty) => {
         impl $builder {
-            /// Lifetime from now. Takes the place of `expires_at`.
+            /// Sets the TTL, counted from now. Replaces `expires_at`.
             pub fn ttl(mut self, ttl: std::time::Duration) -> Self {
                 self.request.ttl = Some($crate::times::duration(ttl));
                 self.request.expires_at = None;
                 self
             }
 
-            /// Lifetime until then. Takes the place of `ttl`.
+            /// Sets the time at which the TTL ends. Replaces `ttl`.
             pub fn expires_at(mut self, at: std::time::SystemTime) -> Self {
                 self.request.expires_at = Some(at.into());
                 self.request.ttl = None;
                 self
             }
 
-            /// How long past its lifetime the value is served at once, while the next one is made.
+            /// Sets how long after its TTL the value is served immediately while it is refreshed.
             pub fn stale_while_revalidate(mut self, window: std::time::Duration) -> Self {
                 self.request.stale_while_revalidate = Some($crate::times::duration(window));
                 self
             }
 
-            /// How long past its lifetime the value is served if no better one can be had.
+            /// Sets how long after its TTL the value is served if no newer value is available.
             pub fn stale_if_error(mut self, window: std::time::Duration) -> Self {
                 self.request.stale_if_error = Some($crate::times::duration(window));
                 self

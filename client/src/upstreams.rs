@@ -19,51 +19,52 @@ use crate::{
     wire::Wire,
 };
 
-/// From [`Client::upstreams`].
+/// The admin API for upstreams and policies. Created by [`Client::upstreams`].
 #[derive(Debug, Clone, Copy)]
 pub struct Upstreams<'a> {
     client: &'a Client,
 }
 
-/// Whose entries are counted.
+/// Selects the entries that a preview counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Previewed {
     Key(Bytes),
-    /// What an Invalidate or a Delete of many would be for.
+    /// The entries that a bulk Invalidate or Delete would affect.
     Many(Scope),
-    /// What a policy with this `match` would be for.
+    /// The entries that a policy with this `match` pattern would cover.
     Match(String),
 }
 
-/// What something would be for.
+/// A summary of the entries selected by a preview.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Preview {
-    /// Entries that are served now, whatever their state.
+    /// The number of servable entries, in any state.
     pub entries: u64,
-    /// Of them, those that are FRESH.
+    /// The number of those entries that are fresh.
     pub fresh: u64,
-    /// Of their values together.
+    /// The total size of their values.
     pub size_bytes: u64,
-    /// The first ones, at most 10.
+    /// The first matching keys, at most 10.
     pub examples: Vec<Bytes>,
     pub replica: Replica,
     pub token: Token,
 }
 
-/// An upstream, how the cluster stands to it, and what its nodes have to do with it.
+/// An upstream's cluster-wide state and per-node activity.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Upstream {
     pub name: String,
-    /// As the configuration calls it: `http`.
+    /// The kind as named in the configuration, such as `http`.
     pub kind: String,
     pub paused: bool,
     pub breaker: BreakerState,
-    /// While the breaker is open: when the first calls go out again.
+    /// The time at which an open circuit breaker allows probe calls.
     pub probe_at: Option<SystemTime>,
-    /// Those that answered and have to do with it; only who leads a shard calls.
+    /// The activity of each responding node that uses the upstream. Only shard leaders call
+    /// upstreams.
     pub nodes: Vec<UpstreamAtNode>,
     pub state: UpstreamState,
     /// The last failure of a node whose calls mostly fail, unless it concerns only its key.
@@ -90,30 +91,30 @@ pub enum UpstreamState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BreakerState {
-    /// It is asked.
+    /// Calls to the upstream are allowed.
     Closed,
-    /// Too many of its calls failed: it is not asked for a while.
+    /// Calls are suspended because too many failed.
     Open,
-    /// A few calls find out whether it answers again.
+    /// A few probe calls test whether the upstream has recovered.
     HalfOpen,
-    /// Of a newer version.
+    /// A state added in a later API version.
     Unknown,
 }
 
-/// What one node has to do with an upstream.
+/// One node's activity for an upstream.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct UpstreamAtNode {
     pub node: String,
-    /// Calls it has not answered yet, and how many there may be.
+    /// The number of calls in flight, limited by `max_concurrent`.
     pub calls_in_flight: u64,
     pub max_concurrent: u64,
     pub fetches_waiting: u64,
     pub requests_waiting: u64,
-    /// In the last 10 seconds, and those of them that failed.
+    /// The number of calls in the last 10 seconds, including those in `calls_failed`.
     pub calls: u64,
     pub calls_failed: u64,
-    /// What a call that succeeds usually takes.
+    /// The typical latency of a successful call.
     pub usual_fetch: Option<Duration>,
     pub last_success: Option<SystemTime>,
     pub last_failure: Option<LastError>,
@@ -136,7 +137,7 @@ impl UpstreamState {
 }
 
 impl BreakerState {
-    /// As the contract names it.
+    /// Returns the name used in the gRPC API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Closed => "CLOSED",
@@ -152,7 +153,7 @@ impl<'a> Upstreams<'a> {
         Self { client }
     }
 
-    /// Needs neither a leader nor a quorum.
+    /// Lists the upstreams. Works without a leader or quorum.
     pub async fn list(self) -> Result<Vec<Upstream>, Error> {
         let response = self
             .client
@@ -164,7 +165,7 @@ impl<'a> Upstreams<'a> {
         Ok(listed.into_iter().map(Upstream::from).collect())
     }
 
-    /// Nobody asks the upstream until it is resumed.
+    /// Stops all calls to the upstream until it is resumed.
     pub async fn pause(self, name: &str) -> Result<(), Error> {
         let request = v1::PauseRequest {
             name: name.to_owned(),
@@ -178,7 +179,7 @@ impl<'a> Upstreams<'a> {
         response.await.map(|_| ())
     }
 
-    /// It is asked again, also if its breaker was open.
+    /// Resumes calls to the upstream, even if its circuit breaker was open.
     pub async fn resume(self, name: &str) -> Result<(), Error> {
         let request = v1::ResumeRequest {
             name: name.to_owned(),
@@ -192,8 +193,8 @@ impl<'a> Upstreams<'a> {
         response.await.map(|_| ())
     }
 
-    /// Counts and changes nothing. The node that is asked looks at all its entries: with many of
-    /// them it takes its time.
+    /// Counts the matching entries without changing them. The node scans all its entries, which can
+    /// be slow for a large cache.
     pub async fn preview(self, previewed: Previewed) -> Result<Preview, Error> {
         let target = match previewed {
             Previewed::Key(key) => Target::Key(key),

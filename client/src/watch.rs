@@ -42,9 +42,9 @@ const PROGRESS_DEFAULT: Duration = Duration::from_secs(5);
 const PROGRESS_MISSED: u32 = 3;
 const MOMENT: Duration = Duration::from_secs(1);
 
-/// Follows changes. From [`Client::watch`] and [`Client::watch_many`].
+/// A request that watches for changes. Created by [`Client::watch`] and [`Client::watch_many`].
 #[derive(Debug, Clone)]
-#[must_use = "a watch begins with its stream"]
+#[must_use = "call `stream` to start the watch"]
 pub struct Watch {
     client: Client,
     request: v1::WatchRequest,
@@ -55,21 +55,21 @@ pub struct Watch {
     is_told: Arc<AtomicBool>,
 }
 
-/// All that a watch is told, message by message, without an end. From [`Watch::stream`]. After an
-/// error it ends; another watch goes on after the last token.
+/// An unbounded stream of watch messages. Created by [`Watch::stream`]. It ends after an error;
+/// start a new watch from the last session token to resume.
 #[must_use = "a stream reads nothing until it is polled"]
 pub struct WatchStream(BoxStream<'static, Result<Watched, Error>>);
 
-/// What changed since the message before; often nothing, where the node only says that it goes on.
+/// The changes since the previous message. A progress message has no events.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Watched {
-    /// Here begins what is stored now: whatever was known from before is void. Comes again if the
-    /// first state had to be read again, since a part of it or of what followed was lost.
+    /// Whether this message starts the initial state, in which case the caller must discard what it
+    /// knew before. Set again if the initial state is resent because messages were lost.
     pub begins: bool,
     pub events: Vec<Event>,
-    /// Behind all of these events: where another watch goes on ([`Watch::after`]). None until the
-    /// first state is complete.
+    /// The position after these events, from which [`Watch::after`] resumes. `None` until the
+    /// initial state is complete.
     pub token: Option<Token>,
     pub replica: Replica,
 }
@@ -81,48 +81,48 @@ pub struct Event {
     pub cause: Cause,
     pub subject: Subject,
     pub shard: ShardId,
-    /// Of two changes of a key the one with the higher revision is the later one. After a first state
-    /// a change may come that is in it already: what is known of the key has its revision, or a higher
-    /// one.
+    /// The revision of the change, which orders the changes of a key. A change that is already part
+    /// of the initial state may be delivered afterwards; the key's known revision is then the same
+    /// or higher.
     pub revision: Revision,
-    /// None in the first state.
+    /// The time of the change. `None` in the initial state.
     pub at: Option<SystemTime>,
-    /// Nothing is stored of it any more.
+    /// Whether the subject was removed.
     pub removed: bool,
-    /// The entry, with its value only where that is new and was asked for. None if it is removed, and
-    /// where the change is not one key's.
+    /// The entry. It includes the value only if the value is new and was requested. `None` for
+    /// removals and bulk changes.
     pub answer: Option<Answer>,
     pub tags: Vec<String>,
 }
 
-/// What changed.
+/// The key or keys that a change affects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
     Key(Bytes),
-    /// Every entry in it whose last change is older.
+    /// Every entry in the scope that was last changed before this event.
     Many(Scope),
-    /// Any entry may be one of them: this client may not know the tag.
+    /// A tag that this client is not permitted to see. Any entry may be affected.
     Unnamed,
 }
 
-/// Why it changed.
+/// The cause of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Cause {
-    /// It did not: it was stored when the watch began.
+    /// Not a change: the entry is part of the initial state.
     Stored,
     Set,
-    /// The same value has other times.
+    /// The TTL or stale windows changed, but the value did not.
     Touch,
     Delete,
-    /// Its upstream was asked. The version tells whether the value is another one.
+    /// The key was fetched from its upstream. The version shows whether the value changed.
     Refresh,
     Invalidate,
-    /// It was past its last instant.
+    /// The entry expired and was removed.
     Sweep,
-    /// An Invalidate, or a Delete if it is removed, of many at once.
+    /// A bulk Invalidate, or a bulk Delete if `removed` is set.
     Barrier,
-    /// Of a later version.
+    /// A cause added in a later API version.
     Other(i32),
 }
 
@@ -146,37 +146,37 @@ impl Watch {
         self
     }
 
-    /// Everything after what this token has seen, instead of from now on. With
-    /// [`first_state`](Self::first_state): what is stored is no older than that.
+    /// Starts after the position in this session token instead of now. With
+    /// [`first_state`](Self::first_state), the initial state is at least as recent as the token.
     ///
-    /// The token of any read or write will do. Of a scan with several pages, use the first page's.
+    /// The session token of any read or write can be used. For a scan with several pages, use that
+    /// of the first page.
     pub fn after(mut self, token: Token) -> Self {
         self.token = Some(token);
         self
     }
 
-    /// Begins with everything that is stored, and with all of it again should the watch lose its
-    /// place: [`Watched::begins`] says so.
+    /// Starts with all stored entries, and sends them again if the watch loses its position.
+    /// [`Watched::begins`] marks each start.
     pub fn first_state(mut self) -> Self {
         self.request.first_state = true;
         self
     }
 
-    /// Each new value comes with its change.
+    /// Includes new values in the events.
     pub fn with_values(mut self) -> Self {
         self.request.with_values = true;
         self
     }
 
-    /// How often a message comes though nothing changes: 100 ms to 1 min, 5 s if not said. A node that
-    /// is silent for three times as long is left for another one.
+    /// Sets the interval of progress messages when nothing changes, from 100 ms to 1 minute.
+    /// Defaults to 5 s. The client switches to another node after three intervals of silence.
     pub fn progress_interval(mut self, interval: Duration) -> Self {
         self.request.progress_interval = Some(duration(interval));
         self
     }
 
-    /// The total time to begin, and to go on at another node after one is lost, instead of the
-    /// client's.
+    /// Overrides the client's timeout for starting the watch, and for resuming it on another node.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -296,11 +296,9 @@ impl Following {
         let silence = progress.unwrap_or(PROGRESS_DEFAULT) * PROGRESS_MISSED + MOMENT;
         match tokio::time::timeout(silence, messages.message()).await {
             Ok(Ok(Some(response))) => Ok(response),
-            Ok(Ok(None)) => Err(Error::watch_ended(
-                "the node ended the watch without a word",
-            )),
+            Ok(Ok(None)) => Err(Error::watch_ended("the node ended the watch unexpectedly")),
             Ok(Err(status)) => Err(Error::from_status(&status, false)),
-            Err(_) => Err(Error::watch_ended("the node said nothing for too long")),
+            Err(_) => Err(Error::watch_ended("no watch progress from the node")),
         }
     }
 
@@ -405,7 +403,7 @@ impl From<i32> for Cause {
 }
 
 impl Cause {
-    /// As in the contract, without its prefix.
+    /// Returns the name used in the gRPC API, without its prefix.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Stored => "STORED",

@@ -84,7 +84,7 @@ macro_rules! shared {
                         let response = asked.await?.into_response();
                         let (metadata, reply, extensions) = response.into_parts();
                         let Reply::$kind(reply) = reply else {
-                            return Err(Status::internal("a reply is to another method"));
+                            return Err(Status::internal("the reply does not match the request"));
                         };
                         Ok(Response::from_parts(metadata, $($star)? reply, extensions))
                     }

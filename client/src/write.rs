@@ -20,7 +20,7 @@ use crate::{
     times::times,
 };
 
-/// Replaces a key's value. From [`Client::set`].
+/// A request that replaces a key's value. Created by [`Client::set`].
 #[derive(Debug, Clone)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct Set {
@@ -29,7 +29,7 @@ pub struct Set {
     timeout: Option<Duration>,
 }
 
-/// Gives a key's value new times. From [`Client::touch`].
+/// A request that resets a key's TTL and stale windows. Created by [`Client::touch`].
 #[derive(Debug, Clone)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct Touch {
@@ -38,7 +38,8 @@ pub struct Touch {
     timeout: Option<Duration>,
 }
 
-/// Removes one key or many. From [`Client::delete`] and [`Client::delete_many`].
+/// A request that deletes one or more keys. Created by [`Client::delete`] and
+/// [`Client::delete_many`].
 #[derive(Debug, Clone)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct Delete {
@@ -47,7 +48,8 @@ pub struct Delete {
     timeout: Option<Duration>,
 }
 
-/// Makes one key or many stale. From [`Client::invalidate`] and [`Client::invalidate_many`].
+/// A request that marks one or more keys as stale. Created by [`Client::invalidate`] and
+/// [`Client::invalidate_many`].
 #[derive(Debug, Clone)]
 #[must_use = "a request is not sent until it is awaited"]
 pub struct Invalidate {
@@ -72,7 +74,7 @@ impl Set {
         }
     }
 
-    /// Adds a tag, 1 to 256 bytes; at most 64.
+    /// Adds a tag of 1 to 256 bytes. An entry can have at most 64 tags.
     pub fn tag(mut self, tag: impl Into<String>) -> Self {
         self.request.tags.push(tag.into());
         self
@@ -83,21 +85,21 @@ impl Set {
         self
     }
 
-    /// Only if the key's version is this one. Takes the place of `if_absent`.
+    /// Writes only if the key has this version. Replaces `if_absent`.
     pub fn if_version(mut self, version: u64) -> Self {
         self.request.if_version = Some(version);
         self.request.if_absent = false;
         self
     }
 
-    /// Only if the key has no value that would be served. Takes the place of `if_version`.
+    /// Writes only if the key has no servable value. Replaces `if_version`.
     pub fn if_absent(mut self) -> Self {
         self.request.if_absent = true;
         self.request.if_version = None;
         self
     }
 
-    /// This call's total time instead of the client's.
+    /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -113,7 +115,7 @@ impl Set {
         // lower.
         if request.value.len() > VALUE_BYTES_MAX {
             let message = format!(
-                "the value has {} bytes, more than {VALUE_BYTES_MAX}",
+                "the value has {} bytes; the limit is {VALUE_BYTES_MAX}",
                 request.value.len()
             );
             return Err(Error::too_large(Some("value"), &message, true));
@@ -147,13 +149,13 @@ impl Touch {
         }
     }
 
-    /// Only if the key's version is this one.
+    /// Applies the change only if the key has this version.
     pub fn if_version(mut self, version: u64) -> Self {
         self.request.if_version = Some(version);
         self
     }
 
-    /// This call's total time instead of the client's.
+    /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -185,7 +187,7 @@ impl Delete {
         }
     }
 
-    /// This call's total time instead of the client's.
+    /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
@@ -220,7 +222,7 @@ impl Invalidate {
         }
     }
 
-    /// This call's total time instead of the client's.
+    /// Overrides the client's timeout for this call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self

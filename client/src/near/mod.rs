@@ -42,14 +42,15 @@ const AGAIN: Duration = Duration::from_millis(500);
 /// No key begins so: a page of them costs nothing, and says how current the node is.
 const NO_KEY: &[u8] = b"\xff\xff\xff\xff";
 
-/// Values held in this process. From [`Client::near_cache`]. Clones share what is held.
+/// An in-process cache. Created by [`Client::near_cache`]. Clones share their entries.
 ///
-/// It follows every change under its prefix, and asks a few times a second how current that makes it.
-/// So an answer from here is no older than it claims, also when nodes, networks or this process stand
-/// still; once the watch is lost nothing is called verified until it has caught up, or the cluster was
-/// asked again. It reads what its session has written; what is read through it does not count as seen by
-/// the session. An Invalidate or Delete of a tag makes it ask again for all that is held, as it does
-/// not know who has the tag.
+/// The cache watches every change under its prefix and verifies its position several times a
+/// second. A result is therefore never staler than it reports, even if a node, the network or this
+/// process stalls. If the watch is lost, no entry counts as verified until the watch catches up or
+/// the key is read from the cluster again.
+///
+/// Reads see the session's writes, but do not advance the session token. Invalidating or deleting a
+/// tag makes the cache read all its entries again, because it does not track tags.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -64,7 +65,7 @@ const NO_KEY: &[u8] = b"\xff\xff\xff\xff";
 /// let found = near.get("flag/new-checkout").await?;
 /// match found.verified_within {
 ///     Some(time) => println!("{:?}, no older than {time:?}", found.answer.value),
-///     None => println!("{:?}, as far as is known", found.answer.value),
+///     None => println!("{:?}, not verified", found.answer.value),
 /// }
 /// # Ok(())
 /// # }
@@ -76,9 +77,9 @@ pub struct NearCache {
     shared: Arc<Shared>,
 }
 
-/// What a near cache is started with. From [`Client::near_cache`].
+/// Configures a [`NearCache`]. Created by [`Client::near_cache`].
 #[derive(Debug, Clone)]
-#[must_use = "it holds nothing until `start`"]
+#[must_use = "call `start` to create the cache"]
 pub struct NearCacheBuilder {
     client: Client,
     prefix: Bytes,
@@ -86,16 +87,16 @@ pub struct NearCacheBuilder {
     staleness_max: Duration,
 }
 
-/// An answer, and what can be said of it.
+/// A result from a near cache, with its staleness bound.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct NearAnswer {
-    /// As a Get is answered.
+    /// The result, as a Get would return it.
     pub answer: Answer,
-    /// It was current at most so long ago: it has every write that was acknowledged before. None: that
-    /// is not proven.
+    /// The result includes every write acknowledged more than this long ago. `None` if no bound is
+    /// proven.
     pub verified_within: Option<Duration>,
-    /// Answered from this process.
+    /// Whether the result was served from this process.
     pub is_near: bool,
 }
 
@@ -115,7 +116,7 @@ impl Drop for Shared {
 }
 
 impl Client {
-    /// Begins a cache of its own in this process.
+    /// Returns a builder for a new in-process cache.
     pub fn near_cache(&self) -> NearCacheBuilder {
         NearCacheBuilder {
             client: self.clone(),
@@ -127,28 +128,31 @@ impl Client {
 }
 
 impl NearCacheBuilder {
-    /// Holds only keys that begin with this; others are asked for as ever. All if not said.
+    /// Caches only keys with this prefix; other keys are read from the cluster. By default all keys
+    /// are cached.
     pub fn prefix(mut self, prefix: impl AsRef<[u8]>) -> Self {
         self.prefix = Bytes::copy_from_slice(prefix.as_ref());
         self
     }
 
-    /// What is held takes no more than this; what was not used for the longest time goes first. 64 MiB
-    /// if not said.
+    /// Sets the memory limit. The least recently used entries are evicted first. Defaults to 64
+    /// MiB.
     pub fn max_bytes(mut self, bytes: usize) -> Self {
         self.bytes_max = bytes;
         self
     }
 
-    /// What is not proven to have been current so lately is asked for again. 2 s if not said; a few
-    /// times the round trip to the nearest node, and 400 ms, are the least that makes sense.
+    /// Sets the maximum staleness. An entry not verified within this time is read from the cluster
+    /// again. Defaults to 2 s. Use at least 400 ms, and several times the round-trip time to the
+    /// nearest node.
     pub fn max_staleness(mut self, staleness: Duration) -> Self {
         self.staleness_max = staleness;
         self
     }
 
-    /// Begins to watch. Needs a tokio runtime; ends with the last clone.
-    #[must_use = "it ends with its last clone"]
+    /// Starts the cache and its watch, which stops when the last clone is dropped. Requires a tokio
+    /// runtime.
+    #[must_use = "the cache stops when its last clone is dropped"]
     pub fn start(self) -> NearCache {
         let shared = Arc::new(Shared {
             held: Mutex::new(Held::new(self.bytes_max)),
@@ -172,8 +176,9 @@ impl NearCacheBuilder {
 }
 
 impl NearCache {
-    /// Reads one key: from here, if what is held is fresh, proven and not behind the session; else from
-    /// the cluster. If that cannot answer, whatever is held will do.
+    /// Reads one key. A cached entry is used if it is fresh, verified and not behind the session;
+    /// otherwise the key is read from the cluster. If the cluster is unavailable, any cached entry
+    /// is returned.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<NearAnswer, Error> {
         let key = Bytes::copy_from_slice(key.as_ref());
         if !key.starts_with(&self.shared.prefix) {
@@ -210,8 +215,8 @@ impl NearCache {
         }
     }
 
-    /// The same cache for another session, which reads nothing here that is older than what it has
-    /// seen.
+    /// Returns a handle to the same cache for another session. Its reads are never older than what
+    /// that session has seen.
     ///
     /// ```no_run
     /// # async fn example(near: holdfast_client::NearCache, user: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
@@ -220,7 +225,7 @@ impl NearCache {
     /// # Ok(())
     /// # }
     /// ```
-    #[must_use = "it changes nothing of this one"]
+    #[must_use = "this returns a new handle and does not modify the original"]
     pub fn of_session(&self, client: &Client) -> Self {
         Self {
             client: client.clone(),
@@ -228,22 +233,22 @@ impl NearCache {
         }
     }
 
-    /// Whether a node tells what changes: without it nothing that is held is called verified.
+    /// Returns true if the watch is connected. Without it, no cached entry counts as verified.
     pub fn is_watching(&self) -> bool {
         self.shared.is_watching.load(Ordering::Acquire)
     }
 
-    /// Keys that are held.
+    /// Returns the number of cached keys.
     pub fn len(&self) -> usize {
         self.shared.held.lock().len()
     }
 
-    /// Nothing is held.
+    /// Returns true if no keys are cached.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// What is held takes about so much memory.
+    /// Returns the approximate memory used by the cached entries, in bytes.
     pub fn bytes(&self) -> usize {
         self.shared.held.lock().bytes()
     }
@@ -279,7 +284,7 @@ impl NearCache {
 }
 
 impl NearAnswer {
-    /// The value and whether it is fresh, without the rest.
+    /// Returns only the value and its freshness.
     pub fn lookup(self) -> Lookup {
         self.answer.into()
     }
