@@ -14,7 +14,7 @@ def addresses(endpoints: str | Iterable[str], tls: Tls | None) -> tuple[list[str
     """As `host:port`, and how they are encrypted: `https://` before all of them is as `tls` with the system's CAs."""
     endpoints = [endpoints] if isinstance(endpoints, str) else list(endpoints)
     if not endpoints:
-        raise ValueError("no endpoint is given")
+        raise ValueError("no endpoints configured: add at least one host:port")
     found = {endpoint: _ENDPOINT.fullmatch(endpoint) for endpoint in endpoints}
     schemes = set()
     nodes = []
@@ -24,10 +24,10 @@ def addresses(endpoints: str | Iterable[str], tls: Tls | None) -> tuple[list[str
         schemes.add(match["scheme"])
         nodes.append(match["address"])
     if "http" in schemes and tls is not None:
-        raise ValueError("an endpoint is http, and the client is told to use TLS")
+        raise ValueError("an endpoint uses http, but TLS is enabled: use https:// or omit the scheme")
     if "https" in schemes and tls is None:
         # What answers name as the leader has no scheme: one has to do for all.
         if schemes != {"https"}:
-            raise ValueError("either all endpoints are https or none is")
+            raise ValueError("only some endpoints use https: use the same scheme for all")
         tls = Tls()
     return nodes, tls

@@ -89,7 +89,7 @@ class FunctionJob:
         if self.is_detached and not (matches_key and self._matches_key()):
             matches_key = False
             self.state.foreground = Timer(_FOREGROUND_SECONDS)
-            _log.warning("the key of a call of %r changed during its refresh: using the foreground", self.function)
+            _log.warning("the key for %r changed during a refresh: now refreshing in the foreground", self.function)
         tags = self.state.naming.tags(arguments.positional, arguments.kwargs)
         return JobResult(as_bytes(self.state.serializer.dumps(result)), tags, matches_key)
 

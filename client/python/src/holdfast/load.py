@@ -125,7 +125,7 @@ class Load:
                     return old.value
                 leased = await self._leased(timer, has_old=old is not None)
         except OUT_OF_REACH as error:
-            _log.warning("the cluster is out of reach: %s", error)
+            _log.warning("the cluster is unreachable: %s", error)
         if leased is None:
             return old.value if old else (await self._job.run()).value
         answer, lease = leased.found.answer, leased.lease
@@ -138,7 +138,7 @@ class Load:
         except Exception:
             if answer.value is None and self.terms.fetch_on_miss:
                 raise
-            _log.exception("a value could not be made: the old one is served")
+            _log.exception("failed to compute a value; serving the stored one")
             return answer.value
 
     async def refresh(self) -> bytes | None:
@@ -241,7 +241,7 @@ class Load:
             return answer.value
         if answer.last_error is None:
             raise status.deadline(timer.total)
-        error = Failing("the value could not be made a moment ago", code=grpc.StatusCode.UNAVAILABLE, reason="FAILING")
+        error = Failing("the last load failed; retry later", code=grpc.StatusCode.UNAVAILABLE, reason="FAILING")
         error.last_error = answer.last_error
         raise error
 
@@ -293,9 +293,9 @@ class Load:
             if lease:
                 await self._stored(lease)
         except OUT_OF_REACH as error:
-            _log.warning("the cluster is out of reach: %s", error)
+            _log.warning("the cluster is unreachable: %s", error)
         except Exception:
-            _log.exception("a value could not be made in the background")
+            _log.exception("failed to compute a value in the background")
 
     async def _stored(self, lease: Lease) -> bytes:
         """The value is this caller's whether the cluster takes it or not."""
@@ -324,7 +324,7 @@ class Load:
             )
             self._state.refused.expire()
         except Error as error:
-            _log.warning("a value was made and is not stored: %s", error)
+            _log.warning("failed to store a computed value: %s", error)
             if isinstance(error, LeaseLost):
                 self._lengthen_lease()
             elif isinstance(error, OUT_OF_REACH):

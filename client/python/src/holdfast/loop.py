@@ -89,8 +89,8 @@ class Loop:
     def _channel(self, node: Node, is_watch: bool = False) -> grpc.aio.Channel:
         if _is_stranded:
             raise RuntimeError(
-                "this process was forked while a holdfast.aio.Client had connections, which gRPC does not survive: "
-                "close it before, or make its first call in the child"
+                "this process was forked while a holdfast.aio.Client had connections, which gRPC does not support: "
+                "close the client before forking, or make its first call in the child"
             )
         channels = self._loops.current().channels
         key = (node.address, is_watch)
@@ -109,7 +109,7 @@ class LoopStream:
         reading = self._reading = self._reading or asyncio.ensure_future(self._call.read())
         await asyncio.wait({reading}, timeout=silence)
         if not reading.done():
-            raise watch_ended("the node said nothing for too long")
+            raise watch_ended("no watch progress from the node")
         self._reading = None
         try:
             message = reading.result()

@@ -30,7 +30,7 @@ class Naming:
         # A lambda, or one that is made anew, maybe another one, each time when the function around it runs.
         is_one_of_many = name.endswith(">") or ("<locals>" in name and getattr(function, "__closure__", None))
         if key is None and is_one_of_many:
-            raise TypeError(f"other functions may be named `{name}` too: say which `key` its results have")
+            raise TypeError(f"the function name `{name}` may not be unique: pass an explicit `key`")
         self._name = f"{getattr(function, '__module__', None)}.{name}"
         self._key = key
         self._tags = tags if callable(tags) else as_tuple(tags)
@@ -64,7 +64,7 @@ class Naming:
     def _json(self, name: str, argument: Any) -> str:
         if not _is_plain(argument):
             raise TypeError(
-                f"{self._name} is cached without a `key`, and its argument `{name}` is not of JSON's types: give it one"
+                f"cannot derive a key for {self._name}: argument `{name}` is not a JSON type; pass an explicit `key`"
             )
         return json.dumps(argument, ensure_ascii=False, allow_nan=False, sort_keys=True, separators=(",", ":"))
 

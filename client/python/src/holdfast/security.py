@@ -53,7 +53,7 @@ class Wiring:
 
     def __post_init__(self) -> None:
         if self.token and not (self.token.isascii() and self.token.isprintable()):
-            raise ValueError("the token has a character that no header may have")
+            raise ValueError("the token contains a character that is not allowed in an HTTP header")
 
     def channel(self, grpc_api: Any, address: str) -> Any:
         """`grpc_api` is `grpc` or `grpc.aio`."""

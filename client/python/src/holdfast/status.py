@@ -101,13 +101,13 @@ def leader_of(headers: Iterable[Any] | None) -> str | None:
 
 
 def deadline(total: float, applied: Applied = Applied.NO) -> errors.Deadline:
-    message = f"no answer within {total:g} s"
+    message = f"no response within {total:g} s"
     return errors.Deadline(message, code=grpc.StatusCode.DEADLINE_EXCEEDED, reason="DEADLINE", applied=applied)
 
 
 def no_answer(address: str, within: float) -> errors.Unavailable:
     """A read that is taken elsewhere."""
-    message = f"{address} did not answer within {within:g} s"
+    message = f"{address} did not respond within {within:g} s"
     return errors.Unavailable(message, code=grpc.StatusCode.UNAVAILABLE, reason="NO_ANSWER")
 
 

@@ -93,7 +93,7 @@ class Threads:
             try:
                 context.run(finished, work())
             except Exception:
-                _log.exception("what was done in the background has failed")
+                _log.exception("a background task failed")
             finally:
                 self._background.discard(threading.current_thread())
 
@@ -154,7 +154,7 @@ class BlockingStream:
             return next(self._call, None)
         except grpc.RpcError as error:
             if self._is_silent:
-                raise watch_ended("the node said nothing for too long") from None
+                raise watch_ended("no watch progress from the node") from None
             raise error_of(error, False) from None
         finally:
             self.waits_until = None

@@ -59,10 +59,10 @@ class Token:
             return cls()
         numbers = _numbers(data[1:])
         if data[0] != _FORMAT or len(numbers) % 2 == 0:
-            raise InvalidToken("the token is not one of ours")
+            raise InvalidToken("invalid session token")
         epoch, shards, revisions = numbers[0], numbers[1::2], numbers[2::2]
         if len(set(shards)) < len(shards) or any(shard >= _SHARDS_MAX for shard in shards):
-            raise InvalidToken("the token is not one of ours")
+            raise InvalidToken("invalid session token")
         pairs = list(zip(shards, revisions))
         seen = {shard: revision for shard, revision in pairs if shard < _HINTS}
         hints = {number: revision for number, revision in pairs if _HINTS <= number < _NEAR_CACHE_MARK}
@@ -77,7 +77,7 @@ class Token:
         try:
             return cls.decode(base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True))
         except binascii.Error:
-            raise InvalidToken("the token is not one of ours") from None
+            raise InvalidToken("invalid session token") from None
 
 
 def _maxima(one: Mapping[int, int], other: Mapping[int, int]) -> dict[int, int]:
@@ -102,5 +102,5 @@ def _numbers(data: bytes) -> list[int]:
             numbers.append(number)
             number = shift = 0
     if shift or any(number >= 1 << 64 for number in numbers):
-        raise InvalidToken("the token is not one of ours")
+        raise InvalidToken("invalid session token")
     return numbers

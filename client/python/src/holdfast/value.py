@@ -28,5 +28,5 @@ def value_bytes(given: Bytes) -> bytes:
     """Refused here only if it might not fit a message; the node's bound is the same or lower."""
     value = as_bytes(given)
     if len(value) > _VALUE_BYTES_MAX:
-        raise too_large("value", f"the value has {len(value)} bytes, more than {_VALUE_BYTES_MAX}")
+        raise too_large("value", f"the value has {len(value)} bytes; the limit is {_VALUE_BYTES_MAX}")
     return value

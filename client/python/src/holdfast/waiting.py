@@ -58,4 +58,4 @@ def finished(work: Coroutine[Any, Any, T]) -> T:
     except StopIteration as end:
         return end.value  # type: ignore[no-any-return]
     work.close()
-    raise RuntimeError("a blocking call waits for an event loop")
+    raise RuntimeError("a blocking call tried to wait on an event loop")

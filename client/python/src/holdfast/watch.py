@@ -185,7 +185,7 @@ class Watch:
                 message = await (self._messages.read(self._silence) if self._messages else self._begin())
                 if message is not None:
                     return self._taken(message)
-                error: Error = watch_ended("the node ended the watch without a word")
+                error: Error = watch_ended("the node ended the watch unexpectedly")
             except Error as ended:
                 error = ended
             pause = self._lost(error)

@@ -128,5 +128,5 @@ def scope(tag: str | None, prefix: Bytes | None, all: bool) -> dict[str, Any]:
     if all:
         named["all"] = True
     if len(named) != 1:
-        raise TypeError("name one of tag, prefix and all")
+        raise TypeError("specify exactly one of `tag`, `prefix` and `all`")
     return named
