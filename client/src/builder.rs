@@ -234,11 +234,11 @@ impl Builder {
     }
 }
 
-/// The output omits the bearer token.
 // Only the `trace_parent` callback prevents the automatic implementations, and a builder never calls it.
 impl std::panic::UnwindSafe for Builder {}
 impl std::panic::RefUnwindSafe for Builder {}
 
+/// The output omits the bearer token.
 impl std::fmt::Debug for Builder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Builder")
