@@ -43,17 +43,17 @@ pub struct Captures<'k>(Vec<&'k [u8]>);
 pub enum GlobError {
     #[error("the pattern is empty")]
     Empty,
-    #[error("the pattern is over {PATTERN_BYTES_MAX} bytes")]
+    #[error("the pattern is longer than {PATTERN_BYTES_MAX} bytes")]
     TooLong,
-    #[error("a `[` without its `]`; write `\\[` for the bracket itself")]
+    #[error("unmatched `[`; write `\\[` for a literal bracket")]
     UnclosedSet,
-    #[error("`[]` has no bytes to choose from; write `\\[` for the bracket itself")]
+    #[error("empty character class `[]`; write `\\[` for a literal bracket")]
     EmptySet,
-    #[error("the range `{0}-{1}` runs backwards")]
+    #[error("the range `{0}-{1}` is reversed; write `{1}-{0}`")]
     BackwardsRange(char, char),
-    #[error("`{0}` in `[…]` is more than one byte: only ASCII may be there")]
+    #[error("`{0}` is not ASCII; `[…]` supports only ASCII characters")]
     WideInSet(char),
-    #[error("`\\` at the end escapes nothing; write `\\\\` for the backslash itself")]
+    #[error("the pattern ends with `\\`; write `\\\\` for a literal backslash")]
     LoneEscape,
 }
 

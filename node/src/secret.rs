@@ -1,7 +1,7 @@
 //! Credentials of upstreams: read once at start, kept in this node's memory, never printed.
 //!
 //! Promises that no formatting shows one: only `expose` does, and only what builds a request calls
-//! it. Must never know the log, a reply, an error, a trace or a metric (P8).
+//! it. Must never know the log, a reply, an error, a trace or a metric.
 
 use std::collections::BTreeMap;
 use std::fmt;

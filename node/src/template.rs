@@ -54,56 +54,58 @@ pub struct TextTemplate(Vec<Part>);
 /// Why a template is none.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateError {
-    #[error("a `{{` without its `}}`; write `{{{{` for the brace itself")]
+    #[error("unmatched `{{`; write `{{{{` for a literal brace")]
     Unclosed,
-    #[error("a `}}` without its `{{`; write `}}}}` for the brace itself")]
+    #[error("unmatched `}}`; write `}}}}` for a literal brace")]
     Unopened,
-    #[error("`{0}` is no placeholder")]
+    #[error("`{0}` is not a valid placeholder here")]
     Unknown(String),
-    #[error("a white space, control character or backslash in a url")]
+    #[error("the URL contains whitespace, a control character or a backslash")]
     Character,
-    #[error("a control character")]
+    #[error("control characters are not allowed")]
     Control,
-    #[error("the url is not an absolute http:// or https:// url")]
+    #[error("expected an absolute http:// or https:// URL")]
     NotHttp,
-    #[error("the url names a user or password: credentials belong in headers, as ${{secret:name}}")]
+    #[error(
+        "the URL contains a user or password; put credentials in a header, as ${{secret:name}}"
+    )]
     Userinfo,
-    #[error("`{0}` outside the url's path and query")]
+    #[error("`{0}` is allowed only in the URL's path and query")]
     Misplaced(String),
-    #[error("a `.` or `..` path segment")]
+    #[error("`.` and `..` path segments are not allowed")]
     DotSegment,
-    #[error("a path that is not absolute: begin it with `/`")]
+    #[error("the path is not absolute; start it with `/`")]
     Relative,
-    #[error("a path that has an empty segment, or ends with `/`")]
+    #[error("the path has an empty segment or ends with `/`")]
     EmptySegment,
-    #[error("the url is invalid: {0}")]
+    #[error("invalid URL: {0}")]
     Url(#[from] url::ParseError),
-    #[error("the content type is JSON, and the body is none")]
+    #[error("the content type is JSON, but the body is not valid JSON")]
     NotJson,
-    #[error("`{0}` outside of a string")]
+    #[error("`{0}` is allowed only inside a JSON string")]
     Unquoted(String),
 }
 
 /// Why a key cannot be turned into a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    #[error("the key makes an empty path segment")]
+    #[error("the key produces an empty path segment")]
     EmptySegment,
-    #[error("the key makes a `.` or `..` path segment")]
+    #[error("the key produces a `.` or `..` path segment")]
     DotSegment,
-    #[error("the key puts a `/` or a NUL into the name of a file")]
+    #[error("the key puts a `/` or a NUL into a file name")]
     Name,
-    #[error("the key puts a control character where none may be")]
+    #[error("the key contains a control character, which the template does not allow")]
     Control,
-    #[error("the key puts bytes that are not UTF-8 where text must be")]
+    #[error("the key is not UTF-8, but the template requires text")]
     NotUtf8,
-    #[error("the key puts what is no number where the body has one")]
+    #[error("the key is not a number where the body template requires one")]
     NotANumber,
-    #[error("the template names a capture that the key's pattern does not have")]
+    #[error("the template uses a capture that the policy's pattern does not have")]
     NoSuchCapture,
-    #[error("the template names a secret that is not declared")]
+    #[error("the template uses a secret that is not declared")]
     NoSuchSecret,
-    #[error("the key makes no valid url")]
+    #[error("the key produces an invalid URL")]
     Url,
 }
 

@@ -1,8 +1,15 @@
 //! The `ssl*` parameters, and the rustls configuration that implements them.
 
-use std::{fmt, path::PathBuf, sync::Arc};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use holdfast_proto::tls::ServerVerifier;
+use holdfast_proto::{
+    input::expand_home,
+    tls::{PemError, ServerVerifier, pem_certificates, pem_private_key, signing_key},
+};
 use rustls::{
     ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -10,10 +17,7 @@ use rustls::{
         WebPkiSupportedAlgorithms, ring::default_provider, verify_tls12_signature,
         verify_tls13_signature,
     },
-    pki_types::{
-        CertificateDer, PrivateKeyDer, ServerName, UnixTime,
-        pem::{self, PemObject as _},
-    },
+    pki_types::{CertificateDer, ServerName, UnixTime},
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
 };
@@ -145,8 +149,9 @@ impl TlsOptions {
     }
 
     fn load_roots(&mut self, file: &str) -> Result<(), UrlError> {
+        let file = expand_home(Path::new(file));
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates("sslrootcert", file)?);
+        roots.add_parsable_certificates(load("sslrootcert", &file, pem_certificates)?);
         if roots.is_empty() {
             return Err(file_error(
                 "sslrootcert",
@@ -154,19 +159,21 @@ impl TlsOptions {
             ));
         }
         self.roots = Some(Arc::new(roots));
-        self.files.push(file.into());
+        self.files.push(file);
         Ok(())
     }
 
     fn load_identity(&mut self, cert: &str, key: &str) -> Result<(), UrlError> {
-        let chain = certificates("sslcert", cert)?;
-        let private =
-            PrivateKeyDer::from_pem_file(key).map_err(|error| pem_error("sslkey", error))?;
+        let [cert, key] = [cert, key].map(|file| expand_home(Path::new(file)));
+        let chain = load("sslcert", &cert, pem_certificates)?;
+        let private = load("sslkey", &key, pem_private_key)?;
         // `CertifiedKey::from_der` would reject the X.509 v1 certificates of `openssl x509 -req`.
-        let private = default_provider().key_provider.load_private_key(private);
-        let private = private.map_err(|error| file_error("sslkey", error))?;
+        let private = signing_key(&chain, &private).map_err(|error| match error {
+            PemError::ChainOrder => file_error("sslcert", error),
+            _ => file_error("sslkey", error),
+        })?;
         self.identity = Some(Arc::new(CertifiedKey::new(chain, private)));
-        self.files.extend([cert.into(), key.into()]);
+        self.files.extend([cert, key]);
         Ok(())
     }
 }
@@ -180,23 +187,13 @@ impl fmt::Debug for TlsOptions {
     }
 }
 
-fn certificates(name: &'static str, file: &str) -> Result<Vec<CertificateDer<'static>>, UrlError> {
-    let read =
-        CertificateDer::pem_file_iter(file).and_then(|items| items.collect::<Result<Vec<_>, _>>());
-    match read {
-        Ok(certificates) if certificates.is_empty() => {
-            Err(file_error(name, "it contains no PEM certificate"))
-        }
-        read => read.map_err(|error| pem_error(name, error)),
-    }
-}
-
-fn pem_error(name: &'static str, error: pem::Error) -> UrlError {
-    match error {
-        pem::Error::Io(error) => file_error(name, error),
-        // The parser's message may quote a line of a private key.
-        _ => file_error(name, "expected unencrypted PEM"),
-    }
+fn load<T>(
+    name: &'static str,
+    file: &Path,
+    parse: fn(&[u8]) -> Result<T, PemError>,
+) -> Result<T, UrlError> {
+    let pem = std::fs::read(file).map_err(|error| file_error(name, error))?;
+    parse(&pem).map_err(|error| file_error(name, error))
 }
 
 fn file_error(name: &'static str, reason: impl fmt::Display) -> UrlError {

@@ -15,7 +15,7 @@ pub enum UrlError {
     Syntax,
     #[error("the URL has no host; expected postgres://USER@HOST:5432/DATABASE")]
     NoHost,
-    #[error("`{0}` is an option that is not known or not supported; remove it from the URL")]
+    #[error("unknown or unsupported option `{0}`; remove it from the URL")]
     Unsupported(String),
     #[error("invalid `{name}`: expected {expected}")]
     Value {

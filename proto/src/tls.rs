@@ -1,4 +1,4 @@
-//! Server certificate verification, shared by upstream connections, the client and imports.
+//! PEM parsing and server certificate verification, shared by the node, the client and imports.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -9,10 +9,106 @@ use rustls::{
         verify_server_cert_signed_by_trust_anchor, verify_server_name,
     },
     crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms},
-    pki_types::{CertificateDer, ServerName, UnixTime},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
     server::ParsedCertificate,
+    sign::{CertifiedKey, SigningKey},
 };
 use x509_parser::certificate::X509Certificate;
+
+use crate::input::strip_bom;
+
+/// The DER encoding of the object identifier of secp521r1.
+const P521_OID: &[u8] = &[0x06, 0x05, 0x2B, 0x81, 0x04, 0x00, 0x23];
+
+/// Why a PEM file is unusable. The message never quotes the file, which may hold a private key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PemError {
+    #[error("the file is encoded as UTF-16; save it as UTF-8")]
+    Utf16,
+    #[error("the file contains no valid PEM certificate")]
+    NoCertificate,
+    #[error("the file contains no valid PEM private key")]
+    NoKey,
+    #[error("the private key is encrypted; decrypt it with `openssl pkey -in FILE -out NEW_FILE`")]
+    EncryptedKey,
+    #[error("P-521 keys are not supported; use P-256, P-384, Ed25519 or RSA")]
+    P521Key,
+    #[error(
+        "the private key is damaged or unsupported; use P-256, P-384, Ed25519, or RSA with 2048 to 4096 bits"
+    )]
+    UnsupportedKey,
+    #[error(
+        "the certificate chain is in the wrong order; put the certificate of the private key first, followed by its issuers"
+    )]
+    ChainOrder,
+}
+
+/// Parses the certificates of a PEM file, which must have at least one.
+pub fn pem_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
+    let pem = normalize(pem)?;
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    parsed
+        .ok()
+        .filter(|certificates| !certificates.is_empty())
+        .ok_or(PemError::NoCertificate)
+}
+
+/// Parses the first private key of a PEM file.
+pub fn pem_private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
+    let pem = normalize(pem)?;
+    PrivateKeyDer::from_pem_slice(&pem).map_err(|_| {
+        if contains(&pem, b"BEGIN ENCRYPTED PRIVATE KEY") || contains(&pem, b"4,ENCRYPTED") {
+            PemError::EncryptedKey
+        } else {
+            PemError::NoKey
+        }
+    })
+}
+
+/// Loads `key` for signing, and fails if it belongs to a later certificate of `chain` instead of
+/// the first.
+///
+/// A key that matches no certificate is not an error here, because rustls cannot compare a key with
+/// an X.509 v1 certificate, which some servers accept.
+pub fn signing_key(
+    chain: &[CertificateDer<'static>],
+    key: &PrivateKeyDer<'static>,
+) -> Result<Arc<dyn SigningKey>, PemError> {
+    let loaded = crypto::ring::sign::any_supported_type(key).map_err(|_| {
+        if contains(key.secret_der(), P521_OID) {
+            PemError::P521Key
+        } else {
+            PemError::UnsupportedKey
+        }
+    })?;
+    let position = chain.iter().position(|certificate| {
+        let pair = CertifiedKey::new(vec![certificate.clone()], Arc::clone(&loaded));
+        pair.keys_match().is_ok()
+    });
+    match position {
+        Some(1..) => Err(PemError::ChainOrder),
+        _ => Ok(loaded),
+    }
+}
+
+/// Removes trailing whitespace and byte order marks from every line: concatenated files have a mark
+/// before each certificate, and the parser would skip those certificates silently.
+fn normalize(pem: &[u8]) -> Result<Vec<u8>, PemError> {
+    if matches!(pem, [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..]) {
+        return Err(PemError::Utf16);
+    }
+    let mut normalized = Vec::with_capacity(pem.len() + 1);
+    for line in pem.split(|byte| matches!(byte, b'\n' | b'\r')) {
+        normalized.extend_from_slice(strip_bom(line).trim_ascii_end());
+        normalized.push(b'\n');
+    }
+    Ok(normalized)
+}
+
+fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|window| window == part)
+}
 
 /// Verifies servers by the Web PKI rules, and also accepts a server certificate that is itself a
 /// trusted root.
@@ -218,6 +314,36 @@ mod tests {
                 Ok(())
             );
         }
+    }
+
+    #[test]
+    fn pem_ignores_byte_order_marks_and_trailing_space() {
+        let pair = rcgen::generate_simple_self_signed(["api.test".to_owned()]).unwrap();
+        let resave = |pem: String| format!("\u{feff}{}", pem.replace('\n', " \t\r\n"));
+        let chain = pem_certificates(resave(pair.cert.pem()).repeat(2).as_bytes()).unwrap();
+        assert_eq!(chain, vec![pair.cert.der().clone(); 2]);
+        let key = pem_private_key(resave(pair.signing_key.serialize_pem()).as_bytes()).unwrap();
+        assert!(signing_key(&chain, &key).is_ok());
+    }
+
+    #[test]
+    fn unusable_pem_names_the_cause() {
+        let pair = rcgen::generate_simple_self_signed(["api.test".to_owned()]).unwrap();
+        let pem = pair.signing_key.serialize_pem();
+        for encrypted in [
+            pem.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY"),
+            pem.replacen('\n', "\nProc-Type: 4,ENCRYPTED\n", 1),
+        ] {
+            let error = pem_private_key(encrypted.as_bytes()).err();
+            assert_eq!(error, Some(PemError::EncryptedKey));
+        }
+        assert_eq!(pem_certificates(b"\xFF\xFE-\0"), Err(PemError::Utf16));
+        let p521 = PrivateKeyDer::Sec1(P521_OID.to_vec().into());
+        assert_eq!(signing_key(&[], &p521).err(), Some(PemError::P521Key));
+        let key = pem_private_key(pem.as_bytes()).unwrap();
+        let reversed = [self_signed("ca", &[], |_| {}), pair.cert.der().clone()];
+        let error = signing_key(&reversed, &key).err();
+        assert_eq!(error, Some(PemError::ChainOrder));
     }
 
     #[test]

@@ -79,7 +79,7 @@ fn client(
     let credentials = ["token_sha256", "tokens", "certificates"];
     if !credentials.iter().any(|key| fields.has(key)) {
         let reason = format!(
-            "client `{name}` has no credentials: give it `tokens`, `token_sha256` or `certificates`"
+            "client `{name}` has no credentials: set `tokens`, `token_sha256` or `certificates`"
         );
         fields.problems.add(place, reason);
     }
@@ -90,7 +90,7 @@ fn client(
             None => fields.problems.add(
                 &place,
                 format!(
-                    "`auth.clients.{name}.token_sha256` wants {HEX_DIGITS} hexadecimal digits: `printf %s TOKEN | sha256sum`"
+                    "`auth.clients.{name}.token_sha256` must be {HEX_DIGITS} hexadecimal digits; compute them with `printf %s TOKEN | sha256sum`"
                 ),
             ),
         }
@@ -102,7 +102,7 @@ fn client(
             Some(None) => {}
             None => {
                 let reason = format!(
-                    "`auth.clients.{name}.tokens`: no secret has this name; declare it in `secrets`"
+                    "`auth.clients.{name}.tokens`: unknown secret; list names that are declared in `secrets`"
                 );
                 fields.problems.add(&place, reason);
             }
@@ -112,7 +112,7 @@ fn client(
         let mut others = given.tokens.iter().filter(|(_, other)| *other != name);
         if let Some((_, other)) = others.find(|(known, _)| known == hash) {
             let reason =
-                format!("clients `{other}` and `{name}` have one token: each needs its own");
+                format!("clients `{other}` and `{name}` have the same token; give each its own");
             fields.problems.add(place, reason);
         }
         given.tokens.push((*hash, name.clone()));
@@ -151,8 +151,9 @@ fn certificates(name: &str, fields: &mut Fields<'_>, given: &mut Given) -> Vec<N
         };
         let mut others = given.names.iter().filter(|(_, other)| other != name);
         if let Some((_, other)) = others.find(|(known, _)| *known == pattern) {
-            let reason =
-                format!("clients `{other}` and `{name}` have one certificate, `{pattern}`");
+            let reason = format!(
+                "clients `{other}` and `{name}` have the same certificate name `{pattern}`; give each its own"
+            );
             fields.problems.add(&place, reason);
         }
         given.names.push((pattern.clone(), name.to_owned()));

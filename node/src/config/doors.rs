@@ -28,12 +28,17 @@ pub(super) fn doors(mut fields: Fields<'_>) -> Cachish {
     for (Key { name: path, place }, tree) in listed.into_iter().flatten() {
         let is_path = path.starts_with('/') && !path.contains(['?', '#', ' ']);
         if !is_path {
-            let reason = format!("`{name}`: `{path}` is no path, such as `/heroku/database-url`");
+            let reason = format!(
+                "`{name}`: `{path}` is not a valid path; expected a path such as `/heroku/database-url`"
+            );
             problems.add(&place, reason);
             continue;
         }
         if TAKEN.iter().any(|taken| path.starts_with(taken)) {
-            problems.add(&place, format!("`{name}`: `{path}` is another door's"));
+            problems.add(
+                &place,
+                format!("`{name}`: `{path}` is reserved for another API; choose a different path"),
+            );
             continue;
         }
         let Some(key) = text(tree, &format!("{name}.{path}"), problems) else {

@@ -83,7 +83,7 @@ impl<'p> Fields<'p> {
                 };
                 problems.add(
                     &tree.place,
-                    format!("{section} wants keys and values, not {}", kind(&other)),
+                    format!("{section} must be a mapping, not {}", kind(&other)),
                 );
                 Vec::new()
             }
@@ -309,7 +309,7 @@ impl<'p> Fields<'p> {
                     .collect::<Vec<_>>()
                     .join(" or ")
             };
-            found.ok_or_else(|| format!("`{text}` is none of {}", words()))
+            found.ok_or_else(|| format!("`{text}` is not valid; expected {}", words()))
         };
         self.parsed(key, find)
     }
@@ -360,7 +360,10 @@ impl<'p> Fields<'p> {
             Value::Text(text) => parse(text),
             Value::Integer(integer) => Err(bare(&integer.to_string())),
             Value::Float(float) => Err(bare(&float.to_string())),
-            other => Err(format!("wants a number and its unit, not {}", kind(other))),
+            other => Err(format!(
+                "expected a number with a unit, not {}",
+                kind(other)
+            )),
         };
         parsed
             .map_err(|reason| {
@@ -395,7 +398,7 @@ impl<'p> Fields<'p> {
         };
         self.problems.add(
             &tree.place,
-            format!("`{}` wants {wanted}, not {found}", self.full(key)),
+            format!("`{}` must be {wanted}, not {found}", self.full(key)),
         );
     }
 }
@@ -404,7 +407,9 @@ impl<'p> Fields<'p> {
 pub(super) fn check_name(name: &str) -> Result<(), String> {
     match name {
         "" => Err("the name is empty".to_owned()),
-        _ if name.len() > NAME_BYTES_MAX => Err(format!("the name is over {NAME_BYTES_MAX} bytes")),
+        _ if name.len() > NAME_BYTES_MAX => {
+            Err(format!("the name is longer than {NAME_BYTES_MAX} bytes"))
+        }
         _ if name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) =>
@@ -412,7 +417,7 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
             Ok(())
         }
         _ => Err(format!(
-            "`{name}` is no name: only letters, digits, `-`, `_` and `.` may be in one"
+            "`{name}` is not a valid name: use only letters, digits, `-`, `_` and `.`"
         )),
     }
 }
@@ -437,7 +442,10 @@ pub(super) fn text(tree: Tree, name: &str, problems: &Problems) -> Option<Set<St
         }
         _ => kind(&tree.value).to_owned(),
     };
-    problems.add(&tree.place, format!("`{name}` wants a text, not {found}"));
+    problems.add(
+        &tree.place,
+        format!("`{name}` must be a string, not {found}"),
+    );
     None
 }
 
@@ -454,9 +462,9 @@ fn kind(value: &Value) -> &'static str {
         Value::Null => "nothing",
         Value::Bool(_) => "true or false",
         Value::Integer(_) | Value::Float(_) => "a number",
-        Value::Text(_) => "a text",
+        Value::Text(_) => "a string",
         Value::List(_) => "a list",
-        Value::Map(_) => "keys and values",
+        Value::Map(_) => "a mapping",
     }
 }
 
@@ -467,7 +475,7 @@ fn refusal(key: &str, section: &str, keys: &Keys) -> String {
         format!(" in `{section}`")
     };
     if keys.not_built.contains(&key) {
-        return format!("`{key}`{within} is not built yet");
+        return format!("`{key}`{within} is not supported yet; remove it");
     }
     let closest = keys
         .built
@@ -518,7 +526,7 @@ mod tests {
         assert_eq!(refusal("colour", "", &keys), "unknown key `colour`");
         assert_eq!(
             refusal("keep", "policy", &keys),
-            "`keep` in `policy` is not built yet"
+            "`keep` in `policy` is not supported yet; remove it"
         );
     }
 

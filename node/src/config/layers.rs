@@ -110,7 +110,7 @@ fn parse_file(path: &Path) -> Result<Tree, ConfigError> {
         .read_to_end(&mut bytes)
         .map_err(|error| cannot(error.to_string()))?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(cannot("it is over 1 MiB".to_owned()));
+        return Err(cannot("the file is larger than 1 MiB".to_owned()));
     }
     let path: Arc<Path> = path.into();
     let text = String::from_utf8(bytes).map_err(|error| {
@@ -149,7 +149,9 @@ fn put_variable(
     let path = path.to_ascii_lowercase();
     let mut path: Vec<String> = path.split("__").map(str::to_owned).collect();
     if path.iter().any(String::is_empty) {
-        return Err(wrong("names no key: write it like HOLDFAST__NODE__NAME"));
+        return Err(wrong(
+            "does not name a configuration key; expected a name such as HOLDFAST__NODE__NAME",
+        ));
     }
     let text = text.ok_or_else(|| wrong("is not UTF-8"))?;
     // A variable's name has no `-`, and servers drop headers whose name has `_`.

@@ -211,9 +211,10 @@ impl Config {
         overrides: &Overrides,
     ) -> Result<Self, ConfigError> {
         let environment = layers::environment(environment);
-        let tree = layers::stack(file, &environment, overrides)?;
+        let file = file.map(holdfast_proto::input::expand_home);
+        let tree = layers::stack(file.as_deref(), &environment, overrides)?;
         let mut config = sections::read(tree, &environment)?;
-        config.files.extend(file.map(Path::to_owned));
+        config.files.extend(file);
         Ok(config)
     }
 
@@ -276,7 +277,7 @@ impl Config {
             .recursive(true)
             .mode(0o700)
             .create(path)
-            .map_err(|error| cannot("made", error))?;
+            .map_err(|error| cannot("created", error))?;
         // Permissions alone do not say it: the file system may be full or read-only.
         let probe = path.join(format!(".write-test-{}", std::process::id()));
         let written =

@@ -122,7 +122,7 @@ pub(super) fn policies(
             .find(|(earlier, ..)| earlier.pattern.covers(&policy.pattern));
         if let Some((earlier, earlier_place, _)) = covering {
             let reason = format!(
-                "`{}` can never match: `{}` ({earlier_place}) matches all of its keys before it",
+                "`{}` can never match: the earlier policy `{}` ({earlier_place}) matches all of its keys; put the more specific policy first",
                 policy.pattern, earlier.pattern
             );
             problems.add(place, reason);
@@ -228,37 +228,37 @@ impl Times {
         ordered(
             ("soft_timeout", &self.soft_timeout),
             ("hard_timeout", &self.hard_timeout),
-            "who has no value at all waits at least as long as who has an old one",
+            "a read with a stale value to return must not wait longer than a read without one",
         );
         ordered(
             ("min_ttl", &self.min_ttl),
             ("max_ttl", &self.max_ttl),
-            "no lifetime is between the two",
+            "the minimum must not exceed the maximum",
         );
         // The default is brought between the two, as what an origin says is.
         if !self.ttl.is_default() {
             ordered(
                 ("min_ttl", &self.min_ttl),
                 ("ttl", &self.ttl),
-                "no value would live as the policy says",
+                "`ttl` must be between `min_ttl` and `max_ttl`",
             );
             ordered(
                 ("ttl", &self.ttl),
                 ("max_ttl", &self.max_ttl),
-                "no value would live as the policy says",
+                "`ttl` must be between `min_ttl` and `max_ttl`",
             );
         }
         ordered(
             ("retry_base", &self.retry_base),
             ("retry_cap", &self.retry_cap),
-            "the first delay is never longer than the longest",
+            "the first retry delay must not exceed the maximum delay",
         );
         // A short ttl alone is refreshed as often as the default interval allows.
         if !self.min_refresh_interval.is_default() {
             ordered(
                 ("min_refresh_interval", &self.min_refresh_interval),
                 ("ttl", &self.ttl),
-                "values would always go stale before they may be refreshed",
+                "values would always become stale before they can be refreshed",
             );
         }
     }
@@ -369,7 +369,7 @@ fn check_max_value_bytes(
     };
     if bytes > spec.kind().bounds().max_body_bytes {
         let reason = format!(
-            "`max_value_bytes` {bytes} is over the `max_body_bytes` {} of upstream `{}` ({upstream_place}): no value is larger than its body",
+            "`max_value_bytes` {bytes} exceeds the `max_body_bytes` {} of upstream `{}` ({upstream_place}); raise `max_body_bytes` or lower `max_value_bytes`",
             spec.kind().bounds().max_body_bytes,
             upstream.value
         );
@@ -386,7 +386,9 @@ fn wanted(fields: &mut Fields<'_>, default: &Policy) -> Wanted {
             .ok()
     };
     if fields.is_empty_list("accept") {
-        let reason = format!("`{name}` names no content type: nothing would be a value");
+        let reason = format!(
+            "`{name}` is empty, so every response would be rejected; list at least one content type"
+        );
         problems.add(&fields.place_of("accept"), reason);
     }
     let accept = match fields.has("accept") {
@@ -434,11 +436,11 @@ impl Ahead {
             threshold: threshold.unwrap_or(default.eager_refresh_threshold),
         };
         if ahead.refresh == Refresh::Never && threshold.is_some_and(|threshold| threshold != 0.0) {
-            let reason = "`eager_refresh_threshold` says when values are refreshed ahead, `refresh: never` that none is";
+            let reason = "`eager_refresh_threshold` cannot be combined with `refresh: never`; remove one of them";
             problems.add(&place, reason);
         }
         if is_said && ahead.refresh == Refresh::Always && ahead.threshold == 0.0 {
-            let reason = "`eager_refresh_threshold: 0` turns refreshing ahead off, and `refresh: always` wants it";
+            let reason = "`eager_refresh_threshold: 0` disables the refresh that `refresh: always` requires; remove one of them";
             problems.add(&place, reason);
         }
         ahead
@@ -464,7 +466,7 @@ fn warm(fields: &mut Fields<'_>, pattern: Option<&Set<Glob>>) -> Vec<Key> {
         match Key::new(text.value.clone()) {
             Err(invalid) => wrong(invalid.to_string()),
             Ok(key) if pattern.is_some_and(|pattern| !pattern.value.matches(&key)) => {
-                wrong("the policy does not match it".to_owned());
+                wrong("it does not match the policy's pattern".to_owned());
             }
             Ok(key) => keys.push(key),
         }
@@ -515,7 +517,7 @@ fn required<T, E: std::fmt::Display>(
     if !fields.has(key) {
         fields
             .problems
-            .add(&fields.place, format!("a policy has no `{key}`"));
+            .add(&fields.place, format!("the policy has no `{key}`"));
     }
     fields.parsed(key, parse)
 }
@@ -529,7 +531,7 @@ fn source(fields: &mut Fields<'_>, upstreams: &DeclaredUpstreams) -> Option<Set<
     let of_upstreams = ["upstream"].into_iter().chain(OF_UPSTREAMS);
     for key in of_upstreams.filter(|key| fields.has(key)) {
         let reason = format!(
-            "`{key}` is for values from an upstream; `leases: true` says that applications make them"
+            "`{key}` applies only to values from an upstream and cannot be combined with `leases: true`"
         );
         problems.add(&fields.place_of(key), reason);
     }
@@ -551,9 +553,9 @@ fn find_upstream(name: &str, upstreams: &DeclaredUpstreams) -> Result<Arc<str>, 
     let declared = if declared.is_empty() {
         "no upstream is declared".to_owned()
     } else {
-        format!("declared are {declared}")
+        format!("the declared upstreams are {declared}")
     };
-    Err(format!("no upstream `{name}`: {declared}"))
+    Err(format!("unknown upstream `{name}`: {declared}"))
 }
 
 fn tags(fields: &mut Fields<'_>, pattern: Option<&Set<Glob>>) -> Vec<TextTemplate> {
@@ -568,7 +570,7 @@ fn tags(fields: &mut Fields<'_>, pattern: Option<&Set<Glob>>) -> Vec<TextTemplat
             Ok(_) if tag.value.is_empty() => wrong("it is empty".to_owned()),
             // Tags are replicated and shown: a secret must not get there.
             Ok(template) if template.secrets().next().is_some() => {
-                wrong("a secret cannot be in a tag".to_owned())
+                wrong("a tag cannot contain a secret".to_owned())
             }
             Ok(template) => {
                 if let Some(pattern) =

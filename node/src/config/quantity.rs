@@ -1,37 +1,19 @@
-//! Times and sizes as people write them: always with a unit.
+//! Durations, sizes and rates in the configuration. They always have a unit.
 
 use std::time::Duration;
+
+use holdfast_proto::input;
 
 /// Longest time that is not `forever`.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 31_557_600);
 
-/// More are a slip.
-const FRACTION_DIGITS_MAX: usize = 9;
-
-const UNITS: [(&str, u64); 9] = [
-    ("KiB", 1 << 10),
-    ("MiB", 1 << 20),
-    ("GiB", 1 << 30),
-    ("TiB", 1 << 40),
-    ("kB", 1_000),
-    ("MB", 1_000_000),
-    ("GB", 1_000_000_000),
-    ("TB", 1_000_000_000_000),
-    ("B", 1),
-];
-
-/// `4s`, `1h 30m`, `250ms`.
+/// Parses a duration of whole milliseconds and at most 100 years.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    if is_number(text) {
-        return Err(bare_time(text));
+    // In other products a bare 0 often means "no limit".
+    if text.trim() == "0" {
+        return Err(bare_time("0"));
     }
-    if has_unit(text, "M") {
-        return Err(format!(
-            "`{text}` is ambiguous: `M` is a month and no minute; write `min`, `ms` or `d`"
-        ));
-    }
-    let duration = humantime::parse_duration(text)
-        .map_err(|_| format!("`{text}` is not a time; write it like `60s`, `10min` or `30d`"))?;
+    let duration = input::parse_duration(text).map_err(|error| error.to_string())?;
     if duration.subsec_nanos() % 1_000_000 != 0 {
         return Err(format!("`{text}` is finer than a millisecond"));
     }
@@ -41,47 +23,15 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
     Ok(duration)
 }
 
-/// `512MiB`, `1GB`, `100B`.
 pub(super) fn parse_size(text: &str) -> Result<u64, String> {
-    if is_number(text) {
-        return Err(bare_size(text));
-    }
-    let wrong = || {
-        format!(
-            "`{text}` is not a size; write a number and B, kB, MB, GB, TB, KiB, MiB, GiB or TiB, such as `512MiB`"
-        )
-    };
-    let (unit, bytes) = UNITS
-        .iter()
-        .find(|(unit, _)| text.ends_with(unit))
-        .ok_or_else(wrong)?;
-    let count = text.strip_suffix(unit).unwrap_or(text).trim();
-    let (whole, fraction) = count.split_once('.').unwrap_or((count, "0"));
-    let is_number =
-        |digits: &str| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
-    if !is_number(whole) || !is_number(fraction) || fraction.len() > FRACTION_DIGITS_MAX {
-        return Err(wrong());
-    }
-    // Of so few digits the parts fit.
-    let scale = 10u128.pow(fraction.len() as u32);
-    let part = fraction.parse::<u128>().unwrap_or_default() * u128::from(*bytes) / scale;
-    whole
-        .parse::<u64>()
-        .ok()
-        .and_then(|whole| whole.checked_mul(*bytes))
-        .and_then(|whole| whole.checked_add(u64::try_from(part).ok()?))
-        .ok_or_else(|| format!("`{text}` is too large a size"))
-}
-
-/// Whether a number in it has exactly this unit.
-fn has_unit(text: &str, unit: &str) -> bool {
-    text.split(|c: char| c.is_ascii_digit() || c.is_whitespace() || c == '.')
-        .any(|word| word == unit)
+    input::parse_size(text).map_err(|error| error.to_string())
 }
 
 /// Calls, requests or the like in a while, as so many a second: `100/s`, `30/min`, `5/h`.
 pub(super) fn parse_rate(text: &str) -> Result<f64, String> {
-    let wrong = || format!("`{text}` is no rate: write it as `100/s`, `30/min` or `5/h`");
+    let wrong = || {
+        format!("`{text}` is not a valid rate; expected a value such as `100/s`, `30/min` or `5/h`")
+    };
     let (count, unit) = text.split_once('/').ok_or_else(wrong)?;
     let seconds = match unit.trim() {
         "s" => 1.0,
@@ -98,15 +48,11 @@ pub(super) fn parse_rate(text: &str) -> Result<f64, String> {
 }
 
 pub(super) fn bare_time(number: &str) -> String {
-    format!("the bare number {number} is not a time: write `{number}s`")
+    format!("`{number}` needs a unit: write `{number}s` or `{number}ms`")
 }
 
 pub(super) fn bare_size(number: &str) -> String {
-    format!("the bare number {number} is not a size: write `{number}B`, or `{number}MiB`")
-}
-
-fn is_number(text: &str) -> bool {
-    text.parse::<f64>().is_ok_and(f64::is_finite)
+    format!("`{number}` needs a unit: write `{number}B` or `{number}MiB`")
 }
 
 #[cfg(test)]
@@ -135,15 +81,15 @@ mod tests {
             ("60", "write `60s`"),
             ("0", "write `0s`"),
             ("1.5", "write `1.5s`"),
-            ("-1", "bare number"),
-            ("-1s", "not a time"),
-            ("", "not a time"),
-            ("soon", "not a time"),
+            ("-1", "is negative"),
+            ("-1s", "is negative"),
+            ("", "not a duration"),
+            ("soon", "not a duration"),
             ("10us", "finer than a millisecond"),
-            ("5M", "`M` is a month and no minute"),
-            ("1h 5M", "`M` is a month and no minute"),
+            ("5M", "`M` could mean minutes or months"),
+            ("1h 5M", "`M` could mean minutes or months"),
             ("101y", "longer than 100 years"),
-            ("99999999999999999999s", "not a time"),
+            ("99999999999999999999s", "out of range"),
         ] {
             let error = parse_duration(text).unwrap_err();
             assert!(error.contains(reason), "{text}: {error}");
@@ -180,21 +126,22 @@ mod tests {
             ("1.5MiB", 3 << 19),
             ("0.001 GB", 1_000_000),
             ("1.25kB", 1_250),
+            ("8M", 8_000_000),
+            ("8Mi", 8 << 20),
         ] {
             assert_eq!(parse_size(text), Ok(bytes), "{text}");
         }
         for (text, reason) in [
             ("100", "write `100B`"),
-            ("0", "bare number"),
-            ("1e6", "bare number"),
+            ("0", "needs a unit"),
+            ("1e6", "needs a unit"),
             ("MiB", "not a size"),
             ("1.MiB", "not a size"),
             (".5MiB", "not a size"),
             ("1.5.5MiB", "not a size"),
             ("1.0000000001GiB", "not a size"),
             ("-1MiB", "not a size"),
-            ("8M", "not a size"),
-            ("8Mi", "not a size"),
+            ("8Mbit", "not a size"),
             ("99999999999TiB", "too large"),
         ] {
             let error = parse_size(text).unwrap_err();

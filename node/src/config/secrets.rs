@@ -4,7 +4,9 @@
 //! shows any of it, nor what stands where a secret's place should be named.
 
 use std::io::Read;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+
+use holdfast_proto::input::{expand_home, secret_text};
 
 use super::error::Problems;
 use super::fields::{Fields, Keys, check_name};
@@ -100,13 +102,17 @@ fn secret(
         };
         problems.add(
             &fields.place,
-            format!("secret `{name}` has {which}: it needs one of them"),
+            format!("secret `{name}` has {which}: set exactly one of them"),
         );
         return None;
     }
-    files.extend(file.as_ref().map(|file| PathBuf::from(&file.value)));
     let (read, place) = match (file, env) {
-        (Some(file), _) => (read_file(&file.value), file.place),
+        (Some(file), _) => {
+            let path = expand_home(Path::new(&file.value));
+            let read = read_file(&path);
+            files.push(path);
+            (read, file.place)
+        }
         (_, Some(env)) => (
             match environment.get(&env.value) {
                 Some(Some(text)) => Ok(text.clone()),
@@ -121,7 +127,7 @@ fn secret(
         "" => Err("it is empty".to_owned()),
         // Most go into a header.
         text if text.chars().any(|c| c.is_ascii_control() && c != '\t') => Err(
-            "it has a line break or another control character, which no header may have".to_owned(),
+            "it contains a line break or another control character, which is not allowed in a header".to_owned(),
         ),
         text => Ok(Secret::new(text)),
     });
@@ -129,15 +135,17 @@ fn secret(
         .ok()
 }
 
-fn read_file(path: &str) -> Result<String, String> {
-    let in_file = |reason: String| format!("`{path}`: {reason}");
+fn read_file(path: &Path) -> Result<String, String> {
+    let in_file = |reason: String| format!("`{}`: {reason}", path.display());
     let file = std::fs::File::open(path).map_err(|error| in_file(error.to_string()))?;
     let mut bytes = Vec::new();
     file.take(SECRET_BYTES_MAX + 1)
         .read_to_end(&mut bytes)
         .map_err(|error| in_file(error.to_string()))?;
     if bytes.len() as u64 > SECRET_BYTES_MAX {
-        return Err(in_file("it is over 64 KiB".to_owned()));
+        return Err(in_file("the file is larger than 64 KiB".to_owned()));
     }
-    String::from_utf8(bytes).map_err(|_| in_file("it is not UTF-8".to_owned()))
+    secret_text(&bytes)
+        .map(str::to_owned)
+        .map_err(|error| in_file(error.to_string()))
 }

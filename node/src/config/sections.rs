@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_proto::input::expand_home;
 use holdfast_proto::limits::VALUE_BYTES_MAX;
 use holdfast_raft::Autopilot;
 
@@ -124,8 +125,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     // One with a mistake in it is there all the same: that is said once.
     let has_auth = top.has("auth");
     if let Some(place) = top.place_if_empty("auth") {
-        let reason =
-            "`auth` is empty: leave it out, and everybody may do everything; or say who may";
+        let reason = "`auth` is empty: add `clients` or `public`, or remove the section to disable authentication";
         problems.add(&place, reason);
     }
     let auth = top.section("auth", &access::AUTH);
@@ -148,7 +148,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     );
     let cluster = cluster(top.section("cluster", &CLUSTER));
     if node.role == Role::Learner && cluster.discover.is_empty() {
-        problems.add(&role_place, "`node.role: learner` needs `cluster.discover`: a learner joins a cluster and founds none");
+        problems.add(&role_place, "`node.role: learner` needs `cluster.discover`: a learner can only join an existing cluster");
     }
     let (storage, engine) = storage(top.section("storage", &STORAGE));
     let declared = upstreams::upstreams(top.take("upstreams"), &node.region, &secrets, &problems);
@@ -258,7 +258,7 @@ fn node(mut fields: Fields<'_>) -> (Node, Place, Place, Place) {
         if text.is_empty() {
             Err("the path is empty")
         } else {
-            Ok(PathBuf::from(text))
+            Ok(expand_home(Path::new(text)))
         }
     };
     let data_dir = fields.parsed("data_dir", path);
@@ -283,7 +283,7 @@ fn host_name(place: &Place, problems: &Problems) -> String {
     if let Err(reason) = check_name(&name) {
         problems.add(
             place,
-            format!("the host name does not do: {reason}; set `node.name`"),
+            format!("cannot use the host name as the node name: {reason}; set `node.name`"),
         );
     }
     name
@@ -347,7 +347,7 @@ fn listen(
                 _ => format!("`tls.{key}`"),
             };
             let reason = format!(
-                "`{name}` {} is not on loopback, which needs {needs}; `security: {{insecure: true}}` does without",
+                "`{name}` {} is not on loopback, which needs {needs}; to run without this protection, set `security: {{insecure: true}}`",
                 set.value
             );
             fields.problems.add(&set.place, reason);
@@ -411,7 +411,7 @@ fn advertise(mut fields: Fields<'_>, listen: &Listen, places: &[Place; 3]) -> Ad
             let address: Address = text.parse()?;
             if matches!(address.host.as_str(), "0.0.0.0" | "::") {
                 return Err(format!(
-                    "nobody can dial `{text}`: name an address of this node"
+                    "`{text}` is a wildcard address; advertise an address at which this node can be reached"
                 ));
             }
             Ok(address)
@@ -419,7 +419,7 @@ fn advertise(mut fields: Fields<'_>, listen: &Listen, places: &[Place; 3]) -> Ad
         let set = fields.parsed(key, parse);
         if !had && listen.ip().is_unspecified() {
             let reason = format!(
-                "`listen.{key}` {listen} is a wildcard: `advertise.{key}` must say where others reach this node"
+                "`listen.{key}` {listen} is a wildcard: set `advertise.{key}` to an address at which this node can be reached"
             );
             fields.problems.add(listen_place, reason);
         }
@@ -440,13 +440,12 @@ fn cluster(mut fields: Fields<'_>) -> Cluster {
     let discover = each_once("discover", items, fields.problems, str::parse::<Address>);
     match (&expect, asked) {
         (None, true) if !had_expect => {
-            let reason =
-                "`cluster.discover` needs `cluster.expect`: how many nodes form the cluster";
+            let reason = "`cluster.discover` needs `cluster.expect`, the number of nodes that form the cluster";
             fields.problems.add(&discover_place, reason);
         }
         (Some(expect), false) if expect.value > 1 => {
             let reason = format!(
-                "`cluster.expect` {} needs `cluster.discover`: where the other nodes are",
+                "`cluster.expect` {} needs `cluster.discover`, the peer addresses of the other nodes",
                 expect.value
             );
             fields.problems.add(&expect.place, reason);
@@ -497,7 +496,7 @@ fn each_once<T: PartialEq>(
                 found.push(item);
                 continue;
             }
-            Ok(_) => format!("`cluster.{key}` names `{value}` twice"),
+            Ok(_) => format!("`cluster.{key}` lists `{value}` twice"),
             Err(reason) => format!("`cluster.{key}`: {reason}"),
         };
         problems.add(&place, reason);

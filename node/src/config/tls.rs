@@ -6,6 +6,7 @@ use std::{
     sync::Arc,
 };
 
+use holdfast_proto::input::expand_home;
 use rustls::RootCertStore;
 
 use super::{
@@ -90,7 +91,7 @@ fn listener(
     let files = files(&mut fields);
     paths.extend(files.paths);
     if let Some(required) = required.as_ref().filter(|_| !had_ca) {
-        let reason = format!("`{name}.client_certificates` needs `ca`: who vouches for them");
+        let reason = format!("`{name}.client_certificates` needs `ca` to verify the certificates");
         fields.problems.add(&required.place, reason);
     }
     let Some(identity) = files.identity else {
@@ -130,11 +131,11 @@ fn peer(
     let files = files(&mut fields);
     paths.extend(files.paths);
     if !had_ca {
-        let reason = "`tls.peer` needs `ca`: peers always show each other their certificates";
+        let reason = "`tls.peer` needs `ca`: peers always verify each other's certificates";
         fields.problems.add(&place, reason);
     }
     if !had_names {
-        let reason = "`tls.peer` needs `allowed_names`: the names that peers' certificates have, so that no other one of `ca` will do";
+        let reason = "`tls.peer` needs `allowed_names`: list the names in the peers' certificates, so that other certificates from `ca` are rejected";
         fields.problems.add(&place, reason);
     }
     let Some(identity) = files.identity else {
@@ -146,7 +147,7 @@ fn peer(
         Ok(own) if !names.is_empty() && !own.has_any(&names) => {
             let own = own.names.join(", ");
             let reason = format!(
-                "`tls.peer.allowed_names` has none of this node's own names ({own}): the others would refuse it"
+                "`tls.peer.allowed_names` matches none of the names in this node's certificate ({own}), so its peers would reject it; add one of them"
             );
             fields.problems.add(&place, reason);
         }
@@ -172,11 +173,12 @@ fn needs_identity(fields: &Fields<'_>, place: &Place, had_identity: bool) {
 
 /// A certificate goes with its key.
 pub(super) fn files(fields: &mut Fields<'_>) -> Files {
+    let expand = |path: &str| expand_home(Path::new(path));
     let paths = ["ca", "cert", "key"]
         .into_iter()
-        .filter_map(|key| fields.peek_text(key).map(PathBuf::from))
+        .filter_map(|key| fields.peek_text(key).map(expand))
         .collect();
-    let ca = fields.parsed("ca", |path| read_roots(Path::new(path)));
+    let ca = fields.parsed("ca", |path| read_roots(&expand(path)));
     let (cert_place, had_cert, had_key) = (
         fields.place_of("cert"),
         fields.has("cert"),
@@ -188,11 +190,11 @@ pub(super) fn files(fields: &mut Fields<'_>) -> Files {
             true => ("cert", "key"),
             false => ("key", "cert"),
         };
-        let reason = format!("`{}` needs `{missing}` beside it", fields.full(here));
+        let reason = format!("`{}` also needs `{missing}`", fields.full(here));
         fields.problems.add(&fields.place, reason);
     }
     let identity = cert.zip(key).and_then(|(cert, key)| {
-        read_identity(Path::new(&cert.value), Path::new(&key.value))
+        read_identity(&expand(&cert.value), &expand(&key.value))
             .map_err(|reason| {
                 let reason = format!("`{}`: {reason}", fields.full("cert"));
                 fields.problems.add(&cert_place, reason);

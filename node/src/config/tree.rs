@@ -65,7 +65,7 @@ impl Tree {
                     Some((index, address)) => (
                         index as u64 + 1,
                         format!(
-                            "`{address}` is a list to YAML: put it in quotes, as `\"{address}\"`"
+                            "YAML reads `{address}` as a list: put it in quotes, as `\"{address}\"`"
                         ),
                     ),
                     None => (line, reason(&error)),
@@ -103,7 +103,7 @@ impl Tree {
         };
         if let Value::List(_) = self.value {
             let reason = format!(
-                "`{name}` is looked for in a list: give the list whole, such as `[{{…}}, {{…}}]`"
+                "cannot set `{name}` inside a list: set the whole list, such as `[{{…}}, {{…}}]`"
             );
             return Err(Problem {
                 place: tree.place,
@@ -187,11 +187,9 @@ fn line_of(location: &serde_saphyr::Location) -> u64 {
 fn reason(error: &serde_saphyr::Error) -> String {
     match error.without_snippet() {
         serde_saphyr::Error::DuplicateMappingKey { key: Some(key), .. } => {
-            format!("key `{key}` is here twice")
+            format!("duplicate key `{key}`")
         }
-        serde_saphyr::Error::DuplicateMappingKey { key: None, .. } => {
-            "a key is here twice".to_owned()
-        }
+        serde_saphyr::Error::DuplicateMappingKey { key: None, .. } => "duplicate key".to_owned(),
         error => {
             let message = UserMessageFormatter.format_message(error).into_owned();
             format!("not valid YAML: {message}")

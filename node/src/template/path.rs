@@ -7,6 +7,8 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
+use holdfast_proto::input::expand_home;
+
 use super::{
     Kind, Part, Refused, TemplateError, captures_max, check_filled, is_dots, parts, segments,
 };
@@ -23,7 +25,15 @@ impl PathTemplate {
         if text.contains('\0') {
             return Err(TemplateError::Control);
         }
-        let tail = text.strip_prefix('/').ok_or(TemplateError::Relative)?;
+        // The home directory stays out of the template, where braces would be placeholders.
+        let (mut directory, tail) = match text.split_once('/') {
+            Some(("", tail)) => (PathBuf::from("/"), tail),
+            Some(("~", tail)) => (expand_home(Path::new("~")), tail),
+            _ => return Err(TemplateError::Relative),
+        };
+        if !directory.is_absolute() {
+            return Err(TemplateError::Relative);
+        }
         let mut below = parts(tail, Kind::Url)?;
         for segment in segments(&below, |_| Ok(b"x")).unwrap_or_default() {
             if segment.bytes.is_empty() {
@@ -33,7 +43,6 @@ impl PathTemplate {
                 return Err(TemplateError::DotSegment);
             }
         }
-        let mut directory = PathBuf::from("/");
         if let Some(Part::Literal(literal)) = below.first_mut()
             && let Some((before, after)) = literal.rsplit_once('/')
         {

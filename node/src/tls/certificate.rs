@@ -22,10 +22,10 @@ pub struct NamePattern(String);
 impl Certificate {
     pub(crate) fn parse(der: &[u8]) -> Result<Self, String> {
         let (_, parsed) = parse_x509_certificate(der)
-            .map_err(|error| format!("no X.509 certificate: {error}"))?;
-        let names = parsed
-            .subject_alternative_name()
-            .map_err(|error| format!("its names cannot be read: {error}"))?;
+            .map_err(|error| format!("invalid X.509 certificate: {error}"))?;
+        let names = parsed.subject_alternative_name().map_err(|error| {
+            format!("cannot read the certificate's subject alternative names: {error}")
+        })?;
         let names = names.iter().flat_map(|names| &names.value.general_names);
         Ok(Self {
             names: names.filter_map(name).collect(),
@@ -81,7 +81,7 @@ impl FromStr for NamePattern {
         let rest = text.strip_prefix("*.").unwrap_or(text);
         if rest.is_empty() || rest.contains(['*', ' ']) {
             return Err(format!(
-                "`{text}` is no name of a certificate: write it as it stands there, or `*.` and the end of a DNS name"
+                "`{text}` is not a valid certificate name; expected a subject alternative name, or `*.` followed by a domain"
             ));
         }
         // URIs keep their letters.

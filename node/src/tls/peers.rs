@@ -90,7 +90,11 @@ impl PeerVerifier {
                     CertificateError::Expired | CertificateError::ExpiredContext { .. },
                 ))
                 | Ok(()) => {}
-                Err(error) => return Err(format!("the others would refuse this node: {error}")),
+                Err(error) => {
+                    return Err(format!(
+                        "peers would reject this node's certificate: {error}"
+                    ));
+                }
             }
         }
         Ok(())
@@ -202,7 +206,10 @@ impl fmt::Display for NoPeer {
             true => "no name".to_owned(),
             false => self.0.join(", "),
         };
-        write!(f, "it has {names}: not one of `tls.peer.allowed_names`")
+        write!(
+            f,
+            "the certificate has {names}, which is not in `tls.peer.allowed_names`"
+        )
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::{fs::File, io::Read, path::Path, sync::Arc};
 
+use holdfast_proto::tls::{PemError, pem_certificates, pem_private_key, signing_key};
 use rustls::{
-    RootCertStore,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    InconsistentKeys, RootCertStore,
+    pki_types::{CertificateDer, PrivateKeyDer},
 };
 
 use super::certificate::Certificate;
@@ -59,21 +60,32 @@ pub fn read_roots(path: &Path) -> Result<Arc<RootCertStore>, String> {
 /// A certificate with its chain, and its key, of two PEM files. The error never shows any of them.
 pub fn read_identity(certificate: &Path, key: &Path) -> Result<Arc<Identity>, String> {
     let chain = certificates(certificate)?;
-    let key_der = PrivateKeyDer::from_pem_slice(&read(key)?)
-        .map_err(|_| format!("`{}` has no private key in PEM", key.display()))?;
-    let provider = rustls::crypto::ring::default_provider();
-    rustls::sign::CertifiedKey::from_der(chain.clone(), key_der.clone_key(), &provider)
-        .map_err(|error| format!("`{}`: {error}", key.display()))?;
-    let key = key_der;
-    Ok(Arc::new(Identity { chain, key }))
+    let in_key = |error: PemError| format!("`{}`: {error}", key.display());
+    let key_der = pem_private_key(&read(key)?).map_err(in_key)?;
+    let signer = signing_key(&chain, &key_der).map_err(|error| match error {
+        PemError::ChainOrder => format!("`{}`: {error}", certificate.display()),
+        _ => in_key(error),
+    })?;
+    match rustls::sign::CertifiedKey::new(chain.clone(), signer).keys_match() {
+        Ok(()) | Err(rustls::Error::InconsistentKeys(InconsistentKeys::Unknown)) => {
+            let key = key_der;
+            Ok(Arc::new(Identity { chain, key }))
+        }
+        Err(rustls::Error::InconsistentKeys(_)) => Err(format!(
+            "`{}` is not the private key of the certificate in `{}`",
+            key.display(),
+            certificate.display()
+        )),
+        Err(error) => Err(format!(
+            "`{}`: expected an X.509 v3 certificate: {error}",
+            certificate.display()
+        )),
+    }
 }
 
 /// At least one.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
-    read.ok()
-        .filter(|certificates| !certificates.is_empty())
-        .ok_or_else(|| format!("`{}` has no certificate in PEM", path.display()))
+    pem_certificates(&read(path)?).map_err(|error| format!("`{}`: {error}", path.display()))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
@@ -84,7 +96,7 @@ fn read(path: &Path) -> Result<Vec<u8>, String> {
         .read_to_end(&mut bytes)
         .map_err(|error| in_file(&error))?;
     if bytes.len() as u64 > PEM_BYTES_MAX {
-        return Err(in_file(&"it is over 1 MiB"));
+        return Err(in_file(&"the file is larger than 1 MiB"));
     }
     Ok(bytes)
 }

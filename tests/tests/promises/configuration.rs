@@ -133,17 +133,17 @@ fn a_wrong_configuration_ends_with_2_its_line_and_its_reason() -> anyhow::Result
     refused(
         "doors:\n  memcached: on\n",
         2,
-        "`memcached` in `doors` is not built yet",
+        "`memcached` in `doors` is not supported yet; remove it",
     )?;
     refused(
         &format!("{UPSTREAM}policies:\n  - match: 'a[b'\n    upstream: u\n"),
         5,
-        "`[` without its `]`",
+        "unmatched `[`",
     )?;
     refused(
         &format!("{UPSTREAM}policies:\n  - match: a/*\n    upstream: v\n"),
         6,
-        "no upstream `v`",
+        "unknown upstream `v`",
     )?;
     refused(
         "policies:\n  - match: a/*\n    upstream: v\n",
@@ -183,19 +183,23 @@ fn a_wrong_configuration_ends_with_2_its_line_and_its_reason() -> anyhow::Result
     refused(
         "reads:\n  session_wait: 5\n",
         2,
-        "the bare number 5 is not a time",
+        "`5` needs a unit: write `5s`",
     )?;
-    refused("storage:\n  max_bytes: 1000000\n", 2, "is not a size")?;
+    refused(
+        "storage:\n  max_bytes: 1000000\n",
+        2,
+        "needs a unit: write `1000000B`",
+    )?;
 
     refused(
         "security: {insecure: true}\nlisten:\n  client: 0.0.0.0:0\n",
         3,
-        "`advertise.client` must say where",
+        "set `advertise.client` to an address",
     )?;
     refused(
         "security: {insecure: true}\nlisten:\n  peer: '[::]:0'\n",
         3,
-        "`advertise.peer` must say where",
+        "set `advertise.peer` to an address",
     )?;
     refused(
         "listen:\n  client: 192.0.2.1:7400\n",
@@ -266,7 +270,7 @@ fn a_data_directory_that_cannot_be_is_refused_before_a_port_is_taken() -> anyhow
     std::fs::write(fixture.dir.path().join("file"), "in its place")?;
     refused("file", "File exists")?;
     refused("file/below", "Not a directory")?;
-    refused("/proc/no/such", "cannot be made")?;
+    refused("/proc/no/such", "cannot be created")?;
     // It is there, and not even root can write a file in it.
     refused("/sys", "cannot be written")?;
 
@@ -475,7 +479,7 @@ async fn variables_go_over_the_file_and_flags_over_them() -> anyhow::Result<()> 
         (
             "HOLDFAST__READS__SESSION_WAIT",
             "5",
-            "the bare number 5 is not a time",
+            "`5` needs a unit: write `5s`",
         ),
         ("HOLDFAST__SECRETS__TOKEN", "hunter2", "is inline"),
     ] {

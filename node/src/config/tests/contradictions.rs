@@ -44,12 +44,12 @@ fn times_that_contradict_each_other_are_refused_where_one_was_set() {
         (
             two("refresh: never", "eager_refresh_threshold: 0.5"),
             9,
-            "`refresh: never` that none is",
+            "cannot be combined with `refresh: never`",
         ),
         (
             two("refresh: always", "eager_refresh_threshold: 0"),
             9,
-            "`eager_refresh_threshold: 0` turns refreshing ahead off",
+            "`eager_refresh_threshold: 0` disables the refresh",
         ),
         (
             two("min_ttl: 1h", "max_ttl: 1min"),
@@ -112,7 +112,7 @@ fn an_upstream_connects_within_its_fetch_and_a_value_is_no_larger_than_its_body(
     refused(
         &format!("{}{policy}", upstream("max_body_bytes: 1kB")),
         9,
-        "is over the `max_body_bytes` 1000 of upstream `u` (",
+        "exceeds the `max_body_bytes` 1000 of upstream `u` (",
     );
     fits(&format!("{}{policy}", upstream("max_body_bytes: 8MiB")));
     fits(&upstream("max_body_bytes: 1kB"));
@@ -131,7 +131,7 @@ fn a_policy_that_can_never_match_is_refused_by_its_line() {
     refused(
         &policies(&["*", "user/*"]),
         7,
-        "`user/*` can never match: `*` (",
+        "`user/*` can never match: the earlier policy `*` (",
     );
     refused(
         &policies(&["a", "user/*", "b", "user/[0-9]/*"]),
@@ -170,23 +170,26 @@ fn a_size_that_holds_nothing_or_that_nobody_has_is_a_slip() {
 fn what_is_no_answer_to_want_is_refused() {
     let http = |line: &str| format!("{UPSTREAM}      {line}\n");
     for (line, said) in [
-        ("accept_status: [200, 206]", "206 is a part"),
+        ("accept_status: [200, 206]", "206 is a partial response"),
         (
             "accept_status: [200, 404]",
             "a whole number from 200 to 299",
         ),
-        ("accept_status: [200, 200]", "names 200 twice"),
-        ("accept_status: []", "names no status"),
-        ("unframed: maybe", "none of `refuse` or `allow`"),
-        ("redirects: ['https://h/']", "is no host"),
-        ("redirects: ['*.example.com']", "is no host"),
-        ("redirects: [a, A]", "names `A` twice"),
+        ("accept_status: [200, 200]", "lists 200 twice"),
+        ("accept_status: []", "list at least one status"),
+        (
+            "unframed: maybe",
+            "is not valid; expected `refuse` or `allow`",
+        ),
+        ("redirects: ['https://h/']", "is not a host name"),
+        ("redirects: ['*.example.com']", "is not a host name"),
+        ("redirects: [a, A]", "lists `A` twice"),
         (
             "tls: {ca: /nonexistent/ca.pem}",
             "`/nonexistent/ca.pem`: No such file",
         ),
-        ("tls: {cert: /nonexistent/a}", "needs `key` beside it"),
-        ("tls: {key: /nonexistent/a}", "needs `cert` beside it"),
+        ("tls: {cert: /nonexistent/a}", "also needs `key`"),
+        ("tls: {key: /nonexistent/a}", "also needs `cert`"),
         (
             "tls: {cert: /nonexistent/a, key: /nonexistent/b}",
             "No such file",
@@ -197,10 +200,18 @@ fn what_is_no_answer_to_want_is_refused() {
     refused(
         &policy_with("accept: [json]"),
         8,
-        "`json` is no content type",
+        "`json` is not a content type",
     );
-    refused(&policy_with("accept: []"), 8, "names no content type");
-    refused(&policy_with("on_empty: maybe"), 8, "none of `store`");
+    refused(
+        &policy_with("accept: []"),
+        8,
+        "list at least one content type",
+    );
+    refused(
+        &policy_with("on_empty: maybe"),
+        8,
+        "is not valid; expected `store`",
+    );
     let config = load(&http("redirects: [CDN.example.com, '[::1]', 192.0.2.1]"));
     assert_eq!(super::http(&config).redirects.len(), 3);
 }

@@ -36,12 +36,12 @@ fn what_is_sent_with_its_calls_is_the_same_for_all_keys() {
         6,
         "secret `token` is not declared",
     );
-    refused(&sent("a b: c"), 6, "`a b` is no header name");
+    refused(&sent("a b: c"), 6, "`a b` is not a valid header name");
 }
 
 #[test]
 fn certificates_are_for_https() {
     let lines = "      url: http://h:1\n      tls:\n        ca: /nonexistent\n";
     let complaints = super::Fixture::new(&loader(lines)).complaints();
-    assert!(complaints.contains("write https://"), "{complaints}");
+    assert!(complaints.contains("use https://"), "{complaints}");
 }

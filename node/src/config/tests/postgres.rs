@@ -41,15 +41,15 @@ fn what_is_wrong_with_a_query_or_its_server_is_said_before_it_is_asked() {
         (format!("{URL}, query: 'SELECT $999999'"), "32 parameters"),
         (
             format!("{URL}, {QUERY}, params: []"),
-            "has 0, and the query takes 1",
+            "is 0, but the query takes 1",
         ),
         (
             format!("{URL}, {QUERY}, params: ['{{1}}', '{{key}}']"),
-            "has 2, and the query takes 1",
+            "is 2, but the query takes 1",
         ),
         (
             format!("{URL}, {QUERY}, params: ['${{secret:db}}']"),
-            "has a secret",
+            "must not contain a secret",
         ),
         (
             format!("{URL}, {QUERY}, version_query: 'SELECT $1, $2'"),
@@ -60,7 +60,10 @@ fn what_is_wrong_with_a_query_or_its_server_is_said_before_it_is_asked() {
             "`rows` or `row` or `value`",
         ),
         (format!("{URL}, {QUERY}, listen: ''"), "63 bytes"),
-        (format!("{URL}, {QUERY}, password: hunter2"), "is no secret"),
+        (
+            format!("{URL}, {QUERY}, password: hunter2"),
+            "must refer to a secret",
+        ),
         (
             format!("{URL}, {QUERY}, password: '${{secret:none}}'"),
             "`none` is not declared",

@@ -30,16 +30,19 @@ fn a_wrong_variable_or_flag_is_named() {
         "HOLDFAST__NODE: unknown key `nmae` in `node`: did you mean `name`?"
     );
     assert!(
-        complaints("HOLDFAST__READS__SESSION_WAIT", "100").starts_with(
-            "HOLDFAST__READS__SESSION_WAIT: `reads.session_wait`: the bare number 100"
-        )
+        complaints("HOLDFAST__READS__SESSION_WAIT", "100")
+            .starts_with("HOLDFAST__READS__SESSION_WAIT: `reads.session_wait`: `100` needs a unit")
     );
     assert!(
         complaints("HOLDFAST__CLUSTER__DISCOVER", "[a:1")
             .starts_with("HOLDFAST__CLUSTER__DISCOVER: not valid YAML")
     );
-    assert!(complaints("HOLDFAST__", "1").contains("HOLDFAST__: names no key"));
-    assert!(complaints("HOLDFAST__NODE____NAME", "1").contains("names no key"));
+    assert!(
+        complaints("HOLDFAST__", "1").contains("HOLDFAST__: does not name a configuration key")
+    );
+    assert!(
+        complaints("HOLDFAST__NODE____NAME", "1").contains("does not name a configuration key")
+    );
     assert!(
         complaints("HOLDFAST__LISTEN__CLIENT", "0.0.0.0:1")
             .starts_with("HOLDFAST__LISTEN__CLIENT: `listen.client` 0.0.0.0:1 is not on loopback")
@@ -48,7 +51,7 @@ fn a_wrong_variable_or_flag_is_named() {
         .variable("HOLDFAST__POLICIES__0__TTL", "1s")
         .complaints();
     assert!(
-        listed.starts_with("HOLDFAST__POLICIES__0__TTL: `0` is looked for in a list"),
+        listed.starts_with("HOLDFAST__POLICIES__0__TTL: cannot set `0` inside a list"),
         "{listed}"
     );
     let inline = complaints("HOLDFAST__SECRETS__TOKEN", "hunter2");
@@ -81,21 +84,17 @@ fn what_is_no_yaml_says_its_line() {
         "not valid YAML",
     );
     refused("node:\n  name: a\n bad: 1\n", 3, "not valid YAML");
-    refused(
-        "node:\n  name: a\n  name: b\n",
-        3,
-        "key `name` is here twice",
-    );
+    refused("node:\n  name: a\n  name: b\n", 3, "duplicate key `name`");
     refused(
         "node: {}\nlisten: {}\nnode: {}\n",
         3,
-        "key `node` is here twice",
+        "duplicate key `node`",
     );
     refused("a: 1\n---\nb: 2\n", 3, "not valid YAML");
     refused(
         "\n- a\n",
         2,
-        "the configuration wants keys and values, not a list",
+        "the configuration must be a mapping, not a list",
     );
     let fixture = Fixture::new("");
     std::fs::write(fixture.file(), b"node:\n  name: \xff\n").unwrap();
@@ -134,7 +133,7 @@ fn an_unknown_key_is_no_key_not_built() {
     refused(
         "doors:\n  memcached: on\n",
         2,
-        "`memcached` in `doors` is not built yet",
+        "`memcached` in `doors` is not supported yet; remove it",
     );
     refused(
         &policy_with("colour: red"),
@@ -154,7 +153,10 @@ fn what_is_asked_of_an_upstream_and_which_values_are_refreshed_has_its_bounds() 
         ("breaker: {open: 1ms}", "breaker.open"),
         ("breaker: {colour: red}", "unknown key `colour`"),
         ("breaker: on", "breaker"),
-        ("rate_limit: 0/s", "`0/s` is no rate: write it as `100/s`"),
+        (
+            "rate_limit: 0/s",
+            "`0/s` is not a valid rate; expected a value such as `100/s`",
+        ),
     ] {
         refused(&format!("{UPSTREAM}    {line}\n"), 5, said);
     }
@@ -164,7 +166,7 @@ fn what_is_asked_of_an_upstream_and_which_values_are_refreshed_has_its_bounds() 
         ("warm: [\"\"]", "warm key ``: the key is empty"),
         (
             "warm: [nobody's]",
-            "warm key `nobody's`: the policy does not match it",
+            "warm key `nobody's`: it does not match the policy's pattern",
         ),
     ] {
         refused(&policy_with(line), 8, said);
@@ -173,83 +175,79 @@ fn what_is_asked_of_an_upstream_and_which_values_are_refreshed_has_its_bounds() 
 
 #[test]
 fn a_wrong_type_is_refused() {
-    refused(
-        "node: here\n",
-        1,
-        "`node` wants keys and values, not a text",
-    );
+    refused("node: here\n", 1, "`node` must be a mapping, not a string");
     refused(
         "node:\n  name: 7\n",
         2,
-        "`node.name` wants a text, not a number: put it in quotes",
+        "`node.name` must be a string, not a number: put it in quotes",
     );
     refused("node:\n  name: [a]\n", 2, "not a list");
     refused(
         "node:\n  role: king\n",
         2,
-        "`king` is none of `voter` or `learner`",
+        "`king` is not valid; expected `voter` or `learner`",
     );
     refused(
         "cluster:\n  expect: '3'\n",
         2,
-        "`cluster.expect` wants a whole number from 1 to 64, not a text",
+        "`cluster.expect` must be a whole number from 1 to 64, not a string",
     );
     refused(
         "cluster:\n  expect: 1\n  discover: a:1\n",
         3,
-        "wants a list, not a text",
+        "must be a list, not a string",
     );
     refused(
         "security:\n  insecure: 'yes'\n",
         2,
-        "wants true or false, not a text",
+        "must be true or false, not a string",
     );
     refused(
         "reads:\n  session_wait: true\n",
         2,
-        "wants a number and its unit, not true or false",
+        "expected a number with a unit, not true or false",
     );
     refused(
         "listen:\n  client: localhost:7400\n",
         2,
         "not an IP address and a port",
     );
-    refused("policies:\n  - a\n", 2, "wants keys and values, not a text");
+    refused("policies:\n  - a\n", 2, "must be a mapping, not a string");
     refused(
         "upstreams:\n  u: 7\n",
         2,
-        "`upstreams.u` wants keys and values, not a number",
+        "`upstreams.u` must be a mapping, not a number",
     );
     refused(
         &policy_with("tags: [a, 7]"),
         8,
-        "`policies[].tags[]` wants a text, not a number",
+        "`policies[].tags[]` must be a string, not a number",
     );
 }
 
 #[test]
 fn a_bare_number_is_no_time_and_no_size() {
-    refused(
-        &policy_with("ttl: 60"),
-        8,
-        "the bare number 60 is not a time: write `60s`",
-    );
+    refused(&policy_with("ttl: 60"), 8, "`60` needs a unit: write `60s`");
     refused(&policy_with("soft_timeout: 0"), 8, "write `0s`");
     refused(&policy_with("soft_timeout: '0'"), 8, "write `0s`");
     refused(
         &policy_with("stale_if_error: 1.5"),
         8,
-        "the bare number 1.5 is not a time",
+        "`1.5` needs a unit: write `1.5s`",
     );
     refused(
         &policy_with("max_value_bytes: 1024"),
         8,
-        "the bare number 1024 is not a size: write `1024B`",
+        "`1024` needs a unit: write `1024B`",
     );
-    refused("storage:\n  max_bytes: 0\n", 2, "bare number 0");
-    refused("memory:\n  max_bytes: 1000000\n", 2, "bare number");
+    refused("storage:\n  max_bytes: 0\n", 2, "`0` needs a unit");
+    refused("memory:\n  max_bytes: 1000000\n", 2, "needs a unit");
     refused("reads:\n\n  session_wait: 100\n", 3, "write `100s`");
-    refused(&policy_with("ttl: forever"), 8, "`forever` is not a time");
+    refused(
+        &policy_with("ttl: forever"),
+        8,
+        "`forever` is not a duration",
+    );
 }
 
 #[test]
@@ -257,7 +255,7 @@ fn a_number_out_of_range_is_refused() {
     refused(
         &policy_with("ttl_jitter: 1.1"),
         8,
-        "wants a number from 0 to 1, not 1.1",
+        "must be a number from 0 to 1, not 1.1",
     );
     refused(&policy_with("ttl_jitter: -0.1"), 8, "from 0 to 1");
     refused(&policy_with("ttl_jitter: .nan"), 8, "");
@@ -304,15 +302,15 @@ fn a_number_out_of_range_is_refused() {
 #[test]
 fn a_name_is_neither_empty_nor_strange() {
     refused("node:\n  name: ''\n", 2, "the name is empty");
-    refused("node:\n  name: a b\n", 2, "is no name");
-    refused("node:\n  region: ü\n", 2, "is no name");
+    refused("node:\n  name: a b\n", 2, "is not a valid name");
+    refused("node:\n  region: ü\n", 2, "is not a valid name");
     refused("node:\n  data_dir: ''\n", 2, "the path is empty");
     refused(
         "upstreams:\n  '': {http: {url: http://h/}}\n",
         2,
         "the name is empty",
     );
-    refused("secrets:\n  'a/b': {env: X}\n", 2, "is no name");
+    refused("secrets:\n  'a/b': {env: X}\n", 2, "is not a valid name");
 }
 
 #[test]
@@ -343,17 +341,17 @@ fn a_wildcard_needs_an_address_to_advertise() {
     refused(
         "security: {insecure: true}\nlisten:\n  client: 0.0.0.0:7400\n",
         3,
-        "`advertise.client` must say where",
+        "set `advertise.client` to an address",
     );
     refused(
         "security: {insecure: true}\nlisten:\n  peer: '[::]:7401'\n",
         3,
-        "`advertise.peer` must say where",
+        "set `advertise.peer` to an address",
     );
     refused(
         "advertise:\n  peer: 0.0.0.0:7401\n",
         2,
-        "nobody can dial `0.0.0.0:7401`",
+        "`0.0.0.0:7401` is a wildcard address",
     );
     refused(
         "advertise:\n  peer: holdfast-0\n",
@@ -396,7 +394,7 @@ fn a_cluster_says_how_many_and_where() {
     refused(
         "cluster:\n  expect: 3\n  discover:\n    - a:7401\n    - a:7401\n",
         5,
-        "names `a:7401` twice",
+        "lists `a:7401` twice",
     );
     load("cluster: {expect: 3, discover: ['a:7401']}");
 }
@@ -432,10 +430,14 @@ fn a_secret_is_read_or_refused_and_never_shown() {
         .variable("TOKEN", "hunter2\nx")
         .complaints();
     assert!(
-        broken.contains("it has a line break") && !broken.contains("hunter2"),
+        broken.contains("it contains a line break") && !broken.contains("hunter2"),
         "{broken}"
     );
-    refused("secrets:\n  token: {file: /dev/zero}\n", 2, "over 64 KiB");
+    refused(
+        "secrets:\n  token: {file: /dev/zero}\n",
+        2,
+        "larger than 64 KiB",
+    );
     for yaml in [
         "secrets:\n  token: hunter2\n",
         "secrets:\n  token: [hunter2]\n",
@@ -475,21 +477,27 @@ fn a_redis_upstream_has_an_address_and_no_credential_inline() {
             "write it as `redis://cache.example.com",
         ),
         ("{url: 'redis://:hunter2@h'}", "it has a password"),
-        ("{url: 'redis://h', password: hunter2}", "is never inline"),
+        (
+            "{url: 'redis://h', password: hunter2}",
+            "must not be inline",
+        ),
         (
             "{url: 'redis://h', password: '${secret:x}'}",
             "secret `x` is not declared",
         ),
-        ("{url: 'redis://me@h'}", "names a user without a `password`"),
-        ("{url: 'redis://h', tls: {}}", "needs a `rediss://` url"),
-        ("{url: 'redis://h', key: '{x}'}", "`{x}` is no placeholder"),
+        ("{url: 'redis://me@h'}", "is set without a `password`"),
+        ("{url: 'redis://h', tls: {}}", "needs a `rediss://` URL"),
+        (
+            "{url: 'redis://h', key: '{x}'}",
+            "`{x}` is not a valid placeholder",
+        ),
         (
             "{url: 'redis://h', key: '${secret:x}'}",
-            "a secret has no place in a key",
+            "a key cannot contain a secret",
         ),
         (
             "{url: 'redis://h', ttl: 5s}",
-            "`5s` is none of `keep` or `ignore`",
+            "`5s` is not valid; expected `keep` or `ignore`",
         ),
     ] {
         refused(&format!("upstreams:\n  u:\n    redis: {redis}\n"), 3, said);
@@ -500,18 +508,21 @@ fn a_redis_upstream_has_an_address_and_no_credential_inline() {
 fn a_file_upstream_has_a_path_of_its_own() {
     for (file, said) in [
         ("{}", "upstream `u` has no `path`"),
-        ("{path: 'flags/{1}'}", "begin it with `/`"),
-        ("{path: /flags/../x}", "a `.` or `..` path segment"),
+        ("{path: 'flags/{1}'}", "start it with `/`"),
+        (
+            "{path: /flags/../x}",
+            "`.` and `..` path segments are not allowed",
+        ),
         ("{path: /flags/}", "an empty segment"),
         (
             "{path: /f, content_type: json}",
-            "`json` is no content type",
+            "`json` is not a content type",
         ),
     ] {
         refused(&format!("upstreams:\n  u:\n    file: {file}\n"), 3, said);
     }
     let batch = "upstreams:\n  u:\n    file: {path: /f}\n    batch_size: 2\n";
-    refused(batch, 4, "`file` is asked for one key at a time");
+    refused(batch, 4, "`file` upstreams do not support batching");
     let captures =
         "upstreams: {u: {file: {path: '/f/{2}'}}}\npolicies:\n- {match: a/*, upstream: u}\n";
     refused(captures, 3, "`{2}` is not captured");
@@ -523,7 +534,7 @@ fn an_upstream_says_what_and_where_it_is() {
     refused(
         "upstreams:\n  u:\n    mysql: {}\n    http: {url: http://h/}\n",
         3,
-        "`mysql` in `upstreams.u` is not built yet",
+        "`mysql` in `upstreams.u` is not supported yet; remove it",
     );
     refused(
         "upstreams:\n  u:\n    http:\n      select: [a]\n",
@@ -543,37 +554,37 @@ fn an_upstream_says_what_and_where_it_is() {
     refused(
         "upstreams:\n  u:\n    http:\n      url: http://{1}/\n",
         4,
-        "`{1}` outside",
+        "`{1}` is allowed only in the URL's path and query",
     );
     refused(
         "upstreams:\n  u:\n    http:\n      url: http://h:{1}/\n",
         4,
-        "`{1}` outside",
+        "`{1}` is allowed only in the URL's path and query",
     );
     refused(
         "upstreams:\n  u:\n    http:\n      url: http://h/{one}\n",
         4,
-        "`{one}` is no placeholder",
+        "`{one}` is not a valid placeholder",
     );
     refused(
         "upstreams:\n  u:\n    http:\n      url: http://h/${secret:x}\n",
         4,
-        "no placeholder",
+        "not a valid placeholder",
     );
     refused(
         &format!("{UPSTREAM}      headers: {{'a b': x}}\n"),
         5,
-        "`a b` is no header name",
+        "`a b` is not a valid header name",
     );
     refused(
         &format!("{UPSTREAM}      headers:\n        X-A: x\n        x-a: y\n"),
         7,
-        "header `x-a` is here twice",
+        "duplicate header `x-a`",
     );
     refused(
         &format!("{UPSTREAM}      headers:\n        x-a: '{{1'\n"),
         6,
-        "without its",
+        "unmatched `{`",
     );
     refused(
         &format!("{UPSTREAM}      select: [a, a]\n"),
@@ -593,7 +604,7 @@ fn a_policy_has_a_pattern_and_a_declared_upstream() {
     refused(
         &format!("{UPSTREAM}policies:\n  - match: 'a[b'\n    upstream: u\n"),
         6,
-        "a `[` without its `]`",
+        "unmatched `[`",
     );
     refused(
         &format!("{UPSTREAM}policies:\n  - match: ''\n    upstream: u\n"),
@@ -603,17 +614,17 @@ fn a_policy_has_a_pattern_and_a_declared_upstream() {
     refused(
         &format!("{UPSTREAM}policies:\n  - upstream: u\n"),
         6,
-        "a policy has no `match`",
+        "the policy has no `match`",
     );
     refused(
         &format!("{UPSTREAM}policies:\n  - match: a/*\n"),
         6,
-        "a policy has no `upstream`",
+        "the policy has no `upstream`",
     );
     refused(
         &format!("{UPSTREAM}policies:\n  - match: a/*\n    upstream: v\n"),
         7,
-        "no upstream `v`: declared are `u`",
+        "unknown upstream `v`: the declared upstreams are `u`",
     );
     refused(
         "policies:\n  - match: a/*\n    upstream: v\n",
@@ -627,17 +638,17 @@ fn a_policy_for_leases_says_nothing_of_upstreams() {
     refused(
         "policies:\n  - match: a/*\n    leases: true\n    warm: [a/1]\n",
         4,
-        "`warm` is for values from an upstream",
+        "`warm` applies only to values from an upstream",
     );
     refused(
         &format!("{UPSTREAM}policies:\n  - match: a/*\n    upstream: u\n    leases: true\n"),
         7,
-        "`upstream` is for values from an upstream",
+        "`upstream` applies only to values from an upstream",
     );
     refused(
         &format!("{UPSTREAM}policies:\n  - match: a/*\n    leases: false\n"),
         6,
-        "a policy has no `upstream`",
+        "the policy has no `upstream`",
     );
 }
 
@@ -680,12 +691,16 @@ fn a_capture_needs_its_star() {
 
 #[test]
 fn a_tag_is_a_template_without_secrets() {
-    refused(&policy_with("tags: ['{x}']"), 8, "`{x}` is no placeholder");
+    refused(
+        &policy_with("tags: ['{x}']"),
+        8,
+        "`{x}` is not a valid placeholder",
+    );
     refused(&policy_with("tags: ['']"), 8, "it is empty");
     refused(
         &policy_with("tags: ['${secret:token}']"),
         8,
-        "a secret cannot be in a tag",
+        "a tag cannot contain a secret",
     );
     let many = vec!["a"; 65].join(", ");
     refused(
@@ -747,7 +762,7 @@ fn a_data_directory_is_made_for_its_owner_or_refused_by_its_line() {
     let error = config.check_data_dir().unwrap_err().to_string();
     assert!(
         error.starts_with(&format!(
-            "{}:3: data directory `{}` cannot be made",
+            "{}:3: data directory `{}` cannot be created",
             fixture.file().display(),
             data.display()
         )),

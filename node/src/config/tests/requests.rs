@@ -105,7 +105,7 @@ fn a_method_has_a_body_that_its_content_type_allows() {
     wrong(
         "method: HEAD",
         6,
-        "`HEAD` is none of `GET` or `POST` or `PUT`",
+        "`HEAD` is not valid; expected `GET` or `POST` or `PUT`",
     );
     wrong(
         "body: x",
@@ -116,7 +116,7 @@ fn a_method_has_a_body_that_its_content_type_allows() {
     wrong(
         "method: PUT\n      body: x",
         7,
-        "needs a header `content-type`",
+        "needs a `content-type` header",
     );
     wrong(
         &format!("{POST} '{{\"a\": '"),
@@ -126,7 +126,7 @@ fn a_method_has_a_body_that_its_content_type_allows() {
     wrong(
         &format!("{POST} '{{\"a\": {{0}}}}'"),
         8,
-        "`{0}` is no placeholder",
+        "`{0}` is not a valid placeholder",
     );
     wrong(
         &format!("{POST} '\"${{secret:t}}\"'"),
@@ -160,7 +160,7 @@ fn a_pointer_and_a_socket_are_such() {
     wrong(
         "unix: app.sock",
         6,
-        "`upstreams.u.http.unix`: wants the whole path",
+        "`upstreams.u.http.unix`: expected the absolute path",
     );
     wrong(
         &format!("unix: /{}", "a".repeat(200)),
@@ -171,7 +171,11 @@ fn a_pointer_and_a_socket_are_such() {
     let endpoints =
         "http:\n      unix: /run/a\n      endpoints: [{url: http://a/}, {url: http://b/}]";
     let (_secrets, yaml) = upstream(endpoints);
-    refused(&yaml, 5, "`upstreams.u.http.unix` stands for every host");
+    refused(
+        &yaml,
+        5,
+        "`upstreams.u.http.unix` sends all requests to one socket",
+    );
 }
 
 #[test]
@@ -181,13 +185,13 @@ fn who_asks_is_said_in_one_way_and_never_with_a_secret_inline() {
     wrong(
         "auth: {}",
         6,
-        "`upstreams.u.http.auth` needs one of `oauth2` and `hawk`",
+        "`upstreams.u.http.auth` needs exactly one of `oauth2` and `hawk`",
     );
     let oauth2 = |fields: &str| format!("auth: {{oauth2: {{{fields}}}}}");
     wrong(
         &oauth2(&format!("{ISSUER}, client_secret: hunter2")),
         6,
-        "is not `${secret:name}`",
+        "expected `${secret:name}`",
     );
     let (_secrets, inline) = with(&oauth2(&format!("{ISSUER}, client_secret: hunter2")));
     assert!(!Fixture::new(&inline).complaints().contains("hunter2"));
@@ -202,7 +206,7 @@ fn who_asks_is_said_in_one_way_and_never_with_a_secret_inline() {
         "token_url` is missing",
     );
     let of_key = format!("token_url: \"http://i/{{1}}\", client_id: a, client_secret: {SECRET}");
-    wrong(&oauth2(&of_key), 6, "the same for every key");
+    wrong(&oauth2(&of_key), 6, "must not contain a placeholder");
     let all = oauth2(&format!(
         "{ISSUER}, client_secret: {SECRET}, secret_in: body, scope: a b"
     ));
@@ -211,7 +215,7 @@ fn who_asks_is_said_in_one_way_and_never_with_a_secret_inline() {
     wrong(
         &twice,
         6,
-        "makes the header `authorization`, which is set as well",
+        "sets the `authorization` header, which is also in `headers`",
     );
 
     let hawk = |fields: &str| format!("auth: {{hawk: {{key: {SECRET}, {fields}}}}}");
@@ -219,7 +223,7 @@ fn who_asks_is_said_in_one_way_and_never_with_a_secret_inline() {
     wrong(
         &hawk("id: a, algorithm: sha1"),
         6,
-        "`sha1` is none of `sha256`",
+        "`sha1` is not valid; expected `sha256`",
     );
     match right(&hawk("id: a, verify: true")).auth {
         Some(AuthSpec::Hawk(hawk)) => assert_eq!(hawk.answers, Answers::Signed),
@@ -235,11 +239,14 @@ fn heroku_is_told_an_app_and_its_variables() {
         ("config_vars: [A]", "`upstreams.u.heroku.app` is missing"),
         (
             "app: a/b, config_vars: [A]",
-            "wants the name or id of an app",
+            "expected the name or ID of an app",
         ),
-        ("app: a", "`upstreams.u.heroku.config_vars` names none"),
-        ("app: a, config_vars: []", "names none"),
-        ("app: a, config_vars: [A, A]", "names field `A` twice"),
+        (
+            "app: a",
+            "`upstreams.u.heroku.config_vars` is missing or empty",
+        ),
+        ("app: a, config_vars: []", "is missing or empty"),
+        ("app: a, config_vars: [A, A]", "lists field `A` twice"),
         (
             "app: a, config_vars: [A], api: 'http://h/?a'",
             "without a query",

@@ -72,15 +72,15 @@ fn each_mistake_is_said_where_it_stands() {
         ),
         (
             "tls: {client: {cert: AT/empty, key: AT/tls.key}}".to_owned(),
-            "`empty` has no certificate in PEM",
+            "`empty`: the file contains no valid PEM certificate",
         ),
         (
             "tls: {client: {cert: AT/tls.crt, key: AT/empty}}".to_owned(),
-            "`empty` has no private key in PEM",
+            "`empty`: the file contains no valid PEM private key",
         ),
         (
             "tls: {client: {cert: AT/tls.crt}}".to_owned(),
-            "`tls.client.cert` needs `key` beside it",
+            "`tls.client.cert` also needs `key`",
         ),
         (
             "tls: {client: {mode: permissive}}".to_owned(),
@@ -97,29 +97,29 @@ fn each_mistake_is_said_where_it_stands() {
         ),
         (
             format!("tls: {{peer: {{{FILES}, allowed_names: ['*.other']}}}}"),
-            "none of this node's own names (a.peers, 127.0.0.1)",
+            "none of the names in this node's certificate (a.peers, 127.0.0.1)",
         ),
         (
             format!("tls: {{peer: {{{FILES}, allowed_names: ['*']}}}}"),
-            "`*` is no name of a certificate",
+            "`*` is not a valid certificate name",
         ),
         (
             format!("auth: {{clients: {{web: {{{web}}}, jobs: {{{web}}}}}}}"),
-            "clients `web` and `jobs` have one token",
+            "clients `web` and `jobs` have the same token",
         ),
         (
             "secrets: {t: {file: AT/token}}
 auth: {clients: {a: {tokens: [t]}, b: {tokens: [t]}}}"
                 .to_owned(),
-            "clients `a` and `b` have one token",
+            "clients `a` and `b` have the same token",
         ),
         (
             "auth: {clients: {a: {certificates: [x.svc]}, b: {certificates: [X.svc]}}}".to_owned(),
-            "clients `a` and `b` have one certificate, `x.svc`",
+            "clients `a` and `b` have the same certificate name `x.svc`",
         ),
         (
             "auth: {clients: {a: {tokens: [none]}}}".to_owned(),
-            "no secret has this name",
+            "unknown secret",
         ),
         (
             "auth: {clients: {a: {read: ['*']}}}".to_owned(),
@@ -127,11 +127,11 @@ auth: {clients: {a: {tokens: [t]}, b: {tokens: [t]}}}"
         ),
         (
             "auth: {clients: {a: {token_sha256: [hunter2], read: ['*']}}}".to_owned(),
-            "wants 64 hexadecimal digits",
+            "must be 64 hexadecimal digits",
         ),
         (
             "auth: {clients: {a: {certificates: [a], read: ['user/[']}}}".to_owned(),
-            "`auth.clients.a.read`: `user/[`: a `[` without its `]`",
+            "`auth.clients.a.read`: `user/[`: unmatched `[`",
         ),
         (
             "auth: {clients: {a: {certificates: [a], reed: ['*']}}}".to_owned(),
@@ -147,7 +147,7 @@ auth: {clients: {a: {tokens: [t]}, b: {tokens: [t]}}}"
         ),
         (
             "logging: {requests: sometimes}".to_owned(),
-            "`sometimes` is none of `errors` or `on` or `off`",
+            "`sometimes` is not valid; expected `errors` or `on` or `off`",
         ),
     ] {
         let complaints = fixture(&yaml).complaints();
@@ -195,5 +195,43 @@ policies: [{match: 'a/*', upstream: u, ttl: 1min}]
     );
     for kept in ["${secret:token}", "http://h/{1}?", "1min", "7s"] {
         assert!(shown.contains(kept), "{kept}: {shown}");
+    }
+}
+
+#[test]
+fn byte_order_marks_and_trailing_space_are_ignored() {
+    let fixture = fixture(&format!(
+        "secrets: {{t: {{file: AT/token}}}}\ntls: {{client: {{{FILES}}}}}"
+    ));
+    let token = fixture.directory.path().join("token");
+    std::fs::write(&token, "two  words\n").unwrap();
+    for name in ["token", "tls.crt", "tls.key", "ca.crt"] {
+        let path = fixture.directory.path().join(name);
+        let text = std::fs::read_to_string(&path).unwrap();
+        std::fs::write(path, format!("\u{feff}{}", text.replace('\n', " \r\n"))).unwrap();
+    }
+    let config = fixture.loaded();
+    assert_eq!(config.secrets.get("t").unwrap().expose(), "two  words");
+    assert!(config.tls.client.is_some());
+
+    std::fs::write(&token, b"\xFF\xFEa\0").unwrap();
+    assert!(fixture.complaints().contains("UTF-16"));
+}
+
+#[test]
+fn paths_may_start_in_the_home_directory() {
+    let home = std::env::home_dir().unwrap();
+    let config = load("node: {data_dir: ~/data}\n");
+    assert_eq!(config.node.data_dir, home.join("data"));
+    let template = crate::template::PathTemplate::parse("~/flags/{1}").unwrap();
+    assert_eq!(template.directory(), home.join("flags"));
+    let missing = home.join("holdfast-test-missing");
+    for yaml in [
+        "secrets: {t: {file: ~/holdfast-test-missing}}",
+        "tls: {client: {cert: ~/holdfast-test-missing, key: k}}",
+    ] {
+        let complaints = Fixture::new(yaml).complaints();
+        let expected = format!("`{}`: No such file", missing.display());
+        assert!(complaints.contains(&expected), "{complaints}");
     }
 }

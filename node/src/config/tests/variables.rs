@@ -60,7 +60,7 @@ fn a_variable_lists_with_commas() {
     refused(
         "cluster:\n  discover: a:1,b:1\n",
         2,
-        "wants a list, not a text",
+        "must be a list, not a string",
     );
 }
 

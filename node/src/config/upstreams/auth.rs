@@ -50,7 +50,7 @@ pub(super) fn auth(
         }
         (false, true) => hawk(auth.section("hawk", &HAWK), secrets).map(AuthSpec::Hawk),
         _ if auth.is_section => {
-            let reason = format!("`{}` needs one of `oauth2` and `hawk`", auth.name);
+            let reason = format!("`{}` needs exactly one of `oauth2` and `hawk`", auth.name);
             auth.problems.add(&auth.place, reason);
             None
         }
@@ -69,7 +69,7 @@ pub(super) fn secret(
             .strip_prefix("${secret:")
             .and_then(|rest| rest.strip_suffix('}'));
         // What it says is not repeated: it may be the credential itself.
-        let name = name.ok_or("is not `${secret:name}`: declare it in `secrets`, and name it")?;
+        let name = name.ok_or("expected `${secret:name}`; declare the credential in `secrets` and refer to it by name")?;
         match secrets.get(name) {
             Some(_) => Ok(name.to_owned()),
             None => Err(format!("secret `{name}` is not declared in `secrets`")),
@@ -95,7 +95,7 @@ fn oauth2(mut fields: Fields<'_>, secrets: &DeclaredSecrets, tls: &Tls) -> Optio
     let url = |text: &str| {
         let url = UrlTemplate::parse(text).map_err(|error| error.to_string())?;
         url.fixed()
-            .ok_or_else(|| "the same for every key: no placeholder".to_owned())
+            .ok_or_else(|| "must not contain a placeholder, because all keys share it".to_owned())
     };
     let token_url = needed(&mut fields, "token_url", url);
     let client_id = needed(&mut fields, "client_id", not_empty);
@@ -133,7 +133,7 @@ fn hawk(mut fields: Fields<'_>, secrets: &DeclaredSecrets) -> Option<Hawk> {
         let fits = |byte: u8| byte == b' ' || byte.is_ascii_graphic() && !b"\"\\".contains(&byte);
         match !text.is_empty() && text.bytes().all(fits) {
             true => Ok(text.to_owned()),
-            false => Err("an id is of ASCII, without quotes and backslashes"),
+            false => Err("must be printable ASCII without quotes or backslashes, and not empty"),
         }
     };
     let id = needed(&mut fields, "id", id);
@@ -154,7 +154,7 @@ fn hawk(mut fields: Fields<'_>, secrets: &DeclaredSecrets) -> Option<Hawk> {
 
 fn not_empty(text: &str) -> Result<String, &'static str> {
     match text {
-        "" => Err("is empty"),
+        "" => Err("must not be empty"),
         text => Ok(text.to_owned()),
     }
 }

@@ -42,7 +42,7 @@ fn content_type(text: &str) -> Result<String, String> {
     match is_one {
         true => Ok(text.to_owned()),
         false => Err(format!(
-            "`{text}` is no content type, such as `application/json`"
+            "`{text}` is not a content type; expected a value such as `application/json`"
         )),
     }
 }

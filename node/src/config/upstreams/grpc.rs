@@ -37,7 +37,7 @@ fn read(mut grpc: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
     let url = url?.value;
     if has_tls && !url.is_encrypted() {
         let reason = format!(
-            "`{}` says nothing with an http:// url: write https://",
+            "`{}` has no effect with an http:// URL; use https://",
             grpc.full("tls")
         );
         problems.add(&place, reason);

@@ -27,7 +27,7 @@ fn read(mut heroku: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-{}".contains(&byte);
         match !text.is_empty() && text.bytes().all(fits) {
             true => Ok(text.to_owned()),
-            false => Err("wants the name or id of an app, such as `my-app`, or `{1}`"),
+            false => Err("expected the name or ID of an app, such as `my-app`, or `{1}`"),
         }
     };
     let (app_place, app_name) = (heroku.value_place("app"), heroku.full("app"));
@@ -37,7 +37,7 @@ fn read(mut heroku: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         let fits = UrlTemplate::parse(text).map_err(|error| error.to_string())?;
         match fits.fixed() {
             Some(url) if url.query().is_none() => Ok(text.trim_end_matches('/').to_owned()),
-            _ => Err("wants a url without a query and placeholders".to_owned()),
+            _ => Err("expected a URL without a query or placeholders".to_owned()),
         }
     };
     let api = match heroku.has("api") {
@@ -49,7 +49,7 @@ fn read(mut heroku: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
     let select = super::http::names(&mut heroku, "config_vars");
     if heroku.is_section && !had_vars {
         let reason = format!(
-            "`{}` names none: only those that are named leave the node",
+            "`{}` is missing or empty; list the config vars to expose",
             heroku.full("config_vars")
         );
         heroku.problems.add(&heroku.place, reason);

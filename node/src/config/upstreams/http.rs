@@ -1,8 +1,9 @@
 //! The kind `http`.
 
 use std::os::unix::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use holdfast_proto::input::expand_home;
 use http::{HeaderName, StatusCode};
 use url::Host;
 
@@ -76,7 +77,7 @@ fn read(mut http: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
     let has_header = |(name, _): &(String, _)| name.eq_ignore_ascii_case("authorization");
     if auth.is_some() && headers.iter().any(has_header) {
         let reason = format!(
-            "`{}` makes the header `authorization`, which is set as well",
+            "`{}` sets the `authorization` header, which is also in `headers`; remove one of them",
             http.full("auth")
         );
         problems.add(&auth_place, reason);
@@ -139,7 +140,7 @@ fn urls(http: &mut Fields<'_>, around: &Around<'_>) -> Option<Vec<UrlTemplate>> 
     let url = url_template(http, around.secrets);
     if had_url && !endpoints.is_empty() {
         let reason = format!(
-            "upstream `{upstream}` has both `url` and `endpoints`: the one url goes there as well"
+            "upstream `{upstream}` has both `url` and `endpoints`; move the URL into `endpoints`"
         );
         http.problems.add(place, reason);
     } else if !had_url && endpoints.is_empty() {
@@ -170,17 +171,18 @@ fn urls(http: &mut Fields<'_>, around: &Around<'_>) -> Option<Vec<UrlTemplate>> 
 
 fn socket(http: &mut Fields<'_>, urls: usize) -> Option<PathBuf> {
     let parse = |path: &str| {
-        if !path.starts_with('/') {
-            return Err("wants the whole path of a socket, from `/` on".to_owned());
+        let path = expand_home(Path::new(path));
+        if !path.is_absolute() {
+            return Err("expected the absolute path of a socket".to_owned());
         }
         // Its length is bounded, too.
-        SocketAddr::from_pathname(path).map_err(|error| error.to_string())?;
-        Ok(PathBuf::from(path))
+        SocketAddr::from_pathname(&path).map_err(|error| error.to_string())?;
+        Ok(path)
     };
     let socket = http.parsed("unix", parse)?;
     if urls > 1 {
         let reason = format!(
-            "`{}` stands for every host: more than one url says nothing",
+            "`{}` sends all requests to one socket and cannot be combined with more than one URL",
             http.full("unix")
         );
         http.problems.add(&socket.place, reason);
@@ -203,7 +205,7 @@ fn verb(
     let is_get = !http.has("method") || http.peek_text("method") == Some("GET");
     let sending = http.choice("method", &verbs).and_then(|set| set.value);
     if http.has("body") && is_get {
-        let reason = format!("`{name}` needs `method: POST` or `PUT`: no GET has one");
+        let reason = format!("`{name}` needs `method: POST` or `PUT`: a GET request has no body");
         http.problems.add(&place, reason);
         http.take("body");
     }
@@ -222,7 +224,7 @@ fn body(
     let content_type = named.find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
     let Some(content_type) = content_type.and_then(|(_, template)| template.literal()) else {
         let reason = format!(
-            "`{name}` needs a header `content-type` without placeholders: it says how those of the body are escaped"
+            "`{name}` needs a `content-type` header without placeholders, which determines how the body's placeholders are escaped"
         );
         http.problems.add(&place, reason);
         return None;
@@ -245,14 +247,17 @@ pub(super) fn headers(
     let mut headers: Vec<(String, TextTemplate)> = Vec::new();
     for (key, tree) in Fields::open_any(section.clone(), tree, problems).rest() {
         if HeaderName::from_bytes(key.name.as_bytes()).is_err() {
-            problems.add(&key.place, format!("`{}` is no header name", key.name));
+            problems.add(
+                &key.place,
+                format!("`{}` is not a valid header name", key.name),
+            );
             continue;
         }
         if headers
             .iter()
             .any(|(name, _)| name.eq_ignore_ascii_case(&key.name))
         {
-            problems.add(&key.place, format!("header `{}` is here twice", key.name));
+            problems.add(&key.place, format!("duplicate header `{}`", key.name));
         }
         let name = format!("{section}.{}", key.name);
         let Some(value) = text(tree, &name, problems) else {
@@ -296,7 +301,7 @@ pub(super) fn names(section: &mut Fields<'_>, key: &str) -> Vec<String> {
         if select.contains(&value) {
             section
                 .problems
-                .add(&place, format!("`{name}` names field `{value}` twice"));
+                .add(&place, format!("`{name}` lists field `{value}` twice"));
         }
         select.push(value);
     }
@@ -316,19 +321,22 @@ fn accept_status(http: &mut Fields<'_>) -> Vec<StatusCode> {
             .and_then(|status| StatusCode::from_u16(status).ok());
         match status {
             Some(StatusCode::PARTIAL_CONTENT) => {
-                let reason = format!("`{name}`: 206 is a part, which never replaces a value");
+                let reason =
+                    format!("`{name}`: 206 is a partial response and cannot be cached; remove it");
                 http.problems.add(&place, reason);
             }
             Some(status) if !accepted.contains(&status) => accepted.push(status),
             _ => http
                 .problems
-                .add(&place, format!("`{name}` names {value} twice")),
+                .add(&place, format!("`{name}` lists {value} twice")),
         }
     }
     if accepted.is_empty() {
         http.problems.add(
             &place,
-            format!("`{name}` names no status: nothing would be a value"),
+            format!(
+                "`{name}` is empty, so every response would be rejected; list at least one status"
+            ),
         );
     }
     accepted
@@ -346,11 +354,11 @@ fn redirects(http: &mut Fields<'_>) -> Vec<Host> {
             Some(host) if !hosts.contains(&host) => hosts.push(host),
             Some(_) => http
                 .problems
-                .add(&place, format!("`{name}` names `{value}` twice")),
+                .add(&place, format!("`{name}` lists `{value}` twice")),
             None => http.problems.add(
                 &place,
                 format!(
-                    "`{name}`: `{value}` is no host: write only its name, such as `cdn.example.com`"
+                    "`{name}`: `{value}` is not a host name; expected only a name, such as `cdn.example.com`"
                 ),
             ),
         }

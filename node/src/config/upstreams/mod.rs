@@ -186,16 +186,13 @@ fn upstream(
             .iter()
             .map(|kind| format!("`{}`", kind.needs))
             .collect();
-        let reason = format!(
-            "upstream `{name}` has no kind: it needs {}",
-            needs.join(" or ")
-        );
+        let reason = format!("upstream `{name}` has no kind: add {}", needs.join(" or "));
         problems.add(place, reason);
         return (None, limits);
     };
     if let Some(other) = named.next() {
         let reason = format!(
-            "upstream `{name}` is both `{}` and `{}`: it needs one of them",
+            "upstream `{name}` is both `{}` and `{}`: keep only one of them",
             kind.name, other.name
         );
         problems.add(&fields.place_of(other.name), reason);
@@ -203,7 +200,7 @@ fn upstream(
     }
     if limits.batch.keys > 1 && !kind.has_batches {
         let reason = format!(
-            "upstream `{name}`: `{}` is asked for one key at a time",
+            "upstream `{name}`: `{}` upstreams do not support batching; remove `batch_size`",
             kind.name
         );
         problems.add(&batch_place, reason);
@@ -248,7 +245,7 @@ fn batch(fields: &mut Fields<'_>) -> Batch {
     let wait = fields.duration("batch_buffer_timeout", Duration::ZERO..=BATCH_WAIT_MAX);
     if wait.is_some() && keys == 1 {
         let reason = format!(
-            "`{}` says nothing without a `batch_size`",
+            "`{}` has no effect without `batch_size`",
             fields.full("batch_buffer_timeout")
         );
         fields.problems.add(&place, reason);
@@ -296,7 +293,7 @@ fn bounds(fields: &mut Fields<'_>) -> Bounds {
     let connect = fields.duration("connect_timeout", range);
     if connect.is_some_and(|connect| connect > fetch) {
         let reason = format!(
-            "`{}` is longer than `fetch_timeout`, which counts everything",
+            "`{}` is longer than `fetch_timeout`, which limits the whole fetch",
             fields.full("connect_timeout")
         );
         fields.problems.add(&place, reason);

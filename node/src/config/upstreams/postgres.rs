@@ -58,7 +58,9 @@ fn read(mut postgres: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
     );
     let listen = postgres.parsed("listen", |name| match name.len() {
         1..=NAME_BYTES_MAX if !name.contains('\0') => Ok(name.to_owned()),
-        _ => Err(format!("a channel's name has 1 to {NAME_BYTES_MAX} bytes")),
+        _ => Err(format!(
+            "a channel name must be 1 to {NAME_BYTES_MAX} bytes long"
+        )),
     });
     let query = query?;
     let statements = [Some(&query), version_query.as_ref()];
@@ -83,7 +85,7 @@ fn password(postgres: &mut Fields<'_>, around: &Around<'_>) -> Option<TextTempla
     let template = TextTemplate::parse(&value).ok();
     let Some(template) = template.filter(TextTemplate::is_secret) else {
         let reason = format!(
-            "`{name}` is no secret: write `${{secret:name}}`, and where it is in `secrets`"
+            "`{name}` must refer to a secret: write `${{secret:name}}` and declare it in `secrets`"
         );
         postgres.problems.add(&place, reason);
         return None;
@@ -110,7 +112,7 @@ fn params<'s>(
         match TextTemplate::parse(&value) {
             Ok(template) if template.secrets().next().is_some() => {
                 let reason = format!(
-                    "`{name}` has a secret, which a query would tell to the database's log"
+                    "`{name}` must not contain a secret, because the database may log query parameters"
                 );
                 postgres.problems.add(&place, reason);
             }
@@ -121,7 +123,7 @@ fn params<'s>(
     let most = statements.max_by_key(|statement| statement.value.parameters())?;
     let (taken, place) = (most.value.parameters(), &most.place);
     if taken > PARAMETERS_MAX {
-        let reason = format!("`${taken}`: a query may have {PARAMETERS_MAX} parameters");
+        let reason = format!("`${taken}`: a query can have at most {PARAMETERS_MAX} parameters");
         postgres.problems.add(place, reason);
         return None;
     }
@@ -131,7 +133,7 @@ fn params<'s>(
         return (1..=taken).map(capture).collect();
     }
     if given != taken {
-        let reason = format!("`{name}` has {given}, and the query takes {taken}");
+        let reason = format!("the length of `{name}` is {given}, but the query takes {taken}");
         postgres.problems.add(&params_place, reason);
     }
     Some(params)
@@ -140,7 +142,7 @@ fn params<'s>(
 fn check_batch(postgres: &Fields<'_>, place: &Place, taken: usize, around: &Around<'_>) {
     if around.batch.keys > 1 && taken != 1 {
         let reason = format!(
-            "upstream `{}` has a `batch_size`: its query takes `$1` alone, an array of what to ask for, as in `WHERE id = ANY($1)`",
+            "upstream `{}` has a `batch_size`, so its query must take only `$1`, an array of the values to look up, as in `WHERE id = ANY($1)`",
             around.upstream
         );
         postgres.problems.add(place, reason);

@@ -42,11 +42,11 @@ fn read(mut redis: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
     let time_to_live = redis.choice("ttl", &words);
     let address = address?;
     if has_tls && !address.is_tls {
-        let reason = format!("`{}` needs a `rediss://` url", redis.full("tls"));
+        let reason = format!("`{}` needs a `rediss://` URL", redis.full("tls"));
         problems.add(&tls_place, reason);
     }
     if address.has_user() && !has_password {
-        let reason = format!("`{}` names a user without a `password`", redis.full("url"));
+        let reason = format!("`{}` is set without a `password`", redis.full("url"));
         problems.add(&url_place, reason);
     }
     let default = RedisSpec::new(address);
@@ -74,7 +74,7 @@ fn password(redis: &mut Fields<'_>, secrets: &DeclaredSecrets) -> Option<String>
     let reason = match name {
         Some(name) if secrets.get(name).is_some() => return Some(name.to_owned()),
         Some(name) => format!("`{full}`: secret `{name}` is not declared in `secrets`"),
-        None => format!("`{full}` is never inline: write `${{secret:name}}`"),
+        None => format!("`{full}` must not be inline: write `${{secret:name}}`"),
     };
     redis.problems.add(&place, reason);
     None
@@ -86,7 +86,7 @@ fn key(redis: &mut Fields<'_>) -> Option<TextTemplate> {
     if value.secrets().next().is_some() {
         redis
             .problems
-            .add(&place, format!("`{full}`: a secret has no place in a key"));
+            .add(&place, format!("`{full}`: a key cannot contain a secret"));
     }
     Some(value)
 }
