@@ -1,12 +1,12 @@
-//! Holdfast, etcd and Redis side by side: the same loop, the same machine, in turn, in one go. Writes what
-//! it finds to `tests/BENCHMARKS.md`, with charts beside it.
+//! Compares Holdfast, etcd and Redis on one machine, with the same load loop, in alternating rounds.
+//! Writes `docs/benchmarks/results.md` and its charts.
 //!
 //! ```text
-//! cargo bench … --bench compare                 all of it: half an hour
-//! cargo bench … --bench compare -- reads        one part: idle, reads, writes, threads, profile, callers, load or growth; prints only
+//! cargo bench … --bench compare                 everything: half an hour
+//! cargo bench … --bench compare -- reads        prints one part: idle, reads, writes, threads, profile, callers, load or growth
 //! ```
-//! All servers and all callers share the machine's cores: read the ratios and the CPU, not the digits.
-//! It takes Debian's `etcd-server`, `redis-server` and `linux-perf`, and says so where they are not installed.
+//! Servers and callers share the machine's cores, so compare ratios and CPU rather than absolute rates.
+//! Needs Debian's `etcd-server`, `redis-server` and `linux-perf`, and reports any that is missing.
 
 mod callers;
 mod growth;
@@ -125,31 +125,25 @@ impl Contest {
             anyhow::Ok(vec![(*name).to_owned(), format!("{:.1} %", cpu * 100.0)])
         });
         let rows = try_join_all(measured).await?;
-        report.goal("Idle, three nodes, of a core", "≤ 1 %", rows[0][1].clone());
-        report.lines(
-            "Three nodes of which nobody asks anything",
-            &["", "of a core"],
-            &rows,
+        report.goal(
+            "Idle CPU of three nodes, share of a core",
+            "≤ 1 %",
+            rows[0][1].clone(),
         );
+        report.lines("Idle CPU of three nodes", &["", "of a core"], &rows);
         Ok(())
     }
 
     async fn reads(&self, report: &mut Report) -> anyhow::Result<()> {
         let local = [
+            ("a server that does nothing, batched", self.noop.reads()),
             (
-                "a server that does nothing, through the library",
-                self.noop.reads(),
-            ),
-            (
-                "Holdfast, through the library",
+                "Holdfast, batched",
                 self.holdfast.reads(Consistency::Session),
             ),
             ("Redis, 8 connections", self.redis.reads()),
-            ("Holdfast, a call for each", self.holdfast.unary_reads()),
-            (
-                "a server that does nothing, a call for each",
-                self.noop.unary_reads(),
-            ),
+            ("Holdfast, unary", self.holdfast.unary_reads()),
+            ("a server that does nothing, unary", self.noop.unary_reads()),
             ("etcd, serializable", self.etcd.reads(true)),
         ];
         let rows = contest(&local, CALLERS).await?;
@@ -157,7 +151,7 @@ impl Contest {
         let [noop, library, redis, unary, noop_unary, etcd] = &rows;
         let rate = |one: &Row, other: &Row| times(one.per_second(), other.per_second());
         report.goal(
-            "Get through the library, against Redis",
+            "Get, batched, against Redis (client-bound)",
             "≥ 1.3 x",
             rate(library, redis),
         );
@@ -171,11 +165,7 @@ impl Contest {
             "≤ 2.5 µs",
             format!("{:.1} µs", library.cpu()),
         );
-        report.goal(
-            "Get, a call for each, against etcd",
-            "≥ 1.6 x",
-            rate(unary, etcd),
-        );
+        report.goal("Get, unary, against etcd", "≥ 1.6 x", rate(unary, etcd));
         let cpu = times(unary.cpu(), noop_unary.cpu());
         report.goal(
             "… server CPU against a server that does nothing",
@@ -184,7 +174,7 @@ impl Contest {
         );
         let linearizable = [
             (
-                "Holdfast, through the library",
+                "Holdfast, batched",
                 self.holdfast.reads(Consistency::Linearizable),
             ),
             ("etcd", self.etcd.reads(false)),
@@ -193,35 +183,32 @@ impl Contest {
         report.table("Linearizable reads, three nodes", &rows);
         let [library, etcd] = &rows;
         report.goal(
-            "LINEARIZABLE Get through the library, against etcd",
+            "Linearizable Get, batched, against unary etcd",
             "≥ 8 x",
             rate(library, etcd),
         );
         let many = [
-            (
-                "Holdfast, BatchGet through the library",
-                self.holdfast.batches(),
-            ),
+            ("Holdfast, BatchGet", self.holdfast.batches()),
             ("a server that does nothing, BatchGet", self.noop.batches()),
             ("Redis, MGET", self.redis.batches()),
         ];
-        let title = format!("{BATCH} keys a call");
+        let title = format!("{BATCH} keys per call");
         let rows = contest(&many, CALLERS / 16).await?;
         report.table(&title, &rows);
         let keys = rows[0].per_second() * BATCH as f64 / 1e6;
-        report.goal("BatchGet, keys a second", "≥ 2 M", format!("{keys:.2} M"));
+        report.goal("BatchGet, keys per second", "≥ 2 M", format!("{keys:.2} M"));
         Ok(())
     }
 
     async fn writes(&self, report: &mut Report) -> anyhow::Result<()> {
         for callers in [CALLERS, 1] {
             let durable = [
-                ("Holdfast, through the library", self.holdfast.writes()),
+                ("Holdfast, batched", self.holdfast.writes()),
                 (
-                    "the same through a follower",
+                    "Holdfast, batched, through a follower",
                     self.holdfast.follower_writes()?,
                 ),
-                ("Holdfast, a call for each", self.holdfast.unary_writes()),
+                ("Holdfast, unary", self.holdfast.unary_writes()),
                 ("etcd, put", self.etcd.writes()),
                 (
                     "Redis, append-only file synced always, WAIT 1",
@@ -239,17 +226,13 @@ impl Contest {
             }
             let rate = |one: &Row, other: &Row| times(one.per_second(), other.per_second());
             report.goal(
-                "Set through the library, against etcd",
+                "Set, batched, against unary etcd",
                 "≥ 9 x",
                 rate(library, etcd),
             );
-            report.goal("… against Redis", "≥ 3 x", rate(library, redis));
+            report.goal("… against unpipelined Redis", "≥ 3 x", rate(library, redis));
             report.goal("… p99", "≤ 10 ms", format!("{:.1} ms", library.ms(0.99)));
-            report.goal(
-                "Set, a call for each, against etcd",
-                "≥ 2.5 x",
-                rate(unary, etcd),
-            );
+            report.goal("Set, unary, against etcd", "≥ 2.5 x", rate(unary, etcd));
             let cpu = times(follower.cpu(), library.cpu());
             report.goal(
                 "Set through a follower, CPU against the leader",
@@ -293,7 +276,7 @@ impl Contest {
             vec![what.clone(), us(&found[0]), us(&found[1])]
         });
         report.lines(
-            "Where Holdfast's CPU goes, through the library",
+            "Holdfast's CPU by thread, batched",
             &["", "a read from memory", "a durable write"],
             &rows.collect::<Vec<_>>(),
         );
@@ -308,7 +291,7 @@ impl Contest {
             ("BatchGet", holdfast.batches(), CALLERS / 16),
             ("Set", holdfast.writes(), CALLERS),
             ("Set, follower", holdfast.follower_writes()?, CALLERS),
-            ("Set, a call for each", holdfast.unary_writes(), CALLERS),
+            ("Set, unary", holdfast.unary_writes(), CALLERS),
             ("an idle second", holdfast.idle(), 0),
         ];
         profile::measure_all(&works, report).await
@@ -319,7 +302,7 @@ impl Contest {
         let counts = [1, 4, 16, 64, 256, 1024];
         for (title, file, fleets) in [
             (
-                "Reads a second against callers",
+                "Reads per second by number of callers",
                 "reads",
                 [
                     ("Holdfast", self.holdfast.reads(Consistency::Session)),
@@ -328,7 +311,7 @@ impl Contest {
                 ],
             ),
             (
-                "Durable writes a second against callers",
+                "Durable writes per second by number of callers",
                 "writes",
                 [
                     ("Holdfast", self.holdfast.writes()),
@@ -372,7 +355,7 @@ impl Contest {
             }
             lines.push((name, line));
         }
-        let title = "p99 of reads against reads a second";
+        let title = "Read p99 by request rate";
         report.chart((title, "load"), "a second", What::P99, &lines);
         Ok(())
     }
