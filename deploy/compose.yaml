@@ -1,4 +1,4 @@
-# Three nodes, an upstream, and what shows how they are. Only Docker is needed:
+# Three nodes, an upstream and a monitoring stack. Needs only Docker:
 #   docker compose -f deploy/compose.yaml up
 #
 #   http://localhost:3000    Grafana, with the dashboards
@@ -6,25 +6,25 @@
 #   http://localhost:16686   Jaeger, with the traces
 #
 #   docker compose -f deploy/compose.yaml exec node1 holdfast get user/1
-#   docker compose -f deploy/compose.yaml stop upstream         reads go on, and say how old their values are
-#   docker compose -f deploy/compose.yaml kill node1            and so they do on node2 and node3
-#   docker compose -f deploy/compose.yaml down --volumes        nothing is left
+#   docker compose -f deploy/compose.yaml stop upstream         reads continue and report the age of their values
+#   docker compose -f deploy/compose.yaml kill node1            node2 and node3 keep serving
+#   docker compose -f deploy/compose.yaml down --volumes        removes the containers and their data
 #
-# The first start compiles Holdfast, for about 20 minutes on two cores; `up --build` does it again after a change.
+# The first start compiles Holdfast, which takes about 20 minutes on two cores. After a change, use `up --build`.
 #
-# For trying it out: in the network of these containers nothing is encrypted and everybody may do everything. From outside,
-# only this machine reaches them.
+# For evaluation only: traffic between the containers is neither encrypted nor authenticated. Ports are published on
+# loopback only.
 name: holdfast
 
 x-node: &node
   image: holdfast
-  # It is built for node1, once for all.
+  # Built once, by node1.
   pull_policy: never
   command: [holdfastd, --config, /etc/holdfast/holdfastd.yaml]
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # Told to stop, a node hands leadership on and ends its streams, within 10 s.
+  # On SIGTERM a node transfers leadership and closes its streams within 10 s.
   stop_grace_period: 15s
   restart: unless-stopped
 
@@ -57,7 +57,7 @@ services:
     ports: ["127.0.0.1:7420:7400"]
     volumes: ["./compose/node:/etc/holdfast:ro", "node3:/var/lib/holdfast"]
 
-  # Where the values of `user/…` come from.
+  # The upstream for `user/*`.
   upstream:
     image: docker.io/library/nginx:1.29-alpine
     volumes: ["./compose/upstream.conf:/etc/nginx/conf.d/default.conf:ro"]
@@ -66,12 +66,15 @@ services:
     image: docker.io/prom/prometheus:v3.7.3
     command: [--config.file=/etc/prometheus/prometheus.yaml, --storage.tsdb.path=/prometheus]
     ports: ["127.0.0.1:9090:9090"]
-    volumes: ["./monitoring:/etc/prometheus:ro"]
+    # Mounted from the chart, because the symbolic links in ./monitoring would not resolve inside a container.
+    volumes:
+      - ./monitoring/prometheus.yaml:/etc/prometheus/prometheus.yaml:ro
+      - ./helm/holdfast/files/rules.yaml:/etc/prometheus/rules.yaml:ro
 
   grafana:
     image: docker.io/grafana/grafana:12.3.1
     environment:
-      # No login: whoever reaches it may look at everything.
+      # No login: anyone who can reach Grafana has access.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Editor
       GF_AUTH_DISABLE_LOGIN_FORM: "true"
@@ -82,7 +85,7 @@ services:
     volumes:
       - ./compose/grafana/datasources.yaml:/etc/grafana/provisioning/datasources/holdfast.yaml:ro
       - ./compose/grafana/dashboards.yaml:/etc/grafana/provisioning/dashboards/holdfast.yaml:ro
-      - ./monitoring/dashboards:/dashboards:ro
+      - ./helm/holdfast/files/dashboards:/dashboards:ro
 
   # Keeps the traces in memory.
   jaeger:

@@ -106,7 +106,7 @@ clean_up() {
         wait "$engine"
     fi
     rm -rf "$scratch" || status=1
-    [ "$status" != 0 ] || echo "The image and compose.yaml do what they are for."
+    [ "$status" != 0 ] || echo "The image and compose.yaml passed."
     exit "$status"
 }
 trap clean_up EXIT
@@ -187,7 +187,7 @@ touch "$scratch/enough"
 wait "$reading"
 reading=
 [ ! -e "$scratch/failures" ] || stop "reads failed meanwhile: $(cat "$scratch/failures")"
-echo "$(wc -l <"$scratch/reads") reads meanwhile, and none failed."
+echo "$(wc -l <"$scratch/reads") reads during the faults; none failed."
 
 step "kill all, and give each the address that another one had"
 compose kill

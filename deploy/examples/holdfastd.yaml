@@ -1,4 +1,4 @@
-## A node by itself that asks the loaders beside this file: `holdfastd --config holdfastd.yaml`.
+## A single node that fetches from the example loaders: `holdfastd --config holdfastd.yaml`.
 
 upstreams:
   shop:

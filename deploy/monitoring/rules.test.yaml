@@ -1,11 +1,11 @@
 # promtool test rules rules.test.yaml
 #
-# For each alert first what it must keep quiet about, then what it is for. Last, whole stories in which nobody is to be woken.
+# Each alert has a case in which it stays silent and one in which it fires. The last two scenarios must fire no alert.
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 
 tests:
-  - name: an election does not wake anybody; a quorum that stays away does
+  - name: NoLeader ignores an election and fires on a lost quorum
     interval: 1m
     input_series:
       - {series: 'holdfast_has_leader{instance="node1:7402", job="holdfast", shard="0"}', values: "1x5 0x1 1x10 0x20"}
@@ -17,7 +17,7 @@ tests:
         eval_time: 22m
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastNoLeader", alertstate="firing", job="holdfast", shard="0", severity="critical"}', value: 1}
-  - name: a cluster that is switched off has no leader either
+  - name: NoLeader fires when all nodes are down
     interval: 1m
     input_series:
       - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x5 0x1 1x10 0x20"}
@@ -35,7 +35,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastNoLeader", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
 
-  - name: a node may be down for as long as a restart takes
+  - name: NodeDown ignores a restart
     interval: 1m
     input_series:
       - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x80"}
@@ -51,7 +51,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastNodeDown", alertstate="firing", instance="node2:7402", job="holdfast", severity="warning"}', value: 1}
 
-  - name: a node that runs and cannot answer is as good as down
+  - name: NodeDown fires for a running node that is not ready
     interval: 1m
     input_series:
       - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x80"}
@@ -65,7 +65,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastNodeDown", alertstate="firing", instance="node1:7402", job="holdfast", severity="warning"}', value: 1}
 
-  - name: five nodes can do without one, and not without two
+  - name: QuorumAtRisk fires when two of five nodes are down
     interval: 1m
     input_series:
       - {series: 'holdfast_ready{instance="node1:7402", job="holdfast"}', values: "1x80"}
@@ -86,7 +86,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
 
-  - name: a leader that never heard of the third node knows it from the targets
+  - name: QuorumAtRisk counts a node that the leader has never heard from
     interval: 1m
     input_series:
       - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x80"}
@@ -105,7 +105,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
 
-  - name: a leader for each of five restarts, then one a minute
+  - name: LeaderChanges ignores five restarts and fires on one change a minute
     interval: 1m
     input_series:
       - {series: 'holdfast_leader_changes_total{instance="node1:7402", job="holdfast", shard="0"}', values: "1x10 2x2 3x2 4x2 5x2 6x30 7+1x20"}
@@ -118,7 +118,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastLeaderChanges", alertstate="firing", job="holdfast", shard="0", severity="warning"}', value: 1}
 
-  - name: a node that restarts catches up; one that hears nobody does not
+  - name: ReplicationLag ignores a restart and fires for an isolated node
     interval: 1m
     input_series:
       - {series: 'holdfast_has_leader{instance="node1:7402", job="holdfast", shard="0"}', values: "1x80"}
@@ -134,7 +134,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastReplicationLag", alertstate="firing", instance="node2:7402", job="holdfast", shard="0", severity="warning"}', value: 1}
 
-  - name: without a leader all are behind, and that is said once, by another alert
+  - name: ReplicationLag is silent without a leader
     interval: 1m
     input_series:
       - {series: 'holdfast_has_leader{instance="node1:7402", job="holdfast", shard="0"}', values: "0x20 1x20"}
@@ -148,7 +148,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastReplicationLag", alertstate="firing", instance="node1:7402", job="holdfast", shard="0", severity="warning"}', value: 1}
 
-  - name: a replica that takes the leader's state in time, and one that does not
+  - name: StateDiverged fires unless the replica is repaired in time
     interval: 1m
     input_series:
       - {series: 'holdfast_state_is_diverged{instance="node2:7402", job="holdfast", shard="0"}', values: "0x5 1x3 0x10 1x20"}
@@ -161,7 +161,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastStateDiverged", alertstate="firing", instance="node2:7402", job="holdfast", shard="0", severity="critical"}', value: 1}
 
-  - name: a clock that is set right in time, and one that is not
+  - name: ClockSkewed fires unless the clock is corrected in time
     interval: 1m
     input_series:
       - {series: 'holdfast_clock_is_skewed{instance="node1:7402", job="holdfast", shard="0"}', values: "0x5 1x10 0x10 1x40"}
@@ -174,7 +174,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastClockSkewed", alertstate="firing", instance="node1:7402", job="holdfast", shard="0", severity="warning"}', value: 1}
 
-  - name: a client's mistakes are its own; writes without a quorum are not
+  - name: RequestsFailing ignores client errors and fires without a quorum
     interval: 1m
     input_series:
       - {series: 'holdfast_requests_total{instance="node1:7402", job="holdfast", method="Set", state="", code="OK"}', values: "0+60x100"}
@@ -189,7 +189,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastRequestsFailing", alertstate="firing", job="holdfast", method="Set", severity="critical"}', value: 1}
 
-  - name: a burst is refused and forgotten; a load that stays is not
+  - name: Overloaded ignores a burst and fires on sustained load
     interval: 1m
     input_series:
       - {series: 'holdfast_requests_shed_total{instance="node1:7402", job="holdfast", kind="read"}', values: "0x5 500x20 500+60x40"}
@@ -202,7 +202,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastOverloaded", alertstate="firing", instance="node1:7402", job="holdfast", kind="read", severity="warning"}', value: 1}
 
-  - name: half a second is slow, and still within every deadline
+  - name: SlowWrites ignores writes of half a second
     interval: 1m
     input_series:
       - {series: 'holdfast_request_duration_seconds_bucket{instance="node1:7402", job="holdfast", le="0.5", method="Set", state=""}', values: "0+60x30 1800x40"}
@@ -217,7 +217,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastSlowWrites", alertstate="firing", job="holdfast", severity="warning"}', value: 1}
 
-  - name: a disk that syncs in an eighth of a second, and then in one or two
+  - name: SlowSync ignores syncs of 125 ms and fires on syncs of over a second
     interval: 1m
     input_series:
       - {series: 'holdfast_log_sync_duration_seconds_bucket{instance="node1:7402", job="holdfast", le="0.128"}', values: "0+60x30 1800x40"}
@@ -233,7 +233,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastSlowSync", alertstate="firing", instance="node1:7402", job="holdfast", severity="warning"}', value: 1}
 
-  - name: what compaction clears in time is no reason to worry
+  - name: DiskNearlyFull ignores space that compaction reclaims in time
     interval: 1m
     input_series:
       - {series: 'holdfast_disk_used_permille{instance="node1:7402", job="holdfast"}', values: "700x5 960x10 850x10 930x30"}
@@ -246,7 +246,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastDiskNearlyFull", alertstate="firing", instance="node1:7402", job="holdfast", severity="warning"}', value: 1}
 
-  - name: full for as long as it takes to clear by itself, then for longer
+  - name: DiskFull fires unless the disk clears in time
     interval: 1m
     input_series:
       - {series: 'holdfast_disk_used_permille{instance="node1:7402", job="holdfast"}', values: "980x5 1000x2 980x10 1000x20"}
@@ -259,7 +259,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastDiskFull", alertstate="firing", instance="node1:7402", job="holdfast", severity="critical"}', value: 1}
 
-  - name: a key that is not there is an answer; a refused connection is none
+  - name: UpstreamFailing ignores missing keys and fires on refused connections
     interval: 1m
     input_series:
       - {series: 'holdfast_upstream_calls_total{instance="node1:7402", job="holdfast", upstream="users", code="200"}', values: "0+10x30 300x40"}
@@ -274,7 +274,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastUpstreamFailing", alertstate="firing", job="holdfast", upstream="users", severity="warning"}', value: 1}
 
-  - name: one key that is refused for ever is not an upstream that fails
+  - name: UpstreamRunwayEnds ignores a single failing key
     interval: 1m
     input_series:
       - {series: 'holdfast_upstream_calls_total{instance="node1:7402", job="holdfast", upstream="users", code="200"}', values: "0+100x30 3000x40"}
@@ -290,7 +290,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing", job="holdfast", upstream="users", severity="critical"}', value: 1}
 
-  - name: what a former leader remembers does not count
+  - name: UpstreamRunwayEnds ignores a former leader
     interval: 1m
     input_series:
       - {series: 'holdfast_upstream_calls_total{instance="node1:7402", job="holdfast", upstream="users", code="503"}', values: "0+6x70"}
@@ -307,7 +307,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastUpstreamRunwayEnds", alertstate="firing", job="holdfast", upstream="users", severity="critical"}', value: 1}
 
-  - name: stale is what a cache is for; stale because nothing newer can be had is another matter
+  - name: OldValuesServed ignores STALE and fires on STALE_ON_ERROR
     interval: 1m
     input_series:
       - {series: 'holdfast_requests_total{instance="node1:7402", job="holdfast", method="Get", state="FRESH", code="OK"}', values: "0+50x70"}
@@ -322,7 +322,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastOldValuesServed", alertstate="firing", job="holdfast", severity="warning"}', value: 1}
 
-  - name: a few wait for their turn; then more than are under way
+  - name: RefreshBacklog fires when more fetches are queued than running
     interval: 1m
     input_series:
       - {series: 'holdfast_flights_running{instance="node1:7402", job="holdfast", upstream="users"}', values: "32x70"}
@@ -336,7 +336,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastRefreshBacklog", alertstate="firing", job="holdfast", upstream="users", severity="warning"}', value: 1}
 
-  - name: a new leader catches up; one with too much to do does not
+  - name: RefreshLate ignores a new leader and fires for an overloaded one
     interval: 1m
     input_series:
       - {series: 'holdfast_refresh_behind_seconds{instance="node1:7402", job="holdfast", shard="0"}', values: "0x10 60x3 0x15 60+5x40"}
@@ -349,7 +349,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastRefreshLate", alertstate="firing", job="holdfast", shard="0", severity="warning"}', value: 1}
 
-  - name: two weeks before the end it should have been renewed
+  - name: CertificateExpires fires two weeks before expiry
     interval: 1m
     input_series:
       - {series: 'holdfast_tls_certificate_expiry_timestamp_seconds{instance="node1:7402", job="holdfast", listener="client"}', values: "1216800x300"}
@@ -362,7 +362,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastCertificateExpires", alertstate="firing", instance="node1:7402", job="holdfast", listener="client", severity="warning"}', value: 1}
 
-  - name: two days before the end it is urgent
+  - name: CertificateExpiresSoon fires two days before expiry
     interval: 1m
     input_series:
       - {series: 'holdfast_tls_certificate_expiry_timestamp_seconds{instance="node1:7402", job="holdfast", listener="peer"}', values: "176400x300"}
@@ -375,7 +375,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastCertificateExpiresSoon", alertstate="firing", instance="node1:7402", job="holdfast", listener="peer", severity="critical"}', value: 1}
 
-  - name: a file that is put right at once, and one that is left wrong
+  - name: ConfigReloadFailed fires unless the file is corrected in time
     interval: 1m
     input_series:
       - {series: 'holdfast_config_reload_failed{instance="node1:7402", job="holdfast"}', values: "0x5 1x4 0x10 1x30"}
@@ -388,7 +388,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastConfigReloadFailed", alertstate="firing", instance="node1:7402", job="holdfast", severity="warning"}', value: 1}
 
-  - name: a trial, and a node that is left open
+  - name: Insecure ignores a short trial
     interval: 1m
     input_series:
       - {series: 'holdfast_insecure{instance="node1:7402", job="holdfast"}', values: "1x30 0x20 1x100"}
@@ -401,7 +401,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastInsecure", alertstate="firing", instance="node1:7402", job="holdfast", severity="info"}', value: 1}
 
-  - name: five nodes are restarted one after another, each as the leader, and nobody is woken
+  - name: a rolling restart of five nodes, each the leader in turn, fires no alert
     interval: 1m
     input_series:
       - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x2 0x1 1x38"}
@@ -461,7 +461,7 @@ tests:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 25m, exp_samples: []}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 40m, exp_samples: []}
 
-  - name: an upstream is away for ten minutes, readers get what is stored, and nobody is woken
+  - name: an upstream outage of ten minutes fires no alert
     interval: 1m
     input_series:
       - {series: 'holdfast_upstream_calls_total{instance="node1:7402", job="holdfast", upstream="users", code="200"}', values: "0+100x10 1000x20 1000+100x20"}

@@ -1,4 +1,4 @@
-# What the nodes of compose.yaml have in common. Upstreams and policies are taken over as soon as this file is written.
+# Shared by the nodes of compose.yaml. Changes to upstreams and policies are reloaded when this file is saved.
 listen:
   client: 0.0.0.0:7400
   peer: 0.0.0.0:7401
@@ -9,11 +9,11 @@ cluster:
   expect: 3
   discover: [node1:7401, node2:7401, node3:7401]
 
-# The ports above take anybody's word, unencrypted. Only for a network of one's own.
+# No TLS or authentication on the ports above. Use this only on a private network.
 security:
   insecure: true
 
-# Three nodes on one machine: not half of its memory for each.
+# The default is half of the memory, which is too much for three nodes on one machine.
 memory:
   max_bytes: 256MiB
 

@@ -1,2 +1,2 @@
-# `helm install` and nothing else.
+# The default values.
 {}

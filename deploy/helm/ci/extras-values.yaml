@@ -1,4 +1,4 @@
-# All that is added from outside, and a mirror of the image.
+# Every extra* value, and an image mirror.
 fullnameOverride: cache
 commonLabels: {team: platform}
 global: {imageRegistry: registry.example.com}

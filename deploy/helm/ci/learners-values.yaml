@@ -1,4 +1,4 @@
-# Learners in another Kubernetes cluster than their voters, which are those of reachable-values.yaml.
+# Learners in a separate Kubernetes cluster. Their voters are in reachable-values.yaml.
 replicaCount: 0
 peers:
   - holdfast-0.eu.cache.example.com:7401

@@ -1,4 +1,4 @@
-# A cluster that forgets: no volumes, small, for a test environment.
+# A small cluster without volumes, for a test environment.
 replicaCount: 1
 persistence: {enabled: false}
 probes: {type: grpc}

@@ -6,10 +6,10 @@ learners:
     replicaCount: 2
     nodeSelector: {topology.kubernetes.io/region: us-east}
 
-# cert-manager issues the certificates of nodes and of the operator.
+# cert-manager issues the node and operator certificates.
 tls: {source: certManager}
 
-# Made before: kubectl create secret generic cache-credentials --from-file=profiles=FILE --from-file=web=FILE
+# Create first: kubectl create secret generic cache-credentials --from-file=profiles=FILE --from-file=web=FILE
 secrets:
   profiles_token: {name: cache-credentials, key: profiles}
   web_token: {name: cache-credentials, key: web}

@@ -1,4 +1,4 @@
-# Voters that nodes and clients in other Kubernetes clusters reach.
+# Voters that nodes and clients in other Kubernetes clusters can reach.
 region: eu
 tls:
   source: certManager

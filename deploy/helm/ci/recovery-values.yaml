@@ -1,3 +1,3 @@
-# A quorum is lost for good: one voter goes on alone.
+# Recovery from one voter after a permanent loss of quorum.
 recovery: {pod: holdfast-1}
 persistence: {retentionPolicy: {whenScaled: Delete}}

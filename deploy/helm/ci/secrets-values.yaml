@@ -1,4 +1,4 @@
-# Five voters, certificates and tokens that somebody else makes.
+# Five voters, with certificates and tokens from existing Secrets.
 replicaCount: 5
 tls:
   source: secrets
@@ -9,7 +9,7 @@ secrets:
   orders_token: {name: upstreams, key: orders}
 config:
   tls:
-    # While clients change over to TLS.
+    # While clients migrate to TLS.
     client: {mode: permissive}
   auth:
     clients:

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: holdfast
-description: A replicated, durable cache that serves the last good value while what it caches is slow or down
+description: A replicated, durable cache that serves the last good value while the upstream is slow or down
 type: application
 version: 0.1.0
 appVersion: "0.1.0"

@@ -1,60 +1,64 @@
-# `helm install holdfast deploy/helm/holdfast` works without any of these: three voters, open to the pod network.
-# Unknown and contradicting values are refused.
+# The defaults install three voters without TLS or authentication, open to the pod network.
+# Unknown and conflicting values are rejected.
 
-# Voters agree on every write. 3 bear the loss of one, 5 of two; 1 bears none.
-# 0: a release of learners only, whose voters are elsewhere (`peers`).
+# Number of voters: 1, 3, 5 or 7. Three tolerate one failure, five tolerate two, and one tolerates none.
+# 0 installs only learners, which join the voters listed in `peers`.
 replicaCount: 3
-# Where the voters are; answers say it.
+# Region of the voters. Responses report it.
 region: ""
 
-# Learners hold everything and never vote: reads near to applications in another region, where a voter would slow down
-# each write. One StatefulSet and one Service for each region. A region may have its own `resources`, `nodeSelector`,
-# `tolerations` and `affinity`; what it does not say is as for the voters.
+# Learners replicate all data and never vote. Use them for local reads in another region, where a voter would slow down
+# every write. Each region gets a StatefulSet and a Service, and may override the voters' `resources`, `nodeSelector`,
+# `tolerations` and `affinity`.
 #   learners:
 #     - region: us-east
 #       replicaCount: 2
 #       nodeSelector: {topology.kubernetes.io/region: us-east}
 learners: []
 
-# holdfastd.yaml: upstreams, policies, auth and limits, as `holdfastd default-config` explains them. Templates such as
-# "{{ .Release.Namespace }}" are filled in. Names, ports and members are the chart's to say, here they are refused.
-# Upstreams, policies, secrets, tls, auth, limits, logging, drain and doors are taken over without a restart, about a
-# minute after an upgrade. A change of anything else restarts the nodes, one after the other.
+# Contents of holdfastd.yaml, such as upstreams, policies, auth and limits; see `holdfastd default-config`. Templates
+# such as "{{ .Release.Namespace }}" are expanded. The chart sets node names, ports and members, and rejects them here.
+# Changes to upstreams, policy_defaults, policies, secrets, tls, auth, limits, logging, drain and doors are reloaded
+# about a minute after an upgrade. Any other change causes a rolling restart.
 config: {}
 
-# Credentials that `config` names: of upstreams (`${secret:NAME}`) and of clients (`tokens: [NAME]`). Each is a key of a
-# Kubernetes Secret that exists. All of that Secret is mounted: another key of it needs no restart, nor does a new value.
+# Credentials that `config` refers to, for upstreams (`${secret:NAME}`) and clients (`tokens: [NAME]`). Each is a key of
+# an existing Kubernetes Secret. The whole Secret is mounted, so using another of its keys or changing a value needs no
+# restart.
 #   secrets:
 #     profiles_token: {name: upstream-credentials, key: profiles}
 secrets: {}
 
 tls:
-  # none: everybody in the pod network may read and write. certManager: cert-manager issues all certificates.
-  # secrets: they exist. With TLS, clients need credentials (`config.auth`); one is there, the operator's certificate.
+  # none: no TLS; anything in the pod network can read and write.
+  # certManager: cert-manager issues all certificates.
+  # secrets: use existing certificates.
+  # With TLS, clients need credentials (`config.auth`). The chart defines one client, `operator`.
   source: none
-  # certManager: who issues. Without a name it is a CA of the release's own.
+  # Issuer for `source: certManager`. Without a name, the chart creates a CA for this release.
   issuerRef:
     name: ""
     kind: Issuer
     group: cert-manager.io
-  # secrets: their names. Each has tls.crt, tls.key and ca.crt. README.md says which names the certificates need.
+  # Secret names for `source: secrets`. Each holds tls.crt, tls.key and ca.crt. README.md lists the DNS names that the
+  # certificates need.
   secrets:
     client: ""
     peer: ""
     operator: ""
 
 persistence:
-  # false: nodes keep everything in memory only. One that starts again gets it from the others, as long as a quorum stays.
+  # false: keep data in memory only. A restarted node copies it from the others, as long as a quorum stays up.
   enabled: true
   size: 10Gi
-  # "" is the cluster's default.
+  # "" selects the default storage class.
   storageClass: ""
-  # What becomes of the volumes. Retain or Delete.
+  # What happens to the volumes when the release is deleted or scaled down: Retain or Delete.
   retentionPolicy:
     whenDeleted: Retain
     whenScaled: Retain
 
-# Half of the memory limit is for values. Without a limit it is half of the machine's memory.
+# A node uses half of its memory limit for values, or half of the machine's memory if there is no limit.
 resources:
   requests:
     cpu: 250m
@@ -64,31 +68,31 @@ resources:
 
 nodeSelector: {}
 tolerations: []
-# Default: nodes of a group on different machines, if there are enough.
+# Default: prefer a different machine for each voter, and for each learner of a region.
 affinity: {}
 
-# Where applications connect.
+# The Service that applications connect to.
 service:
   type: ClusterIP
   annotations: {}
-  # Also for clients of Redis, on port 6379.
+  # Also serve the Redis protocol, on port 6379.
   redis: false
 
-# A Service for each pod, so that nodes and clients in other Kubernetes clusters reach it, as POD.DOMAIN. external-dns reads
-# the annotation that makes these names; without it, make them yourself. Needs TLS.
+# Creates a Service for each pod, so that nodes and clients in other Kubernetes clusters can reach it as POD.DOMAIN. The
+# Services are annotated for external-dns; without it, create the DNS records yourself. Requires TLS.
 externalAccess:
   enabled: false
   domain: ""
   type: LoadBalancer
   annotations: {}
 
-# Peer addresses of voters outside of this release, with `replicaCount: 0`: [holdfast-0.eu.example.com:7401]
+# Peer addresses of voters outside this release, for `replicaCount: 0`: [holdfast-0.eu.example.com:7401]
 peers: []
 
 networkPolicy:
-  # Only nodes of this release reach the peer port; with `externalAccess` everybody does, and needs a certificate.
+  # Restricts the peer port to this release. With `externalAccess` the port is open, and peers need a certificate.
   enabled: true
-  # Who reaches the client port, as `from` of a NetworkPolicy. Default: everybody.
+  # Sources allowed to reach the ports that serve data, as in `from` of a NetworkPolicy. Default: all.
   clients: []
   # Additional sources for the admin port, such as Prometheus, in the same form. The admin port is open to all pods only while
   # both lists are empty.
@@ -99,16 +103,17 @@ podDisruptionBudget:
   maxUnavailable: 1
 
 probes:
-  # How it is asked whether a node can answer reads. http: /readyz. grpc: the health service of the client port; not with
-  # TLS, which the kubelet does not speak there.
+  # Readiness probe. http: /readyz. grpc: the health service on the client port; it cannot be combined with TLS, which
+  # the kubelet does not support in gRPC probes.
   type: http
   # Opening a large data directory takes time.
   startup: {periodSeconds: 10, failureThreshold: 90}
-  # Needs neither leader nor quorum nor upstream: a restart would not bring them back.
+  # Does not depend on a leader, a quorum or an upstream, because a restart would not restore them.
   liveness: {periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
   readiness: {periodSeconds: 5, timeoutSeconds: 3, failureThreshold: 2}
 
-# Both resources need the Prometheus operator; `labels` are those that your Prometheus and Grafana select.
+# serviceMonitor and prometheusRule need the Prometheus operator. Set `labels` to match the selectors of your Prometheus
+# and Grafana.
 metrics:
   serviceMonitor:
     enabled: false
@@ -126,13 +131,13 @@ image:
   repository: holdfast/holdfast
   # Default: the chart's appVersion.
   tag: ""
-  # sha256:…; counts instead of the tag.
+  # sha256:...; overrides the tag.
   digest: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
 global:
-  # Instead of image.registry, for all charts of an umbrella chart.
+  # Overrides image.registry for all charts of an umbrella chart.
   imageRegistry: ""
 
 fullnameOverride: ""
@@ -141,9 +146,9 @@ extraEnv: []
 extraArgs: []
 extraVolumes: []
 extraVolumeMounts: []
-# Whole manifests; templates in them are filled in.
+# Additional manifests. Templates in them are expanded.
 extraObjects: []
 
-# When a quorum is lost for good: the voter that is to go on alone. README.md says how.
+# After a permanent loss of quorum: the surviving voter to rebuild the cluster from. See README.md.
 recovery:
   pod: ""

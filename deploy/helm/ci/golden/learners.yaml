@@ -36,7 +36,7 @@ metadata:
     app.kubernetes.io/component: learners-us
 spec:
   maxUnavailable: 1
-  # A node that is not ready is of no use where it is, and must not keep a machine from being drained.
+  # A pod that is not ready must not block draining its machine.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
@@ -93,7 +93,7 @@ data:
         key: /tls/peer/tls.key
 ---
 # Source: holdfast/templates/services.yaml
-# Where nodes find each other, before they are ready too, and Prometheus finds them all.
+# Peer discovery and Prometheus scraping. Includes pods that are not ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -117,7 +117,7 @@ spec:
     - {name: admin, port: 7402, targetPort: admin, appProtocol: https}
 ---
 # Source: holdfast/templates/services.yaml
-# For applications: the nodes of one region that can answer.
+# For applications: the ready nodes of one region.
 apiVersion: v1
 kind: Service
 metadata:
@@ -154,7 +154,7 @@ metadata:
     external-dns.alpha.kubernetes.io/hostname: holdfast-us-0.us.cache.example.com
 spec:
   type: LoadBalancer
-  # Others must reach a node for it to become ready.
+  # Peers must reach a node before it can become ready.
   publishNotReadyAddresses: true
   selector:
     statefulset.kubernetes.io/pod-name: holdfast-us-0
@@ -178,7 +178,7 @@ metadata:
     external-dns.alpha.kubernetes.io/hostname: holdfast-us-1.us.cache.example.com
 spec:
   type: LoadBalancer
-  # Others must reach a node for it to become ready.
+  # Peers must reach a node before it can become ready.
   publishNotReadyAddresses: true
   selector:
     statefulset.kubernetes.io/pod-name: holdfast-us-1
@@ -201,9 +201,9 @@ metadata:
 spec:
   replicas: 2
   serviceName: holdfast-headless
-  # All at once: a node is ready only when the others are there too, at the first start and after all were down.
+  # A node becomes ready only together with its peers, both at bootstrap and after a full outage.
   podManagementPolicy: Parallel
-  # The cluster's DNS may say for 30 s where a pod was: the others reach it only then, and the next one may go.
+  # Cluster DNS can return a pod's old address for 30 s. Wait until peers can reach it before restarting the next.
   minReadySeconds: 30
   selector:
     matchLabels:
@@ -213,16 +213,16 @@ spec:
   template:
     metadata:
       labels:
-        # No version of the chart: a new one restarts nodes only if it changes what they run.
+        # No chart version here, so a new chart restarts nodes only if the pod changes.
         app.kubernetes.io/name: holdfast
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: learners-us
       annotations:
-        # Only of what needs a restart. The rest is read again while the node runs.
+        # Covers only the settings that need a restart. The others are reloaded.
         checksum/config-of-start: 0b7b8351cc9c6fb8b3f3aa850adebae08231fe00de86dda911610907e007a4ff
     spec:
       automountServiceAccountToken: false
-      # Variables HOLDFAST_… of services would reach the `holdfast` command.
+      # Service links would set HOLDFAST_* variables, which the `holdfast` command reads.
       enableServiceLinks: false
       # SIGTERM drains: no preStop hook is needed.
       terminationGracePeriodSeconds: 60
@@ -231,7 +231,7 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
-        # Not over each file of a large volume at every start.
+        # Avoids changing the owner of every file at each start.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       affinity:
@@ -310,7 +310,7 @@ spec:
               memory: 2Gi
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
-            # Directories, not single files: only those follow a change of the ConfigMap or Secret.
+            # Only directory mounts follow changes to a ConfigMap or Secret.
             - {name: config, mountPath: /etc/holdfast, readOnly: true}
             - {name: tls-client, mountPath: /tls/client, readOnly: true}
             - {name: tls-peer, mountPath: /tls/peer, readOnly: true}
@@ -323,12 +323,12 @@ spec:
           secret: {secretName: holdfast-peer-tls, defaultMode: 0440}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
-    # Recovery stops all pods, and needs what they leave.
+    # Recovery scales to zero and needs the volumes.
     whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
         name: data
-        # These can never change: no version, and nothing of `commonLabels`.
+        # These labels are immutable, so they include neither the version nor `commonLabels`.
         labels:
           app.kubernetes.io/name: holdfast
           app.kubernetes.io/instance: holdfast
@@ -416,13 +416,13 @@ spec:
     name: cache-ca
 ---
 # Source: holdfast/templates/tests/health.yaml
-# `helm test`: exits with 8 and says why while a member is missing, behind or full.
+# `helm test`: exits with 8 and prints the cause if a member is missing, lagging or out of disk space.
 apiVersion: v1
 kind: Pod
 metadata:
   name: holdfast-test
   labels:
-    # Not those that select nodes.
+    # Omits the selector labels, so that this pod is not taken for a node.
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: test
     app.kubernetes.io/version: "VERSION"
@@ -440,7 +440,7 @@ spec:
     runAsUser: 65532
     runAsGroup: 65532
     fsGroup: 65532
-    # Not over each file of a large volume at every start.
+    # Avoids changing the owner of every file at each start.
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile: {type: RuntimeDefault}
   containers:

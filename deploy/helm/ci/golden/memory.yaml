@@ -28,7 +28,7 @@ data:
       log_keep_entries: 1000000
 ---
 # Source: holdfast/templates/services.yaml
-# Where nodes find each other, before they are ready too, and Prometheus finds them all.
+# Peer discovery and Prometheus scraping. Includes pods that are not ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -52,7 +52,7 @@ spec:
     - {name: admin, port: 7402, targetPort: admin, appProtocol: http}
 ---
 # Source: holdfast/templates/services.yaml
-# For applications: the nodes of one region that can answer.
+# For applications: the ready nodes of one region.
 apiVersion: v1
 kind: Service
 metadata:
@@ -88,9 +88,9 @@ metadata:
 spec:
   replicas: 1
   serviceName: holdfast-headless
-  # All at once: a node is ready only when the others are there too, at the first start and after all were down.
+  # A node becomes ready only together with its peers, both at bootstrap and after a full outage.
   podManagementPolicy: Parallel
-  # The cluster's DNS may say for 30 s where a pod was: the others reach it only then, and the next one may go.
+  # Cluster DNS can return a pod's old address for 30 s. Wait until peers can reach it before restarting the next.
   minReadySeconds: 30
   selector:
     matchLabels:
@@ -100,16 +100,16 @@ spec:
   template:
     metadata:
       labels:
-        # No version of the chart: a new one restarts nodes only if it changes what they run.
+        # No chart version here, so a new chart restarts nodes only if the pod changes.
         app.kubernetes.io/name: holdfast
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: voters
       annotations:
-        # Only of what needs a restart. The rest is read again while the node runs.
+        # Covers only the settings that need a restart. The others are reloaded.
         checksum/config-of-start: 812edb4d1433aa4279d49ed3ad5070b196dcc9ff4a02494266abbb5f41189eb5
     spec:
       automountServiceAccountToken: false
-      # Variables HOLDFAST_… of services would reach the `holdfast` command.
+      # Service links would set HOLDFAST_* variables, which the `holdfast` command reads.
       enableServiceLinks: false
       # SIGTERM drains: no preStop hook is needed.
       terminationGracePeriodSeconds: 60
@@ -118,7 +118,7 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
-        # Not over each file of a large volume at every start.
+        # Avoids changing the owner of every file at each start.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       affinity:
@@ -195,7 +195,7 @@ spec:
               memory: 2Gi
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
-            # Directories, not single files: only those follow a change of the ConfigMap or Secret.
+            # Only directory mounts follow changes to a ConfigMap or Secret.
             - {name: config, mountPath: /etc/holdfast, readOnly: true}
       volumes:
         - name: config
@@ -204,13 +204,13 @@ spec:
           emptyDir: {}
 ---
 # Source: holdfast/templates/tests/health.yaml
-# `helm test`: exits with 8 and says why while a member is missing, behind or full.
+# `helm test`: exits with 8 and prints the cause if a member is missing, lagging or out of disk space.
 apiVersion: v1
 kind: Pod
 metadata:
   name: holdfast-test
   labels:
-    # Not those that select nodes.
+    # Omits the selector labels, so that this pod is not taken for a node.
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: test
     app.kubernetes.io/version: "VERSION"
@@ -228,7 +228,7 @@ spec:
     runAsUser: 65532
     runAsGroup: 65532
     fsGroup: 65532
-    # Not over each file of a large volume at every start.
+    # Avoids changing the owner of every file at each start.
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile: {type: RuntimeDefault}
   containers:

@@ -41,7 +41,7 @@ metadata:
     app.kubernetes.io/component: voters
 spec:
   maxUnavailable: 1
-  # A node that is not ready is of no use where it is, and must not keep a machine from being drained.
+  # A pod that is not ready must not block draining its machine.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
@@ -63,7 +63,7 @@ metadata:
     app.kubernetes.io/component: learners-us-east
 spec:
   maxUnavailable: 1
-  # A node that is not ready is of no use where it is, and must not keep a machine from being drained.
+  # A pod that is not ready must not block draining its machine.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
@@ -170,7 +170,7 @@ data:
     # deploy/monitoring/dashboards/overview.json
 ---
 # Source: holdfast/templates/services.yaml
-# Where nodes find each other, before they are ready too, and Prometheus finds them all.
+# Peer discovery and Prometheus scraping. Includes pods that are not ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -194,7 +194,7 @@ spec:
     - {name: admin, port: 7402, targetPort: admin, appProtocol: https}
 ---
 # Source: holdfast/templates/services.yaml
-# For applications: the nodes of one region that can answer.
+# For applications: the ready nodes of one region.
 apiVersion: v1
 kind: Service
 metadata:
@@ -216,7 +216,7 @@ spec:
     - {name: client, port: 7400, targetPort: client, appProtocol: tls}
 ---
 # Source: holdfast/templates/services.yaml
-# For applications: the nodes of one region that can answer.
+# For applications: the ready nodes of one region.
 apiVersion: v1
 kind: Service
 metadata:
@@ -252,9 +252,9 @@ metadata:
 spec:
   replicas: 3
   serviceName: holdfast-headless
-  # All at once: a node is ready only when the others are there too, at the first start and after all were down.
+  # A node becomes ready only together with its peers, both at bootstrap and after a full outage.
   podManagementPolicy: Parallel
-  # The cluster's DNS may say for 30 s where a pod was: the others reach it only then, and the next one may go.
+  # Cluster DNS can return a pod's old address for 30 s. Wait until peers can reach it before restarting the next.
   minReadySeconds: 30
   selector:
     matchLabels:
@@ -264,16 +264,16 @@ spec:
   template:
     metadata:
       labels:
-        # No version of the chart: a new one restarts nodes only if it changes what they run.
+        # No chart version here, so a new chart restarts nodes only if the pod changes.
         app.kubernetes.io/name: holdfast
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: voters
       annotations:
-        # Only of what needs a restart. The rest is read again while the node runs.
+        # Covers only the settings that need a restart. The others are reloaded.
         checksum/config-of-start: 1e98798ee2640991eeb12eb5752d71a4a273731295afb523f94befa0e57b7090
     spec:
       automountServiceAccountToken: false
-      # Variables HOLDFAST_… of services would reach the `holdfast` command.
+      # Service links would set HOLDFAST_* variables, which the `holdfast` command reads.
       enableServiceLinks: false
       # SIGTERM drains: no preStop hook is needed.
       terminationGracePeriodSeconds: 60
@@ -282,7 +282,7 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
-        # Not over each file of a large volume at every start.
+        # Avoids changing the owner of every file at each start.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       nodeSelector:
@@ -363,7 +363,7 @@ spec:
               memory: 8Gi
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
-            # Directories, not single files: only those follow a change of the ConfigMap or Secret.
+            # Only directory mounts follow changes to a ConfigMap or Secret.
             - {name: config, mountPath: /etc/holdfast, readOnly: true}
             - {name: tls-client, mountPath: /tls/client, readOnly: true}
             - {name: tls-peer, mountPath: /tls/peer, readOnly: true}
@@ -379,12 +379,12 @@ spec:
           secret: {secretName: cache-credentials, defaultMode: 0440}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
-    # Recovery stops all pods, and needs what they leave.
+    # Recovery scales to zero and needs the volumes.
     whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
         name: data
-        # These can never change: no version, and nothing of `commonLabels`.
+        # These labels are immutable, so they include neither the version nor `commonLabels`.
         labels:
           app.kubernetes.io/name: holdfast
           app.kubernetes.io/instance: holdfast
@@ -407,9 +407,9 @@ metadata:
 spec:
   replicas: 2
   serviceName: holdfast-headless
-  # All at once: a node is ready only when the others are there too, at the first start and after all were down.
+  # A node becomes ready only together with its peers, both at bootstrap and after a full outage.
   podManagementPolicy: Parallel
-  # The cluster's DNS may say for 30 s where a pod was: the others reach it only then, and the next one may go.
+  # Cluster DNS can return a pod's old address for 30 s. Wait until peers can reach it before restarting the next.
   minReadySeconds: 30
   selector:
     matchLabels:
@@ -419,16 +419,16 @@ spec:
   template:
     metadata:
       labels:
-        # No version of the chart: a new one restarts nodes only if it changes what they run.
+        # No chart version here, so a new chart restarts nodes only if the pod changes.
         app.kubernetes.io/name: holdfast
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: learners-us-east
       annotations:
-        # Only of what needs a restart. The rest is read again while the node runs.
+        # Covers only the settings that need a restart. The others are reloaded.
         checksum/config-of-start: 1e98798ee2640991eeb12eb5752d71a4a273731295afb523f94befa0e57b7090
     spec:
       automountServiceAccountToken: false
-      # Variables HOLDFAST_… of services would reach the `holdfast` command.
+      # Service links would set HOLDFAST_* variables, which the `holdfast` command reads.
       enableServiceLinks: false
       # SIGTERM drains: no preStop hook is needed.
       terminationGracePeriodSeconds: 60
@@ -437,7 +437,7 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
-        # Not over each file of a large volume at every start.
+        # Avoids changing the owner of every file at each start.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       nodeSelector:
@@ -518,7 +518,7 @@ spec:
               memory: 8Gi
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
-            # Directories, not single files: only those follow a change of the ConfigMap or Secret.
+            # Only directory mounts follow changes to a ConfigMap or Secret.
             - {name: config, mountPath: /etc/holdfast, readOnly: true}
             - {name: tls-client, mountPath: /tls/client, readOnly: true}
             - {name: tls-peer, mountPath: /tls/peer, readOnly: true}
@@ -534,12 +534,12 @@ spec:
           secret: {secretName: cache-credentials, defaultMode: 0440}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
-    # Recovery stops all pods, and needs what they leave.
+    # Recovery scales to zero and needs the volumes.
     whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
         name: data
-        # These can never change: no version, and nothing of `commonLabels`.
+        # These labels are immutable, so they include neither the version nor `commonLabels`.
         labels:
           app.kubernetes.io/name: holdfast
           app.kubernetes.io/instance: holdfast
@@ -562,7 +562,7 @@ spec:
   isCA: true
   commonName: holdfast
   secretName: holdfast-ca
-  # Ten years: to replace a CA, all nodes have to trust the old and the new one for a while.
+  # Ten years, because replacing a CA requires all nodes to trust both the old and the new one for a while.
   duration: 87600h
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}
   issuerRef: {name: holdfast-self-signed, kind: Issuer, group: cert-manager.io}
@@ -648,7 +648,7 @@ spec:
     name: holdfast-ca
 ---
 # Source: holdfast/templates/certificates.yaml
-# A CA that only this release trusts, and what signs it: itself.
+# A self-signed CA for this release.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
@@ -710,7 +710,7 @@ spec:
   endpoints:
     - port: admin
       interval: 15s
-      # Alerts know a cluster by its job, and a Holdfast by `holdfast` in it.
+      # The alerts identify a cluster by its job, whose name must contain `holdfast`.
       relabelings: [{targetLabel: job, replacement: holdfast/holdfast}]
       scheme: https
       tlsConfig:
@@ -718,13 +718,13 @@ spec:
         ca: {secret: {name: holdfast-client-tls, key: ca.crt}}
 ---
 # Source: holdfast/templates/tests/health.yaml
-# `helm test`: exits with 8 and says why while a member is missing, behind or full.
+# `helm test`: exits with 8 and prints the cause if a member is missing, lagging or out of disk space.
 apiVersion: v1
 kind: Pod
 metadata:
   name: holdfast-test
   labels:
-    # Not those that select nodes.
+    # Omits the selector labels, so that this pod is not taken for a node.
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: test
     app.kubernetes.io/version: "VERSION"
@@ -742,7 +742,7 @@ spec:
     runAsUser: 65532
     runAsGroup: 65532
     fsGroup: 65532
-    # Not over each file of a large volume at every start.
+    # Avoids changing the owner of every file at each start.
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile: {type: RuntimeDefault}
   containers:

@@ -41,7 +41,7 @@ metadata:
     app.kubernetes.io/component: voters
 spec:
   maxUnavailable: 1
-  # A node that is not ready is of no use where it is, and must not keep a machine from being drained.
+  # A pod that is not ready must not block draining its machine.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
@@ -124,7 +124,7 @@ data:
           url: https://orders.cache.svc/{key}
 ---
 # Source: holdfast/templates/services.yaml
-# Where nodes find each other, before they are ready too, and Prometheus finds them all.
+# Peer discovery and Prometheus scraping. Includes pods that are not ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -148,7 +148,7 @@ spec:
     - {name: admin, port: 7402, targetPort: admin, appProtocol: https}
 ---
 # Source: holdfast/templates/services.yaml
-# For applications: the nodes of one region that can answer.
+# For applications: the ready nodes of one region.
 apiVersion: v1
 kind: Service
 metadata:
@@ -184,9 +184,9 @@ metadata:
 spec:
   replicas: 5
   serviceName: holdfast-headless
-  # All at once: a node is ready only when the others are there too, at the first start and after all were down.
+  # A node becomes ready only together with its peers, both at bootstrap and after a full outage.
   podManagementPolicy: Parallel
-  # The cluster's DNS may say for 30 s where a pod was: the others reach it only then, and the next one may go.
+  # Cluster DNS can return a pod's old address for 30 s. Wait until peers can reach it before restarting the next.
   minReadySeconds: 30
   selector:
     matchLabels:
@@ -196,16 +196,16 @@ spec:
   template:
     metadata:
       labels:
-        # No version of the chart: a new one restarts nodes only if it changes what they run.
+        # No chart version here, so a new chart restarts nodes only if the pod changes.
         app.kubernetes.io/name: holdfast
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: voters
       annotations:
-        # Only of what needs a restart. The rest is read again while the node runs.
+        # Covers only the settings that need a restart. The others are reloaded.
         checksum/config-of-start: 257778cda11ae3688af410926e9e8f8e8985243c75627aa96854b0006541ad56
     spec:
       automountServiceAccountToken: false
-      # Variables HOLDFAST_… of services would reach the `holdfast` command.
+      # Service links would set HOLDFAST_* variables, which the `holdfast` command reads.
       enableServiceLinks: false
       # SIGTERM drains: no preStop hook is needed.
       terminationGracePeriodSeconds: 60
@@ -214,7 +214,7 @@ spec:
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
-        # Not over each file of a large volume at every start.
+        # Avoids changing the owner of every file at each start.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       affinity:
@@ -291,7 +291,7 @@ spec:
               memory: 2Gi
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
-            # Directories, not single files: only those follow a change of the ConfigMap or Secret.
+            # Only directory mounts follow changes to a ConfigMap or Secret.
             - {name: config, mountPath: /etc/holdfast, readOnly: true}
             - {name: tls-client, mountPath: /tls/client, readOnly: true}
             - {name: tls-peer, mountPath: /tls/peer, readOnly: true}
@@ -310,12 +310,12 @@ spec:
           secret: {secretName: upstreams, defaultMode: 0440}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
-    # Recovery stops all pods, and needs what they leave.
+    # Recovery scales to zero and needs the volumes.
     whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
         name: data
-        # These can never change: no version, and nothing of `commonLabels`.
+        # These labels are immutable, so they include neither the version nor `commonLabels`.
         labels:
           app.kubernetes.io/name: holdfast
           app.kubernetes.io/instance: holdfast
@@ -324,13 +324,13 @@ spec:
         resources: {requests: {storage: 10Gi}}
 ---
 # Source: holdfast/templates/tests/health.yaml
-# `helm test`: exits with 8 and says why while a member is missing, behind or full.
+# `helm test`: exits with 8 and prints the cause if a member is missing, lagging or out of disk space.
 apiVersion: v1
 kind: Pod
 metadata:
   name: holdfast-test
   labels:
-    # Not those that select nodes.
+    # Omits the selector labels, so that this pod is not taken for a node.
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: test
     app.kubernetes.io/version: "VERSION"
@@ -348,7 +348,7 @@ spec:
     runAsUser: 65532
     runAsGroup: 65532
     fsGroup: 65532
-    # Not over each file of a large volume at every start.
+    # Avoids changing the owner of every file at each start.
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile: {type: RuntimeDefault}
   containers:

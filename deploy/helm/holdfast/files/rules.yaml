@@ -1,18 +1,18 @@
-# Alerts for Holdfast. Prometheus takes this file under `rule_files`; what is below `groups` also is the spec of a PrometheusRule.
+# Prometheus alerts for Holdfast. Load this file with `rule_files`, or use it as the spec of a PrometheusRule.
 #
-# critical: users notice, or will before the next working day. warning: look today. info: good to know.
+# critical: users are affected, or will be before the next working day. warning: investigate today. info: advisory.
 #
-# One cluster is what shares `cluster`, `namespace` and `job`; labels that there are not make no difference. A node that does
-# not answer leaves only `up`, so these jobs need `holdfast` in their name.
+# Series belong to one cluster if they share `cluster`, `namespace` and `job`; absent labels are ignored. An unreachable
+# node leaves only `up`, so the job name must contain `holdfast`.
 #
-# Nothing here fires while nodes are restarted one after another: each `for` is longer than a restart and an election take, and
-# what is counted over a time allows for them. rules.test.yaml shows it.
+# No alert fires during a rolling restart: each `for` and each counting window allows for a restart and an election.
+# deploy/monitoring/rules.test.yaml tests this.
 groups:
   - name: holdfast
     rules:
       # ---- the cluster ----
 
-      # An election takes less than a second. A whole cluster that is started reads its log first.
+      # An election takes less than a second, but a cluster that starts up replays its log first.
       - alert: HoldfastNoLeader
         expr: |
           max by (cluster, namespace, job, shard) (holdfast_has_leader) == 0
@@ -23,20 +23,23 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has no leader{{ with $labels.shard }} for shard {{ . }}{{ end }}"
           description: >-
-            Writes fail and nothing is refreshed. Nodes that run go on answering reads, with values that grow older.
-            More than half of the voters must run and reach each other on their peer port: `holdfast cluster status` names those that do not answer.
+            Writes fail and values are not refreshed. Running nodes still serve reads, with aging values. A majority of
+            the voters must be up and connected on the peer port. Run `holdfast cluster status` to see which are
+            unreachable.
 
       - alert: HoldfastNodeDown
         expr: up{job=~".*holdfast.*"} == 0 or holdfast_ready == 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} answers no reads"
+          summary: "{{ $labels.instance }} is not serving reads"
           description: >-
-            The other nodes answer in its place. Its `/readyz` and the last lines of its log say why: it does not run, cannot be reached,
-            was removed, or still takes a snapshot. If its disk is lost, remove the member and start it again with an empty data directory.
+            The other nodes serve its clients. Check its `/readyz` and its log: it may be stopped, unreachable, removed
+            from the cluster or installing a snapshot. If its disk is lost, start it with an empty data directory and
+            run `holdfast member replace NAME`.
 
-      # A leader shows the clocks of all that it has heard of. Who was gone before it began to lead is known from the targets.
+      # A leader reports a clock offset for each peer it has heard from. Peers lost before its election are counted from
+      # the scrape targets.
       - record: holdfast:members:known
         expr: |
           max by (cluster, namespace, job) (
@@ -53,21 +56,22 @@ groups:
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} is down to {{ $value }} nodes: without one more, writes stop"
+          summary: "{{ $labels.job }} is down to {{ $value }} nodes; if one more voter fails, writes stop"
           description: >-
-            Nobody notices anything yet. Bring back what is missing, which `holdfast cluster status` names, before you restart or upgrade any other node.
+            Run `holdfast cluster status` to find the missing nodes. Restore them before you restart or upgrade any
+            other node.
 
-      # Restarting five nodes one after another makes five changes at most.
+      # A rolling restart of five nodes causes at most five changes.
       - alert: HoldfastLeaderChanges
         expr: max by (cluster, namespace, job, shard) (increase(holdfast_leader_changes_total[15m])) > 6
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} changed its leader {{ $value | printf \"%.0f\" }} times in 15 minutes"
           description: >-
-            Each change holds up writes and refreshes for a moment. The usual causes are slow disks, processors that have no time left,
-            and a network that loses packets: compare the nodes' syncs of the log on the dashboard first.
+            Each change briefly delays writes and refreshes. Common causes are slow disks, CPU saturation and packet
+            loss. Start by comparing the log sync latency of the nodes on the dashboard.
 
-      # A read that may be so old is not wrong, but nobody expects it of a cluster that has a leader.
+      # Such reads are correct, but unexpected while the cluster has a leader.
       - alert: HoldfastReplicationLag
         expr: |
           holdfast_replica_lag_seconds > 30
@@ -78,18 +82,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is {{ $value | humanizeDuration }} behind its leader"
           description: >-
-            What this node answers may be so old. Look whether it reaches the leader on its peer port, and whether its disk and processors keep up.
+            Reads from this node may be out of date by this much. Check that it can reach the leader on the peer port,
+            and that its disk and CPU keep up.
 
       - alert: HoldfastStateDiverged
         expr: holdfast_state_is_diverged == 1 or holdfast_states_are_split == 1
-        # It is made level by a snapshot, in less time than this.
+        # A snapshot normally repairs the replica sooner.
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} holds other data than the other nodes"
+          summary: "The state of {{ $labels.instance }} differs from the other nodes"
           description: >-
-            A replica that differs from the majority answers nothing and waits for the leader's state. Where no majority agrees there is none to take.
-            Check this machine's memory and disk, keep its log, and report it: this is a fault of the machine or a defect of Holdfast.
+            A replica that differs from the majority stops serving until it receives the leader's state. If no majority
+            agrees, it cannot be repaired automatically. The cause is a hardware fault or a bug in Holdfast: check the
+            machine's memory and disk, keep the node's log, and report it.
 
       # Off by more than a second.
       - alert: HoldfastClockSkewed
@@ -97,14 +103,14 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.instance }} is not that of the other voters"
+          summary: "The clock of {{ $labels.instance }} differs from the other voters"
           description: >-
-            Ages and lifetimes follow the clock that most voters agree on, so values are right for now; with another clock off they may not be.
-            See whether time is synchronised on this machine: `timedatectl`, `chronyc tracking`.
+            Ages and TTLs follow the clock of the majority, so they are still correct, but may not be if another clock
+            drifts. Check time synchronization on this machine with `timedatectl` or `chronyc tracking`.
 
       # ---- requests ----
 
-      # What a client did wrong is not counted. Clients try again, so what a restart refuses is far less.
+      # Client errors are not counted. A restart causes far fewer failures than this threshold.
       - alert: HoldfastRequestsFailing
         expr: |
           sum by (cluster, namespace, job, method) (rate(holdfast_requests_total{method!~"health|reflection|other", code=~"UNAVAILABLE|DEADLINE_EXCEEDED|INTERNAL|DATA_LOSS|UNKNOWN"}[5m]))
@@ -116,42 +122,44 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of {{ $labels.method }} requests to {{ $labels.job }} fail"
           description: >-
-            Applications get errors. Reads fail where nothing is stored and the upstream does not answer either: look at the upstreams.
-            Writes fail without a leader or a quorum: `holdfast cluster status`.
+            Applications are getting errors. Reads fail when a key has no stored value and its upstream is down: run
+            `holdfast upstream list`. Writes fail without a leader or a quorum: run `holdfast cluster status`.
 
       - alert: HoldfastOverloaded
         expr: sum by (cluster, namespace, job, instance, kind) (rate(holdfast_requests_shed_total[5m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses requests: too many at once ({{ $labels.kind }})"
+          summary: "{{ $labels.instance }} is overloaded and rejects requests ({{ $labels.kind }})"
           description: >-
-            Clients get RESOURCE_EXHAUSTED and should try again later. See whether one node gets most of the requests, and which method; then add nodes for reads,
-            or find out why requests take so long that they pile up.
+            Clients get RESOURCE_EXHAUSTED and should retry later. Check whether the load is concentrated on one node or
+            method. Add nodes for more read capacity, or find out why requests are slow enough to pile up.
 
-      # Writers wait for a quorum to sync. The usual deadline is five seconds.
+      # Writes wait for a quorum to sync. The default deadline is five seconds.
       - alert: HoldfastSlowWrites
         expr: histogram_quantile(0.99, sum by (cluster, namespace, job, le) (rate(holdfast_request_duration_seconds_bucket{method=~"Set|Delete|Invalidate", state=""}[5m]))) > 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "One in a hundred writes to {{ $labels.job }} takes longer than {{ $value | humanizeDuration }}"
+          summary: "The p99 write latency of {{ $labels.job }} is {{ $value | humanizeDuration }}"
           description: >-
-            Writes wait until most voters have them on disk. Look at the syncs of the log of each node, then at the round trips between them.
+            A write waits until a majority of the voters has it on disk. Check each node's log sync latency, then the
+            round-trip times between the nodes.
 
-      # At two seconds a node leaves its peers until its disk is well.
+      # At two seconds a node disconnects from its peers until its disk recovers.
       - alert: HoldfastSlowSync
         expr: histogram_quantile(0.99, sum by (cluster, namespace, job, instance, le) (rate(holdfast_log_sync_duration_seconds_bucket[5m]))) > 0.5
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} to sync"
+          summary: "The p99 log sync latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           description: >-
-            Writes are slow if another voter's disk is slow too, or if this node leads. See what else writes to this disk, and whether it has a budget of operations that is used up.
+            Writes are slow if this node is the leader or another voter's disk is also slow. Check what else writes to
+            this disk, and whether it has exhausted its IOPS quota.
 
       # ---- disk ----
 
-      # Holdfast cleans up by itself from 95 % on; a disk that stays above 90 % fills with values that are wanted.
+      # Holdfast reclaims space from 95%. A disk that stays above 90% is filling with live data.
       - alert: HoldfastDiskNearlyFull
         expr: holdfast_disk_used_permille / 1000 > 0.9 < 1
         for: 15m
@@ -159,8 +167,9 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its disk"
           description: >-
-            At 100 % on any voter the cluster takes no new values. Give the nodes larger disks or a larger `storage.max_bytes`, delete what nobody needs, or shorten `stale_if_error`.
-            If state and log take little of it, something else fills the file system.
+            When any voter reaches 100%, the cluster rejects new values. Enlarge the disks, raise `storage.max_bytes`,
+            delete unused keys or shorten `stale_if_error`. If the state and the log are small, other files are filling
+            the file system.
 
       - alert: HoldfastDiskFull
         expr: holdfast_disk_used_permille >= 1000
@@ -168,21 +177,21 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full: the cluster takes no new values"
+          summary: "The disk of {{ $labels.instance }} is full and the cluster rejects new values"
           description: >-
-            Set is refused, and what is fetched reaches its readers without being stored. Reads and deletes go on.
-            Make room: delete by prefix or tag, enlarge the disk, or remove other files from it. It clears by itself then.
+            Set fails, and fetched values are returned to readers but not stored. Reads and deletes still work. Delete
+            keys by prefix or tag, enlarge the disk, or remove other files from it. Writes then resume automatically.
 
       # ---- upstreams and refreshes ----
 
       - record: holdfast:upstream_failures:ratio
-        # 304 is "still the same", 404 and 410 are "no such thing": answers too.
+        # 304, 404 and 410 are valid responses.
         expr: |
           sum by (cluster, namespace, job, upstream) (rate(holdfast_upstream_calls_total{code!~"2..|304|404|410"}[5m]))
           /
           sum by (cluster, namespace, job, upstream) (rate(holdfast_upstream_calls_total[5m]))
 
-      # At half of its calls the breaker opens, too.
+      # The circuit breaker opens at the same ratio by default.
       - alert: HoldfastUpstreamFailing
         expr: holdfast:upstream_failures:ratio > 0.5
         for: 10m
@@ -190,11 +199,12 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the calls to upstream {{ $labels.upstream }} fail"
           description: >-
-            Readers get the last good values, which grow older; only keys without a value fail. `holdfast upstream list` says how it fails.
-            Repair it before the runway ends, which the dashboard shows.
+            Readers get the last good values, which keep aging. Only keys without a value fail. Run `holdfast upstream
+            list` to see the error. The runway panel of the dashboard shows how long you have until the first value
+            expires.
 
-      # An hour is what it takes to repair an upstream, or to lengthen `stale_if_error`. A single key that its upstream refuses
-      # for ever ends too: hence the share. Only who leads refreshes; what another node remembers of its own time is old.
+      # An hour leaves time to repair the upstream or raise `stale_if_error`. The failure ratio excludes a single key
+      # that always fails. Only the leader refreshes, so other nodes' runway values are out of date.
       - alert: HoldfastUpstreamRunwayEnds
         expr: |
           min by (cluster, namespace, job, upstream) (
@@ -205,12 +215,12 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "Values of upstream {{ $labels.upstream }} are served for {{ $value | humanizeDuration }} more"
+          summary: "Stale values of upstream {{ $labels.upstream }} start to expire in {{ $value | humanizeDuration }}"
           description: >-
-            Then the first reads fail, because the upstream does not answer and the last good values are too old. Repair the upstream,
-            or give its policies a longer `stale_if_error`: that is taken while the nodes run.
+            The upstream is failing, so reads of these keys will fail once their last good values expire. Repair the
+            upstream, or raise `stale_if_error` in its policies, which needs no restart.
 
-      # Past `stale_while_revalidate`, after which a reader would rather wait for a new value than take the old one.
+      # Counts values served after their `stale_while_revalidate` window.
       - alert: HoldfastOldValuesServed
         expr: |
           sum by (cluster, namespace, job) (rate(holdfast_requests_total{method="Get", state="STALE_ON_ERROR"}[5m]))
@@ -220,11 +230,12 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the reads of {{ $labels.job }} get values that are older than they should be"
+          summary: "{{ $value | humanizePercentage }} of the reads from {{ $labels.job }} return STALE_ON_ERROR values"
           description: >-
-            Applications work with old data, because an upstream fails or there is no leader to refresh it. `holdfast upstream list` says which, and how.
+            Applications are using old data because an upstream is failing or there is no leader to refresh it. Run
+            `holdfast upstream list` to see which upstream fails and why.
 
-      # More wait than are under way: each waits for longer than a call takes.
+      # With more fetches queued than running, each waits longer than a call takes.
       - alert: HoldfastRefreshBacklog
         expr: |
           sum by (cluster, namespace, job, upstream) (holdfast_flights_waiting)
@@ -232,52 +243,56 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} fetches wait for their turn at upstream {{ $labels.upstream }}"
+          summary: "{{ $value }} fetches are queued for upstream {{ $labels.upstream }}"
           description: >-
-            Values are refreshed late and readers of new keys wait. The upstream is slow, or is asked for more than `max_concurrent` and `rate_limit` let through:
-            raise them if it can take more, else lengthen the `ttl` of its policies.
+            Refreshes are late and reads of new keys wait. The upstream is slow, or demand exceeds `max_concurrent` or
+            `rate_limit`. Raise these limits if the upstream has the capacity; otherwise raise `ttl` in its policies.
 
-      # A new leader spreads what is overdue over ten seconds.
+      # A new leader spreads overdue refreshes over ten seconds.
       - alert: HoldfastRefreshLate
         expr: max by (cluster, namespace, job, shard) (holdfast_refresh_behind_seconds) > 30
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} begins refreshes {{ $value | humanizeDuration }} late"
+          summary: "{{ $labels.job }} starts refreshes {{ $value | humanizeDuration }} late"
           description: >-
-            Readers get values past their fresh time. More comes due than the leader can begin: see whether its processors are busy,
-            and whether one upstream's backlog is full.
+            Readers get stale values because refreshes fall due faster than the leader can start them. Check the
+            leader's CPU usage, and whether an upstream's backlog is full.
 
-      # ---- what operators see to ----
+      # ---- certificates and configuration ----
 
-      # Renewal is usual a month before the end. Lower both limits for certificates that live shorter.
+      # Certificates are usually renewed a month before they expire. Lower both thresholds for short-lived ones.
       - alert: HoldfastCertificateExpires
         expr: holdfast_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400 >= 2 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ({{ $labels.listener }}) ends in {{ $value | humanizeDuration }}"
+          summary: "The {{ $labels.listener }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: >-
-            Nothing is wrong yet, but it should have been renewed by now. See why it was not; new files are taken while the node runs.
+            The certificate is still valid, but its renewal is overdue. Find out why it was not renewed. The node
+            reloads new files without a restart.
 
       - alert: HoldfastCertificateExpiresSoon
         expr: holdfast_tls_certificate_expiry_timestamp_seconds - time() < 2 * 86400
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ({{ $labels.listener }}) ends in {{ $value | humanizeDuration }}"
+          summary: "The {{ $labels.listener }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: >-
-            Then `client` refuses every application, `peer` cuts the node off from the cluster, and `admin` is scraped no more. Renew it now: new files are taken while the node runs.
+            An expired `client` certificate locks out applications, an expired `peer` certificate cuts the node off from
+            the cluster, and an expired `admin` certificate breaks scraping. Renew it now. The node reloads new files
+            without a restart.
 
       - alert: HoldfastConfigReloadFailed
         expr: holdfast_config_reload_failed == 1
-        # A mount that is half written is read again.
+        # A partly written mount is reloaded once it is complete.
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refused its new configuration"
+          summary: "{{ $labels.instance }} rejected its new configuration"
           description: >-
-            It goes on with the old one: new policies, certificates and tokens do not hold there. Its log names the line. `holdfastd check-config` shows every mistake.
+            The node keeps its previous configuration, so new policies, certificates and tokens are not in effect there.
+            Its log names the line. Run `holdfastd check-config` to list all errors.
 
       - alert: HoldfastInsecure
         expr: holdfast_insecure == 1
@@ -287,4 +302,5 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is open to its network without TLS or authentication"
           description: >-
-            Who reaches its ports may read and change everything. Set `tls` and `auth`, or keep the network closed and silence this.
+            Anyone who can reach its ports can read and change all data. Configure `tls` and `auth`, or restrict the
+            network and silence this alert.

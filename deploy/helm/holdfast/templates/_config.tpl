@@ -6,7 +6,7 @@ listens are variables of the pod (statefulset.yaml), so that one file is right f
 {{- define "holdfast.config" -}}
 {{- $own := include "holdfast.ownConfig" . | fromYaml -}}
 {{- $given := tpl (toYaml .Values.config) . | fromYaml -}}
-{{- with $given.Error }}{{ fail (printf "config is no YAML once its templates are filled in: %s" .) }}{{ end -}}
+{{- with $given.Error }}{{ fail (printf "config is not valid YAML after template expansion: %s" .) }}{{ end -}}
 {{- toYaml (mergeOverwrite $own $given) -}}
 {{- end }}
 

@@ -46,10 +46,10 @@ tolerations, affinity}. What a region does not say is as for the voters. Each be
 {{- range $learner := .Values.learners -}}
 {{-   $group := dict "name" (printf "%s-%s" $name .region) "component" (printf "learners-%s" .region) "role" "learner" -}}
 {{-   if gt (len $group.name) 52 -}}
-{{-     fail (printf "learners: `%s` is too long for a StatefulSet: set a shorter fullnameOverride" $group.name) -}}
+{{-     fail (printf "learners: the StatefulSet name `%s` is longer than 52 characters; set a shorter fullnameOverride" $group.name) -}}
 {{-   end -}}
 {{-   range $groups -}}
-{{-     if eq .name $group.name }}{{ fail (printf "learners: `%s` is there twice: say it once, with a larger replicaCount" $learner.region) }}{{ end -}}
+{{-     if eq .name $group.name }}{{ fail (printf "learners: region `%s` is listed twice; list it once with a larger replicaCount" $learner.region) }}{{ end -}}
 {{-   end -}}
 {{-   range $key, $value := $voters -}}
 {{-     $_ := set $group $key (ternary (get $learner $key) $value (hasKey $learner $key)) -}}
@@ -84,7 +84,7 @@ runAsNonRoot: true
 runAsUser: 65532
 runAsGroup: 65532
 fsGroup: 65532
-# Not over each file of a large volume at every start.
+# Avoids changing the owner of every file at each start.
 fsGroupChangePolicy: OnRootMismatch
 seccompProfile: {type: RuntimeDefault}
 {{- end }}

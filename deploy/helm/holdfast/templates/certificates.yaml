@@ -4,7 +4,7 @@
 {{- $issuer := .Values.tls.issuerRef }}
 {{- if not $issuer.name }}
 {{- $issuer = dict "name" (printf "%s-ca" $name) "kind" "Issuer" "group" "cert-manager.io" }}
-# A CA that only this release trusts, and what signs it: itself.
+# A self-signed CA for this release.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
@@ -24,7 +24,7 @@ spec:
   isCA: true
   commonName: {{ $name }}
   secretName: {{ $name }}-ca
-  # Ten years: to replace a CA, all nodes have to trust the old and the new one for a while.
+  # Ten years, because replacing a CA requires all nodes to trust both the old and the new one for a while.
   duration: 87600h
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}
   issuerRef: {name: {{ $name }}-self-signed, kind: Issuer, group: cert-manager.io}

@@ -18,7 +18,7 @@ spec:
   endpoints:
     - port: admin
       interval: {{ .interval }}
-      # Alerts know a cluster by its job, and a Holdfast by `holdfast` in it.
+      # The alerts identify a cluster by its job, whose name must contain `holdfast`.
       relabelings: [{targetLabel: job, replacement: holdfast/{{ $name }}}]
       {{- if ne $.Values.tls.source "none" }}
       scheme: https

@@ -10,7 +10,7 @@ metadata:
     app.kubernetes.io/component: {{ .component }}
 spec:
   maxUnavailable: {{ $.Values.podDisruptionBudget.maxUnavailable }}
-  # A node that is not ready is of no use where it is, and must not keep a machine from being drained.
+  # A pod that is not ready must not block draining its machine.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:

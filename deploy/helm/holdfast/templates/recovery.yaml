@@ -1,5 +1,5 @@
 {{- with .Values.recovery.pod }}
-# Makes a cluster of one out of what this pod's volume holds. It fails, and is tried again, until the pod has stopped.
+# Creates a single-node cluster from this pod's volume. The job retries until the pod has stopped.
 apiVersion: batch/v1
 kind: Job
 metadata:

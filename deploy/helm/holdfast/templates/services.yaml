@@ -1,7 +1,7 @@
 {{- $name := include "holdfast.name" . }}
 {{- $grpc := ternary "grpc" "tls" (eq .Values.tls.source "none") }}
 {{- $http := ternary "http" "https" (eq .Values.tls.source "none") }}
-# Where nodes find each other, before they are ready too, and Prometheus finds them all.
+# Peer discovery and Prometheus scraping. Includes pods that are not ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -20,7 +20,7 @@ spec:
     - {name: admin, port: 7402, targetPort: admin, appProtocol: {{ $http }}}
 {{- range include "holdfast.groups" . | fromYamlArray }}
 ---
-# For applications: the nodes of one region that can answer.
+# For applications: the ready nodes of one region.
 apiVersion: v1
 kind: Service
 metadata:
@@ -61,7 +61,7 @@ metadata:
     {{- end }}
 spec:
   type: {{ $.Values.externalAccess.type }}
-  # Others must reach a node for it to become ready.
+  # Peers must reach a node before it can become ready.
   publishNotReadyAddresses: true
   selector:
     statefulset.kubernetes.io/pod-name: {{ $pod }}

@@ -15,9 +15,9 @@ metadata:
 spec:
   replicas: {{ ternary 0 .replicaCount (ne $.Values.recovery.pod "") }}
   serviceName: {{ $name }}-headless
-  # All at once: a node is ready only when the others are there too, at the first start and after all were down.
+  # A node becomes ready only together with its peers, both at bootstrap and after a full outage.
   podManagementPolicy: Parallel
-  # The cluster's DNS may say for 30 s where a pod was: the others reach it only then, and the next one may go.
+  # Cluster DNS can return a pod's old address for 30 s. Wait until peers can reach it before restarting the next.
   minReadySeconds: 30
   selector:
     matchLabels:
@@ -26,18 +26,18 @@ spec:
   template:
     metadata:
       labels:
-        # No version of the chart: a new one restarts nodes only if it changes what they run.
+        # No chart version here, so a new chart restarts nodes only if the pod changes.
         {{- include "holdfast.selector" $ | nindent 8 }}
         app.kubernetes.io/component: {{ .component }}
         {{- with $.Values.commonLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
-        # Only of what needs a restart. The rest is read again while the node runs.
+        # Covers only the settings that need a restart. The others are reloaded.
         checksum/config-of-start: {{ include "holdfast.configOfStart" $ | sha256sum }}
     spec:
       automountServiceAccountToken: false
-      # Variables HOLDFAST_… of services would reach the `holdfast` command.
+      # Service links would set HOLDFAST_* variables, which the `holdfast` command reads.
       enableServiceLinks: false
       # SIGTERM drains: no preStop hook is needed.
       terminationGracePeriodSeconds: 60
@@ -141,7 +141,7 @@ spec:
             {{- toYaml .resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
-            # Directories, not single files: only those follow a change of the ConfigMap or Secret.
+            # Only directory mounts follow changes to a ConfigMap or Secret.
             - {name: config, mountPath: /etc/holdfast, readOnly: true}
             {{- if $tls }}
             - {name: tls-client, mountPath: /tls/client, readOnly: true}
@@ -173,12 +173,12 @@ spec:
   {{- if .enabled }}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: {{ .retentionPolicy.whenDeleted }}
-    # Recovery stops all pods, and needs what they leave.
+    # Recovery scales to zero and needs the volumes.
     whenScaled: {{ ternary .retentionPolicy.whenScaled "Retain" (eq $.Values.recovery.pod "") }}
   volumeClaimTemplates:
     - metadata:
         name: data
-        # These can never change: no version, and nothing of `commonLabels`.
+        # These labels are immutable, so they include neither the version nor `commonLabels`.
         labels:
           {{- include "holdfast.selector" $ | nindent 10 }}
       spec:

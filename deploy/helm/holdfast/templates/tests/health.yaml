@@ -1,10 +1,10 @@
-# `helm test`: exits with 8 and says why while a member is missing, behind or full.
+# `helm test`: exits with 8 and prints the cause if a member is missing, lagging or out of disk space.
 apiVersion: v1
 kind: Pod
 metadata:
   name: {{ include "holdfast.name" . }}-test
   labels:
-    # Not those that select nodes.
+    # Omits the selector labels, so that this pod is not taken for a node.
     app.kubernetes.io/instance: {{ .Release.Name }}
     app.kubernetes.io/component: test
     {{- include "holdfast.ownLabels" . | nindent 4 }}
