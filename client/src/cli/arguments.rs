@@ -1,7 +1,7 @@
 //! The command line as a whole: what goes for every command, and which there are. What one takes stands
 //! with it, or in `keys` if it is about keys. No call is made here.
 
-use std::time::Duration;
+use std::{net::Ipv6Addr, time::Duration};
 
 use clap::{Parser, Subcommand};
 
@@ -15,8 +15,8 @@ use super::{
     failure::Failure,
     import::ImportCommand,
     keys::{
-        ChangeArguments, GetArguments, InspectArguments, RefreshArguments, ScanArguments,
-        SetArguments, TouchArguments, WatchArguments,
+        ChangeArguments, DeleteArguments, GetArguments, InspectArguments, RefreshArguments,
+        ScanArguments, SetArguments, TouchArguments, WatchArguments,
     },
     lease::LeaseCommand,
     output::OutputFormat,
@@ -28,12 +28,14 @@ use super::{
 };
 
 const ENDPOINT_DEFAULT: &str = "127.0.0.1:7400";
+const PORT_DEFAULT: u16 = 7400;
 
-/// Talks to a Holdfast cluster.
+/// Command-line client for a Holdfast cluster.
 #[derive(Debug, Parser)]
 #[command(name = "holdfast", version, after_help = EXIT_CODES, arg_required_else_help = true, subcommand_required = true)]
 pub(super) struct Arguments {
-    /// Nodes to ask, host:port or https://host:port; several by comma or by repeating
+    /// Nodes to connect to, as HOST, HOST:PORT or https://HOST:PORT. The default port is 7400.
+    /// Separate several with commas, or repeat the option
     #[arg(
         short,
         long,
@@ -44,15 +46,15 @@ pub(super) struct Arguments {
     )]
     endpoints: Vec<String>,
 
-    /// Where you are, as nodes have it in `node.region`: read from a node there, whichever endpoint is given
+    /// Read from a node whose `node.region` is this region, whichever endpoints are given
     #[arg(long, global = true, env = "HOLDFAST_REGION")]
     pub(super) region: Option<String>,
 
-    /// How to print what is answered
+    /// Output format
     #[arg(short, long, global = true, value_enum, ignore_case = true, default_value_t = OutputFormat::Table)]
     pub(super) output: OutputFormat,
 
-    /// Total time of each call, with a unit
+    /// Timeout for each request, including retries, such as 500ms or 5s
     #[arg(long, global = true, value_parser = timeout, allow_hyphen_values = true, default_value = "5s")]
     pub(super) timeout: Duration,
 
@@ -67,78 +69,79 @@ pub(super) struct Arguments {
 pub(super) enum Command {
     /// Read a key
     Get(Box<GetArguments>),
-    /// Replace a key's value, times and tags
+    /// Write a key, replacing its value, TTL, stale windows and tags
     Set(Box<SetArguments>),
-    /// Give a key's value new times, without sending it
+    /// Reset a key's TTL and stale windows without resending its value
     Touch(TouchArguments),
-    /// Remove a key, or many
+    /// Delete a key, or all keys with a prefix or tag
     #[command(visible_alias = "delete")]
-    Del(ChangeArguments),
-    /// Make a key, or many, stale now: still served, and refreshed from its upstream
+    Del(DeleteArguments),
+    /// Mark keys as stale. They are still served, and are refreshed from their upstream
     Invalidate(ChangeArguments),
-    /// Fetch a key, or what is stored of many, from the upstream, be it fresh or not
+    /// Refetch stored keys from their upstream now, even if they are fresh
     Refresh(RefreshArguments),
-    /// Everything known of a key, and why
+    /// Show a key's metadata and explain its state
     Inspect(InspectArguments),
     /// List keys in order
     Scan(ScanArguments),
-    /// Print every change as it happens, until interrupted
+    /// Print changes as they happen, until interrupted
     Watch(WatchArguments),
-    /// Make the value of a key that only applications can make, one at a time
+    /// Use leases so that only one caller at a time computes a key's value
     Lease {
         #[command(subcommand)]
         command: LeaseCommand,
     },
-    /// Bring in what dache, cachish, Redis or another cluster holds; run again, it writes only what is new
-    /// or changed. Exit 8 if something could not be imported
+    /// Import from dache, cachish, Redis or a JSONL file. A repeated import writes only new and
+    /// changed entries. Exits 8 if an entry could not be imported
     Import {
         #[command(subcommand)]
         command: ImportCommand,
     },
-    /// Write down what is stored, for another cluster or other programs
+    /// Export entries for another cluster or program
     Export {
         #[command(subcommand)]
         command: ExportCommand,
     },
-    /// The cluster as a whole
+    /// Show cluster status and health, transfer leadership, or recover from quorum loss
     Cluster {
         #[command(subcommand)]
         command: ClusterCommand,
     },
-    /// The cluster's members
+    /// List, add, remove and replace members
     Member {
         #[command(subcommand)]
         command: MemberCommand,
     },
-    /// Let a node stop as SIGTERM does: not ready, leadership handed on, requests ended, state flushed
+    /// Shut a node down gracefully, as SIGTERM does: fail readiness, transfer leadership, finish
+    /// requests and flush state
     Drain {
-        /// Its name; the node that is asked if left out
+        /// Node name [default: the node that receives the request]
         node: Option<String>,
     },
-    /// Where values come from
+    /// List, pause and resume upstreams
     Upstream {
         #[command(subcommand)]
         command: UpstreamCommand,
     },
-    /// Load the cluster as its clients would, and say how fast it answers
+    /// Generate load and report throughput and latency
     Bench(BenchArguments),
-    /// The cluster's data as one file
+    /// Save and verify snapshots
     Snapshot {
         #[command(subcommand)]
         command: SnapshotCommand,
     },
-    /// Judge the cluster: its leaders, voters and upstreams; exit 8 if something is wrong
+    /// Check leaders, voters and upstreams, and suggest fixes. Exits 8 if there is a problem
     Check(CheckArguments),
-    /// Watch nodes, shards and upstreams, anew each second
+    /// Show a live view of nodes, shards and upstreams, updated every second
     Top(TopArguments),
-    /// For whoever has to find out what is wrong
+    /// Collect diagnostics
     Debug {
         #[command(subcommand)]
         command: DebugCommand,
     },
-    /// What the reasons of errors mean, and what to do; asks nobody
+    /// Explain error reasons and what to do about them. Works offline
     Errors {
-        /// Only this one, as NO_LEADER
+        /// The reason to explain, such as NO_LEADER [default: all]
         reason: Option<String>,
     },
     /// Print a completion script for a shell
@@ -156,7 +159,7 @@ impl Arguments {
         let named: Vec<String> = named
             .by_ref()
             .filter(|endpoint| !endpoint.is_empty())
-            .map(str::to_owned)
+            .map(with_default_port)
             .collect();
         if named.is_empty() {
             vec![ENDPOINT_DEFAULT.to_owned()]
@@ -168,7 +171,7 @@ impl Arguments {
     /// `--raw`, `--null` and `-o` must not contradict each other.
     pub(super) fn format(&self) -> Result<OutputFormat, Failure> {
         let contradicted = |name| {
-            let message = format!("--{name} contradicts -o json and -o jsonl");
+            let message = format!("--{name} cannot be used with -o json or -o jsonl");
             Err(Failure::usage(name, message))
         };
         match (&self.command, self.output) {
@@ -178,7 +181,7 @@ impl Arguments {
                 contradicted("format")
             }
             (Command::Top(_), OutputFormat::Json | OutputFormat::Jsonl | OutputFormat::Raw) => {
-                let message = "`top` is for people: `cluster status` and `upstream list` have -o";
+                let message = "`top` does not support -o; use `cluster status` or `upstream list`";
                 Err(Failure::usage("output", message))
             }
             (Command::Get(get), OutputFormat::Json | OutputFormat::Jsonl) if get.raw => {
@@ -191,6 +194,22 @@ impl Arguments {
             (Command::Scan(scan), _) if scan.null => Ok(OutputFormat::Raw),
             (_, output) => Ok(output),
         }
+    }
+}
+
+/// Adds the default port to an endpoint without one. The client validates the result.
+fn with_default_port(endpoint: &str) -> String {
+    let host = endpoint.strip_prefix("https://");
+    let host = host.or_else(|| endpoint.strip_prefix("http://"));
+    let host = host.unwrap_or(endpoint);
+    let scheme = &endpoint[..endpoint.len() - host.len()];
+    let host = host.trim_end_matches('/');
+    if host.parse::<Ipv6Addr>().is_ok() {
+        format!("{scheme}[{host}]:{PORT_DEFAULT}")
+    } else if host.ends_with(']') || !(host.is_empty() || host.contains([':', '/'])) {
+        format!("{scheme}{host}:{PORT_DEFAULT}")
+    } else {
+        endpoint.to_owned()
     }
 }
 
@@ -243,6 +262,22 @@ mod tests {
         assert_eq!(endpoints(","), [ENDPOINT_DEFAULT]);
         assert_eq!(endpoints("a:1,"), ["a:1"]);
         assert_eq!(endpoints("a:1, b:2"), ["a:1", "b:2"]);
+    }
+
+    #[test]
+    fn endpoint_without_port_gets_the_default() {
+        for (typed, expected) in [
+            ("localhost", "localhost:7400"),
+            ("127.0.0.1", "127.0.0.1:7400"),
+            ("https://cache/", "https://cache:7400"),
+            ("::1", "[::1]:7400"),
+            ("http://[::1]", "http://[::1]:7400"),
+            ("[::1]:1", "[::1]:1"),
+            ("ftp://cache", "ftp://cache"),
+        ] {
+            let arguments = parse(&["-e", typed, "get", "k"]).unwrap();
+            assert_eq!(arguments.endpoints(), [expected]);
+        }
     }
 
     #[test]

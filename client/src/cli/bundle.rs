@@ -11,7 +11,6 @@
 
 use std::{
     collections::BTreeSet,
-    ffi::OsString,
     io::{self, Write},
     path::{Path, PathBuf},
     time::SystemTime,
@@ -28,6 +27,7 @@ use super::{
     destination::{Destination, is_stdout},
     failure::{Failure, say},
     output::{Memory, Output, OutputFormat, safe},
+    paths,
     upstream::{self, UpstreamCommand},
 };
 use crate::{Client, Diagnosis};
@@ -36,16 +36,16 @@ const DIRECTORY: &str = "holdfast-debug";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DebugCommand {
-    /// Everything there is to know, in one tar.gz: how the cluster is, and of each node its configuration
-    /// without secrets, its metrics and its latest log; exit 8 if something could not be had
+    /// Write a tar.gz with the cluster status and each node's configuration (without secrets),
+    /// metrics and recent log. Exits 8 if the bundle is incomplete
     Bundle(BundleArguments),
 }
 
 #[derive(Debug, Args)]
 pub(super) struct BundleArguments {
-    /// Replaced if it is there; `-` is stdout
-    #[arg(default_value = "holdfast-debug.tar.gz")]
-    pub(super) file: OsString,
+    /// Output path, or `-` for stdout. An existing file is overwritten
+    #[arg(default_value = "holdfast-debug.tar.gz", value_parser = paths::parser())]
+    pub(super) file: PathBuf,
 }
 
 /// What was had, and what was not.
@@ -61,9 +61,9 @@ pub(super) async fn bundle(
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
     let BundleArguments { file } = arguments;
-    let to_stdout = is_stdout(Path::new(&file));
+    let to_stdout = is_stdout(&file);
     if to_stdout && output.is_terminal() {
-        let message = "a bundle is not for a terminal: name a file, or send it into a pipe";
+        let message = "cannot write a bundle to a terminal: name a file, or use a pipe";
         return Err(Failure::usage("file", message));
     }
     // Who cannot say how the cluster is may still tell of itself; who refuses to has said why.
@@ -82,13 +82,12 @@ pub(super) async fn bundle(
     if to_stdout {
         had.write(output.writer())?;
     } else {
-        let path = PathBuf::from(file);
-        had.write_file(&path).map_err(|why| Failure::Input {
-            what: path.display().to_string(),
+        had.write_file(&file).map_err(|why| Failure::Input {
+            what: file.display().to_string(),
             why,
         })?;
         let files = had.files.len();
-        output.line(&format!("{}  {files} files", path.display()))?;
+        output.line(&format!("{}  {files} files", file.display()))?;
     }
     Ok(match is_whole {
         true => Outcome::Ok,

@@ -20,42 +20,53 @@ use crate::{Client, ClusterStatus, NodeStatus};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
-    /// What the cluster is and how its nodes are
+    /// Show the cluster, its nodes and its shards
     Status,
-    /// Whether the cluster keeps its promises; exit 8 if not
+    /// Check that the cluster is healthy. Exits 8 if it is degraded
     Health {
-        /// Only whether the node asked, the first endpoint, can answer reads; needs no credentials. For a
-        /// container's health check
+        /// Check only that the first endpoint can serve reads. Needs no credentials; intended for
+        /// container health checks
         #[arg(long = "self")]
         of_self: bool,
     },
-    /// Hand leadership on, to the voter named or to the one that is furthest
-    TransferLeader { to: Option<String> },
-    /// Make a new cluster of the one node that survived; only if a quorum is gone for good. Asks nobody:
-    /// run it where that node's data is, with the node stopped. The same as `holdfastd recover`
+    /// Transfer leadership to the named voter, or the most up-to-date one
+    TransferLeader {
+        /// Name of the new leader
+        to: Option<String>,
+    },
+    /// Create a new cluster from one surviving node, after quorum is permanently lost. Works
+    /// offline: stop the node and run this on the machine with its data. Same as `holdfastd
+    /// recover`
     Recover(RecoverArguments),
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum MemberCommand {
-    /// The members
+    /// List the members
     List,
-    /// Admit a node as a learner; usually nodes join by themselves
-    Add { name: String, address: String },
-    /// Make a learner a voter
+    /// Add a node as a learner. Nodes normally join automatically
+    Add {
+        /// Node name
+        name: String,
+        /// The node's peer address, as HOST:PORT
+        address: String,
+    },
+    /// Promote a learner to voter
     Promote { name: String },
-    /// Remove a member; its id is never used again
+    /// Remove a member permanently; its ID is never reused. After a lost disk, use `member replace`
+    /// instead
     Remove { name: String },
-    /// Let another node take a member's place: it joins, catches up and votes, then the old one is removed.
-    /// Cut off, it goes on when it is run again
+    /// Replace a member with a new node, or with itself after a lost disk. A new node joins,
+    /// catches up and is promoted before the old member is removed. If interrupted, run the command
+    /// again to resume
     Replace {
-        /// Who is to go, be it alive or lost
+        /// The member to replace, running or lost
         old: String,
-        /// Who is to come; without it the old one itself, whose data was lost
+        /// The new node. Omit it if the old member lost its data and rejoins under the same name
         new: Option<String>,
-        /// Where the newcomer listens for peers, if it does not find the cluster by itself
+        /// The new node's peer address, if it does not discover the cluster itself
         address: Option<String>,
-        /// How long all of it may take, with a unit
+        /// Timeout for the whole replacement
         #[arg(long, value_parser = timeout, default_value = "1h")]
         within: Duration,
     },
@@ -208,7 +219,7 @@ fn print_status(status: &ClusterStatus, output: &mut Output) -> io::Result<()> {
     for node in status.nodes.iter().filter(|node| node.policies_differ) {
         output.line("")?;
         let name = safe(&node.name);
-        output.line(&format!("{name}: its policies are not the leader's"))?;
+        output.line(&format!("{name}: its policies differ from the leader's"))?;
     }
     for shard in &status.per_shard {
         let ahead = Duration::from_millis(shard.log_time_ahead_ms.unsigned_abs());

@@ -3,10 +3,11 @@
 use std::{
     ffi::OsString,
     fs::File,
-    io::{self, Read},
+    io::{self, IsTerminal as _, Read, Write as _},
+    path::Path,
 };
 
-use holdfast_proto::limits::VALUE_BYTES_MAX;
+use holdfast_proto::{input::expand_home, limits::VALUE_BYTES_MAX};
 
 use super::{
     Outcome,
@@ -16,13 +17,14 @@ use super::{
         ScannedJson, SetJson,
     },
     keys::{
-        ChangeArguments, GetArguments, InspectArguments, RefreshArguments, ScanArguments,
-        SetArguments, Target, TouchArguments, timed,
+        ChangeArguments, DeleteArguments, GetArguments, InspectArguments, RefreshArguments,
+        ScanArguments, SetArguments, Target, TouchArguments, timed,
     },
     output::{self, Output, OutputFormat, safe, shown},
 };
 use crate::{
-    Answer, Client, Done, Inspection, LastError, Page, Preview, Previewed, Replica, State, Stored,
+    Answer, Client, Done, Inspection, LastError, Page, Preview, Previewed, Replica, Scope, State,
+    Stored,
 };
 
 pub(super) async fn get(
@@ -36,7 +38,7 @@ pub(super) async fn get(
     if arguments.read.serves_behind() {
         get = get.serve_behind();
     }
-    if let Some(token) = arguments.read.token {
+    if let Some(token) = arguments.read.token()? {
         get = get.token(token);
     }
     if let Some(max_age) = arguments.max_age {
@@ -73,7 +75,7 @@ pub(super) async fn get(
             output.fields(&fields)?;
         }
         (_, None) if is_unchanged => say(&format!(
-            "version {} still: {}",
+            "unchanged at version {}: {}",
             answer.version,
             shown(&key)
         )),
@@ -89,7 +91,7 @@ pub(super) async fn get(
 /// Why there is none, in a word.
 fn without_value(answer: &Answer) -> &'static str {
     match answer.state {
-        State::Negative => "the upstream has none",
+        State::Negative => "not found upstream",
         State::Placeholder => "not fetched yet",
         _ => "miss",
     }
@@ -149,16 +151,41 @@ pub(super) async fn touch(
 
 pub(super) async fn delete(
     client: &Client,
-    arguments: ChangeArguments,
+    arguments: DeleteArguments,
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
-    let is_preview = arguments.preview;
-    let delete = match arguments.target.target()? {
-        target if is_preview => return preview(client, target, output).await,
-        Target::Key(key) => client.delete(key),
-        Target::Many(scope) => client.delete_many(scope),
+    let is_preview = arguments.change.preview;
+    match arguments.change.target.target()? {
+        target if is_preview => preview(client, target, output).await,
+        Target::Key(key) => done(&client.delete(key).await?, output),
+        Target::Many(scope) => {
+            if scope == Scope::All && !arguments.yes {
+                confirm_delete_all(client)?;
+            }
+            let response = client.delete_many(scope.clone()).await?;
+            bulk_done("deleted", &scope, &response, output)
+        }
+    }
+}
+
+/// Asks for confirmation if stdin and stderr are terminals, so scripts are never prompted.
+fn confirm_delete_all(client: &Client) -> Result<(), Failure> {
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Ok(());
+    }
+    let failed = |why| Failure::Input {
+        what: "del --all".to_owned(),
+        why,
     };
-    done(&delete.await?, output)
+    let endpoints = safe(&client.endpoints().join(", "));
+    let prompt = format!("Delete every key in the cluster at {endpoints}? [y/N] ");
+    io::stderr().write_all(prompt.as_bytes()).map_err(failed)?;
+    let mut reply = String::new();
+    io::stdin().read_line(&mut reply).map_err(failed)?;
+    match reply.trim().to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(failed(io::Error::other("cancelled; nothing was deleted"))),
+    }
 }
 
 pub(super) async fn invalidate(
@@ -167,12 +194,48 @@ pub(super) async fn invalidate(
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
     let is_preview = arguments.preview;
-    let invalidate = match arguments.target.target()? {
-        target if is_preview => return preview(client, target, output).await,
-        Target::Key(key) => client.invalidate(key),
-        Target::Many(scope) => client.invalidate_many(scope),
+    match arguments.target.target()? {
+        target if is_preview => preview(client, target, output).await,
+        Target::Key(key) => done(&client.invalidate(key).await?, output),
+        Target::Many(scope) => {
+            let response = client.invalidate_many(scope.clone()).await?;
+            bulk_done("invalidated", &scope, &response, output)
+        }
+    }
+}
+
+/// Reports a bulk change. The cluster does not count the affected keys, so `existed` means nothing
+/// here. JSON output keeps the field for compatibility.
+fn bulk_done(
+    action: &str,
+    scope: &Scope,
+    response: &Done,
+    output: &mut Output,
+) -> Result<Outcome, Failure> {
+    let keys = match scope {
+        Scope::All => "all keys".to_owned(),
+        Scope::Tag(tag) => format!("all keys with tag {}", shown(tag.as_bytes())),
+        Scope::Prefix(prefix) => format!("all keys with prefix {}", shown(prefix)),
     };
-    done(&invalidate.await?, output)
+    match output.format {
+        OutputFormat::Json | OutputFormat::Jsonl => return done(response, output),
+        OutputFormat::Raw => output.line(action)?,
+        OutputFormat::Table => output.fields(&[(action, Some(keys))])?,
+    }
+    if let Scope::Prefix(prefix) = scope {
+        note_if_pattern(prefix, output);
+    }
+    Ok(Outcome::Ok)
+}
+
+/// Points out that a prefix which looks like a glob was matched literally.
+fn note_if_pattern(prefix: &[u8], output: &Output) {
+    let is_text = matches!(output.format, OutputFormat::Table | OutputFormat::Raw);
+    if is_text && prefix.contains(&b'*') {
+        say(
+            "note: a prefix is not a pattern, so `*` matches only itself; omit it to match any ending",
+        );
+    }
 }
 
 async fn preview(client: &Client, target: Target, output: &mut Output) -> Result<Outcome, Failure> {
@@ -244,7 +307,7 @@ pub(super) async fn inspect(
     if arguments.read.serves_behind() {
         inspect = inspect.serve_behind();
     }
-    if let Some(token) = arguments.read.token {
+    if let Some(token) = arguments.read.token()? {
         inspect = inspect.token(token);
     }
     let inspection = inspect.await?;
@@ -278,9 +341,10 @@ pub(super) async fn scan(
     arguments: ScanArguments,
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
+    let prefix = arguments.prefix()?;
     let mut scan = client
         .scan()
-        .prefix(arguments.prefix()?)
+        .prefix(&prefix)
         .consistency(arguments.read.consistency()?);
     if arguments.read.serves_behind() {
         scan = scan.serve_behind();
@@ -296,7 +360,7 @@ pub(super) async fn scan(
     } = arguments;
     scan = limit.into_iter().fold(scan, crate::Scan::limit);
     scan = cursor.into_iter().fold(scan, crate::Scan::cursor);
-    scan = read.token.into_iter().fold(scan, crate::Scan::token);
+    scan = read.token()?.into_iter().fold(scan, crate::Scan::token);
     if keys_only {
         scan = scan.keys_only();
     }
@@ -330,6 +394,9 @@ pub(super) async fn scan(
         }
     };
     listing.end(&page)?;
+    if listing.printed == 0 {
+        note_if_pattern(&prefix, listing.output);
+    }
     ended
 }
 
@@ -462,7 +529,7 @@ pub(super) fn answer_fields(
         ("failing", answer.last_error.as_ref().map(failing)),
         (
             "stored",
-            (!answer.stored).then(|| "no: it could not be written down".to_owned()),
+            (!answer.stored).then(|| "no: the value could not be saved".to_owned()),
         ),
     ]
 }
@@ -559,7 +626,7 @@ fn served_by(replica: &Replica) -> String {
         .lag
         .map_or_else(|| "unknown".to_owned(), output::time);
     let stale = match replica.stale {
-        true => ", behind what was asked for",
+        true => ", behind the requested position",
         false => "",
     };
     format!(
@@ -595,8 +662,8 @@ pub(super) fn value(written: OsString, literal: bool) -> Result<Vec<u8>, Failure
         }),
         [b'@', ..] => {
             let path = String::from_utf8(written[1..].to_vec())
-                .map_err(|_| Failure::usage("value", "the file's name is not UTF-8"))?;
-            File::open(&path)
+                .map_err(|_| Failure::usage("value", "the file name is not valid UTF-8"))?;
+            File::open(expand_home(Path::new(&path)))
                 .and_then(bounded)
                 .map_err(|why| Failure::Input { what: path, why })
         }

@@ -19,38 +19,38 @@ const OURS: [Reason; 6] = [
     Reason {
         name: CONNECT,
         code: Code::Unavailable,
-        meaning: "No connection could be made to any endpoint, so nothing was sent.",
-        advice: "See whether -e or HOLDFAST_ENDPOINTS names the nodes' client addresses and whether they run. Nodes with TLS need https:// or --ca.",
+        meaning: "The client could not connect to any endpoint. Nothing was sent.",
+        advice: "Check that the nodes are running and that -e or HOLDFAST_ENDPOINTS lists their client addresses. Nodes with TLS need https:// or --ca.",
     },
     Reason {
         name: CONNECTION,
         code: Code::Unavailable,
-        meaning: "The connection was lost before the answer was there.",
-        advice: "Repeat. A write that was `applied: unknown` may have happened.",
+        meaning: "The connection was lost before the response arrived.",
+        advice: "Retry. A write reported as `applied: unknown` may have been applied.",
     },
     Reason {
         name: NO_ANSWER,
         code: Code::Unavailable,
-        meaning: "A node took a read and did not answer in time for another to be asked.",
-        advice: "Repeat, with more endpoints if there was only one. `holdfast check` says how the node is.",
+        meaning: "A node accepted a read but did not respond within its share of the timeout.",
+        advice: "Retry, with more endpoints if you gave only one. Run `holdfast check` to see the node's health.",
     },
     Reason {
         name: USAGE,
         code: Code::InvalidArgument,
-        meaning: "The command line is wrong, so nobody was asked.",
-        advice: "Correct it: `--help` after the command says what it takes.",
+        meaning: "The command line is invalid. No request was sent.",
+        advice: "Run the command with `--help` to see its arguments.",
     },
     Reason {
         name: SOURCE,
         code: Code::Unknown,
-        meaning: "What is imported from could not be reached or read, or an entry of it not be imported with --strict.",
-        advice: "The message says which and why. Run the import again: what is there already is not written again.",
+        meaning: "The import source could not be reached or read, or --strict stopped at an entry that could not be imported.",
+        advice: "Fix the cause in the message and run the import again. Entries that were already imported are not rewritten.",
     },
     Reason {
         name: LOCAL,
         code: Code::Unknown,
         meaning: "A file or stdin could not be read, or stdout could not be written.",
-        advice: "The message says which and why.",
+        advice: "Check the file and the cause that the message names.",
     },
 ];
 
@@ -100,7 +100,7 @@ fn find(written: &str) -> Result<&'static Reason, Failure> {
         .min_by_key(|reason| strsim::damerau_levenshtein(reason.name, &name))
         .expect("there are reasons");
     let message = format!(
-        "there is no reason `{written}`; the closest is {}",
+        "unknown reason `{written}`; the closest is {}",
         closest.name
     );
     Err(Failure::usage("reason", message))
@@ -120,7 +120,7 @@ fn list(output: &mut Output) -> io::Result<()> {
                 let text = format!("{} {}", reason.meaning, reason.advice);
                 vec![reason.name.to_owned(), word(reason.code).to_owned(), text]
             });
-            output.prose(&["REASON", "CODE", "WHAT IT MEANS, AND WHAT TO DO"], rows)
+            output.prose(&["REASON", "CODE", "MEANING AND ADVICE"], rows)
         }
     }
 }

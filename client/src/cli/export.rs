@@ -5,7 +5,7 @@
 use std::{
     ffi::OsString,
     io::{BufWriter, Write},
-    path::Path,
+    path::PathBuf,
     time::SystemTime,
 };
 
@@ -21,26 +21,27 @@ use super::{
     failure::{Failure, say},
     json::{KeyJson, instant},
     output::{Output, OutputFormat},
+    paths,
     snapshot::unusable,
 };
 use crate::{Client, Consistency, Error, ScanStream, Scanned};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ExportCommand {
-    /// As JSON, one object a line, which `import jsonl` takes
+    /// Export one JSON object per line, in the format that `import jsonl` reads
     Jsonl(ExportArguments),
 }
 
 #[derive(Debug, Args)]
 pub(super) struct ExportArguments {
-    /// A regular file is replaced once the new one is complete; a pipe, link or device is
-    /// written through; `-` is stdout
-    #[arg(default_value = "-")]
-    file: OsString,
-    /// Only keys that begin with this
+    /// Output path, or `-` for stdout. A regular file is replaced once the new one is complete;
+    /// pipes, links and devices are written through
+    #[arg(default_value = "-", value_parser = paths::parser())]
+    file: PathBuf,
+    /// Export only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: OsString,
-    /// What the node has that is asked, which may be behind: for when there is no quorum
+    /// Export the node's own copy, which may be out of date. Works without a quorum
     #[arg(long)]
     local: bool,
 }
@@ -83,7 +84,7 @@ pub(super) async fn export(
         .prefix(arguments.prefix.as_encoded_bytes())
         .consistency(consistency)
         .with_entries();
-    let file = Path::new(&arguments.file);
+    let file = arguments.file.as_path();
     if is_stdout(file) {
         let entries = write(scan.stream(), output.writer()).await?;
         output.flush()?;
@@ -126,7 +127,7 @@ async fn write(mut entries: ScanStream, to: &mut dyn Write) -> Result<u64, Failu
 }
 
 fn line(scanned: &Scanned) -> Result<LineJson<'_>, Error> {
-    let unknown = "a key without its entry: the node is of an earlier version";
+    let unknown = "the scan returned no entry metadata; upgrade the node to export from it";
     let entry = scanned.entry.as_ref();
     let entry = entry.ok_or_else(|| Error::malformed(unknown, false))?;
     let value = scanned.answer.value.as_deref().unwrap_or_default();

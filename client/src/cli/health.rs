@@ -16,7 +16,9 @@ pub(super) async fn problem(client: &Client) -> Option<String> {
     });
     match asked.await {
         Ok(answer) if answer.status() == ServingStatus::Serving => None,
-        Ok(_) => Some("it cannot answer reads now; /readyz on its admin port says why".to_owned()),
+        Ok(_) => Some(
+            "the node cannot serve reads; see /readyz on its admin port for the cause".to_owned(),
+        ),
         Err(error) => Some(error.to_string()),
     }
 }

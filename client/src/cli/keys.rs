@@ -21,9 +21,9 @@ use crate::{Consistency, FetchOnMiss, Scope, Token};
 
 #[derive(Debug, Args)]
 pub(super) struct KeyArgument {
-    /// 1 to 1,024 bytes
+    /// The key, 1 to 1,024 bytes
     key: OsString,
-    /// The key is base64, as `key_base64` in JSON: for keys that cannot be written otherwise
+    /// Decode the key from base64, like `key_base64` in JSON output. Use this for binary keys
     #[arg(long)]
     key_base64: bool,
 }
@@ -32,10 +32,10 @@ pub(super) struct KeyArgument {
 pub(super) struct TargetArguments {
     #[command(flatten)]
     named: Named,
-    /// The key is base64, as `key_base64` in JSON: for keys that cannot be written otherwise
+    /// Decode the key from base64, like `key_base64` in JSON output. Use this for binary keys
     #[arg(long, requires = "key")]
     key_base64: bool,
-    /// The prefix is base64
+    /// Decode the prefix from base64
     #[arg(long, requires = "prefix")]
     prefix_base64: bool,
 }
@@ -43,15 +43,15 @@ pub(super) struct TargetArguments {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct Named {
-    /// One key, 1 to 1,024 bytes
+    /// A single key, 1 to 1,024 bytes
     key: Option<OsString>,
-    /// Everything with this tag
+    /// All keys with this tag
     #[arg(long)]
     tag: Option<String>,
-    /// Everything whose key begins with this
+    /// All keys with this prefix
     #[arg(long)]
     prefix: Option<OsString>,
-    /// Everything
+    /// All keys
     #[arg(long)]
     all: bool,
 }
@@ -67,16 +67,25 @@ pub(super) enum Target {
 pub(super) struct ChangeArguments {
     #[command(flatten)]
     pub(super) target: TargetArguments,
-    /// Count what it would be for, and change nothing
-    #[arg(long)]
+    /// Count the matching keys without changing them
+    #[arg(long, visible_alias = "dry-run")]
     pub(super) preview: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct DeleteArguments {
+    #[command(flatten)]
+    pub(super) change: ChangeArguments,
+    /// Skip the confirmation that --all asks for at a terminal
+    #[arg(short, long)]
+    pub(super) yes: bool,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct RefreshArguments {
     #[command(flatten)]
     pub(super) target: TargetArguments,
-    /// Until the upstream has answered for each key; exit 4 if one failed
+    /// Wait until every fetch has finished. Exits 4 if one failed
     #[arg(long)]
     pub(super) wait: bool,
 }
@@ -85,22 +94,22 @@ pub(super) struct RefreshArguments {
 pub(super) struct GetArguments {
     #[command(flatten)]
     pub(super) key: KeyArgument,
-    /// Print exactly the value's bytes (a newline follows on a terminal); the same as `-o raw`
+    /// Print only the value's bytes, followed by a newline on a terminal. Same as `-o raw`
     #[arg(long)]
     pub(super) raw: bool,
-    /// No older value will do: the upstream is asked, and what is older is not shown though that fails
+    /// Refetch if the value is older than this; fail if the fetch fails
     #[arg(long, value_parser = duration, allow_hyphen_values = true)]
     pub(super) max_age: Option<Duration>,
-    /// Ask nobody and wait for nothing: what is stored, or a miss
+    /// Return the stored value or a miss, without fetching or waiting
     #[arg(long)]
     pub(super) only_if_cached: bool,
-    /// Ask the upstream, whatever is stored
+    /// Fetch from the upstream even if a value is stored
     #[arg(long, conflicts_with = "only_if_cached")]
     pub(super) no_cache: bool,
-    /// Without the value if its version is this one
+    /// Omit the value if the key still has this version
     #[arg(long, value_name = "VERSION")]
     pub(super) if_version_not: Option<u64>,
-    /// Whether a miss waits for its fetch, instead of what the policy says
+    /// Whether a miss waits for the fetch. Overrides the policy
     #[arg(long, value_enum, value_name = "WHEN")]
     fetch_on_miss: Option<MissFetch>,
     #[command(flatten)]
@@ -111,7 +120,7 @@ pub(super) struct GetArguments {
 enum MissFetch {
     /// Wait for the value
     Sync,
-    /// Show the policy's placeholder
+    /// Return the policy's placeholder and fetch in the background
     Async,
 }
 
@@ -122,21 +131,21 @@ pub(super) struct SetArguments {
     /// The value; `-` reads it from stdin, `@FILE` from a file
     #[arg(allow_negative_numbers = true)]
     pub(super) value: OsString,
-    /// Take the value as it is written, also `-` and what begins with `@`
+    /// Use the value literally, even if it is `-` or starts with `@`
     #[arg(long)]
     pub(super) literal: bool,
     #[command(flatten)]
     pub(super) times: TimesArguments,
-    /// A tag; may be repeated
+    /// Tag to attach; may be repeated
     #[arg(long = "tag", value_name = "TAG")]
     pub(super) tags: Vec<String>,
-    /// What the value is, as in HTTP
+    /// Media type of the value, such as application/json
     #[arg(long, value_name = "TYPE")]
     pub(super) content_type: Option<String>,
-    /// Only if the key has no value that would be served
+    /// Write only if the key has no value that would be served
     #[arg(long, conflicts_with = "if_version")]
     pub(super) if_absent: bool,
-    /// Only if the key's version is this one
+    /// Write only if the key has this version
     #[arg(long, value_name = "VERSION")]
     pub(super) if_version: Option<u64>,
 }
@@ -147,7 +156,7 @@ pub(super) struct TouchArguments {
     pub(super) key: KeyArgument,
     #[command(flatten)]
     pub(super) times: TimesArguments,
-    /// Only if the key's version is this one
+    /// Write only if the key has this version
     #[arg(long, value_name = "VERSION")]
     pub(super) if_version: Option<u64>,
 }
@@ -155,16 +164,17 @@ pub(super) struct TouchArguments {
 /// How long a value lives.
 #[derive(Debug, Args)]
 pub(super) struct TimesArguments {
-    /// Lifetime from now, with a unit
+    /// How long the value stays fresh, such as 30s, 10m or 1h
     #[arg(long, value_parser = duration, allow_hyphen_values = true, conflicts_with = "expires_at")]
     pub(super) ttl: Option<Duration>,
-    /// Lifetime until then: RFC 3339, or `@` and seconds since 1970
+    /// When the value stops being fresh, such as 2030-01-31T12:00:00Z or @1896091200
     #[arg(long, value_name = "TIME", value_parser = instant, allow_hyphen_values = true)]
     pub(super) expires_at: Option<SystemTime>,
-    /// How long past its lifetime the value is served at once; with a unit, or `forever`
+    /// How long after its TTL the value is served without waiting for a refresh: a duration or
+    /// `forever`
     #[arg(long, value_name = "TIME", value_parser = window, allow_hyphen_values = true)]
     pub(super) stale_while_revalidate: Option<Duration>,
-    /// How long past its lifetime the value is served if no better one can be had; with a unit, or
+    /// How long after its TTL the value is served if it cannot be refreshed: a duration or
     /// `forever`
     #[arg(long, value_name = "TIME", value_parser = window, allow_hyphen_values = true)]
     pub(super) stale_if_error: Option<Duration>,
@@ -202,26 +212,25 @@ pub(super) struct InspectArguments {
 
 #[derive(Debug, Args)]
 pub(super) struct ScanArguments {
-    /// Only keys that begin with this
+    /// List only keys with this prefix (a literal prefix, not a pattern)
     #[arg(default_value = "")]
     prefix: OsString,
-    /// The prefix is base64
+    /// Decode the prefix from base64
     #[arg(long)]
     prefix_base64: bool,
-    /// End each key with a NUL byte instead of a newline, as `xargs -0` takes them; only with
-    /// `-o raw`, which it stands for
+    /// End each key with NUL instead of a newline, for `xargs -0`. Implies `-o raw`
     #[arg(short = '0', long)]
     pub(super) null: bool,
-    /// Entries a page [default: 100, at most 1000]
+    /// Entries per page [default: 100, maximum: 1000]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) limit: Option<u32>,
-    /// Where the page before ended
+    /// Continue from the cursor that the previous page printed
     #[arg(long, value_parser = cursor)]
     pub(super) cursor: Option<Bytes>,
-    /// Without values
+    /// Omit values
     #[arg(long)]
     pub(super) keys_only: bool,
-    /// All pages, one after the other
+    /// List all pages
     #[arg(long)]
     pub(super) all: bool,
     #[command(flatten)]
@@ -232,30 +241,29 @@ pub(super) struct ScanArguments {
 pub(super) struct WatchArguments {
     #[command(flatten)]
     pub(super) target: TargetArguments,
-    /// Go on behind what this token has seen, from an earlier line or any other answer [default: from
-    /// now on]
+    /// Resume after this session token, from an earlier event or any other response [default: now]
     #[arg(long, value_name = "TOKEN", value_parser = token)]
     pub(super) from: Option<Token>,
-    /// Begin with what is stored
+    /// Print the stored entries before the changes
     #[arg(long)]
     pub(super) first_state: bool,
-    /// Without values
+    /// Omit values
     #[arg(long)]
     pub(super) keys_only: bool,
-    /// Tell also that nothing changed, every 5 s, and from where to go on
+    /// Print a resume token every 5 s while nothing changes
     #[arg(long)]
     pub(super) progress: bool,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct ReadArguments {
-    /// How much the read must have seen
+    /// Read consistency level
     #[arg(long, value_enum, ignore_case = true, default_value_t = ReadConsistency::Session)]
     consistency: ReadConsistency,
-    /// With bounded: how old at most
+    /// Maximum replica lag, for `--consistency bounded`
     #[arg(long, value_name = "TIME", value_parser = duration)]
     max_staleness: Option<Duration>,
-    /// What a node does that is behind the token or the bound, and cannot catch up in time
+    /// What to do if the node cannot catch up with the session token or staleness bound in time
     #[arg(
         long,
         visible_alias = "on-exceeded",
@@ -264,28 +272,30 @@ pub(super) struct ReadArguments {
         default_value_t = WhenBehind::Error
     )]
     on_behind: WhenBehind,
-    /// See at least what this token, from an earlier answer, has seen
-    #[arg(long, value_parser = token)]
-    pub(super) token: Option<Token>,
+    /// Read at or after this position: the `token` field of an earlier JSON response. This is not a
+    /// credential; for authentication, see --token-file
+    // Parsed later: clap would echo an invalid value, which may be a credential given by mistake.
+    #[arg(long = "session-token", alias = "token", allow_hyphen_values = true)]
+    token: Option<OsString>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum ReadConsistency {
-    /// At least what --token has seen
+    /// See at least the writes that --session-token covers
     Session,
-    /// What the node has, however old
+    /// Read the node's own copy, however far behind it is
     Local,
-    /// Every write acknowledged until --max-staleness ago
+    /// See every write acknowledged more than --max-staleness ago
     Bounded,
-    /// Every write acknowledged before
+    /// See every write acknowledged before the read
     Linearizable,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum WhenBehind {
-    /// Say so; another node may have more
+    /// Fail; another node may be more up to date
     Error,
-    /// Answer with what it has; `stale` says so
+    /// Return the node's own copy, marked `stale`
     Serve,
 }
 
@@ -308,7 +318,7 @@ impl TargetArguments {
         if let Some((flag, _)) = stray.into_iter().find(|&(_, is_stray)| is_stray) {
             return Err(Failure::usage(
                 flag,
-                format!("--{flag} stands for nothing here"),
+                format!("--{flag} was given without a value to decode"),
             ));
         }
         Ok(match (key, tag, prefix) {
@@ -344,13 +354,23 @@ impl ReadArguments {
         match (self.consistency, self.max_staleness) {
             (ReadConsistency::Bounded, Some(most)) => Ok(Consistency::Bounded(most)),
             (ReadConsistency::Bounded, None) => {
-                wrong("--consistency bounded needs --max-staleness: how old at most")
+                wrong("--consistency bounded needs --max-staleness, such as 5s")
             }
-            (_, Some(_)) => wrong("--max-staleness goes with --consistency bounded"),
+            (_, Some(_)) => wrong("--max-staleness needs --consistency bounded"),
             (ReadConsistency::Session, None) => Ok(Consistency::Session),
             (ReadConsistency::Local, None) => Ok(Consistency::Local),
             (ReadConsistency::Linearizable, None) => Ok(Consistency::Linearizable),
         }
+    }
+
+    pub(super) fn token(&self) -> Result<Option<Token>, Failure> {
+        let Some(text) = &self.token else {
+            return Ok(None);
+        };
+        token(&text.to_string_lossy()).map(Some).map_err(|why| {
+            let advice = "to authenticate, use --token-file FILE or set HOLDFAST_TOKEN";
+            Failure::usage("token", format!("invalid --session-token: {why}; {advice}"))
+        })
     }
 
     pub(super) fn serves_behind(&self) -> bool {
@@ -375,7 +395,7 @@ fn bytes(field: &str, written: OsString, base64: bool) -> Result<Vec<u8>, Failur
 }
 
 fn token(text: &str) -> Result<Token, String> {
-    let invalid = "not a token that an answer gave";
+    let invalid = "expected the `token` field of an earlier response";
     let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| invalid)?;
     Token::decode(&bytes)
         .map_err(|_| invalid)?
@@ -386,7 +406,7 @@ fn cursor(text: &str) -> Result<Bytes, String> {
     URL_SAFE_NO_PAD
         .decode(text)
         .map(Bytes::from)
-        .map_err(|_| "not a cursor that a page gave".to_owned())
+        .map_err(|_| "expected the cursor that a previous scan printed".to_owned())
 }
 
 #[cfg(test)]

@@ -18,12 +18,12 @@ use crate::{Client, FetchOnMiss, Leased, Maker};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum LeaseCommand {
-    /// Read a key, and learn whether to make its next value; `-o raw` prints the lease's id alone, if it is
-    /// yours
+    /// Read a key, and acquire a lease if its value needs computing. `-o raw` prints only the lease
+    /// ID, if one was granted
     Get(GetArguments),
-    /// Store the value that a lease was for; exit 6 if the key changed meanwhile, or the lease ran out
+    /// Store the computed value. Exits 6 if the key has changed or the lease has expired
     Complete(Box<CompleteArguments>),
-    /// Let the next reader make the value
+    /// Release a lease so that the next reader can compute the value
     Abandon(AbandonArguments),
 }
 
@@ -31,10 +31,10 @@ pub(super) enum LeaseCommand {
 pub(super) struct GetArguments {
     #[command(flatten)]
     key: KeyArgument,
-    /// How long making the value may take, with a unit, at most 5min [default: 1min]
+    /// Lease duration, at most 5min [default: 1min]
     #[arg(long, value_name = "TIME", value_parser = timeout)]
     lasts: Option<Duration>,
-    /// Do not wait for a value that somebody else makes
+    /// Do not wait while another caller computes the value
     #[arg(long)]
     no_wait: bool,
 }
@@ -43,21 +43,21 @@ pub(super) struct GetArguments {
 pub(super) struct CompleteArguments {
     #[command(flatten)]
     key: KeyArgument,
-    /// The lease, as `lease get` said
+    /// The lease ID from `lease get`
     id: u64,
     /// The value; `-` reads it from stdin, `@FILE` from a file
     #[arg(allow_negative_numbers = true)]
     value: OsString,
-    /// Take the value as it is written, also `-` and what begins with `@`
+    /// Use the value literally, even if it is `-` or starts with `@`
     #[arg(long)]
     literal: bool,
-    /// Instead of the policy's.
+    /// These override the policy.
     #[command(flatten)]
     times: TimesArguments,
-    /// A tag; may be repeated
+    /// Tag to attach; may be repeated
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
-    /// What the value is, as in HTTP
+    /// Media type of the value, such as application/json
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
 }
@@ -66,12 +66,12 @@ pub(super) struct CompleteArguments {
 pub(super) struct AbandonArguments {
     #[command(flatten)]
     key: KeyArgument,
-    /// The lease, as `lease get` said
+    /// The lease ID from `lease get`
     id: u64,
-    /// The value could not be made: nobody tries again for a while
+    /// Report that computing the value failed, which delays the next lease
     #[arg(long)]
     failed: bool,
-    /// For how long, with a unit, instead of what the policy says
+    /// Delay before the next lease. Overrides the policy
     #[arg(long, value_name = "TIME", value_parser = duration, requires = "failed")]
     retry_after: Option<Duration>,
 }

@@ -13,11 +13,13 @@ mod errors;
 mod export;
 mod failure;
 mod health;
+mod hints;
 mod import;
 mod json;
 mod keys;
 mod lease;
 mod output;
+mod paths;
 mod recover;
 mod replace;
 mod security;
@@ -48,15 +50,15 @@ use crate::{Client, Follow};
 const EXIT_CODES: &str = "Exit codes:
   0  ok
   1  error
-  2  usage, also a request that the cluster finds invalid
+  2  usage error, or the cluster rejected the request as invalid
   3  miss: `get` or `inspect` of an absent key
   4  unavailable: no connection, no leader, no quorum, overload, or the upstream failed
-  5  deadline: no answer within --timeout
-  6  precondition: --if-version or --if-absent did not hold, a lease is lost, members cannot change
-     that way now, or what a watch asks for is not kept any more
+  5  deadline: no response within --timeout
+  6  precondition: --if-version or --if-absent failed, a lease was lost, a membership change was
+     refused, or a watch's history is no longer available
   7  not authenticated, or not permitted
-  8  degraded: `cluster health` or `check` found something wrong, or `import` left something out
-`check --format nagios` exits as Nagios wants it: 0 ok, 1 warning, 2 critical, 3 unknown";
+  8  degraded: `cluster health` or `check` found a problem, or `import` skipped entries
+`check --format nagios` uses the Nagios exit codes: 0 ok, 1 warning, 2 critical, 3 unknown";
 
 /// Under a second: a node that restarts is found, and who mistyped an address does not wait.
 const UNREACHABLE_RETRIES: u32 = 5;

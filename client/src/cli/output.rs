@@ -21,13 +21,13 @@ const SHOWN_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum OutputFormat {
-    /// For people
+    /// Human-readable text
     Table,
-    /// One object
+    /// One JSON document
     Json,
-    /// One object a line
+    /// One JSON object per line
     Jsonl,
-    /// The bare datum
+    /// Only the value, for scripts
     Raw,
 }
 

@@ -1,22 +1,22 @@
 //! `cluster recover`: only the server can read a node's data, so that it does the work.
 
-use std::{ffi::OsString, io, os::unix::process::CommandExt as _, path::PathBuf, process::Command};
+use std::{io, os::unix::process::CommandExt as _, path::PathBuf, process::Command};
 
 use clap::Args;
 
-use super::failure::Failure;
+use super::{failure::Failure, paths};
 
 const SERVER: &str = "holdfastd";
 
 #[derive(Debug, Args)]
 pub(super) struct RecoverArguments {
     /// The node's configuration file
-    #[arg(long, value_name = "FILE")]
-    config: Option<OsString>,
-    /// The node's own directory, if the file does not say or there is none
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<OsString>,
-    /// Do it: without this it only tells what there is, and what may be lost
+    #[arg(long, value_name = "FILE", value_parser = paths::parser())]
+    config: Option<PathBuf>,
+    /// The node's data directory, if no configuration file sets it
+    #[arg(long, value_name = "DIR", value_parser = paths::parser())]
+    data_dir: Option<PathBuf>,
+    /// Perform the recovery. Without this, only report the node's state and what may be lost
     #[arg(long)]
     yes: bool,
 }
@@ -41,7 +41,7 @@ pub(super) fn recover(arguments: &RecoverArguments) -> Failure {
     let why = match why.kind() {
         io::ErrorKind::NotFound => io::Error::new(
             io::ErrorKind::NotFound,
-            "it is neither beside `holdfast` nor in PATH. Recovery needs the server, on the machine that has the data of the surviving node",
+            "not found next to `holdfast` or in PATH. Recovery needs the server binary on the machine with the surviving node's data",
         ),
         _ => why,
     };

@@ -99,7 +99,7 @@ impl Replacement {
         match tokio::time::timeout(within, self.go_on(client)).await {
             Ok(done) => done,
             Err(_) => Err(Failure::Unfinished(format!(
-                "{}; the time is up: run the same command again to go on",
+                "{}; timed out: run the same command again to resume",
                 self.state
             ))),
         }
@@ -149,22 +149,22 @@ impl Replacement {
         let (old, new) = (self.old.clone(), self.new.clone());
         match step {
             Step::Join => {
-                self.tell(format!("`{new}` joins"));
+                self.tell(format!("adding `{new}` as a learner"));
                 let address = self.address.as_deref().unwrap_or_default();
                 cluster.add_member(&new, address).await?;
             }
             Step::Vote => {
-                self.tell(format!("`{new}` becomes a voter"));
+                self.tell(format!("promoting `{new}` to voter"));
                 cluster.promote(&new).await?;
             }
             Step::HandOver => {
-                self.tell(format!("`{old}` hands its leadership to `{new}`"));
+                self.tell(format!("transferring leadership from `{old}` to `{new}`"));
                 // Once: a leader can be removed too, and then the others elect.
                 self.has_handed_over = true;
                 cluster.transfer_leader(Some(&new)).await?;
             }
             Step::Remove(removal) => {
-                self.tell(format!("`{old}` is removed"));
+                self.tell(format!("removing `{old}`"));
                 cluster.remove_id(&old, removal.id).await?;
                 self.removed = Some(Removed {
                     id: removal.id,
@@ -188,7 +188,10 @@ impl Replacement {
         // A node of an earlier version does not say who was removed.
         let was_member = gone.is_some() || status.removed.contains(&self.old) || status.expect == 0;
         if old.is_none() && !was_member {
-            return Step::Refuse(format!("`{}` is no member, and was none lately", self.old));
+            return Step::Refuse(format!(
+                "`{}` is not a member and was not removed recently; see `holdfast member list`",
+                self.old
+            ));
         }
         let Some(new) = new else {
             self.is_newcomer = true;
@@ -206,7 +209,7 @@ impl Replacement {
         match &self.address {
             Some(_) => Step::Join,
             None => Step::Wait(format!(
-                "`{}` is to join: start it with an empty data directory and with nodes of this cluster in `cluster.discover`",
+                "waiting for `{}` to join: start it with an empty data directory and with nodes of this cluster in `cluster.discover`",
                 self.new
             )),
         }
@@ -218,7 +221,7 @@ impl Replacement {
         self.is_newcomer |= !new_votes;
         if old_votes && new.learner_only {
             return Step::Refuse(format!(
-                "`{}` has `node.role: learner`: it cannot take the place of a voter",
+                "`{}` has `node.role: learner`: it cannot replace a voter",
                 self.new
             ));
         }
@@ -226,7 +229,7 @@ impl Replacement {
         let voters = voters(status);
         if old_votes && new_votes && !self.is_newcomer && voters <= status.expect as usize {
             return Step::Refuse(format!(
-                "`{new}` votes already, and without `{old}` there would be {} voters: name a node that is to come, or run `holdfast member remove {old}` if nobody is",
+                "`{new}` is already a voter, so without `{old}` there would be {} voters: name a new node, or run `holdfast member remove {old}` to shrink the cluster",
                 voters - 1,
                 old = self.old,
                 new = self.new,
@@ -265,14 +268,14 @@ impl Replacement {
         }
         if self.is_newcomer {
             return Step::Wait(format!(
-                "the new `{name}` has joined but does not answer at {}; if it is lost too, run `holdfast member remove {name}`",
+                "the new `{name}` has joined but does not respond at {}; if it is lost too, run `holdfast member remove {name}`",
                 node.peer_address,
                 name = self.new,
             ));
         }
         self.silent += 1;
         if self.silent < ENOUGH {
-            return Step::Wait(format!("`{}` does not answer", self.old));
+            return Step::Wait(format!("`{}` does not respond", self.old));
         }
         Step::Remove(Removal {
             id: node.id,
@@ -285,7 +288,7 @@ impl Replacement {
     fn settle(&self, new: &NodeStatus, votes_enough: bool) -> Step {
         if !new.healthy {
             let problems = new.problems.join("; ");
-            return Step::Wait(format!("`{}` is not level yet: {problems}", self.new));
+            return Step::Wait(format!("`{}` has not caught up yet: {problems}", self.new));
         }
         match votes_enough || new.learner_only {
             true => Step::Done(new.id),
@@ -366,7 +369,9 @@ mod tests {
         assert!(matches!(next(&mut b_by_d, &status()), Step::Wait(why) if why.contains("to join")));
         let mut joined = with_d(v1::Role::Learner);
         node(&mut joined, "d").healthy = false;
-        assert!(matches!(next(&mut b_by_d, &joined), Step::Wait(why) if why.contains("not level")));
+        assert!(
+            matches!(next(&mut b_by_d, &joined), Step::Wait(why) if why.contains("not caught up"))
+        );
         assert_eq!(next(&mut b_by_d, &with_d(v1::Role::Learner)), Step::Vote);
         let voting = with_d(v1::Role::Voter);
         assert_eq!(next(&mut b_by_d, &voting), removal(2, Some(4)));
@@ -401,7 +406,7 @@ mod tests {
         // It was carried out, and nobody said so; the one that came back does not answer yet.
         let mut new = lost.clone();
         node(&mut new, "b").id = 4;
-        assert!(matches!(next(&mut b, &new), Step::Wait(why) if why.contains("not answer")));
+        assert!(matches!(next(&mut b, &new), Step::Wait(why) if why.contains("not respond")));
         b.removed = Some(Removed { id: 2, voted: true });
         // As a node says that has not heard of it.
         assert!(matches!(next(&mut b, &lost), Step::Wait(why) if why.contains("to join")));
@@ -472,7 +477,7 @@ mod tests {
         assert!(why.contains("`node.role: learner`"), "{why}");
         for new in [None, Some("d")] {
             let why = refused("nobody", new, &learner);
-            assert!(why.contains("`nobody` is no member"), "{why}");
+            assert!(why.contains("`nobody` is not a member"), "{why}");
         }
     }
 }

@@ -1,11 +1,15 @@
 //! Whom the command line trusts, and who it says it is. A token never stands on the command line, where
 //! every user of the machine can read it.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fmt::Display,
+    path::{Path, PathBuf},
+};
 
 use clap::Args;
+use holdfast_proto::input::{secret_text, strip_bom};
 
-use super::failure::Failure;
+use super::{failure::Failure, paths};
 use crate::{Builder, Tls};
 
 const TOKEN: &str = "HOLDFAST_TOKEN";
@@ -13,32 +17,33 @@ const TOKEN: &str = "HOLDFAST_TOKEN";
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Security")]
 pub(super) struct SecurityArguments {
-    /// Encrypt, and trust nodes that this CA vouches for (PEM); `https://` before the endpoints is for
-    /// the system's CAs
-    #[arg(long, global = true, env = "HOLDFAST_CA", value_name = "FILE")]
+    /// Use TLS and trust this CA (PEM). To trust the system's CAs instead, use https:// endpoints
+    #[arg(long, global = true, env = "HOLDFAST_CA", value_name = "FILE", value_parser = paths::parser())]
     ca: Option<PathBuf>,
 
-    /// This client's certificate (PEM)
-    #[arg(long, global = true, env = "HOLDFAST_CERT", value_name = "FILE")]
+    /// Client certificate (PEM)
+    #[arg(long, global = true, env = "HOLDFAST_CERT", value_name = "FILE", value_parser = paths::parser())]
     cert: Option<PathBuf>,
 
-    /// The certificate's key (PEM)
+    /// Private key of the client certificate (PEM)
     // By a name of its own: `key` is what most commands are about.
     #[arg(
         id = "private_key",
         long = "key",
         global = true,
         env = "HOLDFAST_KEY",
-        value_name = "FILE"
+        value_name = "FILE",
+        value_parser = paths::parser()
     )]
     key: Option<PathBuf>,
 
-    /// The name that the nodes' certificates have, where it is not the endpoint's
+    /// Name to expect in the nodes' certificates, if it differs from the endpoint's host
     #[arg(long, global = true, env = "HOLDFAST_SERVER_NAME", value_name = "NAME")]
     server_name: Option<String>,
 
-    /// A file with this client's token; the variable HOLDFAST_TOKEN has the token itself
-    #[arg(long, global = true, env = "HOLDFAST_TOKEN_FILE", value_name = "FILE")]
+    /// File containing the authentication token. Alternatively, set HOLDFAST_TOKEN to the token
+    /// itself
+    #[arg(long, global = true, env = "HOLDFAST_TOKEN_FILE", value_name = "FILE", value_parser = paths::parser())]
     token_file: Option<PathBuf>,
 }
 
@@ -61,11 +66,11 @@ impl SecurityArguments {
         if ca.is_some() || cert.is_some() || key.is_some() || server_name.is_some() {
             let mut tls = Tls::new();
             if let Some(ca) = ca {
-                tls = tls.ca(read("ca", &ca)?);
+                tls = tls.ca(read_pem("ca", &ca)?);
             }
             match (cert, key) {
                 (Some(cert), Some(key)) => {
-                    tls = tls.identity(read("cert", &cert)?, read("key", &key)?);
+                    tls = tls.identity(read_pem("cert", &cert)?, read_pem("key", &key)?);
                 }
                 (None, None) => {}
                 (Some(_), None) => return Err(Failure::usage("key", "--cert needs --key")),
@@ -79,11 +84,13 @@ impl SecurityArguments {
         let token = match token_file {
             Some(file) => {
                 let bytes = read("token_file", &file)?;
-                let text = String::from_utf8(bytes)
-                    .map_err(|_| Failure::usage("token_file", "the token is not UTF-8"))?;
-                Some(text.trim_end_matches(['\r', '\n']).to_owned())
+                let text = secret_text(&bytes).map_err(|why| unusable("token_file", &file, why))?;
+                Some(text.to_owned())
             }
-            None => std::env::var(TOKEN).ok(),
+            // The variable is often set with `$(cat FILE)`, so it is cleaned like a file.
+            None => std::env::var(TOKEN)
+                .ok()
+                .and_then(|token| secret_text(token.as_bytes()).ok().map(str::to_owned)),
         };
         Ok(match token.filter(|token| !token.is_empty()) {
             Some(token) => builder.token(token),
@@ -92,7 +99,20 @@ impl SecurityArguments {
     }
 }
 
-fn read(field: &'static str, file: &Path) -> Result<Vec<u8>, Failure> {
-    std::fs::read(file)
-        .map_err(|error| Failure::usage(field, format!("`{}`: {error}", file.display())))
+fn read_pem(field: &str, file: &Path) -> Result<Vec<u8>, Failure> {
+    const BEGIN: &[u8] = b"-----BEGIN";
+    let bytes = read(field, file)?;
+    // Text before a PEM block may be in any encoding, so only a file without a block is checked.
+    if !bytes.windows(BEGIN.len()).any(|window| window == BEGIN) {
+        secret_text(&bytes).map_err(|why| unusable(field, file, why))?;
+    }
+    Ok(strip_bom(&bytes).to_vec())
+}
+
+fn read(field: &str, file: &Path) -> Result<Vec<u8>, Failure> {
+    std::fs::read(file).map_err(|why| unusable(field, file, why))
+}
+
+fn unusable(field: &str, file: &Path, why: impl Display) -> Failure {
+    Failure::usage(field, format!("`{}`: {why}", file.display()))
 }

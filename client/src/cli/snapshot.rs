@@ -1,7 +1,6 @@
 //! The snapshot commands. A saved snapshot is verified before it replaces a regular file.
 
 use std::{
-    ffi::OsString,
     fs::File,
     io::{self, BufReader, IsTerminal as _, Read, Write as _},
     path::{Path, PathBuf},
@@ -22,21 +21,24 @@ use super::{
     failure::{Failure, say},
     json,
     output::{Output, OutputFormat, safe},
+    paths,
 };
 use crate::{Client, SavedSnapshot};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
-    /// Save everything that is stored, from any node and while it serves; `holdfastd restore` makes a
-    /// new cluster of it
+    /// Save a snapshot of all data from any running node. `holdfastd restore` creates a new cluster
+    /// from it
     Save {
-        /// A regular file is replaced once the new one is complete; a pipe, link or device is
-        /// written through; `-` is stdout
-        file: OsString,
+        /// Output path, or `-` for stdout. A regular file is replaced once the new one is complete;
+        /// pipes, links and devices are written through
+        #[arg(value_parser = paths::parser())]
+        file: PathBuf,
     },
-    /// Check such a file, and tell what is in it; asks no cluster
+    /// Verify a snapshot file and show its metadata. Works offline
     Status {
-        /// `-` is stdin
+        /// Snapshot file, or `-` for stdin
+        #[arg(value_parser = paths::parser())]
         file: PathBuf,
     },
 }
@@ -67,10 +69,8 @@ pub(super) async fn snapshot(
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
     match command {
-        SnapshotCommand::Save { file } if is_stdout(Path::new(&file)) => {
-            save_to_stdout(client, output).await
-        }
-        SnapshotCommand::Save { file } => save(client, file.into(), output).await,
+        SnapshotCommand::Save { file } if is_stdout(&file) => save_to_stdout(client, output).await,
+        SnapshotCommand::Save { file } => save(client, file, output).await,
         SnapshotCommand::Status { file } => status(&file, output),
     }
 }
@@ -102,7 +102,7 @@ async fn save(client: &Client, file: PathBuf, output: &mut Output) -> Result<Out
 
 fn refuse_terminal(is_terminal: bool) -> Result<(), Failure> {
     if is_terminal {
-        let message = "a snapshot is not for a terminal: name a file, or use a pipe";
+        let message = "a snapshot is binary and cannot use a terminal: name a file, or use a pipe";
         return Err(Failure::usage("file", message));
     }
     Ok(())
@@ -115,7 +115,7 @@ async fn save_to_stdout(client: &Client, output: &mut Output) -> Result<Outcome,
     let saved = client.cluster().save_snapshot().await?;
     take(saved, |data| output.bytes(data).map_err(unwritten)).await?;
     output.flush().map_err(unwritten)?;
-    say("the snapshot is complete: `holdfast snapshot status` tells what is in it");
+    say("the snapshot is complete; verify it with `holdfast snapshot status`");
     Ok(Outcome::Ok)
 }
 
@@ -195,7 +195,7 @@ pub(super) fn unusable(file: &Path, why: io::Error) -> Failure {
 
 fn print((header, size_bytes): &(ImageHeader, u64), output: &mut Output) -> io::Result<()> {
     if header.may_be_behind {
-        say("warning: there was no quorum when it was saved: the last writes may be missing in it");
+        say("warning: the snapshot was saved without a quorum and may lack the latest writes");
     }
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => {

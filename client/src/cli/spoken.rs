@@ -34,10 +34,10 @@ pub(super) async fn explained(failure: Failure, endpoints: &[String], in_tls: bo
         let address = address.trim_start_matches("http://").trim_end_matches('/');
         let advice = match (first_byte(address).await, in_tls) {
             (Some(ALERT), false) => {
-                "speaks TLS: name its CA with --ca or HOLDFAST_CA, or write https:// before it if the system knows the CA"
+                "uses TLS: pass its CA with --ca or HOLDFAST_CA, or use an https:// endpoint if the system trusts the CA"
             }
             (Some(SETTINGS), true) => {
-                "speaks plain text: leave out --ca, HOLDFAST_CA and https://, if that is right"
+                "does not use TLS: if that is expected, omit --ca, HOLDFAST_CA and https://"
             }
             _ => continue,
         };
@@ -80,8 +80,8 @@ mod tests {
     async fn who_speaks_otherwise_than_the_node_is_told_so() {
         let alert: &[u8] = &[ALERT, 3, 3, 0, 2, 2, 10];
         let settings: &[u8] = &[SETTINGS, 0, 0, 4, 0, 0, 0, 0, 0];
-        assert!(said(alert, false).await.contains("speaks TLS: name its CA"));
-        assert!(said(settings, true).await.contains("speaks plain text"));
+        assert!(said(alert, false).await.contains("uses TLS: pass its CA"));
+        assert!(said(settings, true).await.contains("does not use TLS"));
         for (answer, in_tls) in [(alert, true), (settings, false), (b"SSH-2.0", false)] {
             let said = said(answer, in_tls).await;
             assert_eq!(said, "cannot connect to a:1: it ended");

@@ -15,15 +15,15 @@ use crate::{Client, Previewed, Upstream, UpstreamAtNode};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum UpstreamCommand {
-    /// The upstreams, and how each is
+    /// List the upstreams and their state
     List,
-    /// One upstream, and what each node has to do with it
+    /// Show an upstream's state and its activity on each node
     Show { name: String },
-    /// Ask it no more, until it is resumed
+    /// Stop fetching from an upstream until it is resumed
     Pause { name: String },
-    /// Ask it again
+    /// Resume fetching from a paused upstream
     Resume { name: String },
-    /// Count what a policy with this pattern would be for
+    /// Count the stored keys that a policy pattern would match
     Preview {
         #[arg(value_name = "PATTERN")]
         r#match: String,
@@ -110,7 +110,8 @@ pub(super) async fn upstream(
             match listed.iter().find(|upstream| upstream.name == name) {
                 Some(upstream) => show(upstream, output)?,
                 None => {
-                    let message = format!("no upstream `{name}` is configured there");
+                    let message =
+                        format!("no upstream `{name}` is configured; see `holdfast upstream list`");
                     return Err(Failure::usage("name", message));
                 }
             }
@@ -179,7 +180,7 @@ fn show(upstream: &Upstream, output: &mut Output) -> io::Result<()> {
                 ("name", Some(safe(&upstream.name))),
                 ("kind", Some(safe(&upstream.kind))),
                 ("state", Some(standing(upstream))),
-                ("asked again", upstream.probe_at.map(json::instant)),
+                ("next probe", upstream.probe_at.map(json::instant)),
             ];
             for at in &upstream.nodes {
                 fields.push(("node", Some(safe(&at.node))));

@@ -5,14 +5,18 @@ use std::{ffi::OsString, process::ExitCode};
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-use super::{check, failure::Failure, output::OutputFormat};
+use super::{check, failure::Failure, hints, output::OutputFormat};
 
 /// A command line that cannot be parsed, or a plea for help.
 pub(super) fn report(error: &clap::Error, arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let words = lowered(arguments);
+    let hint = hints::hint(error, &words);
     let failure = || Failure::Usage {
         field: field(error),
-        message: message(error),
+        message: match hint {
+            Some(hint) => format!("{}; {hint}", message(error)),
+            None => message(error),
+        },
     };
     // clap's 2 would be critical to Nagios.
     if error.use_stderr() && wants_nagios(&words) {
@@ -20,6 +24,10 @@ pub(super) fn report(error: &clap::Error, arguments: impl Iterator<Item = OsStri
     }
     if error.use_stderr() && wants_json(&words) {
         return failure().report(OutputFormat::Json);
+    }
+    // The hint replaces clap's suggestion, which goes by spelling alone.
+    if hint.is_some() {
+        return failure().report(OutputFormat::Table);
     }
     // Help into a closed pipe is not an error either.
     let _ = error.print();
@@ -50,6 +58,8 @@ fn field(error: &clap::Error) -> Option<String> {
         .trim_start_matches(['-', '<', '['])
         .split(['=', ' ', '>', ']', '['])
         .next()?;
+    // The request field is `token`, whichever name the option was given by.
+    let name = name.strip_prefix("session-").unwrap_or(name);
     is_known.then(|| name.to_ascii_lowercase().replace('-', "_"))
 }
 
@@ -101,7 +111,9 @@ mod tests {
         let (named, said) = told("holdfast set k v --expires-at=soon");
         assert_eq!(named.as_deref(), Some("expires_at"));
         assert!(
-            said.starts_with("invalid value 'soon' for '--expires-at <TIME>': not RFC 3339"),
+            said.starts_with(
+                "invalid value 'soon' for '--expires-at <TIME>': `soon` is not a time"
+            ),
             "{said}"
         );
         assert_eq!(

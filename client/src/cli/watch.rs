@@ -114,7 +114,7 @@ impl Printed<'_> {
     fn end(&self) {
         let is_for_people = matches!(self.output.format, OutputFormat::Table | OutputFormat::Raw);
         if let Some(token) = self.last.as_ref().filter(|_| is_for_people) {
-            say(&format!("to go on: --from {}", json::token(token)));
+            say(&format!("to resume: --from {}", json::token(token)));
         }
     }
 }

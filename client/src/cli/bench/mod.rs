@@ -10,6 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
+use holdfast_proto::input::parse_size;
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use rand_distr::{Distribution as _, Zipf};
@@ -20,6 +21,7 @@ use super::{
     Outcome,
     failure::{Failure, say},
     output::{Output, OutputFormat},
+    paths,
     times::timeout,
 };
 use crate::{Builder, Client, Consistency, FOREVER};
@@ -33,50 +35,53 @@ const STALE_TTL: Duration = Duration::from_millis(1);
 enum Work {
     /// Reads from memory
     Get,
-    /// Reads that see every write before them
+    /// Linearizable reads
     Linearizable,
     /// Durable writes
     Set,
-    /// Reads and writes, as --reads says
+    /// Reads and writes, in the ratio set by --reads
     Mixed,
-    /// Reads of values past their lifetime; with a --prefix whose upstream hangs, of what it no longer gives
+    /// Reads of stale values. Use a --prefix whose upstream hangs to measure reads during an outage
     Stale,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct BenchArguments {
+    /// Workload to run
     #[arg(value_enum)]
     work: Work,
-    /// How many ask at the same time
+    /// Number of concurrent callers
     #[arg(long, short = 'c', default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     callers: u32,
-    /// How many connections they share, each as a client of its own
+    /// Number of connections that the callers share, each with its own client
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     connections: u32,
-    /// Calls a second, whether answers keep up or not: what waits counts as slow. As fast as possible if left out
+    /// Requests per second. Time spent queued counts as latency [default: as fast as possible]
     #[arg(long, value_parser = positive)]
     rate: Option<f64>,
-    /// How long, after a tenth of it that is not counted
+    /// How long to measure, after a warm-up of one tenth of this duration
     #[arg(long, short = 'd', value_parser = timeout, default_value = "10s")]
     duration: Duration,
+    /// Number of distinct keys
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
-    /// How much more often some keys are used than others: the exponent of a Zipf distribution; 0 is evenly
+    /// Zipf exponent of key popularity; 0 is uniform
     #[arg(long, default_value_t = 0.0, value_parser = exponent)]
     skew: f64,
-    #[arg(long, default_value_t = 256)]
+    /// Size of each value: a number of bytes, or a size such as 4KiB
+    #[arg(long, default_value_t = 256, value_parser = size)]
     value_bytes: usize,
-    /// Of `mixed`, the percentage that reads
+    /// Percentage of reads in the `mixed` workload
     #[arg(long, default_value_t = 90, value_parser = clap::value_parser!(u8).range(0..=100))]
     reads: u8,
-    /// Keys begin with this. What is there is overwritten
+    /// Key prefix. Existing keys under it are overwritten
     #[arg(long, default_value = "bench/")]
     prefix: String,
-    /// Processes of servers here, whose CPU is counted; several by comma
+    /// Process IDs of local servers whose CPU time to measure, separated by commas
     #[arg(long = "pid", value_delimiter = ',')]
     processes: Vec<u32>,
-    /// Every time, for tools that read HdrHistogram's percentile format
-    #[arg(long, value_name = "FILE")]
+    /// Write the latency distribution to this file, in HdrHistogram's percentile format
+    #[arg(long, value_name = "FILE", value_parser = paths::parser())]
     hdr: Option<PathBuf>,
 }
 
@@ -169,7 +174,10 @@ pub(super) async fn run(
     match (measured.times.is_empty(), &measured.error) {
         (true, Some(error)) => Err(Failure::Unfinished(error.clone())),
         (false, Some(error)) => {
-            say(&format!("{} calls failed, as: {error}", measured.failed));
+            say(&format!(
+                "{} calls failed, such as: {error}",
+                measured.failed
+            ));
             Ok(Outcome::Degraded)
         }
         _ => Ok(Outcome::Ok),
@@ -275,7 +283,7 @@ fn print(measured: &Measured, output: &mut Output) -> Result<(), Failure> {
                     (json.failed > 0).then(|| HumanCount(json.failed).to_string()),
                 ),
                 (
-                    "a second",
+                    "per second",
                     Some(HumanCount(json.per_second as u64).to_string()),
                 ),
                 ("p50", time(json.p50_us)),
@@ -284,7 +292,7 @@ fn print(measured: &Measured, output: &mut Output) -> Result<(), Failure> {
                 ("p99.9", time(json.p999_us)),
                 ("longest", time(json.max_us)),
                 (
-                    "server CPU a call",
+                    "server CPU per call",
                     json.cpu_us.map(|us| format!("{us} µs")),
                 ),
             ])?;
@@ -333,12 +341,20 @@ fn write_hdr(measured: &Measured, path: &PathBuf) -> Result<(), Failure> {
     write().map_err(unusable)
 }
 
+fn size(text: &str) -> Result<usize, String> {
+    if let Ok(bytes) = text.parse::<usize>() {
+        return Ok(bytes);
+    }
+    let bytes = parse_size(text).map_err(|error| error.to_string())?;
+    usize::try_from(bytes).map_err(|error| error.to_string())
+}
+
 fn positive(text: &str) -> Result<f64, String> {
     let number = text
         .parse()
         .ok()
         .filter(|&number: &f64| number > 0.0 && number.is_finite());
-    number.ok_or_else(|| "it is a number above 0".to_owned())
+    number.ok_or_else(|| "expected a number above 0".to_owned())
 }
 
 fn exponent(text: &str) -> Result<f64, String> {
@@ -346,5 +362,5 @@ fn exponent(text: &str) -> Result<f64, String> {
         .parse()
         .ok()
         .filter(|number| (0.0..=10.0).contains(number));
-    number.ok_or_else(|| "it is a number from 0 to 10".to_owned())
+    number.ok_or_else(|| "expected a number from 0 to 10".to_owned())
 }

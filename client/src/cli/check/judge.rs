@@ -9,50 +9,59 @@ use crate::{
 /// Log time and clocks that differ less are nothing to speak of.
 pub(in crate::cli) const CLOCKS_DIFFER: Duration = Duration::from_secs(2);
 
-/// What to do about a node, by words of what it or its leader says. A problem of a newer node is
-/// none of these: then its own log has to do.
-const ADVICE: [(&str, &str); 12] = [
+/// Advice for a node's problem, selected by fragments of the problem's text. A second fragment is
+/// the wording of older nodes. `{}` stands for the node's name.
+const ADVICE: [(&[&str], &str); 12] = [
     (
-        "removed",
-        "Remove its data directory to let it join again, as a new member.",
+        &["removed"],
+        "To rejoin it as a new member, delete the data directory of {} and restart it.",
     ),
     (
-        "does not answer",
-        "Start it, or repair the way to its peer port. If it is gone for good: holdfast member remove {}",
+        &["does not respond", "does not answer"],
+        "Start the node, or restore connectivity to its peer port. If its disk or machine is lost, run: holdfast member replace {}",
     ),
     (
-        "does not hear from it",
-        "Start it, or repair the way between it and the leader's peer port.",
+        &["gets no response from it", "does not hear from it"],
+        "Start the node, or restore connectivity between it and the leader's peer port.",
     ),
     (
-        "disk is full",
-        "Delete what is not needed, or give it more disk and raise storage.max_bytes.",
+        &["disk is full"],
+        "Delete unneeded keys, or add disk space and raise storage.max_bytes.",
     ),
     (
-        "disk is slow",
-        "See what else uses the disk, or give the node a faster one.",
+        &["disk is slow"],
+        "Check for other load on the disk, or move the node to a faster disk.",
     ),
     (
-        "lost entries",
-        "holdfast member remove {}; then remove its data directory and start it again.",
+        &["lost acknowledged entries", "lost entries"],
+        "Stop the node, delete its data directory, start it again, and run: holdfast member replace {}",
     ),
     (
-        "is not the majority's",
-        "It mends itself by a snapshot. Please report it, with the logs of all nodes.",
+        &["diverged from the majority", "is not the majority's"],
+        "The node repairs itself from a snapshot. Please report this as a bug, with the logs of all nodes.",
     ),
     (
-        "no majority of the voters has the same state",
-        "Choose the node to trust, and replace the others one by one. Please report it.",
+        &[
+            "diverged with no majority",
+            "no majority of the voters has the same state",
+        ],
+        "Choose the node to trust, and replace the others one at a time. Please report this as a bug.",
     ),
-    ("has not caught up", "Wait: it is being brought level."),
+    (&["has not caught up"], "Wait for the node to catch up."),
     (
-        "entries behind",
-        "Wait: it catches up. If the distance grows, its disk or its network is too slow.",
+        &["entries behind"],
+        "Wait for the node to catch up. If the lag grows, its disk or network is too slow.",
     ),
-    ("has applied nothing", "See its log; it may need a restart."),
-    ("has taken nothing", "See its log; it may need a restart."),
+    (
+        &["has applied no entries", "has applied nothing"],
+        "Check the node's log; it may need a restart.",
+    ),
+    (
+        &["has received no entries", "has taken nothing"],
+        "Check the node's log; it may need a restart.",
+    ),
 ];
-const ADVICE_ELSE: &str = "Its log, and /readyz on its admin port, say more.";
+const ADVICE_ELSE: &str = "Check the node's log and /readyz on its admin port.";
 
 /// In the order of what Nagios exits with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -134,14 +143,14 @@ fn of_leaders(status: &ClusterStatus) -> Option<Finding> {
     if status.per_shard.is_empty() {
         return Some(if status.nodes.is_empty() {
             Finding::critical(
-                "the node that was asked belongs to no cluster yet",
-                "Start the others. Its log, and /readyz on its admin port, say for whom it waits.",
+                "the queried node has not joined a cluster yet",
+                "Start the other nodes. The node's log and /readyz on its admin port show which ones it is waiting for.",
             )
         } else {
             // It knows only itself, and why.
             Finding::critical(
-                "the node that was asked takes no part in its cluster",
-                "Ask another one how the cluster is, with -e.",
+                "the queried node is not participating in its cluster",
+                "Use -e to query another node.",
             )
         });
     }
@@ -163,10 +172,10 @@ fn of_leaders(status: &ClusterStatus) -> Option<Finding> {
     let needed = voters / 2 + 1;
     let advice = if well < needed {
         format!(
-            "{well} of {voters} voters are well and {needed} are needed: start the others, or repair the network between them."
+            "{well} of {voters} voters are healthy and {needed} are needed: start the others, or restore the network between them."
         )
     } else {
-        "An election is under way. If it stays so, see the voters' logs.".to_owned()
+        "An election is in progress. If it does not finish, check the voters' logs.".to_owned()
     };
     Some(Finding::critical(problem, advice))
 }
@@ -194,8 +203,8 @@ fn of_node(node: &NodeStatus, lag_max: u64) -> Vec<Finding> {
     }
     if node.policies_differ {
         findings.push(warning(
-            "its policies are not the leader's",
-            "Give all nodes the same configuration; while one is rolled out, wait.".to_owned(),
+            "its policies differ from the leader's",
+            "Give all nodes the same configuration. This is expected during a rollout.".to_owned(),
         ));
     }
     findings
@@ -204,7 +213,7 @@ fn of_node(node: &NodeStatus, lag_max: u64) -> Vec<Finding> {
 fn advice(problem: &str, node: &str) -> String {
     ADVICE
         .iter()
-        .find(|(words, _)| problem.contains(words))
+        .find(|(fragments, _)| fragments.iter().any(|words| problem.contains(words)))
         .map_or(ADVICE_ELSE, |(_, advice)| advice)
         .replace("{}", node)
 }
@@ -224,7 +233,7 @@ fn of_clocks(status: &ClusterStatus) -> Option<Finding> {
     (apart >= CLOCKS_DIFFER).then(|| {
         Finding::warning(
             format!("log time is {} {way} the clocks", time(apart)),
-            "Values go stale too early or too late by as much. See that NTP runs on all nodes.",
+            "Values become stale too early or too late by this much. Check that NTP is running on all nodes.",
         )
     })
 }
@@ -234,7 +243,7 @@ fn of_upstream(upstream: &Upstream) -> Option<Finding> {
     if upstream.paused {
         return Some(Finding::warning(
             format!("upstream {name} is paused"),
-            format!("Nothing is refreshed from it until: holdfast upstream resume {name}"),
+            format!("Its keys are not refreshed. To resume, run: holdfast upstream resume {name}"),
         ));
     }
     if !is_failing(upstream) {
@@ -246,8 +255,10 @@ fn of_upstream(upstream: &Upstream) -> Option<Finding> {
         None => format!(" ({})", failure.class),
     });
     Some(Finding::warning(
-        format!("upstream {name} fails{how}"),
-        format!("Old values are served while they may be. holdfast upstream show {name}"),
+        format!("upstream {name} is failing{how}"),
+        format!(
+            "Stale values are served until their stale windows end. For the cause, run: holdfast upstream show {name}"
+        ),
     ))
 }
 
@@ -293,9 +304,22 @@ mod tests {
         assert!(
             findings[0]
                 .advice
-                .starts_with("1 of 3 voters are well and 2 are needed")
+                .starts_with("1 of 3 voters are healthy and 2 are needed")
         );
-        assert!(findings[1].advice.ends_with("holdfast member remove b"));
+        assert!(findings[1].advice.ends_with("holdfast member replace b"));
+    }
+
+    #[test]
+    fn lost_disk_is_repaired_with_member_replace() {
+        for problem in [
+            "it does not respond",
+            "it does not answer",
+            "its log of shard 0 lost acknowledged entries",
+            "its log of shard 0 lost entries that it had acknowledged",
+        ] {
+            let advice = advice(problem, "b");
+            assert!(advice.ends_with("holdfast member replace b"), "{advice}");
+        }
     }
 
     #[test]
@@ -320,7 +344,7 @@ mod tests {
         let said = [
             (
                 Severity::Warning,
-                "voter c: its policies are not the leader's",
+                "voter c: its policies differ from the leader's",
             ),
             (Severity::Warning, "log time is 3s behind the clocks"),
         ];
@@ -348,14 +372,14 @@ mod tests {
         let some = |words: &str| Some(words.to_owned());
         assert_eq!(
             found(&|p| p.breaker = BreakerState::Open.into()),
-            some("upstream p fails")
+            some("upstream p is failing")
         );
         assert_eq!(found(&|p| p.paused = true), some("upstream p is paused"));
         let half = found(&|p| {
             p.nodes[0].calls_failed = 20;
             p.nodes[0].last_failure = failed(FailureClass::Status, 503, 9);
         });
-        assert_eq!(half, some("upstream p fails (STATUS 503)"));
+        assert_eq!(half, some("upstream p is failing (STATUS 503)"));
         let seldom = |last_failure: Option<LastError>| {
             found(&|p| {
                 p.nodes[0].calls = 0;
@@ -365,7 +389,7 @@ mod tests {
         };
         assert_eq!(
             seldom(failed(FailureClass::Connect, 0, 9)),
-            some("upstream p fails (CONNECT)")
+            some("upstream p is failing (CONNECT)")
         );
         assert_eq!(seldom(failed(FailureClass::Connect, 0, 7)), None);
         assert_eq!(seldom(failed(FailureClass::Status, 404, 9)), None, "a key");
@@ -375,7 +399,7 @@ mod tests {
     fn a_node_without_a_cluster_is_told_from_one_that_was_sent_away() {
         use holdfast_proto::v1;
         let findings = judge(&v1::StatusResponse::default().into(), &[], 0);
-        assert!(findings[0].problem.contains("belongs to no cluster"));
+        assert!(findings[0].problem.contains("has not joined a cluster"));
         let alone = v1::StatusResponse {
             nodes: vec![v1::NodeStatus {
                 name: "a".into(),
@@ -390,7 +414,7 @@ mod tests {
             [
                 (
                     Severity::Critical,
-                    "the node that was asked takes no part in its cluster"
+                    "the queried node is not participating in its cluster"
                 ),
                 (Severity::Warning, "node a: it was removed")
             ]

@@ -23,22 +23,23 @@ use crate::{Client, ClusterStatus, Error, Upstream};
 
 #[derive(Debug, Args)]
 pub(super) struct CheckArguments {
-    /// Who reads it
+    /// Report format
     #[arg(long, value_enum, ignore_case = true, default_value_t = CheckFormat::Text)]
     pub(super) format: CheckFormat,
-    /// Warn of a node that has so many committed log entries not applied yet; beyond 1,000 it says itself
-    /// that it is behind
+    /// Warn if a node has more than this many committed log entries left to apply. Above 1,000, a
+    /// node always reports that it is behind
     #[arg(long, value_name = "ENTRIES", default_value_t = 1_000)]
     pub(super) lag: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum CheckFormat {
-    /// People; with `-o json`, scripts
+    /// Human-readable text, or JSON with `-o json`
     Text,
-    /// Nagios and its kin: one line, exit 0 ok, 1 warning, 2 critical, 3 unknown
+    /// One line for Nagios-compatible monitors. Exits 0 (ok), 1 (warning), 2 (critical) or 3
+    /// (unknown)
     Nagios,
-    /// Prometheus, by a textfile collector; exit 0 whatever was found
+    /// Metrics for a Prometheus textfile collector. Exits 0 regardless of the findings
     Prometheus,
 }
 
@@ -126,19 +127,19 @@ impl Report {
         severities.max().unwrap_or(Severity::Ok)
     }
 
-    /// `3 of 3 nodes are well, 1 shard is led, 2 upstreams answer`
+    /// `3 of 3 nodes are healthy, 1 shard has a leader, 2 upstreams are ok`
     fn all_is_well(&self) -> String {
         let nodes = self.status.nodes.len();
         let upstreams = match self.upstreams.len() {
             0 => String::new(),
-            1 => ", 1 upstream answers".to_owned(),
-            count => format!(", {count} upstreams answer"),
+            1 => ", 1 upstream is ok".to_owned(),
+            count => format!(", {count} upstreams are ok"),
         };
         let shards = match self.status.per_shard.len() {
-            1 => "1 shard is led".to_owned(),
-            count => format!("{count} shards are led"),
+            1 => "1 shard has a leader".to_owned(),
+            count => format!("{count} shards have a leader"),
         };
-        format!("{nodes} of {nodes} nodes are well, {shards}{upstreams}")
+        format!("{nodes} of {nodes} nodes are healthy, {shards}{upstreams}")
     }
 }
 
@@ -195,7 +196,7 @@ mod tests {
     fn people_read_what_is_wrong_and_what_to_do() {
         assert_eq!(
             printed(&well(), OutputFormat::Table),
-            "OK        3 of 3 nodes are well, 1 shard is led, 1 upstream answers\n"
+            "OK        3 of 3 nodes are healthy, 1 shard has a leader, 1 upstream is ok\n"
         );
         let text = printed(&troubled(), OutputFormat::Table);
         let lines: Vec<&str> = text.lines().collect();

@@ -101,7 +101,7 @@ mod tests {
     fn nagios_reads_one_line_with_numbers_behind_one_bar() {
         assert_eq!(
             line(&well()),
-            "HOLDFAST OK - 3 of 3 nodes are well, 1 shard is led, 1 upstream answers | shards_led=1;;;0;1 voters_well=3;;;0;3 lag=0;1000;;0 upstreams_failing=0;;;0;1 fetches_waiting=2;;;0"
+            "HOLDFAST OK - 3 of 3 nodes are healthy, 1 shard has a leader, 1 upstream is ok | shards_led=1;;;0;1 voters_well=3;;;0;3 lag=0;1000;;0 upstreams_failing=0;;;0;1 fetches_waiting=2;;;0"
         );
         assert_eq!(
             line(&troubled()),

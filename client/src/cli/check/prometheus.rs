@@ -11,7 +11,7 @@ struct Page(String);
 /// `None` if nobody answered.
 pub(super) fn page(report: Option<&Report>) -> String {
     let mut page = Page::default();
-    page.number("up", "1 if a node answered", report.is_some().into());
+    page.number("up", "1 if a node responded", report.is_some().into());
     if let Some(report) = report {
         findings(report, &mut page);
         shards(report, &mut page);
@@ -27,7 +27,7 @@ fn findings(report: &Report, page: &mut Page) {
         let name = severity.as_str().to_ascii_lowercase();
         (name, found.count() as u64)
     });
-    let help = "What `holdfast check` finds wrong";
+    let help = "Number of problems that `holdfast check` found";
     page.family("findings", help, "severity", counts);
 }
 
@@ -40,7 +40,7 @@ fn shards(report: &Report, page: &mut Page) {
     };
     page.family(
         "shard_has_leader",
-        "1 if somebody leads the shard",
+        "1 if the shard has a leader",
         "shard",
         shards(&|shard| shard.leader.is_some().into()),
     );
@@ -52,7 +52,7 @@ fn shards(report: &Report, page: &mut Page) {
     );
     page.family(
         "shard_voters_well",
-        "Voters of the shard that answer and keep up",
+        "Voters of the shard that are reachable and caught up",
         "shard",
         shards(&|shard| voters_well(status, shard) as u64),
     );
@@ -66,7 +66,7 @@ fn nodes(report: &Report, page: &mut Page) {
     };
     page.family(
         "node_healthy",
-        "1 if the node answers, keeps up and has no problems",
+        "1 if the node is reachable, caught up and reports no problems",
         "node",
         nodes(&|node| node.healthy.into()),
     );
@@ -92,13 +92,13 @@ fn upstreams(report: &Report, page: &mut Page) {
     );
     page.family(
         "upstream_paused",
-        "1 while an operator keeps the upstream from being asked",
+        "1 if the upstream is paused",
         "upstream",
         upstreams(&|upstream| upstream.paused.into()),
     );
     page.family(
         "upstream_fetches_waiting",
-        "Fetches that wait for their turn, on all nodes",
+        "Queued fetches, summed over all nodes",
         "upstream",
         upstreams(&|upstream| upstream.nodes.iter().map(|at| at.fetches_waiting).sum()),
     );
@@ -183,7 +183,7 @@ mod tests {
     fn that_nobody_answers_is_a_page_too() {
         assert_eq!(
             page(None),
-            "# HELP holdfast_check_up 1 if a node answered\n# TYPE holdfast_check_up gauge\nholdfast_check_up 0\n"
+            "# HELP holdfast_check_up 1 if a node responded\n# TYPE holdfast_check_up gauge\nholdfast_check_up 0\n"
         );
     }
 }

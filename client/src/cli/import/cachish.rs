@@ -13,22 +13,23 @@ use std::{
 
 use clap::Args;
 use futures::{StreamExt as _, stream};
+use holdfast_proto::input::expand_home;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, de::IgnoredAny};
 
 use super::{Entry, Failure, ImportArguments, Row, Source, Why, entry::Life};
-use crate::cli::data::bounded;
+use crate::cli::{data::bounded, paths};
 
 /// Where cachish itself keeps them.
 const DIRECTORY: &str = "/var/cache/cachish";
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct CachishArguments {
-    /// cachish's own configuration, whose items name the values
-    #[arg(long, value_name = "FILE")]
+    /// cachish's configuration file, whose `items` name the values
+    #[arg(long, value_name = "FILE", value_parser = paths::parser())]
     config: PathBuf,
-    /// Where the values are [default: as the configuration says, or /var/cache/cachish]
-    #[arg(long)]
+    /// cachish's cache directory [default: `cache_dir` in the configuration, or /var/cache/cachish]
+    #[arg(long, value_parser = paths::parser())]
     dir: Option<PathBuf>,
     #[command(flatten)]
     pub(super) how: ImportArguments,
@@ -45,7 +46,8 @@ struct Config {
 
 pub(super) fn open(arguments: &CachishArguments) -> Result<Source, Failure> {
     let config = read_config(&arguments.config)?;
-    let directory = arguments.dir.clone().or(config.cache_dir);
+    let configured = config.cache_dir.as_deref().map(expand_home);
+    let directory = arguments.dir.clone().or(configured);
     let directory = directory.unwrap_or_else(|| DIRECTORY.into());
     let items = config.items.unwrap_or_default();
     let mut files = value_files(&directory).map_err(|why| unreadable(&directory, why))?;
@@ -70,6 +72,7 @@ pub(super) fn open(arguments: &CachishArguments) -> Result<Source, Failure> {
 /// A mistake in it is told by its line: what stands there may be a credential.
 fn read_config(file: &Path) -> Result<Config, Failure> {
     let text = fs::read_to_string(file).map_err(|why| unreadable(file, why))?;
+    let text = text.trim_start_matches('\u{feff}');
     if text.trim().is_empty() {
         return Ok(Config {
             items: None,
@@ -77,11 +80,14 @@ fn read_config(file: &Path) -> Result<Config, Failure> {
         });
     }
     let options = serde_saphyr::options! { with_snippet: false };
-    serde_saphyr::from_str_with_options(&text, options).map_err(|error| {
+    serde_saphyr::from_str_with_options(text, options).map_err(|error| {
         let line = error
             .location()
             .map_or(1, |location| location.line().max(1));
-        let message = format!("{}:{line}: not a configuration of cachish", file.display());
+        let message = format!(
+            "{}:{line}: not a valid cachish configuration",
+            file.display()
+        );
         Failure::usage("config", message)
     })
 }
@@ -155,7 +161,7 @@ mod tests {
         let failure = read_config(&dir).map(|_| ()).unwrap_err().to_string();
         fs::remove_file(&dir).unwrap();
         assert!(
-            failure.ends_with("not a configuration of cachish"),
+            failure.ends_with("not a valid cachish configuration"),
             "{failure}"
         );
         assert!(!failure.contains("secret"), "{failure}");

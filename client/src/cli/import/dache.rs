@@ -28,14 +28,15 @@ const YEAR_10000_MS: f64 = 253_402_300_800_000.0;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct DacheArguments {
-    /// A libpq URL, as postgres://USER@HOST:5432/DATABASE; the password in the variable PGPASSWORD, where nobody else
-    /// can read it
+    /// A libpq URL, such as postgres://USER@HOST:5432/DATABASE. Put the password in PGPASSWORD to
+    /// hide it from other users
     #[arg(long, value_name = "URL")]
     postgres: Url,
-    /// The table, also as SCHEMA.TABLE
+    /// Table name, as TABLE or SCHEMA.TABLE
     #[arg(long, default_value = "dache")]
     table: String,
-    /// The time zone of the process that wrote the table, as Europe/Berlin: expiry has none of its own
+    /// Time zone of the process that wrote the table, such as Europe/Berlin. The `expiry` column
+    /// does not record one
     #[arg(long, value_name = "ZONE", default_value = "UTC")]
     time_zone: String,
     #[command(flatten)]
@@ -67,7 +68,10 @@ pub(super) async fn open(arguments: &DacheArguments) -> Result<Source, Failure> 
             Ok(row) => row?
                 .and_then(|row| entry(&row))
                 .map_err(|error| failed(&error)),
-            Err(_) => Err(failure("it has stopped answering", Code::DeadlineExceeded)),
+            Err(_) => Err(failure(
+                "the server stopped responding",
+                Code::DeadlineExceeded,
+            )),
         };
         Some((row, (client, rows)))
     });
@@ -138,7 +142,7 @@ async fn time_zone(client: &Client, named: &str) -> Result<String, Failure> {
         Some(row) => row.try_get(0).map_err(|error| failed(&error)),
         None => {
             let message = format!(
-                "PostgreSQL knows no time zone `{named}`: name a place, as Europe/Berlin, or UTC"
+                "unknown time zone `{named}`: use a name that PostgreSQL knows, such as Europe/Berlin or UTC"
             );
             Err(Failure::usage("time_zone", message))
         }
@@ -159,7 +163,7 @@ fn unconnected(connector: &Connector, error: &ConnectError) -> Failure {
         other => other.to_string(),
     };
     if why.ends_with("password missing") {
-        let message = format!("it wants a password: {PASSWORD} may have it");
+        let message = format!("the server requires a password: set {PASSWORD}");
         return failure(message, Code::Unauthenticated);
     }
     failure(format!("{}: {why}", connector.hosts()), Code::Unavailable)

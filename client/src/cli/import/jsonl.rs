@@ -3,21 +3,21 @@
 
 use std::{
     collections::BTreeMap,
-    ffi::OsString,
     fs::File,
     io::{self, BufRead, BufReader},
+    path::PathBuf,
     time::{Duration, SystemTime},
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Args;
 use futures::{StreamExt as _, stream};
-use holdfast_proto::limits::VALUE_BYTES_MAX;
+use holdfast_proto::{input::strip_bom, limits::VALUE_BYTES_MAX};
 use serde::{Deserialize, Deserializer, de::IgnoredAny};
 use tokio::sync::mpsc;
 
 use super::{Entry, Failure, ImportArguments, Row, Source, Why, entry::Life, now};
-use crate::cli::times::instant;
+use crate::cli::{paths, times::instant};
 
 /// Of the largest value, each byte of which may take six letters.
 const LINE_BYTES_MAX: usize = 7 * VALUE_BYTES_MAX;
@@ -36,9 +36,9 @@ const OF_THE_MOMENT: [&str; 8] = [
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct JsonlArguments {
-    /// `-` is stdin
-    #[arg(default_value = "-")]
-    file: OsString,
+    /// Input file, or `-` for stdin
+    #[arg(default_value = "-", value_parser = paths::parser())]
+    file: PathBuf,
     #[command(flatten)]
     pub(super) how: ImportArguments,
 }
@@ -71,7 +71,7 @@ pub(super) fn open(arguments: &JsonlArguments) -> Result<Source, Failure> {
         what: name.clone(),
         why,
     };
-    let input: Box<dyn io::Read + Send> = match arguments.file == "-" {
+    let input: Box<dyn io::Read + Send> = match arguments.file.as_os_str() == "-" {
         true => Box::new(io::stdin()),
         false => Box::new(File::open(&arguments.file).map_err(&unreadable)?),
     };
@@ -82,7 +82,7 @@ pub(super) fn open(arguments: &JsonlArguments) -> Result<Source, Failure> {
     let numbered = lines.enumerate().filter_map(move |(index, line)| {
         let row = match line {
             Err(why) => Some(Err(unreadable(why))),
-            Ok(line) if line.trim_ascii().is_empty() => None,
+            Ok(line) if strip_bom(&line).trim_ascii().is_empty() => None,
             Ok(line) => Some(Ok(row(index + 1, &line))),
         };
         async { row }
@@ -133,16 +133,16 @@ fn row(number: usize, line: &[u8]) -> Row {
 
 fn entry(line: &[u8]) -> Result<Entry, String> {
     if line.len() > LINE_BYTES_MAX {
-        return Err(format!("it has more than {LINE_BYTES_MAX} bytes"));
+        return Err(format!("the line is longer than {LINE_BYTES_MAX} bytes"));
     }
-    let line: Line = serde_json::from_slice(line).map_err(|error| {
+    let line: Line = serde_json::from_slice(strip_bom(line)).map_err(|error| {
         let said = error.to_string();
         let (what, _) = said.rsplit_once(" at line ").unwrap_or((&said, ""));
         format!("{what}, at column {}", error.column())
     })?;
     let is_unknown = |name: &&String| !OF_THE_MOMENT.contains(&name.as_str());
     if let Some(name) = line.others.keys().find(is_unknown) {
-        return Err(format!("there is no field `{name}`"));
+        return Err(format!("unknown field `{name}`"));
     }
     let now = now();
     let fresh_until = line.ttl_ms.and_then(|ttl| {
@@ -218,11 +218,11 @@ mod tests {
             ),
             (
                 r#"{"key":"k","value":"v","expire_at":"x"}"#,
-                "no field `expire_at`",
+                "unknown field `expire_at`",
             ),
             (
                 r#"{"key":"k","value":"v","expires_at":"soon"}"#,
-                "not RFC 3339",
+                "2030-01-31",
             ),
         ] {
             let said = refused(line);

@@ -57,34 +57,34 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ImportCommand {
-    /// From dache's table in PostgreSQL
+    /// Import dache's PostgreSQL table
     Dache(dache::DacheArguments),
-    /// From the directory where cachish keeps the last good values
+    /// Import the last good values from cachish's cache directory
     Cachish(cachish::CachishArguments),
-    /// From Redis or Valkey: strings, with their time to live
+    /// Import strings and their TTLs from Redis or Valkey
     Redis(redis::RedisArguments),
-    /// From JSON, one object a line, as `export jsonl` prints it; lines of `scan -o jsonl` have no tags
+    /// Import the output of `export jsonl`, or of `scan -o jsonl` (which has no tags)
     Jsonl(jsonl::JsonlArguments),
 }
 
 #[derive(Debug, Args)]
 struct ImportArguments {
-    /// Put this before each key
+    /// Prefix to add to every key
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: OsString,
-    /// At most so many writes a second, as 500/s
+    /// Maximum write rate, such as 500/s
     #[arg(long, value_name = "N/s", value_parser = rate)]
     rate: Option<u32>,
-    /// Read everything, write nothing, and say what would be written
+    /// Report what would be imported, without writing
     #[arg(long)]
     dry_run: bool,
-    /// Leave alone what has a value already: it may be newer
+    /// Skip keys that already have a value
     #[arg(long)]
     if_absent: bool,
-    /// End at the first entry that cannot be imported, instead of naming it and going on
+    /// Stop at the first entry that cannot be imported, instead of reporting it and continuing
     #[arg(long)]
     strict: bool,
-    /// Name everything that is skipped, also what is expired
+    /// List every skipped entry, including expired ones
     #[arg(long)]
     verbose: bool,
 }
@@ -177,7 +177,7 @@ pub(super) async fn import(
     if let Err(failure) = imported {
         if matches!(output.format, OutputFormat::Table | OutputFormat::Raw) {
             say(&format!(
-                "{}; run again, it goes on from there",
+                "{}; run the import again to resume",
                 tally.sentence()
             ));
         }
@@ -357,11 +357,11 @@ impl Why {
 impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Expired => f.write_str("it is expired"),
-            Self::Present => f.write_str("it has a value already"),
-            Self::Absent => f.write_str("there is no value of it"),
-            Self::Orphaned => f.write_str("no item has this file"),
-            Self::OfType(name) => write!(f, "it is no string but of type {name}"),
+            Self::Expired => f.write_str("it has expired"),
+            Self::Present => f.write_str("the key already has a value"),
+            Self::Absent => f.write_str("cachish has no value for this item"),
+            Self::Orphaned => f.write_str("the file belongs to no configured item"),
+            Self::OfType(name) => write!(f, "its type is {name}; only strings are imported"),
             Self::Refused(why) => f.write_str(why),
         }
     }
@@ -411,7 +411,7 @@ fn check_size(entry: &Entry, has_policy: bool) -> Result<(), Error> {
 fn rate(text: &str) -> Result<u32, String> {
     let rate = text.strip_suffix("/s").and_then(|rate| rate.parse().ok());
     rate.filter(|&rate| rate > 0)
-        .ok_or_else(|| "a rate is a number a second, as 500/s".to_owned())
+        .ok_or_else(|| "expected a rate such as 500/s".to_owned())
 }
 
 /// On stderr, and only at a terminal.

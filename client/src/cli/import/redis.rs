@@ -23,10 +23,10 @@ const READS_IN_FLIGHT: usize = 32;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RedisArguments {
-    /// As redis://HOST:6379/0, or rediss:// for TLS; the password in the variable REDISCLI_AUTH, where
-    /// nobody else can read it. Of a cluster, each master by itself
+    /// A URL such as redis://HOST:6379/0, or rediss:// for TLS. Put the password in REDISCLI_AUTH
+    /// to hide it from other users. For Redis Cluster, import each master separately
     url: Url,
-    /// Only keys like this, as Redis' KEYS takes it
+    /// Import only keys that match this Redis glob pattern
     #[arg(long, value_name = "PATTERN")]
     r#match: Option<OsString>,
     #[command(flatten)]
@@ -138,7 +138,7 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
 
 async fn connect(url: &Url) -> Result<MultiplexedConnection, Failure> {
     let invalid = |_| {
-        let message = "not as redis://HOST:6379/0 or rediss://HOST:6379/0; in a password, letters like @ and / are written as %40 and %2F";
+        let message = "expected a URL such as redis://HOST:6379/0 or rediss://HOST:6379/0; in a password, write @ as %40 and / as %2F";
         Failure::usage("url", message)
     };
     let mut info = url.0.as_str().into_connection_info().map_err(invalid)?;

@@ -56,7 +56,7 @@ impl Tally {
             HumanCount(self.written)
         );
         if self.unchanged > 0 {
-            said += &format!(", {} there already", HumanCount(self.unchanged));
+            said += &format!(", {} unchanged", HumanCount(self.unchanged));
         }
         let skipped: u64 = self.skipped.values().sum();
         if skipped > 0 {
@@ -80,9 +80,13 @@ impl Tally {
         }
         match (self.dry_run, self.missing) {
             (true, _) => output.line("nothing was changed"),
-            (false, 0) => output.line("all that was written is there"),
+            (false, 0) => match self.written + self.unchanged {
+                0 => output.line("no keys were imported"),
+                1 => output.line("verified 1 imported key"),
+                keys => output.line(&format!("verified {} imported keys", HumanCount(keys))),
+            },
             (false, missing) => output.line(&format!(
-                "{} of them are not there: run it again",
+                "{} imported keys are missing: run the import again",
                 HumanCount(missing)
             )),
         }

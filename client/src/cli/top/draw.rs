@@ -22,20 +22,20 @@ const LEAST: usize = 5;
 const NAME_WIDTH: u16 = 10;
 const HELP: &str = "\
 q, esc, ctrl-c   quit
-tab, shift-tab   the next table, the one before
-left, right      order its rows by another column
-up, down         the least first, the greatest first
+tab, shift-tab   select the next or previous table
+left, right      sort by another column
+up, down         sort ascending or descending
 ?                this help; any key closes it
 
-REV/S            changes of values a second
-LAG              log entries committed and not applied
-VOTERS           those that are well, of all
-BACKLOG          fetches that wait for their turn
-READERS          requests that wait for a fetch
-CALLS/S, FAILED  of the last 10 seconds
-OVERDUE          keys whose refresh is late, where the node leads
+REV/S            revisions (value changes) per second
+LAG              committed log entries not yet applied
+VOTERS           healthy voters / all voters
+BACKLOG          queued fetches
+READERS          requests waiting for a fetch
+CALLS/S, FAILED  upstream calls over the last 10 seconds
+OVERDUE          keys with a late refresh, in shards that the node leads
 
-Answers are shown with --metrics HOST:PORT,... of the nodes' admin ports.";
+To see request rates, pass the nodes' admin addresses: --metrics HOST:PORT,...";
 
 pub(super) fn draw(screen: &Screen, now: Instant, frame: &mut Frame<'_>) {
     let mut rows = Rows(frame.area());
@@ -55,7 +55,7 @@ fn headline(screen: &Screen, now: Instant) -> Line<'_> {
         .seen_at
         .map(|at| now.saturating_duration_since(at).as_secs());
     match (&screen.trouble, age) {
-        (None, None) => Line::from("asking the cluster ..."),
+        (None, None) => Line::from("connecting ..."),
         (None, Some(_)) => Line::from(screen.headline.as_str()).bold(),
         (Some(why), None) => Line::from(why.as_str()).red(),
         (Some(why), Some(age)) => {
@@ -302,7 +302,7 @@ mod tests {
             "orders       paused         3/32        2        1      4.0      0%",
             "profiles     ok             3/32        2        1      4.0      0%",
             "",
-            "ANSWERS OF              REQ/S   FRESH   STALE  ON ERROR    MISS  FAILED  OVERDUE",
+            "REQUESTS TO             REQ/S   FRESH   STALE  ON ERROR    MISS  FAILED  OVERDUE",
             "127.0.0.1:7402           1200    1000       0         0     2.0       0        0",
             "",
             "voter c: it does not answer",
@@ -347,7 +347,7 @@ mod tests {
         assert!(
             lines
                 .iter()
-                .any(|line| line.starts_with("Answers are shown"))
+                .any(|line| line.starts_with("To see request rates"))
         );
     }
 
@@ -361,7 +361,7 @@ mod tests {
             answers: Vec::new(),
         };
         let mut screen = Screen::new();
-        assert_eq!(drawn(&screen, at, 80, 24)[0], "asking the cluster ...");
+        assert_eq!(drawn(&screen, at, 80, 24)[0], "connecting ...");
         screen.take(failed());
         assert_eq!(
             drawn(&screen, at, 80, 24)[0],

@@ -43,9 +43,9 @@ pub(super) struct Counted {
 
 /// `host:port`, or a URL; without a path it is the one that nodes have.
 pub(in crate::cli) fn page(written: &str) -> Result<Uri, String> {
-    let invalid = || "not host:port or http://host:port".to_owned();
+    let invalid = || "expected host:port or http://host:port".to_owned();
     if written.starts_with("https://") {
-        return Err("metrics are read over plain http only".to_owned());
+        return Err("metrics can be read only over plain HTTP".to_owned());
     }
     let url = written.strip_prefix("http://").unwrap_or(written);
     let (authority, path) = match url.split_once('/') {
@@ -75,7 +75,7 @@ impl Metrics {
         let read = self.pages.iter().map(|page| async move {
             let address = page.authority().map(ToString::to_string);
             let counted = tokio::time::timeout(TIMEOUT, self.read_page(page)).await;
-            let counted = counted.unwrap_or_else(|_| Err("no answer".to_owned()));
+            let counted = counted.unwrap_or_else(|_| Err("timed out".to_owned()));
             (address.unwrap_or_default(), counted)
         });
         join_all(read).await

@@ -34,8 +34,8 @@ const EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(super) struct TopArguments {
-    /// Admin addresses (host:port, plain http) whose metrics say how requests are answered; several by
-    /// comma or by repeating
+    /// Admin addresses (HOST:PORT, plain HTTP) to read request metrics from. Separate several with
+    /// commas, or repeat the option
     #[arg(long, value_name = "URL", value_delimiter = ',', value_parser = metrics::page)]
     pub(super) metrics: Vec<Uri>,
 }
@@ -55,7 +55,7 @@ struct Sample {
 
 pub(super) async fn top(client: &Client, arguments: TopArguments) -> Result<Outcome, Failure> {
     if !io::stdout().is_terminal() {
-        let message = "`top` needs a terminal; `cluster status` and `check` do not";
+        let message = "`top` needs a terminal; in scripts, use `cluster status` or `check`";
         return Err(Failure::Usage {
             field: None,
             message: message.to_owned(),

@@ -121,7 +121,7 @@ const UPSTREAMS: &[Column] = &[
     text("LAST FAILURE", 12),
 ];
 const ANSWERS: &[Column] = &[
-    text("ANSWERS OF", 0),
+    text("REQUESTS TO", 0),
     number("REQ/S", 8),
     number("FRESH", 7),
     number("STALE", 7),

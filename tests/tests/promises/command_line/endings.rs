@@ -135,7 +135,7 @@ async fn the_exit_code_says_what_became_of_a_command() -> anyhow::Result<()> {
                 .is_ok_and(|ran| ran.code == Some(8))
         })
         .await?;
-    let problem = format!("voter {}: it does not answer", cluster.name(down));
+    let problem = format!("voter {}: it does not respond", cluster.name(down));
     assert_eq!(
         user.types("cluster health").await?.text(),
         format!("degraded: {problem}\n")
@@ -238,7 +238,7 @@ async fn a_node_that_is_not_there_is_named_and_one_that_says_nothing_is_not_wait
     );
 
     info!("--- what is no address");
-    for endpoint in ["nonsense", "127.0.0.1", "ftp://127.0.0.1:7400"] {
+    for endpoint in ["127.0.0.1:port", "127.0.0.1:0", "ftp://127.0.0.1:7400"] {
         let ran = typed(&format!("-e {endpoint} get k -o json")).await?;
         ensure!(
             ran.code == Some(2)

@@ -9,7 +9,7 @@ use super::{run, typed};
 
 #[tokio::test]
 async fn help_names_every_option_and_needs_no_node() -> anyhow::Result<()> {
-    const READ: &str = "--consistency --max-staleness --on-behind --token";
+    const READ: &str = "--consistency --max-staleness --on-behind --session-token";
     const MANY: &str = "[KEY] --key-base64 --tag --prefix --prefix-base64 --all";
     const SET: &str = "--literal --ttl --expires-at --stale-while-revalidate --stale-if-error --tag --content-type --if-absent --if-version";
     const IMPORT: &str = "--prefix --rate --dry-run --if-absent --strict --verbose";
@@ -30,7 +30,7 @@ async fn help_names_every_option_and_needs_no_node() -> anyhow::Result<()> {
             "touch",
             "<KEY> --key-base64 --ttl --expires-at --stale-while-revalidate --stale-if-error --if-version".into(),
         ),
-        ("del", format!("{MANY} --preview")),
+        ("del", format!("{MANY} --preview --yes")),
         ("invalidate", format!("{MANY} --preview")),
         ("refresh", format!("{MANY} --wait")),
         ("inspect", format!("<KEY> --key-base64 {READ}")),

@@ -1,0 +1,163 @@
+//! What newcomers type: commands from other tools, bulk deletes, and units, dates and paths.
+
+use std::process::Command;
+
+use anyhow::ensure;
+
+use super::{User, holdfast, nobody, run, typed};
+use crate::{PROGRAMS, in_process};
+
+#[tokio::test]
+async fn guessed_command_points_to_the_right_one() -> anyhow::Result<()> {
+    let (_held, address) = nobody()?;
+    for (guess, hint) in [
+        ("put k v", "holdfast set"),
+        ("rm k", "holdfast del"),
+        ("keys *", "holdfast scan"),
+        ("ls", "holdfast scan"),
+        ("list", "holdfast scan"),
+        ("ttl k", "holdfast inspect"),
+        ("exists k", "holdfast inspect"),
+        ("expire k 60", "holdfast touch"),
+        ("ping", "holdfast cluster health"),
+        ("health", "holdfast cluster health"),
+        ("status", "holdfast cluster status"),
+        ("endpoint status", "holdfast cluster status"),
+        ("version", "holdfast --version"),
+        ("move-leader b", "holdfast cluster transfer-leader"),
+        ("snapshot restore file", "holdfastd restore"),
+        ("get --prefix user/", "holdfast scan"),
+        ("get a b", "holdfast scan"),
+        ("scan --prefix user/", "holdfast scan PREFIX"),
+        ("FLUSHDB", "holdfast del --all"),
+    ] {
+        for format in ["table", "json"] {
+            let ran = typed(&format!("-e {address} -o {format} {guess}")).await?;
+            ensure!(
+                ran.code == Some(2) && ran.stderr.contains(hint) && !ran.stderr.contains("similar"),
+                "{guess}: {ran:?}"
+            );
+        }
+    }
+    let nested = typed(&format!("-e {address} lease list")).await?;
+    ensure!(!nested.stderr.contains("holdfast scan"), "{nested:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn token_value_is_never_echoed() -> anyhow::Result<()> {
+    let (_held, address) = nobody()?;
+    for line in [
+        "get k --token s3cret",
+        "get k --token --s3cret",
+        "inspect k --session-token=s3cret",
+        "scan --session-token s3cret -o json",
+        "set k v --token=s3cret",
+        "--token s3cret get k",
+    ] {
+        let ran = typed(&format!("-e {address} {line}")).await?;
+        ensure!(
+            ran.code == Some(2)
+                && ran.stderr.contains("--token-file")
+                && !ran.stderr.contains("s3cret"),
+            "{line}: {ran:?}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bulk_changes_report_their_scope() -> anyhow::Result<()> {
+    let cluster = in_process().nodes(1, 1).start().await?;
+    let user = User::of(&cluster, 0);
+    for (line, printed) in [
+        (
+            "del --prefix user/",
+            "deleted  all keys with prefix user/\n",
+        ),
+        ("del --tag t", "deleted  all keys with tag t\n"),
+        ("del --all", "deleted  all keys\n"),
+        ("del --all -o raw", "deleted\n"),
+    ] {
+        user.done("set user/1 v --tag t").await?;
+        assert_eq!(user.done("del --all --dry-run -o raw").await?.text(), "1\n");
+        assert_eq!(user.done(line).await?.text(), printed);
+        assert_eq!(user.types("get user/1").await?.code, Some(3), "{line}");
+    }
+    let invalidated = user.done("invalidate --tag t").await?;
+    assert_eq!(invalidated.text(), "invalidated  all keys with tag t\n");
+    for line in ["scan user/*", "del --prefix user/*"] {
+        let ran = user.types(line).await?;
+        ensure!(
+            ran.code == Some(0) && ran.stderr.contains("not a pattern"),
+            "{line}: {ran:?}"
+        );
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delete_all_asks_at_a_terminal() -> anyhow::Result<()> {
+    let cluster = in_process().nodes(1, 1).start().await?;
+    let user = User::of(&cluster, 0);
+    for (flags, reply, asks, deletes) in [
+        ("", "n\n", true, false),
+        ("", "\n", true, false),
+        ("", "y\n", true, true),
+        ("--yes", "", false, true),
+    ] {
+        user.done("set k v").await?;
+        // script(1) runs the command on a pseudo-terminal and forwards the reply to it.
+        let mut script = Command::new("script");
+        script
+            .arg("-qec")
+            .arg(format!("exec \"$PROGRAM\" del --all {flags}"))
+            .arg(cluster.dir().join("typescript"))
+            .env("SHELL", "/bin/sh")
+            .env("PROGRAM", PROGRAMS.holdfast)
+            .env("HOLDFAST_ENDPOINTS", &user.endpoint);
+        let ran = run(&mut script, reply.as_bytes()).await?;
+        assert_eq!(ran.text().contains("[y/N]"), asks, "{ran:?}");
+        assert_eq!(ran.code, Some(i32::from(!deletes)), "{ran:?}");
+        assert_eq!(user.types("get k").await?.code == Some(3), deletes);
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn units_dates_and_paths_are_read_as_typed() -> anyhow::Result<()> {
+    let cluster = in_process().nodes(1, 1).start().await?;
+    let user = User::of(&cluster, 0);
+    let months = user.types("set k v --ttl 10M").await?;
+    ensure!(
+        months.code == Some(2) && months.stderr.contains("ambiguous"),
+        "{months:?}"
+    );
+
+    let home = tempfile::tempdir()?;
+    let at_home = async |line: &str| {
+        let mut command = holdfast(["-e", &user.endpoint]);
+        command.env("HOME", home.path()).args(line.split(' '));
+        run(&mut command, b"").await
+    };
+    let entry = r#"{"key":"k","value":"v","expires_at":"2090-01-31 14:00:00+02"}"#;
+    std::fs::write(home.path().join("in"), format!("\u{feff}{entry}\n"))?;
+    let imported = at_home("import jsonl ~/in").await?;
+    ensure!(
+        imported.text().ends_with("verified 1 imported key\n"),
+        "{imported:?}"
+    );
+    assert_eq!(at_home("export jsonl ~/out").await?.code, Some(0));
+    let exported = std::fs::read_to_string(home.path().join("out"))?;
+    ensure!(exported.contains("2090-01-31T12:00:00.000Z"), "{exported}");
+
+    std::fs::write(home.path().join("utf16"), b"\xff\xfea\0b\0")?;
+    for option in ["--token-file", "--ca"] {
+        let ran = at_home(&format!("get k {option}=~/utf16")).await?;
+        ensure!(
+            ran.code == Some(2) && ran.stderr.contains("UTF-16"),
+            "{option}: {ran:?}"
+        );
+    }
+    cluster.stop().await
+}
