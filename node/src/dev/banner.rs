@@ -73,22 +73,22 @@ impl fmt::Display for Banner {
         };
         writeln!(
             f,
-            "\nA cluster of {nodes} {noun}{apart} answers. In another shell:\n"
+            "\nA cluster of {nodes} {noun}{apart} is ready. Try these commands in another shell:\n"
         )?;
         writeln!(f, "  {here} set greeting hello")?;
         writeln!(f, "  {client} -e {other} get greeting --raw")?;
         writeln!(f, "  {here} cluster status")?;
         writeln!(
             f,
-            "  {here} get {DEMO}/1          # from an upstream, refreshed before it goes stale"
+            "  {here} get {DEMO}/1          # fetched from an upstream and refreshed before it goes stale"
         )?;
         writeln!(f, "  {here} inspect {DEMO}/1")?;
         for (glob, url) in upstreams {
-            writeln!(f, "\nKeys {glob} come from {url}")?;
+            writeln!(f, "\nKeys matching {glob} come from {url}")?;
         }
         write!(
             f,
-            "\nMetrics: http://{admin}/metrics   Ready: http://{admin}/readyz   Stop: Ctrl-C"
+            "\nWeb UI:  http://{admin}/ui/\nMetrics: http://{admin}/metrics\nReady:   http://{admin}/readyz\nStop: Ctrl-C"
         )
     }
 }

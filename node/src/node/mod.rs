@@ -100,7 +100,7 @@ pub enum StartError {
     Listen(#[from] ListenError),
     #[error("{0}")]
     Storage(io::Error),
-    #[error("threads cannot be started: {0}")]
+    #[error("cannot start threads: {0}")]
     Threads(io::Error),
     #[error("gRPC reflection: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
@@ -301,13 +301,13 @@ impl Node {
         let stop = async {
             within(
                 HAND_OVER_TIMEOUT,
-                "handing leadership on",
+                "transferring leadership",
                 self.replicas.hand_over(),
             )
             .await;
             self.end().await;
         };
-        within(STOP_TIMEOUT, "the stop", Box::pin(stop)).await;
+        within(STOP_TIMEOUT, "shutdown", Box::pin(stop)).await;
     }
 
     /// As the last of its cluster, or with all of it: there is nobody to hand leadership to.
@@ -325,7 +325,7 @@ impl Node {
 
     async fn end(self) {
         // They have no end of their own, and go on elsewhere.
-        within(WATCHES_TIMEOUT, "ending the watches", self.cache.stop()).await;
+        within(WATCHES_TIMEOUT, "closing watches", self.cache.stop()).await;
         let resp = async {
             if let Some(resp) = self.resp {
                 resp.stop(CLIENTS_TIMEOUT).await;
@@ -333,7 +333,11 @@ impl Node {
         };
         let client = self.client.stop(CLIENTS_TIMEOUT);
         let mut clients = Box::pin(async { _ = tokio::join!(client, resp) });
-        let refresh = within(REFRESH_TIMEOUT, "ending the refresh", self.refresher.stop());
+        let refresh = within(
+            REFRESH_TIMEOUT,
+            "stopping background refresh",
+            self.refresher.stop(),
+        );
         match tokio::time::timeout(FETCHES_GO_ON, &mut clients).await {
             Ok(()) => refresh.await,
             Err(_) => _ = tokio::join!(clients, refresh),
@@ -363,7 +367,7 @@ impl Node {
             Some(why) = async { Some(self.resp.as_ref()?.failed().await) } => why,
             failed = failed => match failed.as_deref() {
                 Ok(Membership::Failed(why)) => why.clone(),
-                Ok(_) | Err(_) => "the replicas are gone".to_owned(),
+                Ok(_) | Err(_) => "the replicas have stopped".to_owned(),
             },
         }
     }
@@ -573,7 +577,7 @@ impl Ports {
             peer: Bound::bind("peers", config.listen.peer)?,
             admin: Bound::bind("probes and metrics", config.listen.admin)?,
             resp: (config.listen.resp)
-                .map(|resp| Bound::bind("clients of Redis", resp))
+                .map(|resp| Bound::bind("Redis clients", resp))
                 .transpose()?,
         })
     }
@@ -634,8 +638,7 @@ fn engine(config: &Config) -> Result<holdfast_raft::Engine, ConfigError> {
             Ok(holdfast_raft::Engine::DEFAULT)
         }
         Engine::Rocksdb => {
-            let reason =
-                "`storage.engine`: this build has no engine `rocksdb`, its cargo feature is off";
+            let reason = "`storage.engine`: this build does not include `rocksdb`; use `memory`, or rebuild with the `rocksdb` cargo feature";
             Err(ConfigError::at(config.places.engine.clone(), reason))
         }
     }
@@ -718,30 +721,33 @@ fn not_opened(config: &Config, error: OpenError) -> StartError {
 /// Says what an operator should know.
 fn warn_of_risks(config: &Config, engine: holdfast_raft::Engine) {
     if engine == holdfast_raft::Engine::Memory {
-        tracing::warn!("storage.engine is memory: this node keeps nothing when it stops");
+        let message = "storage.engine is memory: this node loses its data when it stops";
+        // The memory engine is expected in a local demo, but is a risk in a deployment.
+        if config.listen.client.ip().is_loopback() {
+            tracing::info!("{message}");
+        } else {
+            tracing::warn!("{message}");
+        }
         return;
     }
     let data_dir = config.node.data_dir.display();
     if config.data_dir_is_open_to_all() {
         tracing::warn!(
             %data_dir,
-            "every user of this machine may look into the data directory: `chmod o-rwx` it"
+            "the data directory is accessible to all users; restrict it with `chmod o-rwx`"
         );
     }
     if let Some(kind) = resources::network_file_system(&config.node.data_dir) {
         tracing::warn!(
             %data_dir,
             kind,
-            "the data directory is behind a network: what was written may be lost with it, and this node stands still when it does. Take a disk or a block device"
+            "the data directory is on a network file system, which can lose acknowledged writes or stall this node; use a local disk or a block device"
         );
     }
 }
 
 async fn within(timeout: Duration, what: &str, step: impl Future<Output = ()>) {
     if tokio::time::timeout(timeout, step).await.is_err() {
-        tracing::warn!(
-            "{what} took longer than {} ms and was given up",
-            timeout.as_millis()
-        );
+        tracing::warn!("{what} timed out after {} ms", timeout.as_millis());
     }
 }

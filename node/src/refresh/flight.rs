@@ -239,9 +239,12 @@ impl Refresher {
         let upstream = &**queue.upstream();
         match verdict {
             Verdict::Opens => {
-                tracing::warn!(upstream, "the upstream fails: it is left alone for a while")
+                tracing::warn!(upstream, "circuit breaker opened: the upstream is failing")
             }
-            Verdict::Closes => tracing::info!(upstream, "the upstream answers again"),
+            Verdict::Closes => tracing::info!(
+                upstream,
+                "circuit breaker closed: the upstream has recovered"
+            ),
         }
         for replica in self.replicas.replicas() {
             if replica.leads().is_some() {
@@ -271,7 +274,7 @@ impl Refresher {
         let (replica, deadline) = (replica.clone(), self.clock.deadline(COMMIT_TIMEOUT));
         self.tasks.spawn("tell breaker", async move {
             if let Err(error) = replica.write(op, None, &deadline).await {
-                tracing::debug!(%error, "what a breaker found was not logged");
+                tracing::debug!(%error, "cannot replicate the circuit breaker state");
             }
         });
     }
@@ -281,7 +284,7 @@ impl Refresher {
         // Without it the next leader tries once too often; not worth more than one try.
         let deadline = self.clock.deadline(COMMIT_TIMEOUT);
         if let Err(error) = flight.replica.write(op, None, &deadline).await {
-            tracing::debug!(%error, "a failed fetch was not logged");
+            tracing::debug!(%error, "cannot replicate a fetch failure");
         }
     }
 
@@ -304,7 +307,7 @@ impl Refresher {
                     return FetchOutcome::NotLeading.into();
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "a fetch ended: the state cannot be read");
+                    tracing::warn!(%error, "fetch aborted: cannot read the state");
                     return FetchOutcome::NotLeading.into();
                 }
             };
@@ -541,7 +544,8 @@ impl Refresher {
             Ok(Some(outcome::Result::Done(done))) => done.revision,
             Ok(Some(outcome::Result::Fenced(_))) => return None,
             result => {
-                tracing::warn!(?result, "cannot delete a value that its upstream withdrew");
+                let result = result.map_or_else(|error| error.to_string(), describe_rejection);
+                tracing::warn!(%result, "cannot delete a value that its upstream withdrew");
                 return Some(
                     round.failed(class.into(), "the withdrawn value could not be deleted"),
                 );
@@ -604,7 +608,8 @@ impl Refresher {
             }
             Ok(Some(outcome::Result::Fenced(_))) => (CommitOutcome::Fenced, "fenced"),
             Ok(other) => {
-                tracing::warn!(?other, "a fetched value was not stored");
+                let other = describe_rejection(other);
+                tracing::warn!(%other, "a fetched value was not stored");
                 (CommitOutcome::Unstored(FailureClass::Unspecified), "failed")
             }
             Err(error) => {
@@ -798,7 +803,7 @@ impl Round<'_> {
                 max_value_bytes = self.policy.max_value_bytes,
                 in_a_row = failure.count,
                 not_told,
-                "a fetched value is too large to be stored: each read of its key is a call"
+                "a fetched value is too large to store; every read of its key calls the upstream"
             );
         }
     }
@@ -936,5 +941,13 @@ fn before(live: &View) -> Before<'_> {
         content_type: live.content_type(),
         origin: live.origin(),
         is_empty: live.size_bytes() == 0,
+    }
+}
+
+/// Describes a commit outcome that is neither a success nor a fence, for the log.
+fn describe_rejection(result: Option<outcome::Result>) -> String {
+    match result {
+        Some(outcome::Result::Rejected(rejected)) => rejected.message,
+        _ => "unexpected outcome".to_owned(),
     }
 }

@@ -38,6 +38,13 @@ pub struct Pace {
     pub round_trip: Duration,
 }
 
+impl std::fmt::Display for Pace {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (sync, round_trip) = (self.sync.as_millis(), self.round_trip.as_millis());
+        write!(f, "disk sync {sync} ms, round trip {round_trip} ms")
+    }
+}
+
 impl Pace {
     pub fn new(sync: Duration, round_trip: Duration) -> Self {
         Self {
@@ -233,7 +240,7 @@ mod tests {
         assert_eq!(best.election(1.0).as_millis(), 300);
     }
 
-    /// What DESIGN asks of a failover: the lease, the wait, the question, and the syncs of an
+    /// The failover budget: the lease, the wait, the question, and the syncs of an
     /// election, of its first entry and of the write that waited.
     #[test]
     fn a_failover_is_within_its_bound_at_any_pace() {

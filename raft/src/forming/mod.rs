@@ -36,6 +36,8 @@ const HELLO_EVERY: Duration = Duration::from_millis(150);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Words about what stands in the way are repeated no sooner.
 const SAY_EVERY: Duration = Duration::from_secs(10);
+/// Nodes never start at the same instant, so waiting for peers is a warning only after this long.
+const WARN_AFTER: Duration = Duration::from_secs(60);
 
 /// What a node that belongs to no cluster does and knows of the others.
 pub(crate) struct Forming {
@@ -47,11 +49,14 @@ pub(crate) struct Forming {
     /// Why one of the others did not answer in the last round.
     silent: Mutex<Option<String>>,
     said: Mutex<Option<(Duration, String)>>,
+    /// When this node started looking for a cluster, on the monotonic clock.
+    started: Duration,
 }
 
 impl Forming {
     pub(crate) fn new(local: Arc<Local>) -> Self {
         Self {
+            started: local.clock().monotonic(),
             local,
             sees: Mutex::default(),
             invited_by: Mutex::default(),
@@ -104,13 +109,13 @@ impl Forming {
                     let before = accepted.len();
                     accepted.extend(self.ask_to_accept(nodes).await);
                     if accepted.len() == before {
-                        self.say(&so_far);
+                        self.say(&so_far, false);
                         return Ok(None);
                     }
                 }
                 Step::Found => return self.founded().map(Some),
                 Step::Wait(why) => {
-                    self.say(&why);
+                    self.say(&why, rules::is_misconfigured(&self.mine(), met));
                     return Ok(None);
                 }
             }
@@ -171,13 +176,14 @@ impl Forming {
             return false;
         };
         if !answer.accepted {
-            tracing::info!(%address, refusal = answer.refusal, "a node did not accept the formation yet");
+            tracing::info!(%address, refusal = answer.refusal, "a node has not yet accepted the bootstrap proposal");
         }
         answer.accepted
     }
 
     fn founded(&self) -> io::Result<ClusterRecord> {
-        let missing = || io::Error::other("the accepted formation does not have this node");
+        let missing =
+            || io::Error::other("the accepted bootstrap proposal does not include this node");
         let record = self.local.identity().record();
         let formation = record.accepted.ok_or_else(missing)?;
         let me = formation
@@ -202,7 +208,7 @@ impl Forming {
         if let Some(refusal) = formed.map(|met| &met.hello.refusal)
             && !refusal.is_empty()
         {
-            self.say(&format!("the cluster refuses this node: {refusal}"));
+            self.say(&format!("the cluster refused this node: {refusal}"), true);
             return None;
         }
         let mut address = address.to_string();
@@ -210,7 +216,8 @@ impl Forming {
         for _ in 0..2 {
             let Some(result) = self.ask_to_join(&address).await else {
                 self.say(
-                    "a cluster is there and does not take this node in yet: it does not answer",
+                    "found a cluster, but it has not responded to the join request",
+                    false,
                 );
                 return None;
             };
@@ -218,7 +225,8 @@ impl Forming {
                 join_response::Result::Joined(joined) => return Some(member_of(joined)),
                 join_response::Result::LeaderPeerAddress(leader) => address = leader,
                 join_response::Result::Refusal(refusal) => {
-                    self.say(&format!("the cluster refuses this node: {refusal}"));
+                    // A cluster that is still electing its leader also refuses.
+                    self.say(&format!("the cluster refused this node: {refusal}"), false);
                     return None;
                 }
             }
@@ -236,8 +244,9 @@ impl Forming {
         answer.ok()?.result
     }
 
-    /// Tells people what this node waits for, when it changes or has been so for a while.
-    fn say(&self, what: &str) {
+    /// Logs what this node is waiting for, when it changes and periodically after that. It is a
+    /// warning if an operator must act or the wait has lasted longer than `WARN_AFTER`.
+    fn say(&self, what: &str, needs_operator: bool) {
         let silent = self.silent.lock().clone();
         let what = match silent {
             Some(why) => format!("{what} ({why})"),
@@ -250,7 +259,11 @@ impl Forming {
             .as_ref()
             .is_none_or(|(at, last)| *last != what || now.saturating_sub(*at) > SAY_EVERY);
         if again {
-            tracing::warn!("{what}");
+            if needs_operator || now.saturating_sub(self.started) > WARN_AFTER {
+                tracing::warn!("{what}");
+            } else {
+                tracing::info!("{what}");
+            }
             *said = Some((now, what));
         }
     }
@@ -291,7 +304,7 @@ impl Forming {
         }
         Ok(match identity.accept(formation)? {
             true => Ok(()),
-            false => Err("this node has accepted another formation"),
+            false => Err("this node has accepted another bootstrap proposal"),
         })
     }
 }

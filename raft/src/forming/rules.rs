@@ -87,7 +87,7 @@ pub(super) fn decide(mine: &Mine, met: &[Met], just_accepted: &BTreeSet<u64>) ->
         let strange = |met: &&Met| formed(met) && met.hello.cluster_id != formation.cluster_id;
         if met.iter().any(|met| strange(&met)) {
             return Step::Wait(
-                "another cluster is there than the one this node has accepted to form: to join that one, stop this node and remove its data".into(),
+                "found a different cluster from the one this node agreed to form; to join it, stop this node and delete this node's data directory".into(),
             );
         }
         return finish(mine, formation, met, just_accepted);
@@ -100,10 +100,23 @@ pub(super) fn decide(mine: &Mine, met: &[Met], just_accepted: &BTreeSet<u64>) ->
     }
 }
 
+/// Returns true if waiting cannot help: there is a foreign cluster, there are more empty nodes than
+/// expected, or another node has this node's name.
+pub(super) fn is_misconfigured(mine: &Mine, met: &[Met]) -> bool {
+    if let Some(formation) = &mine.accepted {
+        return met.iter().any(|met| {
+            met.hello.state() == NodeState::Formed && met.hello.cluster_id != formation.cluster_id
+        });
+    }
+    let mut others = met.iter().filter_map(Met::member);
+    sees(mine, met).len() > mine.expect as usize
+        || others.any(|other| other.name == mine.member.name)
+}
+
 /// Among empty nodes.
 fn form(mine: &Mine, met: &[Met]) -> Step {
     if mine.member.learner_only {
-        return Step::Wait("a learner waits for a cluster to join".into());
+        return Step::Wait("this node is a learner; waiting for a cluster to join".into());
     }
     let (expect, sees) = (mine.expect as usize, sees(mine, met));
     let others: Vec<&Met> = met.iter().filter(|met| met.may_found()).collect();
@@ -112,7 +125,7 @@ fn form(mine: &Mine, met: &[Met]) -> Step {
     }
     if sees.first() != Some(&mine.member.incarnation) {
         return Step::Wait(format!(
-            "{expect} of {expect} nodes are here: another one proposes"
+            "found all {expect} nodes; waiting for the cluster to form"
         ));
     }
     let members = others.iter().filter_map(|met| met.member().cloned());
@@ -126,18 +139,18 @@ fn must_wait(mine: &Mine, others: &[&Met], sees: &BTreeSet<u64>) -> Option<Strin
     if others.iter().any(|met| accepted(&met)) {
         let wanted = others.iter().any(|met| met.wants(mine.member.incarnation));
         return Some(match wanted {
-            true => "others have accepted to form a cluster with this node: it waits to be asked".into(),
-            false => "others have accepted a formation without this node: it waits for their cluster, to join it".into(),
+            true => "other nodes accepted a bootstrap proposal that includes this node; waiting to receive it".into(),
+            false => "other nodes are bootstrapping without this node; waiting to join their cluster".into(),
         });
     }
     if count > expect {
         return Some(format!(
-            "{count} empty nodes see each other and `cluster.expect` is {expect}: none of them forms a cluster; stop {} of them, or start them after it",
+            "found {count} empty nodes, but `cluster.expect` is {expect}, so no cluster can form; stop {} of them until it has formed",
             count - expect
         ));
     }
     if count < expect {
-        return Some(format!("{count} of {expect} nodes are here"));
+        return Some(format!("found {count} of {expect} nodes"));
     }
     let agrees = |met: &&&Met| {
         met.hello.expect == mine.expect
@@ -145,7 +158,7 @@ fn must_wait(mine: &Mine, others: &[&Met], sees: &BTreeSet<u64>) -> Option<Strin
     };
     if others.iter().filter(agrees).count() + 1 != expect {
         return Some(format!(
-            "{expect} nodes are here, and do not all see each other"
+            "found {expect} nodes; waiting until they all see each other and agree on `cluster.expect`"
         ));
     }
     let names: BTreeSet<&str> = others
@@ -154,7 +167,8 @@ fn must_wait(mine: &Mine, others: &[&Met], sees: &BTreeSet<u64>) -> Option<Strin
         .chain([&mine.member])
         .map(|member| member.name.as_str())
         .collect();
-    (names.len() != expect).then(|| "two of the nodes have the same `node.name`".into())
+    (names.len() != expect)
+        .then(|| "two nodes have the same `node.name`; give each a unique name".into())
 }
 
 /// Ids in the order of names, so that they are what people expect.
@@ -198,7 +212,7 @@ fn finish(mine: &Mine, formation: &Formation, met: &[Met], just_accepted: &BTree
         .filter(|(incarnation, _)| !accepted.contains(incarnation))
         .collect();
     let so_far = format!(
-        "{} of {} nodes have accepted to form the cluster",
+        "{} of {} nodes have accepted the bootstrap proposal",
         accepted.len(),
         formation.members.len()
     );
@@ -227,13 +241,13 @@ pub(super) fn may_accept(
         .map(|member| member.incarnation)
         .collect();
     if !members.contains(&mine.member.incarnation) || !sees.is_superset(&members) {
-        return Err("this node does not see all of these nodes");
+        return Err("this node cannot reach all of the proposed members");
     }
     if members.first() != Some(&proposer) || members.len() != mine.expect as usize {
-        return Err("this formation is not for the least incarnation to propose");
+        return Err("the proposal comes from the wrong node or does not match `cluster.expect`");
     }
     if formation.members.iter().any(|member| member.learner_only) {
-        return Err("a node with `node.role: learner` founds no cluster");
+        return Err("a node with `node.role: learner` cannot bootstrap a cluster");
     }
     if formation.shards != shards {
         return Err("`cluster.shards` differs between the nodes");
@@ -326,7 +340,7 @@ mod tests {
             other => panic!("{other:?}"),
         }
         let why = waits(next(&mine(2), &[empty(1), empty(3)]));
-        assert!(why.contains("another one proposes"), "{why}");
+        assert!(why.contains("waiting for the cluster to form"), "{why}");
     }
 
     #[test]
@@ -359,17 +373,23 @@ mod tests {
         let with_me = accepted(3, NodeState::Accepted, &formation(&ALL));
         let without_me = accepted(3, NodeState::Accepted, &formation(&[2, 3, 4]));
         for (others, why) in [
-            (vec![empty(2, &ALL)], "2 of 3 nodes are here"),
-            (vec![empty(2, &ALL), learner], "2 of 3 nodes are here"),
+            (vec![empty(2, &ALL)], "found 2 of 3 nodes"),
+            (vec![empty(2, &ALL), learner], "found 2 of 3 nodes"),
             (
                 vec![empty(2, &ALL), empty(3, &ALL), empty(4, &ALL)],
                 "stop 1 of them",
             ),
-            (vec![empty(2, &ALL), empty(3, &[1, 3])], "do not all see"),
-            (vec![empty(2, &ALL), other_expect], "do not all see"),
+            (
+                vec![empty(2, &ALL), empty(3, &[1, 3])],
+                "until they all see",
+            ),
+            (vec![empty(2, &ALL), other_expect], "until they all see"),
             (vec![empty(2, &ALL), same_name], "the same `node.name`"),
-            (vec![empty(2, &ALL), with_me], "waits to be asked"),
-            (vec![empty(2, &ALL), without_me], "waits for their cluster"),
+            (vec![empty(2, &ALL), with_me], "waiting to receive it"),
+            (
+                vec![empty(2, &ALL), without_me],
+                "waiting to join their cluster",
+            ),
         ] {
             let said = waits(next(&mine(1), &others));
             assert!(said.contains(why), "{said}, and not {why}");
@@ -391,7 +411,7 @@ mod tests {
         let mut other = accepted(4, NodeState::Formed, &formation(&[4, 5, 6]));
         other.hello.cluster_id = "g".into();
         let why = waits(next(&founder, &[other]));
-        assert!(why.contains("another cluster is there"), "{why}");
+        assert!(why.contains("found a different cluster"), "{why}");
     }
 
     #[test]
@@ -407,12 +427,12 @@ mod tests {
         let both = [two.clone(), three];
         let asks = Step::Ask {
             nodes: vec![(3, address(3))],
-            so_far: "2 of 3 nodes have accepted to form the cluster".into(),
+            so_far: "2 of 3 nodes have accepted the bootstrap proposal".into(),
         };
         assert_eq!(next(&mine, &both), asks);
         assert_eq!(decide(&mine, &both, &BTreeSet::from([3])), Step::Found);
         let why = waits(next(&mine, &[two]));
-        assert_eq!(why, "2 of 3 nodes have accepted to form the cluster");
+        assert_eq!(why, "2 of 3 nodes have accepted the bootstrap proposal");
     }
 
     #[test]
@@ -430,12 +450,12 @@ mod tests {
                 formation(&ALL),
                 1,
                 1,
-                "does not see",
+                "cannot reach all",
             ),
-            (all.clone(), formation(&[1, 3, 4]), 1, 1, "does not see"),
-            (all.clone(), formation(&ALL), 2, 1, "least incarnation"),
-            (all.clone(), formation(&[1, 2]), 1, 1, "least incarnation"),
-            (all.clone(), learner, 1, 1, "founds no cluster"),
+            (all.clone(), formation(&[1, 3, 4]), 1, 1, "cannot reach all"),
+            (all.clone(), formation(&ALL), 2, 1, "from the wrong node"),
+            (all.clone(), formation(&[1, 2]), 1, 1, "from the wrong node"),
+            (all.clone(), learner, 1, 1, "cannot bootstrap"),
             (all, formation(&ALL), 1, 2, "`cluster.shards` differs"),
         ] {
             let refused = may_accept(&mine(2), shards, &sees, &formation, proposer).unwrap_err();

@@ -62,9 +62,9 @@ impl Placement {
         let shard = group.shard();
         let leader = group.hand_over(Some(voter)).await;
         if leader == Some(voter) {
-            tracing::info!(shard, leader, "leadership is back where it is wanted");
+            tracing::info!(shard, leader, "transferred leadership to a preferred voter");
         } else {
-            tracing::warn!(shard, voter, ?leader, "a voter did not take leadership");
+            tracing::warn!(shard, voter, leader, "leadership transfer failed");
         }
     }
 }

@@ -66,14 +66,14 @@ impl Reconciler {
             tracing::info!(
                 name = member.name,
                 address = member.peer_address,
-                "a member's addresses or role have changed"
+                "a member's addresses or role changed"
             );
             let name = member.name.clone();
             let described = Op::AdmitMember(AdmitMember {
                 member: Some(member),
             });
             if let Err(error) = propose(first, described).await {
-                tracing::warn!(%error, name, "writing a member's addresses down failed");
+                tracing::warn!(%error, name, "cannot record a member's addresses");
             }
         }
     }
@@ -104,16 +104,16 @@ async fn reconcile(first: &Replica, group: &Replica) {
     let Some(step) = rules::next_step(&group_of(group), &roster) else {
         return;
     };
-    tracing::info!(shard = group.shard(), ?step, "changing the members");
+    tracing::info!(shard = group.shard(), %step, "changing cluster membership");
     // Without a quorum a change waits for ever; this task has other duties.
     match tokio::time::timeout(RECONCILE_TIMEOUT, take(group, step)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
-            tracing::warn!(%error, shard = group.shard(), "a membership change did not go through")
+            tracing::warn!(%error, shard = group.shard(), "a membership change failed")
         }
         Err(_) => tracing::warn!(
             shard = group.shard(),
-            "a membership change is still on its way"
+            "a membership change is still in progress"
         ),
     }
 }

@@ -1,6 +1,9 @@
 //! What may change and what is to be done next, from what is known: no I/O and no clock.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use holdfast_proto::peer::{Member, RosterRecord};
 
@@ -28,6 +31,23 @@ pub(super) enum Step {
     RemoveLearners(BTreeSet<u64>),
     /// Their addresses, region or kind have changed.
     Describe(BTreeMap<u64, Member>),
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (action, ids): (&str, Vec<&u64>) = match self {
+            Self::FinishVoters => return f.write_str("FinishVoters"),
+            Self::Admit(member) => {
+                return write!(f, "AddLearner {} ({})", member.id, member.name);
+            }
+            Self::SetVoters(ids) => ("SetVoters", ids.iter().collect()),
+            Self::RemoveVoters(ids) => ("RemoveVoters", ids.iter().collect()),
+            Self::RemoveLearners(ids) => ("RemoveLearners", ids.iter().collect()),
+            Self::Describe(members) => ("UpdateMembers", members.keys().collect()),
+        };
+        let ids: Vec<String> = ids.into_iter().map(u64::to_string).collect();
+        write!(f, "{action} {}", ids.join(", "))
+    }
 }
 
 impl Group {
@@ -157,14 +177,14 @@ pub(super) fn may_remove(
     let alive_of = |set: &BTreeSet<u64>| set.intersection(alive).count();
     if left.is_empty() || alive_of(&left) < majority(left.len()) {
         return Err(format!(
-            "without `{name}` {} of {} voters would be alive: no quorum. Bring another voter back first",
+            "removing `{name}` would leave {} of {} voters alive, which is no quorum. Bring another voter back first",
             alive_of(&left),
             left.len()
         ));
     }
     if alive_of(voters) < majority(voters.len()) {
         return Err(format!(
-            "{} of {} voters are alive: no quorum can decide that `{name}` goes. Bring another voter back first",
+            "{} of {} voters are alive, so there is no quorum to remove `{name}`. Bring another voter back first",
             alive_of(voters),
             voters.len()
         ));

@@ -93,7 +93,7 @@ impl Replica {
                             shard = self.shard,
                             leader = leader.id,
                             term = leader.term,
-                            "a leader"
+                            "leader elected"
                         );
                         self.events.leader_changed(self.shard);
                     }
@@ -140,7 +140,7 @@ impl Replica {
             // It has all that a leader proved to be committed since it started.
             if self.log_is_short() {
                 if let Err(error) = self.log.made_good().await {
-                    tracing::warn!(%error, shard = self.shard, "noting that the log is whole again failed");
+                    tracing::warn!(%error, shard = self.shard, "cannot record that the log is complete again");
                     return;
                 }
                 self.log_is_short.store(false, Ordering::Relaxed);
@@ -218,7 +218,7 @@ impl Replica {
             }
             let (now, pace) = (self.clock.monotonic(), self.leader_clock.pace());
             if let Some(next) = governor.adjust(now, pace, self.measured_pace(now)) {
-                tracing::info!(?pace, ?next, "the pace of the cluster changes");
+                tracing::info!(%pace, %next, "adjusting Raft timeouts to the measured disk and network latency");
                 let set = Command {
                     request_id: None,
                     caller: String::new(),

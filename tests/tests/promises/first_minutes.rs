@@ -325,7 +325,7 @@ async fn every_line_that_dev_prints_works_as_pasted_and_nothing_is_left_behind()
         "{answers:?}"
     );
     let admin: SocketAddr = format!("127.0.0.1:{}", port + 2).parse()?;
-    for path in ["/metrics", "/readyz"] {
+    for path in ["/ui/", "/metrics", "/readyz"] {
         ensure!(
             banner.contains(&format!("http://{admin}{path}"))
                 && http_get(admin, path).await?.0 == 200,
@@ -378,6 +378,30 @@ async fn every_line_that_dev_prints_works_as_pasted_and_nothing_is_left_behind()
             serde_json::from_str::<Value>(line).is_ok_and(|log| log["level"].is_string()),
             "no log: {line}"
         );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_normal_start_logs_no_warning_and_no_debug_output() -> anyhow::Result<()> {
+    for nodes in ["1", "3"] {
+        let (installed, port) = (Installed::new()?, free_port()?.to_string());
+        let arguments = ["--nodes", nodes, "--port", &port];
+        let (dev, _) = installed.started(PATH, &arguments).await?;
+        let log = fs::read_to_string(&dev.stderr)?;
+        ensure!(log.contains("cluster member"), "{log}");
+        // The last line may still be incomplete.
+        let (complete, _) = log.rsplit_once('\n').context("a log line")?;
+        for line in complete.lines() {
+            let event: Value = serde_json::from_str(line)?;
+            // An overloaded test machine can lose its first leader, which is a real problem.
+            ensure!(
+                event["level"] == "INFO" || event["message"] == "no leader",
+                "{line}"
+            );
+            ensure!(!line.contains(" { ") && !line.contains("Some("), "{line}");
+        }
+        assert_eq!(dev.interrupted().await?, Some(0));
     }
     Ok(())
 }
