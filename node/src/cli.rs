@@ -21,7 +21,7 @@ use crate::{
     dev,
     node::{self, Node, StartError},
     offline,
-    process::{DataDir, Failure, Signals, load},
+    process::{DataDir, Failure, Signals, load, path_parser},
     reload::Source,
     resources,
     telemetry::Telemetry,
@@ -31,8 +31,11 @@ use crate::{
 /// For tasks that still run when everything is stopped.
 const RUNTIME_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Holdfast, a replicated durable cache: one node. Without a command it runs, on loopback from
-/// ./holdfast-data unless told otherwise.
+/// Run a node of Holdfast, a replicated, durable cache.
+///
+/// Without a command, starts one node. By default it listens on loopback and stores its data in
+/// ./holdfast-data. Flags override HOLDFAST__SECTION__KEY environment variables, which override the
+/// configuration file. Set RUST_LOG to change the log level.
 #[derive(Debug, Parser)]
 #[command(name = "holdfastd", version, args_conflicts_with_subcommands = true)]
 struct Arguments {
@@ -44,33 +47,37 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Say what is wrong with a configuration file, each mistake with its line
-    CheckConfig { file: PathBuf },
-    /// Print every option with its default
+    /// Validate a configuration file and report each error with its line number
+    CheckConfig {
+        /// Configuration file (YAML)
+        #[arg(value_parser = path_parser())]
+        file: PathBuf,
+    },
+    /// Print a configuration file with every option and its default
     DefaultConfig,
-    /// Run a whole cluster in this process, with a demo upstream
+    /// Run a development cluster in one process, with a demo upstream
     Dev(dev::Arguments),
-    /// Make the first node of a new cluster of a snapshot, in an empty data directory
+    /// Restore a snapshot into an empty data directory, as the first node of a new cluster
     Restore(offline::Restore),
-    /// Make a cluster of its own of the one node that survived; only if a quorum is gone for good
+    /// Turn a surviving node into a new single-node cluster after a permanent loss of quorum
     Recover(offline::Recover),
 }
 
-/// A node. Flags go over variables `HOLDFAST__SECTION__KEY`, and those over the file.
+/// Options for running a node.
 #[derive(Debug, Args)]
 struct Run {
     #[command(flatten)]
     data_dir: DataDir,
-    /// node.name: unique in the cluster
+    /// Node name, unique in the cluster (node.name)
     #[arg(long)]
     name: Option<String>,
-    /// listen.client: where applications connect
+    /// Address for client connections (listen.client)
     #[arg(long, value_name = "IP:PORT")]
     listen_client: Option<String>,
-    /// listen.peer: where the other nodes connect
+    /// Address for connections from other nodes (listen.peer)
     #[arg(long, value_name = "IP:PORT")]
     listen_peer: Option<String>,
-    /// listen.admin: probes and metrics
+    /// Address for probes, metrics and the web UI (listen.admin)
     #[arg(long, value_name = "IP:PORT")]
     listen_admin: Option<String>,
 }
@@ -191,6 +198,13 @@ mod tests {
     #[test]
     fn the_command_line_is_well_formed() {
         <Arguments as clap::CommandFactory>::command().debug_assert();
+    }
+
+    #[test]
+    fn paths_expand_the_home_directory() {
+        let arguments = Arguments::parse_from(["holdfastd", "--config=~/holdfastd.yaml"]);
+        let expanded = holdfast_proto::input::expand_home(Path::new("~/holdfastd.yaml"));
+        assert_eq!(arguments.run.data_dir.config, Some(expanded));
     }
 
     #[test]

@@ -14,17 +14,17 @@ use indicatif::{ProgressBar, ProgressStyle};
 use crate::{
     config::{Config, ConfigError, Engine, Overrides},
     node::StartError,
-    process::{DataDir, Failure, load},
+    process::{DataDir, Failure, load, path_parser},
 };
 
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// What `holdfast snapshot save` made: a file or a pipe; `-` is stdin
-    #[arg(long, value_name = "FILE")]
+    /// Snapshot from `holdfast snapshot save`: a file, a pipe, or `-` for stdin
+    #[arg(long, value_name = "FILE", value_parser = path_parser())]
     from: PathBuf,
     #[command(flatten)]
     data_dir: DataDir,
-    /// node.name: what this node is called from now on
+    /// Name of the restored node (node.name)
     #[arg(long)]
     name: Option<String>,
 }
@@ -33,7 +33,7 @@ pub(crate) struct Restore {
 pub(crate) struct Recover {
     #[command(flatten)]
     data_dir: DataDir,
-    /// Do it: without this it only tells what there is, and what may be lost
+    /// Perform the recovery; without this flag, only report the data found and what may be lost
     #[arg(long)]
     yes: bool,
 }
@@ -61,7 +61,7 @@ pub(crate) fn restore(arguments: &Restore) -> Result<(), Failure> {
     let founded = founded?;
     println!("{}", described(&founded));
     println!(
-        "`{name}` is its first node, in {}. Start it, and then the others with empty data directories: they join it. Tokens from before are refused.",
+        "`{name}` is the first node, with its data in {}. Start it, then start the other nodes with empty data directories so that they join. Session tokens from before the restore are rejected.",
         data_dir.display()
     );
     Ok(())
@@ -87,7 +87,7 @@ pub(crate) fn recover(arguments: &Recover) -> Result<(), Failure> {
         doubts,
         replaced,
     } = recovered?;
-    println!("what this node has of cluster {old_cluster_id}:");
+    println!("this node's data from cluster {old_cluster_id}:");
     for (number, shard) in founded.shards.iter().enumerate() {
         println!(
             "  shard {number}: revision {}, log index {}, last written at {}",
@@ -97,7 +97,7 @@ pub(crate) fn recover(arguments: &Recover) -> Result<(), Failure> {
         );
     }
     println!(
-        "what may be lost: every write that the others acknowledged and this node never received"
+        "may be lost: any write that the other nodes acknowledged and this node did not receive"
     );
     doubts.iter().for_each(|doubt| println!("  {doubt}"));
     let Some(replaced) = replaced else {
@@ -105,7 +105,7 @@ pub(crate) fn recover(arguments: &Recover) -> Result<(), Failure> {
     };
     println!("{}", described(&founded));
     println!(
-        "`{}` is its only node. Start it, and then new ones with empty data directories: they join it. Nodes of the old cluster are refused until theirs are removed. What was there is kept in {}: remove it when all is well.",
+        "`{}` is the only node. Start it, then start new nodes with empty data directories so that they join. Nodes of the old cluster are refused until their data directories are deleted. The previous data is kept in {}; delete it once the cluster is healthy.",
         founded.name,
         replaced.display()
     );
@@ -118,7 +118,7 @@ fn durable(data_dir: &DataDir, overrides: &Overrides) -> Result<Config, Failure>
     match config.storage.engine {
         Engine::Rocksdb => Ok(config),
         Engine::Memory => {
-            let why = "`storage.engine` is memory, which keeps nothing: there is no data directory";
+            let why = "`storage.engine` is memory, which has no data directory; this command needs `rocksdb`";
             let error = ConfigError::at(config.places.engine, why);
             Err(StartError::from(error).into())
         }

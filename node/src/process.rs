@@ -3,7 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::Args;
+use clap::{
+    Args,
+    builder::{PathBufValueParser, TypedValueParser},
+};
+use holdfast_proto::input::expand_home;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::{
@@ -22,23 +26,23 @@ pub(crate) enum Failure {
     Start(#[from] StartError),
     #[error(transparent)]
     Telemetry(#[from] TelemetryError),
-    #[error("signals cannot be received: {0}")]
+    #[error("cannot install signal handlers: {0}")]
     Signals(std::io::Error),
-    #[error("the runtime does not start: {0}")]
+    #[error("cannot start the async runtime: {0}")]
     Runtime(std::io::Error),
     #[error("{0}")]
     Ended(String),
-    #[error("nothing was changed: run it again with --yes to do it")]
+    #[error("nothing was changed; run the command again with --yes to proceed")]
     Unconfirmed,
 }
 
-/// Whose data a command is about.
+/// Options that locate a node's configuration and data.
 #[derive(Debug, Args)]
 pub(crate) struct DataDir {
     /// Configuration file (YAML); `holdfastd default-config` prints one
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = path_parser())]
     pub(crate) config: Option<PathBuf>,
-    /// node.data_dir: this node's own directory
+    /// This node's data directory (node.data_dir)
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
 }
@@ -47,6 +51,11 @@ pub(crate) struct DataDir {
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
+}
+
+/// Parses a path argument and expands `~/`, which shells leave alone in `--flag=~/path`.
+pub(crate) fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().map(|path: PathBuf| expand_home(&path))
 }
 
 /// With the process's variables.
@@ -71,7 +80,10 @@ impl DataDir {
     pub(crate) fn overrides(&self) -> Overrides {
         let overrides = Overrides::default();
         match &self.data_dir {
-            Some(data_dir) => overrides.text("--data-dir", "node.data_dir", data_dir),
+            Some(data_dir) => {
+                let data_dir = expand_home(Path::new(data_dir));
+                overrides.text("--data-dir", "node.data_dir", data_dir.to_string_lossy())
+            }
             None => overrides,
         }
     }

@@ -31,7 +31,7 @@ use self::{
 use crate::{
     config::{Config, ConfigError, Overrides, Place},
     node::{Node, StartError, memory_bytes_default},
-    process::{Failure, Signals, load},
+    process::{Failure, Signals, load, path_parser},
     resources,
     serve::{Bound, ListenError},
 };
@@ -47,22 +47,23 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     nodes: u16,
-    /// How many regions they are in, 80 ms apart: voters in the first one, learners in the others
+    /// Number of simulated regions, 80 ms apart; the first has the voters, the others have learners
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     regions: u16,
-    /// Client port of the first node; node i has port + 10·(i−1), its peers +1, its admin +2
+    /// Client port of the first node; each further node adds 10. A node's peer port is its client
+    /// port + 1, and its admin port is + 2
     #[arg(long, default_value_t = 7400, value_parser = clap::value_parser!(u16).range(1..=i64::from(u16::MAX - NODES_MAX * PORTS_PER_NODE)))]
     port: u16,
-    /// Where the nodes keep their data; without it in a temporary directory, removed at the end
-    #[arg(long, value_name = "DIR")]
+    /// Directory for the nodes' data; defaults to a temporary directory that is removed on exit
+    #[arg(long, value_name = "DIR", value_parser = path_parser())]
     data_dir: Option<PathBuf>,
-    /// Configuration of all nodes (YAML); names, addresses and directories are set here
-    #[arg(long, value_name = "FILE")]
+    /// Configuration file (YAML) for all nodes; `dev` overrides names, addresses and directories
+    #[arg(long, value_name = "FILE", value_parser = path_parser())]
     config: Option<PathBuf>,
-    /// Keys that match get their values from there: 'user/*=http://127.0.0.1:8000/users/{1}'
+    /// Fetch matching keys from a URL, such as 'user/*=http://127.0.0.1:8000/users/{1}'
     #[arg(long, value_name = "GLOB=URL", value_parser = parse_upstream)]
     upstream: Vec<UpstreamArgument>,
 }
@@ -70,11 +71,11 @@ pub struct Arguments {
 /// Why there is nothing to try.
 #[derive(Debug, thiserror::Error)]
 pub enum DemoError {
-    #[error("the demo upstream does not start: {0}")]
+    #[error("cannot start the demo upstream: {0}")]
     Upstream(io::Error),
-    #[error("the link between the regions does not start: {0}")]
+    #[error("cannot start the simulated link between regions: {0}")]
     Distance(io::Error),
-    #[error("the temporary directory {} cannot be made: {error}", dir.display())]
+    #[error("cannot create the temporary directory {}: {error}", dir.display())]
     Directory { dir: PathBuf, error: io::Error },
 }
 
@@ -204,7 +205,10 @@ impl Arguments {
         if self.regions <= self.nodes {
             return Ok(());
         }
-        let reason = format!("{} regions need as many nodes", self.regions);
+        let reason = format!(
+            "{} regions need at least as many nodes; raise --nodes",
+            self.regions
+        );
         Err(ConfigError::at(Place::Flag("--regions".into()), reason))
     }
 
@@ -339,10 +343,7 @@ impl DataDir {
             Ok(()) => Ok(Self { path, is_ours }),
             Err(error) if is_ours => Err(DemoError::Directory { dir: path, error }.into()),
             Err(error) => {
-                let reason = format!(
-                    "data directory `{}` cannot be made: {error}",
-                    path.display()
-                );
+                let reason = format!("cannot create data directory `{}`: {error}", path.display());
                 Err(
                     StartError::from(ConfigError::at(Place::Flag("--data-dir".into()), reason))
                         .into(),
@@ -357,7 +358,7 @@ impl Drop for DataDir {
         if self.is_ours
             && let Err(error) = std::fs::remove_dir_all(&self.path)
         {
-            tracing::warn!(%error, dir = %self.path.display(), "the temporary directory could not be removed");
+            tracing::warn!(%error, dir = %self.path.display(), "cannot remove the temporary directory");
         }
     }
 }
@@ -371,7 +372,7 @@ fn parse_upstream(text: &str) -> Result<UpstreamArgument, String> {
     let (glob, url) = at
         .map(|at| text.split_at(at))
         .filter(|(glob, _)| !glob.is_empty())
-        .ok_or("write it like 'user/*=http://127.0.0.1:8000/users/{1}'")?;
+        .ok_or("expected GLOB=URL, such as 'user/*=http://127.0.0.1:8000/users/{1}'")?;
     Ok(UpstreamArgument {
         glob: glob.into(),
         url: url[1..].into(),
