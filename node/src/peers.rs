@@ -106,8 +106,8 @@ impl RefreshService for PeerServer {
     ) -> Result<Response<Answers>, Status> {
         let mut questions = request.into_inner();
         let first = tokio::time::timeout(FIRST_WITHIN, questions.message()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("a stream without a header"))??;
-        let first = first.ok_or_else(|| Status::invalid_argument("a stream without a header"))?;
+        let first = first.map_err(|_| Status::deadline_exceeded("the stream has no header"))??;
+        let first = first.ok_or_else(|| Status::invalid_argument("the stream has no header"))?;
         let replica = self.checked(first.header.as_ref())?;
         let answers = self.refresher.answer_peer(replica, first, questions);
         Ok(Response::new(answers))
@@ -133,7 +133,7 @@ impl RefreshService for PeerServer {
         };
         // Who cannot refresh what is due would only forget it.
         if !report.is_empty() && replica.leads().is_none() {
-            return Err(Status::unavailable("this node does not lead the shard"));
+            return Err(Status::unavailable("this node is not the shard's leader"));
         }
         self.refresher
             .hear_marks(replica.shard(), &read_before, &read_before_at_ms);
@@ -153,7 +153,7 @@ impl RefreshService for PeerServer {
         let replica = self.checked(header)?;
         let set = message
             .set
-            .ok_or_else(|| Status::invalid_argument("no Set"))?;
+            .ok_or_else(|| Status::invalid_argument("the request contains no Set"))?;
         let asked = (SET, set.subject());
         let operation = self.begin(&metadata, &extensions, asked, header);
         let set = self.cache.set_for_peer(set, operation.call());

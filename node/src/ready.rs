@@ -75,7 +75,7 @@ impl Readiness {
         };
         let behind = self.shards_where(Replica::must_catch_up);
         let caught_up = (!behind.is_empty())
-            .then(|| format!("not level with the leader since it joined: {behind}"));
+            .then(|| format!("not caught up with the leader since joining: {behind}"));
         let replaced = self.shards_where(Replica::is_installing);
         let installing =
             (!replaced.is_empty()).then(|| format!("a snapshot is being installed: {replaced}"));
@@ -94,11 +94,11 @@ impl Readiness {
         let no_leader = if self.replicas.replicas().next().is_none() {
             Some("no shard is open".to_owned())
         } else {
-            (!without.is_empty()).then(|| format!("nobody leads: {without}"))
+            (!without.is_empty()).then(|| format!("no leader: {without}"))
         };
         let refusing = self.shards_where(Replica::refuses_values);
         let full = (!refusing.is_empty())
-            .then(|| format!("values are refused until disks have space again: {refusing}"));
+            .then(|| format!("values are refused until disk space is freed: {refusing}"));
         checks.0.push(Check::new("leader", no_leader));
         checks.0.push(Check::new("disk", full));
         checks

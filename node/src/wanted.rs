@@ -86,7 +86,7 @@ impl MediaRange {
     pub fn parse(text: &str) -> Result<Self, String> {
         let wrong = || {
             format!(
-                "`{text}` is no content type: write it like `application/json`, `text/*` or `*/*`"
+                "`{text}` is not a content type; expected a form such as `application/json`, `text/*` or `*/*`"
             )
         };
         let (main, sub) = text.split_once('/').ok_or_else(wrong)?;

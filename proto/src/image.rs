@@ -30,19 +30,19 @@ const HEADER_BYTES_MAX: usize = 16 << 20;
 /// Why an image is not usable.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    #[error("this is no snapshot of Holdfast")]
+    #[error("not a Holdfast snapshot")]
     NoImage,
-    #[error("this snapshot has a format that this version does not read")]
+    #[error("this version cannot read the snapshot's format; use a newer release")]
     UnknownFormat,
-    #[error("the snapshot is damaged: what comes before byte {at} is not what was saved")]
+    #[error("the snapshot is damaged: checksum mismatch before byte {at}")]
     Damaged { at: u64 },
-    #[error("the snapshot is not whole: it ends at byte {at}")]
+    #[error("the snapshot is truncated: it ends at byte {at}")]
     CutOff { at: u64 },
-    #[error("the snapshot is damaged: something follows its end at byte {at}")]
+    #[error("the snapshot is damaged: unexpected data after its end at byte {at}")]
     TooLong { at: u64 },
-    #[error("the snapshot cannot be read: {0}")]
+    #[error("cannot read the snapshot: {0}")]
     Unreadable(io::Error),
-    #[error("what is in the snapshot cannot be written: {0}")]
+    #[error("cannot write the snapshot's contents: {0}")]
     Unwritable(io::Error),
 }
 

@@ -21,7 +21,7 @@ pub enum Scope {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidScope {
-    #[error("it names nothing")]
+    #[error("no key, prefix, tag or `all` was given")]
     Missing,
     #[error("the prefix is empty; `all` means every key")]
     EmptyPrefix,

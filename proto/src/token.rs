@@ -35,7 +35,7 @@ pub struct Token {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the token is not one of ours")]
+#[error("invalid session token")]
 pub struct InvalidToken;
 
 impl Token {

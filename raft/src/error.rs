@@ -8,25 +8,25 @@ use holdfast_proto::{Revision, ShardId, reason};
 /// Why a write has no outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    #[error("nobody leads the shard")]
+    #[error("the shard has no leader")]
     NoLeader,
     #[error("the leader cannot reach a quorum")]
     NoQuorum,
-    #[error("this node does not lead the shard")]
+    #[error("this node is not the shard's leader")]
     NotLeader { leader: Option<u64> },
     #[error("the leader cannot be reached")]
     Unreachable,
-    #[error("too many writes wait already")]
+    #[error("too many writes are queued")]
     Overloaded,
-    #[error("the disk of a voter is at its limit: values are refused until space is free again")]
+    #[error("a voter's disk is at its limit; values are refused until space is freed")]
     DiskFull,
     #[error("the deadline passed before the write left this node")]
     DeadlineBefore,
-    #[error("the deadline passed while the write was under way")]
+    #[error("the deadline passed while the write was in flight")]
     DeadlineAfter,
     #[error("this node is stopping")]
     Stopped,
-    #[error("what became of the write is unknown: {0}")]
+    #[error("the outcome of the write is unknown: {0}")]
     Unknown(String),
     #[error("{message}")]
     Remote {
@@ -77,11 +77,11 @@ impl WriteError {
 /// Why a replica may not answer a read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    #[error("nobody leads the shard")]
+    #[error("the shard has no leader")]
     NoLeader,
     #[error("the leader cannot reach a quorum")]
     NoQuorum,
-    #[error("this replica is at revision {applied}, the session has seen {wanted}")]
+    #[error("this replica is at revision {applied}, but the session has seen {wanted}")]
     Behind { applied: Revision, wanted: Revision },
     #[error("{}", too_old(*.lag, *.most))]
     TooOld {
@@ -91,13 +91,15 @@ pub enum ReadError {
     },
     #[error("{}", other_epoch(*.token, *.cluster))]
     TokenEpoch { token: u64, cluster: u64 },
-    #[error("the token has seen revision {wanted} of shard {shard}, which is at {applied}")]
+    #[error(
+        "the session token has seen revision {wanted} of shard {shard}, which is only at {applied}"
+    )]
     TokenAhead {
         shard: ShardId,
         applied: Revision,
         wanted: Revision,
     },
-    #[error("too many reads wait already")]
+    #[error("too many reads are queued")]
     Overloaded,
     #[error("the deadline passed")]
     Deadline,
@@ -107,22 +109,22 @@ fn too_old(lag: Option<Duration>, most: Duration) -> String {
     let most = most.as_millis();
     match lag {
         Some(lag) => format!(
-            "this replica last knew itself to be current {} ms ago, max_staleness is {most} ms",
+            "this replica was last confirmed current {} ms ago, but max_staleness is {most} ms",
             lag.as_millis()
         ),
-        None => format!(
-            "this replica does not know itself to be current yet, max_staleness is {most} ms"
-        ),
+        None => {
+            format!("this replica has not yet been confirmed current; max_staleness is {most} ms")
+        }
     }
 }
 
 /// A restore begins a later epoch: a token of a later one was never this cluster's.
 fn other_epoch(token: u64, cluster: u64) -> String {
     let whose = match token < cluster {
-        true => "it is from before this cluster was restored, or another cluster's",
-        false => "it is another cluster's",
+        true => "it was issued before this cluster was restored, or by another cluster",
+        false => "it was issued by another cluster",
     };
-    format!("the token is from epoch {token}, this cluster is in {cluster}: {whose}")
+    format!("the token is from epoch {token}, but this cluster is in epoch {cluster}: {whose}")
 }
 
 /// Why a change of the cluster's members was not carried out.
@@ -136,9 +138,7 @@ pub enum ChangeError {
     Remote { reason: String, message: String },
     #[error(transparent)]
     Write(#[from] WriteError),
-    #[error(
-        "the change is on its way and not yet done on every shard: repeat the command to wait for it"
-    )]
+    #[error("the change is still in progress on some shards; repeat the command to wait for it")]
     Unfinished,
 }
 
@@ -157,7 +157,7 @@ impl ChangeError {
 /// Why one key of many was not read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadManyError {
-    #[error("the values before this one are all that was asked for")]
+    #[error("the requested size limit was reached before this value")]
     OverBound,
     #[error(transparent)]
     Disk(#[from] io::Error),

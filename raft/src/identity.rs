@@ -19,9 +19,9 @@ use crate::{private, state::record};
 
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("the data directory {}: {error}", dir.display())]
+    #[error("data directory {}: {error}", dir.display())]
     Io { dir: PathBuf, error: io::Error },
-    #[error("the data directory {} belongs to node `{found}`, this is `{wanted}`", dir.display())]
+    #[error("the data directory {} belongs to node `{found}`, but this node is named `{wanted}`", dir.display())]
     OtherName {
         dir: PathBuf,
         found: String,
@@ -30,12 +30,12 @@ pub enum IdentityError {
     #[error("the data directory {} is in use by another process", dir.display())]
     InUse { dir: PathBuf },
     #[error(
-        "the data directory {} has data in `{found}` and no `identity`: whose data it is cannot be known. Restore the file, or remove all of the directory's content to join as a new node",
+        "the data directory {} has data in `{found}` but no `identity` file, so its owner is unknown. Restore the file, or empty the directory and run `holdfast member replace` with this node's name",
         dir.display()
     )]
     NoIdentity { dir: PathBuf, found: &'static str },
     #[error(
-        "in the data directory {} a `holdfastd restore` or `holdfastd recover` was cut off: run it again",
+        "`holdfastd restore` or `holdfastd recover` was interrupted in the data directory {}; run it again",
         dir.display()
     )]
     Unfinished { dir: PathBuf },

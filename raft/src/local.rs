@@ -249,7 +249,7 @@ impl Local {
         if standing != Standing::Copy
             && let Err(error) = self.identity.retire(retired.clone())
         {
-            tracing::error!(%error, "noting that this node must not take part any more failed");
+            tracing::error!(%error, "cannot record that this node is out of service");
         }
         self.show_retired(retired.reason);
     }
@@ -257,7 +257,7 @@ impl Local {
     /// In memory only: it may still be needed by those that let it go.
     pub(crate) fn show_retired(&self, reason: String) {
         if !matches!(*self.membership.borrow(), Membership::Retired(_)) {
-            tracing::error!("this node serves no data any more: {reason}");
+            tracing::error!("this node has stopped serving data: {reason}");
         }
         self.set_membership(Membership::Retired(reason));
     }
@@ -278,13 +278,13 @@ impl Local {
         let name = &self.options.name;
         match standing {
             Standing::Copy => format!(
-                "{reason}: stop this one, and never run a node from the copy of another's data directory"
+                "{reason}. Stop this process; never run a node from a copy of another node's data directory"
             ),
             Standing::LostLog => format!(
-                "{reason}: it does not vote and is not counted. Run `holdfast member remove {name}`, stop it, remove its data directory and start it again: it joins as a new member"
+                "{reason}. This node does not vote or count toward the quorum. Stop it, remove its data directory, start it again and run `holdfast member replace {name}`"
             ),
             _ => format!(
-                "{reason}: stop it; to let it join again as a new member, remove its data directory first"
+                "{reason}. To rejoin as a new member, stop this node, remove its data directory and start it again"
             ),
         }
     }

@@ -40,7 +40,7 @@ use crate::{
 pub enum OpenError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("opening the node's storage: {0}")]
+    #[error("cannot open the node's storage: {0}")]
     Storage(#[from] io::Error),
 }
 
@@ -133,7 +133,7 @@ impl Replicas {
         self.duty("form or join", self, |this| async move {
             if let Err(error) = this.form_or_join().await {
                 this.local
-                    .fail(format!("the cluster could not be entered: {error}"));
+                    .fail(format!("cannot form or join a cluster: {error}"));
             }
         });
         self.duty("watch failures", self, Self::watch_failures);
@@ -259,10 +259,12 @@ impl Replicas {
         let peers = peers.ok_or_else(|| not_ready("this node does not belong to a cluster yet"))?;
         let replicas: Vec<_> = self.replicas().cloned().collect();
         if replicas.iter().any(|replica| replica.must_catch_up()) {
-            return Err(not_ready("this node does not have all data yet"));
+            return Err(not_ready("this node has not caught up yet"));
         }
         if replicas.iter().any(|replica| replica.is_diverged()) {
-            return Err(not_ready("a state of this node is not the majority's"));
+            return Err(not_ready(
+                "this node's state has diverged from the majority",
+            ));
         }
         let saving = Saving {
             replicas,
@@ -334,7 +336,7 @@ impl Replicas {
         if self.log.is_unused()? && self.stores.has_state(0)? {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "the data directory has a state and an empty log: what the log had acknowledged is gone; restore this node's data whole, or remove it and let the node join again",
+                "the data directory has a state but an empty log, so acknowledged entries are lost. Restore the whole directory, or empty it, start the node and run `holdfast member replace` with its name",
             ));
         }
         self.log.claim(&cluster.cluster_id, cluster.node_id).await?;
@@ -390,7 +392,7 @@ impl Replicas {
             cluster = cluster.cluster_id,
             node_id = cluster.node_id,
             shards = cluster.shards,
-            "this node belongs to a cluster"
+            "this node is a cluster member"
         );
         let opened = Opened::new(peers, replicas, table);
         if !self.local.open(opened) {

@@ -72,7 +72,7 @@ impl Tasks {
         let work = async move {
             if let Err(panic) = AssertUnwindSafe(work).catch_unwind().await {
                 report(events.as_ref(), name, panic.as_ref());
-                failed.send_replace(Some(format!("its task `{name}` panicked")));
+                failed.send_replace(Some(format!("task `{name}` panicked")));
             }
         };
         self.until_stopped(work.in_current_span());

@@ -87,11 +87,11 @@ impl Upkeep {
         if stalled {
             if out_of_room {
                 tracing::error!(
-                    "the disk is full to the last: this node leaves its peers until there is space"
+                    "the disk is full and its reserve is used up; peer traffic is suspended until space is freed"
                 );
             } else {
                 tracing::error!(
-                    "the disk has not answered for {} s: this node leaves its peers until it does",
+                    "the disk has not responded for {} s; peer traffic is suspended until it does",
                     STALL.as_secs()
                 );
             }
@@ -103,7 +103,7 @@ impl Upkeep {
             )
             .await;
         } else {
-            tracing::info!("the disk answers again");
+            tracing::info!("the disk is responding again");
         }
         opened.peers.set_closed(stalled);
     }
@@ -156,7 +156,7 @@ impl Upkeep {
         );
         let noted = task::blocking(move || local.identity().belong(noted)).await;
         if let Err(error) = noted.map_err(io::Error::other).and_then(|noted| noted) {
-            tracing::warn!(%error, "noting that this node has caught up failed");
+            tracing::warn!(%error, "cannot record that this node has caught up");
         }
     }
 

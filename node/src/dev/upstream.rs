@@ -55,7 +55,7 @@ impl Demo {
                 .with_graceful_shutdown(drain.cancelled_owned())
                 .await
             {
-                tracing::error!(%error, "the demo upstream ended");
+                tracing::error!(%error, "the demo upstream stopped");
             }
         });
         Ok(Self { address, serving })

@@ -25,7 +25,7 @@ use crate::{
 pub enum ReloadError {
     #[error(transparent)]
     Config(#[from] ConfigError),
-    #[error("{} cannot change while the node runs: restart it for that", .0.join(", "))]
+    #[error("{} cannot be changed at run time; restart the node to apply the change", .0.join(", "))]
     NeedsRestart(Vec<&'static str>),
 }
 
@@ -35,9 +35,9 @@ impl Node {
         let taken = self.take_over(new);
         self.metrics.config_reloaded(taken.is_ok());
         match &taken {
-            Ok(()) => tracing::info!("the configuration was read again and holds from now on"),
+            Ok(()) => tracing::info!("configuration reloaded"),
             Err(error) => {
-                tracing::error!(%error, "the configuration was read again and is not taken over")
+                tracing::error!(%error, "configuration reload rejected; keeping the previous configuration")
             }
         }
         taken
@@ -46,7 +46,7 @@ impl Node {
     /// It could not even be read.
     pub fn reload_failed(&self, error: &ConfigError) {
         self.metrics.config_reloaded(false);
-        tracing::error!(%error, "the configuration was read again and is not taken over");
+        tracing::error!(%error, "configuration reload rejected; keeping the previous configuration");
     }
 
     fn take_over(&self, mut new: Config) -> Result<(), ReloadError> {
@@ -106,7 +106,7 @@ impl Secured<'_> {
         if !open.is_empty() {
             tracing::warn!(
                 listen = open.join(", "),
-                "open beyond loopback without TLS and authentication: security.insecure, or a `mode: permissive` that is not over"
+                "listening beyond loopback without enforcing TLS and authentication, because `security.insecure` or `mode: permissive` is set"
             );
         }
     }

@@ -205,7 +205,7 @@ impl Refresher {
         let mut answers = match opened.await {
             Ok(answers) => answers,
             Err(error) => {
-                tracing::debug!(leader = link.leader.id, %error, "the leader takes no questions");
+                tracing::debug!(leader = link.leader.id, %error, "the leader is not accepting fetch requests");
                 return None;
             }
         };

@@ -124,7 +124,7 @@ impl Refresher {
             }
             let Some(watch) = &mut watch else { continue };
             if let Err(error) = self.look(&replica, watch, now).await {
-                tracing::warn!(%error, shard = replica.shard(), "the due index cannot be read");
+                tracing::warn!(%error, shard = replica.shard(), "cannot read the refresh index");
             }
             self.set_due_backlog(replica.shard(), Some(watch.backlog(now)));
         }

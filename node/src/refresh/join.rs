@@ -92,7 +92,7 @@ impl Refresher {
             let found = match replica.peek(key).await {
                 Ok(found) => found,
                 Err(error) => {
-                    tracing::warn!(%error, "a fetch did not begin: the state cannot be read");
+                    tracing::warn!(%error, "cannot start a fetch: cannot read the state");
                     return FetchOutcome::NotLeading;
                 }
             };

@@ -220,7 +220,7 @@ impl Refresher {
     pub async fn stop(&self) {
         let reported = self.tell_leaders_what_was_read();
         if tokio::time::timeout(LAST_REPORT, reported).await.is_err() {
-            tracing::debug!("the leader did not hear what was read here");
+            tracing::debug!("cannot report key accesses to the leader");
         }
         self.stop.cancel();
         for replica in self.replicas.replicas() {

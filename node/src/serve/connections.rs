@@ -288,7 +288,7 @@ impl Connections {
                     listener = self.listener,
                     connections = open.len(),
                     descriptors,
-                    "no room for more connections"
+                    "connection limit reached"
                 );
             }
             return None;

@@ -54,14 +54,18 @@ pub(super) fn why(error: &io::Error) -> String {
         .get_ref()
         .and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match of_tls {
-        Some(rustls::Error::InvalidMessage(_)) => "it speaks no TLS".to_owned(),
+        Some(rustls::Error::InvalidMessage(_)) => "the remote side is not using TLS".to_owned(),
         Some(rustls::Error::AlertReceived(alert)) => {
-            format!("it refuses this node's certificate, or gave up: {alert:?}")
+            format!(
+                "the remote side rejected this node's certificate or aborted the handshake (TLS alert {alert:?})"
+            )
         }
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(why))) => {
-            format!("its certificate: {}", why.0)
+            format!("invalid remote certificate: {}", why.0)
         }
-        Some(rustls::Error::InvalidCertificate(why)) => format!("its certificate: {why}"),
+        Some(rustls::Error::InvalidCertificate(why)) => {
+            format!("invalid remote certificate: {why}")
+        }
         Some(error) => error.to_string(),
         None => error.to_string(),
     }

@@ -46,7 +46,7 @@ pub enum TelemetryError {
     Filter(#[from] tracing_subscriber::filter::ParseError),
     #[error("OpenTelemetry: {0}")]
     Exporter(#[from] ExporterBuildError),
-    #[error("logging is set up already")]
+    #[error("logging is already initialized")]
     Twice(#[from] tracing_subscriber::util::TryInitError),
 }
 
@@ -143,7 +143,7 @@ fn sampling() -> Sampling {
         tracing::warn!(
             sampler,
             argument,
-            "{SAMPLER} and its argument are not understood: callers say what is recorded, and all else is"
+            "invalid {SAMPLER} or sampler argument; following the caller's sampling decision and recording all other traces"
         );
         Sampling::default()
     })

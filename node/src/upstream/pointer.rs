@@ -23,11 +23,11 @@ pub struct Pointer(Vec<String>);
 /// Why a pointer is none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidPointer {
-    #[error("a JSON pointer begins with `/`, as `/data/0/name` does")]
+    #[error("a JSON pointer must start with `/`, as in `/data/0/name`")]
     NoSlash,
-    #[error("in a JSON pointer `~0` stands for `~` and `~1` for `/`, and `~` for nothing else")]
+    #[error("invalid escape in a JSON pointer: write `~0` for `~` and `~1` for `/`")]
     Escape,
-    #[error("a JSON pointer of more than {STEPS_MAX} steps")]
+    #[error("a JSON pointer can have at most {STEPS_MAX} segments")]
     TooLong,
 }
 

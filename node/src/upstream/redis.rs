@@ -71,7 +71,7 @@ pub enum TimeToLive {
 pub enum InvalidRedis {
     #[error("secret `{0}` is not declared")]
     NoSuchSecret(String),
-    #[error("the tls client cannot be built")]
+    #[error("cannot build the TLS client")]
     Tls(#[from] rustls::Error),
 }
 
@@ -346,17 +346,17 @@ fn meaning(code: &str) -> (FetchFailed, Option<&'static str>) {
         // As where a password is refused: nothing can be had.
         "NOAUTH" => (
             FailureClass::Connect.into(),
-            Some("the server wants a password: `password: ${secret:name}`"),
+            Some("the server requires a password; set `password: ${secret:name}`"),
         ),
         "NOPERM" => (
             status(403),
             Some(
-                "its user may not read some keys: it needs `+@read +@transaction` and their pattern",
+                "the Redis user may not read some keys; grant it `+@read +@transaction` and their key pattern",
             ),
         ),
         _ => (
             status(500),
-            Some("the server refuses to be asked, with an error that is not known"),
+            Some("the server rejected the request with an unrecognized error"),
         ),
     }
 }

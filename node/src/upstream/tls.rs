@@ -35,7 +35,7 @@ impl SystemRoots {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             if roots.is_empty() {
-                tracing::warn!("the system has no root certificates: every https fetch will fail");
+                tracing::warn!("no system root certificates found; every https fetch will fail");
             }
             Arc::new(roots)
         };

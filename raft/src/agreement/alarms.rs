@@ -26,7 +26,7 @@ impl Alarms {
             if is_skewed {
                 tracing::error!(
                     ahead_ms = own_ahead_ms,
-                    "this node's clock is far from the voters' clocks: as leader it goes by theirs"
+                    "this node's clock differs widely from the voters' clocks; as leader it uses their time. Check time synchronization"
                 );
             } else {
                 tracing::info!("this node's clock agrees with the voters again");
@@ -37,7 +37,7 @@ impl Alarms {
             if is_ahead {
                 tracing::error!(
                     ahead_ms = log_time_ahead_ms,
-                    "log time is ahead of the voters' clocks, which were wrong or are: it goes on a tenth slower until they are level"
+                    "log time is ahead of the voters' clocks, which are or were wrong; it runs 10% slower until they match"
                 );
             } else {
                 tracing::info!("log time agrees with the voters' clocks again");

@@ -48,7 +48,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Why a round proved nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unproven {
-    #[error("nobody leads the shard")]
+    #[error("the shard has no leader")]
     NoLeader,
     #[error("the leader cannot reach a quorum")]
     NoQuorum,

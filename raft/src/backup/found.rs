@@ -106,7 +106,7 @@ fn shard_of(state: &State) -> io::Result<FoundedShard> {
 }
 
 fn no_data() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "there is no data of a cluster")
+    io::Error::new(io::ErrorKind::InvalidData, "no cluster data found")
 }
 
 /// Durable on return. Answers the id of the entry that says so.

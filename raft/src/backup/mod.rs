@@ -58,7 +58,7 @@ pub enum FoundError {
     Identity(#[from] IdentityError),
     #[error("{0}")]
     Refused(String),
-    #[error("the data directory {}: {error}", dir.display())]
+    #[error("data directory {}: {error}", dir.display())]
     Io { dir: PathBuf, error: io::Error },
 }
 

@@ -60,7 +60,7 @@ pub fn recover(
         error,
     };
     if !data_dir.is_dir() {
-        let message = format!("there is no data directory {}", data_dir.display());
+        let message = format!("data directory {} does not exist", data_dir.display());
         return Err(FoundError::Refused(message));
     }
     let _lock = lock(data_dir)?;
@@ -71,7 +71,7 @@ pub fn recover(
         Some((identity, cluster))
     }) else {
         let message = format!(
-            "the data directory {} is of no member of a cluster: there is nothing to recover",
+            "data directory {} does not belong to a cluster member; there is nothing to recover",
             data_dir.display()
         );
         return Err(FoundError::Refused(message));
@@ -101,20 +101,17 @@ fn build(
 
     let mut doubts = Vec::new();
     if let Some(retired) = &identity.retired {
-        doubts.push(format!(
-            "the node took no part any more: {}",
-            retired.reason
-        ));
+        doubts.push(format!("the node was out of service: {}", retired.reason));
     }
     if !cluster.founder && !cluster.caught_up {
-        doubts.push("the node had joined and never had all that the others had".to_owned());
+        doubts.push("the node never caught up after joining".to_owned());
     }
     let mut states = Vec::new();
     for shard in 0..cluster.shards.max(1) {
         let state = copy(&old, &new, shard, &anew, cluster)?;
         if state.is_held() {
             doubts.push(format!(
-                "shard {shard}: the node's state was another one than the majority's"
+                "shard {shard}: the node's state had diverged from the majority"
             ));
         }
         apply_log(&state, log.as_ref(), progress)?;
@@ -123,7 +120,7 @@ fn build(
         let here = log.lost(shard).map_or(0, |lost| lost.acknowledged);
         if let Some(missing) = elsewhere.max(here).checked_sub(last).filter(|&n| n > 0) {
             doubts.push(format!(
-                "shard {shard}: {missing} log entries at least had been acknowledged that this node does not have"
+                "shard {shard}: this node is missing at least {missing} acknowledged log entries"
             ));
         }
         states.push(state);
@@ -167,7 +164,7 @@ fn check_owner(log: &dyn LogStore, cluster: &ClusterRecord) -> io::Result<()> {
         true => Ok(()),
         false => Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "its log is empty, or another node's",
+            "the log is empty or belongs to another node",
         )),
     }
 }
@@ -181,7 +178,7 @@ fn copy(
     cluster: &ClusterRecord,
 ) -> io::Result<Arc<State>> {
     if !old.has_state(shard)? {
-        let message = format!("it has no state of shard {shard}");
+        let message = format!("the state of shard {shard} is missing");
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     let copy = anew.join(COPY);
@@ -224,7 +221,7 @@ fn apply_log(state: &Arc<State>, log: &dyn LogStore, progress: &impl Progress) -
                 true => Ok(()),
                 false => Err(io::Error::new(
                     io::ErrorKind::InvalidData,
-                    format!("between the state and the log of shard {shard} entries are missing"),
+                    format!("entries are missing between the state and the log of shard {shard}"),
                 )),
             };
         }

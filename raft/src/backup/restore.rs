@@ -39,13 +39,12 @@ pub fn restore(
     clock: &Clock,
     progress: impl Progress,
 ) -> Result<Founded, FoundError> {
-    let unreadable =
-        |error| FoundError::Refused(format!("the snapshot {}: {error}", image.display()));
+    let unreadable = |error| FoundError::Refused(format!("snapshot {}: {error}", image.display()));
     let mut file = File::open(image).map_err(unreadable)?;
     let metadata = file.metadata().map_err(unreadable)?;
     if metadata.is_dir() {
         let message = format!(
-            "{} is no file: name a snapshot, not a directory",
+            "{} is not a file; give the path of a snapshot file",
             image.display()
         );
         return Err(FoundError::Refused(message));
@@ -103,7 +102,7 @@ pub fn restore_stream(
 fn check_header(header: &ImageHeader) -> Result<(), FoundError> {
     if engine_family(&header.engine) != ENGINE {
         return Err(FoundError::Refused(format!(
-            "the snapshot was written by the engine `{}`: only one of `{ENGINE}` can be restored",
+            "the snapshot was written by the `{}` engine; only `{ENGINE}` snapshots can be restored",
             header.engine
         )));
     }
@@ -111,7 +110,7 @@ fn check_header(header: &ImageHeader) -> Result<(), FoundError> {
     match files.all(|file| is_plain_name(&file.name)) && !header.shards.is_empty() {
         true => Ok(()),
         false => Err(FoundError::Refused(
-            "the snapshot has no shards, or a file in it has no plain name".into(),
+            "the snapshot has no shards or contains an invalid file name".into(),
         )),
     }
 }
@@ -125,7 +124,7 @@ fn refuse_data(data_dir: &Path) -> Result<(), FoundError> {
         let name = entry.map_err(failed)?.file_name();
         if !NOTHING.iter().any(|nothing| name == *nothing) {
             return Err(FoundError::Refused(format!(
-                "the data directory {} has `{}` in it: a snapshot is restored into an empty one",
+                "data directory {} contains `{}`; restore into an empty directory",
                 data_dir.display(),
                 name.to_string_lossy()
             )));
@@ -138,7 +137,7 @@ fn refuse_too_large(data_dir: &Path, header: &ImageHeader) -> Result<(), FoundEr
     let (bytes, free) = (image::size_bytes(header), space::free_bytes(data_dir));
     match free {
         Ok(free) if free < bytes => Err(FoundError::Refused(format!(
-            "the snapshot takes {bytes} bytes, and the disk of {} has {free} left",
+            "the snapshot needs {bytes} bytes, but the disk of {} has only {free} free",
             data_dir.display()
         ))),
         _ => Ok(()),

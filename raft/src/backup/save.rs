@@ -33,11 +33,11 @@ const PROOF_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum SaveError {
     #[error("{0}")]
     NotReady(String),
-    #[error("the files of a snapshot cannot be made or read: {0}")]
+    #[error("cannot create or read the snapshot files: {0}")]
     Io(#[from] io::Error),
-    #[error("nothing of the snapshot was taken for {} s", STALLED.as_secs())]
+    #[error("the client read no snapshot data for {} s", STALLED.as_secs())]
     Stalled,
-    #[error("whoever asked for it is gone")]
+    #[error("the client disconnected")]
     Gone,
 }
 
@@ -78,7 +78,7 @@ impl Saving {
 
     async fn run(self, parts: Parts) {
         if let Err(error) = self.give(&parts).await {
-            tracing::warn!(%error, "a snapshot was not saved to its end");
+            tracing::warn!(%error, "saving a snapshot did not complete");
             // Without room for it, the end of the parts says the same.
             let _ = parts.try_send(Err(error));
         }

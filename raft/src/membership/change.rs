@@ -103,7 +103,7 @@ impl Changes {
     pub(crate) async fn add(&self, name: &str, peer_address: &str) -> Result<u64, ChangeError> {
         let answer = meet::greet(&self.local, peer_address, GREETING_TIMEOUT).await;
         let answer = answer
-            .ok_or_else(|| ChangeError::Refused(format!("no node answers at {peer_address}")))?;
+            .ok_or_else(|| ChangeError::Refused(format!("no node responds at {peer_address}")))?;
         let found = answer.self_.clone().unwrap_or_default();
         if found.name != name {
             return Err(ChangeError::Refused(format!(
@@ -139,7 +139,8 @@ impl Changes {
         let member = members.iter().find(|member| member.name == name);
         let header = peers.header(member.ok_or_else(unknown)?.id, 0);
         let asked = peers.call(header, deadline, DrainRequest::default()).await;
-        let failed = |error| ChangeError::Refused(format!("`{name}` did not take it: {error}"));
+        let failed =
+            |error| ChangeError::Refused(format!("`{name}` did not take over leadership: {error}"));
         asked.map(|_| ()).map_err(failed)
     }
 
@@ -159,7 +160,7 @@ impl Changes {
                 // asked.
                 if deadline.has_passed() {
                     return Err(ChangeError::Refused(format!(
-                        "`{leader}` was elected in the place of `{to}`"
+                        "`{leader}` was elected instead of `{to}`"
                     )));
                 }
             };
@@ -259,7 +260,7 @@ impl Changes {
         tracing::info!(
             name = member.name,
             id = replaced.id,
-            "a member came back with nothing: it is replaced"
+            "replacing a member that restarted without data"
         );
         admit(first, member).await
     }
@@ -299,7 +300,7 @@ impl Changes {
         let member = self.find(first, name)?;
         if member.learner_only {
             return Err(ChangeError::Refused(format!(
-                "`{name}` has `node.role: learner`: it never votes"
+                "`{name}` has `node.role: learner` and cannot become a voter"
             )));
         }
         let peers = self.local.peers().ok_or(WriteError::NoLeader)?;
@@ -308,7 +309,7 @@ impl Changes {
             && behind.is_none_or(|behind| behind > CAUGHT_UP_ENTRIES)
         {
             return Err(ChangeError::Refused(format!(
-                "`{name}` has not caught up yet: promote it when it has"
+                "`{name}` has not caught up yet; promote it once it has"
             )));
         }
         let promote = PromoteMember {

@@ -144,7 +144,7 @@ impl Contact {
         if answer.cluster_id != peers.identity().cluster_id {
             let refusal = &answer.refusal;
             if !refusal.is_empty() && peers.is_news(refusal) {
-                tracing::warn!(address = dialled, %refusal, "another cluster is there");
+                tracing::warn!(address = dialled, %refusal, "discovered a node of another cluster");
             }
             return;
         }
@@ -169,7 +169,7 @@ impl Contact {
             Standing::Member => roster.was_judged_by(member.id, answer.session),
             Standing::Unspecified => {}
             standing => {
-                let reason = format!("{} (says `{}`)", answer.standing_reason, member.name);
+                let reason = format!("{} (reports `{}`)", answer.standing_reason, member.name);
                 self.local.retire(standing, reason);
             }
         }
@@ -209,13 +209,19 @@ impl Contact {
                     Standing::Removed,
                     format!("this node was removed from cluster {cluster_id}"),
                 ),
-                false => Verdict::new(Standing::Unspecified, "its id is not in the roster yet"),
+                false => Verdict::new(
+                    Standing::Unspecified,
+                    "its id is not in the member list yet",
+                ),
             };
         };
         if known.incarnation != member.incarnation {
             return Verdict::new(
                 Standing::Copy,
-                format!("node id {} is another node's: `{}`", member.id, known.name),
+                format!(
+                    "node id {} belongs to another node, `{}`",
+                    member.id, known.name
+                ),
             );
         }
         let verdict = self.locate(peers, &known, member, hello.session).await;
@@ -261,7 +267,7 @@ impl Contact {
             // It is the one to talk to, wherever this node met it last.
             roster.meet(known, other);
             let reason = format!(
-                "another process with the identity of `{}` is alive at {}",
+                "another process with the identity of `{}` is running at {}",
                 member.name, known.peer_address
             );
             return Verdict::new(Standing::Copy, reason);
@@ -271,14 +277,14 @@ impl Contact {
             if here != Some(session) {
                 return Verdict::new(
                     Standing::Unspecified,
-                    format!("it does not answer at {}", member.peer_address),
+                    format!("it does not respond at {}", member.peer_address),
                 );
             }
             tracing::info!(
                 name = member.name,
                 from = known.peer_address,
                 to = member.peer_address,
-                "a member has moved"
+                "a member's address changed"
             );
         }
         Verdict::member()
@@ -339,7 +345,7 @@ impl Contact {
             match done.map_err(io::Error::other).flatten() {
                 Ok(()) => written = Some(record),
                 Err(error) => {
-                    tracing::warn!(%error, "writing down what voters have acknowledged failed")
+                    tracing::warn!(%error, "cannot record the voters' acknowledged log positions")
                 }
             }
         }

@@ -26,12 +26,12 @@ pub(crate) fn of_self(local: &Local, opened: &Opened) -> Vec<String> {
     let mut problems: Vec<String> = local.why_retired().into_iter().collect();
     let peers = &opened.peers;
     if peers.disk_used_permille() >= FULL_PERMILLE || peers.file_system_is_full() {
-        problems.push("its disk is full: values are refused until space is free again".into());
+        problems.push("its disk is full; values are refused until space is freed".into());
     }
     let sync_time = peers.sync_time();
     if sync_time >= SLOW_SYNC {
         let ms = sync_time.as_millis();
-        problems.push(format!("its disk is slow: a sync of the log takes {ms} ms"));
+        problems.push(format!("its disk is slow: a log sync takes {ms} ms"));
     }
     let now = local.clock().monotonic();
     for replica in opened.replicas() {
@@ -44,17 +44,17 @@ fn of_replica(local: &Local, opened: &Opened, replica: &Replica, now: Duration) 
     let shard = replica.shard();
     if replica.log_is_short() {
         return Some(format!(
-            "its log of shard {shard} lost entries that it had acknowledged: it does not vote until it has them again"
+            "its log of shard {shard} lost entries that it had acknowledged; it does not vote until it has recovered them"
         ));
     }
     if replica.is_diverged() {
         return Some(format!(
-            "its state of shard {shard} is not the majority's: it answers nothing until the leader's has taken its place"
+            "its state of shard {shard} has diverged from the majority; it serves no data until it is restored from the leader"
         ));
     }
     if replica.states_are_split() {
         return Some(format!(
-            "no majority of the voters has the same state of shard {shard}: one of them has to be chosen, and the others replaced"
+            "the voters' states of shard {shard} have diverged with no majority; choose one voter to keep and replace the others"
         ));
     }
     if replica.must_catch_up() {
@@ -68,7 +68,7 @@ fn of_replica(local: &Local, opened: &Opened, replica: &Replica, now: Duration) 
     let leads_or_follows = replica.leader().is_some();
     (leads_or_follows && stuck_for >= STUCK_AFTER).then(|| {
         format!(
-            "it has applied nothing of shard {shard} for {} s: it is at index {applied} of {last}",
+            "it has applied no entries of shard {shard} for {} s and is at index {applied} of {last}",
             stuck_for.as_secs()
         )
     })
@@ -106,10 +106,10 @@ fn of_followers(local: &Local, opened: &Opened, replica: &Replica) -> Vec<Accusa
         // A hung disk causes both, because responses to heartbeats wait for the sync.
         let silent = silent_for
             .is_none_or(|silent| silent >= SILENT_AFTER)
-            .then(|| format!("the leader of shard {shard} does not hear from it"));
+            .then(|| format!("the leader of shard {shard} gets no response from it"));
         let stuck = (stuck_for >= STUCK_AFTER).then(|| {
             format!(
-                "it has taken nothing of shard {shard} for {} s: it is at index {matched} of {committed}",
+                "it has received no entries of shard {shard} for {} s and is at index {matched} of {committed}",
                 stuck_for.as_secs()
             )
         });

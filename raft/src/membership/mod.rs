@@ -79,6 +79,6 @@ fn unexpected(outcome: Outcome) -> ChangeError {
             reason: rejected.reason,
             message: rejected.message,
         },
-        other => ChangeError::Refused(format!("the cluster answered {other:?}")),
+        other => ChangeError::Refused(format!("unexpected response from the cluster: {other:?}")),
     }
 }

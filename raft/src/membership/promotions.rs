@@ -86,7 +86,7 @@ impl Promotions {
             }
             tracing::info!(
                 name = learner.name,
-                "a learner has caught up: it becomes a voter"
+                "promoting a caught-up learner to voter"
             );
             promote(first, learner.id, 0).await;
             return;
@@ -129,7 +129,7 @@ impl Promotions {
                 dead,
                 successor,
                 silent_for_s = patience.as_secs(),
-                "a voter is dead: a learner votes in its place"
+                "promoting a learner to replace a dead voter"
             );
             promote(first, successor, dead).await;
         }

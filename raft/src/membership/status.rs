@@ -132,7 +132,7 @@ impl Reports<'_> {
                 .map(said)
                 .collect();
             return match refused.is_empty() {
-                true => vec!["it does not answer".to_owned()],
+                true => vec!["it does not respond".to_owned()],
                 false => refused.into_iter().collect(),
             };
         };
@@ -317,6 +317,6 @@ mod tests {
         assert_eq!(problems(7, 2), ["its disk is full"]);
         // Who does not answer is not heard from either.
         assert_eq!(problems(3, 3), ["accused of true"]);
-        assert_eq!(problems(4, 3), ["it does not answer"]);
+        assert_eq!(problems(4, 3), ["it does not respond"]);
     }
 }

@@ -56,17 +56,17 @@ use crate::clock::Deadline;
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The peer does not have the question and never will.
-    #[error("the peer was not reached: {0}")]
+    #[error("cannot reach the peer: {0}")]
     NeverSent(String),
-    #[error("the peer did not answer in time")]
+    #[error("the peer did not respond in time")]
     Timeout,
     /// The caller did not wait any longer.
-    #[error("the answer was not waited for")]
+    #[error("the request was abandoned before the response arrived")]
     GivenUp,
     /// The peer's own word.
     #[error("the peer refused: {}", .0.message())]
     Refused(Status),
-    #[error("the connection was lost before an answer came: {0}")]
+    #[error("the connection failed before a response arrived: {0}")]
     Lost(String),
 }
 
@@ -169,7 +169,7 @@ impl Peers {
         given_up: impl Future<Output = ()> + Send,
     ) -> Result<Q::Reply, CallError> {
         let Some(member) = self.member(header.to) else {
-            let unknown = format!("node {} is no member that this node knows of", header.to);
+            let unknown = format!("node {} is not a known member", header.to);
             return Err(CallError::NeverSent(unknown));
         };
         self.exchange(&member.peer_address, header, deadline, question, given_up)
@@ -185,7 +185,7 @@ impl Peers {
         questions: impl Stream<Item = FetchRequest> + Send + 'static,
     ) -> Result<Streaming<FetchResponse>, CallError> {
         let Some(member) = self.member(to) else {
-            let unknown = format!("node {to} is no member that this node knows of");
+            let unknown = format!("node {to} is not a known member");
             return Err(CallError::NeverSent(unknown));
         };
         let channel = self.channels.to(&member.peer_address, Purpose::Fetch);
@@ -371,7 +371,7 @@ impl HttpBody for Handed {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if !self.handover.send() {
-            let withdrawn = Status::cancelled("the question was withdrawn");
+            let withdrawn = Status::cancelled("the request was cancelled");
             return Poll::Ready(Some(Err(withdrawn)));
         }
         Pin::new(&mut self.inner).poll_frame(context)

@@ -178,7 +178,7 @@ impl PeerClient {
     fn open(&self) -> Rpc<()> {
         if self.network.peers.is_closed() {
             return Err(RPCError::Unreachable(Unreachable::from_string(
-                "this node's disk is stalled: it talks to no peer",
+                "this node's disk is stalled; peer traffic is suspended",
             )));
         }
         Ok(())
@@ -227,7 +227,7 @@ impl PeerClient {
         self.open()?;
         let too_many = |_| {
             RPCError::Network(NetworkError::from_string(
-                "the peer has not answered the heartbeats before",
+                "the peer has not responded to earlier heartbeats",
             ))
         };
         let permit = self
@@ -280,7 +280,7 @@ impl PeerClient {
                 Ok(AppendEntriesResponse::HigherVote(vote_of(Some(vote))?))
             }
             None => Err(RPCError::Network(NetworkError::from_string(
-                "an answer without a result",
+                "the response has no result",
             ))),
         }
     }
@@ -374,7 +374,7 @@ impl RaftNetworkV2<Types> for PeerClient {
             if self.purpose == Purpose::Control {
                 let pace = self.network.leader_clock.pace();
                 let answer = self.append(&first, pace.answer_timeout(HEARTBEAT_TIMEOUT));
-                let late = |_| RPCError::Network(NetworkError::from_string("the answer is late"));
+                let late = |_| RPCError::Network(NetworkError::from_string("the response is late"));
                 let answer = tokio::time::timeout(pace.heartbeat(), answer)
                     .await
                     .map_err(late)??;
@@ -475,7 +475,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         let response = self.call(question, self.call_timeout()).await?;
         if !response.accepted {
             return Err(RPCError::Network(NetworkError::from_string(
-                "the peer cannot take over now",
+                "the peer cannot take over leadership now",
             )));
         }
         Ok(Ok(()))
@@ -579,7 +579,7 @@ impl PeerClient {
                     .answer_timeout(STREAM_STALLED)
             {
                 return Err(RPCError::Network(NetworkError::from_string(
-                    "the peer answers no appends",
+                    "the peer does not respond to appends",
                 )));
             }
         }
@@ -616,9 +616,11 @@ impl PeerClient {
                 self.heard(response.header.as_ref());
                 Some(append_answer(response.result).inspect(|answer| self.move_pin(answer)))
             }
-            Ok(None) if progress.behind.load(Ordering::Relaxed) => Some(Err(RPCError::Network(
-                NetworkError::from_string("the follower needs entries that are to be purged"),
-            ))),
+            Ok(None) if progress.behind.load(Ordering::Relaxed) => {
+                Some(Err(RPCError::Network(NetworkError::from_string(
+                    "the follower needs log entries that are about to be purged",
+                ))))
+            }
             Ok(None) => self.open().err().map(Err),
             Err(status) => Some(Err(self.stream_failed(status))),
         }
@@ -666,7 +668,7 @@ fn append_answer(result: Option<stream_append_response::Result>) -> Rpc<StreamAp
             Ok(Err(StreamAppendError::HigherVote(vote_of(Some(vote))?)))
         }
         None => Err(RPCError::Network(NetworkError::from_string(
-            "an answer without a result",
+            "the response has no result",
         ))),
     }
 }

@@ -61,7 +61,7 @@ impl MembershipServer {
             return String::new();
         };
         let refusal = format!(
-            "`{}` at {} is a member with another data directory; if that one is gone for good, run `holdfast member remove {}` first",
+            "`{}` at {} is already a member with a different data directory; if that data is lost, run `holdfast member replace {}`",
             member.name, member.peer_address, member.name
         );
         if peers.is_news(&refusal) {
@@ -80,10 +80,10 @@ impl MembershipServer {
             return String::new();
         }
         let refusal = format!(
-            "`{}` belongs to cluster {cluster_id}, and `{}` to {}: to let it join, remove its data directory first",
+            "cluster ID mismatch: `{}` belongs to cluster {cluster_id}, and `{other}` to {}. To join `{other}` to {cluster_id}, delete the data directory of `{other}`",
             self.local.options().name,
-            member.name,
-            caller.cluster_id
+            caller.cluster_id,
+            other = member.name
         );
         if self
             .local
@@ -109,7 +109,9 @@ impl MembershipService for MembershipServer {
     ) -> Result<Response<HelloResponse>, Status> {
         let caller = request.into_inner();
         if self.local.is_closing() || self.local.is_retired() {
-            return Err(Status::unavailable("this node takes part in no cluster"));
+            return Err(Status::unavailable(
+                "this node is not an active member of a cluster",
+            ));
         }
         self.forming.invite(&caller);
         let record = self.local.identity().record();
@@ -152,10 +154,10 @@ impl MembershipService for MembershipServer {
         let request = request.into_inner();
         let formation = request
             .formation
-            .ok_or_else(|| Status::invalid_argument("the formation is missing"))?;
+            .ok_or_else(|| Status::invalid_argument("the bootstrap proposal is missing"))?;
         let accepted = self.forming.accept(&formation, request.proposer);
         let accepted = accepted.map_err(|error| {
-            Status::unavailable(format!("accepting could not be made durable: {error}"))
+            Status::unavailable(format!("cannot persist the bootstrap proposal: {error}"))
         })?;
         Ok(Response::new(AcceptResponse {
             accepted: accepted.is_ok(),

@@ -64,7 +64,8 @@ const SAID_MAX: usize = 64;
 const REFUSED: &str = "peer refused: ";
 /// In the metadata of a refusal that a hello may end.
 const STRANGER: &str = "holdfast-stranger";
-const WHY_CLOSED: &str = "this node talks to no peer: its disk is stalled, or it was retired";
+const WHY_CLOSED: &str =
+    "peer traffic is suspended: this node's disk is stalled or the node is out of service";
 
 /// Who this node is, once it belongs to a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -211,22 +212,22 @@ impl Peers {
         let mine = &self.identity;
         let refusal = if header.protocol != PROTOCOL {
             format!(
-                "it speaks peer protocol {}, this node {PROTOCOL}",
+                "the sender uses peer protocol {}, but the receiver uses {PROTOCOL}",
                 header.protocol
             )
         } else if header.cluster_id != mine.cluster_id {
             format!(
-                "it belongs to cluster {}, this node to {}",
+                "the sender belongs to cluster {}, but the receiver to {}",
                 header.cluster_id, mine.cluster_id
             )
         } else if header.epoch != mine.epoch {
             format!(
-                "it is in epoch {}, this node in {}",
+                "the sender is in epoch {}, but the receiver in {}",
                 header.epoch, mine.epoch
             )
         } else if header.to != mine.node_id {
             format!(
-                "it looks for node {}, this is node {}",
+                "the request is for node {}, but reached node {}",
                 header.to, mine.node_id
             )
         } else {
@@ -486,7 +487,10 @@ mod tests {
         };
         assert!(peers.check(Some(&good)).is_ok());
         let unjudged = peers.check_raft(Some(&good)).map(|_| ()).unwrap_err();
-        assert!(unjudged.message().contains("has not judged"), "{unjudged}");
+        assert!(
+            unjudged.message().contains("has not verified"),
+            "{unjudged}"
+        );
         peers.roster().was_judged_by(1, 1);
         assert!(peers.check_raft(Some(&good)).is_ok());
         for (header, why) in [
@@ -495,49 +499,49 @@ mod tests {
                     cluster_id: "d".into(),
                     ..good.clone()
                 },
-                "it belongs to cluster d",
+                "the sender belongs to cluster d",
             ),
             (
                 Header {
                     epoch: 2,
                     ..good.clone()
                 },
-                "it is in epoch 2",
+                "the sender is in epoch 2",
             ),
             (
                 Header {
                     to: 3,
                     ..good.clone()
                 },
-                "it looks for node 3",
+                "the request is for node 3",
             ),
             (
                 Header {
                     from_incarnation: 12,
                     ..good.clone()
                 },
-                "node 1 uses a member's id with another incarnation",
+                "node 1 uses a member's id with a different data directory",
             ),
             (
                 Header {
                     from: 9,
                     ..good.clone()
                 },
-                "node 9 is in no roster",
+                "node 9 is not in the member list",
             ),
             (
                 Header {
                     from_session: 2,
                     ..good.clone()
                 },
-                "node 1 was not met",
+                "node 1 has not completed the peer handshake",
             ),
             (
                 Header {
                     protocol: PROTOCOL + 1,
                     ..good
                 },
-                "it speaks peer protocol",
+                "the sender uses peer protocol",
             ),
         ] {
             let refused = peers.check(Some(&header)).map(|_| ()).unwrap_err();

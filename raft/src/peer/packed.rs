@@ -31,10 +31,10 @@ pub(super) fn unpack(packed: &[u8]) -> Result<Vec<Entry>, Status> {
     let length = packed.first_chunk::<LENGTH_BYTES>();
     let length = length.map_or(0, |length| u32::from_le_bytes(*length)) as usize;
     if length > PEER_MESSAGE_BYTES_MAX {
-        return Err(Status::out_of_range("packed entries are too large"));
+        return Err(Status::out_of_range("compressed entries are too large"));
     }
     let damaged = |why: &dyn std::fmt::Display| {
-        Status::invalid_argument(format!("packed entries are damaged: {why}"))
+        Status::invalid_argument(format!("compressed entries are damaged: {why}"))
     };
     let bytes = lz4_flex::decompress_size_prepended(packed).map_err(|error| damaged(&error))?;
     let entries = PackedEntries::decode(Bytes::from(bytes)).map_err(|error| damaged(&error))?;

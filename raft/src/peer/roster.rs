@@ -38,10 +38,10 @@ impl fmt::Display for Stranger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Removed => "was removed from the cluster",
-            Self::Unknown => "is in no roster",
-            Self::OtherIncarnation => "uses a member's id with another incarnation",
-            Self::NotMet => "was not met: its process says hello first",
-            Self::HasNotJudged => "has not judged this node yet",
+            Self::Unknown => "is not in the member list",
+            Self::OtherIncarnation => "uses a member's id with a different data directory",
+            Self::NotMet => "has not completed the peer handshake",
+            Self::HasNotJudged => "has not verified this node's log yet",
         })
     }
 }

@@ -77,7 +77,7 @@ impl ReplicaServer {
     fn may_vote(replica: &Replica) -> Result<(), Status> {
         if replica.campaign().is_quiet() {
             return Err(Status::unavailable(
-                "this node started just now and votes for nobody yet",
+                "this node has just started and does not vote yet",
             ));
         }
         Ok(())
@@ -237,7 +237,7 @@ impl ReplicaService for ReplicaServer {
         let replica = self.raft_replica(message.header.as_ref())?;
         if replica.is_diverged() {
             return Err(Status::unavailable(
-                "the state of this replica is not the majority's: it cannot lead",
+                "this replica has diverged from the majority and cannot lead",
             ));
         }
         Self::may_vote(&replica)?;
@@ -267,7 +267,7 @@ impl ReplicaService for ReplicaServer {
         let Some(Part::Header(header)) = parts.message().await?.and_then(|message| message.part)
         else {
             return Err(Status::invalid_argument(
-                "a snapshot begins with its header",
+                "a snapshot must start with its header",
             ));
         };
         let replica = self.raft_replica(header.header.as_ref())?;
@@ -278,7 +278,7 @@ impl ReplicaService for ReplicaServer {
                 && replica.is_from_leader(sender_vote.as_ref(), header.header.as_ref()))
         {
             return Err(Status::failed_precondition(
-                "this replica needs no other state, or not from this node",
+                "this replica does not need a snapshot from this node",
             ));
         }
         // The old state goes on answering until it is replaced.
@@ -295,7 +295,7 @@ impl ReplicaService for ReplicaServer {
         }
         let meta = snapshot_meta(&applied)
             .map_err(fatal)?
-            .ok_or_else(|| Status::invalid_argument("an empty snapshot"))?;
+            .ok_or_else(|| Status::invalid_argument("the snapshot is empty"))?;
         // The files may be newer than the header, and its sender deposed since: openraft takes no
         // entry of a term that is later than its sender's.
         let newest_term = meta
@@ -304,7 +304,7 @@ impl ReplicaService for ReplicaServer {
             .map_or(0, |last| last.committed_leader_id().term);
         if newest_term > vote.leader_id.term {
             return Err(Status::failed_precondition(
-                "the snapshot is of a later term than its sender's",
+                "the snapshot's term is later than its sender's",
             ));
         }
         let _installing = replica.install_begins();

@@ -96,7 +96,7 @@ impl Replica {
             tracing::warn!(
                 shard = self.shard,
                 to,
-                "the disk is full: leadership goes to a voter that has space"
+                "the disk is full; transferring leadership to a voter with free space"
             );
             self.hand_over(Some(to)).await;
         }

@@ -97,7 +97,7 @@ impl Replica {
                     tracing::error!(
                         shard = self.shard,
                         index,
-                        "the states of the voters differ and no majority has the same: nobody stops, somebody has to choose"
+                        "the voters' states have diverged with no majority; all keep serving until an operator chooses one to keep and replaces the others"
                     );
                 }
             }
@@ -142,7 +142,7 @@ impl Replica {
             tracing::error!(
                 shard = self.shard,
                 index = agreed.index,
-                "the state of this replica is not the majority's: it answers nothing until the leader's has taken its place"
+                "this replica has diverged from the majority; it serves no data until it is restored from the leader"
             );
         }
         differs
@@ -154,7 +154,7 @@ impl Replica {
         // Detached on purpose: it is one write, and this replica serves no more, remembered or not.
         drop(crate::task::blocking(move || {
             if let Err(error) = state.remember_divergence(&diverged) {
-                tracing::warn!(%error, shard, "a restart will not know that this state is not the majority's");
+                tracing::warn!(%error, shard, "cannot persist the divergence marker; it will be lost on restart");
             }
         }));
     }
@@ -174,7 +174,7 @@ impl Replica {
             tracing::warn!(
                 shard = self.shard,
                 node = id,
-                "sending this state to a replica that has diverged"
+                "sending a snapshot to a diverged replica"
             );
             let vote = self.raft.metrics().borrow_watched().vote;
             let client = self
@@ -188,7 +188,7 @@ impl Replica {
             match sent {
                 Ok(response) => self.peers.heard(self.shard, id, response.header.as_ref()),
                 Err(error) => {
-                    tracing::warn!(%error, shard = self.shard, node = id, "a diverged replica was not repaired")
+                    tracing::warn!(%error, shard = self.shard, node = id, "cannot repair a diverged replica")
                 }
             }
         }
@@ -198,7 +198,7 @@ impl Replica {
     /// to know what happened.
     pub(crate) async fn repair(&self, dir: Scratch) -> std::io::Result<()> {
         if let Err(error) = self.snapshots.set_aside(self.state.clone()).await {
-            tracing::warn!(%error, shard = self.shard, "the state that had diverged is not kept");
+            tracing::warn!(%error, shard = self.shard, "cannot keep a copy of the diverged state");
         }
         let state = self.state.clone();
         crate::task::blocking(move || state.install(dir.path(), Install::Repair))
@@ -210,7 +210,7 @@ impl Replica {
         self.diverged.store(false, Ordering::Release);
         tracing::info!(
             shard = self.shard,
-            "the leader's state took the place of the diverged one"
+            "replaced the diverged state with the leader's"
         );
         Ok(())
     }

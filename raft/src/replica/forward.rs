@@ -209,7 +209,7 @@ pub(super) fn outcome(response: ProposeResponse) -> Result<Outcome, WriteError> 
 }
 
 fn unanswered() -> WriteError {
-    WriteError::Unknown("the leader answered nothing".into())
+    WriteError::Unknown("the leader sent an empty response".into())
 }
 
 pub(super) fn failure(error: &CallError) -> WriteError {
@@ -217,7 +217,7 @@ pub(super) fn failure(error: &CallError) -> WriteError {
         CallError::NeverSent(_) => WriteError::Unreachable,
         CallError::Timeout => WriteError::DeadlineAfter,
         CallError::GivenUp => {
-            WriteError::Unknown("another leader was elected while the write was under way".into())
+            WriteError::Unknown("another leader was elected while the write was in flight".into())
         }
         CallError::Refused(_) | CallError::Lost(_) => WriteError::Unknown(error.to_string()),
     }

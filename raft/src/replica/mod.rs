@@ -361,7 +361,7 @@ impl Replica {
         if self.raft.is_leader() {
             let allowed = self.raft.trigger().allow_next_revert(&follower, true).await;
             if let Ok(Err(error)) = allowed {
-                tracing::debug!(%error, follower, "it is not replicated to yet");
+                tracing::debug!(%error, follower, "replication to the member has not started yet");
             }
         }
     }

@@ -105,7 +105,7 @@ impl Replica {
         let machine = StateMachine::new(state.clone(), snapshots.clone(), events.clone())?;
         if log.first_index() > state.applied().index + 1 {
             let message = format!(
-                "the state of shard {shard} is at log index {}, the log begins at {}: what is between is gone; remove the data and let the node join again",
+                "the state of shard {shard} is at log index {}, but the log begins at {}; the entries in between are lost. Empty the data directory, start the node and run `holdfast member replace` with its name",
                 state.applied().index,
                 log.first_index()
             );
@@ -200,7 +200,7 @@ async fn lost_log(
     node_id: u64,
 ) -> io::Result<()> {
     let what = format!(
-        "the log of shard {shard} had acknowledged entries up to {} and ends at {}: its last writes are gone from this disk",
+        "the log of shard {shard} had acknowledged entries up to {} but ends at {}: this disk lost its last writes",
         lost.acknowledged,
         log.last_index()
     );
@@ -213,14 +213,16 @@ async fn lost_log(
         .await
         .map_err(io::Error::other)?;
     if !is_alone {
-        tracing::error!("{what}; this node does not vote until it has them from the others");
+        tracing::error!(
+            "{what}; this node does not vote until it has recovered them from its peers"
+        );
         return Ok(());
     }
     if let Err(error) = raft.shutdown().await {
         tracing::warn!(%error, "the replica did not stop cleanly");
     }
     let message = format!(
-        "{what}, and no other node has them: restore the node's data from a copy, or remove it to begin anew"
+        "{what}, and no other node has them. Restore this node's data from a backup, or delete it to start with an empty cache"
     );
     Err(io::Error::new(io::ErrorKind::InvalidData, message))
 }

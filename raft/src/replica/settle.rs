@@ -48,12 +48,12 @@ impl Replica {
                 match self.settle_all(newest, &mut retired_to).await {
                     Ok(read_for) => rests_until = self.monotonic() + read_for * RESTS,
                     Err(error) => {
-                        tracing::warn!(%error, shard = self.shard, "settling what barriers cover failed; it begins again");
+                        tracing::warn!(%error, shard = self.shard, "cannot apply bulk deletes and invalidations to stored entries; retrying");
                     }
                 }
             }
             if let Err(error) = self.retire(&mut retired_to).await {
-                tracing::warn!(%error, shard = self.shard, "retiring barriers failed");
+                tracing::warn!(%error, shard = self.shard, "cannot retire completed bulk deletes and invalidations");
             }
         }
     }
@@ -128,7 +128,7 @@ impl Replica {
                 }
                 Err(error) if self.leads().is_none() => return Err(error),
                 Err(error) => {
-                    tracing::debug!(%error, shard = self.shard, "settling waits");
+                    tracing::debug!(%error, shard = self.shard, "applying bulk deletes and invalidations is delayed");
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }

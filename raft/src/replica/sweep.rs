@@ -68,7 +68,7 @@ impl Replica {
                         }
                     }
                     Err(error) => {
-                        tracing::warn!(%error, shard = self.shard, "sweeping failed");
+                        tracing::warn!(%error, shard = self.shard, "cannot remove expired entries");
                         break;
                     }
                 }

@@ -144,6 +144,6 @@ fn command(op: Op, request_id: Option<RequestId>) -> Command {
 
 /// Of one command.
 fn only(outcomes: Outcomes) -> Result<Outcome, WriteError> {
-    let nothing = || Err(WriteError::Unknown("nothing was said of it".into()));
+    let nothing = || Err(WriteError::Unknown("no outcome was reported".into()));
     outcomes.into_iter().next().unwrap_or_else(nothing)
 }

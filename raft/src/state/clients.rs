@@ -119,7 +119,7 @@ impl Clients {
             Some(bytes) => Ok(Recall::Done(record::decode("outcome", &bytes)?)),
             None => Err(BadRecord::Damaged {
                 what: "outcome",
-                reason: "its client remembers it and the store does not".into(),
+                reason: "it is listed for its client but missing from the store".into(),
             }
             .into()),
         }

@@ -72,7 +72,7 @@ pub struct FeedPosition {
 
 /// What came after a revision is not all kept any more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("what changed is kept from revision {oldest} on")]
+#[error("changes are retained only from revision {oldest}")]
 pub struct Compacted {
     /// All that came after this one is.
     pub oldest: Revision,

@@ -22,7 +22,7 @@ impl State {
     pub(super) fn load_memory(self: &Arc<Self>) {
         self.read_through(|generation, keys| {
             if let Err(error) = load(generation, keys) {
-                tracing::warn!(%error, "loading entries into memory stopped: reads go to the disk");
+                tracing::warn!(%error, "cannot finish loading entries into memory; reads fall back to disk");
             }
         });
     }
@@ -31,7 +31,7 @@ impl State {
     pub(super) fn renew_filter(self: &Arc<Self>) {
         self.read_through(|generation, keys| {
             if let Err(error) = renew_filter(&generation.memory, keys) {
-                tracing::warn!(%error, "the store's keys could not be read: more misses go to the disk");
+                tracing::warn!(%error, "cannot read the stored keys; more misses will go to disk");
             }
         });
     }

@@ -32,7 +32,7 @@ pub(crate) fn check(bytes: bytes::Bytes, cluster_id: &str) -> io::Result<()> {
     Err(io::Error::new(
         io::ErrorKind::InvalidData,
         format!(
-            "the state belongs to cluster {}, this is cluster {cluster_id}: is it the right data directory?",
+            "the state belongs to cluster {}, but this is cluster {cluster_id}; check `node.data_dir`",
             owner.cluster_id
         ),
     ))

@@ -306,7 +306,7 @@ pub(crate) fn read_entry(store: &dyn StateStore, key: &[u8]) -> io::Result<Optio
     }
     Err(BadRecord::Damaged {
         what: "value",
-        reason: "its hash is not its entry's".into(),
+        reason: "its hash does not match its entry".into(),
     }
     .into())
 }

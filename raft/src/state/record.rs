@@ -53,7 +53,7 @@ pub(crate) type ClientId = [u8; CLIENT_ID_BYTES];
 
 #[derive(Debug, thiserror::Error)]
 pub enum BadRecord {
-    #[error("a {what} record has format {format}, this version reads up to {FORMAT}")]
+    #[error("a {what} record has format {format}, but this version reads up to {FORMAT}")]
     UnknownFormat { what: &'static str, format: u8 },
     #[error("a {what} record is damaged: {reason}")]
     Damaged { what: &'static str, reason: String },

@@ -74,7 +74,7 @@ impl State {
         if goes_back {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "a snapshot would take this replica back in time",
+                "the snapshot is older than this replica's state",
             ));
         }
         let store = self.stores.install_state(self.shard, dir)?;

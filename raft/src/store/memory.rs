@@ -106,7 +106,7 @@ fn refuse_second<T>(open: &Weak<T>, what: &str) -> io::Result<()> {
         0 => Ok(()),
         _ => Err(io::Error::new(
             io::ErrorKind::ResourceBusy,
-            format!("{what} is open already"),
+            format!("{what} is already open"),
         )),
     }
 }

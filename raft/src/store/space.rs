@@ -173,14 +173,14 @@ impl Ballast {
             *held = false;
             tracing::error!(
                 free_bytes = free,
-                "the disk is full: values are refused until there is space again"
+                "the disk is full; values are refused until space is freed"
             );
         } else if !*held && free > self.reserve_bytes + 2 * self.ballast_bytes {
             match allocate(&self.directory, self.ballast_bytes) {
                 Ok(()) => *held = true,
                 // Somebody else was faster, or the file system cannot be written: as before.
                 Err(error) => {
-                    tracing::debug!(%error, "no space was put aside");
+                    tracing::debug!(%error, "cannot reserve disk space");
                     remove(&self.directory)?;
                 }
             }
@@ -219,14 +219,14 @@ fn remove(directory: &Path) -> io::Result<()> {
 /// What others than root may still take.
 pub(crate) fn free_bytes(directory: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(directory)
-        .map_err(|error| durable::named(error.into(), "look at the disk of", directory))?;
+        .map_err(|error| durable::named(error.into(), "check disk usage of", directory))?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
 /// The size of the file system.
 pub(super) fn total_bytes(directory: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(directory)
-        .map_err(|error| durable::named(error.into(), "look at the disk of", directory))?;
+        .map_err(|error| durable::named(error.into(), "check disk usage of", directory))?;
     Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
 }
 

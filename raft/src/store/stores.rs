@@ -65,7 +65,7 @@ impl Stores {
                 let _ = (data_dir, budget);
                 Err(io::Error::new(
                     io::ErrorKind::Unsupported,
-                    "this build has no engine `rocksdb`: its cargo feature is off",
+                    "this build does not include the `rocksdb` engine; rebuild with the `rocksdb` cargo feature",
                 ))
             }
         }

@@ -349,7 +349,7 @@ async fn a_voter_whose_log_lost_what_it_acknowledged_elects_nobody_and_says_so()
         why.contains("lost entries that it had acknowledged"),
         "{why}"
     );
-    assert!(why.contains("holdfast member remove"), "{why}");
+    assert!(why.contains("holdfast member replace"), "{why}");
     let name = nodes[lost].options.name.clone();
     until("the others say why it does not count", async || {
         status(&nodes[behind], &name).await.is_some_and(|seen| {

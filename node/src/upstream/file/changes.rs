@@ -97,7 +97,7 @@ fn watcher(hint: &Arc<Notify>) -> Option<RecommendedWatcher> {
     let told = move |_: notify::Result<notify::Event>| hint.notify_one();
     RecommendedWatcher::new(told, Config::default().with_event_kinds(kinds))
         .inspect_err(|error| {
-            tracing::warn!(%error, "files are not watched, but looked at now and then");
+            tracing::warn!(%error, "cannot watch files for changes; polling instead");
         })
         .ok()
 }
@@ -191,7 +191,7 @@ impl Looks {
         for directory in &directories {
             let path = self.directory.join(directory);
             if let Err(error) = watcher.watch(&path, RecursiveMode::NonRecursive) {
-                tracing::debug!(%error, "a directory is not watched");
+                tracing::debug!(%error, "cannot watch a directory");
             }
         }
         self.watched = directories;

@@ -65,20 +65,22 @@ pub struct LoaderUrl(Uri);
 /// Its text may hold a password, and is in no error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "it is no address of a loader: write http:// or https://, its host and its port, such as https://loader.example.com:50051"
+    "invalid loader address: expected http:// or https:// with a host and port, such as https://loader.example.com:50051"
 )]
 pub struct InvalidUrl;
 
 /// Why a loader cannot be an upstream.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidGrpc {
-    #[error("metadata `{0}` is not for the configuration to set")]
+    #[error("metadata `{0}` is reserved and cannot be configured")]
     Reserved(String),
-    #[error("metadata `{0}` names a key: a call may be for many, and says them itself")]
+    #[error(
+        "metadata `{0}` cannot refer to the key, because one call may carry several keys; the loader receives them in the request"
+    )]
     OfAKey(String),
     #[error("metadata `{name}`: {reason}")]
     Unfit { name: String, reason: Refused },
-    #[error("the tls client cannot be built")]
+    #[error("cannot build the TLS client")]
     Tls(#[from] rustls::Error),
 }
 
@@ -243,7 +245,10 @@ impl Loader {
                 let until = self.clock.monotonic_ms() + WITHOUT_BATCHES_FOR_MS;
                 if self.without_batches_until.swap(until, Ordering::Relaxed) == 0 {
                     let upstream = self.name.as_str();
-                    tracing::info!(upstream, "a loader without LoadBatch is asked key by key");
+                    tracing::info!(
+                        upstream,
+                        "the loader does not implement LoadBatch; loading keys one at a time"
+                    );
                 }
                 None
             }
@@ -280,7 +285,7 @@ impl Loader {
                     tracing::debug!(
                         upstream = self.name,
                         cause,
-                        "a call ended without an answer"
+                        "a call ended without a response"
                     );
                     if lent.dialled_at >= began_at {
                         return Err(CallError::Transport(cause));
@@ -419,10 +424,10 @@ mod tests {
         assert!(!format!("{filled:?}").contains("hunter2"));
         for name in ["grpc-timeout", "Content-Type", "te", "trace-bin", "a b"] {
             let refused = metadata(name, "v").unwrap_err().to_string();
-            assert!(refused.contains("not for the configuration"), "{refused}");
+            assert!(refused.contains("cannot be configured"), "{refused}");
         }
         let refused = metadata("x", "{1}").unwrap_err().to_string();
-        assert!(refused.contains("names a key"), "{refused}");
+        assert!(refused.contains("cannot refer to the key"), "{refused}");
         for value in ["${secret:none}", "${secret:broken}"] {
             let refused = metadata("x", value).unwrap_err().to_string();
             assert!(refused.starts_with("metadata `x`: "), "{refused}");

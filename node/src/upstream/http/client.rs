@@ -98,7 +98,7 @@ impl Client {
                 Err(error) if !ended_unanswered(&error) => return Err(error.into()),
                 Err(error) => {
                     let upstream = self.name.as_str();
-                    tracing::debug!(upstream, %error, "a used connection ended: a new one is tried");
+                    tracing::debug!(upstream, %error, "a reused connection closed; retrying on a new one");
                 }
             }
         }

@@ -87,23 +87,25 @@ pub struct Http {
 /// Why an http upstream cannot be built.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidHttp {
-    #[error("`{0}` is no header name")]
+    #[error("`{0}` is not a valid header name")]
     HeaderName(String),
-    #[error("header `{0}` is not for the configuration to set")]
+    #[error("header `{0}` is reserved and cannot be configured")]
     ReservedHeader(String),
     #[error("header `{0}` is set twice")]
     RepeatedHeader(String),
-    #[error("header `accept-encoding` may ask for `gzip`, `zstd` and `identity` only")]
+    #[error("header `accept-encoding` may list only `gzip`, `zstd` and `identity`")]
     UnknownCoding,
     #[error("field `{0}` is selected twice")]
     RepeatedField(String),
     #[error("secret `{0}` is not declared")]
     NoSuchSecret(String),
-    #[error("secret `{0}` has a line break or another control character, which no header may have")]
+    #[error(
+        "secret `{0}` contains a line break or another control character, which is not allowed in a header"
+    )]
     UnfitSecret(String),
-    #[error("requests cannot be signed: {0}")]
+    #[error("cannot sign requests: {0}")]
     Hawk(#[from] ::hawk::Error),
-    #[error("the tls client cannot be built")]
+    #[error("cannot build the TLS client")]
     Tls(#[from] rustls::Error),
 }
 
@@ -193,7 +195,7 @@ impl Http {
                 Err(failed) if may_be_had_elsewhere(*failed) => {
                     let until = self.clock.monotonic_ms() + DOWN_FOR_MS;
                     self.down_until[place].store(until, Ordering::Relaxed);
-                    tracing::debug!(upstream = self.name, place, %failed, "a url is down");
+                    tracing::debug!(upstream = self.name, place, %failed, "an upstream URL is unavailable");
                 }
                 _ => break,
             }
@@ -441,7 +443,7 @@ impl Http {
                 directives,
             )),
             Err(error) => {
-                tracing::error!(%error, upstream = self.name, "a body could not be worked on");
+                tracing::error!(%error, upstream = self.name, "cannot process a response body");
                 Err(FailureClass::Malformed.into())
             }
         }

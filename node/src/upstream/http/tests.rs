@@ -69,18 +69,22 @@ fn what_could_never_be_sent_is_refused_when_built() {
         let error = build(headers, select).unwrap_err();
         assert!(error.contains(why) && !error.contains("hunter2"), "{error}");
     };
-    refused(&[("a b", "x")], &[], "`a b` is no header name");
+    refused(&[("a b", "x")], &[], "`a b` is not a valid header name");
     refused(
         &[("Host", "{1}")],
         &[],
-        "`Host` is not for the configuration",
+        "`Host` is reserved and cannot be configured",
     );
     refused(&[("X-A", "x"), ("x-a", "y")], &[], "`x-a` is set twice");
     refused(&[("a", "${secret:other}")], &[], "`other` is not declared");
-    refused(&[("a", "${secret:bad}")], &[], "`bad` has a line break");
+    refused(
+        &[("a", "${secret:bad}")],
+        &[],
+        "`bad` contains a line break",
+    );
     refused(&[], &["a", "a"], "`a` is selected twice");
     for codings in ["br", "gzip, br", "*", "gzip,", "{key}"] {
-        refused(&[("Accept-Encoding", codings)], &[], "may ask for `gzip`");
+        refused(&[("Accept-Encoding", codings)], &[], "may list only `gzip`");
     }
     let codings = [("accept-encoding", "zstd, gzip;q=0.5, identity")];
     assert_eq!(build(&codings, &[]), Ok(()));

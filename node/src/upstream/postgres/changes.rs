@@ -128,7 +128,7 @@ impl Listener {
                 channel = self.channel,
                 ignored = self.ignored,
                 %error,
-                "a notification names no key"
+                "a change notification contains no key"
             );
         }
     }

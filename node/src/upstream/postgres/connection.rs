@@ -72,7 +72,7 @@ impl Dialer {
         let cancelled =
             tokio::time::timeout(self.connect_timeout, self.connector.cancel(running)).await;
         if !matches!(cancelled, Ok(Ok(()))) {
-            tracing::debug!("a query that nobody waits for could not be cancelled");
+            tracing::debug!("cannot cancel an abandoned query");
         }
     }
 }

@@ -17,12 +17,12 @@ use crate::upstream::FetchFailed;
 /// Why a call came to nothing, for all its keys.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NoAnswer {
-    #[error("no connection: {}", connect_failure(.0))]
+    #[error("cannot connect: {}", connect_failure(.0))]
     Connect(ConnectError),
     #[error("{}", Redacted(.0))]
     Query(#[from] Error),
     /// It is asked as it should be, and no value can be made of what comes.
-    #[error("the query will not do: {0}")]
+    #[error("invalid query: {0}")]
     Unfit(String),
 }
 

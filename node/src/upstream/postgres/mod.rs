@@ -83,9 +83,9 @@ pub struct PostgresSpec {
 /// Why such an upstream cannot be built.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidPostgres {
-    #[error("the password: {0}")]
+    #[error("invalid password setting: {0}")]
     Password(#[from] Refused),
-    #[error("the tls client cannot be built")]
+    #[error("cannot build the TLS client")]
     Tls(#[from] rustls::Error),
 }
 
@@ -249,8 +249,8 @@ impl Postgres {
             &self.name,
         );
         match failures.is_power_of_two() {
-            true => tracing::warn!(upstream, failures, %why, "no answer from the database"),
-            false => tracing::debug!(upstream, failures, %why, "no answer from the database"),
+            true => tracing::warn!(upstream, failures, %why, "database query failed"),
+            false => tracing::debug!(upstream, failures, %why, "database query failed"),
         }
         FetchFailed::from(why).because(why)
     }

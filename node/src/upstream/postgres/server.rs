@@ -12,18 +12,16 @@ pub struct Server(pub(super) ConnectOptions);
 /// Why a url is none of a server.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidServer {
-    #[error("it does not begin with postgres://")]
+    #[error("the URL must start with postgres://")]
     Scheme,
-    #[error(
-        "a password is in it: credentials are secrets, as `password: ${{secret:name}}` beside it"
-    )]
+    #[error("the URL must not contain a password; set `password: ${{secret:name}}` instead")]
     Password,
-    #[error("it names no user, as postgres://user@host/database does")]
+    #[error("the URL has no user; expected postgres://user@host/database")]
     NoUser,
-    #[error("it names no host, as postgres://user@host/database does")]
+    #[error("the URL has no host; expected postgres://user@host/database")]
     NoHost,
     /// Kept for source compatibility. Unsupported options are named in [`Self::Malformed`].
-    #[error("it has an unsupported option")]
+    #[error("the URL has an unsupported option")]
     Option,
     #[error("`sslmode` must be disable, allow, prefer, require, verify-ca or verify-full")]
     Encryption,

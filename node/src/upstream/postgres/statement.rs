@@ -20,15 +20,15 @@ pub struct Statement {
 /// Why a text is no query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidStatement {
-    #[error("it is empty")]
+    #[error("the query is empty")]
     Empty,
-    #[error("it has more than one statement")]
+    #[error("the query has more than one statement")]
     Several,
-    #[error("it is no query: it begins with SELECT, WITH, VALUES or TABLE")]
+    #[error("the query must start with SELECT, WITH, VALUES or TABLE")]
     NoQuery,
-    #[error("{0} without its end")]
+    #[error("the query has {0} that is never closed")]
     Unclosed(&'static str),
-    #[error("a control character")]
+    #[error("the query contains a control character")]
     Control,
 }
 

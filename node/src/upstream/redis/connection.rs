@@ -53,11 +53,11 @@ pub struct Address {
 /// Why a url is none of a Redis. The url is not shown: there may be a password in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidAddress {
-    #[error("write it as `redis://cache.example.com:6379/0`, or `rediss://` for TLS")]
+    #[error("expected a URL such as `redis://cache.example.com:6379/0`, or `rediss://` for TLS")]
     Url,
-    #[error("it has a password: that goes into `password`, as `${{secret:name}}`")]
+    #[error("the URL must not contain a password; set `password: ${{secret:name}}` instead")]
     Password,
-    #[error("after the host there is only the number of the database, such as `/0`")]
+    #[error("the URL path must be a database number, such as `/0`")]
     Database,
 }
 
@@ -102,12 +102,12 @@ struct Unanswered<'c>(Option<&'c Connection>);
 enum NoConnection {
     #[error("connecting took longer than the connect timeout")]
     Timeout,
-    #[error("no connection: {0}")]
+    #[error("cannot connect: {0}")]
     Connect(#[from] io::Error),
     #[error("{0}")]
     Refused(&'static str),
     /// Its text may be the server's.
-    #[error("the server does not speak as a Redis does")]
+    #[error("the server's response is not valid Redis protocol")]
     Protocol,
 }
 
@@ -236,7 +236,7 @@ impl Dialer {
             .map_err(|error| {
                 match error {
                     NoConnection::Refused(why) => self.tell(why),
-                    _ => tracing::debug!(upstream = self.upstream, %error, "no connection"),
+                    _ => tracing::debug!(upstream = self.upstream, %error, "cannot connect"),
                 }
                 Arc::new(error)
             })
@@ -304,13 +304,13 @@ impl Drop for Unanswered<'_> {
 fn no_connection(error: &RedisError) -> NoConnection {
     match error.kind() {
         ErrorKind::AuthenticationFailed => {
-            NoConnection::Refused("the server refuses the user or the password")
+            NoConnection::Refused("the server rejected the user or password")
         }
         _ if error.to_string().contains("unknown command") => {
             NoConnection::Refused(super::NO_DATA_COMMANDS)
         }
         ErrorKind::Server(_) => NoConnection::Refused(
-            "the server refuses the number of the database, or its user may not select it: add `+select` to its ACL",
+            "the server rejected the database number; check it, and that the user's ACL includes `+select`",
         ),
         ErrorKind::Io => io::Error::from(io::ErrorKind::ConnectionAborted).into(),
         _ => NoConnection::Protocol,

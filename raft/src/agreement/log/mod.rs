@@ -186,7 +186,7 @@ impl SharedLog {
                 Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     format!(
-                        "the log in the data directory belongs to node {} of cluster {}, this is node {node_id} of cluster {cluster_id}: is it the right directory?",
+                        "the log in the data directory belongs to node {} of cluster {}, but this is node {node_id} of cluster {cluster_id}; check `node.data_dir`",
                         owner.node_id, owner.cluster_id
                     ),
                 ))

@@ -79,7 +79,7 @@ impl ShardLog {
         tracing::warn!(
             shard = self.shard,
             index,
-            "the log holds uncommitted entries in the place of applied ones: they are removed"
+            "removing uncommitted log entries that conflict with applied ones"
         );
         {
             let mut state = self.tail.state.write();

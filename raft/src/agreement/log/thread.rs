@@ -192,7 +192,7 @@ impl Syncer {
                 waiting.succeed();
             }
             Err(error) => {
-                tracing::error!(%error, "the log cannot be written: this node stops");
+                tracing::error!(%error, "cannot write the log; stopping this node");
                 self.log.failed.send_replace(Some(error.to_string()));
                 waiting.fail(&error);
             }

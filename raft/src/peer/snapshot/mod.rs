@@ -61,17 +61,17 @@ const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
-    #[error("the snapshot's files: {0}")]
+    #[error("cannot access the snapshot files: {0}")]
     Io(#[from] io::Error),
-    #[error("the peer: {0}")]
+    #[error("peer error: {0}")]
     Peer(Box<Status>),
-    #[error("the peer took nothing of the snapshot for {} s", STALLED.as_secs())]
+    #[error("the peer accepted no snapshot data for {} s", STALLED.as_secs())]
     Stalled,
     #[error("the snapshot was not transferred within {} s", .0.as_secs())]
     TooSlow(Duration),
-    #[error("it takes {bytes} bytes, and the disk has room for {room}")]
+    #[error("the snapshot needs {bytes} bytes, but the disk has room for {room}")]
     NoRoom { bytes: u64, room: u64 },
-    #[error("{AT_A_TIME} snapshots are being received already")]
+    #[error("already receiving {AT_A_TIME} snapshots")]
     TooMany,
     #[error("the peer did not install the snapshot within {} s", .0.as_secs())]
     NotInstalled(Duration),
@@ -130,7 +130,7 @@ fn remove(dir: &Path) {
     if let Err(error) = std::fs::remove_dir_all(dir)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(%error, dir = %dir.display(), "a snapshot's scratch directory stays behind");
+        tracing::warn!(%error, dir = %dir.display(), "cannot remove a snapshot's temporary directory");
     }
 }
 
@@ -303,13 +303,13 @@ impl Sender {
     ) -> Result<(Scratch, AppliedRecord, u64), SnapshotError> {
         if header.format != FORMAT {
             return Err(SnapshotError::Unusable(format!(
-                "it has format {}, this version reads {FORMAT}",
+                "it has format {}, but this version reads {FORMAT}",
                 header.format
             )));
         }
         if engine_family(&header.engine) != engine_family(self.stores.engine_version()) {
             let message = format!(
-                "it was written by {}, this node keeps {}",
+                "it was written by {}, but this node uses {}",
                 header.engine,
                 self.stores.engine_version()
             );
@@ -378,7 +378,7 @@ fn read_applied(stores: &Stores, dir: &Path) -> io::Result<AppliedRecord> {
     let bytes = bytes.ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::InvalidData,
-            "a checkpoint without its applied record",
+            "the checkpoint has no applied record",
         )
     })?;
     Ok(record::decode("applied", &bytes)?)

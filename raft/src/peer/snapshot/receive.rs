@@ -39,7 +39,7 @@ pub(super) async fn receive_files(
                 || size + chunk.data.len() as u64 > file.size_bytes
             {
                 return Err(SnapshotError::Unusable(format!(
-                    "file `{}` is not as it was announced",
+                    "file `{}` does not match the snapshot header",
                     file.name
                 )));
             }
@@ -49,7 +49,7 @@ pub(super) async fn receive_files(
         }
         if hasher.digest() != file.checksum {
             return Err(SnapshotError::Unusable(format!(
-                "file `{}` was damaged on its way",
+                "file `{}` was damaged in transit",
                 file.name
             )));
         }
@@ -66,14 +66,14 @@ async fn next_chunk(
         .map_err(|_| SnapshotError::Stalled)??;
     match message.and_then(|message| message.part) {
         Some(Part::Chunk(chunk)) => Ok(chunk),
-        _ => Err(SnapshotError::Unusable("it ends early".into())),
+        _ => Err(SnapshotError::Unusable("it is truncated".into())),
     }
 }
 
 fn safe_name(name: &str) -> Result<&str, SnapshotError> {
     is_plain_name(name)
         .then_some(name)
-        .ok_or_else(|| SnapshotError::Unusable("one of its files has no plain name".into()))
+        .ok_or_else(|| SnapshotError::Unusable("it contains an invalid file name".into()))
 }
 
 /// Who sends files names files, not paths.

@@ -63,7 +63,7 @@ pub(super) fn chunks(
             futures::stream::once(open).flat_map(move |opened| match opened {
                 Ok(file) => read_chunks(file, number).left_stream(),
                 Err(error) => {
-                    tracing::error!(%error, "a snapshot's file cannot be read");
+                    tracing::error!(%error, "cannot read a snapshot file");
                     futures::stream::empty().right_stream()
                 }
             })
@@ -100,7 +100,7 @@ fn read_chunks(
             }
             // The receiver misses bytes and says so.
             Err(error) => {
-                tracing::error!(%error, "a snapshot's file cannot be read");
+                tracing::error!(%error, "cannot read a snapshot file");
                 None
             }
         }
@@ -130,7 +130,7 @@ pub(super) fn list_files(dir: &Path) -> io::Result<Vec<SnapshotFile>> {
         let name = item
             .file_name()
             .into_string()
-            .map_err(|_| io::Error::other("a checkpoint file has an odd name"))?;
+            .map_err(|_| io::Error::other("a checkpoint file has an invalid name"))?;
         files.push(SnapshotFile {
             name,
             size_bytes: item.metadata()?.len(),

@@ -60,7 +60,7 @@ pub(super) fn read(dir: &Path) -> io::Result<Tables> {
         hash: Xxh3::new(),
     };
     if reader.take(OPENING.len())? != OPENING {
-        return Err(damaged("it is of another format"));
+        return Err(damaged("it has an unsupported format"));
     }
     let mut tables = Tables::default();
     loop {

@@ -332,7 +332,7 @@ fn current<'a>(entries: &'a DBRawIterator<'_>) -> io::Result<Option<(u64, &'a [u
     let index = index.ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::InvalidData,
-            "a key of the log has a wrong length",
+            "a log key has an invalid length",
         )
     })?;
     Ok(Some((u64::from_be_bytes(*index), entry)))

@@ -65,7 +65,7 @@ impl RocksDisk {
         {
             return Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
-                format!("the state of shard {shard} is open already"),
+                format!("the state of shard {shard} is already open"),
             ));
         }
         let (generations, current) = Generations::open(self.root(shard))?;

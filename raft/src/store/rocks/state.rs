@@ -77,7 +77,7 @@ impl Drop for Place {
             return;
         }
         if let Err(error) = durable::remove_directory(&self.generation) {
-            tracing::warn!(%error, "a replaced state was not removed; the next start tries again");
+            tracing::warn!(%error, "cannot remove a replaced state; will retry at the next start");
         }
     }
 }
@@ -184,9 +184,12 @@ pub(in crate::store) fn read_checkpoint(
     let families = Family::ALL.map(Family::name);
     let db = DB::open_cf_for_read_only(&rocksdb::Options::default(), dir, families, false)
         .map_err(io_error)?;
-    let handle = db
-        .cf_handle(family.name())
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a checkpoint lacks a family"))?;
+    let handle = db.cf_handle(family.name()).ok_or_else(|| {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "a checkpoint lacks a column family",
+        )
+    })?;
     Ok(db.get_cf(handle, key).map_err(io_error)?.map(Bytes::from))
 }
 

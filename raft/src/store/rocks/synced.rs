@@ -87,7 +87,7 @@ impl Synced {
             .map_err(|error| durable::named(error, "read", &path))?
             .ok_or_else(|| {
                 let message = format!(
-                    "{} is damaged: what the log had acknowledged cannot be told. Remove this node's data and let it join again",
+                    "{} is damaged, so acknowledged writes cannot be verified. Empty this node's data directory, start the node and run `holdfast member replace` with its name",
                     path.display()
                 );
                 io::Error::new(io::ErrorKind::InvalidData, message)
@@ -181,7 +181,7 @@ fn advance_marks(
         mark.last_index = last_index;
         if let Some(vote) = vote {
             if vote.len() > VOTE_BYTES_MAX {
-                return Err(io::Error::other("a vote's record is over its bound"));
+                return Err(io::Error::other("the vote record exceeds its size limit"));
             }
             mark.vote = vote;
         }

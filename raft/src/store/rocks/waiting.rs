@@ -49,14 +49,14 @@ impl Waiting {
             match write() {
                 Err(error) if is_no_space(&error) && self.waits(database, last_tries) => {
                     if !waited {
-                        tracing::error!(%error, "the disk is full: {whose} waits for space");
+                        tracing::error!(%error, "the disk is full: {whose} is waiting for space");
                     }
                     waited = true;
                     self.until_writable(database, &mut last_tries);
                 }
                 result => {
                     if waited && result.is_ok() {
-                        tracing::info!("there is space again: {whose} goes on");
+                        tracing::info!("disk space is available again: {whose} has resumed");
                     }
                     return result.map_err(io_error);
                 }

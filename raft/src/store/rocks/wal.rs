@@ -43,13 +43,13 @@ pub(super) fn mend_torn(directory: &Path, synced_is_intact: impl Fn() -> bool) -
             Tail::Damaged { at, .. } if Some(path) == files.last() && synced_is_intact() => at,
             Tail::Damaged { at, what } => {
                 let message = format!(
-                    "{} is damaged at byte {at}: {what}. Acknowledged writes may be lost: restore this node's data from a copy, or remove it and let the node join again",
+                    "{} is damaged at byte {at}: {what}. Acknowledged writes may be lost. Restore this node's data from a backup, or empty its data directory, start the node and run `holdfast member replace` with its name",
                     path.display(),
                 );
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
         };
-        tracing::warn!(file = %path.display(), whole_bytes, "a write that a crash tore is cut off the log");
+        tracing::warn!(file = %path.display(), whole_bytes, "discarding a write at the end of the log that was torn by a crash");
         let file = File::options().write(true).open(path);
         file.and_then(|file| file.set_len(whole_bytes).and_then(|()| file.sync_all()))
             .map_err(|error| durable::named(error, "cut", path))?;
@@ -170,7 +170,7 @@ fn check_fragment(at: usize, header: &[u8; HEADER_BYTES], payload: &[u8]) -> Fra
         };
     }
     if !TYPES.contains(&kind) {
-        return Fragment::Damaged("there is no such type of record");
+        return Fragment::Damaged("unknown record type");
     }
     if begin + length > BLOCK_BYTES {
         return Fragment::Damaged("a record is longer than its block");
@@ -181,11 +181,11 @@ fn check_fragment(at: usize, header: &[u8; HEADER_BYTES], payload: &[u8]) -> Fra
         }
         let last_sector = (begin + length).saturating_sub(1) / SECTOR_BYTES * SECTOR_BYTES;
         if begin + written > last_sector {
-            return Fragment::Damaged("a record's checksum does not hold");
+            return Fragment::Damaged("a record's checksum does not match");
         }
     }
     if holds_for_less(kind, payload, checksum) {
-        return Fragment::Damaged("a record's length does not hold");
+        return Fragment::Damaged("a record's length is invalid");
     }
     Fragment::CutOff
 }
@@ -213,7 +213,7 @@ fn zeros_from(block: &[u8], at: usize) -> Result<(), Damage> {
     if block[at..].iter().all(|byte| *byte == 0) {
         return Ok(());
     }
-    let what = "there is something after the last record";
+    let what = "unexpected data after the last record";
     Err(Damage { at, what })
 }
 

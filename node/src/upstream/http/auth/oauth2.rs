@@ -272,7 +272,7 @@ impl Tokens {
                 tracing::warn!(
                     upstream = self.name,
                     cause = kept.cause,
-                    "the issuer gave no token"
+                    "cannot get a token from the issuer"
                 );
                 let pause = PAUSE_MIN * 2_u32.pow(kept.failures.min(16));
                 let asked_for = failed.retry_after.unwrap_or_default();

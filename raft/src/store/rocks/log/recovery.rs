@@ -58,7 +58,7 @@ fn migrate(directory: &Path, shared: &Shared) -> io::Result<()> {
     let mark = |shard, mark| db.get_cf(marks, mark_key(shard, mark)).map_err(io_error);
     if mark(0, LogMark::Cluster)?.is_some() {
         let message = format!(
-            "{} is missing beside a log, so acknowledged writes cannot be verified. Restore this node's whole data directory, or remove it and let the node join again",
+            "{} is missing beside a log, so acknowledged writes cannot be verified. Restore this node's whole data directory, or empty it, start the node and run `holdfast member replace` with its name",
             directory.join(synced::FILE).display()
         );
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
