@@ -11,6 +11,7 @@
 //! written in place may pause half-way and look whole: it is taken so until it is closed, which
 //! `changes` tells. Must never know who mounts what.
 
+mod beneath;
 mod changes;
 
 use std::fs;
@@ -25,7 +26,6 @@ use holdfast_proto::Key;
 use holdfast_proto::peer::Validators;
 use holdfast_proto::v1::FailureClass;
 use holdfast_raft::{Clock, task};
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, open, openat2};
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
@@ -51,8 +51,6 @@ const CONTENT_TYPES: [(&str, &str); 7] = [
 /// A file may change twice within the same tick of its file system's clock, and look the same. So
 /// young a one is read again the next time, whatever it looks like.
 const YOUNG_MS: u64 = 2_000;
-/// How often a path is followed anew because something else was renamed meanwhile.
-const TRIES: usize = 8;
 
 /// What the configuration says of a file upstream.
 #[derive(Debug, Clone)]
@@ -67,7 +65,7 @@ pub struct FileSpec {
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidFile {
     #[error(
-        "the system cannot keep links within a directory (openat2: {0}): that takes Linux 5.6 or later"
+        "file upstreams need Linux 5.6 or later to keep links within their directory (openat2: {0})"
     )]
     NoOpenat2(Errno),
 }
@@ -108,11 +106,7 @@ impl Kind for FileSpec {
     }
 
     fn build(&self, parts: Parts<'_>) -> Result<Arc<dyn Source>, InvalidUpstream> {
-        // Old kernels say the one, old sandboxes the other.
-        let tried = openat2(CWD, ".", OFlags::PATH, Mode::empty(), ResolveFlags::BENEATH);
-        if let Err(error @ (Errno::NOSYS | Errno::PERM)) = tried {
-            return Err(InvalidFile::NoOpenat2(error).into());
-        }
+        beneath::check_support().map_err(InvalidFile::NoOpenat2)?;
         Ok(Arc::new(Files {
             spec: self.clone(),
             asked: Arc::default(),
@@ -268,18 +262,9 @@ impl Stamp {
 /// kernel sees to it at each step, so that nobody can swap one in between. Never waits: not for who
 /// writes into a pipe.
 fn open_below(directory: &Path, path: &Path) -> Result<(fs::File, Stamp), FetchFailed> {
-    let place = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     // Without it there is no saying which files there are.
-    let directory = open(directory, place, Mode::empty()).map_err(|_| FailureClass::Connect)?;
-    let reading = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    let mut opened = Err(Errno::AGAIN);
-    for _ in 0..TRIES {
-        opened = openat2(&directory, path, reading, Mode::empty(), resolve);
-        if !matches!(opened, Err(Errno::AGAIN | Errno::INTR)) {
-            break;
-        }
-    }
+    let directory = beneath::open_directory(directory).map_err(|_| FailureClass::Connect)?;
+    let opened = beneath::open_file(&directory, path);
     let file = fs::File::from(opened.map_err(failed)?);
     let stamp = Stamp::of(&file)?;
     Ok((file, stamp))
