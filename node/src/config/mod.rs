@@ -50,7 +50,7 @@ use crate::upstream::{Limits, Spec};
 use holdfast_raft::{Autopilot, Encrypted};
 
 /// Every option with its default, as `holdfastd default-config` prints it.
-pub const DEFAULT_YAML: &str = include_str!("../../../deploy/holdfastd.yaml");
+pub const DEFAULT_YAML: &str = include_str!("../../holdfastd.yaml");
 
 /// A checked configuration.
 #[derive(Debug, Clone)]

@@ -43,6 +43,8 @@ from .times import FOREVER
 from .token import InvalidToken, Token
 from .watch import Cause, Event, Watched
 
+__version__ = "0.1.0"
+
 __all__ = [
     "FOREVER",
     "Answer",
