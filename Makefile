@@ -1,7 +1,7 @@
 # A fresh machine needs git, make and a Rust toolchain. Plain rules: any make, any shell.
 .POSIX:
 .SUFFIXES:
-.PHONY: help run test test-image test-upgrade soak torture install verify fmt clippy lint-python docs fix golden bench deps tools
+.PHONY: help run demo dist test test-image test-upgrade soak torture install verify fmt clippy lint audit docs fix golden bench deps tools linters
 
 # One target directory for all checkouts and one profile for everything, so that RocksDB is compiled once.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -11,26 +11,39 @@ ALL = --locked --release --workspace --features holdfast-client/cli
 MEMORY = --locked --release --workspace --no-default-features --features holdfast-client/cli
 
 help:
-	@echo "make run       a cluster of three in one process, with a demo upstream"
-	@echo "make test      all tests"
-	@echo "make test-image the image, and a cluster of three containers that is broken; needs root or a Docker engine"
-	@echo "make test-upgrade nodes of the latest release, replaced by today's and back under load; builds those once: minutes"
-	@echo "make soak      all tests ten times in a row (RUNS), up to the first failure: an hour and a half"
-	@echo "make torture   the promises that break a cluster over and over, for much longer"
-	@echo "make install   holdfast and holdfastd into cargo's bin directory"
-	@echo "make verify    what a change must pass: format, lints, docs, tests; changes nothing"
-	@echo "make fix       formats and applies what clippy can; only this and golden rewrite files"
-	@echo "make golden    what tests compare with: what the Helm chart renders, and formats of disk and wire that are new"
-	@echo "make bench     Holdfast, etcd and Redis side by side, into tests/BENCHMARKS.md, with a profile by perf; refreshes, and what distance, tracing and memory cost; instructions of the hottest paths, by valgrind: an hour"
-	@echo "make deps      what the build needs, installed when root, named when not"
+	@echo "make run           Run three nodes and a demo upstream in one process"
+	@echo "make demo          The same on the memory engine, which compiles no RocksDB"
+	@echo "make install       Install holdfast and holdfastd into cargo's bin directory"
+	@echo "make dist          Build a tarball and a Debian package"
+	@echo "make test          Run the tests; as root, install the servers that they use"
+	@echo "make lint          Check formatting and run all linters"
+	@echo "make verify        Run lint, docs and test"
+	@echo "make audit         Check dependencies for security advisories"
+	@echo "make fix           Format the code and apply clippy's fixes"
+	@echo "make golden        Rewrite the chart's golden files and add those of new formats"
+	@echo "make test-image    Build the image and test three containers; needs root or a Docker engine"
+	@echo "make test-upgrade  Upgrade from the latest release under load, and roll back"
+	@echo "make soak          Run the tests RUNS times (10), stopping at the first failure"
+	@echo "make torture       Run the fault tests for much longer"
+	@echo "make bench         Compare with etcd and Redis, and write docs/benchmarks/; takes an hour"
+	@echo "make deps          Install what the build needs; without root, name it"
 
 run: deps
 	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
 	@exec "$(TARGET)/release/holdfastd" dev --nodes 3
 
-# Most tests wait for something to happen: more of them than there are cores run at a time.
-test: deps tools
-	@RUST_TEST_THREADS=$${RUST_TEST_THREADS:-4} $(CARGO) test $(ALL) --no-fail-fast
+demo:
+	@sh .ci/prepare demo
+	@$(CARGO) build $(MEMORY) --bin holdfast --bin holdfastd
+	@exec "$(TARGET)/release/holdfastd" dev --nodes 3
+
+dist: deps
+	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
+	@.ci/dist "$(TARGET)/release" "$(TARGET)/dist"
+
+test: deps
+	@sh .ci/prepare servers
+	@.ci/test $(ALL)
 
 # With what is compiled already, so that Docker compiles nothing.
 test-image: deps
@@ -59,7 +72,7 @@ install: deps
 	@bin="$${CARGO_INSTALL_ROOT:-$${CARGO_HOME:-$$HOME/.cargo}}/bin"; mkdir -p "$$bin" && \
 	install -m 755 "$(TARGET)/release/holdfast" "$(TARGET)/release/holdfastd" "$$bin" && echo "holdfast and holdfastd are in $$bin."
 
-verify: fmt clippy lint-python docs test
+verify: lint docs test
 
 fmt:
 	@cargo fmt --all --check
@@ -69,11 +82,11 @@ clippy: deps
 	@$(CARGO) clippy $(ALL) --test upgrade -- -D warnings
 	@$(CARGO) clippy $(MEMORY) --all-targets -- -D warnings
 
-# Lints every Python file, and type-checks the client's source.
-lint-python: tools
-	@"$(TARGET)/tools/bin/ruff" check --no-cache client/python
-	@"$(TARGET)/tools/bin/ruff" check --no-cache --config client/python/pyproject.toml --extend-exclude client/python .
-	@target=$$(cd "$(TARGET)" && pwd) && cd client/python && "$$target/tools/bin/mypy" --cache-dir "$$target/mypy"
+lint: fmt clippy tools linters
+	@.ci/lint
+
+audit: linters
+	@PATH="$(TARGET)/linters/bin:$$PATH" cargo-deny check advisories
 
 docs: deps
 	@RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(ALL) --no-deps --document-private-items
@@ -85,7 +98,6 @@ fix: deps
 golden: deps tools
 	@HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --test deploy
 	@HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --lib -- golden:: of_every_version
-	@HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --test promises the_contract
 
 bench: deps
 	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench compare --bench load --bench refresh --bench regions --bench tracing
@@ -98,3 +110,6 @@ deps:
 # helm and pytest, for the tests of the chart and of the Python client.
 tools:
 	@sh .ci/prepare tools
+
+linters:
+	@sh .ci/prepare linters

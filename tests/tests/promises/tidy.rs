@@ -2,7 +2,6 @@
 //! which, what may be named where, and what every file has or has not. Knows no node and no
 //! network.
 
-mod contract;
 mod golden;
 mod manifests;
 mod source;
@@ -176,7 +175,7 @@ fn no_file_names_a_place_on_somebodys_machine() {
     );
 }
 
-/// DESIGN's promises by their numbers: `p4_…` is a test of P4.
+/// The guarantees of `docs/consistency.md` by their numbers: `p4_…` is a test of P4.
 #[test]
 fn every_promise_is_the_name_of_a_test() {
     const PROMISES: std::ops::RangeInclusive<u32> = 1..=10;

@@ -115,7 +115,16 @@ policies:
     cluster
         .start_with(
             0,
-            &["unshare", "--mount", "sh", "-c", sees, &hosts_of_its_own],
+            &[
+                "unshare",
+                "--user",
+                "--map-root-user",
+                "--mount",
+                "sh",
+                "-c",
+                sees,
+                &hosts_of_its_own,
+            ],
         )
         .await?;
     cluster.until_level(3).await?;

@@ -230,7 +230,7 @@ pub(super) fn texts() -> Vec<Source> {
             texts.extend(text_of(&path));
         } else if CRATES
             .iter()
-            .chain(&["deploy", ".ci"])
+            .chain(&["deploy", "docs", ".ci", ".github"])
             .any(|dir| *dir == name)
         {
             collect(&path, &mut texts);
