@@ -223,7 +223,8 @@ async fn member_that_responds_but_receives_no_entries_is_reported() {
         loop {
             let status = nodes[1].replicas().status().await;
             let mut problems = status.nodes.iter().flat_map(|node| &node.problems);
-            if problems.any(|problem| problem.contains("it has taken nothing of shard 0 for")) {
+            if problems.any(|problem| problem.contains("it has received no entries of shard 0 for"))
+            {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;

@@ -17,8 +17,8 @@ pub(super) const NAMESPACE: &str = "cache";
 /// Sets `HOLDFAST_GOLDEN=write`.
 const RENEW: &str = "make golden";
 
-/// Charts read no file outside their own directory: these are copies. The number is how far the chart
-/// indents them.
+/// Files of the chart, the symbolic link to each, and how far the chart indents them. A chart cannot
+/// read files outside its directory, so it holds the only copy.
 const COPIES: [(&str, &str, usize); 3] = [
     ("rules.yaml", "deploy/monitoring/rules.yaml", 2),
     (
@@ -42,11 +42,6 @@ pub(super) struct Rendered {
 
 /// Once for all tests.
 pub(super) static RENDERED: LazyLock<Vec<Rendered>> = LazyLock::new(|| {
-    if writes() {
-        for (copy, original, _) in COPIES {
-            fs::copy(at(original), at(CHART).join("files").join(copy)).unwrap();
-        }
-    }
     let all = cases().into_iter().map(|case| Rendered::new(&case, &[]));
     let all: Vec<Rendered> = all.collect();
     assert!(all.len() > 5, "only {} files in {CASES}", all.len());
@@ -182,12 +177,12 @@ fn a_change_of_what_is_rendered_is_seen() {
 }
 
 #[test]
-fn the_charts_copies_are_what_is_copied() {
-    LazyLock::force(&RENDERED);
-    for (copy, original, _) in COPIES {
-        assert!(
-            read(&format!("{CHART}/files/{copy}")) == read(original),
-            "{original} is another one than its copy in the chart: {RENEW}"
+fn monitoring_paths_link_to_the_charts_files() {
+    for (file, link, _) in COPIES {
+        assert_eq!(
+            fs::canonicalize(at(link)).unwrap(),
+            fs::canonicalize(at(CHART).join("files").join(file)).unwrap(),
+            "{link} must be a symbolic link to the chart's file"
         );
     }
 }
@@ -199,11 +194,11 @@ fn the_chart_is_of_the_same_version() {
 }
 
 #[test]
-fn the_production_section_of_the_readme_is_tested() {
+fn the_documented_production_values_are_tested() {
     let values = read(&format!("{CASES}/production-values.yaml"));
     assert!(
-        read("README.md").contains(values.trim()),
-        "README.md shows other values than {CASES}/production-values.yaml"
+        read("docs/kubernetes.md").contains(values.trim()),
+        "docs/kubernetes.md shows other values than {CASES}/production-values.yaml"
     );
 }
 
@@ -248,7 +243,7 @@ fn wrong_values_are_refused_with_a_reason() {
         ("secrets.token.name=a", "secrets.token: key is required"),
         (
             "learners[0].region=a,learners[0].replicaCount=1,learners[1].region=a,learners[1].replicaCount=1",
-            "`a` is there twice",
+            "region `a` is listed twice",
         ),
     ];
     for (set, reason) in WRONG {

@@ -1,5 +1,5 @@
 //! The life of a release: pods that come and go as they do in a Kubernetes, while applications read and
-//! write. With the values that README.md recommends for production.
+//! write. With the values that docs/kubernetes.md recommends for production.
 
 use std::{fs, process::Command, time::Duration};
 

@@ -231,8 +231,8 @@ async fn a_snapshot_in_a_pipe_is_the_same_and_a_flipped_bit_is_found_before_anyt
         ensure!(!made(), "byte {at}");
     }
     for (bytes, word) in [
-        (&whole[..whole.len() / 2], "not whole"),
-        (b"something else", "no snapshot"),
+        (&whole[..whole.len() / 2], "is truncated"),
+        (b"something else", "not a Holdfast snapshot"),
     ] {
         let (told, restored) = (status(bytes)?, restore(&empty, 0, &file)?);
         ensure!(said(&told).contains(word), "{}", said(&told));
@@ -284,7 +284,7 @@ async fn one_node_of_three_is_a_cluster_again_with_all_that_it_had() -> anyhow::
     let refused = async || {
         cluster
             .log_of(lost[0])
-            .contains("remove its data directory")
+            .contains("delete the data directory of")
     };
     cluster.until("it says why", refused).await?;
     assert_eq!(client.cluster().status().await?.nodes.len(), 1);
@@ -328,10 +328,10 @@ async fn what_cannot_be_restored_or_recovered_is_refused_by_name() -> anyhow::Re
     info!("--- there is nothing, or not what it should be");
     let empty = others(1)?;
     refused(restore(&empty, 0, &empty.dir().join("none"))?, "none")?;
-    refused(restore(&empty, 0, empty.dir())?, "is no file")?;
+    refused(restore(&empty, 0, empty.dir())?, "is not a file")?;
     refused(
         holdfastd(&empty, 0, &["recover", "--yes"])?,
-        "no data directory",
+        "does not exist",
     )?;
     std::fs::create_dir(empty.data_dir(0))?;
     refused(

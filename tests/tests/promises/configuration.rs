@@ -342,7 +342,7 @@ async fn a_data_directory_of_another_node_is_refused_before_a_port_opens() -> an
     cluster.stop_node(0).await?;
     refused(
         &second.replace("name: node-1", "name: other"),
-        "belongs to node `node-1`, this is `other`",
+        "belongs to node `node-1`, but this node is named `other`",
     )?;
 
     info!("--- what is in it is still its owner's");

@@ -179,7 +179,7 @@ async fn nodes_survive_disks_without_a_byte_and_go_on() -> anyhow::Result<()> {
         until("the engine finds no space", async || {
             let deleted = client.delete("absent").timeout(Duration::from_millis(300));
             let _ = deleted.await;
-            fill(&cluster, node).is_ok() && cluster.log_of(node).contains("waits for space")
+            fill(&cluster, node).is_ok() && cluster.log_of(node).contains("is waiting for space")
         })
         .await?;
         let read = cluster
@@ -315,10 +315,7 @@ async fn a_lone_node_does_not_start_on_a_damaged_log() -> anyhow::Result<()> {
     cluster.start_node(0).await?;
     ensure!(cluster.ended(0).await? == Some(1));
     let said = cluster.log_of(0);
-    ensure!(
-        said.contains("its last writes are gone from this disk"),
-        "{said}"
-    );
+    ensure!(said.contains("this disk lost its last writes"), "{said}");
     Ok(())
 }
 
@@ -384,7 +381,7 @@ async fn another_clusters_log_or_state_is_refused() -> anyhow::Result<()> {
         ensure!(here.ended(0).await?.is_some_and(|code| code != 0));
         let said = here.log_of(0);
         ensure!(
-            said.contains("is it the right"),
+            said.contains("check `node.data_dir`"),
             "with another's {part} it said {said}"
         );
         fs::rename(mine.join(part), theirs.join(part))?;
@@ -396,6 +393,6 @@ async fn another_clusters_log_or_state_is_refused() -> anyhow::Result<()> {
     here.start_node(0).await?;
     ensure!(here.ended(0).await?.is_some_and(|code| code != 0));
     let said = here.log_of(0);
-    ensure!(said.contains("a state and an empty log"), "{said}");
+    ensure!(said.contains("a state but an empty log"), "{said}");
     Ok(())
 }

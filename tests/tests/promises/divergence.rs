@@ -105,7 +105,7 @@ async fn a_state_that_is_not_the_majoritys_is_replaced_whoever_has_it() -> anyho
         let said = |what: &str| cluster.log_of(odd)[before..].contains(what);
         cluster
             .until("it finds out and is given another", async || {
-                said("is not the majority's") && said("took the place of the diverged one")
+                said("has diverged from the majority") && said("replaced the diverged state")
             })
             .await?;
         write_on(&cluster).await?;
@@ -136,9 +136,9 @@ async fn a_restart_does_not_make_a_diverged_state_right() -> anyhow::Result<()> 
     cluster.start_node(odd).await?;
     cluster
         .until("it says what is wrong", async || {
-            cluster
-                .health(odd)
-                .is_ok_and(|(code, said)| code == Some(8) && said.contains("is not the majority's"))
+            cluster.health(odd).is_ok_and(|(code, said)| {
+                code == Some(8) && said.contains("has diverged from the majority")
+            })
         })
         .await?;
     ensure!(cluster.admin(odd, "/readyz").await?.0 == 503);

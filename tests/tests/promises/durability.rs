@@ -371,7 +371,10 @@ async fn what_a_node_writes_is_its_owners_alone_also_where_all_may_look() -> any
     }
     ensure!(seen >= 3, "a log, a state and an identity");
     let said = cluster.log_of(0);
-    ensure!(said.contains("may look into the data directory"), "{said}");
+    ensure!(
+        said.contains("data directory is accessible to all users"),
+        "{said}"
+    );
     cluster.stop().await
 }
 

@@ -144,7 +144,7 @@ async fn a_leader_told_to_stop_under_load_exits_with_0_and_loses_nothing() -> an
         .map(|(_, after)| after.to_owned())
         .unwrap_or_default();
     ensure!(
-        last_words.contains("a leader"),
+        last_words.contains("leader elected"),
         "it left before another led: {last_words}"
     );
     writes.more(100).await?;

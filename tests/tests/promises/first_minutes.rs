@@ -321,7 +321,7 @@ async fn every_line_that_dev_prints_works_as_pasted_and_nothing_is_left_behind()
     ensure!(
         answer_of("inspect demo/1")?
             .1
-            .contains("policy `demo/*` takes it from upstream `demo`"),
+            .contains("policy `demo/*` fetches this key from upstream `demo`"),
         "{answers:?}"
     );
     let admin: SocketAddr = format!("127.0.0.1:{}", port + 2).parse()?;

@@ -15,8 +15,7 @@ use tracing::info;
 
 use crate::{from_environment, in_process, processes, seed};
 
-const TOO_MANY: &str =
-    "5 empty nodes see each other and `cluster.expect` is 3: none of them forms a cluster";
+const TOO_MANY: &str = "found 5 empty nodes, but `cluster.expect` is 3, so no cluster can form";
 
 /// Nothing is on disk: forming is the same, and five nodes start in a moment.
 fn five_that_expect_three() -> Setup {
@@ -143,8 +142,8 @@ async fn a_learner_founds_nothing_and_keeps_nobody_from_it() -> anyhow::Result<(
     cluster.start_together(&[0, 1, 2]).await?;
     cluster
         .until("both voters see that one is missing", async || {
-            says(&cluster, 1).await.contains("2 of 3 nodes are here")
-                && says(&cluster, 2).await.contains("2 of 3 nodes are here")
+            says(&cluster, 1).await.contains("found 2 of 3 nodes")
+                && says(&cluster, 2).await.contains("found 2 of 3 nodes")
         })
         .await?;
     ensure_not_formed(&cluster, &[0, 1, 2]).await;
@@ -240,7 +239,7 @@ async fn five_nodes_that_all_see_each_other_form_none_and_say_so() -> anyhow::Re
             .until("it sees nobody", async || {
                 says(&cluster, node)
                     .await
-                    .contains("[-]member failed: 1 of 3 nodes are here")
+                    .contains("[-]member failed: found 1 of 3 nodes")
             })
             .await?;
     }
@@ -252,7 +251,7 @@ async fn five_nodes_that_all_see_each_other_form_none_and_say_so() -> anyhow::Re
         assert!(
             says(&cluster, node)
                 .await
-                .contains("stop 2 of them, or start them after it"),
+                .contains("stop 2 of them until it has formed"),
             "what to do about it"
         );
         assert_eq!(cluster.admin(node, "/readyz").await?.0, 503);
@@ -346,7 +345,7 @@ async fn a_peer_of_another_cluster_is_refused_and_both_say_so() -> anyhow::Resul
             let theirs = strangers.log_of(0);
             ours.contains("a peer refused this node")
                 && theirs.contains("a peer was refused")
-                && theirs.contains("it belongs to cluster")
+                && theirs.contains("the sender belongs to cluster")
         })
         .await?;
     info!("--- neither takes anything from the other");
@@ -391,7 +390,7 @@ async fn a_members_name_with_an_empty_directory_is_refused_and_both_say_so() -> 
     cluster.start_node(lost).await?;
     cluster
         .until("both sides say so", async || {
-            let here = format!("the cluster refuses this node: `{name}` at");
+            let here = format!("the cluster refused this node: `{name}` at");
             says(&cluster, lost).await.contains(&here)
                 && cluster.log_of(lost).contains(&here)
                 && (0..3).any(|node| cluster.log_of(node).contains("a node was refused"))
@@ -399,7 +398,7 @@ async fn a_members_name_with_an_empty_directory_is_refused_and_both_say_so() -> 
         .await?;
     let said = says(&cluster, lost).await;
     assert!(
-        said.contains(&format!("run `holdfast member remove {name}` first")),
+        said.contains(&format!("run `holdfast member replace {name}`")),
         "what to do about it: {said}"
     );
     assert_eq!(cluster.admin(lost, "/readyz").await?.0, 503);

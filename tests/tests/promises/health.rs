@@ -73,21 +73,21 @@ async fn a_voter_that_does_not_keep_up_is_no_healthy_one() -> anyhow::Result<()>
 async fn is_ill(cluster: &Cluster, ill: usize, disk: &SlowDisk) -> anyhow::Result<()> {
     info!("--- node {ill} is frozen");
     cluster.pause(ill)?;
-    health_says(cluster, ill, "it does not answer").await?;
+    health_says(cluster, ill, "it does not respond").await?;
     cluster.resume(ill)?;
     all_is_well(cluster).await?;
 
     info!("--- its disk is slow");
     disk.wait(SLOW)?;
-    health_says(cluster, ill, "its disk is slow: a sync of the log takes").await?;
+    health_says(cluster, ill, "its disk is slow: a log sync takes").await?;
     disk.wait(Duration::ZERO)?;
     all_is_well(cluster).await?;
 
     // The node closes its peer port during a stalled sync, and reports the sync afterwards.
     info!("--- its disk hangs");
     disk.wait(STUCK)?;
-    health_says(cluster, ill, "it does not answer").await?;
-    health_says(cluster, ill, "its disk is slow: a sync of the log takes").await?;
+    health_says(cluster, ill, "it does not respond").await?;
+    health_says(cluster, ill, "its disk is slow: a log sync takes").await?;
     disk.wait(Duration::ZERO)?;
     all_is_well(cluster).await?;
 

@@ -366,7 +366,8 @@ async fn a_removal_that_would_cost_the_quorum_is_refused() -> anyhow::Result<()>
         assert!(
             error["message"]
                 .as_str()
-                .is_some_and(|message| message.contains("1 of 2 voters would be alive: no quorum")),
+                .is_some_and(|message| message
+                    .contains("would leave 1 of 2 voters alive, which is no quorum")),
             "{error}"
         );
     }
@@ -699,10 +700,9 @@ async fn learners_alone_form_nothing() -> anyhow::Result<()> {
     for node in 0..3 {
         cluster
             .until("it says what it waits for", async || {
-                cluster
-                    .admin(node, "/readyz")
-                    .await
-                    .is_ok_and(|(_, body)| body.contains("a learner waits for a cluster to join"))
+                cluster.admin(node, "/readyz").await.is_ok_and(|(_, body)| {
+                    body.contains("a learner; waiting for a cluster to join")
+                })
             })
             .await?;
     }

@@ -132,7 +132,7 @@ async fn a_member_of_the_memory_engine_is_not_replaced_where_that_would_cost_the
     cluster
         .until("it says what stands in the way", async || {
             matches!(cluster.admin(others[0], "/readyz").await, Ok((503, why))
-                if why.contains("the cluster refuses this node"))
+                if why.contains("the cluster refused this node"))
         })
         .await?;
     cluster.stop().await
@@ -191,6 +191,6 @@ async fn data_without_an_identity_is_refused() -> anyhow::Result<()> {
     cluster.start_node(0).await?;
     assert_eq!(cluster.ended(0).await?, Some(2));
     let log = cluster.log_of(0);
-    assert!(log.contains("whose data it is cannot be known"), "{log}");
+    assert!(log.contains("its owner is unknown"), "{log}");
     Ok(())
 }

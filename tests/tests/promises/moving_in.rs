@@ -172,7 +172,7 @@ async fn a_source_that_cannot_be_read_says_why_and_never_its_password() -> anyho
             vec!["--time-zone", "UTC+2"],
             known,
             2,
-            "no time zone `UTC+2`",
+            "unknown time zone `UTC+2`",
         ),
         (&dache, vec![], unknown, 7, "password authentication failed"),
         (&dache, vec![], None, 7, "PGPASSWORD"),
@@ -189,7 +189,7 @@ async fn a_source_that_cannot_be_read_says_why_and_never_its_password() -> anyho
             vec![],
             known,
             2,
-            "an option that is not known",
+            "unknown or unsupported option",
         ),
         (
             &"import dache --postgres postgres:hunter2".to_owned(),

@@ -235,7 +235,7 @@ async fn a_leader_told_to_stop_is_first_not_ready_then_hands_over_then_ends_its_
     };
     // The last leader that it knows of is another one.
     ensure!(
-        at("stopping")? < at("a leader")? && at("a leader")? < at("stopped")?,
+        at("stopping")? < at("leader elected")? && at("leader elected")? < at("stopped")?,
         "{log}"
     );
 

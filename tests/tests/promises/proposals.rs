@@ -245,7 +245,7 @@ async fn a_proposal_that_not_all_have_accepted_forms_nothing_and_is_never_change
         .until("it says so", async || {
             says(&cluster)
                 .await
-                .contains("1 of 2 nodes have accepted to form the cluster")
+                .contains("1 of 2 nodes have accepted the bootstrap proposal")
         })
         .await?;
     stranger.is_met(&cluster, 3).await?;
@@ -263,7 +263,7 @@ async fn a_proposal_that_not_all_have_accepted_forms_nothing_and_is_never_change
     };
     assert_eq!(
         refusal(&mut node, &theirs, mine.members[0].incarnation).await?,
-        "this node has accepted another formation"
+        "this node has accepted another bootstrap proposal"
     );
 
     info!("--- nor does it join a cluster in its place");
@@ -328,9 +328,9 @@ async fn who_is_not_least_proposes_nothing_and_accepts_only_what_it_sees() -> an
     };
     assert_eq!(
         refusal(&mut node, &of([&unseen, &me]), UNSEEN).await?,
-        "this node does not see all of these nodes"
+        "this node cannot reach all of the proposed members"
     );
-    let least = "this formation is not for the least incarnation to propose";
+    let least = "the proposal comes from the wrong node or does not match `cluster.expect`";
     assert_eq!(
         refusal(&mut node, &of([&other, &me]), me.incarnation).await?,
         least
@@ -341,7 +341,7 @@ async fn who_is_not_least_proposes_nothing_and_accepts_only_what_it_sees() -> an
     };
     assert_eq!(
         refusal(&mut node, &of([&learner, &me]), LEAST).await?,
-        "a node with `node.role: learner` founds no cluster"
+        "a node with `node.role: learner` cannot bootstrap a cluster"
     );
     let sharded = Formation {
         shards: 7,
@@ -363,7 +363,7 @@ async fn who_is_not_least_proposes_nothing_and_accepts_only_what_it_sees() -> an
         };
         assert_eq!(
             refusal(&mut node, &another, LEAST).await?,
-            "this node has accepted another formation"
+            "this node has accepted another bootstrap proposal"
         );
     }
     stranger
@@ -381,7 +381,7 @@ async fn nobody_proposes_to_peers_that_see_others_or_have_accepted() -> anyhow::
     let stranger = Stranger::start(GREATEST).await?;
     stranger.says(|said| said.sees = vec![UNSEEN]);
     let (cluster, _, me) = beside(&stranger).await?;
-    let disagree = "2 nodes are here, and do not all see each other";
+    let disagree = "found 2 nodes; waiting until they all see each other";
     cluster
         .until("it says so", async || {
             says(&cluster).await.contains(disagree)
@@ -405,7 +405,7 @@ async fn nobody_proposes_to_peers_that_see_others_or_have_accepted() -> anyhow::
         (said.state, said.formation, said.sees) =
             (NodeState::Accepted, Some(formation), vec![me.incarnation])
     });
-    let without = "others have accepted a formation without this node";
+    let without = "other nodes are bootstrapping without this node";
     cluster
         .until("it says so", async || {
             says(&cluster).await.contains(without)

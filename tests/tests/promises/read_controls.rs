@@ -41,7 +41,7 @@ fn call(answer: &Found) -> u64 {
 /// There is a value, and the reader would not have it.
 fn says_what_is_stored(error: &Error) -> bool {
     let said = error.to_string();
-    said.contains("the stored value is not what the read asks for")
+    said.contains("the stored value does not meet the read's freshness requirements")
         && !said.contains("nothing is stored")
 }
 

@@ -33,7 +33,8 @@ async fn always_refreshes_what_nobody_reads_and_on_access_does_not() -> anyhow::
                 .until("the leader knows that it was read", async || {
                     let read = client.get("user/7").await;
                     let inspected = client.inspect("user/7").await;
-                    let is_read = |why: &String| why.contains("it was read since its last");
+                    let is_read =
+                        |why: &String| why.contains("the key was read since the last fetch");
                     read.is_ok() && inspected.is_ok_and(|found| found.why.iter().any(is_read))
                 })
                 .await?;

@@ -142,7 +142,7 @@ async fn what_is_wrong_or_needs_a_restart_changes_nothing_and_is_said() -> anyho
     until_reloaded(&cluster, 0, "refused", 2.0).await?;
     let log = fs::read_to_string(cluster.log_file(0))?;
     ensure!(
-        log.contains("`reads` cannot change while the node runs"),
+        log.contains("`reads` cannot be changed at run time"),
         "{log}"
     );
     ensure!(ttl(&cluster, "user/2").await? > Duration::from_secs(1_000));

@@ -196,7 +196,7 @@ async fn what_was_read_is_refreshed_after_an_invalidate_of_its_tag() -> anyhow::
             .until("the leader knows that it was read", async || {
                 let read = client.get(key).await;
                 let inspected = leader.inspect(key).await;
-                let is_read = |why: &String| why.contains("it was read since its last");
+                let is_read = |why: &String| why.contains("the key was read since the last fetch");
                 read.is_ok() && inspected.is_ok_and(|found| found.why.iter().any(is_read))
             })
             .await?;

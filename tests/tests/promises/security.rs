@@ -202,7 +202,7 @@ async fn who_does_not_belong_here_is_refused_and_both_sides_say_so() -> anyhow::
         .issue_expired(files.path(), "expired", &["jobs.test"])?;
     let unknown = other.issue(files.path(), "unknown", &["jobs.test"])?;
     for (what, tls, words) in [
-        ("in plain text", None, "speaks no TLS"),
+        ("in plain text", None, "is not using TLS"),
         (
             "with an expired certificate",
             Some(expired.over(files.tls())?),
@@ -229,7 +229,7 @@ async fn who_does_not_belong_here_is_refused_and_both_sides_say_so() -> anyhow::
     let failed = cluster.holdfast(0, &["get", "k"])?;
     let said = String::from_utf8_lossy(&failed.stderr).into_owned();
     ensure!(
-        failed.status.code() == Some(4) && said.contains("speaks TLS: name its CA with --ca"),
+        failed.status.code() == Some(4) && said.contains("uses TLS: pass its CA with --ca"),
         "{said}"
     );
 
@@ -246,7 +246,11 @@ async fn who_does_not_belong_here_is_refused_and_both_sides_say_so() -> anyhow::
     std::fs::write(&file, stranger)?;
     cluster.start_node(3).await?;
     until("the cluster says who came", async || {
-        (0..3).any(|node| cluster.log_of(node).contains("it has jobs.test"))
+        (0..3).any(|node| {
+            cluster
+                .log_of(node)
+                .contains("the certificate has jobs.test")
+        })
     })
     .await?;
     until("he says that he is refused", async || {
@@ -380,7 +384,7 @@ async fn certificates_and_their_ca_are_replaced_without_a_failed_request() -> an
     ensure!(
         cluster
             .log_of(0)
-            .contains("node.crt` has no certificate in PEM")
+            .contains("node.crt`: the file contains no valid PEM certificate")
     );
     load.goes_on().await?;
     replace(&files.path().join("node.crt"), &good)?;

@@ -106,7 +106,7 @@ async fn state_without_its_log_is_refused_at_every_start() -> anyhow::Result<()>
     for release in RELEASES {
         let mut cluster = unpack(release)?;
         fs::remove_dir_all(cluster.data_dir(0).join("log"))?;
-        check_refused(&mut cluster, "a state and an empty log").await?;
+        check_refused(&mut cluster, "a state but an empty log").await?;
     }
     Ok(())
 }

@@ -320,7 +320,7 @@ async fn p8_a_password_is_followed_when_it_changes_and_found_nowhere() -> anyhow
     let leave = cmd("CLIENT").arg(&["KILL", "USER", "reader"]).to_owned();
     redis.execute::<redis::Value>(&leave).await?;
     assert_eq!(failure(&client, "session:10").await?.0, "CONNECT");
-    let told = "the server refuses the user or the password";
+    let told = "the server rejected the user or password";
     ensure!(cluster.log_of(0).contains(told), "{}", cluster.log_of(0));
     fs::write(&secret, PASSWORDS[1])?;
     until_reloaded(&cluster, 0, "taken", 1.0).await?;

@@ -19,7 +19,7 @@ fn a_loader_is_at_an_address() {
         "https://me:hunter2@loader:50051",
         "http://loader/{key}",
     ] {
-        let complaint = "`upstreams.u.grpc.url`: it is no address of a loader: write http://";
+        let complaint = "`upstreams.u.grpc.url`: invalid loader address: expected http://";
         refused(&loader(&format!("      url: '{url}'\n")), 4, complaint);
     }
 }

@@ -27,13 +27,16 @@ fn what_is_wrong_with_a_query_or_its_server_is_said_before_it_is_asked() {
         (QUERY.to_owned(), "upstream `u` has no `url`"),
         (
             format!("{URL}, query: ' ; '"),
-            "`upstreams.u.postgres.query`: it is empty",
+            "`upstreams.u.postgres.query`: the query is empty",
         ),
         (
             format!("{URL}, query: 'SELECT 1; SELECT 2'"),
             "more than one statement",
         ),
-        (format!("{URL}, query: 'DELETE FROM t'"), "no query"),
+        (
+            format!("{URL}, query: 'DELETE FROM t'"),
+            "must start with SELECT",
+        ),
         (
             format!("{URL}, query: 'SELECT $2'"),
             "`{2}` is not captured",
@@ -71,7 +74,7 @@ fn what_is_wrong_with_a_query_or_its_server_is_said_before_it_is_asked() {
         (format!("{QUERY}, url: 'http://db/app'"), "postgres://"),
         (
             format!("{QUERY}, url: 'postgres://me:hunter2@db/app'"),
-            "credentials are secrets",
+            "must not contain a password",
         ),
         (
             format!("{QUERY}, url: 'postgres://me@db/app?sslmode=always'"),

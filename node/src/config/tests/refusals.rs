@@ -474,9 +474,9 @@ fn a_redis_upstream_has_an_address_and_no_credential_inline() {
         ("{}", "upstream `u` has no `url`"),
         (
             "{url: 'cache:6379'}",
-            "write it as `redis://cache.example.com",
+            "expected a URL such as `redis://cache.example.com",
         ),
-        ("{url: 'redis://:hunter2@h'}", "it has a password"),
+        ("{url: 'redis://:hunter2@h'}", "must not contain a password"),
         (
             "{url: 'redis://h', password: hunter2}",
             "must not be inline",

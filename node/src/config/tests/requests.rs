@@ -151,8 +151,8 @@ fn a_method_has_a_body_that_its_content_type_allows() {
 
 #[test]
 fn a_pointer_and_a_socket_are_such() {
-    wrong("pointer: data/0", 6, "a JSON pointer begins with `/`");
-    wrong("pointer: /a~b", 6, "`~0` stands for `~`");
+    wrong("pointer: data/0", 6, "a JSON pointer must start with `/`");
+    wrong("pointer: /a~b", 6, "write `~0` for `~`");
     assert_eq!(
         right("pointer: /a/0").pointer,
         Some("/a/0".parse().unwrap())

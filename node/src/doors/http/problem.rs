@@ -140,7 +140,7 @@ mod tests {
         let body = answer.into_body().collect().await.unwrap().to_bytes();
         let said: Value = serde_json::from_slice(&body).unwrap();
         let expected = json!({
-            "type": "about:blank", "title": "A field of the request is wrong; `field` names it.", "status": 400,
+            "type": "about:blank", "title": "A request field is invalid; `field` names it.", "status": 400,
             "detail": "ttl: it is negative", "reason": "INVALID_FIELD", "applied": "no", "field": "ttl",
         });
         assert_eq!(said, expected);

@@ -147,16 +147,16 @@ async fn a_private_ca_and_a_client_certificate_are_read_from_pem_files() {
     for (error, why) in [
         (
             tls::read_roots(&other).map(drop),
-            "has no certificate in PEM",
+            "contains no valid PEM certificate",
         ),
         (tls::read_roots(&absent).map(drop), "No such file"),
         (
             tls::read_identity(&certificate, &other).map(drop),
-            "has no private key in PEM",
+            "contains no valid PEM private key",
         ),
         (
             tls::read_identity(&key, &key).map(drop),
-            "has no certificate",
+            "contains no valid PEM certificate",
         ),
     ] {
         let error = error.unwrap_err();

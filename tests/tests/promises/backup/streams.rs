@@ -48,8 +48,8 @@ async fn a_piped_snapshot_is_restored_only_if_it_is_intact() -> anyhow::Result<(
         let mut restored = setup().configure()?;
         for (input, error) in [
             (&flipped[..], "damaged"),
-            (&intact[..intact.len() / 2], "not whole"),
-            (b"", "no snapshot"),
+            (&intact[..intact.len() / 2], "is truncated"),
+            (b"", "not a Holdfast snapshot"),
         ] {
             let refused = restore(&restored, from, input)?;
             assert_eq!(refused.status.code(), REFUSED);

@@ -274,7 +274,7 @@ async fn inspect_tells_a_plain_key_from_a_fetched_and_an_absent_one_and_touches_
     );
     let why = user.done("inspect user/7").await?.text();
     ensure!(
-        why.contains("the value is from the upstream") && why.contains("policy `user/*`"),
+        why.contains("the value was fetched from the upstream") && why.contains("policy `user/*`"),
         "{why}"
     );
 

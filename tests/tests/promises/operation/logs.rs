@@ -111,7 +111,7 @@ async fn logs_are_one_json_object_a_line_and_show_no_value_and_no_key() -> anyho
         }
         for said in [
             "listening",
-            "this node belongs to a cluster",
+            "this node is a cluster member",
             "stopping",
             "stopped",
         ] {

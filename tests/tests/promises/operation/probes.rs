@@ -128,7 +128,7 @@ async fn probes_say_what_a_node_can_do_and_why_not() -> anyhow::Result<()> {
         0,
         "/readyz/write",
         503,
-        "[-]leader failed: nobody leads: shard 0",
+        "[-]leader failed: no leader: shard 0",
     )
     .await?;
     probed(&cluster, 0, "/readyz/write", 503, "not ready").await?;
@@ -164,7 +164,7 @@ async fn a_cluster_whose_disks_are_full_is_not_ready_to_write_and_not_healthy() 
                     })
             })
             .await?;
-        let why = "[-]disk failed: values are refused until disks have space again: shard 0";
+        let why = "[-]disk failed: values are refused until disk space is freed: shard 0";
         probed(&cluster, node, "/readyz/write", 503, why).await?;
         probed(&cluster, node, "/readyz", 200, "ready").await?;
     }
