@@ -485,7 +485,10 @@ fn a_redis_upstream_has_an_address_and_no_credential_inline() {
             "{url: 'redis://h', password: '${secret:x}'}",
             "secret `x` is not declared",
         ),
-        ("{url: 'redis://me@h'}", "is set without a `password`"),
+        (
+            "{url: 'redis://me@h'}",
+            "has a user, so `password` must be set",
+        ),
         ("{url: 'redis://h', tls: {}}", "needs a `rediss://` URL"),
         (
             "{url: 'redis://h', key: '{x}'}",

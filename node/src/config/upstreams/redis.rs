@@ -46,7 +46,10 @@ fn read(mut redis: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         problems.add(&tls_place, reason);
     }
     if address.has_user() && !has_password {
-        let reason = format!("`{}` is set without a `password`", redis.full("url"));
+        let reason = format!(
+            "`{}` has a user, so `password` must be set",
+            redis.full("url")
+        );
         problems.add(&url_place, reason);
     }
     let default = RedisSpec::new(address);
