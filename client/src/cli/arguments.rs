@@ -204,9 +204,11 @@ fn with_default_port(endpoint: &str) -> String {
     let host = host.unwrap_or(endpoint);
     let scheme = &endpoint[..endpoint.len() - host.len()];
     let host = host.trim_end_matches('/');
+    // A bare number is a port without a host, which the resolver would read as an IPv4 address.
+    let is_host = !host.contains([':', '/']) && !host.bytes().all(|byte| byte.is_ascii_digit());
     if host.parse::<Ipv6Addr>().is_ok() {
         format!("{scheme}[{host}]:{PORT_DEFAULT}")
-    } else if host.ends_with(']') || !(host.is_empty() || host.contains([':', '/'])) {
+    } else if is_host || host.ends_with(']') {
         format!("{scheme}{host}:{PORT_DEFAULT}")
     } else {
         endpoint.to_owned()
@@ -274,6 +276,7 @@ mod tests {
             ("http://[::1]", "http://[::1]:7400"),
             ("[::1]:1", "[::1]:1"),
             ("ftp://cache", "ftp://cache"),
+            ("7410", "7410"),
         ] {
             let arguments = parse(&["-e", typed, "get", "k"]).unwrap();
             assert_eq!(arguments.endpoints(), [expected]);
