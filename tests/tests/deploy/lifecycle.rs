@@ -175,13 +175,13 @@ async fn live(kubernetes: &mut Kubernetes) -> anyhow::Result<()> {
 
     step("delete a pod and its volume");
     kubernetes.delete_pod_and_volume("holdfast-3");
-    let remove = ["member", "remove", "holdfast-3"];
+    let replace = ["member", "replace", "holdfast-3"];
     until("the new pod says what is to be done", async || {
-        let said = format!("holdfast {}", remove.join(" "));
+        let said = format!("holdfast {}", replace.join(" "));
         kubernetes.log("holdfast-3").contains(&said)
     })
     .await?;
-    holdfast(kubernetes, &remove)?;
+    holdfast(kubernetes, &[&replace[..], &["--within", "5min"]].concat())?;
     kubernetes.rolled_out().await?;
     until_vote(&client, 5).await?;
     let written = applications.stop().await?;

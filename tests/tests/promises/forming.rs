@@ -404,11 +404,12 @@ async fn a_members_name_with_an_empty_directory_is_refused_and_both_say_so() -> 
     assert_eq!(cluster.admin(lost, "/readyz").await?.0, 503);
 
     info!("--- done as told, by the command line");
-    let removed = cluster.holdfast((lost + 1) % 3, &["member", "remove", &name])?;
+    let replace = ["member", "replace", &name, "--within", "2min"];
+    let replaced = cluster.holdfast((lost + 1) % 3, &replace)?;
     assert!(
-        removed.status.success(),
+        replaced.status.success(),
         "{}",
-        String::from_utf8_lossy(&removed.stderr)
+        String::from_utf8_lossy(&replaced.stderr)
     );
     cluster.ready(lost).await?;
     let status = status(&cluster, lost).await;

@@ -87,10 +87,16 @@ async fn probes_say_what_a_node_can_do_and_why_not() -> anyhow::Result<()> {
         probed(&cluster, node, "/readyz/write", 200, "ready").await?;
     }
 
-    info!("--- what there is not");
+    info!("--- the root redirects to the admin page");
     let admin = cluster.addresses(0).admin;
+    let (status, head, _) = asked(admin, "GET", "/").await?;
+    ensure!(
+        status == 307 && head.lines().any(|line| line == "location: /ui/"),
+        "{head}"
+    );
+
+    info!("--- what there is not");
     for path in [
-        "/",
         "/nothing",
         "/readyz/",
         "/readyz/read",
