@@ -61,6 +61,8 @@ async fn broken_key_does_not_prolong_an_outage() -> anyhow::Result<()> {
     let client = cluster.client(cluster.follower().await?);
     cluster
         .in_one_term(async || {
+            // An election repeats this block, and the breaker remembers keys that failed as probes.
+            let probe = format!("user/broken-probe{}", origin.calls());
             cluster.advance(10 * MINUTE).await?;
             read_broken(&client, KEYS).await?;
             super::until_listed(&cluster, |upstream| {
@@ -68,7 +70,7 @@ async fn broken_key_does_not_prolong_an_outage() -> anyhow::Result<()> {
             })
             .await?;
             cluster.advance(10 * MINUTE).await?;
-            read_broken(&client, 1).await?;
+            ensure!(client.get(&probe).await.is_err());
             until_breaker(&cluster, BreakerState::Open).await?;
 
             // An open breaker also protects the upstream from explicit refreshes.
@@ -77,7 +79,7 @@ async fn broken_key_does_not_prolong_an_outage() -> anyhow::Result<()> {
             ensure!(origin.calls() == calls);
 
             cluster.advance(10 * MINUTE).await?;
-            read_broken(&client, 1).await?;
+            ensure!(client.get(&probe).await.is_err());
             ensure!(origin.calls() > calls, "the broken key probes first");
             for n in 0..3 {
                 stored(&client, &format!("user/healthy{calls}-{n}")).await?;
