@@ -45,8 +45,8 @@ pub enum Need {
     IfDue,
     /// What the upstream says; a call that is under way counts.
     Anew,
-    /// What the upstream says to a call that begins from now on. An explicit refresh or a change
-    /// notification: it ignores the key's backoff, but not a pause or an open breaker.
+    /// Requires a fetch that starts after this request, for an explicit refresh or a change
+    /// notification. Ignores the key's backoff, but not a pause or an open breaker.
     Newest,
 }
 

@@ -1,4 +1,4 @@
-//! What newcomers type: commands from other tools, bulk deletes, and units, dates and paths.
+//! Tests hints for other tools' commands, bulk deletes, and the parsing of units, dates and paths.
 
 use std::process::Command;
 
