@@ -59,6 +59,7 @@ mod refresh_rules;
 #[cfg(target_os = "linux")]
 mod regions;
 mod reload;
+mod request_paths;
 mod resp;
 mod rest;
 mod rolling_configuration;

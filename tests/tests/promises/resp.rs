@@ -1,6 +1,7 @@
 //! The RESP door, through the clients that are there: redis-cli, redis-benchmark, both of Rust and the
 //! one of Python.
 
+pub(crate) mod connection;
 mod consistency;
 
 use std::{net::SocketAddr, process::Command, time::Duration};
