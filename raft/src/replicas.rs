@@ -20,20 +20,28 @@ use holdfast_proto::{
 use tokio::sync::watch;
 
 use crate::{
-    agreement::{log::SharedLog, pace::SharedPace},
-    backup::{self, ImagePart, SaveError, Saving},
-    clock::{Clock, Deadline},
+    backup,
+    backup::{ImagePart, SaveError, Saving},
+    cluster::{
+        bootstrap::Forming,
+        identity::{IdentityError, IdentityFile},
+        local::{Local, Membership, Opened, Options},
+        membership,
+        membership::{Change, Changes, Contact, Placement},
+        membership_server::MembershipServer,
+        replica_server::ReplicaServer,
+        tasks::Upkeep,
+    },
+    consensus::{election::timeouts::SharedPace, log::SharedLog, snapshot},
     error::ChangeError,
-    events::Events,
-    forming::Forming,
-    identity::{IdentityError, IdentityFile},
-    local::{Local, Membership, Opened, Options},
-    membership::{self, Change, Changes, Contact, Placement},
-    peer::{Identity, Peers, membership_server::MembershipServer, server::ReplicaServer, snapshot},
     replica::{Parts, Replica},
-    store::{Stores, space::DiskSpace},
-    task::{DUTY, Tasks},
-    upkeep::Upkeep,
+    runtime::{
+        clock::{Clock, Deadline},
+        events::Events,
+        task::{DUTY, Tasks},
+    },
+    storage::{Stores, space::DiskSpace},
+    transport::{Identity, Peers},
 };
 
 #[derive(Debug, thiserror::Error)]

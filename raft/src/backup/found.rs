@@ -20,10 +20,10 @@ use holdfast_proto::{
 
 use super::{Founded, FoundedShard};
 use crate::{
-    clock::Clock,
-    identity::{self, draw},
+    cluster::{identity, identity::draw},
+    runtime::clock::Clock,
     state::{State, record},
-    store::{Family, LogBatch, LogMark, StateBatch, Stores},
+    storage::{Family, LogBatch, LogMark, StateBatch, Stores},
 };
 
 /// A new cluster of the states in `stores`, which have no log yet: they are all of one cluster, by

@@ -25,7 +25,7 @@ pub use self::{
     restore::{restore, restore_stream},
     save::{ImagePart, SaveError},
 };
-use crate::identity::IdentityError;
+use crate::cluster::identity::IdentityError;
 
 /// Of entries, while a log is applied.
 const MEMORY_BYTES: u64 = 64 << 20;

@@ -16,9 +16,10 @@ use std::{fs, io, path::Path};
 use holdfast_proto::peer::IdentityRecord;
 
 use crate::{
-    identity::{ACKNOWLEDGED, IDENTITY, UNFINISHED, replace_file},
-    private,
+    cluster::identity::{IDENTITY, UNFINISHED},
     state::record,
+    storage::{durable::replace_file, permissions as private},
+    transport::ACKNOWLEDGED,
 };
 
 const REPLACED: &str = "replaced";
@@ -38,7 +39,7 @@ pub(super) fn take(data_dir: &Path, identity: &IdentityRecord) -> io::Result<Opt
         data_dir.join(UNFINISHED),
         data_dir.join(UNFINISHED).join(REPLACED),
     );
-    replace_file(&anew, IDENTITY, &record::encode(identity))?;
+    replace_file(&anew.join(IDENTITY), &record::encode(identity))?;
     private::create_directory(&replaced)?;
     sync(&anew)?;
     for name in [IDENTITY, ACKNOWLEDGED] {
@@ -174,7 +175,7 @@ mod tests {
             data_dir.join(UNFINISHED),
             data_dir.join(UNFINISHED).join(REPLACED),
         );
-        replace_file(&anew, IDENTITY, &record::encode(&identity(2))).unwrap();
+        replace_file(&anew.join(IDENTITY), &record::encode(&identity(2))).unwrap();
         let mut states = vec![copy(data_dir)];
         fs::create_dir(&replaced).unwrap();
         let moves = [
@@ -198,7 +199,7 @@ mod tests {
     fn what_was_built_takes_the_place_and_what_was_there_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 1);
-        replace_file(dir.path(), IDENTITY, &record::encode(&identity(1))).unwrap();
+        replace_file(&dir.path().join(IDENTITY), &record::encode(&identity(1))).unwrap();
         begin(dir.path()).unwrap();
         write(&dir.path().join(UNFINISHED), 2);
         let kept = take(dir.path(), &identity(2)).unwrap();
@@ -217,14 +218,15 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             if was_there {
                 write(dir.path(), 1);
-                replace_file(dir.path(), IDENTITY, &record::encode(&identity(1))).unwrap();
+                replace_file(&dir.path().join(IDENTITY), &record::encode(&identity(1))).unwrap();
                 fs::write(dir.path().join(ACKNOWLEDGED), "1").unwrap();
             }
             let before = files(dir.path());
             begin(dir.path()).unwrap();
             write(&dir.path().join(UNFINISHED), 2);
             for (step, state) in cut_off(dir.path()).into_iter().enumerate() {
-                let starts = crate::identity::IdentityFile::open(Some(state.path()), "").is_ok();
+                let starts =
+                    crate::cluster::identity::IdentityFile::open(Some(state.path()), "").is_ok();
                 assert_eq!(starts, was_there && step == 0, "{step}");
                 begin(state.path()).unwrap();
                 let mut after = files(state.path());

@@ -17,11 +17,11 @@ use holdfast_proto::{
 
 use super::{FoundError, Founded, MEMORY_BYTES, Progress, found::found, place};
 use crate::{
-    clock::Clock,
-    identity::{UNFINISHED, lock, read_identity},
-    peer::Acknowledged,
+    cluster::identity::{UNFINISHED, lock, read_identity},
+    runtime::clock::Clock,
     state::{Committed, State, owner, record},
-    store::{Budget, Engine, LogMark, LogStore, Stores},
+    storage::{Budget, Engine, LogMark, LogStore, Stores},
+    transport::Acknowledged,
 };
 
 const COPY: &str = "copy";

@@ -14,12 +14,11 @@ use holdfast_proto::{
 
 use super::{FoundError, Founded, MEMORY_BYTES, Progress, found::found, place};
 use crate::{
-    clock::Clock,
-    identity::{UNFINISHED, lock},
-    peer::snapshot::{engine_family, is_plain_name},
-    private,
+    cluster::identity::{UNFINISHED, lock},
+    consensus::snapshot::{engine_family, is_plain_name},
+    runtime::clock::Clock,
     state::State,
-    store::{Budget, Engine, Stores, space},
+    storage::{Budget, Engine, Stores, permissions as private, space},
 };
 
 const UNPACKED: &str = "unpacked";

@@ -14,13 +14,13 @@ use holdfast_proto::{
 use tokio::sync::mpsc;
 
 use crate::{
-    clock::Clock,
-    peer::{
-        Identity,
-        snapshot::{self, Checkpoint, STALLED, read_chunk},
+    consensus::{
+        snapshot,
+        snapshot::{Checkpoint, STALLED, read_chunk},
     },
     replica::{Replica, Seen},
-    task::Tasks,
+    runtime::{clock::Clock, task::Tasks},
+    transport::Identity,
 };
 
 /// Parts that wait to be taken.

@@ -20,17 +20,19 @@ use holdfast_proto::{
 use tokio::sync::{mpsc, watch};
 
 use crate::{
-    agreement::{
-        commands::{Commands, MANY_COMMANDS, Outcomes, Pending, Taken, tell_all, tell_each},
+    consensus::{
         leadership::{Leader, LeaderClock},
+        proposer::queue::{Commands, MANY_COMMANDS, Outcomes, Pending, Taken, tell_all, tell_each},
     },
-    clock::{Clock, Deadline},
     error::WriteError,
-    peer::{
+    runtime::{
+        clock::{Clock, Deadline},
+        task::Tasks,
+    },
+    transport::{
         CallError, Peers,
         proposals::{Proposals, UNDER_WAY_MAX},
     },
-    task::Tasks,
 };
 
 /// Between two messages, unless the first is answered sooner: near leaders are sent fewer and larger

@@ -2,17 +2,12 @@
 //! forwarded once (`write.rs`); reads come from memory, after whatever wait their consistency asks
 //! for (`read.rs`); the rest is what a replica does by itself for as long as it is open.
 
-mod disk;
-mod divergence;
-mod duties;
 mod forward;
-mod leads;
-mod look_up;
+mod leader;
+mod lookup;
 mod open;
-mod purge;
 mod read;
-mod settle;
-mod sweep;
+mod tasks;
 mod write;
 
 use std::{
@@ -36,27 +31,26 @@ use tokio::sync::watch;
 
 use self::forward::Forwarder;
 pub(crate) use self::open::Parts;
-pub use self::{look_up::Inspected, read::Seen};
+pub use self::{lookup::Inspected, read::Seen};
 use crate::{
-    agreement::{
+    consensus::{
         RaftHandle,
-        agreed::Agreed,
-        campaign::Campaign,
-        leader_proof::LeaderProof,
-        leadership::{Leader, LeaderClock},
-        log::{LogKept, ShardLog},
-        pace::Pace,
-        pins::LogPins,
+        election::{campaign::Campaign, timeouts::Pace},
+        leadership::{Leader, LeaderClock, replication_monitor::ReplicationMonitor},
+        log::{LogKept, ShardLog, pins::LogPins},
+        majority_hash::Agreed,
         proposer::Proposer,
-        read_rounds::ReadRounds,
-        replication_monitor::ReplicationMonitor,
+        read_index::{ReadRounds, leader_proof::LeaderProof},
+        snapshot,
         types::LogId,
     },
-    clock::{Clock, Deadline},
-    events::Events,
-    peer::{Peers, snapshot},
+    runtime::{
+        clock::{Clock, Deadline},
+        events::Events,
+        task::{Tasks, every},
+    },
     state::{Applied, BarrierCount, Compacted, FeedPosition, InMemory, MemoryUse, Part, State},
-    task::{Tasks, every},
+    transport::Peers,
 };
 
 /// How often a replica looks whether its openraft still runs.
@@ -377,7 +371,7 @@ impl Replica {
     }
 
     #[cfg(test)]
-    pub(crate) fn peers_identity(&self) -> &crate::peer::Identity {
+    pub(crate) fn peers_identity(&self) -> &crate::transport::Identity {
         self.peers.identity()
     }
 
@@ -515,7 +509,7 @@ impl Replica {
             tracing::warn!(%error, "the replica did not stop cleanly");
         }
         let state = self.state.clone();
-        let flushed = crate::task::blocking(move || {
+        let flushed = crate::runtime::task::blocking(move || {
             let flushed = state.flush();
             state.close();
             flushed

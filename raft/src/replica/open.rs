@@ -16,26 +16,23 @@ use super::{
     forward::{Forwarder, Way},
 };
 use crate::{
-    agreement::{
-        self, RaftHandle,
-        agreed::Agreed,
-        campaign::Campaign,
-        leader_proof::LeaderProof,
-        leadership::LeaderClock,
-        log::{LogKept, ShardLog, SharedLog},
-        pace::SharedPace,
-        pins::LogPins,
+    consensus as agreement,
+    consensus::{
+        RaftHandle,
+        election::{campaign::Campaign, timeouts::SharedPace},
+        leadership::{LeaderClock, replication_monitor::ReplicationMonitor},
+        log::{LogKept, ShardLog, SharedLog, pins::LogPins},
+        majority_hash::Agreed,
+        network::Network,
         proposer::Proposer,
-        read_rounds::ReadRounds,
-        replication_monitor::ReplicationMonitor,
+        read_index::{ReadRounds, leader_proof::LeaderProof},
+        snapshot,
         state_machine::{StateMachine, replay},
     },
-    clock::Clock,
-    events::Events,
-    peer::{Peers, client::Network, snapshot},
+    runtime::{clock::Clock, events::Events, task::Tasks},
     state::{State, owner},
-    store::{Lost, Stores},
-    task::Tasks,
+    storage::{Lost, Stores},
+    transport::Peers,
 };
 
 /// What a replica is opened with.
@@ -70,7 +67,7 @@ impl Replica {
         } = parts;
         // Off the async threads: other shards' heartbeats go on while this one is read.
         let (opening, cluster_id) = (stores.clone(), peers.identity().cluster_id.clone());
-        let opened = crate::task::blocking(move || -> io::Result<_> {
+        let opened = crate::runtime::task::blocking(move || -> io::Result<_> {
             let state = State::open(&opening, shard, memory_bytes_max)?;
             owner::claim(state.generation().store.as_ref(), &cluster_id)?;
             Ok((state, log.shard(shard)?))

@@ -8,9 +8,9 @@ use holdfast_proto::{Revision, Token};
 
 use super::Replica;
 use crate::{
-    agreement::leader_proof::{Unproven, Word},
-    clock::Deadline,
+    consensus::read_index::leader_proof::{Unproven, Word},
     error::ReadError,
+    runtime::clock::Deadline,
 };
 
 /// What a read must have seen.

@@ -11,10 +11,9 @@ use holdfast_proto::{
 
 use super::{Replica, forward};
 use crate::{
-    agreement::{commands::Outcomes, leadership::Leader},
-    clock::Deadline,
+    consensus::{leadership::Leader, proposer::queue::Outcomes},
     error::WriteError,
-    task,
+    runtime::{clock::Deadline, task},
 };
 
 /// Of one that carries a value: a full disk refuses those alone.

@@ -32,7 +32,7 @@ use holdfast_proto::{
 };
 
 use super::record;
-use crate::store::{Family, StateStore};
+use crate::storage::{Family, StateStore};
 
 /// Invalidates of one scope that are told apart beside the last one.
 pub(super) const EARLIER_MAX: usize = 8;

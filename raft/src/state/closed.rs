@@ -5,7 +5,7 @@ use std::{io, path::Path};
 
 use bytes::Bytes;
 
-use crate::store::{Family, Scan, StateBatch, StateStore};
+use crate::storage::{Family, Scan, StateBatch, StateStore};
 
 pub(super) struct Closed;
 

@@ -6,7 +6,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::record::{self, FORMAT};
-use crate::store::{Family, StateBatch, StateStore};
+use crate::storage::{Family, StateBatch, StateStore};
 
 /// Durable on return.
 pub(super) fn mark(store: &dyn StateStore) -> io::Result<()> {

@@ -17,7 +17,7 @@ use holdfast_proto::{Key, Revision, Scope, peer::EntryRecord, timeline::Millis, 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{memory::Entry, view::View};
+use super::{memory::Entry, read::view::View};
 
 /// Of changes, with their keys and values.
 const KEPT_BYTES: usize = 64 << 20;

@@ -15,7 +15,7 @@ use holdfast_proto::peer::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::record::{self, ClientId};
-use crate::store::{Family, StateStore};
+use crate::storage::{Family, StateStore};
 
 /// What is summed up, and how. Whoever changes it counts it up.
 pub(crate) const VERSION: u32 = 1;

@@ -25,7 +25,7 @@ use holdfast_proto::{
 use tokio_util::sync::CancellationToken;
 
 use super::record;
-use crate::store::{Family, StateStore};
+use crate::storage::{Family, StateStore};
 
 /// Those of one state, changed by apply alone.
 #[derive(Default)]

@@ -14,7 +14,7 @@ use super::{
     read::{after, joined, read_entry},
     record,
 };
-use crate::store::{Family, StateStore};
+use crate::storage::{Family, StateStore};
 
 impl State {
     /// Brings the stored entries into memory in the background. Until it ends, a look-up that finds
@@ -42,7 +42,7 @@ impl State {
         let state = Arc::downgrade(self);
         // Detached on purpose: it holds one generation, ends by itself, and stops when the state is
         // gone or replaced.
-        drop(crate::task::blocking(move || {
+        drop(crate::runtime::task::blocking(move || {
             let is_replaced = || {
                 state
                     .upgrade()

@@ -14,28 +14,19 @@
 
 mod apply;
 mod barriers;
-mod clients;
+mod bench_support;
 mod closed;
 mod diverged;
-mod effects;
-mod error;
 mod feed;
 pub(crate) mod hash;
-mod hot;
 mod leases;
-mod leasing;
 mod load;
-mod members;
 pub(crate) mod memory;
 pub(crate) mod owner;
 mod read;
 pub(crate) mod record;
-mod run;
-mod scan;
 #[cfg(test)]
 mod tests;
-mod upstreams;
-mod view;
 mod write;
 
 use std::{
@@ -59,12 +50,14 @@ use tokio::sync::watch;
 
 pub use self::{
     barriers::BarrierCount,
+    bench_support::HotPaths,
     feed::{Change, Compacted, FeedPosition, KeyChange, Part, What},
-    hot::HotPaths,
     leases::KeyLease,
-    read::InMemory,
-    scan::{Scanned, Shown},
-    view::View,
+    read::{
+        InMemory,
+        scan::{Scanned, Shown},
+        view::View,
+    },
 };
 use self::{
     barriers::Barriers,
@@ -75,7 +68,7 @@ use self::{
     write::{Writer, applied_of},
 };
 pub(crate) use self::{read::OldBarrier, write::Install};
-use crate::store::{StateStore, Stores};
+use crate::storage::{StateStore, Stores};
 
 /// How far a replica is: what can be seen by a read that starts now.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::io;
 use holdfast_proto::peer::ClusterRecord;
 
 use super::record;
-use crate::store::{Family, StateBatch, StateStore};
+use crate::storage::{Family, StateBatch, StateStore};
 
 /// Makes the state that cluster's, durably. Refused if it is another's already.
 pub(crate) fn claim(store: &dyn StateStore, cluster_id: &str) -> io::Result<()> {
@@ -41,7 +41,7 @@ pub(crate) fn check(bytes: bytes::Bytes, cluster_id: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Stores;
+    use crate::storage::Stores;
 
     #[test]
     fn a_state_belongs_to_one_cluster() {

@@ -26,7 +26,7 @@ use holdfast_proto::{
 };
 use prost::Message;
 
-use crate::store::{Record, ShortBytes};
+use crate::storage::{Record, ShortBytes};
 
 /// The format of every record so far.
 pub(crate) const FORMAT: u8 = 1;

@@ -12,12 +12,13 @@ use holdfast_proto::peer::{AppliedRecord, StateHash};
 
 use super::{
     Applied, Generation, Published, State,
-    clients::Clients,
-    error::ApplyError,
-    hash::{self, Sum},
-    record::{self, FEATURE_LEVEL},
+    apply::{clients::Clients, error::ApplyError},
+    hash,
+    hash::Sum,
+    record,
+    record::FEATURE_LEVEL,
 };
-use crate::store::{Family, StateStore};
+use crate::storage::{Family, StateStore};
 
 /// Hashes kept for comparison with peers that are ahead or behind.
 const HASHES_KEPT: usize = 64;

@@ -69,7 +69,7 @@ mod durable {
     use crate::{
         Clock, Recovery, recover, restore,
         state::record,
-        store::{Budget, Engine, LogBatch, Stores},
+        storage::{Budget, Engine, LogBatch, Stores},
     };
 
     /// Of a term that its leader did not end, never committed as far as anybody knows.

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::group::{
     Node, PATIENCE, formed, formed_of, leader_of, nodes, patience, set, stop, value,
 };
-use crate::{Clock, Replica, agreement::types::vote_to};
+use crate::{Clock, Replica, consensus::types::vote_to};
 
 /// Writes until `so`: past indexes at which states are compared.
 async fn write_until(nodes: &[Node], so: impl Fn() -> bool) {

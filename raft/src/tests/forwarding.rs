@@ -11,7 +11,7 @@ use futures::future::join_all;
 use holdfast_proto::peer::{Command, Set, command::Op, outcome::Result as Came};
 
 use super::group::{Node, formed, patience, set, stop, value, write_on};
-use crate::{CallError, Replica, peer::proposals::Proposals};
+use crate::{CallError, Replica, transport::proposals::Proposals};
 
 async fn until(what: &str, is_so: impl Fn() -> bool) {
     let deadline = patience();

@@ -11,11 +11,8 @@ use prost::Message;
 
 use crate::{
     golden::golden,
-    state::{
-        hash,
-        record::{self, DueKind},
-    },
-    store::{Family, LogMark},
+    state::{hash, record, record::DueKind},
+    storage::{Family, LogMark},
 };
 
 /// A record with its format in front: all that is on disk but the keys.
@@ -849,7 +846,7 @@ fn header() -> peer::Header {
         from_incarnation: 22,
         to: 4,
         shard: 1,
-        protocol: crate::peer::PROTOCOL,
+        protocol: crate::transport::PROTOCOL,
         now_ms: 1_800_000_000_000,
         agreed: Some(state_hash()),
         proof: Some(peer::LeaderProof {

@@ -20,8 +20,8 @@ use tower::util::MapRequestLayer;
 
 use crate::{
     Clock, Deadline, LogKept, Membership, Options, Replica, Replicas, Seen,
-    agreement::types::{Types, log_id_from, vote_from},
-    store::{Budget, Engine, Stores},
+    consensus::types::{Types, log_id_from, vote_from},
+    storage::{Budget, Engine, Stores},
 };
 
 pub(super) struct Node {

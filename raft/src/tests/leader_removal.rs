@@ -8,7 +8,7 @@ use super::{
     group::{Node, PATIENCE, formed_of, nodes, set, stop, value, write_on},
     link::Uplink,
 };
-use crate::store::Stores;
+use crate::storage::Stores;
 
 async fn until(what: &str, holds: impl Fn() -> bool) {
     let wait = async {

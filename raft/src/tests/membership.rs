@@ -15,7 +15,7 @@ use tonic::Code;
 use super::group::{
     Node, PATIENCE, free_address, leader_of, nodes, patience, set, value, write_on,
 };
-use crate::{Membership, Seen, peer::Acknowledged, store::Stores};
+use crate::{Membership, Seen, storage::Stores, transport::Acknowledged};
 
 async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let waited = async {

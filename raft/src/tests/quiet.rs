@@ -12,7 +12,7 @@ use holdfast_proto::peer::{
 use tonic::{Code, Request};
 
 use super::group::{leader_of, nodes};
-use crate::{Clock, Replicas, peer::server::ReplicaServer};
+use crate::{Clock, Replicas, cluster::replica_server::ReplicaServer};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_is_voted_for_within_two_leases_of_a_start() {

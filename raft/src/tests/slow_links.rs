@@ -9,7 +9,7 @@ use super::{
     group::{Node, formed_of, leader_of, nodes, patience, set, stop, value},
     link::Uplink,
 };
-use crate::{Replica, store::Stores};
+use crate::{Replica, storage::Stores};
 
 const ONE_MBIT: u32 = 125_000;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);

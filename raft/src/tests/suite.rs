@@ -10,15 +10,15 @@ use openraft::{
 use tempfile::TempDir;
 
 use crate::{
-    agreement::{
+    consensus::{
         log::{ShardLog, SharedLog},
+        snapshot,
         state_machine::StateMachine,
         types::Types,
     },
-    clock::Clock,
-    peer::snapshot,
+    runtime::clock::Clock,
     state::State,
-    store::{Budget, Engine, Stores, space::DiskSpace},
+    storage::{Budget, Engine, Stores, space::DiskSpace},
 };
 
 struct Builder(Engine);

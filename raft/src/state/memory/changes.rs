@@ -1,8 +1,10 @@
 //! What a fill is checked against: one counter for each stripe of keys, raised by every change of
 //! what memory says of them. Why: the module's documentation.
 
-use std::hash::{BuildHasher as _, RandomState};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 /// Many more than segments, since a change voids the tickets of every key of its stripe. A multiple
 /// of any number of segments, so that all keys of a stripe are of one segment.

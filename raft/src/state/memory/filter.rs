@@ -9,8 +9,10 @@
 //! taken back, so keys that were deleted since wear it out; then another one is filled from the
 //! store while both take what is new, and takes its place (`Filters`).
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, AtomicU64, Ordering},
+};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;

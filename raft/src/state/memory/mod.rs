@@ -64,14 +64,16 @@ use std::{
 use holdfast_proto::Key;
 use parking_lot::{Mutex, MutexGuard};
 
-pub(crate) use self::changes::{FillTicket, FillTickets};
-pub(crate) use self::entry::{Entry, Head, Tags};
 use self::{
     changes::{Changes, stripe},
     filter::Filters,
     hits::Hits,
     queue::Queues,
     table::{Table, Token},
+};
+pub(crate) use self::{
+    changes::{FillTicket, FillTickets},
+    entry::{Entry, Head, Tags},
 };
 
 /// One segment for so many bytes of budget, so that its table is rebuilt within a millisecond, …

@@ -1,7 +1,6 @@
 //! The memory tier held to what readers rely on, and to a model of it under random histories.
 
-use std::collections::HashMap;
-use std::sync::atomic::AtomicBool;
+use std::{collections::HashMap, sync::atomic::AtomicBool};
 
 use holdfast_proto::peer::EntryRecord;
 use proptest::prelude::*;

@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     state::{barriers::EARLIER_MAX, hash::Sum, record::DueKind},
-    store::Family,
+    storage::Family,
 };
 
 const KEYS: [&str; 4] = ["a", "ab", "b", "c"];

@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     state::{read::after, record},
-    store::{Family, Scan, StateBatch},
+    storage::{Family, Scan, StateBatch},
 };
 
 /// A store that counts what is read of each family, key by key.

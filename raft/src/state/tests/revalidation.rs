@@ -207,9 +207,9 @@ async fn the_log_and_the_batch_hold_no_value() {
     assert!(prost::Message::encoded_len(&command) <= 64);
     let generation = state.generation();
     let spoiled = Bytes::from_static(b"\x01other");
-    let mut batch = crate::store::StateBatch::default();
+    let mut batch = crate::storage::StateBatch::default();
     batch.put(
-        crate::store::Family::Value,
+        crate::storage::Family::Value,
         Bytes::from_static(b"k"),
         spoiled.clone(),
     );
@@ -217,7 +217,7 @@ async fn the_log_and_the_batch_hold_no_value() {
     applied(&state, 1, 1_900, command.op.unwrap());
     let stored = generation
         .store
-        .get(crate::store::Family::Value, b"k")
+        .get(crate::storage::Family::Value, b"k")
         .unwrap();
     assert_eq!(stored, Some(spoiled), "the value was not written again");
 }

@@ -1,0 +1,138 @@
+//! Every shard's leader brings its Raft group to the roster, one change at a time.
+
+use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
+
+use holdfast_proto::peer::{AdmitMember, Member, RosterRecord, command::Op};
+use openraft::ChangeMembers;
+
+use super::{
+    promotions::Promotions,
+    propose,
+    rules::{self, Group, Step},
+};
+use crate::{
+    cluster::local::{Local, Opened},
+    replica::{Replica, Seen},
+};
+
+/// One step of a change may take this long.
+const RECONCILE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) struct Reconciler {
+    local: Arc<Local>,
+    promotions: Promotions,
+}
+
+impl Reconciler {
+    pub(crate) fn new(local: Arc<Local>) -> Self {
+        Self {
+            promotions: Promotions::new(local.clone()),
+            local,
+        }
+    }
+
+    /// One step of each group that this node leads.
+    pub(crate) async fn step(&self, opened: &Opened) {
+        let Some(first) = opened.replica(0) else {
+            return;
+        };
+        let roster = first.state().roster();
+        if roster.members.is_empty() {
+            return;
+        }
+        // Once shard 0 has dropped this node, it cannot confirm the roster and so cannot change a group.
+        let is_stranded =
+            opened.peers.roster().is_leaving(first.node_id()) && first.leader().is_none();
+        for group in opened.replicas().filter(|group| group.leads().is_some()) {
+            if is_stranded && group.shard() != 0 {
+                group.hand_over(None).await;
+            } else if rules::next_step(&group_of(group), &roster).is_some() {
+                reconcile(first, group).await;
+            }
+        }
+        if first.leads().is_some() {
+            self.write_announced(opened, first, &roster).await;
+            self.promotions.step(opened, first, &roster).await;
+        }
+    }
+
+    /// Members that moved, or are configured otherwise than the roster says: this node too, which
+    /// may be alone.
+    async fn write_announced(&self, opened: &Opened, first: &Replica, roster: &RosterRecord) {
+        let myself = self.local.myself();
+        let differs = |known: &Member| known.id == myself.id && *known != myself;
+        let moved = roster.members.iter().any(differs).then_some(myself);
+        for member in opened.peers.roster().announced().into_iter().chain(moved) {
+            tracing::info!(
+                name = member.name,
+                address = member.peer_address,
+                "a member's addresses or role changed"
+            );
+            let name = member.name.clone();
+            let described = Op::AdmitMember(AdmitMember {
+                member: Some(member),
+            });
+            if let Err(error) = propose(first, described).await {
+                tracing::warn!(%error, name, "cannot record a member's addresses");
+            }
+        }
+    }
+}
+
+pub(super) fn group_of(group: &Replica) -> Group {
+    Group {
+        voters: group.voters().into_iter().collect(),
+        learners: group.learners().into_iter().collect(),
+        members: group
+            .members()
+            .into_iter()
+            .map(|member| (member.id, member))
+            .collect(),
+        is_joint: group.changes_voters(),
+    }
+}
+
+async fn reconcile(first: &Replica, group: &Replica) {
+    // Another shard's leader may lag behind in shard 0: what it does not know yet must not be
+    // undone.
+    let deadline = first.deadline(RECONCILE_TIMEOUT);
+    let seen = first.wait_until_seen(&Seen::Everything, RECONCILE_TIMEOUT, &deadline);
+    if seen.await.is_err() {
+        return;
+    }
+    let roster = first.state().roster();
+    let Some(step) = rules::next_step(&group_of(group), &roster) else {
+        return;
+    };
+    tracing::info!(shard = group.shard(), %step, "changing cluster membership");
+    // Without a quorum a change waits for ever; this task has other duties.
+    match tokio::time::timeout(RECONCILE_TIMEOUT, take(group, step)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => {
+            tracing::warn!(%error, shard = group.shard(), "a membership change failed")
+        }
+        Err(_) => tracing::warn!(
+            shard = group.shard(),
+            "a membership change is still in progress"
+        ),
+    }
+}
+
+async fn take(group: &Replica, step: Step) -> io::Result<()> {
+    let raft = group.raft();
+    let (change, retain) = match step {
+        Step::Admit(member) => {
+            let added = raft.add_learner(member.id, member, false).await;
+            return added.map(|_| ()).map_err(io::Error::other);
+        }
+        // Adding nobody takes the second step; while the first one is not committed it is refused,
+        // and tried again.
+        Step::FinishVoters => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
+        Step::SetVoters(voters) => (ChangeMembers::ReplaceAllVoters(voters), true),
+        Step::RemoveVoters(voters) => (ChangeMembers::RemoveVoters(voters), false),
+        Step::RemoveLearners(gone) => (ChangeMembers::RemoveNodes(gone), false),
+        Step::Describe(members) => (ChangeMembers::SetNodes(members), true),
+    };
+    let changed = raft.change_membership(change, retain).await;
+    changed.map(|_| ()).map_err(io::Error::other)
+}

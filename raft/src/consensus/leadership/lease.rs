@@ -1,0 +1,156 @@
+//! A leader's lease: when a quorum last acknowledged something that this node sent as leader of a
+//! term. It counts from the sending, so that whoever acknowledged it votes for nobody else for as
+//! long. Answers count whenever they come: a lease that was lost is earned back.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::consensus::{quorum::Quorum, rcu::Rcu};
+
+/// What was acknowledged, as monotonic instants of sending.
+#[derive(Default)]
+pub(crate) struct Lease {
+    acknowledged: Rcu<Acknowledged>,
+}
+
+#[derive(Clone, Default)]
+struct Acknowledged {
+    term: u64,
+    by: BTreeMap<u64, Duration>,
+    quorum: Quorum,
+    by_quorum: Option<Duration>,
+}
+
+impl Lease {
+    /// The voters may have changed.
+    pub(crate) fn know_quorum(&self, me: u64, quorum: Quorum) {
+        if self.acknowledged.read().quorum != quorum {
+            self.acknowledged.update(|acknowledged| {
+                acknowledged.quorum = quorum.clone();
+                acknowledged.count(me);
+            });
+        }
+    }
+
+    /// A voter acknowledged what this node sent then, as leader of that term.
+    pub(crate) fn acknowledge(&self, me: u64, voter: u64, term: u64, sent_at: Duration) {
+        self.acknowledged.update(|acknowledged| {
+            if term < acknowledged.term {
+                return;
+            }
+            acknowledged.begin(term);
+            let latest = acknowledged.by.entry(voter).or_default();
+            *latest = sent_at.max(*latest);
+            acknowledged.count(me);
+        });
+    }
+
+    /// Another node leads this term: nothing of earlier ones counts any more.
+    pub(crate) fn superseded(&self, term: u64) {
+        if self.acknowledged.read().term < term {
+            self.acknowledged
+                .update(|acknowledged| acknowledged.begin(term));
+        }
+    }
+
+    /// When this leader sent what a quorum has acknowledged in this term; `now` for a lone voter,
+    /// who is its own quorum.
+    pub(crate) fn by_quorum(&self, me: u64, term: u64, now: Duration) -> Option<Duration> {
+        let acknowledged = self.acknowledged.read();
+        if acknowledged.quorum.is_only(me) && acknowledged.term <= term {
+            return Some(now);
+        }
+        (acknowledged.term == term)
+            .then_some(acknowledged.by_quorum)
+            .flatten()
+    }
+}
+
+impl Acknowledged {
+    /// If that term is a later one.
+    fn begin(&mut self, term: u64) {
+        if term > self.term {
+            (self.term, self.by_quorum) = (term, None);
+            self.by.clear();
+        }
+    }
+
+    fn count(&mut self, me: u64) {
+        let by = &self.by;
+        self.by_quorum = self.quorum.latest(|voter| {
+            if voter == me {
+                Some(Duration::MAX)
+            } else {
+                by.get(&voter).copied()
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ME: u64 = 1;
+
+    fn at(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    fn of_three() -> Lease {
+        let lease = Lease::default();
+        lease.know_quorum(ME, Quorum::new(vec![[1, 2, 3].into()]));
+        lease
+    }
+
+    #[test]
+    fn a_quorum_acknowledges_what_its_slowest_member_has() {
+        let lease = of_three();
+        assert_eq!(lease.by_quorum(ME, 1, at(9)), None);
+        lease.acknowledge(ME, 2, 1, at(10));
+        assert_eq!(lease.by_quorum(ME, 1, at(99)), Some(at(10)));
+        lease.acknowledge(ME, 3, 1, at(30));
+        assert_eq!(lease.by_quorum(ME, 1, at(99)), Some(at(30)));
+        lease.know_quorum(ME, Quorum::new(vec![[1, 2, 3, 4, 5].into()]));
+        assert_eq!(lease.by_quorum(ME, 1, at(99)), Some(at(10)));
+    }
+
+    #[test]
+    fn a_late_answer_never_takes_back_a_later_one() {
+        let lease = of_three();
+        lease.acknowledge(ME, 2, 1, at(30));
+        lease.acknowledge(ME, 2, 1, at(10));
+        assert_eq!(lease.by_quorum(ME, 1, at(99)), Some(at(30)));
+    }
+
+    #[test]
+    fn what_was_acknowledged_in_another_term_does_not_count() {
+        let lease = of_three();
+        lease.acknowledge(ME, 2, 1, at(10));
+        assert_eq!(lease.by_quorum(ME, 2, at(99)), None);
+        lease.acknowledge(ME, 3, 2, at(20));
+        assert_eq!(lease.by_quorum(ME, 2, at(99)), Some(at(20)));
+        lease.acknowledge(ME, 2, 1, at(90));
+        assert_eq!(lease.by_quorum(ME, 2, at(99)), Some(at(20)));
+        assert_eq!(lease.by_quorum(ME, 1, at(99)), None);
+    }
+
+    #[test]
+    fn a_lone_voter_is_its_own_quorum() {
+        let lease = Lease::default();
+        assert_eq!(lease.by_quorum(ME, 1, at(9)), None, "not a voter yet");
+        lease.know_quorum(ME, Quorum::new(vec![[1].into()]));
+        assert_eq!(lease.by_quorum(ME, 1, at(9)), Some(at(9)));
+    }
+
+    #[test]
+    fn a_deposed_leader_gains_no_lease_from_the_voters_that_its_successor_chose() {
+        let (lease, now) = (Lease::default(), Duration::from_secs(1));
+        lease.know_quorum(1, Quorum::new(vec![(1..=5).collect()]));
+        lease.acknowledge(1, 2, 7, now);
+        lease.superseded(8);
+        for voters in [3, 1] {
+            lease.know_quorum(1, Quorum::new(vec![(1..=voters).collect()]));
+            assert_eq!(lease.by_quorum(1, 7, now), None, "{voters} voters");
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! A replica's estimate of log time, which decides what has expired.
+//!
+//! After a restart the time is unknown until a leader or the clocks of a quorum supply it: the last
+//! stamp says nothing about the downtime. Once it is known, a delayed message does not move it back.
+
+use std::time::Duration;
+
+use holdfast_proto::timeline::Millis;
+
+use crate::consensus::leadership::log_time::LogTime;
+
+/// Sent by a leader that does not know the time yet.
+const UNKNOWN: Millis = 0;
+/// How long reads wait for a leader's earlier time to catch up. After that the leader is believed.
+const HOLD_MAX: Duration = Duration::from_secs(10);
+/// A leader that has been silent for this long is not catching up.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone)]
+pub(super) struct ReplicaTime {
+    log: LogTime,
+    is_known: bool,
+    hold: Option<Hold>,
+}
+
+/// A time that reads have reached and the leader's messages have not. Instants are monotonic.
+#[derive(Debug, Clone, Copy)]
+struct Hold {
+    reached: Millis,
+    since: Duration,
+    last_contact: Duration,
+}
+
+impl Hold {
+    /// Stands still while a leader can catch up. If the messages stop, the last ones may have been
+    /// delayed, so time runs on from where reads were.
+    fn at(self, now: Duration) -> Millis {
+        if now > self.last_contact + CONTACT_TIMEOUT {
+            LogTime::new(self.reached, self.since).at(now)
+        } else {
+            self.reached
+        }
+    }
+}
+
+impl ReplicaTime {
+    pub(super) fn new(last_stamp: Millis, now: Duration) -> Self {
+        Self {
+            log: LogTime::new(last_stamp, now),
+            is_known: false,
+            hold: None,
+        }
+    }
+
+    pub(super) fn is_known(&self) -> bool {
+        self.is_known
+    }
+
+    pub(super) fn for_reads(&self, now: Duration) -> Option<Millis> {
+        let held = self.hold.map_or(0, |hold| hold.at(now));
+        self.is_known.then(|| self.log.at(now).max(held))
+    }
+
+    pub(super) fn for_followers(&self, now: Duration) -> Millis {
+        if self.is_known {
+            self.log.at(now)
+        } else {
+            UNKNOWN
+        }
+    }
+
+    /// Adopts the time in a leader's message.
+    pub(super) fn follow(&mut self, leader_time: Millis, now: Duration) {
+        if leader_time == UNKNOWN {
+            return;
+        }
+        let reached = self.for_reads(now).unwrap_or(0);
+        self.log = LogTime::new(leader_time, now);
+        self.update_hold(reached, now);
+        self.is_known = true;
+    }
+
+    /// Takes a leader's step, as [`LogTime::advance`], and returns its stamp.
+    pub(super) fn advance(
+        &mut self,
+        now: Duration,
+        voters: Option<Millis>,
+        applied: Millis,
+    ) -> Millis {
+        self.log.advance(now, voters, applied);
+        if let Some(hold) = self.hold {
+            self.update_hold(hold.at(now), now);
+        }
+        self.is_known |= voters.is_some();
+        self.log.at(now)
+    }
+
+    pub(super) fn ahead_ms(&self, now: Duration, voters: Millis) -> i64 {
+        self.log.ahead_ms(now, voters)
+    }
+
+    /// Holds reads at `reached` until log time catches up, or has failed to for [`HOLD_MAX`].
+    fn update_hold(&mut self, reached: Millis, now: Duration) {
+        let continued = self.hold.filter(|hold| hold.reached == reached);
+        let since = continued.map_or(now, |hold| hold.since);
+        let is_needed = reached > self.log.at(now) && now < since + HOLD_MAX;
+        self.hold = is_needed.then_some(Hold {
+            reached,
+            since,
+            last_contact: now,
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Millis = 1_800_000_000_000;
+    const HOUR: Millis = 3_600_000;
+
+    fn at(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    #[test]
+    fn restarted_leader_does_not_spread_its_last_stamp() {
+        let mut leader = ReplicaTime::new(NOW - HOUR, at(0));
+        let mut follower = leader.clone();
+        leader.advance(at(0), None, NOW - HOUR);
+        follower.follow(leader.for_followers(at(0)), at(0));
+        assert_eq!(leader.for_reads(at(0)), None);
+        assert_eq!(follower.for_reads(at(0)), None);
+
+        leader.advance(at(5), Some(NOW), NOW - HOUR);
+        follower.follow(leader.for_followers(at(5)), at(5));
+        assert_eq!(follower.for_reads(at(5)), Some(NOW));
+    }
+
+    #[test]
+    fn delayed_messages_do_not_move_time_back() {
+        let mut time = ReplicaTime::new(0, at(0));
+        time.follow(NOW, at(0));
+        for sent in [50, 100] {
+            time.follow(NOW + sent, at(HOUR));
+            assert_eq!(time.for_reads(at(HOUR)), Some(NOW + HOUR));
+        }
+        time.follow(NOW + HOUR + 5, at(HOUR + 5));
+        assert_eq!(time.for_reads(at(HOUR + 9)), Some(NOW + HOUR + 9));
+    }
+
+    #[test]
+    fn time_runs_on_when_a_delayed_message_is_the_last() {
+        let mut time = ReplicaTime::new(0, at(0));
+        time.follow(NOW, at(0));
+        time.follow(NOW + 50, at(HOUR));
+        for later in [0, 3_000, 60_000] {
+            assert_eq!(time.for_reads(at(HOUR + later)), Some(NOW + HOUR + later));
+        }
+    }
+
+    #[test]
+    fn replica_far_ahead_rejoins_its_leader() {
+        let mut time = ReplicaTime::new(0, at(0));
+        time.follow(NOW + HOUR, at(0));
+        for ms in (0..11_000).step_by(50) {
+            time.follow(NOW + ms, at(ms));
+        }
+        assert_eq!(time.for_reads(at(11_000)), Some(NOW + 11_000));
+    }
+}

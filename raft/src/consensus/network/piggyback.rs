@@ -1,0 +1,97 @@
+//! Lets the commit index ride with the next entries. openraft sends an empty append to each follower for
+//! every commit; while writes follow each other closely that doubles the messages, and the append right
+//! behind it says the same.
+//!
+//! Promises that entries are never delayed or dropped, and that an empty append is dropped only for a
+//! later one, which has its commit index. It is held back only in a steady stream of writes, and for
+//! [`HOLD`] at most: a follower learns of a lone write at once.
+
+use std::time::Duration;
+
+use futures::{Stream, StreamExt as _};
+use tokio::time::timeout;
+
+/// How long an empty append may wait for the next one, rounded up to the timer's next tick.
+const HOLD: Duration = Duration::from_millis(1);
+/// Empty appends in a row that were followed within [`HOLD`], before one is held back. Whoever writes and
+/// then waits to read that on a follower is delayed once in so many writes at most.
+const STEADY: u32 = 16;
+
+struct Piggyback<S: Stream> {
+    appends: S,
+    is_empty: fn(&S::Item) -> bool,
+    last_was_empty: bool,
+    /// Counts up to [`STEADY`].
+    streak: u32,
+}
+
+pub(crate) fn piggyback<S: Stream + Unpin>(
+    appends: S,
+    is_empty: fn(&S::Item) -> bool,
+) -> impl Stream<Item = S::Item> {
+    let state = Piggyback {
+        appends: appends.fuse(),
+        is_empty,
+        last_was_empty: false,
+        streak: 0,
+    };
+    futures::stream::unfold(state, |mut state| async {
+        Some((state.next().await?, state))
+    })
+}
+
+impl<S: Stream + Unpin> Piggyback<S> {
+    async fn next(&mut self) -> Option<S::Item> {
+        let mut append = if self.last_was_empty
+            && let Some(append) = self.next_if_soon().await
+        {
+            append
+        } else {
+            self.appends.next().await?
+        };
+        if self.streak == STEADY && (self.is_empty)(&append) {
+            append = self.next_if_soon().await.unwrap_or(append);
+        }
+        self.last_was_empty = (self.is_empty)(&append);
+        Some(append)
+    }
+
+    async fn next_if_soon(&mut self) -> Option<S::Item> {
+        let next = timeout(HOLD, self.appends.next()).await.ok().flatten();
+        self.streak = match next {
+            Some(_) => STEADY.min(self.streak + 1),
+            None => 0,
+        };
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::{FutureExt as _, channel::mpsc};
+
+    use super::*;
+
+    /// Even numbers stand for entries, odd ones for their commits.
+    #[tokio::test]
+    async fn a_commit_rides_with_the_next_entries_only_in_a_steady_stream_and_the_last_goes_alone()
+    {
+        let (leader, appends) = mpsc::unbounded::<u32>();
+        let mut sent = pin!(piggyback(appends, |append| append % 2 == 1));
+        (0..100).for_each(|append| leader.unbounded_send(append).unwrap());
+        for expected in (0..2 * STEADY).chain((2 * STEADY..100).step_by(2)) {
+            assert_eq!(sent.next().now_or_never(), Some(Some(expected)));
+        }
+        let last = timeout(Duration::from_secs(30), sent.next()).await;
+        assert_eq!(last, Ok(Some(99)));
+
+        for lone in [100, 101] {
+            leader.unbounded_send(lone).unwrap();
+            assert_eq!(sent.next().now_or_never(), Some(Some(lone)));
+        }
+        drop(leader);
+        assert_eq!(sent.next().await, None);
+    }
+}

@@ -1,0 +1,236 @@
+//! Commands that wait to set out, here or to the leader: who takes them takes all that are there, up to
+//! what one log entry holds, and hands each caller its own outcome.
+//!
+//! A caller whose time runs out takes its command back if it still waits: then it is certain that it was
+//! not applied.
+
+use std::{sync::Arc, time::Duration};
+
+use holdfast_proto::{
+    limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX},
+    peer::{Command, Outcome},
+};
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tracing::Span;
+
+use crate::{error::WriteError, runtime::task};
+
+/// Commands that wait; more are refused.
+const QUEUE: usize = 16_384;
+/// Where so many set out together there is load, and fewer, larger messages serve it better.
+pub(crate) const MANY_COMMANDS: usize = 16;
+
+/// Emptied by whoever takes the commands, or by their caller, who withdraws them: one of the two.
+type Place = Arc<Mutex<Vec<Command>>>;
+
+/// What each of some commands came to, in their order.
+pub type Outcomes = Vec<Result<Outcome, WriteError>>;
+
+#[derive(Clone)]
+pub(crate) struct Commands {
+    queue: mpsc::Sender<Pending>,
+    /// For each command that waits, however many come together.
+    room: Arc<Semaphore>,
+}
+
+/// Of one caller, who asks for all of them together.
+pub(crate) struct Pending {
+    place: Place,
+    caller: Caller,
+    room: OwnedSemaphorePermit,
+}
+
+/// Who waits for the outcomes of his commands.
+pub(crate) struct Caller {
+    done: oneshot::Sender<Outcomes>,
+    commands: usize,
+    timeout: Duration,
+    /// Of the request, if it is traced.
+    pub(crate) span: Span,
+}
+
+/// Commands that set out together.
+pub(crate) struct Taken {
+    pub(crate) commands: Vec<Command>,
+    pub(crate) callers: Vec<Caller>,
+    pub(crate) bytes: usize,
+    /// How long the most patient caller waits.
+    pub(crate) timeout: Duration,
+    /// The first ones that did not fit.
+    pub(crate) next: Option<Pending>,
+}
+
+impl Commands {
+    pub(crate) fn new() -> (Self, mpsc::Receiver<Pending>) {
+        let (queue, commands) = mpsc::channel(QUEUE);
+        let room = Arc::new(Semaphore::new(QUEUE));
+        (Self { queue, room }, commands)
+    }
+
+    pub(crate) fn waiting(&self) -> usize {
+        QUEUE - self.room.available_permits()
+    }
+
+    /// Waits for the outcomes. All of them set out in one log entry, so there should be no more than it
+    /// holds.
+    pub(crate) async fn outcomes_of(&self, commands: Vec<Command>, timeout: Duration) -> Outcomes {
+        let count = commands.len();
+        let all = |error: WriteError| vec![Err(error); count];
+        let wanted = u32::try_from(count).unwrap_or(u32::MAX);
+        let Ok(room) = self.room.clone().try_acquire_many_owned(wanted) else {
+            return all(WriteError::Overloaded);
+        };
+        let place = Arc::new(Mutex::new(commands));
+        let (done, outcomes) = oneshot::channel();
+        let pending = Pending {
+            place: place.clone(),
+            caller: Caller {
+                done,
+                commands: count,
+                timeout,
+                span: task::request_span(),
+            },
+            room,
+        };
+        if let Err(refused) = self.queue.try_send(pending) {
+            return all(match refused {
+                mpsc::error::TrySendError::Full(_) => WriteError::Overloaded,
+                mpsc::error::TrySendError::Closed(_) => WriteError::Stopped,
+            });
+        }
+        let withdrawn = || !std::mem::take(&mut *place.lock()).is_empty();
+        match tokio::time::timeout(timeout, outcomes).await {
+            Ok(Ok(outcomes)) => outcomes,
+            // Whoever takes commands is gone, and left them there.
+            Ok(Err(_)) if withdrawn() => all(WriteError::Stopped),
+            Ok(Err(_)) => all(WriteError::Unknown("this node is stopping".into())),
+            Err(_) if withdrawn() => all(WriteError::DeadlineBefore),
+            Err(_) => all(WriteError::DeadlineAfter),
+        }
+    }
+}
+
+impl Taken {
+    /// All that wait, up to the bounds. Empty if all were withdrawn.
+    pub(crate) fn all(first: Pending, waiting: &mut mpsc::Receiver<Pending>) -> Self {
+        let mut taken = Self {
+            commands: Vec::new(),
+            callers: Vec::new(),
+            bytes: 0,
+            timeout: Duration::ZERO,
+            next: None,
+        };
+        let mut next = Some(first);
+        while let Some(pending) = next.take() {
+            let Pending {
+                place,
+                caller,
+                room,
+            } = pending;
+            let mut commands = place.lock();
+            let size: usize = commands.iter().map(Command::encoded_len).sum();
+            let count = taken.commands.len();
+            let is_full =
+                taken.bytes + size > ENTRY_BYTES_MAX || count + commands.len() > ENTRY_COMMANDS_MAX;
+            if count > 0 && is_full {
+                drop(commands);
+                taken.next = Some(Pending {
+                    place,
+                    caller,
+                    room,
+                });
+                break;
+            }
+            if !commands.is_empty() {
+                taken.bytes += size;
+                taken.timeout = taken.timeout.max(caller.timeout);
+                match count {
+                    0 => taken.commands = std::mem::take(&mut *commands),
+                    _ => taken.commands.append(&mut commands),
+                }
+                taken.callers.push(caller);
+            }
+            drop(commands);
+            next = waiting.try_recv().ok();
+        }
+        taken
+    }
+}
+
+/// Hands each caller what his commands came to; `missing` is said of those that have no outcome.
+pub(crate) fn tell_each(
+    callers: Vec<Caller>,
+    mut outcomes: impl Iterator<Item = Result<Outcome, WriteError>>,
+    missing: impl Fn() -> WriteError,
+) {
+    for caller in callers {
+        let next = || outcomes.next().unwrap_or_else(|| Err(missing()));
+        let own = std::iter::repeat_with(next).take(caller.commands).collect();
+        // Whoever has gone needs no answer.
+        let _ = caller.done.send(own);
+    }
+}
+
+pub(crate) fn tell_all(callers: Vec<Caller>, error: &WriteError) {
+    tell_each(callers, std::iter::empty(), || error.clone());
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn what_sets_out_together_waits_as_long_as_its_most_patient_caller() {
+        let (commands, mut waiting) = Commands::new();
+        let one = || vec![Command::default()];
+        let wait = |seconds| commands.outcomes_of(one(), Duration::from_secs(seconds));
+        let mut callers = [1, 3, 2].map(|seconds| Box::pin(wait(seconds)));
+        for caller in &mut callers {
+            assert!(caller.now_or_never().is_none());
+        }
+        let first = waiting.recv().await.unwrap();
+        let taken = Taken::all(first, &mut waiting);
+        assert_eq!(taken.commands.len(), 3);
+        assert_eq!(taken.timeout, Duration::from_secs(3));
+    }
+
+    #[tokio::test]
+    async fn each_caller_has_the_outcomes_of_his_own_commands() {
+        let (commands, mut waiting) = Commands::new();
+        let patience = Duration::from_secs(60);
+        let ask = |count| commands.outcomes_of(vec![Command::default(); count], patience);
+        let mut callers = [2, 1, ENTRY_COMMANDS_MAX].map(|count| Box::pin(ask(count)));
+        for caller in &mut callers {
+            assert!(caller.now_or_never().is_none());
+        }
+        assert_eq!(commands.waiting(), 3 + ENTRY_COMMANDS_MAX);
+        let too_many = commands.outcomes_of(vec![Command::default(); QUEUE], patience);
+        assert_eq!(too_many.await[0], Err(WriteError::Overloaded));
+        let first = waiting.recv().await.unwrap();
+        let taken = Taken::all(first, &mut waiting);
+        assert_eq!(taken.commands.len(), 3);
+        assert!(taken.next.is_some(), "the third caller's do not fit");
+        assert_eq!(commands.waiting(), ENTRY_COMMANDS_MAX);
+
+        let told = [Ok(Outcome::default()), Err(WriteError::DiskFull)];
+        tell_each(taken.callers, told.into_iter(), || WriteError::Stopped);
+        let [two, one, _] = callers;
+        assert!(matches!(two.await[..], [Ok(_), Err(WriteError::DiskFull)]));
+        assert!(matches!(one.await[..], [Err(WriteError::Stopped)]));
+    }
+
+    #[tokio::test]
+    async fn what_was_not_taken_in_time_never_sets_out() {
+        let (commands, mut waiting) = Commands::new();
+        let outcomes = commands.outcomes_of(vec![Command::default(); 2], Duration::from_millis(1));
+        let not_taken = [WriteError::DeadlineBefore, WriteError::DeadlineBefore];
+        let outcomes = outcomes.await.into_iter().map(Result::unwrap_err);
+        assert!(outcomes.eq(not_taken));
+        let first = waiting.recv().await.unwrap();
+        assert!(Taken::all(first, &mut waiting).commands.is_empty());
+    }
+}

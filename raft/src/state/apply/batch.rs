@@ -1,0 +1,566 @@
+//! One run of committed entries on its way into the state: it reads its own writes, and ends as one
+//! batch for the store and one list of changes for the memory tier. Effects and `last_applied` are
+//! in the same batch.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use foldhash::HashMap;
+use holdfast_proto::{
+    Key, Revision, Scope,
+    limits::TOMBSTONE_KEPT,
+    peer::{
+        AppliedRecord, BarrierRecord, Done, EntryRecord, LeaseRecord, LogId, Membership, Outcome,
+        Rejected, RosterRecord, TombstoneRecord, Unchanged, outcome,
+    },
+    timeline::{FOREVER, Millis, Phase, Timeline, after},
+    v1::ChangeCause,
+};
+
+use super::{clients::Clients, effects::Effects, error::ApplyError};
+use crate::{
+    state::{
+        Generation, barriers,
+        barriers::{BarrierCount, Barriers, ChangedBarriers, Cover},
+        feed::{Change, KeyChange, What},
+        hash,
+        hash::Sum,
+        leases::{ChangedLeases, Leases},
+        memory::{Entry, Lookup, Memory},
+        record,
+        record::{DueKind, FORMAT},
+    },
+    storage::{Family, StateBatch, StateStore},
+};
+
+/// Commands of one batch: more are another batch, so that memory is bounded and readers see
+/// progress.
+const BATCH_COMMANDS: usize = 4_096;
+
+type DueRows = [(DueKind, Millis); 2];
+
+/// One run of committed entries on its way into the state.
+pub(crate) struct Run<'a> {
+    pub(crate) store: &'a dyn StateStore,
+    memory: &'a Memory,
+    barriers: &'a Barriers,
+    leases: &'a Leases,
+    pub(crate) clients: &'a mut Clients,
+    pub(crate) applied: AppliedRecord,
+    pub(crate) effects: Effects,
+    entries: HashMap<Key, Option<Entry>>,
+    tombstones: HashMap<Key, Option<TombstoneRecord>>,
+    /// Of one log entry at most: a run ends behind it.
+    own_barriers: ChangedBarriers,
+    /// Its own included.
+    pub(crate) barrier_count: BarrierCount,
+    own_leases: ChangedLeases,
+    /// Its own included.
+    pub(crate) lease_count: usize,
+    /// Of the runs before this one; `None` before the first membership.
+    roster_before: Option<Arc<RosterRecord>>,
+    pub(crate) roster: Option<RosterRecord>,
+    pub(crate) commands: usize,
+    /// What its commands did, for the feed.
+    events: Vec<Change>,
+    /// When the first of the entries that were settled here came due; `FOREVER` if none did.
+    due_behind: Millis,
+}
+
+/// What a command finds under a key.
+pub(crate) struct Stored {
+    pub record: EntryRecord,
+    entry: Entry,
+}
+
+impl From<Entry> for Stored {
+    fn from(entry: Entry) -> Self {
+        Self {
+            record: entry.record(),
+            entry,
+        }
+    }
+}
+
+/// Each key that a run changed, with what it has at the end.
+pub(crate) type Changed = HashMap<Key, Option<Entry>>;
+
+/// What a run came to.
+pub(crate) struct Finished {
+    pub batch: StateBatch,
+    pub changes: Changed,
+    /// One of each revision.
+    pub events: Vec<Change>,
+    pub barriers: ChangedBarriers,
+    pub leases: ChangedLeases,
+    pub due_behind: Millis,
+    pub applied: AppliedRecord,
+    /// If it changed.
+    pub roster: Option<RosterRecord>,
+}
+
+impl<'a> Run<'a> {
+    pub(crate) fn new(
+        Generation {
+            store,
+            memory,
+            barriers,
+            leases,
+        }: &'a Generation,
+        clients: &'a mut Clients,
+        applied: AppliedRecord,
+        roster_before: Option<Arc<RosterRecord>>,
+    ) -> Self {
+        Self {
+            store: store.as_ref(),
+            memory,
+            barriers,
+            leases,
+            clients,
+            effects: Effects::new(Sum(applied.hash_sum)),
+            applied,
+            entries: HashMap::default(),
+            tombstones: HashMap::default(),
+            own_barriers: ChangedBarriers::default(),
+            barrier_count: barriers.count(),
+            own_leases: HashMap::default(),
+            lease_count: leases.count(),
+            roster_before,
+            roster: None,
+            commands: 0,
+            events: Vec::new(),
+            due_behind: FOREVER,
+        }
+    }
+
+    /// For so many commands, most of which put one entry and its value, remember an outcome and forget
+    /// one.
+    pub(crate) fn reserve(&mut self, commands: usize) {
+        const AT_THE_END: usize = 16;
+        self.entries.reserve(commands);
+        self.events.reserve(commands);
+        self.effects.batch.reserve(4 * commands + AT_THE_END);
+    }
+
+    /// A log entry without commands: a blank one, or a membership (kept by the caller in the
+    /// applied record).
+    pub(crate) fn apply_empty(&mut self, log_id: LogId) {
+        self.applied.last_applied = Some(log_id);
+    }
+
+    pub(crate) fn apply_membership(&mut self, log_id: LogId, membership: &Membership) {
+        self.applied.membership_log_id = Some(log_id);
+        self.applied.membership = Some(membership.clone());
+        // Those that founded the cluster, until one comes or goes.
+        if self.roster_before.is_none() && self.roster.is_none() {
+            self.roster = Some(crate::state::founding_roster(&self.applied));
+        }
+        self.apply_empty(log_id);
+    }
+
+    /// Whether it takes no more: it is large, or what follows is easier to judge once its barriers
+    /// are known.
+    pub(crate) fn is_full(&self) -> bool {
+        self.commands >= BATCH_COMMANDS || !self.own_barriers.is_empty()
+    }
+
+    pub(crate) fn has_applied(&self, log_id: LogId) -> bool {
+        self.applied
+            .last_applied
+            .is_some_and(|last| last.index >= log_id.index)
+    }
+
+    /// What the state comes to here: equal on all replicas at the same index.
+    pub(crate) fn hash(&mut self) -> u64 {
+        self.clients.hash(&mut self.effects);
+        self.effects.sum.at(&self.applied, &self.roster())
+    }
+
+    pub(crate) fn finish(mut self) -> Finished {
+        self.clients.finish(&mut self.effects);
+        if let Some(roster) = &self.roster {
+            self.effects
+                .put(Family::System, record::ROSTER, record::encode(roster));
+        }
+        self.applied.hash_sum = self.effects.sum.0;
+        self.applied.hash_version = hash::VERSION;
+        self.effects.put(
+            Family::System,
+            record::APPLIED,
+            record::encode(&self.applied),
+        );
+        Finished {
+            batch: self.effects.batch,
+            changes: self.entries,
+            events: self.events,
+            barriers: self.own_barriers,
+            leases: self.own_leases,
+            due_behind: self.due_behind,
+            applied: self.applied,
+            roster: self.roster,
+        }
+    }
+}
+
+// ---- reading what is there, this run's own writes included ----
+
+impl Run<'_> {
+    /// The entry after what barriers make of it, which becomes its record here: no operation goes
+    /// by what is covered.
+    pub(crate) fn entry(&mut self, key: &Key) -> Result<Option<Stored>, ApplyError> {
+        let Some(stored) = self.stored_entry(key)?.map(Stored::from) else {
+            return Ok(None);
+        };
+        let cover = self.cover(key, &stored.record);
+        if cover.is_nothing() {
+            return Ok(Some(stored));
+        }
+        if let Some(deleted) = cover.deleted() {
+            self.remove_entry(key, &stored.record);
+            // A barrier on the key itself fences it for as long as a tombstone would. One on its tags
+            // does not: they are gone with it.
+            if self.newest_barrier(key, &[]) < deleted.revision {
+                self.go_on_fencing(key, deleted.revision, deleted.at_ms)?;
+            }
+            return Ok(None);
+        }
+        let record = cover.settled(&stored.record);
+        self.due_behind = self.due_behind.min(cover.stale_since());
+        self.put_entry(key, Some(&stored), record, None);
+        Ok(self.entries.get(key).cloned().flatten().map(Stored::from))
+    }
+
+    fn stored_entry(&self, key: &Key) -> Result<Option<Entry>, ApplyError> {
+        if let Some(own) = self.entries.get(key) {
+            return Ok(own.clone());
+        }
+        match self.memory.peek(key) {
+            Lookup::Found(entry) => Ok(Some(entry)),
+            Lookup::Absent => Ok(None),
+            // What an operation goes by is in the record: the value stays on disk.
+            Lookup::Unknown(_) => Ok(crate::state::read::read_record(self.store, key)?
+                .map(|record| Entry::without_value(key, &record))),
+        }
+    }
+
+    pub(crate) fn tombstone(&self, key: &Key) -> Result<Option<TombstoneRecord>, ApplyError> {
+        if let Some(own) = self.tombstones.get(key) {
+            return Ok(*own);
+        }
+        let bytes = self.store.get(Family::Tombstone, key)?;
+        Ok(bytes
+            .map(|bytes| record::decode("tombstone", &bytes))
+            .transpose()?)
+    }
+
+    fn cover(&self, key: &Key, record: &EntryRecord) -> Cover {
+        let mut cover = Cover::of(record.changed);
+        if self.has_barriers_after(record.changed) {
+            self.each_barrier(key, &record.tags, |barrier| cover.add(barrier));
+        }
+        cover
+    }
+
+    /// Whether there may be any.
+    pub(crate) fn has_barriers_after(&self, revision: Revision) -> bool {
+        self.barriers.newest() > revision || !self.own_barriers.is_empty()
+    }
+
+    /// Each barrier on an entry with these tags.
+    fn each_barrier<'t>(
+        &self,
+        key: &'t [u8],
+        tags: impl IntoIterator<Item = &'t String> + Clone,
+        mut each: impl FnMut(&BarrierRecord),
+    ) {
+        let own = &self.own_barriers;
+        let all = tags.clone().into_iter().map(String::as_str);
+        self.barriers.each_on(key, all, |within, barrier| {
+            if !own.keys().any(|scope| within.is(scope)) {
+                each(barrier);
+            }
+        });
+        for (scope, barrier) in own {
+            if let Some(barrier) = barrier
+                && scope.has(key, tags.clone())
+            {
+                each(barrier);
+            }
+        }
+    }
+
+    /// The newest barrier on a key with these tags: what began before it is not stored.
+    pub(crate) fn newest_barrier<'t>(
+        &self,
+        key: &'t Key,
+        tags: impl IntoIterator<Item = &'t String> + Clone,
+    ) -> Revision {
+        let mut newest = 0;
+        self.each_barrier(key, tags, |barrier| {
+            newest = newest.max(barriers::revision(barrier));
+        });
+        newest
+    }
+
+    pub(crate) fn barrier(&self, scope: &Scope) -> Option<BarrierRecord> {
+        match self.own_barriers.get(scope) {
+            Some(own) => own.clone(),
+            None => self.barriers.get(scope),
+        }
+    }
+
+    pub(crate) fn lease(&self, key: &Key) -> Option<LeaseRecord> {
+        match self.own_leases.get(key) {
+            Some(own) => *own,
+            None => self.leases.get(key).map(|lease| lease.record()),
+        }
+    }
+
+    /// Who has which id.
+    pub(crate) fn roster(&self) -> RosterRecord {
+        let before = || self.roster_before.as_deref().cloned();
+        self.roster.clone().or_else(before).unwrap_or_default()
+    }
+
+    /// The record, if there is a value and it would still be served.
+    pub(crate) fn live<'e>(&self, stored: Option<&'e Stored>) -> Option<&'e EntryRecord> {
+        stored.map(|stored| &stored.record).filter(|record| {
+            !record.is_negative
+                && Timeline::from(*record).phase(self.applied.log_time_ms) != Phase::Expired
+        })
+    }
+}
+
+// ---- writing ----
+
+impl Run<'_> {
+    /// Gives a new value its revision.
+    pub(crate) fn stamped(&mut self, record: EntryRecord) -> EntryRecord {
+        self.applied.revision += 1;
+        let revision: Revision = self.applied.revision;
+        EntryRecord {
+            version: revision,
+            changed: revision,
+            changed_at_ms: self.applied.log_time_ms,
+            ..record
+        }
+    }
+
+    /// `value` is `None` if only the record changes; else the record has its hash.
+    pub(crate) fn put_entry(
+        &mut self,
+        key: &Key,
+        old: Option<&Stored>,
+        record: EntryRecord,
+        value: Option<&Bytes>,
+    ) {
+        let old_rows = old.map(|old| record::due_rows(&old.record));
+        let record = EntryRecord {
+            swept_at_ms: match self.applied.feature_level {
+                0..4 => 0,
+                _ => record::swept_at(old_rows.map(|[_, (_, ends)]| ends), &record),
+            },
+            ..record
+        };
+        if let Some(old) = old {
+            self.effects.sum.toggle(hash::entry(key, &old.record));
+        }
+        self.effects.sum.toggle(hash::entry(key, &record));
+        self.move_due_rows(key, old_rows, Some(record::due_rows(&record)));
+        let entry = match (value, old) {
+            (Some(value), _) => {
+                let entry = Entry::hashed(key, &record, value);
+                self.effects.put_whole(key, &entry);
+                entry
+            }
+            (None, Some(old)) => {
+                self.effects
+                    .put(Family::Entry, key, record::encode(&record));
+                old.entry.with_record(&record)
+            }
+            (None, None) => return,
+        };
+        self.entries.insert(key.clone(), Some(entry));
+    }
+
+    pub(crate) fn remove_entry(&mut self, key: &Key, old: &EntryRecord) {
+        self.move_due_rows(key, Some(record::due_rows(old)), None);
+        self.effects.sum.toggle(hash::entry(key, old));
+        self.effects.delete(Family::Entry, key);
+        self.effects.delete(Family::Value, key);
+        self.entries.insert(key.clone(), None);
+    }
+
+    /// A row that stays where it is costs nothing.
+    fn move_due_rows(&mut self, key: &Key, old: Option<DueRows>, new: Option<DueRows>) {
+        let kept = |row: &(DueKind, Millis), other: &Option<DueRows>| {
+            row.1 == FOREVER || other.is_some_and(|other| other.contains(row))
+        };
+        for row in old.iter().flatten().filter(|row| !kept(row, &new)) {
+            let row = record::due_key(row.0, row.1, key);
+            self.effects.delete(Family::Due, &row);
+        }
+        for row in new.iter().flatten().filter(|row| !kept(row, &old)) {
+            let row = record::due_key(row.0, row.1, key);
+            self.effects
+                .put(Family::Due, &row, Bytes::from_static(&[FORMAT]));
+        }
+    }
+
+    /// Never lowers what an earlier tombstone fences.
+    pub(crate) fn put_tombstone(
+        &mut self,
+        key: &Key,
+        revision: Revision,
+        expires_at_ms: Millis,
+    ) -> Result<(), ApplyError> {
+        let old = self.tombstone(key)?;
+        let revision = revision.max(old.map_or(0, |old| old.revision));
+        let expires_at_ms = expires_at_ms.max(old.map_or(0, |old| old.expires_at_ms));
+        if let Some(old) = old {
+            self.remove_tombstone(key, &old);
+        }
+        let tombstone = TombstoneRecord {
+            revision,
+            expires_at_ms,
+        };
+        self.effects.sum.toggle(hash::tombstone(key, &tombstone));
+        self.effects
+            .put(Family::Tombstone, key, record::encode(&tombstone));
+        self.effects.put(
+            Family::Due,
+            &record::due_key(DueKind::Tombstone, expires_at_ms, key),
+            Bytes::from_static(&[FORMAT]),
+        );
+        self.tombstones.insert(key.clone(), Some(tombstone));
+        Ok(())
+    }
+
+    pub(crate) fn remove_tombstone(&mut self, key: &Key, tombstone: &TombstoneRecord) {
+        self.effects.sum.toggle(hash::tombstone(key, tombstone));
+        self.effects.delete(Family::Tombstone, key);
+        self.effects.delete(
+            Family::Due,
+            &record::due_key(DueKind::Tombstone, tombstone.expires_at_ms, key),
+        );
+        self.tombstones.insert(key.clone(), None);
+    }
+
+    /// What was removed goes on keeping older fetches of its key out, for as long as a tombstone.
+    pub(crate) fn go_on_fencing(
+        &mut self,
+        key: &Key,
+        revision: Revision,
+        since_ms: Millis,
+    ) -> Result<(), ApplyError> {
+        let until = after(since_ms, TOMBSTONE_KEPT.as_millis() as Millis);
+        if until > self.applied.log_time_ms {
+            self.put_tombstone(key, revision, until)
+        } else {
+            self.fences_no_more(revision);
+            Ok(())
+        }
+    }
+
+    /// What is removed kept older fetches of its key out for longer than any fetch may take, by log
+    /// time. That may have been a moment, if the clocks were put forward: no fetch that began before
+    /// it is stored any more.
+    pub(crate) fn fences_no_more(&mut self, revision: Revision) {
+        if self.applied.feature_level >= 2 {
+            let applied = &mut self.applied;
+            applied.unfenced_revision = applied.unfenced_revision.max(revision);
+        }
+    }
+
+    /// `None` retires it.
+    pub(crate) fn put_barrier(&mut self, scope: Scope, barrier: Option<BarrierRecord>) {
+        let key = record::barrier_key(&scope);
+        if let Some(old) = self.barrier(&scope) {
+            *self.barrier_count.of(&scope) -= 1;
+            self.effects.sum.toggle(hash::barrier(&key, &old));
+            self.effects.delete(Family::Due, &due_row(&key, &old));
+        }
+        match &barrier {
+            Some(new) => {
+                *self.barrier_count.of(&scope) += 1;
+                self.effects.sum.toggle(hash::barrier(&key, new));
+                self.effects.put(
+                    Family::Due,
+                    &due_row(&key, new),
+                    Bytes::from_static(&[FORMAT]),
+                );
+                self.effects.put(Family::Barrier, &key, record::encode(new));
+            }
+            None => self.effects.delete(Family::Barrier, &key),
+        }
+        self.own_barriers.insert(scope, barrier);
+    }
+
+    /// `None` ends it.
+    pub(crate) fn put_lease(&mut self, key: &Key, lease: Option<LeaseRecord>) {
+        if let Some(old) = self.lease(key) {
+            self.lease_count -= 1;
+            self.effects.sum.toggle(hash::lease(key, &old));
+        }
+        match &lease {
+            Some(new) => {
+                self.lease_count += 1;
+                self.effects.sum.toggle(hash::lease(key, new));
+                let record = record::encode(new);
+                self.effects.put(Family::Lease, key, record);
+            }
+            None => self.effects.delete(Family::Lease, key),
+        }
+        self.own_leases.insert(key.clone(), lease);
+    }
+
+    /// What a command did that has just been given its revision. Each that has one tells it, once.
+    pub(crate) fn tell(&mut self, cause: ChangeCause, what: What) {
+        self.events.push(Change {
+            revision: self.applied.revision,
+            at: self.applied.log_time_ms,
+            cause,
+            what,
+        });
+    }
+
+    /// As `tell`, of one key; `old` is what was there before.
+    pub(crate) fn tell_key(&mut self, cause: ChangeCause, key: &Key, old: Option<&Stored>) {
+        let changed = self.key_change(key, old);
+        self.tell(cause, What::Key(changed));
+    }
+
+    pub(crate) fn key_change(&self, key: &Key, old: Option<&Stored>) -> KeyChange {
+        let now = self.entries.get(key).and_then(Option::as_ref);
+        let old_tags = old.map_or(&[][..], |old| &old.record.tags);
+        KeyChange::new(key, now, old_tags, self.applied.revision)
+    }
+
+    pub(crate) fn done(&self, existed: bool) -> Outcome {
+        outcome::Result::Done(Done {
+            revision: self.applied.revision,
+            existed,
+        })
+        .into()
+    }
+
+    pub(crate) fn unchanged(&self) -> Outcome {
+        outcome::Result::Unchanged(Unchanged {
+            revision: self.applied.revision,
+        })
+        .into()
+    }
+}
+
+/// When a barrier is older than any fetch.
+fn due_row(key: &[u8], barrier: &BarrierRecord) -> Bytes {
+    record::due_key(DueKind::Barrier, barriers::old_at_ms(barrier), key)
+}
+
+pub(crate) fn rejected(reason: &str, message: &str) -> Outcome {
+    outcome::Result::Rejected(Rejected {
+        reason: reason.into(),
+        message: message.into(),
+    })
+    .into()
+}

@@ -1,0 +1,162 @@
+//! What the commands of leases mean: who gets one, what becomes of the value he made, and what ends it.
+
+use holdfast_proto::{
+    Key, content_hash,
+    limits::{FETCH_TIMEOUT_MAX, LEASES_MAX},
+    peer::{
+        AbandonLease, AcquireLease, CompleteLease, EntryRecord, Fenced, LeaseRecord, Leased, LogId,
+        Outcome, outcome,
+    },
+    reason,
+    timeline::{Millis, Timeline, after},
+    v1::{ChangeCause, Origin},
+};
+
+use super::{
+    at,
+    batch::{Run, rejected},
+    error::ApplyError,
+    failure, key,
+};
+
+impl Run<'_> {
+    pub(crate) fn acquire_lease(
+        &mut self,
+        log_id: LogId,
+        acquire: &AcquireLease,
+    ) -> Result<Outcome, ApplyError> {
+        let key = key(log_id, &acquire.key)?;
+        let entry = self.entry(&key)?;
+        let now = self.applied.log_time_ms;
+        let is_good = entry.as_ref().is_some_and(|entry| {
+            let timeline = Timeline::from(&entry.record);
+            now < timeline.due_at().min(timeline.expires_at())
+        });
+        if is_good {
+            return Ok(self.unchanged());
+        }
+        let old = self.lease(&key);
+        if let Some(old) = &old
+            && now < old.until_ms
+            && !self.is_fenced(&key, entry.as_ref(), old.revision, &[])?
+        {
+            let is_own = old.id == acquire.id && old.failure.is_none();
+            return Ok(leased(log_id, old, is_own));
+        }
+        if old.is_none() && self.lease_count >= LEASES_MAX {
+            return Ok(rejected(reason::OVERLOADED, "too many leases are out"));
+        }
+        let timeout_max = FETCH_TIMEOUT_MAX.as_millis() as Millis;
+        let lease = LeaseRecord {
+            id: acquire.id,
+            revision: self.applied.revision,
+            given_at_ms: now,
+            until_ms: after(now, acquire.timeout_ms.min(timeout_max)),
+            failure: None,
+        };
+        let won = leased(log_id, &lease, true);
+        self.put_lease(&key, Some(lease));
+        Ok(won)
+    }
+
+    /// Whatever happened to the key since the lease was given wins over the value.
+    pub(crate) fn complete_lease(
+        &mut self,
+        log_id: LogId,
+        complete: &CompleteLease,
+    ) -> Result<Outcome, ApplyError> {
+        let key = key(log_id, &complete.key)?;
+        let entry = self.entry(&key)?;
+        let Some(lease) = self.own_lease(&key, complete.id) else {
+            return Ok(self.fenced());
+        };
+        // Also if the value is too late, or too old: somebody is to make another.
+        self.put_lease(&key, None);
+        let now = self.applied.log_time_ms;
+        let old = entry.as_ref();
+        if now >= lease.until_ms || self.is_fenced(&key, old, lease.revision, &complete.tags)? {
+            return Ok(self.fenced());
+        }
+        let existed = self.live(old).is_some();
+        let took_ms = now.saturating_sub(lease.given_at_ms);
+        let lifetime = complete.lifetime.unwrap_or_default();
+        let mut timeline = Timeline::from_lifetime(now, took_ms, 0, &lifetime);
+        if let Some(expires_at) = complete.expires_at_ms {
+            timeline.fresh_until = expires_at;
+        }
+        let value = &complete.value;
+        let record = self.stamped(EntryRecord {
+            origin: Origin::Fetched.into(),
+            size_bytes: value.len() as u64,
+            content_hash: content_hash(value),
+            content_type: complete.content_type.clone(),
+            tags: complete.tags.clone(),
+            ..at(timeline)
+        });
+        self.put_entry(&key, old, record, Some(value));
+        self.tell_key(ChangeCause::Refresh, &key, old);
+        Ok(self.done(existed))
+    }
+
+    pub(crate) fn abandon_lease(
+        &mut self,
+        log_id: LogId,
+        abandon: &AbandonLease,
+    ) -> Result<Outcome, ApplyError> {
+        let key = key(log_id, &abandon.key)?;
+        let entry = self.entry(&key)?;
+        let now = self.applied.log_time_ms;
+        let lease = self.own_lease(&key, abandon.id);
+        let Some(lease) = lease.filter(|lease| now < lease.until_ms) else {
+            return Ok(self.fenced());
+        };
+        // Whatever changed the key meanwhile has nothing to do with it.
+        if self.is_fenced(&key, entry.as_ref(), lease.revision, &[])? {
+            self.put_lease(&key, None);
+            return Ok(self.fenced());
+        }
+        let Some(failed) = &abandon.failed else {
+            self.put_lease(&key, None);
+            return Ok(self.unchanged());
+        };
+        let failure = failure(failed, now);
+        let rests = LeaseRecord {
+            until_ms: failure.next_attempt_ms,
+            failure: Some(failure),
+            ..lease
+        };
+        self.put_lease(&key, Some(rests));
+        Ok(self.record_failure(&key, entry.as_ref(), failed))
+    }
+
+    /// A client changed the key: who waits for its value need not wait any more.
+    pub(crate) fn void_lease(&mut self, key: &Key) {
+        if self.lease(key).is_some() {
+            self.put_lease(key, None);
+        }
+    }
+
+    /// If it is this one, and somebody has it.
+    fn own_lease(&self, key: &Key, id: u64) -> Option<LeaseRecord> {
+        self.lease(key)
+            .filter(|lease| lease.id == id && lease.failure.is_none())
+    }
+
+    fn fenced(&self) -> Outcome {
+        outcome::Result::Fenced(Fenced {
+            revision: self.applied.revision,
+        })
+        .into()
+    }
+}
+
+fn leased(log_id: LogId, lease: &LeaseRecord, is_own: bool) -> Outcome {
+    let leased = Leased {
+        until_ms: lease.until_ms,
+        index: log_id.index,
+    };
+    match is_own {
+        true => outcome::Result::Won(leased).into(),
+        false => outcome::Result::Held(leased).into(),
+    }
+}

@@ -1,0 +1,810 @@
+//! How committed entries become state: batch by batch, and what each command means.
+//!
+//! What a command means is a pure function of state, command and the stamp of its log entry. It
+//! knows no clock, no randomness and no I/O but its batch, so that every replica comes to the same
+//! state, whatever the sizes of its runs.
+
+pub(crate) mod batch;
+pub(crate) mod clients;
+pub(crate) mod effects;
+pub(crate) mod error;
+pub(crate) mod leases;
+pub(crate) mod members;
+pub(crate) mod upstreams;
+
+use std::sync::{Arc, atomic::Ordering};
+
+use bytes::Bytes;
+use holdfast_proto::{
+    Key, Revision, Scope, content_hash,
+    limits::TOMBSTONE_KEPT,
+    peer::{
+        self, AppliedRecord, Command, CommitFetch, Conflict, EntryRecord, ExtendStaleIfError,
+        FailureRecord, Fenced, FetchFailed, Fetched, Lifetime, LogEntry, LogId, NotFound, Outcome,
+        RetireBarriers, Revalidated, Set, Settle, SettledBarrier, StateHash, Sweep, SweepKey,
+        Touch, command::Op, commit_fetch, outcome,
+    },
+    reason,
+    timeline::{Millis, Timeline, after},
+    v1::{ChangeCause, Origin},
+};
+use prost::Message as _;
+
+use self::{
+    batch::{Finished, Run, Stored, rejected},
+    clients::Recall,
+    error::ApplyError,
+};
+use super::{
+    BarrierCount, Committed, CommittedPayload, Generation, State, barriers,
+    barriers::At,
+    feed::What,
+    hash,
+    record::{FEATURE_LEVEL, FORMAT},
+    write::Writer,
+};
+
+/// Bounds of a run that is applied within about a millisecond.
+const LIGHT_BYTES: usize = 128 << 10;
+const LIGHT_COMMANDS: usize = 256;
+/// Hashes are compared at multiples of this index, so that replicas need to keep few.
+const HASH_EVERY: u64 = 256;
+
+// ---- batches ----
+
+impl State {
+    /// Applies a run of committed entries and says what their commands came to. What is applied
+    /// already, by a snapshot that was ahead, is passed over.
+    pub(crate) fn apply(
+        self: &Arc<Self>,
+        run: &[Committed],
+    ) -> Result<Vec<Vec<Outcome>>, ApplyError> {
+        let mut outcomes = Vec::with_capacity(run.len());
+        while outcomes.len() < run.len() {
+            let rest = &run[outcomes.len()..];
+            outcomes.append(&mut self.apply_batch(rest)?);
+        }
+        if let Some(last) = run.last() {
+            self.passed_index
+                .fetch_max(last.log_id.index, Ordering::AcqRel);
+        }
+        Ok(outcomes)
+    }
+
+    /// Whether this run may be applied by whoever must not wait: one small entry of new Sets that nothing
+    /// is read from disk for. What is decoded to find that out stays decoded.
+    pub(crate) fn is_light(&self, run: &mut [Committed]) -> bool {
+        let [one] = run else {
+            return false;
+        };
+        let CommittedPayload::Commands(encoded) = &one.payload else {
+            return false;
+        };
+        let generation = self.generation.load();
+        let Generation {
+            store,
+            memory,
+            barriers,
+            ..
+        } = &**generation;
+        if encoded.len() > LIGHT_BYTES
+            || !memory.has_all()
+            || barriers.count() != BarrierCount::default()
+            || !store.takes_at_once()
+        {
+            return false;
+        }
+        let Some(writer) = self.writer.try_lock() else {
+            return false;
+        };
+        let is_light = |command: &Command| {
+            let is_repeated = |request| writer.clients.remembers(request);
+            matches!(command.op, Some(Op::Set(_) | Op::Tick(_) | Op::SetPace(_)))
+                && !command.request_id.as_ref().is_some_and(is_repeated)
+        };
+        let Ok(entry) = decode(one.log_id, encoded) else {
+            return false;
+        };
+        let all_are = entry.commands.len() <= LIGHT_COMMANDS && entry.commands.iter().all(is_light);
+        one.payload = CommittedPayload::Decoded(entry);
+        all_are
+    }
+
+    /// One batch: the outcomes of the entries at the beginning of `run` that went into it.
+    fn apply_batch(self: &Arc<Self>, run: &[Committed]) -> Result<Vec<Vec<Outcome>>, ApplyError> {
+        let mut writer = self.writer.lock();
+        // Under the lock: a snapshot may just have taken the place of what was there.
+        let generation = self.generation.load_full();
+        let Writer { published, clients } = &mut *writer;
+        let mut batch = Run::new(
+            &generation,
+            clients,
+            AppliedRecord::clone(&published.applied),
+            published.roster.clone(),
+        );
+        let mut outcomes = Vec::with_capacity(run.len());
+        let mut hashes = Vec::new();
+        for Committed { log_id, payload } in run {
+            if batch.is_full() {
+                break;
+            }
+            if batch.has_applied(*log_id) {
+                outcomes.push(Vec::new());
+                continue;
+            }
+            outcomes.push(match payload {
+                CommittedPayload::Commands(encoded) => {
+                    batch.apply(*log_id, &decode(*log_id, encoded)?)?
+                }
+                CommittedPayload::Decoded(entry) => batch.apply(*log_id, entry)?,
+                CommittedPayload::Blank => {
+                    batch.apply_empty(*log_id);
+                    Vec::new()
+                }
+                CommittedPayload::Membership(membership) => {
+                    batch.apply_membership(*log_id, membership);
+                    Vec::new()
+                }
+            });
+            if log_id.index.is_multiple_of(HASH_EVERY) {
+                hashes.push(StateHash {
+                    index: log_id.index,
+                    hash: batch.hash(),
+                    version: hash::VERSION,
+                });
+            }
+        }
+        let Finished {
+            batch,
+            changes,
+            events,
+            barriers,
+            leases,
+            due_behind,
+            applied,
+            roster,
+        } = batch.finish();
+
+        self.visible.store(applied.revision, Ordering::Release);
+        generation.store.write(batch)?;
+        generation.memory.apply(changes);
+        generation.barriers.apply(barriers);
+        generation.leases.apply(leases);
+        self.due_behind.fetch_min(due_behind, Ordering::AcqRel);
+        if generation.memory.filter_is_worn() {
+            self.renew_filter();
+        }
+        writer.published.applied = Arc::new(applied);
+        if let Some(roster) = roster {
+            writer.published.roster = Some(Arc::new(roster));
+        }
+        writer.clients.written();
+        self.remember_hashes(hashes);
+        self.publish(&writer);
+        self.feed.tell(events);
+        Ok(outcomes)
+    }
+}
+
+fn decode(LogId { index, .. }: LogId, encoded: &Bytes) -> Result<LogEntry, ApplyError> {
+    // Commands are large to move, so there is room for the usual number from the start.
+    const USUAL_COMMAND_BYTES: usize = 128;
+    let commands = (1 + encoded.len() / USUAL_COMMAND_BYTES).min(LIGHT_COMMANDS);
+    let mut entry = LogEntry {
+        commands: Vec::with_capacity(commands),
+        ..Default::default()
+    };
+    let decoded = entry.merge(encoded.clone());
+    decoded.map_err(|error| ApplyError::Damaged {
+        index,
+        reason: error.to_string(),
+    })?;
+    match entry.format {
+        format if format == u32::from(FORMAT) => Ok(entry),
+        format => Err(ApplyError::UnknownFormat { index, format }),
+    }
+}
+
+// ---- meanings ----
+
+impl Run<'_> {
+    /// Applies one log entry and returns the outcome of each of its commands.
+    fn apply(&mut self, log_id: LogId, entry: &LogEntry) -> Result<Vec<Outcome>, ApplyError> {
+        self.applied.log_time_ms = self.applied.log_time_ms.max(entry.stamp_ms);
+        self.clients
+            .forget_idle(self.applied.log_time_ms, &mut self.effects);
+
+        self.reserve(entry.commands.len());
+        let mut outcomes = Vec::with_capacity(entry.commands.len());
+        for command in &entry.commands {
+            outcomes.push(self.command(log_id, command)?);
+        }
+        self.commands += outcomes.len();
+        self.applied.last_applied = Some(log_id);
+        Ok(outcomes)
+    }
+
+    /// One command. A retried request is answered with what it came to the first time.
+    fn command(&mut self, log_id: LogId, command: &Command) -> Result<Outcome, ApplyError> {
+        let op = command.op.as_ref().ok_or(ApplyError::UnknownCommand {
+            index: log_id.index,
+        })?;
+        let Some(request) = &command.request_id else {
+            return self.operation(log_id, op);
+        };
+        match self.clients.recall(
+            self.store,
+            request,
+            self.applied.log_time_ms,
+            &mut self.effects,
+        )? {
+            Recall::Done(outcome) => Ok(outcome),
+            Recall::Forgotten => Ok(rejected(
+                reason::INVALID_FIELD,
+                "request_id: this request was already answered, and its outcome is forgotten",
+            )),
+            Recall::New => {
+                let outcome = self.operation(log_id, op)?;
+                // What was refused was not done: asked again, it may be.
+                if !matches!(outcome.result, Some(outcome::Result::Rejected(_))) {
+                    self.clients.remember(request, &outcome, &mut self.effects);
+                }
+                Ok(outcome)
+            }
+        }
+    }
+
+    fn operation(&mut self, log_id: LogId, op: &Op) -> Result<Outcome, ApplyError> {
+        match op {
+            Op::Set(set) => self.set(log_id, set),
+            Op::Touch(touch) => self.touch(log_id, touch),
+            Op::ExtendStaleIfError(extend) => self.extend_stale_if_error(log_id, extend),
+            Op::Delete(delete) => self.delete(&key(log_id, &delete.key)?),
+            Op::Invalidate(invalidate) => self.invalidate(&key(log_id, &invalidate.key)?),
+            Op::CommitFetch(commit) => self.commit_fetch(log_id, commit),
+            Op::Sweep(sweep) => self.sweep(log_id, sweep),
+            Op::Tick(_) => Ok(self.unchanged()),
+            Op::AdmitMember(admit) => self.admit_member(log_id, admit.member.as_ref()),
+            Op::PromoteMember(promote) => self.promote_member(promote),
+            Op::ForgetMember(forget) => self.forget_member(forget.id),
+            Op::RaiseFeatureLevel(raise) => self.raise_feature_level(raise.level),
+            Op::AddBarrier(add) => {
+                self.add_barrier(&scope(log_id, add.scope.as_ref())?, add.deletes)
+            }
+            Op::Settle(settle) => self.settle(log_id, settle),
+            Op::RetireBarriers(retire) => self.retire_barriers(log_id, retire),
+            Op::SetBreaker(breaker) => Ok(self.set_breaker(breaker)),
+            Op::PauseUpstream(pause) => Ok(self.pause_upstream(pause)),
+            Op::AcquireLease(acquire) => self.acquire_lease(log_id, acquire),
+            Op::CompleteLease(complete) => self.complete_lease(log_id, complete),
+            Op::AbandonLease(abandon) => self.abandon_lease(log_id, abandon),
+            Op::SetPace(pace) => {
+                self.applied.pace = Some(*pace);
+                Ok(self.unchanged())
+            }
+        }
+    }
+
+    fn set(&mut self, log_id: LogId, set: &Set) -> Result<Outcome, ApplyError> {
+        let key = key(log_id, &set.key)?;
+        let old = self.entry(&key)?;
+        let live_version = self.live(old.as_ref()).map_or(0, |record| record.version);
+        let lost = set.if_version.is_some_and(|wanted| wanted != live_version)
+            || (set.if_absent && live_version != 0);
+        if lost {
+            return Ok(self.conflict(live_version));
+        }
+
+        let timeline = match self.live(old.as_ref()) {
+            // Older members ignore the field, so it takes effect only once none is left.
+            Some(live) if set.keep_ttl && self.applied.feature_level >= 8 => Timeline {
+                fetched_at: self.applied.log_time_ms,
+                ..Timeline::from(live)
+            },
+            _ => self.timeline_from_now(set.lifetime, set.expires_at_ms),
+        };
+        let value = &set.value;
+        let record = self.stamped(EntryRecord {
+            origin: set.origin,
+            size_bytes: value.len() as u64,
+            content_hash: content_hash(value),
+            content_type: set.content_type.clone(),
+            tags: set.tags.clone(),
+            ..at(timeline)
+        });
+        self.put_entry(&key, old.as_ref(), record, Some(value));
+        self.void_lease(&key);
+        self.tell_key(ChangeCause::Set, &key, old.as_ref());
+        Ok(self.done(live_version != 0))
+    }
+
+    /// The same value, of the same version and age, with other times.
+    fn touch(&mut self, log_id: LogId, touch: &Touch) -> Result<Outcome, ApplyError> {
+        let key = key(log_id, &touch.key)?;
+        let old = self.entry(&key)?;
+        let live = self.live(old.as_ref());
+        let live_version = live.map_or(0, |record| record.version);
+        if touch
+            .if_version
+            .is_some_and(|wanted| wanted != live_version)
+        {
+            return Ok(self.conflict(live_version));
+        }
+        let Some(live) = live else {
+            return Ok(self.done(false));
+        };
+        let timeline = self.timeline_from_now(touch.lifetime, touch.expires_at_ms);
+        self.applied.revision += 1;
+        let record = EntryRecord {
+            changed: self.applied.revision,
+            changed_at_ms: self.applied.log_time_ms,
+            refresh_at_ms: timeline.refresh_at,
+            fresh_until_ms: timeline.fresh_until,
+            stale_while_revalidate_ms: timeline.stale_while_revalidate,
+            stale_if_error_ms: timeline.stale_if_error,
+            keep_ms: timeline.keep,
+            directives: None,
+            ..live.clone()
+        };
+        self.put_entry(&key, old.as_ref(), record, None);
+        self.void_lease(&key);
+        self.tell_key(ChangeCause::Touch, &key, old.as_ref());
+        Ok(self.done(true))
+    }
+
+    /// Lengthens stale-if-error windows. Takes no revision, so that it fences no fetch or lease.
+    fn extend_stale_if_error(
+        &mut self,
+        log_id: LogId,
+        extend: &ExtendStaleIfError,
+    ) -> Result<Outcome, ApplyError> {
+        for extension in &extend.entries {
+            let key = key(log_id, &extension.key)?;
+            if let Some(old) = self.entry(&key)?
+                && old.record.changed == extension.changed
+                && old.record.stale_if_error_ms < extension.stale_if_error_ms
+            {
+                let record = EntryRecord {
+                    stale_if_error_ms: extension.stale_if_error_ms,
+                    ..old.record.clone()
+                };
+                self.put_entry(&key, Some(&old), record, None);
+            }
+        }
+        Ok(self.unchanged())
+    }
+
+    /// Of a value that a client gives times.
+    fn timeline_from_now(
+        &self,
+        lifetime: Option<Lifetime>,
+        expires_at_ms: Option<Millis>,
+    ) -> Timeline {
+        let now = self.applied.log_time_ms;
+        let mut timeline = Timeline::from_lifetime(now, 0, 0, &lifetime.unwrap_or_default());
+        if let Some(expires_at) = expires_at_ms {
+            timeline.fresh_until = expires_at;
+        }
+        timeline
+    }
+
+    fn conflict(&self, live_version: Revision) -> Outcome {
+        outcome::Result::Conflict(Conflict {
+            version: live_version,
+            revision: self.applied.revision,
+        })
+        .into()
+    }
+
+    fn delete(&mut self, key: &Key) -> Result<Outcome, ApplyError> {
+        let old = self.entry(key)?;
+        let existed = self.live(old.as_ref()).is_some();
+        self.applied.revision += 1;
+        if let Some(old) = &old {
+            self.remove_entry(key, &old.record);
+        }
+        self.void_lease(key);
+        self.tell_key(ChangeCause::Delete, key, old.as_ref());
+        self.put_tombstone(
+            key,
+            self.applied.revision,
+            after(
+                self.applied.log_time_ms,
+                TOMBSTONE_KEPT.as_millis() as Millis,
+            ),
+        )?;
+        Ok(self.done(existed))
+    }
+
+    fn invalidate(&mut self, key: &Key) -> Result<Outcome, ApplyError> {
+        self.void_lease(key);
+        let Some(old) = self.entry(key)? else {
+            self.applied.revision += 1;
+            self.tell_key(ChangeCause::Invalidate, key, None);
+            self.put_tombstone(
+                key,
+                self.applied.revision,
+                after(
+                    self.applied.log_time_ms,
+                    TOMBSTONE_KEPT.as_millis() as Millis,
+                ),
+            )?;
+            return Ok(self.done(false));
+        };
+        let existed = self.live(Some(&old)).is_some();
+        let timeline = Timeline::from(&old.record).invalidated(self.applied.log_time_ms);
+        self.applied.revision += 1;
+        let record = EntryRecord {
+            changed: self.applied.revision,
+            changed_at_ms: self.applied.log_time_ms,
+            refresh_at_ms: timeline.refresh_at,
+            fresh_until_ms: timeline.fresh_until,
+            ..old.record.clone()
+        };
+        self.put_entry(key, Some(&old), record, None);
+        self.tell_key(ChangeCause::Invalidate, key, Some(&old));
+        Ok(self.done(existed))
+    }
+
+    /// The end of a flight. Whatever happened to the key after the fetch began wins over it.
+    fn commit_fetch(&mut self, log_id: LogId, commit: &CommitFetch) -> Result<Outcome, ApplyError> {
+        let key = key(log_id, &commit.key)?;
+        let old = self.entry(&key)?;
+        let new_tags = match &commit.result {
+            Some(commit_fetch::Result::Fetched(fetched)) => &fetched.tags[..],
+            Some(commit_fetch::Result::NotFound(not_found)) => &not_found.tags,
+            Some(commit_fetch::Result::Withdrawn(withdrawn)) => &withdrawn.tags,
+            _ => &[],
+        };
+        let began_at = commit.fetch_started_revision;
+        if commit.term != log_id.term || self.is_fenced(&key, old.as_ref(), began_at, new_tags)? {
+            return Ok(outcome::Result::Fenced(Fenced {
+                revision: self.applied.revision,
+            })
+            .into());
+        }
+        match &commit.result {
+            Some(commit_fetch::Result::Fetched(fetched)) => {
+                Ok(self.store_fetched(&key, old.as_ref(), fetched, commit.fetched_by))
+            }
+            Some(commit_fetch::Result::Revalidated(revalidated)) => {
+                Ok(self.revalidate(&key, old.as_ref(), revalidated, commit.fetched_by))
+            }
+            Some(commit_fetch::Result::NotFound(not_found)) => {
+                Ok(self.store_negative(&key, old.as_ref(), not_found, commit.fetched_by))
+            }
+            Some(commit_fetch::Result::Withdrawn(_)) => self.delete(&key),
+            Some(commit_fetch::Result::Failed(failed)) => {
+                Ok(self.record_failure(&key, old.as_ref(), failed))
+            }
+            None => Err(ApplyError::UnknownCommand {
+                index: log_id.index,
+            }),
+        }
+    }
+
+    /// Whether the key, or what it had or would have as tags, changed after a fetch or a lease began.
+    /// What is cheap to know is asked first.
+    pub(super) fn is_fenced(
+        &self,
+        key: &Key,
+        old: Option<&Stored>,
+        began_at: Revision,
+        new_tags: &[String],
+    ) -> Result<bool, ApplyError> {
+        let old_tags = old.map_or(&[][..], |old| &old.record.tags);
+        let tags = old_tags.iter().chain(new_tags);
+        let is_barred = || self.newest_barrier(key, tags) > began_at;
+        if self.applied.unfenced_revision > began_at
+            || self.has_barriers_after(began_at) && is_barred()
+        {
+            return Ok(true);
+        }
+        let changed = match old {
+            // Newer than any tombstone of its key, which would be a read of the disk.
+            Some(old) => old.record.changed,
+            None => self
+                .tombstone(key)?
+                .map_or(0, |tombstone| tombstone.revision),
+        };
+        Ok(changed > began_at)
+    }
+
+    fn store_fetched(
+        &mut self,
+        key: &Key,
+        old: Option<&Stored>,
+        fetched: &Fetched,
+        fetched_by: u64,
+    ) -> Outcome {
+        let existed = self.live(old).is_some();
+        let timeline = Timeline::from_lifetime(
+            self.applied.log_time_ms,
+            fetched.took_ms,
+            fetched.age_ms,
+            &fetched.lifetime.unwrap_or_default(),
+        );
+        let value = &fetched.value;
+        let record = self.stamped(EntryRecord {
+            origin: Origin::Fetched.into(),
+            size_bytes: value.len() as u64,
+            content_hash: content_hash(value),
+            content_type: fetched.content_type.clone(),
+            tags: fetched.tags.clone(),
+            validators: fetched.validators.clone().map(Box::new),
+            directives: fetched.directives.clone(),
+            fetched_by,
+            ..at(timeline)
+        });
+        self.put_entry(key, old, record, Some(value));
+        self.tell_key(ChangeCause::Refresh, key, old);
+        self.done(existed)
+    }
+
+    /// The value's times begin again, be it one that was only kept. Not if it is gone, or another
+    /// one than was asked about: then it has to be fetched.
+    fn revalidate(
+        &mut self,
+        key: &Key,
+        old: Option<&Stored>,
+        new: &Revalidated,
+        fetched_by: u64,
+    ) -> Outcome {
+        let Some(old) = old.filter(|old| old.record.content_hash == new.content_hash) else {
+            return outcome::Result::Fenced(Fenced {
+                revision: self.applied.revision,
+            })
+            .into();
+        };
+        let existed = self.live(Some(old)).is_some();
+        let timeline = Timeline::from_lifetime(
+            self.applied.log_time_ms,
+            new.took_ms,
+            new.age_ms,
+            &new.lifetime.unwrap_or_default(),
+        );
+        self.applied.revision += 1;
+        let record = EntryRecord {
+            version: old.record.version,
+            changed: self.applied.revision,
+            changed_at_ms: self.applied.log_time_ms,
+            origin: Origin::Fetched.into(),
+            size_bytes: old.record.size_bytes,
+            content_hash: old.record.content_hash,
+            content_type: old.record.content_type.clone(),
+            tags: old.record.tags.clone(),
+            validators: match &new.validators {
+                Some(validators) => Some(Box::new(validators.clone())),
+                None => old.record.validators.clone(),
+            },
+            directives: new.directives.clone(),
+            fetched_by,
+            ..at(timeline)
+        };
+        self.put_entry(key, Some(old), record, None);
+        self.tell_key(ChangeCause::Refresh, key, Some(old));
+        self.done(existed)
+    }
+
+    /// Takes the place of whatever is there: whether it may is the leader's to know.
+    fn store_negative(
+        &mut self,
+        key: &Key,
+        old: Option<&Stored>,
+        new: &NotFound,
+        fetched_by: u64,
+    ) -> Outcome {
+        let existed = self.live(old).is_some();
+        let timeline = Timeline::from_lifetime(
+            self.applied.log_time_ms,
+            new.took_ms,
+            0,
+            &new.lifetime.unwrap_or_default(),
+        );
+        let value = Bytes::new();
+        let record = self.stamped(EntryRecord {
+            origin: Origin::Fetched.into(),
+            content_hash: content_hash(&value),
+            tags: new.tags.clone(),
+            is_negative: true,
+            fetched_by,
+            ..at(timeline)
+        });
+        self.put_entry(key, old, record, Some(&value));
+        self.tell_key(ChangeCause::Refresh, key, old);
+        self.done(existed)
+    }
+
+    /// Remembered so that a new leader goes on waiting where the old one was. The entry itself does
+    /// not change.
+    pub(super) fn record_failure(
+        &mut self,
+        key: &Key,
+        old: Option<&Stored>,
+        failed: &FetchFailed,
+    ) -> Outcome {
+        let Some(old) = old else {
+            return self.unchanged();
+        };
+        let record = EntryRecord {
+            failure: Some(failure(failed, self.applied.log_time_ms)),
+            ..old.record.clone()
+        };
+        self.put_entry(key, Some(old), record, None);
+        self.unchanged()
+    }
+
+    /// Removes what is past its last instant. What a slow fetch or lease may still have begun
+    /// before goes on being fenced.
+    fn sweep(&mut self, log_id: LogId, sweep: &Sweep) -> Result<Outcome, ApplyError> {
+        let now = self.applied.log_time_ms;
+        let mut removed = Vec::new();
+        for SweepKey {
+            key: bytes,
+            changed,
+        } in &sweep.keys
+        {
+            let key = key(log_id, bytes)?;
+            if let Some(old) = self.entry(&key)?
+                && old.record.changed == *changed
+                && now >= Timeline::from(&old.record).kept_until()
+            {
+                removed.push((key, old));
+            }
+        }
+        for SweepKey {
+            key: bytes,
+            changed,
+        } in &sweep.tombstones
+        {
+            let key = key(log_id, bytes)?;
+            if let Some(tombstone) = self.tombstone(&key)?
+                && tombstone.revision == *changed
+                && now >= tombstone.expires_at_ms
+            {
+                self.remove_tombstone(&key, &tombstone);
+                self.fences_no_more(tombstone.revision);
+            }
+        }
+        for SweepKey {
+            key: bytes,
+            changed: id,
+        } in &sweep.leases
+        {
+            let key = key(log_id, bytes)?;
+            if let Some(lease) = self.lease(&key)
+                && lease.id == *id
+                && now >= lease.until_ms
+            {
+                self.put_lease(&key, None);
+            }
+        }
+        if removed.is_empty() {
+            return Ok(self.unchanged());
+        }
+        self.applied.revision += 1;
+        let mut events = Vec::with_capacity(removed.len());
+        for (key, old) in removed {
+            self.remove_entry(&key, &old.record);
+            events.push(self.key_change(&key, Some(&old)));
+            self.go_on_fencing(&key, old.record.changed, old.record.changed_at_ms)?;
+        }
+        self.tell(ChangeCause::Sweep, What::Keys(events.into()));
+        Ok(self.done(true))
+    }
+
+    /// Everything in the scope is covered from now on, however much it is.
+    fn add_barrier(&mut self, scope: &Scope, deletes: bool) -> Result<Outcome, ApplyError> {
+        let old = self.barrier(scope);
+        if old.is_none() && *self.barrier_count.of(scope) >= barriers::count_max(scope) {
+            return Ok(rejected(
+                reason::OVERLOADED,
+                "too many prefixes or tags were invalidated or deleted in the last ten minutes",
+            ));
+        }
+        self.applied.revision += 1;
+        let mut barrier = old.unwrap_or_default();
+        let by = At {
+            revision: self.applied.revision,
+            at_ms: self.applied.log_time_ms,
+        };
+        match deletes {
+            true => (barrier.deleted, barrier.deleted_at_ms) = (by.revision, by.at_ms),
+            false => barriers::invalidate(&mut barrier, by, self.applied.settled_revision),
+        }
+        self.put_barrier(scope.clone(), Some(barrier));
+        let what = What::Scope {
+            scope: own_scope(scope),
+            deletes,
+        };
+        self.tell(ChangeCause::Barrier, what);
+        Ok(self.done(false))
+    }
+
+    /// Nothing changes that anybody could see: what covered the entries is in them now.
+    fn settle(&mut self, log_id: LogId, settle: &Settle) -> Result<Outcome, ApplyError> {
+        for bytes in &settle.keys {
+            self.entry(&key(log_id, bytes)?)?;
+        }
+        let applied = &mut self.applied;
+        applied.settled_revision = applied.settled_revision.max(settle.settled_revision);
+        Ok(self.unchanged())
+    }
+
+    /// Covered entries were settled, as the leader saw.
+    fn retire_barriers(
+        &mut self,
+        log_id: LogId,
+        retire: &RetireBarriers,
+    ) -> Result<Outcome, ApplyError> {
+        for SettledBarrier {
+            scope: of,
+            revision,
+        } in &retire.barriers
+        {
+            let scope = scope(log_id, of.as_ref())?;
+            if let Some(barrier) = self.barrier(&scope)
+                && barriers::revision(&barrier) == *revision
+                && self.applied.log_time_ms >= barriers::old_at_ms(&barrier)
+            {
+                self.put_barrier(scope, None);
+                self.fences_no_more(*revision);
+            }
+        }
+        Ok(self.unchanged())
+    }
+
+    fn raise_feature_level(&mut self, level: u32) -> Result<Outcome, ApplyError> {
+        if level > FEATURE_LEVEL {
+            return Err(ApplyError::FeatureLevel { level });
+        }
+        self.applied.feature_level = self.applied.feature_level.max(level);
+        Ok(self.unchanged())
+    }
+}
+
+pub(super) fn failure(failed: &FetchFailed, now: Millis) -> FailureRecord {
+    FailureRecord {
+        class: failed.class,
+        status: failed.status,
+        count: failed.count,
+        at_ms: now,
+        next_attempt_ms: after(now, failed.retry_after_ms),
+    }
+}
+
+pub(super) fn at(timeline: Timeline) -> EntryRecord {
+    EntryRecord {
+        fetched_at_ms: timeline.fetched_at,
+        refresh_at_ms: timeline.refresh_at,
+        fresh_until_ms: timeline.fresh_until,
+        stale_while_revalidate_ms: timeline.stale_while_revalidate,
+        stale_if_error_ms: timeline.stale_if_error,
+        keep_ms: timeline.keep,
+        ..Default::default()
+    }
+}
+
+pub(super) fn key(log_id: LogId, bytes: &Bytes) -> Result<Key, ApplyError> {
+    Key::new(bytes.clone()).map_err(|error| ApplyError::Damaged {
+        index: log_id.index,
+        reason: error.to_string(),
+    })
+}
+
+/// Copied where it is a slice of a whole log entry.
+fn own_scope(scope: &Scope) -> Scope {
+    match scope {
+        Scope::Prefix(prefix) => Scope::Prefix(Bytes::copy_from_slice(prefix)),
+        scope => scope.clone(),
+    }
+}
+
+fn scope(log_id: LogId, scope: Option<&peer::Scope>) -> Result<Scope, ApplyError> {
+    let index = log_id.index;
+    let scope = scope.ok_or(ApplyError::UnknownCommand { index })?;
+    Scope::try_from(scope).map_err(|error| ApplyError::Damaged {
+        index,
+        reason: error.to_string(),
+    })
+}

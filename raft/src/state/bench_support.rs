@@ -1,0 +1,80 @@
+//! The hottest paths of a state with nothing around them, for `benches/hot.rs`.
+
+use std::{io, path::Path, sync::Arc};
+
+use bytes::Bytes;
+use holdfast_proto::{
+    Key, Revision,
+    peer::{Command, Lifetime, LogEntry, LogId, Set, command::Op},
+    timeline::FOREVER,
+    v1::{Origin, RequestId},
+};
+
+use super::{Committed, CommittedPayload, InMemory, State, record::FORMAT};
+use crate::storage::{Budget, Engine, Stores};
+
+/// A state in memory. What happens to it is what happens on each replica of a cluster.
+pub struct HotPaths {
+    state: Arc<State>,
+    value: Bytes,
+}
+
+impl HotPaths {
+    /// Where values have so many bytes.
+    pub fn new(value_bytes: usize) -> io::Result<Self> {
+        let stores = Stores::open(Engine::Memory, Path::new(""), Budget::default())?;
+        Ok(Self {
+            state: State::unloaded(&stores, 0, 1 << 30)?,
+            value: vec![7; value_bytes].into(),
+        })
+    }
+
+    /// A log entry with a Set of each of these keys, as a leader writes it.
+    pub fn entry(&self, keys: &[Key]) -> Bytes {
+        let first = self.state.applied().revision;
+        let set = |(key, seq): (&Key, u64)| Command {
+            request_id: Some(RequestId {
+                client: Bytes::from_static(&[7; 16]),
+                seq,
+                done_below: 0,
+            }),
+            op: Some(Op::Set(Set {
+                key: key.as_bytes().clone(),
+                value: self.value.clone(),
+                origin: Origin::Plain.into(),
+                lifetime: Some(Lifetime {
+                    fresh_ms: FOREVER,
+                    refresh_after_ms: FOREVER,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            })),
+            ..Default::default()
+        };
+        let entry = LogEntry {
+            format: FORMAT.into(),
+            stamp_ms: 1_800_000_000_000,
+            commands: keys.iter().zip(first..).map(set).collect(),
+        };
+        holdfast_proto::codec::encoded(b"", &entry).into()
+    }
+
+    /// The next one of the log.
+    pub fn apply(&self, entry: Bytes) {
+        let log_id = LogId {
+            term: 1,
+            index: self.state.applied().index + 1,
+        };
+        let payload = CommittedPayload::Commands(entry);
+        let applied = self.state.apply(&[Committed { log_id, payload }]);
+        applied.expect("a leader writes nothing else");
+    }
+
+    /// The value that a reader gets, and its version.
+    pub fn read(&self, key: &Key) -> Option<(Revision, Bytes)> {
+        match self.state.get_in_memory(key) {
+            InMemory::Found(view) => Some((view.version(), view.value()?)),
+            InMemory::Absent | InMemory::Unknown => None,
+        }
+    }
+}

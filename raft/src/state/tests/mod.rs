@@ -1,0 +1,239 @@
+//! What applied commands leave behind, what a scan shows of it, and what is read from disk for it.
+
+mod barriers;
+mod changes;
+mod hash;
+mod leases;
+mod reads;
+mod revalidation;
+mod touch;
+
+use std::{path::Path, time::Duration};
+
+use holdfast_proto::peer;
+use tokio::time::timeout;
+
+use super::*;
+
+/// Applies one command in a term of its own, to a state of its own.
+pub(super) fn applied(
+    state: &Arc<State>,
+    term: u64,
+    stamp_ms: u64,
+    op: peer::command::Op,
+) -> Option<peer::outcome::Result> {
+    let command = peer::Command {
+        op: Some(op),
+        ..Default::default()
+    };
+    let entry = peer::LogEntry {
+        format: 1,
+        stamp_ms,
+        commands: vec![command],
+    };
+    let payload = CommittedPayload::Commands(prost::Message::encode_to_vec(&entry).into());
+    let log_id = LogId {
+        term,
+        index: state.applied().index + 1,
+    };
+    let mut outcomes = state.apply(&[Committed { log_id, payload }]).unwrap();
+    outcomes
+        .pop()
+        .and_then(|mut outcomes| outcomes.pop())
+        .and_then(|outcome| outcome.result)
+}
+
+pub(super) fn empty() -> Arc<State> {
+    let stores = Stores::open(
+        crate::storage::Engine::Memory,
+        Path::new(""),
+        crate::storage::Budget::default(),
+    )
+    .unwrap();
+    State::open(&stores, 0, 1 << 20).unwrap()
+}
+
+/// Its leader led in another term: somebody else may have fetched since, and known better.
+#[tokio::test]
+async fn what_was_fetched_in_another_term_is_not_stored() {
+    let state = empty();
+    let commit = |term| {
+        let fetched = peer::Fetched {
+            value: "v".into(),
+            ..Default::default()
+        };
+        let result = Some(peer::commit_fetch::Result::Fetched(fetched));
+        peer::command::Op::CommitFetch(peer::CommitFetch {
+            key: "k".into(),
+            fetch_started_revision: 0,
+            term,
+            result,
+            fetched_by: 1,
+        })
+    };
+    assert!(matches!(
+        applied(&state, 5, 1_000, commit(4)),
+        Some(peer::outcome::Result::Fenced(_))
+    ));
+    assert!(matches!(
+        applied(&state, 5, 1_000, commit(5)),
+        Some(peer::outcome::Result::Done(_))
+    ));
+}
+
+/// What reads the disk is left to a thread that may wait for it.
+#[tokio::test]
+async fn a_few_new_sets_are_light_while_memory_has_every_entry() {
+    let state = empty();
+    let run = |seq, op| {
+        let entry = peer::LogEntry {
+            format: 1,
+            stamp_ms: 1_000,
+            commands: vec![peer::Command {
+                request_id: Some(holdfast_proto::v1::RequestId {
+                    client: vec![7; 16].into(),
+                    seq,
+                    done_below: 0,
+                }),
+                op: Some(op),
+                ..Default::default()
+            }],
+        };
+        let log_id = LogId {
+            term: 1,
+            index: state.applied().index + 1,
+        };
+        let payload = CommittedPayload::Commands(prost::Message::encode_to_vec(&entry).into());
+        [Committed { log_id, payload }]
+    };
+    let set = |key: usize, bytes: usize| {
+        peer::command::Op::Set(peer::Set {
+            key: format!("k{key}").into(),
+            value: vec![7; bytes].into(),
+            ..Default::default()
+        })
+    };
+    let delete = || peer::command::Op::Delete(peer::Delete { key: "k1".into() });
+    let is_loaded = async {
+        while !state.is_light(&mut run(1, set(1, 10))) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(Duration::from_secs(30), is_loaded).await.unwrap();
+
+    state.apply(&run(1, set(1, 10))).unwrap();
+    assert!(state.is_light(&mut run(2, set(1, 10))));
+    assert!(
+        !state.is_light(&mut run(1, set(1, 10))),
+        "its outcome is looked for"
+    );
+    assert!(
+        !state.is_light(&mut run(2, delete())),
+        "tombstones are on disk"
+    );
+    assert!(
+        !state.is_light(&mut run(2, set(1, 256 << 10))),
+        "it is large"
+    );
+
+    for key in 0..60 {
+        state
+            .apply(&run(10 + key as u64, set(key, 32 << 10)))
+            .unwrap();
+    }
+    assert!(
+        !state.is_light(&mut run(2, set(1, 10))),
+        "some entries are on disk only"
+    );
+}
+
+/// Again, as soon as what loads its entries has let go.
+async fn opened(stores: &Stores) -> Arc<State> {
+    let opened = async {
+        loop {
+            match State::open(stores, 0, 1 << 20) {
+                Ok(state) => return state,
+                Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
+            }
+        }
+    };
+    timeout(Duration::from_secs(30), opened).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_restart_goes_on_holding_a_state_that_is_not_the_majoritys() {
+    let stores = Stores::memory();
+    let state = State::open(&stores, 0, 1 << 20).unwrap();
+    assert!(!state.is_held());
+    state.hold(true);
+    state.remember_divergence(&state.generation()).unwrap();
+    drop(state);
+    assert!(opened(&stores).await.is_held());
+}
+
+/// A newer version wrote it, with what this one would overlook.
+#[tokio::test]
+async fn a_state_above_the_feature_levels_of_this_version_is_not_opened() {
+    let stores = Stores::memory();
+    let store = stores.open_state(0).unwrap();
+    let newer = AppliedRecord {
+        feature_level: record::FEATURE_LEVEL + 1,
+        ..Default::default()
+    };
+    let mut batch = crate::storage::StateBatch::default();
+    batch.put(
+        crate::storage::Family::System,
+        record::APPLIED,
+        record::encode(&newer),
+    );
+    store.write(batch).unwrap();
+    store.flush().unwrap();
+    drop(store);
+    let refused = State::open(&stores, 0, 1 << 20).err().unwrap().to_string();
+    assert!(refused.contains("upgrade this node"), "{refused}");
+}
+
+/// It took its place between the two: the mark was not meant for it.
+#[tokio::test]
+async fn a_state_that_takes_the_place_of_a_diverged_one_is_not_marked() {
+    let stores = Stores::memory();
+    let state = State::open(&stores, 0, 1 << 20).unwrap();
+    let diverged = state.generation();
+    let another = Generation::new(diverged.store.clone(), 1 << 20).unwrap();
+    state.generation.store(Arc::new(another));
+    state.remember_divergence(&diverged).unwrap();
+    drop((state, diverged));
+    assert!(!opened(&stores).await.is_held());
+}
+
+/// What the broom saw, and no newer value of the same key.
+#[tokio::test]
+async fn a_sweep_removes_what_it_was_meant_for() {
+    let state = empty();
+    let set = peer::Set {
+        key: "k".into(),
+        value: "v".into(),
+        lifetime: Some(peer::Lifetime::default()),
+        ..Default::default()
+    };
+    let sweep = |changed| {
+        let keys = vec![peer::SweepKey {
+            key: "k".into(),
+            changed,
+        }];
+        peer::command::Op::Sweep(peer::Sweep {
+            keys,
+            ..Default::default()
+        })
+    };
+    applied(&state, 1, 1_000, peer::command::Op::Set(set.clone()));
+    applied(&state, 1, 1_000, peer::command::Op::Set(set));
+    assert!(matches!(
+        applied(&state, 1, 9_000, sweep(1)),
+        Some(peer::outcome::Result::Unchanged(_))
+    ));
+    assert!(matches!(
+        applied(&state, 1, 9_000, sweep(2)),
+        Some(peer::outcome::Result::Done(_))
+    ));
+}
