@@ -1,53 +1,41 @@
-//! The server: listeners, rules, refresh, upstreams, telemetry.
+//! The Holdfast server. Each module depends only on those below it.
 //!
-//! ```text
-//! main ─► cli ─► node (composition root) ─► serve ─► doors ─► operation, cache ─► refresh ─► upstream
-//!          └► dev (many nodes)               └► ready, admin          └──────────┴─► raft
-//!                                            └► peers ─► cache, refresh
-//! ```
-//! `config` says what `access` (who may ask what), `tls` and `rules` are made of; `node` hands them on,
-//! and again when they change.
+//! | Module | Job |
+//! |--|--|
+//! | `cli` | The commands of `holdfastd`, and the life of its process |
+//! | [`server`] | Builds, reloads and stops one node |
+//! | [`api`] | Protocol front ends: gRPC, REST, Redis, the admin port and peer RPCs |
+//! | [`config`] | Parses and validates the configuration |
+//! | [`cache`] | The read path, the write path, watches and leases |
+//! | [`refresh`] | Fetches values from upstreams, once per key in the cluster |
+//! | [`request`] | Admission: authentication, rate limits, capacity, deadlines and request logs |
+//! | [`policy`] | Matches keys to policies, and computes lifetimes |
+//! | [`telemetry`] | Logs, metrics and traces |
+//! | [`upstream`] | Clients for HTTP, gRPC, PostgreSQL, Redis and file origins |
+//! | [`net`] | Listeners, connection limits and TLS |
+//! | [`error`] | The error that clients receive |
 
-pub mod access;
-mod beginnings;
+pub mod api;
 pub mod cache;
 pub mod config;
-pub mod dev;
-pub mod diagnosis;
-pub mod doors;
 pub mod error;
-pub mod glob;
-pub mod methods;
-pub mod metrics;
-pub mod node;
-pub mod operation;
-pub mod peers;
+pub mod net;
 pub mod policy;
-pub mod ready;
 pub mod refresh;
-pub mod rules;
-pub mod secret;
-pub mod serve;
+pub mod request;
+pub mod server;
 pub mod telemetry;
-pub mod template;
-pub mod tls;
 pub mod upstream;
-pub mod wanted;
 
-mod admin;
 mod cli;
+mod compat;
 #[cfg(test)]
 #[path = "../../tests/golden/compare.rs"]
 mod golden;
-mod members;
-mod offline;
-mod process;
-mod reload;
-mod resources;
-mod target;
-mod watch;
 
 pub use cli::main;
+#[doc(hidden)]
+pub use compat::*;
 /// What the server's programs allocate with.
 pub use mimalloc::MiMalloc as Allocator;
-pub use node::{Node, StartError};
+pub use server::{Node, StartError};

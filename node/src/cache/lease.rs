@@ -24,13 +24,23 @@ use tracing::Instrument as _;
 
 use super::{
     Acknowledged, Cache,
-    answer::{self, Behind},
-    controls::{Controls, Demand, Level},
-    set::{CheckedSet, Made},
+    read::{
+        answer,
+        answer::Behind,
+        options::{Controls, Demand, Level},
+    },
     times::millis,
-    write::{check_request_id, refused},
+    write::{
+        check_request_id, refused,
+        set::{CheckedSet, Made},
+    },
 };
-use crate::{error::Error, operation::Call, policy::Policy, refresh::Failure, rules::Rules};
+use crate::{
+    error::Error,
+    policy::{Policy, rules::Rules},
+    refresh::Failure,
+    request::Call,
+};
 
 /// How long who has a value waits for the log to say who makes the next one: an election and some.
 const LOG_PATIENCE: Duration = Duration::from_secs(1);

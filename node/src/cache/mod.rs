@@ -10,26 +10,14 @@
 //! answer says what it is and who gave it; every failed mutation says whether it was applied. Must
 //! never know HTTP, gRPC transports, log entries, or how a value is fetched.
 
-mod answer;
-mod batch;
-mod controls;
-mod forward;
-mod get;
-mod glance;
-mod inspect;
-mod judged;
 mod lease;
 mod preview;
-pub(crate) mod provenance;
+pub(crate) mod read;
 mod refresh;
-mod scan;
-mod set;
+pub(crate) mod target;
 mod times;
-mod together;
 mod upstreams;
-mod wait;
 mod watch;
-mod watch_start;
 mod write;
 
 use std::{sync::Arc, time::Duration};
@@ -38,23 +26,25 @@ use holdfast_proto::{Key, Token, v1};
 use holdfast_raft::{Deadline, Peers, Replica, Replicas, Standing};
 use tokio_util::sync::CancellationToken;
 
-use self::watch_start::AcknowledgedRevisions;
+use self::watch::start::AcknowledgedRevisions;
 use crate::{
+    cache::watch::dispatch::Watches,
     error::{Code, Error},
-    metrics::Metrics,
-    operation::Answered,
+    policy::rules::CurrentRules,
     refresh::Refresher,
-    rules::CurrentRules,
-    watch::Watches,
+    request::Answered,
+    telemetry::metrics::Metrics,
 };
 
-pub(crate) use self::times::FOREVER_SECONDS;
 pub(crate) use self::{
-    controls::{Demand, Level},
-    glance::Glance,
     lease::name_lease,
+    read::{
+        lookup::Glance,
+        options::{Demand, Level},
+    },
+    times::FOREVER_SECONDS,
 };
-pub use self::{scan::ScanStream, watch::WatchStream};
+pub use self::{read::scan::ScanStream, watch::WatchStream};
 
 /// How long a cluster that has just formed may take to find out what all its members understand.
 const UNDERSTOOD_WITHIN: Duration = Duration::from_secs(3);

@@ -9,12 +9,12 @@ use holdfast_raft::{Replica, Scanned, Shown, View};
 
 use super::{
     Cache,
-    controls::{Controls, Level},
+    read::options::{Controls, Level},
 };
 use crate::{
+    cache::target::{Previewed, Target},
     error::Error,
-    operation::Call,
-    target::{Previewed, Target},
+    request::Call,
 };
 
 /// Entries named as examples.

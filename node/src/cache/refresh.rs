@@ -9,14 +9,16 @@ use holdfast_raft::{Deadline, Replica, Shown};
 
 use super::{
     Cache,
-    answer::last_error,
-    controls::{Controls, Level},
+    read::{
+        answer::last_error,
+        options::{Controls, Level},
+    },
 };
 use crate::{
+    cache::target::Target,
     error::Error,
-    operation::Call,
     refresh::{Failure, FetchOutcome, Need},
-    target::Target,
+    request::Call,
 };
 
 /// Keys that are waited for at a time.

@@ -12,7 +12,7 @@ use holdfast_proto::{
 use holdfast_raft::Replica;
 
 use super::Cache;
-use crate::{error::Error, operation::Call, refresh::Standing};
+use crate::{error::Error, refresh::Standing, request::Call};
 
 /// A node that does not answer is left out.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(400);

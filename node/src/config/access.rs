@@ -11,9 +11,9 @@ use super::{
     tree::Key,
 };
 use crate::{
-    access::{Access, Budget, Client, Grant, Principal, TokenHash, hash_token},
-    glob::Glob,
-    tls::NamePattern,
+    net::tls::NamePattern,
+    policy::glob::Glob,
+    request::auth::{Access, Budget, Client, Grant, Principal, TokenHash, hash_token},
 };
 
 pub(super) const AUTH: Keys = Keys {

@@ -1,8 +1,10 @@
 //! A host and a port, as nodes dial each other.
 
-use std::fmt;
-use std::net::{Ipv6Addr, SocketAddr};
-use std::str::FromStr;
+use std::{
+    fmt,
+    net::{Ipv6Addr, SocketAddr},
+    str::FromStr,
+};
 
 /// Longest host name (RFC 1035).
 const HOST_BYTES_MAX: usize = 253;

@@ -3,9 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use super::fields::{Fields, Keys, text};
-use super::tree::Key;
-use crate::doors::Cachish;
+use bytes::Bytes;
+
+use super::{
+    fields::{Fields, Keys, text},
+    tree::Key,
+};
 
 pub(super) const DOORS: Keys = Keys {
     built: &["cachish"],
@@ -18,6 +21,15 @@ pub(super) const CACHISH: Keys = Keys {
 
 /// Paths that mean something else already.
 const TAKEN: [&str; 2] = ["/v1/", "/dache/"];
+
+/// What the configuration says: `doors.cachish`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Cachish {
+    /// The key of each path.
+    pub items: BTreeMap<String, Bytes>,
+    /// Whoever asks learns which paths there are not, before he says who he is.
+    pub tells_unknown: bool,
+}
 
 pub(super) fn doors(mut fields: Fields<'_>) -> Cachish {
     let mut cachish = fields.section("cachish", &CACHISH);

@@ -3,10 +3,12 @@
 //! Promises `file:line: reason` for everything that came from the file, the variable's or flag's
 //! name for the rest, and never a secret's text. Must never know what a setting means.
 
-use std::cell::RefCell;
-use std::fmt;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::{
+    cell::RefCell,
+    fmt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 /// Problems shown of one configuration. Whoever has more has a wrong file.
 const PROBLEMS_MAX: usize = 50;

@@ -4,13 +4,13 @@
 //! or refused as unknown; and that reading goes on after a mistake, so that all mistakes are shown.
 //! Must never know which sections there are.
 
-use std::fmt::Display;
-use std::ops::RangeInclusive;
-use std::time::Duration;
+use std::{fmt::Display, ops::RangeInclusive, time::Duration};
 
-use super::error::{Place, Problems};
-use super::quantity::{bare_size, bare_time, parse_duration, parse_size};
-use super::tree::{Key, Tree, Value};
+use super::{
+    error::{Place, Problems},
+    quantity::{bare_size, bare_time, parse_duration, parse_size},
+    tree::{Key, Tree, Value},
+};
 use crate::policy::Window;
 
 /// Longest any reader may be made to wait.

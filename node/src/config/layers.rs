@@ -4,14 +4,12 @@
 //! `HOLDFAST__SECTION__KEY`, then flags. Must never read the process's own environment: it is
 //! given.
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
-use std::io::Read;
-use std::path::Path;
-use std::sync::Arc;
+use std::{collections::BTreeMap, ffi::OsString, io::Read, path::Path, sync::Arc};
 
-use super::error::{ConfigError, Place, Problem};
-use super::tree::{Source, Tree, bare_ipv6};
+use super::{
+    error::{ConfigError, Place, Problem},
+    tree::{Source, Tree, bare_ipv6},
+};
 
 /// Variables that count begin so. Kubernetes sets `HOLDFAST_PORT` for a service of our name, which
 /// must not.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::fields::{Fields, Keys, WAIT_MAX};
-use crate::serve::Limits;
+use crate::net::Limits;
 
 pub(super) const LIMITS: Keys = Keys {
     built: &[

@@ -28,25 +28,29 @@ mod upstreams;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
-use std::ffi::OsString;
-use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::{
+    collections::HashMap,
+    ffi::OsString,
+    net::SocketAddr,
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
-pub use self::address::Address;
-pub use self::error::{ConfigError, Place, Problem};
-pub use self::layers::Overrides;
-use crate::access::Access;
-use crate::doors::Cachish;
-use crate::operation::Logging;
-use crate::policy::Policies;
-use crate::secret::Secrets;
-use crate::serve;
-use crate::tls::Accepted;
-use crate::upstream::{Limits, Spec};
+pub use self::{
+    address::Address,
+    doors::Cachish,
+    error::{ConfigError, Place, Problem},
+    layers::Overrides,
+};
+use crate::{
+    net as serve,
+    net::tls::Accepted,
+    policy::Policies,
+    request::{Logging, auth::Access},
+    upstream::{Limits, Spec, secret::Secrets},
+};
 use holdfast_raft::{Autopilot, Encrypted};
 
 /// Every option with its default, as `holdfastd default-config` prints it.

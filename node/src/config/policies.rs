@@ -1,25 +1,29 @@
 //! The sections `policies` and `policy_defaults`: patterns, what holds for the keys that match them,
 //! and what does where a policy does not say.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use holdfast_proto::Key;
-use holdfast_proto::limits::{TAGS_MAX, VALUE_BYTES_MAX};
-
-use super::error::{Place, Problems};
-use super::fields::{Fields, Keys, Set, WAIT_MAX};
-use super::tree::Tree;
-use super::upstreams::DeclaredUpstreams;
-use crate::glob::Glob;
-use crate::policy::{
-    ExplicitSettings, FetchOnMiss, OnNotFound, OriginHeaders, Policies, Policy, Priority, Read,
-    Refresh, default_retry_base,
+use holdfast_proto::{
+    Key,
+    limits::{TAGS_MAX, VALUE_BYTES_MAX},
 };
-use crate::template::TextTemplate;
-use crate::upstream::Spec;
-use crate::upstream::redis::TimeToLive;
-use crate::wanted::{MediaRange, OnEmpty, Wanted};
+
+use super::{
+    error::{Place, Problems},
+    fields::{Fields, Keys, Set, WAIT_MAX},
+    tree::Tree,
+    upstreams::DeclaredUpstreams,
+};
+use crate::{
+    policy::{
+        ExplicitSettings, FetchOnMiss, OnNotFound, OriginHeaders, Policies, Policy, Priority, Read,
+        Refresh,
+        accept::{MediaRange, OnEmpty, Wanted},
+        default_retry_base,
+        glob::Glob,
+    },
+    upstream::{Spec, redis::TimeToLive, template::TextTemplate},
+};
 
 pub(super) const POLICY: Keys = Keys {
     built: &[

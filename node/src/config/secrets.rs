@@ -3,16 +3,20 @@
 //! Promises that a secret's text leaves the file or variable it is in for `Secrets` only: no error
 //! shows any of it, nor what stands where a secret's place should be named.
 
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::{
+    io::Read,
+    path::{Path, PathBuf},
+};
 
 use holdfast_proto::input::{expand_home, secret_text};
 
-use super::error::Problems;
-use super::fields::{Fields, Keys, check_name};
-use super::layers::Environment;
-use super::tree::{Key, Tree, Value};
-use crate::secret::{Secret, Secrets};
+use super::{
+    error::Problems,
+    fields::{Fields, Keys, check_name},
+    layers::Environment,
+    tree::{Key, Tree, Value},
+};
+use crate::upstream::secret::{Secret, Secrets};
 
 pub(super) const SECRET: Keys = Keys {
     built: &["file", "env"],

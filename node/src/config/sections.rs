@@ -1,27 +1,28 @@
 //! The sections of a node itself: who it is, where it listens, what it may use.
 
-use std::collections::HashMap;
-use std::net::SocketAddr;
-use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::{
+    collections::HashMap,
+    net::SocketAddr,
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
-use holdfast_proto::input::expand_home;
-use holdfast_proto::limits::VALUE_BYTES_MAX;
+use holdfast_proto::{input::expand_home, limits::VALUE_BYTES_MAX};
 use holdfast_raft::Autopilot;
 
-use super::error::{ConfigError, Place, Problems};
-use super::fields::{Fields, Keys, Set, WAIT_MAX, check_name};
-use super::layers::Environment;
-use super::tree::{Tree, Value};
 use super::{
     Address, Advertise, Cluster, Config, Drain, Engine, Listen, Memory, Node, Places, Reads, Role,
-    Security, Storage,
+    Security, Storage, access, doors,
+    error::{ConfigError, Place, Problems},
+    fields::{Fields, Keys, Set, WAIT_MAX, check_name},
+    layers::Environment,
+    limits, policies, secrets, shown, tls,
+    tree::{Tree, Value},
+    upstreams,
 };
-use super::{access, doors, limits, policies, secrets, shown, tls, upstreams};
-use crate::access::Access;
-use crate::operation::{Logged, Logging};
+use crate::request::{Logged, Logging, auth::Access};
 
 pub(super) const TOP: Keys = Keys {
     built: &[

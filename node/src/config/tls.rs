@@ -14,7 +14,10 @@ use super::{
     error::Place,
     fields::{Fields, Keys},
 };
-use crate::tls::{self, Accepted, Clients, Identity, NamePattern, read_identity, read_roots};
+use crate::net::{
+    tls,
+    tls::{Accepted, Clients, Identity, NamePattern, read_identity, read_roots},
+};
 
 pub(super) const TLS: Keys = Keys {
     built: &["client", "peer", "admin"],

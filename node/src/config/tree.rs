@@ -4,10 +4,7 @@
 //! Promises that a later layer takes the place of what an earlier one said at the same path, whole.
 //! Must never know which keys there are. Not printable: an inline secret may be in it.
 
-use std::fmt;
-use std::net::Ipv6Addr;
-use std::path::Path;
-use std::sync::Arc;
+use std::{fmt, net::Ipv6Addr, path::Path, sync::Arc};
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{MessageFormatter, Spanned, UserMessageFormatter};

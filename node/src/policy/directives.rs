@@ -6,12 +6,10 @@
 //! | `s-maxage`                    | origin, then explicit policy  | origin, then explicit policy  |
 //! | anything else                 | origin, then policy           | origin, then policy           |
 
-use std::time::Duration;
-
 use holdfast_proto::peer::{CacheControl, Directives};
 
 use super::{ExplicitSettings, OriginHeaders, Policy, millis};
-use crate::upstream::Said;
+use crate::upstream::{Said, directives::interpret};
 
 /// Converts the times given by a source that does not speak HTTP.
 pub(crate) fn from_said(said: &Said) -> Directives {
@@ -37,35 +35,6 @@ pub(crate) fn merge(stored: Directives, received: Directives) -> Directives {
         expires_ms,
         date_ms: expires_ms.and(received.date_ms.or(stored.date_ms)),
         ends_in_ms: received.ends_in_ms,
-    }
-}
-
-/// Returns the times that the directives dictate. `None` leaves a time to the policy.
-pub(crate) fn interpret(directives: &Directives, explicit: ExplicitSettings) -> Said {
-    let control = directives.cache_control.unwrap_or_default();
-    // `Expires` counts from `Date`, so the origin's clock need not be right.
-    let expires_in = match (directives.expires_ms, directives.date_ms) {
-        (Some(expires), Some(date)) => Some(expires.saturating_sub(date)),
-        (expires, _) => expires.filter(|&expires| expires == 0),
-    };
-    // `s-maxage` implies `proxy-revalidate` (RFC 9111 §5.2.2.10).
-    let forbids_stale = control.must_revalidate || control.has_s_maxage;
-    let fallback = |is_explicit: bool| (forbids_stale && !is_explicit).then_some(0);
-    let (while_revalidate, if_error) = if control.must_revalidate {
-        (Some(0), None)
-    } else {
-        (control.stale_while_revalidate_ms, control.stale_if_error_ms)
-    };
-    Said {
-        lifetime: control.max_age_ms.or(expires_in).map(Duration::from_millis),
-        stale_while_revalidate: while_revalidate
-            .or(fallback(explicit.stale_while_revalidate))
-            .map(Duration::from_millis),
-        stale_if_error: if_error
-            .or(fallback(explicit.stale_if_error))
-            .map(Duration::from_millis),
-        ends_in: directives.ends_in_ms.map(Duration::from_millis),
-        ..Said::default()
     }
 }
 

@@ -12,7 +12,7 @@ use holdfast_raft::Replica;
 use super::{
     Refresher,
     breaker::Standing,
-    queue::{Queue, UpstreamBacklog},
+    fetch::queue::{Queue, UpstreamBacklog},
 };
 
 /// Of one shard this node leads.

@@ -11,32 +11,17 @@
 //! overtook, changes nothing (P3, P4); all of it bounded (P10). Must never know how reads are
 //! answered or who may read.
 
-mod answer;
-mod ask;
+mod access_times;
 mod backlog;
-mod board;
 mod breaker;
-mod changes;
-mod cursor;
-mod due;
-mod extend;
-mod failures;
-mod flight;
-mod gate;
-mod join;
-mod marks;
-mod outcome;
-mod overdue;
-mod queue;
-mod reports;
-mod tags;
-mod tally;
+pub(crate) mod fetch;
+pub(crate) mod remote;
+pub(crate) mod scheduler;
+mod status_map;
 #[cfg(test)]
-mod testing;
+mod test_support;
 #[cfg(test)]
 mod tests;
-mod waiter;
-mod warm;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -60,25 +45,25 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::answer::Answers;
-pub(crate) use self::breaker::Standing;
-pub(crate) use self::marks::Report;
-pub(crate) use self::queue::SoftWait;
+pub(crate) use self::{
+    access_times::Report, breaker::Standing, fetch::queue::SoftWait, remote::server::Answers,
+};
 use self::{
-    ask::Links,
+    access_times::{Hashed, Marks, own_key},
     backlog::DueBacklog,
-    marks::{Hashed, Marks, own_key},
-    queue::{Cause, Queue, Rank},
+    fetch::queue::{Cause, Queue, Rank},
+    remote::client::Links,
 };
 pub use self::{
-    failures::Failure,
-    outcome::{FetchOutcome, Need},
+    breaker::failures::Failure,
+    fetch::outcome::{FetchOutcome, Need},
 };
 use crate::{
-    metrics::Metrics,
-    policy::Policy,
-    rules::{CurrentRules, Rules},
-    telemetry::trace::Trace,
+    policy::{
+        Policy,
+        rules::{CurrentRules, Rules},
+    },
+    telemetry::{metrics::Metrics, trace::Trace},
 };
 
 /// Due keys of this node's own readers on their way to a flight; more are dropped, and asked for

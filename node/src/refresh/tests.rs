@@ -15,15 +15,13 @@ use tokio::task::JoinHandle;
 
 use super::{
     FetchOutcome, Need,
+    access_times::Hashed,
     breaker::Verdict,
-    marks::Hashed,
-    queue::Cause,
-    testing::{Node, Origin, PATIENCE, key, leading, limited, policy, upstream},
+    fetch::queue::Cause,
+    test_support::{Node, Origin, PATIENCE, key, leading, limited, policy, upstream},
 };
 use crate::{
-    glob::Glob,
-    policy::{Policies, Policy, Refresh},
-    rules::Rules,
+    policy::{Policies, Policy, Refresh, glob::Glob, rules::Rules},
     upstream::{Limits, Upstreams},
 };
 

@@ -27,7 +27,7 @@ use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Identity};
 
 use super::http_client::{CollectorClient, LastError};
 use crate::{
-    tls::{read_identity, read_roots},
+    net::tls::{read_identity, read_roots},
     upstream::{
         cause,
         tls::{SystemRoots, Tls},

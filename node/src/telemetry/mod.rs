@@ -6,6 +6,8 @@
 
 mod exporter;
 mod http_client;
+pub mod methods;
+pub mod metrics;
 mod recent;
 pub(crate) mod request;
 mod sampling;
@@ -33,7 +35,7 @@ const SAMPLER_ARGUMENT: &str = "OTEL_TRACES_SAMPLER_ARG";
 const SERVICE_NAME: &str = "holdfastd";
 /// Unless `RUST_LOG` says otherwise. openraft warns of each message that a dead peer does not take;
 /// what it comes to, the replica says itself. The spans of requests are for those who export them.
-const LOG_DEFAULT: &str = "info,holdfast_node::telemetry=warn,holdfast_node::operation::waits=warn,holdfast_raft::agreement::steps=warn,openraft=error,h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn";
+const LOG_DEFAULT: &str = "info,holdfast_node::telemetry=warn,holdfast_node::request::waits=warn,holdfast_raft::consensus::proposer::spans=warn,openraft=error,h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn";
 /// Whose spans are exported, by how their targets begin: those of the crates that export them would
 /// feed on themselves. Lines of the log under targets of their own say again what a span does.
 const EXPORTED: &str = "holdfast";

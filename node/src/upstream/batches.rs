@@ -9,18 +9,11 @@
 //! nobody waits for any more is ended. Must never ask twice for what is asked for: that a key has one
 //! fetch is the refresh's to see to.
 
-use std::collections::VecDeque;
-use std::fmt;
-use std::sync::Arc;
-use std::time::Duration;
+use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::StreamExt as _;
-use futures::future::BoxFuture;
-use futures::stream::BoxStream;
-use holdfast_proto::Key;
-use holdfast_proto::peer::Validators;
-use holdfast_proto::v1::FailureClass;
+use futures::{StreamExt as _, future::BoxFuture, stream::BoxStream};
+use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use holdfast_raft::{Clock, task};
 use http::HeaderMap;
 use parking_lot::Mutex;

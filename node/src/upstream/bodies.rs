@@ -74,8 +74,7 @@ impl Default for Room {
 
 #[cfg(test)]
 mod tests {
-    use std::thread;
-    use std::time::Duration;
+    use std::{thread, time::Duration};
 
     use super::*;
 

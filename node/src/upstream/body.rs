@@ -9,8 +9,10 @@ use std::fmt;
 
 use bytes::Bytes;
 use holdfast_proto::v1::FailureClass;
-use serde::Deserializer;
-use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, Visitor};
+use serde::{
+    Deserializer,
+    de::{DeserializeSeed, IgnoredAny, MapAccess, Visitor},
+};
 use serde_json::value::RawValue;
 
 use super::{Pointer, Value};

@@ -9,8 +9,10 @@ use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
 use holdfast_proto::v1::FailureClass;
 use http::header::{self, HeaderMap};
-use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
-use ruzstd::decoding::{FrameDecoder, StreamingDecoder};
+use ruzstd::decoding::{
+    FrameDecoder, StreamingDecoder,
+    errors::{FrameDecoderError, ReadFrameHeaderError},
+};
 
 /// What a zstd frame may make its decoder hold, unless the whole body may be more: what every
 /// decoder of HTTP grants (RFC 9659).

@@ -14,11 +14,14 @@
 
 pub mod batches;
 pub(crate) mod cause;
+pub(crate) mod directives;
 pub mod file;
 pub mod grpc;
 pub mod http;
 pub mod postgres;
 pub mod redis;
+pub mod secret;
+pub mod template;
 pub mod tls;
 
 mod bodies;
@@ -28,33 +31,41 @@ mod fetched;
 mod limits;
 mod pointer;
 
-use std::collections::BTreeMap;
-use std::fmt;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use ::http::HeaderMap;
-use futures::StreamExt as _;
-use futures::future::BoxFuture;
-use futures::stream::BoxStream;
-use holdfast_proto::Key;
-use holdfast_proto::limits::FETCH_TIMEOUT_MAX;
-use holdfast_proto::peer::{Directives, Validators};
+use futures::{StreamExt as _, future::BoxFuture, stream::BoxStream};
+use holdfast_proto::{
+    Key,
+    limits::FETCH_TIMEOUT_MAX,
+    peer::{Directives, Validators},
+};
 use holdfast_raft::Clock;
 use tracing::Span;
 
-use self::bodies::Workers;
-pub use self::fetched::{Content, FetchFailed, Fetched, Said, Value};
-use self::file::{FileSpec, InvalidFile};
-use self::grpc::{GrpcSpec, InvalidGrpc};
-use self::http::{HttpSpec, InvalidHttp, OwnListeners};
-pub use self::limits::{Batch, Bounds, BreakerSettings, Limits, Rate};
-pub use self::pointer::Pointer;
-use self::postgres::{InvalidPostgres, PostgresSpec};
-use self::redis::{InvalidRedis, RedisSpec};
-use self::tls::SystemRoots;
-use crate::secret::Secrets;
+use self::{
+    bodies::Workers,
+    file::{FileSpec, InvalidFile},
+    grpc::{GrpcSpec, InvalidGrpc},
+    http::{HttpSpec, InvalidHttp, OwnListeners},
+    postgres::{InvalidPostgres, PostgresSpec},
+    redis::{InvalidRedis, RedisSpec},
+    tls::SystemRoots,
+};
+pub use self::{
+    fetched::{Content, FetchFailed, Fetched, Said, Value},
+    limits::{Batch, Bounds, BreakerSettings, Limits, Rate},
+    pointer::Pointer,
+};
+use crate::upstream::secret::Secrets;
 
 /// What the configuration says of an upstream: one kind of place.
 #[derive(Debug, Clone)]

@@ -3,12 +3,13 @@
 //! Promises that what is found keeps its exact text, and that no document, however deep, overflows the
 //! stack: each step reads the text of what the last one found. Must never know where it came from.
 
-use std::fmt;
-use std::str::FromStr;
+use std::{fmt, str::FromStr};
 
 use holdfast_proto::v1::FailureClass;
-use serde::Deserializer;
-use serde::de::{IgnoredAny, SeqAccess, Visitor};
+use serde::{
+    Deserializer,
+    de::{IgnoredAny, SeqAccess, Visitor},
+};
 use serde_json::value::RawValue;
 
 use super::body;

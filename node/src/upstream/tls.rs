@@ -4,13 +4,15 @@
 //! Promises that no certificate goes unverified and that nothing process-global is set. Must never
 //! know an upstream.
 
-use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::{
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+};
 
 use holdfast_proto::tls::ServerVerifier;
 use rustls::{ClientConfig, RootCertStore};
 
-use crate::tls::{Identity, provider};
+use crate::net::tls::{Identity, provider};
 
 /// What the system trusts, read when it is first asked for: once for all upstreams.
 #[derive(Debug, Clone, Default)]

@@ -2,9 +2,8 @@
 
 use holdfast_proto::Key;
 
-use super::refusals::refused;
-use super::*;
-use crate::template::UrlTemplate;
+use super::{refusals::refused, *};
+use crate::upstream::template::UrlTemplate;
 
 fn fits(yaml: &str) {
     let loaded = Fixture::new(yaml).load();

@@ -8,14 +8,12 @@ mod requests;
 mod security;
 mod variables;
 
-use std::ffi::OsString;
-use std::path::PathBuf;
+use std::{ffi::OsString, path::PathBuf};
 
 use tempfile::TempDir;
 
 use super::*;
-use crate::policy::Window;
-use crate::upstream::http::HttpSpec;
+use crate::{policy::Window, upstream::http::HttpSpec};
 
 /// A directory with a configuration file in it.
 struct Fixture {
@@ -245,13 +243,16 @@ fn the_documented_examples_load_and_show_the_defaults() {
 
 #[test]
 fn every_key_is_documented() {
-    use super::policies::POLICY;
-    use super::secrets::SECRET;
-    use super::sections::*;
-    use super::upstreams::{
-        AUTH, ENDPOINT, FILE, GRPC, HAWK, HEROKU, HTTP, OAUTH2, POSTGRES, REDIS, UPSTREAM,
+    use super::{
+        access, doors, limits,
+        policies::POLICY,
+        secrets::SECRET,
+        sections::*,
+        tls,
+        upstreams::{
+            AUTH, ENDPOINT, FILE, GRPC, HAWK, HEROKU, HTTP, OAUTH2, POSTGRES, REDIS, UPSTREAM,
+        },
     };
-    use super::{access, doors, limits, tls};
     let sections = [
         TOP,
         NODE,

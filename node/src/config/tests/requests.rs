@@ -2,10 +2,8 @@
 
 use http::Method;
 
-use super::refusals::refused;
-use super::*;
-use crate::upstream::http::auth::AuthSpec;
-use crate::upstream::http::auth::hawk::Answers;
+use super::{refusals::refused, *};
+use crate::upstream::http::auth::{AuthSpec, hawk::Answers};
 
 const POST: &str = "method: POST\n      headers: {content-type: application/json}\n      body:";
 

@@ -158,7 +158,7 @@ auth: {clients: {a: {tokens: [t]}, b: {tokens: [t]}}}"
 
 #[test]
 fn yaml_may_take_on_and_off_for_booleans() {
-    use crate::operation::Logged;
+    use crate::request::Logged;
     for (word, expected) in [
         ("on", Logged::On),
         ("off", Logged::Off),
@@ -223,7 +223,7 @@ fn paths_may_start_in_the_home_directory() {
     let home = std::env::home_dir().unwrap();
     let config = load("node: {data_dir: ~/data}\n");
     assert_eq!(config.node.data_dir, home.join("data"));
-    let template = crate::template::PathTemplate::parse("~/flags/{1}").unwrap();
+    let template = crate::upstream::template::PathTemplate::parse("~/flags/{1}").unwrap();
     assert_eq!(template.directory(), home.join("flags"));
     let missing = home.join("holdfast-test-missing");
     for yaml in [

@@ -2,8 +2,7 @@
 
 use std::os::unix::ffi::OsStringExt;
 
-use super::refusals::refused;
-use super::*;
+use super::{refusals::refused, *};
 
 #[test]
 fn an_ipv6_address_is_one_in_a_variable_and_in_quotes_in_a_file() {

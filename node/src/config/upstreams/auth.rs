@@ -5,13 +5,21 @@ use std::fmt::Display;
 
 use hawk::{SHA256, SHA384, SHA512};
 
-use crate::config::fields::{Fields, Keys, Set};
-use crate::config::secrets::DeclaredSecrets;
-use crate::template::UrlTemplate;
-use crate::upstream::http::auth::AuthSpec;
-use crate::upstream::http::auth::hawk::{Answers, Hawk};
-use crate::upstream::http::auth::oauth2::{OAuth2, SecretIn};
-use crate::upstream::tls::Tls;
+use crate::{
+    config::{
+        fields::{Fields, Keys, Set},
+        secrets::DeclaredSecrets,
+    },
+    upstream::{
+        http::auth::{
+            AuthSpec,
+            hawk::{Answers, Hawk},
+            oauth2::{OAuth2, SecretIn},
+        },
+        template::UrlTemplate,
+        tls::Tls,
+    },
+};
 
 pub(in crate::config) const AUTH: Keys = Keys {
     built: &["oauth2", "hawk"],

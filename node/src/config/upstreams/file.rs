@@ -4,10 +4,10 @@ use holdfast_proto::limits::CONTENT_TYPE_BYTES_MAX;
 use http::HeaderValue;
 
 use super::{Around, Kind};
-use crate::config::fields::{Fields, Keys};
-use crate::template::PathTemplate;
-use crate::upstream::Spec;
-use crate::upstream::file::FileSpec;
+use crate::{
+    config::fields::{Fields, Keys},
+    upstream::{Spec, file::FileSpec, template::PathTemplate},
+};
 
 pub(super) const KIND: Kind = Kind {
     name: "file",

@@ -1,11 +1,19 @@
 //! The kind `grpc`.
 
-use super::http::{headers, tls};
-use super::{Around, Kind};
-use crate::config::fields::{Fields, Keys};
-use crate::config::tls;
-use crate::upstream::Spec;
-use crate::upstream::grpc::{GrpcSpec, LoaderUrl};
+use super::{
+    Around, Kind,
+    http::{headers, tls},
+};
+use crate::{
+    config::{
+        fields::{Fields, Keys},
+        tls,
+    },
+    upstream::{
+        Spec,
+        grpc::{GrpcSpec, LoaderUrl},
+    },
+};
 
 pub(super) const KIND: Kind = Kind {
     name: "grpc",

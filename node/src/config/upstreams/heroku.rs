@@ -1,11 +1,17 @@
 //! The kind `heroku`: configuration variables of an application there, as `http` reads them.
 
-use super::auth::{needed, secret};
-use super::{Around, Kind};
-use crate::config::fields::{Fields, Keys};
-use crate::template::{TextTemplate, UrlTemplate};
-use crate::upstream::Spec;
-use crate::upstream::http::HttpSpec;
+use super::{
+    Around, Kind,
+    auth::{needed, secret},
+};
+use crate::{
+    config::fields::{Fields, Keys},
+    upstream::{
+        Spec,
+        http::HttpSpec,
+        template::{TextTemplate, UrlTemplate},
+    },
+};
 
 pub(super) const KIND: Kind = Kind {
     name: "heroku",

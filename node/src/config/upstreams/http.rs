@@ -1,22 +1,29 @@
 //! The kind `http`.
 
-use std::os::unix::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::{
+    os::unix::net::SocketAddr,
+    path::{Path, PathBuf},
+};
 
 use holdfast_proto::input::expand_home;
 use http::{HeaderName, StatusCode};
 use url::Host;
 
-use super::auth::auth;
-use super::{Around, Kind};
-use crate::config::error::{Place, Problems};
-use crate::config::fields::{Fields, Keys, Set, text};
-use crate::config::secrets::DeclaredSecrets;
-use crate::config::tls::{self, Files};
-use crate::config::tree::Tree;
-use crate::template::{BodyTemplate, ProxyUrl, TextTemplate, UrlTemplate};
-use crate::upstream::http::{HttpSpec, Tls, Unframed, Verb, is_valid_host};
-use crate::upstream::{Pointer, Spec};
+use super::{Around, Kind, auth::auth};
+use crate::{
+    config::{
+        error::{Place, Problems},
+        fields::{Fields, Keys, Set, text},
+        secrets::DeclaredSecrets,
+        tls::{self, Files},
+        tree::Tree,
+    },
+    upstream::{
+        Pointer, Spec,
+        http::{HttpSpec, Tls, Unframed, Verb, is_valid_host},
+        template::{BodyTemplate, ProxyUrl, TextTemplate, UrlTemplate},
+    },
+};
 
 pub(super) const KIND: Kind = Kind {
     name: "http",

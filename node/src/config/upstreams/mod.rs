@@ -9,9 +9,7 @@ mod http;
 mod postgres;
 mod redis;
 
-use std::ops::RangeInclusive;
-use std::path::PathBuf;
-use std::time::Duration;
+use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
 
 use holdfast_proto::limits::FETCH_TIMEOUT_MAX;
 
@@ -25,12 +23,14 @@ pub(super) use self::{
     postgres::POSTGRES,
     redis::REDIS,
 };
-use super::Upstream;
-use super::error::{Place, Problems};
-use super::fields::{Fields, Keys, Set, check_name};
-use super::quantity::parse_rate;
-use super::secrets::DeclaredSecrets;
-use super::tree::{Key, Tree};
+use super::{
+    Upstream,
+    error::{Place, Problems},
+    fields::{Fields, Keys, Set, check_name},
+    quantity::parse_rate,
+    secrets::DeclaredSecrets,
+    tree::{Key, Tree},
+};
 use crate::upstream::{Batch, Bounds, BreakerSettings, Limits, Rate, Spec};
 
 pub(super) const UPSTREAM: Keys = Keys {

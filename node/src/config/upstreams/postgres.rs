@@ -1,12 +1,18 @@
 //! The kind `postgres`.
 
 use super::{Around, Kind, http::tls};
-use crate::config::error::Place;
-use crate::config::fields::{Fields, Keys, Set};
-use crate::config::tls as files;
-use crate::template::TextTemplate;
-use crate::upstream::Spec;
-use crate::upstream::postgres::{PostgresSpec, Server, Shape, Statement};
+use crate::{
+    config::{
+        error::Place,
+        fields::{Fields, Keys, Set},
+        tls as files,
+    },
+    upstream::{
+        Spec,
+        postgres::{PostgresSpec, Server, Shape, Statement},
+        template::TextTemplate,
+    },
+};
 
 pub(super) const KIND: Kind = Kind {
     name: "postgres",

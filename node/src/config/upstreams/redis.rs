@@ -1,13 +1,19 @@
 //! The kind `redis`.
 
 use super::{Around, Kind};
-use crate::config::fields::{Fields, Keys, Set};
-use crate::config::secrets::DeclaredSecrets;
-use crate::config::tls::{self, Files};
-use crate::template::TextTemplate;
-use crate::upstream::Spec;
-use crate::upstream::redis::{Address, RedisSpec, TimeToLive};
-use crate::upstream::tls::Tls;
+use crate::{
+    config::{
+        fields::{Fields, Keys, Set},
+        secrets::DeclaredSecrets,
+        tls::{self, Files},
+    },
+    upstream::{
+        Spec,
+        redis::{Address, RedisSpec, TimeToLive},
+        template::TextTemplate,
+        tls::Tls,
+    },
+};
 
 pub(super) const KIND: Kind = Kind {
     name: "redis",

@@ -8,13 +8,17 @@
 //! regular look finds what has changed, unless a lifetime ends sooner. Promises that what is remembered
 //! and watched is bounded. Must never know what becomes of a key that is told.
 
-use std::collections::{HashMap, HashSet};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::{
+    collections::{HashMap, HashSet},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
-use futures::StreamExt as _;
-use futures::stream::{self, BoxStream};
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
 use holdfast_proto::Key;
 use holdfast_raft::task;
 use notify::{Config, EventKindMask, RecommendedWatcher, RecursiveMode, Watcher as _};

@@ -10,36 +10,51 @@
 //! Must never know what a fetch is for.
 
 mod link;
-mod question;
+mod request;
 
-use std::error::Error as _;
-use std::fmt;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::{
+    error::Error as _,
+    fmt,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
-use futures::FutureExt as _;
-use futures::future::{BoxFuture, join};
-use holdfast_proto::timeline::Millis;
-use holdfast_proto::v1::loader_service_client::LoaderServiceClient;
-use holdfast_proto::v1::{FailureClass, LoadBatchRequest};
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, join},
+};
+use holdfast_proto::{
+    timeline::Millis,
+    v1::{FailureClass, LoadBatchRequest, loader_service_client::LoaderServiceClient},
+};
 use holdfast_raft::{Clock, Deadline};
-use http::Uri;
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
-use http::uri::Scheme;
+use http::{
+    Uri,
+    header::{self, HeaderMap, HeaderName, HeaderValue},
+    uri::Scheme,
+};
 use tokio::sync::Semaphore;
-use tonic::metadata::MetadataMap;
-use tonic::{Code, Extensions, Request, Response, Status};
+use tonic::{Code, Extensions, Request, Response, Status, metadata::MetadataMap};
 use url::{Position, Url};
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::link::{Connection, Link};
-use self::question::Question;
-use super::batches::{BatchSource, Batches, Wanted};
-use super::tls::Tls;
-use super::{Bounds, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Source, cause};
-use crate::secret::Secrets;
-use crate::template::{Refused, TextTemplate};
+use self::{
+    link::{Connection, Link},
+    request::Question,
+};
+use super::{
+    Bounds, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Source,
+    batches::{BatchSource, Batches, Wanted},
+    cause,
+    tls::Tls,
+};
+use crate::upstream::{
+    secret::Secrets,
+    template::{Refused, TextTemplate},
+};
 
 const USER_AGENT: HeaderValue =
     HeaderValue::from_static(concat!("holdfast/", env!("CARGO_PKG_VERSION")));
@@ -377,7 +392,7 @@ fn is_reserved(name: &HeaderName) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::secret::Secret;
+    use crate::upstream::secret::Secret;
 
     #[test]
     fn a_loaders_url_is_an_address_and_nothing_more() {

@@ -3,9 +3,7 @@
 //! Promises that a request is sent twice only over a used connection that ended without an answer, and
 //! that a body is bounded while it streams. Must never know what an answer is for.
 
-use std::error::Error as _;
-use std::io;
-use std::time::Duration;
+use std::{error::Error as _, io, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use h2::Reason;
@@ -16,15 +14,20 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
-use super::connection::Connection;
-use super::dial::{DialError, Dialer};
-use super::origin::Origin;
-use super::pool::Pool;
-use super::proxy::ProxyError;
-use super::redirect::Reach;
-use super::request::Asked;
-use crate::upstream::bodies::{Held, ROOM_FREE_BYTES, Room};
-use crate::upstream::{FetchFailed, cause};
+use super::{
+    connection::Connection,
+    dial::{DialError, Dialer},
+    origin::Origin,
+    pool::Pool,
+    proxy::ProxyError,
+    redirect::Reach,
+    request::Asked,
+};
+use crate::upstream::{
+    FetchFailed,
+    bodies::{Held, ROOM_FREE_BYTES, Room},
+    cause,
+};
 
 /// An answer that is not wanted is read so far and so long, to keep its connection.
 const DRAIN_BYTES_MAX: u64 = 16 << 10;

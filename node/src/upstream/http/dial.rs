@@ -6,29 +6,32 @@
 //! there and nothing to the network. A proxy resolves names itself, so behind one only literal addresses
 //! are judged. Must never know what is asked for.
 
-use std::fmt;
-use std::io;
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
+use std::{
+    fmt, io,
+    net::{IpAddr, SocketAddr, ToSocketAddrs},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::{StreamExt, stream::FuturesUnordered};
 use holdfast_proto::v1::FailureClass;
 use holdfast_raft::Clock;
-use rustls::pki_types::ServerName;
-use rustls::{CertificateError, ClientConfig};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::Semaphore;
+use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpStream, UnixStream},
+    sync::Semaphore,
+};
 use tokio_rustls::TlsConnector;
 use url::Host;
 
-use super::connection::Connection;
-use super::origin::Origin;
-use super::proxy::{Proxy, ProxyError};
-use super::redirect::Reach;
+use super::{
+    connection::Connection,
+    origin::Origin,
+    proxy::{Proxy, ProxyError},
+    redirect::Reach,
+};
 
 /// How long an address may be tried alone (RFC 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);

@@ -11,8 +11,10 @@ use std::time::{Duration, UNIX_EPOCH};
 use holdfast_proto::peer::{self, Directives, Validators};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
-use crate::policy::{self, ExplicitSettings, millis};
-use crate::upstream::Said;
+use crate::upstream::{
+    Said,
+    directives::{ExplicitSettings, interpret, millis},
+};
 
 /// RFC 9111 §1.2.2: a number of seconds that is too large counts as this.
 const SECONDS_MAX: u64 = 1 << 31;
@@ -24,7 +26,7 @@ pub(super) fn said(headers: &HeaderMap) -> Said {
     Said {
         age: age(headers),
         no_store: CacheControl::of(headers).no_store,
-        ..policy::directives::interpret(&cache_directives(headers), ExplicitSettings::default())
+        ..interpret(&cache_directives(headers), ExplicitSettings::default())
     }
 }
 

@@ -4,17 +4,18 @@
 //! value it asks for, that only codings are asked for that can be undone, and that each counts as a
 //! secret wherever it is logged.
 
-use std::collections::HashSet;
-use std::hash::Hash;
+use std::{collections::HashSet, hash::Hash};
 
 use holdfast_proto::Key;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use url::Url;
 
 use super::InvalidHttp;
-use crate::secret::Secrets;
-use crate::template::{Refused, TextTemplate};
-use crate::upstream::coding::Coding;
+use crate::upstream::{
+    coding::Coding,
+    secret::Secrets,
+    template::{Refused, TextTemplate},
+};
 
 pub(super) const USER_AGENT: HeaderValue =
     HeaderValue::from_static(concat!("holdfast/", env!("CARGO_PKG_VERSION")));

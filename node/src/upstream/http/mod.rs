@@ -11,8 +11,8 @@
 //! reaches another scheme, host or port than the templates'. Must never know what a fetch is for.
 
 pub mod auth;
+mod response;
 
-mod answer;
 mod client;
 mod connection;
 pub(super) mod dial;
@@ -28,8 +28,10 @@ mod spec;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -40,24 +42,31 @@ use tracing::{Span, field};
 use url::Url;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use self::answer::Wanted;
-use self::auth::{Auth, Proof};
-use self::client::{Answered, Client};
-use self::dial::Dialer;
-use self::headers::Headers;
 pub(crate) use self::headers::is_valid_host;
-use self::origin::Origin;
-use self::proxy::Proxy;
-pub use self::redirect::OwnListeners;
-use self::redirect::{Network, Reach};
-use self::request::Asked;
-pub use self::spec::{HttpSpec, Unframed, Verb};
-use super::bodies::Workers;
-use super::coding::Coding;
+use self::{
+    auth::{Auth, Proof},
+    client::{Answered, Client},
+    dial::Dialer,
+    headers::Headers,
+    origin::Origin,
+    proxy::Proxy,
+    redirect::{Network, Reach},
+    request::Asked,
+    response::Wanted,
+};
+pub use self::{
+    redirect::OwnListeners,
+    spec::{HttpSpec, Unframed, Verb},
+};
 pub use super::tls::Tls;
-use super::{Content, FetchFailed, FetchResult, Fetched, Parts, Question, Source, body};
-use crate::secret::Secrets;
-use crate::template::{BodyTemplate, Refused, UrlTemplate};
+use super::{
+    Content, FetchFailed, FetchResult, Fetched, Parts, Question, Source, bodies::Workers, body,
+    coding::Coding,
+};
+use crate::upstream::{
+    secret::Secrets,
+    template::{BodyTemplate, Refused, UrlTemplate},
+};
 
 /// Redirects followed by one fetch.
 const REDIRECTS_MAX: usize = 5;

@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::connection::Connection;
-use super::origin::Origin;
-use super::redirect::Reach;
+use super::{connection::Connection, origin::Origin, redirect::Reach};
 
 /// How long after it was dialled a connection may take another request.
 const AGE_MAX: Duration = Duration::from_secs(60);

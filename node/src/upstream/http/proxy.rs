@@ -4,21 +4,20 @@
 
 use std::io;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use http::header::{self, HeaderValue};
-use http::{Request, StatusCode};
+use http::{
+    Request, StatusCode,
+    header::{self, HeaderValue},
+};
 use http_body_util::Empty;
-use hyper::client::conn::http1;
-use hyper::upgrade::Upgraded;
+use hyper::{client::conn::http1, upgrade::Upgraded};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::origin::Origin;
-use super::{HttpSpec, InvalidHttp, auth, headers};
-use crate::secret::Secrets;
+use super::{HttpSpec, InvalidHttp, auth, headers, origin::Origin};
+use crate::upstream::secret::Secrets;
 
 /// The forward proxy of an upstream.
 pub(super) struct Proxy {

@@ -6,8 +6,10 @@
 //! configured host is itself one of that kind, nor ever to this node's own listeners; and that it
 //! is the address dialled that is judged, for a name may say something else the second time.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::sync::{Arc, OnceLock};
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    sync::{Arc, OnceLock},
+};
 
 use http::header::{self, HeaderMap};
 use url::{Host, Url};

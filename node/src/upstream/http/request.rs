@@ -6,14 +6,14 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use http::header::{self, HeaderMap, HeaderValue};
-use http::{Method, Request, StatusCode, Uri, Version};
+use http::{
+    Method, Request, StatusCode, Uri, Version,
+    header::{self, HeaderMap, HeaderValue},
+};
 use http_body_util::Full;
 use url::{Position, Url};
 
-use super::connection::Sent;
-use super::proxy::Proxy;
-use super::{headers, redirect};
+use super::{connection::Sent, headers, proxy::Proxy, redirect};
 
 /// What an origin is asked. Has no `Debug`: a body may hold a secret.
 #[derive(Clone)]

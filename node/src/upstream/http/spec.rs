@@ -2,17 +2,17 @@
 //!
 //! Must never know how it is asked.
 
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
 use http::{Method, StatusCode};
 use url::Host;
 
-use super::Http;
-use super::auth::AuthSpec;
-use crate::template::{BodyTemplate, ProxyUrl, TextTemplate, UrlTemplate};
-use crate::upstream::tls::Tls;
-use crate::upstream::{Bounds, InvalidUpstream, Kind, Parts, Pointer, Source};
+use super::{Http, auth::AuthSpec};
+use crate::upstream::{
+    Bounds, InvalidUpstream, Kind, Parts, Pointer, Source,
+    template::{BodyTemplate, ProxyUrl, TextTemplate, UrlTemplate},
+    tls::Tls,
+};
 
 #[derive(Debug, Clone)]
 pub struct HttpSpec {

@@ -8,7 +8,7 @@ use tokio_postgres::{CancelToken, Client};
 
 use super::{failure::NoAnswer, server::Server};
 use crate::{
-    tls::provider,
+    net::tls::provider,
     upstream::{
         Bounds,
         tls::{SystemRoots, Tls},

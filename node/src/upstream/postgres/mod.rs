@@ -52,7 +52,7 @@ use super::{
     batches::{BatchSource, Batches, Wanted},
     tls::Tls,
 };
-use crate::{
+use crate::upstream::{
     secret::Secrets,
     template::{Refused, TextTemplate},
 };

@@ -10,29 +10,38 @@
 //! call that had no answer: who hangs is not asked again over the same one. No text of the server goes
 //! into the log. Must never know what is asked for.
 
-use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::{
+    collections::BTreeMap,
+    fmt, io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
-use futures::FutureExt as _;
-use futures::future::{BoxFuture, Shared};
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, Shared},
+};
 use holdfast_proto::v1::FailureClass;
 use holdfast_raft::Clock;
 use parking_lot::Mutex;
-use redis::aio::{ConnectionLike as _, MultiplexedConnection};
-use redis::{AsyncConnectionConfig, ErrorKind, Pipeline, RedisConnectionInfo, RedisError, Value};
+use redis::{
+    AsyncConnectionConfig, ErrorKind, Pipeline, RedisConnectionInfo, RedisError, Value,
+    aio::{ConnectionLike as _, MultiplexedConnection},
+};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 use url::{Host, Url};
 
-use crate::secret::Secret;
-use crate::upstream::FetchFailed;
-use crate::upstream::http::dial::{ADDRESSES_MAX, first_to_answer, interleaved};
+use crate::upstream::{
+    FetchFailed,
+    http::dial::{ADDRESSES_MAX, first_to_answer, interleaved},
+    secret::Secret,
+};
 
 /// How long after it was dialled a connection is taken for further calls.
 const AGE_MAX: Duration = Duration::from_secs(60);

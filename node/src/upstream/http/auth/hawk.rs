@@ -4,26 +4,30 @@
 //! Promises that an answer with a wrong signature is none. An origin whose clock is another than ours
 //! says so with a signature of its own: from then on its time counts. Must never know what is asked for.
 
-use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::{Duration, SystemTime},
+};
 
-use ::hawk::mac::Mac;
-use ::hawk::{Credentials, DigestAlgorithm, Header, Key, PayloadHasher, RequestBuilder};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use ::hawk::{Credentials, DigestAlgorithm, Header, Key, PayloadHasher, RequestBuilder, mac::Mac};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use holdfast_proto::v1::FailureClass;
 use holdfast_raft::Clock;
-use http::Method;
-use http::header::{self, HeaderMap, HeaderName};
+use http::{
+    Method,
+    header::{self, HeaderMap, HeaderName},
+};
 use url::Url;
 
 use super::secret;
-use crate::upstream::Parts;
-use crate::upstream::http::InvalidHttp;
-use crate::upstream::http::freshness::directives;
-use crate::upstream::http::request::Asked;
+use crate::upstream::{
+    Parts,
+    http::{InvalidHttp, freshness::directives, request::Asked},
+};
 
 const SERVER_AUTHORIZATION: HeaderName = HeaderName::from_static("server-authorization");
 /// A time that differs by less is the same: signing anew would change nothing.

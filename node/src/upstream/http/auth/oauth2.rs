@@ -7,32 +7,47 @@
 //! Promises that one call at a time asks the issuer, that none does for a while after it failed, and
 //! that no formatting shows a token. Must never know what the token is for.
 
-use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use holdfast_proto::v1::FailureClass;
 use holdfast_raft::Clock;
-use http::header::{self, HeaderMap, HeaderValue};
-use http::{Method, StatusCode};
+use http::{
+    Method, StatusCode,
+    header::{self, HeaderMap, HeaderValue},
+};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use url::Url;
-use url::form_urlencoded::{self, Serializer, byte_serialize};
+use url::{
+    Url,
+    form_urlencoded::{self, Serializer, byte_serialize},
+};
 
-use super::secret;
-use super::token_response::{self, Grant};
-use crate::upstream::http::client::{Answered, Client};
-use crate::upstream::http::dial::Dialer;
-use crate::upstream::http::proxy::Proxy;
-use crate::upstream::http::redirect::Reach;
-use crate::upstream::http::request::Asked;
-use crate::upstream::http::{HttpSpec, InvalidHttp, answer, failure, headers};
-use crate::upstream::{FetchFailed, Parts, body, cause};
+use super::{
+    secret,
+    token_response::{self, Grant},
+};
+use crate::upstream::{
+    FetchFailed, Parts, body, cause,
+    http::{
+        HttpSpec, InvalidHttp,
+        client::{Answered, Client},
+        dial::Dialer,
+        failure, headers,
+        proxy::Proxy,
+        redirect::Reach,
+        request::Asked,
+        response as answer,
+    },
+};
 
 /// Share of a token's life after which the next one is asked for.
 const RENEW_AT: f64 = 0.8;

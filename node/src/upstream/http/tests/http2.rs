@@ -1,9 +1,13 @@
 //! HTTP/2: one connection for many, what of its endings is tried again, and what its transport
 //! writes to the log.
 
-use std::io::Write;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::{
+    io::Write,
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use h2::Reason;
 use http::Response;

@@ -1,0 +1,161 @@
+//! The admin listener: probes, metrics, the version and a page for people, over plain HTTP.
+//!
+//! Promises that `/livez` says only that the process turns: a node without leader or quorum must
+//! not be restarted for it. Must never know a key, a value or a credential: what the page asks for is
+//! answered by the same REST door as on the port for clients, behind [`guard`].
+
+mod guard;
+mod page;
+pub(crate) mod scrape;
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use axum::{
+    BoxError, Router,
+    body::Body,
+    extract::State,
+    http::{Request, StatusCode, header::CONTENT_TYPE},
+    response::{IntoResponse, Response},
+    routing::get,
+};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use holdfast_raft::Replicas;
+use hyper::body::Incoming;
+use tower::Service;
+
+pub(crate) use self::guard::{DataPolicy, Guarded};
+use crate::{
+    api::ready::{Checks, Readiness},
+    net::Listeners,
+    refresh::Refresher,
+    request::Operations,
+    telemetry::{metrics, metrics::Metrics},
+};
+
+/// What the admin listener shows.
+pub(crate) struct Shown {
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) listeners: Arc<Listeners>,
+    pub(crate) operations: Arc<Operations>,
+    pub(crate) refresher: Arc<Refresher>,
+}
+
+/// The listener's own paths, and the door that has all under /v1/.
+#[derive(Clone)]
+pub(crate) struct Admin<D> {
+    own: Router,
+    door: D,
+}
+
+impl<D> Admin<D> {
+    pub(crate) fn new(shown: Arc<Shown>, door: D) -> Self {
+        Self {
+            own: router(shown),
+            door,
+        }
+    }
+}
+
+impl<D, A> Service<Request<Incoming>> for Admin<D>
+where
+    D: Service<Request<Incoming>, Response = Response<A>, Error = Infallible>,
+    D::Future: Send + 'static,
+    A: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+{
+    type Response = Response;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response, Infallible>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.door.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Incoming>) -> Self::Future {
+        if request.uri().path().starts_with("/v1/") {
+            let answer = self.door.call(request);
+            return Box::pin(async move { Ok(answer.await?.map(Body::new)) });
+        }
+        Box::pin(self.own.call(request))
+    }
+}
+
+fn router(shown: Arc<Shown>) -> Router {
+    Router::new()
+        .route("/livez", get(|| async { "alive" }))
+        .route(
+            "/readyz",
+            get(|State(shown): State<Arc<Shown>>| async move { probe(&shown.readiness.to_read()) }),
+        )
+        .route(
+            "/readyz/write",
+            get(
+                |State(shown): State<Arc<Shown>>| async move { probe(&shown.readiness.to_write()) },
+            ),
+        )
+        .route("/metrics", get(scrape))
+        .route("/version", get(version))
+        .merge(page::routes())
+        .with_state(shown)
+}
+
+fn probe(checks: &Checks) -> Response {
+    let status = if checks.all_hold() {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    (status, format!("{checks}\n")).into_response()
+}
+
+async fn scrape(State(shown): State<Arc<Shown>>) -> Response {
+    match shown.scrape().await {
+        Some(text) => ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
+        None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
+}
+
+impl Shown {
+    /// The page of metrics.
+    pub(crate) async fn scrape(self: Arc<Self>) -> Option<String> {
+        // Sizes are read from the disk.
+        let scraped = holdfast_raft::task::blocking(move || {
+            let is_ready = self.readiness.to_read().all_hold();
+            self.metrics.scrape(scrape::Seen {
+                replicas: &self.replicas,
+                listeners: &self.listeners,
+                load: self.operations.load(),
+                refresher: &self.refresher,
+                is_ready,
+            })
+        });
+        scraped.await.ok()?.ok()
+    }
+}
+
+async fn version() -> Response {
+    let version = serde_json::json!({ "version": env!("CARGO_PKG_VERSION") });
+    ([(CONTENT_TYPE, "application/json")], version.to_string()).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::ready::Check;
+
+    #[test]
+    fn a_probe_fails_with_503() {
+        let bad = Checks(vec![Check {
+            name: "leader",
+            problem: Some("nobody leads: shard 0".into()),
+        }]);
+        assert_eq!(probe(&bad).status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(probe(&Checks(Vec::new())).status(), StatusCode::OK);
+    }
+}

@@ -1,0 +1,187 @@
+//! CacheService over gRPC.
+
+use std::{pin::Pin, sync::Arc};
+
+use futures::{Stream, StreamExt as _};
+use holdfast_proto::{
+    limits::CLIENT_MESSAGE_BYTES_MAX,
+    reason,
+    v1::{
+        self,
+        cache_service_server::{CacheService, CacheServiceServer},
+    },
+};
+use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
+
+use super::{exchange::Exchange, taken};
+use crate::{
+    api::{authorization_of, batch_get},
+    cache::{Acknowledged, Cache, name_lease},
+    net::Caller,
+    request::{Asker, Operations},
+};
+
+/// What the client listener serves of the cache.
+pub fn cache_service(
+    cache: Arc<Cache>,
+    operations: Arc<Operations>,
+) -> CacheServiceServer<CacheServer> {
+    CacheServiceServer::new(CacheServer { cache, operations })
+        .max_decoding_message_size(CLIENT_MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(CLIENT_MESSAGE_BYTES_MAX)
+}
+
+pub struct CacheServer {
+    cache: Arc<Cache>,
+    /// For calls that are not requests of their own.
+    operations: Arc<Operations>,
+}
+
+#[tonic::async_trait]
+impl CacheService for CacheServer {
+    type ScanStream = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;
+    type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::WatchResponse, Status>> + Send>>;
+    type ExchangeStream = Exchange;
+
+    async fn get(
+        &self,
+        request: Request<v1::GetRequest>,
+    ) -> Result<Response<v1::GetResponse>, Status> {
+        let (operation, mut request) = taken(request)?;
+        name_lease(&mut request);
+        let read = || self.cache.get(request.clone(), operation.call());
+        Ok(Response::new(operation.run_read(read).await?))
+    }
+
+    async fn batch_get(
+        &self,
+        request: Request<v1::BatchGetRequest>,
+    ) -> Result<Response<v1::BatchGetResponse>, Status> {
+        let (operation, request) = taken(request)?;
+        let response = batch_get(&self.cache, &operation, &request).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn set(
+        &self,
+        request: Request<v1::SetRequest>,
+    ) -> Result<Response<v1::SetResponse>, Status> {
+        let (operation, request) = taken(request)?;
+        let write = self.cache.set(request, operation.call());
+        Ok(acknowledged(operation.run(Box::pin(write)).await?))
+    }
+
+    async fn touch(
+        &self,
+        request: Request<v1::TouchRequest>,
+    ) -> Result<Response<v1::TouchResponse>, Status> {
+        let (operation, request) = taken(request)?;
+        let write = self.cache.touch(request, operation.call());
+        Ok(acknowledged(operation.run(Box::pin(write)).await?))
+    }
+
+    async fn delete(
+        &self,
+        request: Request<v1::DeleteRequest>,
+    ) -> Result<Response<v1::DeleteResponse>, Status> {
+        let (operation, request) = taken(request)?;
+        let write = self.cache.delete(request, operation.call());
+        Ok(acknowledged(operation.run(Box::pin(write)).await?))
+    }
+
+    async fn invalidate(
+        &self,
+        request: Request<v1::InvalidateRequest>,
+    ) -> Result<Response<v1::InvalidateResponse>, Status> {
+        let (operation, request) = taken(request)?;
+        let write = self.cache.invalidate(request, operation.call());
+        Ok(acknowledged(operation.run(Box::pin(write)).await?))
+    }
+
+    async fn inspect(
+        &self,
+        request: Request<v1::InspectRequest>,
+    ) -> Result<Response<v1::InspectResponse>, Status> {
+        let (operation, request) = taken(request)?;
+        let read = self.cache.inspect(request, operation.call());
+        Ok(Response::new(operation.run(Box::pin(read)).await?))
+    }
+
+    async fn refresh(
+        &self,
+        request: Request<v1::RefreshRequest>,
+    ) -> Result<Response<v1::RefreshResponse>, Status> {
+        let (operation, request) = taken(request)?;
+        let refresh = self.cache.refresh(request, operation.call());
+        Ok(Response::new(operation.run(Box::pin(refresh)).await?))
+    }
+
+    async fn complete_lease(
+        &self,
+        request: Request<v1::CompleteLeaseRequest>,
+    ) -> Result<Response<v1::CompleteLeaseResponse>, Status> {
+        let (operation, request) = taken(request)?;
+        let write = self.cache.complete_lease(request, operation.call());
+        Ok(acknowledged(operation.run(Box::pin(write)).await?))
+    }
+
+    async fn abandon_lease(
+        &self,
+        request: Request<v1::AbandonLeaseRequest>,
+    ) -> Result<Response<v1::AbandonLeaseResponse>, Status> {
+        let (operation, request) = taken(request)?;
+        let write = self.cache.abandon_lease(request, operation.call());
+        Ok(acknowledged(operation.run(Box::pin(write)).await?))
+    }
+
+    async fn scan(
+        &self,
+        request: Request<v1::ScanRequest>,
+    ) -> Result<Response<Self::ScanStream>, Status> {
+        let (operation, request) = taken(request)?;
+        let page = self.cache.scan(request, operation.call());
+        let messages = operation.run_stream(Box::pin(page)).await?;
+        Ok(Response::new(Box::pin(
+            messages.map(|message| message.map_err(Status::from)),
+        )))
+    }
+
+    async fn watch(
+        &self,
+        request: Request<v1::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let (operation, request) = taken(request)?;
+        let watch = self.cache.watch(request, operation.call());
+        let messages = operation.run_stream(Box::pin(watch)).await?;
+        Ok(Response::new(Box::pin(
+            messages.map(|message| message.map_err(Status::from)),
+        )))
+    }
+
+    async fn exchange(
+        &self,
+        request: Request<Streaming<v1::ExchangeRequest>>,
+    ) -> Result<Response<Exchange>, Status> {
+        let caller = request.extensions().get::<Caller>().cloned();
+        let asker = Asker::new(
+            caller.clone(),
+            authorization_of(request.metadata().as_ref()),
+        );
+        let (operation, messages) = taken(request)?;
+        let (cache, operations) = (self.cache.clone(), self.operations.clone());
+        let exchange = Exchange::new(cache, operations, operation, asker, caller, messages);
+        Ok(Response::new(exchange))
+    }
+}
+
+/// Names the leader, so that the next one goes there.
+fn acknowledged<T>(written: Acknowledged<T>) -> Response<T> {
+    let Acknowledged { response, leader } = written;
+    let mut response = Response::new(response);
+    if let Some(leader) = leader.and_then(|leader| MetadataValue::try_from(leader).ok()) {
+        response
+            .metadata_mut()
+            .insert(reason::LEADER_HEADER, leader);
+    }
+    response
+}

@@ -1,0 +1,240 @@
+//! ClusterService over gRPC.
+
+use std::{pin::Pin, sync::Arc};
+
+use futures::{Stream, StreamExt as _, stream};
+use holdfast_proto::{
+    reason,
+    v1::{
+        self,
+        cluster_service_server::{ClusterService, ClusterServiceServer},
+    },
+};
+use holdfast_raft::{ChangeError, ImagePart, Replicas, SaveError};
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+
+use super::{CONTROL_MESSAGE_BYTES_MAX, taken};
+use crate::{
+    api::{diagnosis::Diagnosis, members},
+    error::{Code, Error},
+    request::{Answered, Operation},
+};
+
+/// What the client listener serves of the cluster.
+pub fn cluster_service(
+    replicas: Arc<Replicas>,
+    diagnosis: Arc<Diagnosis>,
+    stopping: CancellationToken,
+) -> ClusterServiceServer<ClusterServer> {
+    ClusterServiceServer::new(ClusterServer {
+        replicas,
+        diagnosis,
+        stopping,
+    })
+    .max_decoding_message_size(CONTROL_MESSAGE_BYTES_MAX)
+}
+
+pub struct ClusterServer {
+    replicas: Arc<Replicas>,
+    diagnosis: Arc<Diagnosis>,
+    /// Cancelled when nobody may listen any more.
+    stopping: CancellationToken,
+}
+
+impl ClusterServer {
+    /// Runs a change until its caller stops waiting; what it came to by then nobody knows, and
+    /// repeating it is safe.
+    async fn change<T: Answered>(
+        &self,
+        operation: &Arc<Operation>,
+        change: impl Future<Output = Result<T, Error>>,
+    ) -> Result<Response<T>, Status> {
+        let change = async { change.await.map_err(|error| self.sent_to_leader(error)) };
+        Ok(Response::new(operation.run(change).await?))
+    }
+
+    fn sent_to_leader(&self, error: Error) -> Error {
+        if error.code() != Code::Unavailable {
+            return error;
+        }
+        let leader = self
+            .replicas
+            .replica(0)
+            .and_then(|first| first.leader())
+            .filter(|leader| !leader.is_self);
+        let member = leader.and_then(|leader| self.replicas.peers()?.member(leader.id));
+        error.with_leader(member.map(|member| member.client_address))
+    }
+}
+
+#[tonic::async_trait]
+impl ClusterService for ClusterServer {
+    type WatchMembersStream =
+        Pin<Box<dyn Stream<Item = Result<v1::WatchMembersResponse, Status>> + Send>>;
+    type SaveSnapshotStream =
+        Pin<Box<dyn Stream<Item = Result<v1::SaveSnapshotResponse, Status>> + Send>>;
+    type DiagnoseStream = Pin<Box<dyn Stream<Item = Result<v1::DiagnoseResponse, Status>> + Send>>;
+
+    async fn status(
+        &self,
+        request: Request<v1::StatusRequest>,
+    ) -> Result<Response<v1::StatusResponse>, Status> {
+        let (operation, v1::StatusRequest {}) = taken(request)?;
+        let status = Box::pin(async { Ok(self.replicas.status().await) });
+        Ok(Response::new(operation.run(status).await?))
+    }
+
+    async fn watch_members(
+        &self,
+        request: Request<v1::WatchMembersRequest>,
+    ) -> Result<Response<Self::WatchMembersStream>, Status> {
+        let (operation, v1::WatchMembersRequest {}) = taken(request)?;
+        let told = async { Ok(members::told(self.replicas.clone(), self.stopping.clone())) };
+        let told = operation.run_stream(told).await?;
+        // Who may not know it any more finds out when it asks again.
+        let access = operation.call().until_access_changes();
+        let access_changes = async move {
+            match access {
+                Some(access) => access.cancelled_owned().await,
+                None => std::future::pending().await,
+            }
+        };
+        let told = told.map(|told| told.map_err(Status::from));
+        Ok(Response::new(Box::pin(told.take_until(access_changes))))
+    }
+
+    async fn add_member(
+        &self,
+        request: Request<v1::AddMemberRequest>,
+    ) -> Result<Response<v1::AddMemberResponse>, Status> {
+        let (operation, request) = taken(request)?;
+        let v1::AddMemberRequest { name, peer_address } = request;
+        let change = Box::pin(async {
+            let (name, peer_address) =
+                (named("name", &name)?, named("peer_address", &peer_address)?);
+            let added = self.replicas.add_member(name, peer_address).await;
+            Ok(v1::AddMemberResponse {
+                id: added.map_err(failed)?,
+            })
+        });
+        self.change(&operation, change).await
+    }
+
+    async fn promote(
+        &self,
+        request: Request<v1::PromoteRequest>,
+    ) -> Result<Response<v1::PromoteResponse>, Status> {
+        let (operation, request) = taken(request)?;
+        let v1::PromoteRequest { name } = request;
+        let change = Box::pin(async {
+            let promoted = self.replicas.promote(named("name", &name)?).await;
+            promoted.map_err(failed)?;
+            Ok(v1::PromoteResponse {})
+        });
+        self.change(&operation, change).await
+    }
+
+    async fn remove(
+        &self,
+        request: Request<v1::RemoveRequest>,
+    ) -> Result<Response<v1::RemoveResponse>, Status> {
+        let (operation, request) = taken(request)?;
+        let v1::RemoveRequest { name, id } = request;
+        let change = Box::pin(async {
+            let removed = self.replicas.remove(named("name", &name)?, id).await;
+            removed.map_err(failed)?;
+            Ok(v1::RemoveResponse {})
+        });
+        self.change(&operation, change).await
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<v1::TransferLeaderRequest>,
+    ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
+        let (operation, request) = taken(request)?;
+        let v1::TransferLeaderRequest { to } = request;
+        let change = Box::pin(async {
+            let leader = self.replicas.transfer_leader(&to).await.map_err(failed)?;
+            Ok(v1::TransferLeaderResponse { leader })
+        });
+        self.change(&operation, change).await
+    }
+
+    async fn drain(
+        &self,
+        request: Request<v1::DrainRequest>,
+    ) -> Result<Response<v1::DrainResponse>, Status> {
+        let (operation, v1::DrainRequest { name }) = taken(request)?;
+        let drain = Box::pin(async {
+            let drained = self.replicas.drain(&name, &operation.call().deadline).await;
+            drained.map_err(failed)?;
+            Ok(v1::DrainResponse {})
+        });
+        Ok(Response::new(operation.run(drain).await?))
+    }
+
+    async fn save_snapshot(
+        &self,
+        request: Request<v1::SaveSnapshotRequest>,
+    ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
+        let (operation, v1::SaveSnapshotRequest {}) = taken(request)?;
+        let saved = async {
+            let parts = self.replicas.save_snapshot().map_err(not_saved)?;
+            let part =
+                |ImagePart { data, size_bytes }| v1::SaveSnapshotResponse { data, size_bytes };
+            Ok(parts
+                .map(move |saved| saved.map(part).map_err(not_saved))
+                .boxed())
+        };
+        let parts = operation.run_stream(saved).await?;
+        Ok(Response::new(Box::pin(
+            parts.map(|part| part.map_err(Status::from)),
+        )))
+    }
+
+    async fn diagnose(
+        &self,
+        request: Request<v1::DiagnoseRequest>,
+    ) -> Result<Response<Self::DiagnoseStream>, Status> {
+        let (operation, v1::DiagnoseRequest {}) = taken(request)?;
+        let told = async {
+            let parts = self.diagnosis.tell().await;
+            Ok(stream::iter(parts).map(Ok).boxed())
+        };
+        let parts = operation.run_stream(told).await?;
+        Ok(Response::new(Box::pin(
+            parts.map(|part| part.map_err(Status::from)),
+        )))
+    }
+}
+
+fn named<'a>(field: &'static str, text: &'a str) -> Result<&'a str, Error> {
+    match text.is_empty() {
+        true => Err(Error::field(field, "must not be empty").not_applied()),
+        false => Ok(text),
+    }
+}
+
+/// A change goes through several steps; only one that could not begin is certain to have done
+/// nothing.
+fn failed(error: ChangeError) -> Error {
+    let error = match error {
+        ChangeError::Write(error) => return error.into(),
+        other => other,
+    };
+    let told = Error::new(error.reason().to_owned(), error.to_string());
+    match error {
+        ChangeError::NoMember(_) => told.not_applied(),
+        _ => told.maybe_applied(),
+    }
+}
+
+fn not_saved(error: SaveError) -> Error {
+    match error {
+        SaveError::NotReady(why) => Error::not_ready(Some(why)),
+        SaveError::Stalled | SaveError::Gone => Error::new(reason::DEADLINE, error.to_string()),
+        SaveError::Io(error) => Error::internal("failed to save the snapshot", error),
+    }
+}

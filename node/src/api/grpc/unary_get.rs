@@ -1,0 +1,276 @@
+//! The usual Get as a call of its own: its request is there whole, now or in a moment, and memory has the
+//! answer. It is answered while it is taken in, without the ways that all else needs.
+//!
+//! Promises the answer that the method would give. What comes slowly, is not at once there or not
+//! permitted goes on to the method as it came, and is bounded there.
+
+use std::{
+    collections::VecDeque,
+    convert::Infallible,
+    future::poll_fn,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use http::{HeaderMap, HeaderName, HeaderValue, Version, header::CONTENT_TYPE};
+use http_body::{Body, Frame, SizeHint};
+use prost::Message as _;
+use tonic::{Status, metadata::GRPC_CONTENT_TYPE};
+use tower::{Layer, Service};
+
+use crate::{
+    api::{authorization_of, layer::Leaving},
+    cache::Cache,
+    net::Caller,
+    request::Operations,
+    telemetry::{methods::Method, trace},
+};
+
+const GET: &str = "/holdfast.v1.CacheService/Get";
+/// Before each message: whether it is compressed, and its length.
+const PREFIX_BYTES: usize = 5;
+/// More are read where the method is.
+const FRAMES_MAX: usize = 3;
+/// Many clients send a request's message a little after its head.
+const MOMENT: Duration = Duration::from_millis(10);
+
+static GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+
+type Answering = Pin<Box<dyn Future<Output = Result<http::Response<Leaving>, Infallible>> + Send>>;
+
+#[derive(Clone)]
+pub(crate) struct GetLayer {
+    cache: Arc<Cache>,
+    operations: Arc<Operations>,
+}
+
+/// Answers what it can, and leaves the rest to `inner`.
+#[derive(Clone)]
+pub(crate) struct Gets<S> {
+    inner: S,
+    layer: GetLayer,
+}
+
+/// A request's body, and what was read of it already.
+#[derive(Debug)]
+pub(crate) struct Read<B: Body> {
+    frames: VecDeque<Result<Frame<B::Data>, B::Error>>,
+    /// Nothing more comes.
+    is_whole: bool,
+    body: B,
+}
+
+/// One message, and that it was all.
+struct Whole {
+    message: Option<Bytes>,
+    is_over: bool,
+}
+
+impl GetLayer {
+    pub(crate) fn new(cache: Arc<Cache>, operations: Arc<Operations>) -> Self {
+        Self { cache, operations }
+    }
+
+    fn may_answer<B>(request: &http::Request<B>) -> bool {
+        let headers = request.headers();
+        request.uri().path() == GET
+            && request.version() == Version::HTTP_2
+            && !headers.contains_key(&GRPC_ENCODING)
+            && !trace::is_wanted(headers)
+    }
+
+    /// Of a request whose body was read.
+    fn answer<B>(&self, request: &http::Request<Read<B>>) -> Option<http::Response<Leaving>>
+    where
+        B: Body<Data = Bytes> + Unpin,
+    {
+        let message = request.body().message()?;
+        let caller = request.extensions().get::<Caller>();
+        let authorization = authorization_of(request.headers());
+        let method = Method::of(GET);
+        let mut at_once = self.operations.at_once_for(caller, authorization, method)?;
+        let asked = holdfast_proto::v1::GetRequest::decode(message).ok()?;
+        let mut glance = self.cache.glance();
+        let answer = at_once.answer(&asked, || glance.get(&asked))?;
+        let (replica, token) = glance.position()?;
+        let response = holdfast_proto::v1::GetResponse {
+            answer: Some(answer),
+            replica: Some(replica),
+            token,
+            lease: None,
+        };
+        let body = tonic::body::Body::new(Whole::of(&response));
+        let mut response = http::Response::new(Leaving::at_once(body));
+        response
+            .headers_mut()
+            .insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+        Some(response)
+    }
+}
+
+impl<S> Layer<S> for GetLayer {
+    type Service = Gets<S>;
+
+    fn layer(&self, inner: S) -> Gets<S> {
+        Gets {
+            inner,
+            layer: self.clone(),
+        }
+    }
+}
+
+impl<S, B> Service<http::Request<B>> for Gets<S>
+where
+    S: Service<
+            http::Request<Read<B>>,
+            Response = http::Response<Leaving>,
+            Error = Infallible,
+            Future = Answering,
+        > + Clone
+        + Send
+        + 'static,
+    B: Body<Data = Bytes, Error: Send> + Send + Unpin + 'static,
+{
+    type Response = http::Response<Leaving>;
+    type Error = Infallible;
+    type Future = Answering;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, request: http::Request<B>) -> Answering {
+        let may_answer = GetLayer::may_answer(&request);
+        let mut request = request.map(|body| Read {
+            frames: VecDeque::new(),
+            is_whole: false,
+            body,
+        });
+        if !may_answer {
+            return self.inner.call(request);
+        }
+        // Whoever reads on is woken.
+        let mut now = Context::from_waker(Waker::noop());
+        if request.body_mut().poll_whole(&mut now).is_ready() {
+            return match self.layer.answer(&request) {
+                Some(answer) => Box::pin(std::future::ready(Ok(answer))),
+                None => self.inner.call(request),
+            };
+        }
+        let layer = self.layer.clone();
+        // The one that is ready goes, and a new one stays.
+        let next = self.inner.clone();
+        let mut inner = std::mem::replace(&mut self.inner, next);
+        Box::pin(async move {
+            let whole = poll_fn(|context| request.body_mut().poll_whole(context));
+            let _ = tokio::time::timeout(MOMENT, whole).await;
+            match layer.answer(&request) {
+                Some(answer) => Ok(answer),
+                None => inner.call(request).await,
+            }
+        })
+    }
+}
+
+impl<B: Body<Data = Bytes> + Unpin> Read<B> {
+    /// Until all of it has come, or more than this is for.
+    fn poll_whole(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        while !self.is_whole && self.frames.len() < FRAMES_MAX {
+            let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(context));
+            // After a mistake as well.
+            self.is_whole = frame.as_ref().is_none_or(Result::is_err) || self.body.is_end_stream();
+            self.frames.extend(frame);
+        }
+        Poll::Ready(())
+    }
+
+    /// The one of the request, if it is there whole.
+    fn message(&self) -> Option<Bytes> {
+        let mut message = Bytes::new();
+        for frame in self.frames.iter().filter(|_| self.is_whole) {
+            let part = frame.as_ref().ok()?.data_ref()?;
+            match (message.is_empty(), part.is_empty()) {
+                (true, _) => message = part.clone(),
+                // Many clients end their stream with an empty one.
+                (false, true) => {}
+                (false, false) => return None,
+            }
+        }
+        let is_whole = message.len() >= PREFIX_BYTES
+            && message.get_u8() == 0
+            && message.get_u32() as usize == message.len();
+        is_whole.then_some(message)
+    }
+}
+
+impl<B> Body for Read<B>
+where
+    B: Body<Data = Bytes, Error: Unpin> + Unpin,
+{
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        match self.frames.pop_front() {
+            Some(frame) => Poll::Ready(Some(frame)),
+            None => Pin::new(&mut self.body).poll_frame(context),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.frames.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self.frames.is_empty() {
+            true => self.body.size_hint(),
+            false => SizeHint::default(),
+        }
+    }
+}
+
+impl Whole {
+    fn of(response: &holdfast_proto::v1::GetResponse) -> Self {
+        let length = response.encoded_len();
+        let mut message = Vec::with_capacity(PREFIX_BYTES + length);
+        message.put_u8(0);
+        message.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+        // There is room for it.
+        let _ = response.encode(&mut message);
+        Self {
+            message: Some(message.into()),
+            is_over: false,
+        }
+    }
+}
+
+impl Body for Whole {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Some(message) = self.message.take() {
+            return Poll::Ready(Some(Ok(Frame::data(message))));
+        }
+        if std::mem::replace(&mut self.is_over, true) {
+            return Poll::Ready(None);
+        }
+        let mut trailers = HeaderMap::with_capacity(1);
+        trailers.insert(GRPC_STATUS.clone(), HeaderValue::from_static("0"));
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.is_over
+    }
+}

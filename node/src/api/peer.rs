@@ -1,0 +1,225 @@
+//! What other nodes ask of this one beside agreement: fetches and reports for the leader of a key,
+//! reads that they could not answer themselves, and Sets that its policies judge.
+//!
+//! Promises to answer only who belongs to the cluster, and never to pass a question on. Must never
+//! know how a value is fetched or a read is answered.
+
+use std::{iter, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use holdfast_proto::{
+    Key,
+    limits::{BATCH_KEYS_MAX, DEADLINE_DEFAULT, PEER_MESSAGE_BYTES_MAX},
+    peer::{
+        FetchRequest, ForwardSetRequest, ForwardSetResponse, Header, ReadRequest, ReadResponse,
+        ReportReadsRequest, ReportReadsResponse, ReportUpstreamsRequest, ReportUpstreamsResponse,
+        refresh_service_server::{RefreshService, RefreshServiceServer},
+    },
+    timeline::Millis,
+    timeout,
+};
+use holdfast_raft::{Replica, Replicas};
+use tonic::{Extensions, Request, Response, Status, Streaming, metadata::MetadataMap};
+
+use crate::{
+    cache::{Cache, Demand, Level},
+    refresh::{Answers, Refresher, Report},
+    request::{
+        ForPeer, Operation, Operations,
+        auth::{Asks as _, Subject},
+    },
+    telemetry::methods::Method,
+};
+
+/// How long a stream's first message may take.
+const FIRST_WITHIN: Duration = Duration::from_secs(2);
+
+/// What clients ask of other nodes that this one answers.
+const GET: &str = "/holdfast.v1.CacheService/Get";
+const BATCH_GET: &str = "/holdfast.v1.CacheService/BatchGet";
+const SET: &str = "/holdfast.v1.CacheService/Set";
+
+/// The service that peers call.
+pub struct PeerServer {
+    replicas: Arc<Replicas>,
+    cache: Arc<Cache>,
+    refresher: Arc<Refresher>,
+    operations: Arc<Operations>,
+}
+
+/// For the peer listener.
+pub fn peer_service(
+    replicas: Arc<Replicas>,
+    cache: Arc<Cache>,
+    refresher: Arc<Refresher>,
+    operations: Arc<Operations>,
+) -> RefreshServiceServer<PeerServer> {
+    let server = PeerServer {
+        replicas,
+        cache,
+        refresher,
+        operations,
+    };
+    RefreshServiceServer::new(server)
+        .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)
+}
+
+impl PeerServer {
+    /// Begins what `via` was asked as `method`, by a client that it names.
+    fn begin(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+        (method, subject): (&'static str, Subject),
+        header: Option<&Header>,
+    ) -> Arc<Operation> {
+        let client = metadata.get(ForPeer::CLIENT_HEADER);
+        let client = client.and_then(|client| client.to_str().ok());
+        self.operations.begin_for_peer(ForPeer {
+            method: Method::of(method),
+            subject,
+            via: header.map_or(0, |header| header.from),
+            client: client.unwrap_or_default().to_owned(),
+            caller: extensions.get().cloned(),
+            timeout: timeout::remaining(metadata).unwrap_or(DEADLINE_DEFAULT),
+        })
+    }
+
+    fn checked(&self, header: Option<&Header>) -> Result<Arc<Replica>, Status> {
+        let peers = self
+            .replicas
+            .peers()
+            .ok_or_else(|| Status::unavailable("this node does not belong to a cluster yet"))?;
+        let shard = peers.check(header)?.shard;
+        self.replicas.replica(shard).ok_or_else(|| {
+            Status::failed_precondition(format!("this node has no replica of shard {shard}"))
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl RefreshService for PeerServer {
+    type FetchStream = Answers;
+
+    async fn fetch(
+        &self,
+        request: Request<Streaming<FetchRequest>>,
+    ) -> Result<Response<Answers>, Status> {
+        let mut questions = request.into_inner();
+        let first = tokio::time::timeout(FIRST_WITHIN, questions.message()).await;
+        let first = first.map_err(|_| Status::deadline_exceeded("the stream has no header"))??;
+        let first = first.ok_or_else(|| Status::invalid_argument("the stream has no header"))?;
+        let replica = self.checked(first.header.as_ref())?;
+        let answers = self.refresher.answer_peer(replica, first, questions);
+        Ok(Response::new(answers))
+    }
+
+    async fn report_reads(
+        &self,
+        request: Request<ReportReadsRequest>,
+    ) -> Result<Response<ReportReadsResponse>, Status> {
+        let ReportReadsRequest {
+            header,
+            read,
+            due,
+            read_before,
+            read_before_at_ms,
+            read_at_ms,
+            due_at_ms,
+        } = request.into_inner();
+        let replica = self.checked(header.as_ref())?;
+        let report = Report {
+            read: checked_reads(read, &read_at_ms)?,
+            due: checked_reads(due, &due_at_ms)?,
+        };
+        // Who cannot refresh what is due would only forget it.
+        if !report.is_empty() && replica.leads().is_none() {
+            return Err(Status::unavailable("this node is not the shard's leader"));
+        }
+        self.refresher
+            .hear_marks(replica.shard(), &read_before, &read_before_at_ms);
+        self.refresher.reads_reported(report);
+        Ok(Response::new(ReportReadsResponse {
+            header: Some(replica.reply()),
+            policy_hash: self.refresher.policy_hash(),
+        }))
+    }
+
+    async fn forward_set(
+        &self,
+        request: Request<ForwardSetRequest>,
+    ) -> Result<Response<ForwardSetResponse>, Status> {
+        let (metadata, extensions, message) = request.into_parts();
+        let header = message.header.as_ref();
+        let replica = self.checked(header)?;
+        let set = message
+            .set
+            .ok_or_else(|| Status::invalid_argument("the request contains no Set"))?;
+        let asked = (SET, set.subject());
+        let operation = self.begin(&metadata, &extensions, asked, header);
+        let set = self.cache.set_for_peer(set, operation.call());
+        let set = operation.run(Box::pin(set)).await?;
+        Ok(Response::new(ForwardSetResponse {
+            header: Some(replica.reply()),
+            set: Some(set),
+        }))
+    }
+
+    async fn report_upstreams(
+        &self,
+        request: Request<ReportUpstreamsRequest>,
+    ) -> Result<Response<ReportUpstreamsResponse>, Status> {
+        let replica = self.checked(request.into_inner().header.as_ref())?;
+        Ok(Response::new(ReportUpstreamsResponse {
+            header: Some(replica.reply()),
+            upstreams: self.refresher.upstreams_here(),
+        }))
+    }
+
+    async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadResponse>, Status> {
+        let (metadata, extensions, message) = request.into_parts();
+        let header = message.header.as_ref();
+        let replica = self.checked(header)?;
+        if message.keys.len() > BATCH_KEYS_MAX {
+            return Err(Status::invalid_argument(format!(
+                "more than {BATCH_KEYS_MAX} keys"
+            )));
+        }
+        let asked = match &*message.keys {
+            [key] => (GET, Subject::Key(key.clone())),
+            keys => (BATCH_GET, Subject::Keys(keys.len())),
+        };
+        let operation = self.begin(&metadata, &extensions, asked, header);
+        let level = Level {
+            consistency: message.consistency,
+            token: message.token.clone(),
+            max_staleness: message.max_staleness,
+            on_behind: message.on_behind,
+        };
+        let demand = Demand {
+            max_age: message.max_age_ms,
+            only_if_cached: message.only_if_cached,
+            no_cache: message.no_cache,
+            fetch_on_miss: message.fetch_on_miss(),
+        };
+        let (keys, call) = (message.keys, operation.call());
+        let read = self.cache.read_for_peer(keys, level, demand, call);
+        let response = operation.run(Box::pin(read)).await?;
+        Ok(Response::new(ReadResponse {
+            header: Some(replica.reply()),
+            response: Some(response),
+        }))
+    }
+}
+
+fn checked_key(bytes: Bytes) -> Result<Key, Status> {
+    Key::new(bytes).map_err(|error| Status::invalid_argument(error.to_string()))
+}
+
+/// With when each was read: just now, if that is not said.
+fn checked_reads(keys: Vec<Bytes>, read_at: &[Millis]) -> Result<Vec<(Key, Millis)>, Status> {
+    let times = read_at.iter().copied().chain(iter::repeat(Millis::MAX));
+    let reads = keys.into_iter().zip(times);
+    reads.map(|(key, at)| Ok((checked_key(key)?, at))).collect()
+}

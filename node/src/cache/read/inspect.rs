@@ -1,0 +1,452 @@
+//! Inspect: everything known of a key and why, without side effects: no use counted, no hint given,
+//! no fetch begun.
+
+use std::time::Duration;
+
+use holdfast_proto::{
+    Key, Slot,
+    peer::{TombstoneRecord, UpstreamRecord},
+    timeline::{FOREVER, Millis, Phase, timestamp},
+    v1::{self, FailureClass, Origin},
+};
+use holdfast_raft::{Inspected, KeyLease, View};
+
+use super::{
+    answer,
+    answer::Behind,
+    options::{Controls, Level},
+};
+use crate::{
+    cache::Cache,
+    error::Error,
+    policy::{Policy, Refresh},
+    refresh::Failure,
+    request::Call,
+};
+
+/// What `why` tells from.
+struct Known<'a> {
+    view: Option<&'a View>,
+    tombstone: Option<&'a TombstoneRecord>,
+    policy: Option<&'a Policy>,
+    /// Of the policy's upstream.
+    upstream: Option<&'a UpstreamRecord>,
+    /// Of the key itself.
+    failure: Option<Failure>,
+    /// On this node, since it started.
+    read_at: Option<Millis>,
+    refreshing: bool,
+    now: Millis,
+}
+
+impl Cache {
+    pub async fn inspect(
+        &self,
+        request: v1::InspectRequest,
+        call: &Call,
+    ) -> Result<v1::InspectResponse, Error> {
+        let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
+        let controls = Controls::parse(Level {
+            consistency: request.consistency,
+            token: request.token,
+            max_staleness: request.max_staleness,
+            on_behind: request.on_behind,
+        })?;
+        let replica = self.replica_of(&key)?;
+        let stale = !self.seen_here(replica, &controls, &call.deadline).await?;
+
+        let revisions = self.shard_revisions();
+        let standing = replica.standing();
+        let inspected = replica.inspect(&key).await;
+        let Inspected {
+            view,
+            in_memory,
+            tombstone,
+        } = inspected.map_err(|error| Error::disk(&error))?;
+        let standing = standing.showing(view.as_ref().map_or(0, View::version));
+        let now = replica.now();
+        let rules = self.rules.load_full();
+        let matched = rules.matched(&key);
+        let policy = matched.as_ref().map(|matched| matched.policy);
+        let live = view.as_ref().filter(|view| view.is_live(now));
+        let behind = match live {
+            None => self.behind_nothing(&key, policy),
+            Some(view) => {
+                let behind = self.behind(&key, true, policy);
+                let failure = behind.failure.filter(|_| view.is_due(now));
+                Behind { failure, ..behind }
+            }
+        };
+        let own_failure = match live {
+            // An entry that has ended may still say why it was not refreshed.
+            None => {
+                let of_absent = behind.failure.filter(|failure| failure.count > 0);
+                let logged = || view.as_ref().and_then(View::failure).map(Failure::from);
+                of_absent.or_else(logged)
+            }
+            Some(view) => view.failure().map(Failure::from),
+        };
+        let answer = live.map_or_else(
+            || answer::miss(behind),
+            |view| v1::Answer {
+                value: None,
+                ..answer::stored(view, now, behind)
+            },
+        );
+        let upstream = policy.and_then(|policy| replica.upstream(&policy.upstream));
+        let known = Known {
+            view: view.as_ref(),
+            tombstone: tombstone.as_ref(),
+            policy,
+            upstream: upstream.as_ref(),
+            failure: own_failure,
+            read_at: self.refresher.read_at(&key),
+            refreshing: behind.refreshing,
+            now,
+        };
+        let lease = replica.lease(&key, live);
+        let lease = lease.and_then(|lease| leased(&lease, now));
+        let (position, token) = self.position(&*self.peers()?, &[(replica, standing)]);
+        Ok(v1::InspectResponse {
+            answer: Some(answer),
+            replica: Some(v1::Replica { stale, ..position }),
+            token: token.with_other_shards(&revisions).encode(),
+            why: why(&known).into_iter().chain(lease).collect(),
+            shard: replica.shard(),
+            slot: Slot::of(&key).0.into(),
+            now: timestamp(now),
+            entry: view.as_ref().map(|view| stored_entry(view, in_memory)),
+            tombstone_revision: tombstone.map(|tombstone| tombstone.revision),
+            policy: matched.as_ref().map(|matched| v1::MatchedPolicy {
+                r#match: matched.policy.pattern.as_str().to_owned(),
+                captures: matched
+                    .captures
+                    .as_slice()
+                    .iter()
+                    .map(|capture| String::from_utf8_lossy(capture).into_owned())
+                    .collect(),
+                upstream: matched.policy.upstream.to_string(),
+            }),
+        })
+    }
+}
+
+pub(crate) fn stored_entry(view: &View, in_memory: bool) -> v1::StoredEntry {
+    let timeline = view.timeline();
+    v1::StoredEntry {
+        version: view.version(),
+        changed: view.changed(),
+        origin: view.origin().into(),
+        size_bytes: view.size_bytes(),
+        tags: view.tags().to_vec(),
+        fetched_at: timestamp(timeline.fetched_at),
+        refresh_at: timestamp(timeline.refresh_at),
+        fresh_until: timestamp(timeline.fresh_until),
+        stale_until: timestamp(timeline.stale_until()),
+        expires_at: timestamp(timeline.expires_at()),
+        content_hash: view.content_hash(),
+        in_memory,
+        etag: view
+            .validators()
+            .map_or_else(String::new, |known| known.etag),
+        last_modified: view
+            .validators()
+            .map_or_else(String::new, |known| known.last_modified),
+        kept_until: timestamp(timeline.kept_until()),
+        fetched_by: view.fetched_by(),
+    }
+}
+
+/// In words for people, the most telling first.
+fn why(known: &Known<'_>) -> Vec<String> {
+    let mut why = Vec::new();
+    match known.view {
+        Some(view) => {
+            why.push(phase(view, known.now));
+            why.push(origin(view, known.policy.is_some()).to_owned());
+            if let Some(policy) = known.policy
+                && view.is_live(known.now)
+            {
+                why.push(refresh(view, policy, known));
+            }
+        }
+        None => why.push("nothing is stored".into()),
+    }
+    why.extend(known.failure.map(|failure| {
+        let class = class_name(failure.class);
+        let status = if failure.status == 0 { String::new() } else { format!(" {}", failure.status) };
+        let next = until(known.now, failure.next_attempt_ms);
+        format!("the last {} fetches failed, most recently with {class}{status}; the next attempt is due {next}", failure.count)
+    }));
+    if let Some(tombstone) = known.tombstone {
+        let kept = until(known.now, tombstone.expires_at_ms);
+        why.push(format!(
+            "deleted or invalidated at revision {}; fetches that started earlier cannot restore it (the tombstone expires {kept})",
+            tombstone.revision
+        ));
+    }
+    why.push(match (known.policy, known.refreshing) {
+        (Some(policy), false) => format!(
+            "policy `{}` fetches this key from upstream `{}`",
+            policy.pattern.as_str(),
+            policy.upstream
+        ),
+        (Some(policy), true) => format!(
+            "policy `{}`: a fetch from upstream `{}` is in flight",
+            policy.pattern.as_str(),
+            policy.upstream
+        ),
+        (None, _) => "no policy matches: only clients change this key".into(),
+    });
+    why.extend(
+        known
+            .upstream
+            .and_then(|record| not_asked(record, known.now)),
+    );
+    why
+}
+
+/// Who makes the next value.
+fn leased(lease: &KeyLease, now: Millis) -> Option<String> {
+    let ends = until(now, lease.until());
+    let told = match lease.failure() {
+        None => {
+            format!("a client holds the lease to compute the next value; the lease ends {ends}")
+        }
+        Some(_) => format!(
+            "the lease holder failed to compute a value; another client can take the lease {ends}"
+        ),
+    };
+    (now < lease.until()).then_some(told)
+}
+
+/// Why the upstream is left alone.
+fn not_asked(record: &UpstreamRecord, now: Millis) -> Option<String> {
+    let name = &record.name;
+    Some(match record.probe_at_ms {
+        _ if record.paused => {
+            format!("upstream `{name}` is paused: it receives no calls until it is resumed")
+        }
+        0 => return None,
+        at if now < at => format!(
+            "upstream `{name}` is failing: its circuit breaker is open, and the next probe is due {}",
+            until(now, at)
+        ),
+        _ => format!("upstream `{name}` failed: probe calls are checking whether it has recovered"),
+    })
+}
+
+fn phase(view: &View, now: Millis) -> String {
+    let timeline = view.timeline();
+    match view.phase(now) {
+        Phase::Fresh if timeline.fresh_until == FOREVER => "fresh; never expires".into(),
+        Phase::Fresh => format!("fresh; the TTL ends {}", until(now, timeline.fresh_until)),
+        Phase::Stale => format!(
+            "stale; still served until stale_while_revalidate ends {}",
+            until(now, timeline.stale_until())
+        ),
+        Phase::StaleOnError => {
+            format!(
+                "past stale_while_revalidate; served only if the upstream fails, and expires {}",
+                until(now, timeline.expires_at())
+            )
+        }
+        Phase::Expired if now < timeline.kept_until() => format!(
+            "expired; no longer served, but kept for revalidation (retention ends {})",
+            until(now, timeline.kept_until())
+        ),
+        Phase::Expired => "expired; no longer served, and will be removed by a later sweep".into(),
+    }
+}
+
+fn refresh(view: &View, policy: &Policy, known: &Known<'_>) -> String {
+    let (timeline, now) = (view.timeline(), known.now);
+    let is_read = known.read_at.is_some_and(|at| at >= timeline.fetched_at);
+    match view.is_due(now) {
+        true if policy.refresh == Refresh::Always => {
+            "past its refresh point: the leader will refresh it as soon as possible".into()
+        }
+        true => "past its refresh point: the next read triggers a refresh".into(),
+        false if view.origin() == Origin::Plain => "not refreshed automatically".into(),
+        false if timeline.refresh_at == FOREVER => {
+            format!(
+                "not refreshed ahead of time: a refresh is due when it becomes stale, {}",
+                until(now, timeline.fresh_until)
+            )
+        }
+        false => {
+            let due = until(now, timeline.refresh_at);
+            match (policy.refresh, is_read) {
+                (Refresh::Always, _) => format!("a refresh is due {due}"),
+                (_, true) => {
+                    format!("a refresh is due {due}: the key was read since the last fetch")
+                }
+                (_, false) => format!(
+                    "a refresh is due {due} if the key is read by then; this node has seen no read since the last fetch"
+                ),
+            }
+        }
+    }
+}
+
+fn origin(view: &View, has_upstream: bool) -> &'static str {
+    match (view.origin(), has_upstream) {
+        _ if view.is_negative() => {
+            "negative entry: the upstream reported that the key does not exist"
+        }
+        (Origin::Fetched, false) if view.fetched_by().is_none() => {
+            "an application computed the value under a lease"
+        }
+        (Origin::Fetched, _) => "the value was fetched from the upstream",
+        (Origin::Set, _) => {
+            "a client set the value; it will be refreshed from the upstream when due"
+        }
+        (Origin::Plain, true) => "a client set the value before the key had an upstream",
+        (Origin::Plain | Origin::Unspecified, _) => "a client set the value",
+    }
+}
+
+fn class_name(class: FailureClass) -> &'static str {
+    let name = class.as_str_name();
+    name.strip_prefix("FAILURE_CLASS_").unwrap_or(name)
+}
+
+fn until(now: Millis, instant: Millis) -> String {
+    match instant {
+        FOREVER => "at no set time".into(),
+        instant if instant <= now => "now".into(),
+        instant => format!(
+            "in {}",
+            humantime::format_duration(Duration::from_millis(instant - now))
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::peer::{EntryRecord, FailureRecord};
+
+    use super::*;
+
+    fn told(record: &EntryRecord, now: Millis) -> Vec<String> {
+        let view = View::from(record.clone());
+        why(&Known {
+            view: Some(&view),
+            tombstone: None,
+            policy: None,
+            upstream: None,
+            failure: view.failure().map(Failure::from),
+            read_at: None,
+            refreshing: false,
+            now,
+        })
+    }
+
+    #[test]
+    fn what_is_stored_is_explained_by_its_phase() {
+        let record = EntryRecord {
+            fetched_at_ms: 1_000,
+            refresh_at_ms: 1_800,
+            fresh_until_ms: 2_000,
+            stale_while_revalidate_ms: 1_000,
+            stale_if_error_ms: 3_000,
+            origin: Origin::Fetched.into(),
+            ..Default::default()
+        };
+        assert_eq!(told(&record, 1_500)[0], "fresh; the TTL ends in 500ms");
+        assert_eq!(
+            told(&record, 2_500)[0],
+            "stale; still served until stale_while_revalidate ends in 500ms"
+        );
+        assert!(told(&record, 3_500)[0].starts_with("past stale_while_revalidate"));
+        assert!(told(&record, 5_000)[0].ends_with("removed by a later sweep"));
+        let kept = EntryRecord {
+            keep_ms: 2_000,
+            ..record.clone()
+        };
+        assert!(told(&kept, 5_000)[0].contains("retention ends in 2s"));
+        let negative = EntryRecord {
+            is_negative: true,
+            ..record
+        };
+        assert!(told(&negative, 1_500)[1].contains("does not exist"));
+        let plain = EntryRecord {
+            fresh_until_ms: FOREVER,
+            refresh_at_ms: FOREVER,
+            origin: Origin::Plain.into(),
+            ..Default::default()
+        };
+        assert_eq!(
+            told(&plain, 1),
+            [
+                "fresh; never expires",
+                "a client set the value",
+                "no policy matches: only clients change this key"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_failure_and_a_tombstone_are_told() {
+        let failure = FailureRecord {
+            class: FailureClass::Status.into(),
+            status: 503,
+            count: 4,
+            at_ms: 1,
+            next_attempt_ms: 3_000,
+        };
+        let record = EntryRecord {
+            fresh_until_ms: 2_000,
+            failure: Some(failure),
+            ..Default::default()
+        };
+        let lines = told(&record, 1_000);
+        assert!(
+            lines.contains(&"the last 4 fetches failed, most recently with STATUS 503; the next attempt is due in 2s".to_owned()),
+            "{lines:?}"
+        );
+
+        let tombstone = TombstoneRecord {
+            revision: 12,
+            expires_at_ms: 601_000,
+        };
+        let lines = why(&Known {
+            view: None,
+            tombstone: Some(&tombstone),
+            policy: None,
+            upstream: None,
+            failure: None,
+            read_at: None,
+            refreshing: false,
+            now: 1_000,
+        });
+        assert_eq!(lines[0], "nothing is stored");
+        assert!(
+            lines[1].contains("at revision 12") && lines[1].contains("in 10m"),
+            "{lines:?}"
+        );
+    }
+
+    #[test]
+    fn an_entry_is_told_with_all_its_instants() {
+        let record = EntryRecord {
+            version: 3,
+            changed: 5,
+            fetched_at_ms: 1_000,
+            refresh_at_ms: FOREVER,
+            fresh_until_ms: 2_000,
+            stale_if_error_ms: 1_000,
+            ..Default::default()
+        };
+        let entry = stored_entry(&View::from(record), true);
+        assert_eq!(
+            (entry.version, entry.changed, entry.in_memory),
+            (3, 5, true)
+        );
+        assert_eq!(entry.refresh_at, None);
+        assert_eq!(
+            (entry.stale_until, entry.expires_at),
+            (timestamp(2_000), timestamp(3_000))
+        );
+    }
+}

@@ -1,0 +1,257 @@
+//! What a read asks for beside its keys, checked.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_proto::{
+    Token,
+    timeline::Millis,
+    v1::{Consistency, FetchOnMiss, OnBehind},
+};
+use holdfast_raft::{Seen, View};
+
+use crate::{
+    cache::times::millis,
+    error::Error,
+    policy::{self, Policy},
+};
+
+/// How much a read must have seen, and what becomes of it where that cannot be.
+#[derive(Debug, Clone)]
+pub(crate) struct Controls {
+    pub(crate) seen: Seen,
+    /// A replica that is behind shall answer all the same.
+    pub(crate) serves_behind: bool,
+    /// As the caller gave it, to pass on.
+    pub(crate) level: Level,
+    pub(crate) demand: Demand,
+}
+
+/// The same as a request names it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Level {
+    pub(crate) consistency: i32,
+    pub(crate) token: Bytes,
+    pub(crate) max_staleness: Option<prost_types::Duration>,
+    pub(crate) on_behind: i32,
+}
+
+/// What a read takes for an answer, and what it starts where there is none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Demand {
+    /// No older value will do.
+    pub(crate) max_age: Option<Millis>,
+    /// Nobody is asked or waited for, nor has anything refreshed.
+    pub(crate) only_if_cached: bool,
+    /// The upstream is asked whatever is stored.
+    pub(crate) no_cache: bool,
+    pub(crate) fetch_on_miss: FetchOnMiss,
+}
+
+impl Demand {
+    pub(crate) fn check(self) -> Result<Self, Error> {
+        match self.only_if_cached && self.no_cache {
+            true => Err(Error::field(
+                "no_cache",
+                "set at most one of `only_if_cached` and `no_cache`",
+            )),
+            false => Ok(self),
+        }
+    }
+
+    /// Whether a value is young enough.
+    pub(crate) fn takes(&self, view: &View, now: Millis) -> bool {
+        self.max_age
+            .is_none_or(|max_age| view.timeline().age(now) <= max_age)
+    }
+
+    /// Whether a miss is answered before its fetch has ended. Who wants the upstream's word waits for
+    /// it, unless the same request says otherwise.
+    pub(crate) fn is_async(&self, policy: &Policy) -> bool {
+        match self.fetch_on_miss {
+            FetchOnMiss::Unspecified => {
+                policy.fetch_on_miss == policy::FetchOnMiss::Async && !self.no_cache
+            }
+            FetchOnMiss::Sync => false,
+            FetchOnMiss::Async => true,
+        }
+    }
+}
+
+impl Controls {
+    pub(crate) fn parse(level: Level) -> Result<Self, Error> {
+        let Level {
+            consistency,
+            ref token,
+            max_staleness,
+            on_behind,
+        } = level;
+        let named = Consistency::try_from(consistency).map_err(|_| {
+            Error::field(
+                "consistency",
+                format_args!("unknown enum value {consistency}"),
+            )
+        })?;
+        let on_behind = OnBehind::try_from(on_behind).map_err(|_| {
+            Error::field("on_behind", format_args!("unknown enum value {on_behind}"))
+        })?;
+        if max_staleness.is_some() && named != Consistency::Bounded {
+            return Err(Error::field(
+                "max_staleness",
+                "only valid with BOUNDED consistency",
+            ));
+        }
+        let session = Token::decode(token)?;
+        let seen = match named {
+            Consistency::Unspecified | Consistency::Session => {
+                session.map_or(Seen::Anything, Seen::Token)
+            }
+            Consistency::Local => Seen::Anything,
+            Consistency::Bounded => Seen::Within(bound(max_staleness)?),
+            Consistency::Linearizable if on_behind == OnBehind::Serve => {
+                let message = "SERVE cannot be combined with LINEARIZABLE consistency";
+                return Err(Error::field("on_behind", message));
+            }
+            Consistency::Linearizable => Seen::Everything,
+        };
+        Ok(Self {
+            seen,
+            serves_behind: on_behind == OnBehind::Serve,
+            level,
+            demand: Demand::default(),
+        })
+    }
+
+    pub(crate) fn with(self, demand: Demand) -> Result<Self, Error> {
+        Ok(Self {
+            demand: demand.check()?,
+            ..self
+        })
+    }
+}
+
+fn bound(max_staleness: Option<prost_types::Duration>) -> Result<Duration, Error> {
+    let given = max_staleness
+        .ok_or_else(|| Error::field("max_staleness", "required with BOUNDED consistency"))?;
+    match millis("max_staleness", given)? {
+        0 => Err(Error::field(
+            "max_staleness",
+            "must be greater than 0; use LINEARIZABLE consistency to see every write",
+        )),
+        most => Ok(Duration::from_millis(most)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+    use crate::error::Code;
+
+    fn checked(level: Level) -> Result<Controls, (Code, Option<String>)> {
+        Controls::parse(level)
+            .map_err(|error| (error.code(), error.metadata("field").map(str::to_owned)))
+    }
+
+    fn parse(consistency: i32, token: &[u8]) -> Result<Controls, (Code, Option<String>)> {
+        checked(Level {
+            consistency,
+            token: Bytes::copy_from_slice(token),
+            ..Default::default()
+        })
+    }
+
+    fn bounded(seconds: i64, nanos: i32) -> Level {
+        Level {
+            consistency: Consistency::Bounded.into(),
+            max_staleness: Some(prost_types::Duration { seconds, nanos }),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_session_without_a_token_takes_what_is_there() {
+        assert_eq!(parse(0, b"").unwrap().seen, Seen::Anything);
+        let token = {
+            let mut token = Token::new(7);
+            token.see(0, 12);
+            token
+        };
+        for consistency in [Consistency::Unspecified, Consistency::Session] {
+            let controls = parse(consistency.into(), &token.encode()).unwrap();
+            assert_eq!(controls.seen, Seen::Token(token.clone()));
+        }
+        assert_eq!(
+            parse(Consistency::Local.into(), &token.encode())
+                .unwrap()
+                .seen,
+            Seen::Anything
+        );
+        assert_eq!(
+            parse(Consistency::Linearizable.into(), &token.encode())
+                .unwrap()
+                .seen,
+            Seen::Everything
+        );
+    }
+
+    #[test]
+    fn what_is_wrong_is_named() {
+        let field = |name: &str| Some(name.to_owned());
+        assert_eq!(
+            parse(9, b"").unwrap_err(),
+            (Code::InvalidArgument, field("consistency"))
+        );
+        assert_eq!(
+            parse(-1, b"").unwrap_err(),
+            (Code::InvalidArgument, field("consistency"))
+        );
+        for consistency in [
+            Consistency::Session,
+            Consistency::Local,
+            Consistency::Linearizable,
+        ] {
+            assert_eq!(
+                parse(consistency.into(), b"nonsense").unwrap_err(),
+                (Code::InvalidArgument, field("token"))
+            );
+        }
+    }
+
+    #[test]
+    fn a_bound_is_more_than_nothing_and_goes_with_bounded_only() {
+        let seen = |level| checked(level).unwrap().seen;
+        assert_eq!(
+            seen(bounded(1, 500_000_000)),
+            Seen::Within(Duration::from_millis(1500))
+        );
+        assert_eq!(seen(bounded(0, 1)), Seen::Within(Duration::from_millis(1)));
+        let wrong = (Code::InvalidArgument, Some("max_staleness".to_owned()));
+        let unbounded = Level {
+            max_staleness: None,
+            ..bounded(1, 0)
+        };
+        let of_session = Level {
+            consistency: Consistency::Session.into(),
+            ..bounded(1, 0)
+        };
+        for level in [bounded(0, 0), bounded(-1, 0), unbounded, of_session] {
+            assert_eq!(checked(level.clone()).unwrap_err(), wrong, "{level:?}");
+        }
+    }
+
+    #[test]
+    fn a_linearizable_read_is_never_served_from_behind() {
+        let serve = |consistency: Consistency| {
+            let level = Level {
+                consistency: consistency.into(),
+                on_behind: OnBehind::Serve.into(),
+                ..Default::default()
+            };
+            checked(level).map(|controls| controls.serves_behind)
+        };
+        assert_eq!(serve(Consistency::Session), Ok(true));
+        let wrong = (Code::InvalidArgument, Some("on_behind".to_owned()));
+        assert_eq!(serve(Consistency::Linearizable), Err(wrong));
+    }
+}

@@ -1,0 +1,190 @@
+//! What an Invalidate, a Delete, a preview of them or a Watch is for: one key, or many.
+
+use bytes::Bytes;
+use holdfast_proto::{
+    InvalidScope, Key, Scope,
+    v1::{delete_request, invalidate_request, preview_request, refresh_request, watch_request},
+};
+
+use crate::{
+    error::Error,
+    policy::glob::{Glob, GlobError},
+};
+
+#[derive(Debug, Clone)]
+pub(crate) enum Target {
+    Key(Key),
+    Many(Scope),
+}
+
+/// What a preview is for: a target, or what a policy would match.
+#[derive(Debug)]
+pub(crate) enum Previewed {
+    Target(Target),
+    Match(Glob),
+}
+
+/// As requests name it.
+enum Named {
+    Key(Bytes),
+    Tag(String),
+    Prefix(Bytes),
+    All(bool),
+}
+
+impl Target {
+    fn check(named: Named) -> Result<Self, Error> {
+        let many = |field, scope: Result<Scope, InvalidScope>| {
+            scope
+                .map(Self::Many)
+                .map_err(|invalid| Error::field(field, invalid))
+        };
+        match named {
+            Named::Key(key) => Key::new(key)
+                .map(Self::Key)
+                .map_err(|invalid| Error::key("key", invalid)),
+            Named::Tag(tag) => many("tag", Scope::tag(tag)),
+            Named::Prefix(prefix) => many("prefix", Scope::prefix(prefix)),
+            Named::All(true) => Ok(Self::Many(Scope::All)),
+            Named::All(false) => Err(Error::field("all", "must be true when set")),
+        }
+    }
+
+    /// Whether an entry with these tags is one of what it is for.
+    pub(crate) fn has<T: AsRef<str>>(&self, key: &[u8], tags: impl IntoIterator<Item = T>) -> bool {
+        match self {
+            Self::Key(own) => **own == *key,
+            Self::Many(scope) => scope.has(key, tags),
+        }
+    }
+
+    /// What all its keys begin with.
+    pub(crate) fn prefix(&self) -> Bytes {
+        match self {
+            Self::Key(key) => key.as_bytes().clone(),
+            Self::Many(Scope::Prefix(prefix)) => prefix.clone(),
+            Self::Many(Scope::All | Scope::Tag(_)) => Bytes::new(),
+        }
+    }
+}
+
+impl TryFrom<Option<delete_request::Target>> for Target {
+    type Error = Error;
+
+    fn try_from(target: Option<delete_request::Target>) -> Result<Self, Error> {
+        use delete_request::Target as From;
+        Self::check(match target.ok_or_else(missing)? {
+            From::Key(key) => Named::Key(key),
+            From::Tag(tag) => Named::Tag(tag),
+            From::Prefix(prefix) => Named::Prefix(prefix),
+            From::All(all) => Named::All(all),
+        })
+    }
+}
+
+impl TryFrom<Option<invalidate_request::Target>> for Target {
+    type Error = Error;
+
+    fn try_from(target: Option<invalidate_request::Target>) -> Result<Self, Error> {
+        use invalidate_request::Target as From;
+        Self::check(match target.ok_or_else(missing)? {
+            From::Key(key) => Named::Key(key),
+            From::Tag(tag) => Named::Tag(tag),
+            From::Prefix(prefix) => Named::Prefix(prefix),
+            From::All(all) => Named::All(all),
+        })
+    }
+}
+
+impl TryFrom<Option<refresh_request::Target>> for Target {
+    type Error = Error;
+
+    fn try_from(target: Option<refresh_request::Target>) -> Result<Self, Error> {
+        use refresh_request::Target as From;
+        Self::check(match target.ok_or_else(missing)? {
+            From::Key(key) => Named::Key(key),
+            From::Tag(tag) => Named::Tag(tag),
+            From::Prefix(prefix) => Named::Prefix(prefix),
+            From::All(all) => Named::All(all),
+        })
+    }
+}
+
+impl TryFrom<Option<watch_request::Target>> for Target {
+    type Error = Error;
+
+    fn try_from(target: Option<watch_request::Target>) -> Result<Self, Error> {
+        use watch_request::Target as From;
+        Self::check(match target.ok_or_else(missing)? {
+            From::Key(key) => Named::Key(key),
+            From::Tag(tag) => Named::Tag(tag),
+            From::Prefix(prefix) => Named::Prefix(prefix),
+            From::All(all) => Named::All(all),
+        })
+    }
+}
+
+impl TryFrom<Option<preview_request::Target>> for Previewed {
+    type Error = Error;
+
+    fn try_from(target: Option<preview_request::Target>) -> Result<Self, Error> {
+        use preview_request::Target as From;
+        let target = match target.ok_or_else(missing)? {
+            From::Key(key) => Named::Key(key),
+            From::Tag(tag) => Named::Tag(tag),
+            From::Prefix(prefix) => Named::Prefix(prefix),
+            From::All(all) => Named::All(all),
+            From::Match(text) => {
+                let refused = |error: GlobError| Error::field("match", error);
+                return Glob::parse(&text).map(Self::Match).map_err(refused);
+            }
+        };
+        Target::check(target).map(Self::Target)
+    }
+}
+
+fn missing() -> Error {
+    Error::field(
+        "key",
+        "no target given; specify a key, a tag, a prefix or all",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_names_nothing_is_a_mistake() {
+        use delete_request::Target as From;
+        let field = |target: Option<From>| {
+            let error = Target::try_from(target).err()?;
+            error.metadata("field").map(str::to_owned)
+        };
+        assert_eq!(field(None).as_deref(), Some("key"));
+        for (target, wanted) in [
+            (From::Key("".into()), Some("key")),
+            (From::Key("k".into()), None),
+            (From::Tag("".into()), Some("tag")),
+            (From::Tag("t".repeat(257)), Some("tag")),
+            (From::Tag("t".into()), None),
+            (From::Prefix("".into()), Some("prefix")),
+            (From::Prefix(vec![0; 1025].into()), Some("prefix")),
+            (From::Prefix("p".into()), None),
+            (From::All(false), Some("all")),
+            (From::All(true), None),
+        ] {
+            assert_eq!(field(Some(target.clone())).as_deref(), wanted, "{target:?}");
+        }
+    }
+
+    #[test]
+    fn a_preview_takes_what_a_policy_takes() {
+        use preview_request::Target as From;
+        let error = Previewed::try_from(Some(From::Match("a[".into()))).unwrap_err();
+        assert_eq!(error.metadata("field"), Some("match"));
+        assert!(Previewed::try_from(Some(From::Match("a/*".into()))).is_ok());
+        let error = Previewed::try_from(Some(From::All(false))).unwrap_err();
+        assert_eq!(error.metadata("field"), Some("all"));
+    }
+}

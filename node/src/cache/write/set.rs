@@ -1,0 +1,536 @@
+//! What a Set, a Touch or a completed lease says, and the command it becomes: checked by the contract's
+//! limits, and given the times that the client or the key's policy says. Pure.
+
+use std::time::Duration;
+
+use holdfast_proto::{
+    Key, Revision,
+    limits::{
+        CONTENT_TYPE_BYTES_MAX, TAG_BYTES_MAX, TAGS_MAX, VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX,
+    },
+    peer::{self, Lifetime, command::Op},
+    timeline::{FOREVER, Millis},
+    v1::{self, Origin},
+};
+
+use crate::{
+    cache::times::{instant, millis},
+    error::Error,
+    policy::Policy,
+    upstream::Said,
+};
+
+/// A Set whose fields are within the contract's limits.
+#[derive(Debug)]
+pub(crate) struct CheckedSet {
+    key: Key,
+    request: v1::SetRequest,
+    times: Times,
+}
+
+/// A Touch, checked as well.
+#[derive(Debug)]
+pub(crate) struct CheckedTouch {
+    key: Key,
+    times: Times,
+    if_version: Option<Revision>,
+}
+
+/// What the client says of a value's times.
+#[derive(Debug)]
+struct Times {
+    life: Life,
+    stale_while_revalidate: Option<Millis>,
+    stale_if_error: Option<Millis>,
+}
+
+/// How a value was made that a lease was for.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Made {
+    pub(crate) took: Duration,
+    /// Nothing was stored before.
+    pub(crate) after_miss: bool,
+}
+
+/// How long the client says the value is fresh.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Life {
+    /// As the key's policy has it; without one, for ever.
+    Unsaid,
+    Ttl(Millis),
+    Until(Millis),
+}
+
+impl CheckedSet {
+    /// Looks at everything but the value's size, which is the policy's to say.
+    pub(crate) fn check(mut request: v1::SetRequest) -> Result<Self, Error> {
+        let key = Key::new(std::mem::take(&mut request.key))
+            .map_err(|invalid| Error::key("key", invalid))?;
+        let times = Times::check(
+            (request.ttl, request.expires_at),
+            request.stale_while_revalidate,
+            request.stale_if_error,
+        )?;
+        check_tags(&request.tags)?;
+        check_content_type(&request.content_type)?;
+        if request.if_version.is_some() && request.if_absent {
+            return Err(Error::field(
+                "if_absent",
+                "set at most one of `if_version` and `if_absent`",
+            ));
+        }
+        Ok(Self {
+            key,
+            request,
+            times,
+        })
+    }
+
+    pub(crate) fn key(&self) -> &Key {
+        &self.key
+    }
+
+    /// The command, by the key's policy if it has one. `now` is the log's time, `random` in [0, 1).
+    pub(crate) fn into_op(
+        self,
+        policy: Option<&Policy>,
+        now: Millis,
+        random: f64,
+    ) -> Result<Op, Error> {
+        check_size(self.request.value.len(), policy)?;
+        let lifetime = self.times.of_write(policy, now, random);
+        let request = self.request;
+        Ok(Op::Set(peer::Set {
+            key: self.key.as_bytes().clone(),
+            value: request.value,
+            content_type: request.content_type,
+            tags: request.tags,
+            lifetime: Some(lifetime),
+            expires_at_ms: self.times.life.until(),
+            if_version: request.if_version,
+            if_absent: request.if_absent,
+            keep_ttl: false,
+            origin: match policy {
+                Some(_) => Origin::Set,
+                None => Origin::Plain,
+            }
+            .into(),
+        }))
+    }
+
+    /// As `into_op`, of the value that a lease was for: it lives as a fetched one does.
+    pub(crate) fn into_completion(
+        self,
+        lease_id: u64,
+        policy: &Policy,
+        now: Millis,
+        random: f64,
+        made: Made,
+    ) -> Result<Op, Error> {
+        check_size(self.request.value.len(), Some(policy))?;
+        let lifetime = Lifetime {
+            // Nobody will say that it is still the same.
+            keep_ms: 0,
+            ..self.times.lifetime(Some(policy), now, random, made)
+        };
+        let request = self.request;
+        Ok(Op::CompleteLease(peer::CompleteLease {
+            key: self.key.into(),
+            id: lease_id,
+            value: request.value,
+            content_type: request.content_type,
+            tags: request.tags,
+            lifetime: Some(lifetime),
+            expires_at_ms: self.times.life.until(),
+        }))
+    }
+}
+
+impl CheckedTouch {
+    pub(crate) fn check(request: v1::TouchRequest) -> Result<Self, Error> {
+        let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
+        let times = Times::check(
+            (request.ttl, request.expires_at),
+            request.stale_while_revalidate,
+            request.stale_if_error,
+        )?;
+        Ok(Self {
+            key,
+            times,
+            if_version: request.if_version,
+        })
+    }
+
+    pub(crate) fn key(&self) -> &Key {
+        &self.key
+    }
+
+    /// As `CheckedSet::into_op`.
+    pub(crate) fn into_op(self, policy: Option<&Policy>, now: Millis, random: f64) -> Op {
+        Op::Touch(peer::Touch {
+            lifetime: Some(self.times.of_write(policy, now, random)),
+            expires_at_ms: self.times.life.until(),
+            if_version: self.if_version,
+            key: self.key.into(),
+        })
+    }
+}
+
+impl Times {
+    fn check(
+        life: (
+            Option<prost_types::Duration>,
+            Option<prost_types::Timestamp>,
+        ),
+        stale_while_revalidate: Option<prost_types::Duration>,
+        stale_if_error: Option<prost_types::Duration>,
+    ) -> Result<Self, Error> {
+        let life = match life {
+            (Some(_), Some(_)) => {
+                return Err(Error::field(
+                    "expires_at",
+                    "set at most one of `ttl` and `expires_at`",
+                ));
+            }
+            (Some(ttl), None) => match millis("ttl", ttl)? {
+                0 => return Err(Error::field("ttl", "must be greater than 0")),
+                ttl => Life::Ttl(ttl),
+            },
+            (None, Some(at)) => Life::Until(instant("expires_at", at)?),
+            (None, None) => Life::Unsaid,
+        };
+        let window = |field, duration: Option<prost_types::Duration>| {
+            duration.map(|duration| millis(field, duration)).transpose()
+        };
+        Ok(Self {
+            life,
+            stale_while_revalidate: window("stale_while_revalidate", stale_while_revalidate)?,
+            stale_if_error: window("stale_if_error", stale_if_error)?,
+        })
+    }
+
+    /// Returns the lifetime of a Set or Touch. Without stale windows the TTL is an expiry, which the
+    /// policy's jitter must not shorten.
+    fn of_write(&self, policy: Option<&Policy>, now: Millis, random: f64) -> Lifetime {
+        let is_expiry = self.stale_while_revalidate == Some(0) && self.stale_if_error == Some(0);
+        let random = if is_expiry { 0.0 } else { random };
+        self.lifetime(policy, now, random, Made::default())
+    }
+
+    /// A plain entry lives as the client says; one with an upstream as its policy says where the
+    /// client does not, and is refreshed from there in its time.
+    fn lifetime(&self, policy: Option<&Policy>, now: Millis, random: f64, made: Made) -> Lifetime {
+        let mut lifetime = match policy {
+            None => Lifetime {
+                fresh_ms: FOREVER,
+                refresh_after_ms: FOREVER,
+                stale_while_revalidate_ms: 0,
+                stale_if_error_ms: 0,
+                min_refresh_interval_ms: 0,
+                keep_ms: 0,
+            },
+            Some(policy) => policy_lifetime(self.life, policy, now, random, made),
+        };
+        if let (Life::Ttl(ttl), None) | (Life::Ttl(ttl @ FOREVER), Some(_)) = (self.life, policy) {
+            lifetime.fresh_ms = ttl;
+        }
+        lifetime.stale_while_revalidate_ms = self
+            .stale_while_revalidate
+            .unwrap_or(lifetime.stale_while_revalidate_ms);
+        lifetime.stale_if_error_ms = self.stale_if_error.unwrap_or(lifetime.stale_if_error_ms);
+        lifetime
+    }
+}
+
+fn check_size(size: usize, policy: Option<&Policy>) -> Result<(), Error> {
+    let most = policy
+        .map_or(VALUE_BYTES_DEFAULT as u64, |policy| policy.max_value_bytes)
+        .min(VALUE_BYTES_MAX as u64);
+    match size as u64 {
+        size if size > most => Err(Error::too_large(
+            "value",
+            format_args!("{size} bytes exceeds the limit of {most} bytes"),
+        )),
+        _ => Ok(()),
+    }
+}
+
+fn check_tags(tags: &[String]) -> Result<(), Error> {
+    if tags.len() > TAGS_MAX {
+        return Err(Error::field(
+            "tags",
+            format_args!("a value cannot have more than {TAGS_MAX} tags"),
+        ));
+    }
+    match tags
+        .iter()
+        .map(String::len)
+        .find(|length| !(1..=TAG_BYTES_MAX).contains(length))
+    {
+        Some(length) => Err(Error::field(
+            "tags",
+            format_args!("a tag has {length} bytes; each tag must have 1 to {TAG_BYTES_MAX} bytes"),
+        )),
+        None => Ok(()),
+    }
+}
+
+/// What may stand in a header, where it goes on other doors.
+fn check_content_type(content_type: &str) -> Result<(), Error> {
+    if content_type.len() > CONTENT_TYPE_BYTES_MAX {
+        let length = content_type.len();
+        return Err(Error::field(
+            "content_type",
+            format_args!("{length} bytes exceeds the limit of {CONTENT_TYPE_BYTES_MAX} bytes"),
+        ));
+    }
+    match content_type
+        .bytes()
+        .all(|byte| (b' '..=b'~').contains(&byte))
+    {
+        true => Ok(()),
+        false => Err(Error::field(
+            "content_type",
+            "must contain only printable ASCII characters",
+        )),
+    }
+}
+
+impl Life {
+    fn until(self) -> Option<Millis> {
+        match self {
+            Self::Until(at) => Some(at),
+            Self::Unsaid | Self::Ttl(_) => None,
+        }
+    }
+}
+
+fn policy_lifetime(life: Life, policy: &Policy, now: Millis, random: f64, made: Made) -> Lifetime {
+    let unsaid = Said::default();
+    let Made { took, after_miss } = made;
+    let ttl = match life {
+        // A value that never goes stale is refreshed as often as the policy's own.
+        Life::Unsaid | Life::Ttl(FOREVER) => {
+            return policy.lifetime(&unsaid, random, took, after_miss);
+        }
+        Life::Ttl(ttl) => ttl,
+        Life::Until(at) => at.saturating_sub(now),
+    };
+    let policy = Policy {
+        ttl: Duration::from_millis(ttl),
+        min_ttl: Duration::ZERO,
+        max_ttl: Duration::MAX,
+        ..policy.clone()
+    };
+    policy.lifetime(&unsaid, random, took, after_miss)
+}
+
+#[cfg(test)]
+mod tests {
+    use prost_types::{Duration as Proto, Timestamp};
+
+    use super::*;
+    use crate::{
+        cache::times::FOREVER_SECONDS,
+        error::Code,
+        policy::{Window, glob::Glob},
+    };
+
+    fn seconds(seconds: i64) -> Option<Proto> {
+        Some(Proto { seconds, nanos: 0 })
+    }
+
+    fn checked(change: impl FnOnce(&mut v1::SetRequest)) -> Result<CheckedSet, (Code, String)> {
+        let mut request = v1::SetRequest {
+            key: "k".into(),
+            ..Default::default()
+        };
+        change(&mut request);
+        CheckedSet::check(request)
+            .map_err(|error| (error.code(), error.metadata("field").unwrap().to_owned()))
+    }
+
+    #[test]
+    fn a_mistake_names_its_field() {
+        type Change = fn(&mut v1::SetRequest);
+        let mistakes: [(&str, Change); 18] = [
+            ("key", |set| set.key.clear()),
+            ("key", |set| set.key = vec![0; 1025].into()),
+            ("ttl", |set| set.ttl = seconds(0)),
+            ("ttl", |set| set.ttl = seconds(-1)),
+            ("ttl", |set| {
+                set.ttl = Some(Proto {
+                    seconds: 0,
+                    nanos: -1,
+                })
+            }),
+            ("ttl", |set| {
+                set.ttl = Some(Proto {
+                    seconds: 1,
+                    nanos: 1_000_000_000,
+                })
+            }),
+            ("ttl", |set| set.ttl = seconds(FOREVER_SECONDS + 1)),
+            ("expires_at", |set| {
+                (set.ttl, set.expires_at) = (seconds(1), Some(Timestamp::default()))
+            }),
+            ("expires_at", |set| {
+                set.expires_at = Some(Timestamp {
+                    seconds: -1,
+                    nanos: 0,
+                })
+            }),
+            ("expires_at", |set| {
+                set.expires_at = Some(Timestamp {
+                    seconds: i64::MAX,
+                    nanos: 0,
+                })
+            }),
+            ("stale_while_revalidate", |set| {
+                set.stale_while_revalidate = seconds(-1)
+            }),
+            ("stale_if_error", |set| set.stale_if_error = seconds(-1)),
+            ("tags", |set| set.tags = vec!["t".into(); 65]),
+            ("tags", |set| set.tags = vec![String::new()]),
+            ("tags", |set| set.tags = vec!["t".repeat(257)]),
+            ("content_type", |set| set.content_type = "t".repeat(257)),
+            ("content_type", |set| {
+                set.content_type = "text/plain\r\nx: y".into()
+            }),
+            ("if_absent", |set| {
+                (set.if_version, set.if_absent) = (Some(1), true)
+            }),
+        ];
+        for (field, change) in mistakes {
+            assert_eq!(
+                checked(change).unwrap_err(),
+                (Code::InvalidArgument, field.to_owned())
+            );
+        }
+    }
+
+    #[test]
+    fn the_bounds_themselves_are_allowed() {
+        let life = |change: fn(&mut v1::SetRequest)| checked(change).unwrap().times.life;
+        assert_eq!(life(|_| ()), Life::Unsaid);
+        assert_eq!(
+            life(|set| set.ttl = Some(Proto {
+                seconds: 0,
+                nanos: 1
+            })),
+            Life::Ttl(1)
+        );
+        assert_eq!(
+            life(|set| set.ttl = seconds(FOREVER_SECONDS)),
+            Life::Ttl(FOREVER)
+        );
+        assert_eq!(
+            life(|set| set.expires_at = Some(Timestamp {
+                seconds: 2,
+                nanos: 999_999
+            })),
+            Life::Until(2_000)
+        );
+        assert!(checked(|set| set.tags = vec!["t".repeat(256); 64]).is_ok());
+        assert_eq!(
+            checked(|set| set.stale_if_error = seconds(0))
+                .unwrap()
+                .times
+                .stale_if_error,
+            Some(0)
+        );
+        assert_eq!(
+            checked(|set| set.stale_if_error = seconds(FOREVER_SECONDS))
+                .unwrap()
+                .times
+                .stale_if_error,
+            Some(FOREVER)
+        );
+    }
+
+    fn policy(max_value_bytes: u64) -> Policy {
+        Policy {
+            stale_if_error: Window::Forever,
+            max_value_bytes,
+            ..Policy::new(Glob::parse("*").unwrap(), "u")
+        }
+    }
+
+    #[test]
+    fn a_value_has_the_size_its_policy_allows_and_never_more_than_8_mib() {
+        let size = |size, policy: Option<&Policy>| {
+            check_size(size, policy)
+                .err()
+                .map(|error| (error.code(), error.reason().to_owned()))
+        };
+        let too_large = Some((Code::ResourceExhausted, "TOO_LARGE".to_owned()));
+        assert_eq!(size(1 << 20, None), None);
+        assert_eq!(size((1 << 20) + 1, None), too_large);
+        assert_eq!(size(10, Some(&policy(10))), None);
+        assert_eq!(size(11, Some(&policy(10))), too_large);
+        assert_eq!(size((8 << 20) + 1, Some(&policy(u64::MAX))), too_large);
+    }
+
+    fn life(change: fn(&mut v1::SetRequest), policy: Option<&Policy>) -> Lifetime {
+        let set = checked(change).unwrap();
+        set.times.lifetime(policy, 100_000, 0.0, Made::default())
+    }
+
+    #[test]
+    fn a_plain_entry_lives_as_the_client_says() {
+        let forever = Lifetime {
+            fresh_ms: FOREVER,
+            refresh_after_ms: FOREVER,
+            ..Default::default()
+        };
+        assert_eq!(life(|_| (), None), forever);
+        assert_eq!(
+            life(|set| set.ttl = seconds(5), None),
+            Lifetime {
+                fresh_ms: 5_000,
+                ..forever
+            }
+        );
+        assert_eq!(
+            life(|set| set.stale_if_error = seconds(7), None),
+            Lifetime {
+                stale_if_error_ms: 7_000,
+                ..forever
+            }
+        );
+    }
+
+    #[test]
+    fn a_set_on_a_key_with_an_upstream_gets_a_full_lifetime() {
+        let policy = policy(1 << 20);
+        let full = policy.lifetime(&Said::default(), 0.0, Duration::ZERO, false);
+        assert_eq!((full.fresh_ms, full.refresh_after_ms), (60_000, 48_000));
+        assert_eq!(life(|_| (), Some(&policy)), full);
+        let named = life(
+            |set| (set.ttl, set.stale_while_revalidate) = (seconds(10), seconds(0)),
+            Some(&policy),
+        );
+        assert_eq!((named.fresh_ms, named.refresh_after_ms), (10_000, 8_000));
+        assert_eq!(
+            (named.stale_while_revalidate_ms, named.stale_if_error_ms),
+            (0, FOREVER)
+        );
+        // Until 110 s, judged at 100 s: the refresh comes before that.
+        assert_eq!(
+            life(
+                |set| set.expires_at = Some(Timestamp {
+                    seconds: 110,
+                    nanos: 0
+                }),
+                Some(&policy)
+            )
+            .refresh_after_ms,
+            8_000
+        );
+        let forever = life(|set| set.ttl = seconds(FOREVER_SECONDS), Some(&policy));
+        assert_eq!(
+            (forever.fresh_ms, forever.refresh_after_ms),
+            (FOREVER, 48_000)
+        );
+    }
+}

@@ -1,0 +1,234 @@
+//! The commands of `holdfastd`, and the life of its process: telemetry, the node, what is read again
+//! while it runs, the end.
+//!
+//! | exit code | why |
+//! |--|--|
+//! | 0 | stopped by SIGTERM or SIGINT |
+//! | 1 | a port in use, storage that does not open, a node that can go on no more |
+//! | 2 | the configuration or the command line is wrong; no port was opened |
+
+pub mod dev;
+pub(crate) mod offline;
+pub(crate) mod process;
+pub(crate) mod reload;
+
+use std::{
+    io::Write as _,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use clap::{Args, Parser, Subcommand};
+use holdfast_raft::Clock;
+
+use crate::{
+    cli::{
+        dev, offline,
+        process::{DataDir, Failure, Signals, load, path_parser},
+        reload::Source,
+    },
+    config::{Config, ConfigError, DEFAULT_YAML, Overrides},
+    net::resources,
+    server as node,
+    server::{Node, StartError},
+    telemetry::Telemetry,
+    upstream::Shared,
+};
+
+/// For tasks that still run when everything is stopped.
+const RUNTIME_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Run a node of Holdfast, a replicated, durable cache.
+///
+/// Without a command, starts one node. By default it listens on loopback and stores its data in
+/// ./holdfast-data. Flags override HOLDFAST__SECTION__KEY environment variables, which override the
+/// configuration file. Set RUST_LOG to change the log level.
+#[derive(Debug, Parser)]
+#[command(name = "holdfastd", version, args_conflicts_with_subcommands = true)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Option<Command>,
+    #[command(flatten)]
+    run: Run,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Validate a configuration file and report each error with its line number
+    CheckConfig {
+        /// Configuration file (YAML)
+        #[arg(value_parser = path_parser())]
+        file: PathBuf,
+    },
+    /// Print a configuration file with every option and its default
+    DefaultConfig,
+    /// Run a development cluster in one process, with a demo upstream
+    Dev(dev::Arguments),
+    /// Restore a snapshot into an empty data directory, as the first node of a new cluster
+    Restore(offline::Restore),
+    /// Turn a surviving node into a new single-node cluster after a permanent loss of quorum
+    Recover(offline::Recover),
+}
+
+/// Options for running a node.
+#[derive(Debug, Args)]
+struct Run {
+    #[command(flatten)]
+    data_dir: DataDir,
+    /// Node name, unique in the cluster (node.name)
+    #[arg(long)]
+    name: Option<String>,
+    /// Address for client connections (listen.client)
+    #[arg(long, value_name = "IP:PORT")]
+    listen_client: Option<String>,
+    /// Address for connections from other nodes (listen.peer)
+    #[arg(long, value_name = "IP:PORT")]
+    listen_peer: Option<String>,
+    /// Address for probes, metrics and the web UI (listen.admin)
+    #[arg(long, value_name = "IP:PORT")]
+    listen_admin: Option<String>,
+}
+
+/// The process `holdfastd`.
+pub fn main() -> ! {
+    let arguments = Arguments::parse();
+    let ended = match arguments.command {
+        None => arguments
+            .run
+            .config()
+            .map_err(StartError::from)
+            .map_err(Failure::from)
+            .and_then(|_| running(run(arguments.run))),
+        Some(Command::CheckConfig { file }) => check(&file),
+        Some(Command::DefaultConfig) => {
+            print!("{DEFAULT_YAML}");
+            Ok(())
+        }
+        Some(Command::Dev(arguments)) => running(dev::run(arguments)),
+        Some(Command::Restore(arguments)) => offline::restore(&arguments),
+        Some(Command::Recover(arguments)) => offline::recover(&arguments),
+    };
+    match ended {
+        Ok(()) => exit(0),
+        Err(failure) => {
+            eprintln!("{failure}");
+            exit(failure.exit_code())
+        }
+    }
+}
+
+/// Without the C runtime's exit handlers. They destroy the storage engine's static objects, and a thread
+/// that a stop does not wait for, in a compaction or on a disk that hangs, would then abort the process.
+fn exit(code: u8) -> ! {
+    let _ = std::io::stdout().flush();
+    signal_hook::low_level::exit(code.into())
+}
+
+async fn run(run: Run) -> Result<(), Failure> {
+    resources::raise_descriptors();
+    let mut signals = Signals::new()?;
+    let (mut source, config) = Source::load(run.data_dir.config.clone(), run.overrides()).await?;
+    let node = tokio::select! {
+        node = Node::start(config, Clock::system()) => node?,
+        () = signals.received() => return Ok(()),
+    };
+    let why = loop {
+        tokio::select! {
+            why = node.failed() => break Some(why),
+            () = signals.received() => break None,
+            () = node.asked_to_drain() => break None,
+            // What is wrong with it is logged and counted.
+            read = source.changed() => match read {
+                Ok(config) => _ = node.reload(config),
+                Err(error) => node.reload_failed(&error),
+            },
+        }
+    };
+    // A second signal does not wait for anything.
+    tokio::select! {
+        () = node.stop() => {}
+        () = signals.received() => {}
+    }
+    why.map_or(Ok(()), |why| Err(Failure::Ended(why)))
+}
+
+fn check(file: &Path) -> Result<(), Failure> {
+    let config = load(Some(file), &Overrides::default()).map_err(StartError::from)?;
+    node::upstreams(&config, &Shared::new(Clock::system())).map_err(StartError::from)?;
+    println!("{}: ok", file.display());
+    Ok(())
+}
+
+/// Everything from here on happens inside a runtime, with telemetry set up before and flushed
+/// after.
+fn running(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .map_err(Failure::Runtime)?;
+    let ended = runtime.block_on(async {
+        let telemetry = Telemetry::init()?;
+        let ended = work.await;
+        telemetry.flush().await;
+        ended
+    });
+    runtime.shutdown_timeout(RUNTIME_TIMEOUT);
+    ended
+}
+
+impl Run {
+    fn config(&self) -> Result<Config, ConfigError> {
+        load(self.data_dir.config.as_deref(), &self.overrides())
+    }
+
+    fn overrides(&self) -> Overrides {
+        let flags = [
+            ("--name", "node.name", &self.name),
+            ("--listen-client", "listen.client", &self.listen_client),
+            ("--listen-peer", "listen.peer", &self.listen_peer),
+            ("--listen-admin", "listen.admin", &self.listen_admin),
+        ];
+        let set = flags
+            .into_iter()
+            .filter_map(|(flag, path, value)| Some((flag, path, value.as_ref()?)));
+        set.fold(
+            self.data_dir.overrides(),
+            |overrides, (flag, path, value)| overrides.text(flag, path, value),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_line_is_well_formed() {
+        <Arguments as clap::CommandFactory>::command().debug_assert();
+    }
+
+    #[test]
+    fn paths_expand_the_home_directory() {
+        let arguments = Arguments::parse_from(["holdfastd", "--config=~/holdfastd.yaml"]);
+        let expanded = holdfast_proto::input::expand_home(Path::new("~/holdfastd.yaml"));
+        assert_eq!(arguments.run.data_dir.config, Some(expanded));
+    }
+
+    #[test]
+    fn flags_go_over_everything_and_errors_name_them() {
+        let run = |arguments: &[&str]| {
+            Arguments::parse_from([&["holdfastd"], arguments].concat())
+                .run
+                .config()
+        };
+        let config = run(&["--name", "a", "--listen-client", "127.0.0.1:0"]).unwrap();
+        assert_eq!(
+            (config.node.name.as_str(), config.listen.client.port()),
+            ("a", 0)
+        );
+        let error = run(&["--listen-client", "nowhere"])
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("--listen-client"), "{error}");
+    }
+}

@@ -1,0 +1,163 @@
+//! The commands that make a new cluster of a data directory in which no node runs. They say on stdout
+//! what they made of what, and what an operator does next.
+
+use std::{
+    io::{self, IsTerminal as _},
+    path::PathBuf,
+    time::Duration,
+};
+
+use clap::Args;
+use holdfast_raft::{Clock, FoundError, Founded, Recovered, Recovery};
+use indicatif::{ProgressBar, ProgressStyle};
+
+use crate::{
+    cli::process::{DataDir, Failure, load, path_parser},
+    config::{Config, ConfigError, Engine, Overrides},
+    server::StartError,
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct Restore {
+    /// Snapshot from `holdfast snapshot save`: a file, a pipe, or `-` for stdin
+    #[arg(long, value_name = "FILE", value_parser = path_parser())]
+    from: PathBuf,
+    #[command(flatten)]
+    data_dir: DataDir,
+    /// Name of the restored node (node.name)
+    #[arg(long)]
+    name: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Recover {
+    #[command(flatten)]
+    data_dir: DataDir,
+    /// Perform the recovery; without this flag, only report the data found and what may be lost
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(crate) fn restore(arguments: &Restore) -> Result<(), Failure> {
+    let named = arguments.name.as_ref();
+    let overrides = named
+        .into_iter()
+        .fold(arguments.data_dir.overrides(), |overrides, name| {
+            overrides.text("--name", "node.name", name)
+        });
+    let config = durable(&arguments.data_dir, &overrides)?;
+    let (data_dir, name) = (&config.node.data_dir, &config.node.name);
+    let bar = bar("{wide_bar} {bytes} of {total_bytes}, {eta} left");
+    let clock = Clock::system();
+    let founded = if arguments.from.as_os_str() != "-" {
+        holdfast_raft::restore(&arguments.from, data_dir, name, &clock, told(&bar))
+    } else if io::stdin().is_terminal() {
+        let message = "stdin is a terminal: pipe a snapshot into `--from -`, or name a file";
+        Err(FoundError::Refused(message.to_owned()))
+    } else {
+        holdfast_raft::restore_stream(io::stdin(), data_dir, name, &clock, told(&bar))
+    };
+    bar.finish_and_clear();
+    let founded = founded?;
+    println!("{}", described(&founded));
+    println!(
+        "`{name}` is the first node, with its data in {}. Start it, then start the other nodes with empty data directories so that they join. Session tokens from before the restore are rejected.",
+        data_dir.display()
+    );
+    Ok(())
+}
+
+pub(crate) fn recover(arguments: &Recover) -> Result<(), Failure> {
+    let config = durable(&arguments.data_dir, &arguments.data_dir.overrides())?;
+    let recovery = match arguments.yes {
+        true => Recovery::CarriedOut,
+        false => Recovery::Tried,
+    };
+    let bar = bar("{wide_bar} log entry {pos} of {len}");
+    let recovered = holdfast_raft::recover(
+        &config.node.data_dir,
+        recovery,
+        &Clock::system(),
+        told(&bar),
+    );
+    bar.finish_and_clear();
+    let Recovered {
+        founded,
+        old_cluster_id,
+        doubts,
+        replaced,
+    } = recovered?;
+    println!("this node's data from cluster {old_cluster_id}:");
+    for (number, shard) in founded.shards.iter().enumerate() {
+        println!(
+            "  shard {number}: revision {}, log index {}, last written at {}",
+            shard.revision,
+            shard.last_applied.index,
+            instant(shard.log_time)
+        );
+    }
+    println!(
+        "may be lost: any write that the other nodes acknowledged and this node did not receive"
+    );
+    doubts.iter().for_each(|doubt| println!("  {doubt}"));
+    let Some(replaced) = replaced else {
+        return Err(Failure::Unconfirmed);
+    };
+    println!("{}", described(&founded));
+    println!(
+        "`{}` is the only node. Start it, then start new nodes with empty data directories so that they join. Nodes of the old cluster are refused until their data directories are deleted. The previous data is kept in {}; delete it once the cluster is healthy.",
+        founded.name,
+        replaced.display()
+    );
+    Ok(())
+}
+
+/// Of a node whose data outlives it.
+fn durable(data_dir: &DataDir, overrides: &Overrides) -> Result<Config, Failure> {
+    let config = load(data_dir.config.as_deref(), overrides).map_err(StartError::from)?;
+    match config.storage.engine {
+        Engine::Rocksdb => Ok(config),
+        Engine::Memory => {
+            let why = "`storage.engine` is memory, which has no data directory; this command needs `rocksdb`";
+            let error = ConfigError::at(config.places.engine, why);
+            Err(StartError::from(error).into())
+        }
+    }
+}
+
+fn described(founded: &Founded) -> String {
+    let revisions = founded
+        .shards
+        .iter()
+        .map(|shard| shard.revision.to_string());
+    format!(
+        "a new cluster: {}, epoch {}, revision {}",
+        founded.cluster_id,
+        founded.epoch,
+        revisions.collect::<Vec<_>>().join(", ")
+    )
+}
+
+fn instant(ms: u64) -> String {
+    let at = std::time::UNIX_EPOCH.checked_add(Duration::from_millis(ms));
+    humantime::format_rfc3339_millis(at.unwrap_or(std::time::UNIX_EPOCH)).to_string()
+}
+
+/// On stderr, and only at a terminal.
+fn bar(template: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(template).expect("the template is well formed");
+    ProgressBar::new(0).with_style(style)
+}
+
+fn told(bar: &ProgressBar) -> impl Fn(u64, u64) {
+    |done, all| {
+        bar.set_length(all);
+        bar.set_position(done);
+    }
+}
+
+impl From<FoundError> for Failure {
+    fn from(error: FoundError) -> Self {
+        Self::Ended(error.to_string())
+    }
+}

@@ -1,0 +1,72 @@
+//! From a connection's first byte to what HTTP is spoken over: TLS, or plain text where that will do.
+//!
+//! Must never know whose certificate is good: rustls was told.
+
+use std::io;
+
+use rustls::{CertificateError, pki_types::CertificateDer};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tokio_util::either::Either;
+
+use crate::net::tls::{Accepted, Certificate};
+
+/// How every TLS connection begins: the content type of a handshake.
+const HANDSHAKE: u8 = 22;
+
+pub(crate) type Wire = Either<TcpStream, TlsStream<TcpStream>>;
+
+/// With the certificate of whoever connects, if one was shown.
+pub(super) async fn accept(
+    stream: TcpStream,
+    tls: Option<&Accepted>,
+) -> io::Result<(Wire, Option<Certificate>)> {
+    let Some(tls) = tls else {
+        return Ok((Either::Left(stream), None));
+    };
+    if tls.or_plain && !speaks_tls(&stream).await? {
+        return Ok((Either::Left(stream), None));
+    }
+    let stream = TlsAcceptor::from(tls.server.clone()).accept(stream).await?;
+    let wire = Either::Right(stream);
+    let shown = chain(&wire).first();
+    let certificate = shown.map(|der| Certificate::parse(der)).transpose();
+    let certificate = certificate.map_err(io::Error::other)?;
+    Ok((wire, certificate))
+}
+
+/// Returns the certificate chain that the client presented, leaf first.
+pub(super) fn chain(wire: &Wire) -> &[CertificateDer<'static>] {
+    match wire {
+        Either::Left(_) => &[],
+        Either::Right(stream) => stream.get_ref().1.peer_certificates().unwrap_or_default(),
+    }
+}
+
+async fn speaks_tls(stream: &TcpStream) -> io::Result<bool> {
+    let mut first = [0];
+    Ok(stream.peek(&mut first).await? == 0 || first[0] == HANDSHAKE)
+}
+
+/// In words, for whoever has to find out why somebody cannot connect.
+pub(super) fn why(error: &io::Error) -> String {
+    let of_tls = error
+        .get_ref()
+        .and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    match of_tls {
+        Some(rustls::Error::InvalidMessage(_)) => "the remote side is not using TLS".to_owned(),
+        Some(rustls::Error::AlertReceived(alert)) => {
+            format!(
+                "the remote side rejected this node's certificate or aborted the handshake (TLS alert {alert:?})"
+            )
+        }
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(why))) => {
+            format!("invalid remote certificate: {}", why.0)
+        }
+        Some(rustls::Error::InvalidCertificate(why)) => {
+            format!("invalid remote certificate: {why}")
+        }
+        Some(error) => error.to_string(),
+        None => error.to_string(),
+    }
+}

@@ -1,0 +1,82 @@
+//! The three listeners' terms, of one process's descriptors.
+
+use std::{sync::Arc, time::Duration};
+
+use holdfast_raft::Clock;
+
+use super::{Connections, Limits, Terms};
+use crate::net::resources;
+
+/// Each member has a handful.
+const PEERS_MAX: usize = 1024;
+/// A node's questions to another one share a few connections.
+const PEER_STREAMS_MAX: u32 = 2048;
+/// How long another node, a probe or a scraper may be silent.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Probes and scrapers.
+const ADMINS_MAX: usize = 256;
+/// No probe and no scrape takes so long.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Who is connected to a node.
+#[derive(Debug)]
+pub(crate) struct Listeners {
+    pub(crate) client: Arc<Connections>,
+    pub(crate) peer: Arc<Connections>,
+    pub(crate) admin: Arc<Connections>,
+    /// On the same terms as the other clients.
+    pub(crate) resp: Arc<Connections>,
+}
+
+impl Listeners {
+    pub(crate) fn new(limits: &Limits, clock: &Clock) -> Arc<Self> {
+        let [client, peer, admin] = terms(limits);
+        Arc::new(Self {
+            client: Connections::new("client", client, clock.clone()),
+            peer: Connections::new("peer", peer, clock.clone()),
+            admin: Connections::new("admin", admin, clock.clone()),
+            resp: Connections::new("resp", client, clock.clone()),
+        })
+    }
+
+    pub(crate) fn allow(&self, limits: &Limits) {
+        let [client, peer, admin] = terms(limits);
+        self.client.allow(client);
+        self.peer.allow(peer);
+        self.admin.allow(admin);
+        self.resp.allow(client);
+    }
+}
+
+/// Of clients, peers and admins. A fifth of the descriptors is left to storage, other nodes and
+/// upstreams.
+fn terms(limits: &Limits) -> [Terms; 3] {
+    let descriptors = resources::descriptors_max();
+    let share =
+        |most: usize, part| most.min(usize::try_from(descriptors / part).unwrap_or(usize::MAX));
+    let client = Terms {
+        connections_max: share(limits.max_connections, 2),
+        descriptors_max: descriptors / 5 * 4,
+        streams_max: limits.max_concurrent_streams,
+        header_bytes_max: limits.max_header_bytes,
+        handshake: limits.handshake_timeout,
+        idle: limits.idle_timeout,
+        busy: None,
+        age: limits
+            .max_connection_age
+            .map(|age| (age, limits.max_connection_age_grace)),
+    };
+    let peer = Terms {
+        connections_max: share(PEERS_MAX, 8),
+        streams_max: PEER_STREAMS_MAX,
+        idle: IDLE_TIMEOUT,
+        age: None,
+        ..client
+    };
+    let admin = Terms {
+        connections_max: share(ADMINS_MAX, 16),
+        busy: Some(ADMIN_TIMEOUT),
+        ..peer
+    };
+    [client, peer, admin]
+}

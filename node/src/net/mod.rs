@@ -1,0 +1,636 @@
+//! Listening: ports taken before anything else, connections counted, and all of them ended within a
+//! bounded time.
+//!
+//! A port is bound first and opened later: so its address is known, and a port in use said, before
+//! the node's storage is touched, while nobody gets through to a node that turns out not to start.
+//! How a listener's connections are encrypted may change while it runs.
+//! Promises that a listener never takes more connections than its terms say, nor the process's last
+//! descriptors; that who says nothing is not kept, and makes room for who does. Must never know what
+//! is served.
+
+mod connections;
+mod encryption;
+mod limits;
+mod listeners;
+pub(crate) mod resources;
+pub mod tls;
+
+use std::{
+    convert::Infallible, io, net::SocketAddr, os::fd::AsRawFd as _, sync::Arc, time::Duration,
+};
+
+use bytes::Bytes;
+use holdfast_raft::{
+    Events,
+    task::{self, Tasks},
+};
+use hyper::{body::Incoming, service::service_fn};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto,
+};
+use tokio::net::{TcpListener, TcpSocket};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tower::{Service, ServiceExt as _};
+use tracing::Instrument as _;
+
+use self::connections::InFlight;
+pub use self::limits::Limits;
+pub(crate) use self::{
+    connections::{Caller, Connections, Terms},
+    encryption::Wire,
+    listeners::Listeners,
+};
+
+const BACKLOG: u32 = 1024;
+/// After an accept that failed, most likely for want of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// How often connections are looked through for those that are over.
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
+/// How long tasks may take to notice that their connections are gone.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// hyper has no smaller buffer.
+const HTTP1_BUFFER_BYTES_MIN: usize = 8 << 10;
+
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot listen for {purpose} on {address}: {error}")]
+pub struct ListenError {
+    pub purpose: &'static str,
+    pub address: SocketAddr,
+    pub error: io::Error,
+}
+
+/// A port that is taken and not open yet.
+pub(crate) struct Bound {
+    purpose: &'static str,
+    socket: TcpSocket,
+    address: SocketAddr,
+}
+
+/// Something that serves, and the two ways to end it.
+pub(crate) struct Serving {
+    /// No new requests.
+    drain: CancellationToken,
+    /// No more connections.
+    close: CancellationToken,
+    tasks: Tasks,
+}
+
+/// What a listener speaks.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Protocol {
+    Http1,
+    Http2(Windows),
+    /// Whichever begins.
+    Either(Windows),
+}
+
+/// HTTP/2 windows of a listener, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Windows {
+    pub(crate) stream: u32,
+    pub(crate) connection: u32,
+    /// A frame is buffered whole before any other limit applies.
+    pub(crate) frame: u32,
+}
+
+impl Bound {
+    /// `purpose` is for the error: `clients`.
+    pub(crate) fn bind(purpose: &'static str, address: SocketAddr) -> Result<Self, ListenError> {
+        let failed = |error| ListenError {
+            purpose,
+            address,
+            error,
+        };
+        let socket = if address.is_ipv4() {
+            TcpSocket::new_v4()
+        } else {
+            TcpSocket::new_v6()
+        }
+        .map_err(failed)?;
+        // A restart must not wait for the old connections to be forgotten. A port that the kernel
+        // picks must be nobody's.
+        socket.set_reuseaddr(address.port() != 0).map_err(failed)?;
+        socket.bind(address).map_err(failed)?;
+        let address = socket.local_addr().map_err(failed)?;
+        Ok(Self {
+            purpose,
+            socket,
+            address,
+        })
+    }
+
+    /// The port is the one that was bound, also where any would do.
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    pub(crate) fn open(self) -> Result<TcpListener, ListenError> {
+        let Self {
+            purpose,
+            socket,
+            address,
+        } = self;
+        socket.listen(BACKLOG).map_err(|error| ListenError {
+            purpose,
+            address,
+            error,
+        })
+    }
+}
+
+impl Serving {
+    /// Starts what `serve` makes of the two tokens: the first means no new requests, the second no
+    /// more connections.
+    pub(crate) fn start<F>(
+        events: Arc<dyn Events>,
+        serve: impl FnOnce(CancellationToken, CancellationToken) -> F,
+    ) -> Self
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (drain, close) = (CancellationToken::new(), CancellationToken::new());
+        let tasks = Tasks::new(events);
+        tasks.essential("listener", serve(drain.clone(), close.clone()));
+        Self {
+            drain,
+            close,
+            tasks,
+        }
+    }
+
+    /// Why it serves no more; does not return while it does.
+    pub(crate) async fn failed(&self) -> String {
+        self.tasks.failed().await
+    }
+
+    /// Lets the requests in flight end for so long, then closes their connections.
+    pub(crate) async fn stop(self, grace: Duration) {
+        self.drain.cancel();
+        if tokio::time::timeout(grace, self.tasks.ended())
+            .await
+            .is_ok()
+        {
+            return;
+        }
+        self.close.cancel();
+        if tokio::time::timeout(CLOSE_TIMEOUT, self.tasks.ended())
+            .await
+            .is_err()
+        {
+            self.tasks.stop().await;
+        }
+    }
+}
+
+/// Serves a listener's connections until `drain`, then those that are left until they end or
+/// `close`. An accept that fails is tried again.
+pub(crate) async fn serve<S, B>(
+    listener: TcpListener,
+    protocol: Protocol,
+    connections: Arc<Connections>,
+    service: S,
+    until: (CancellationToken, CancellationToken),
+) where
+    S: Service<http::Request<Incoming>, Response = http::Response<B>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
+    S::Future: Send,
+    B: http_body::Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>>
+        + Send
+        + Unpin
+        + 'static,
+{
+    let terms = connections.clone();
+    let speak = move |stream, caller, drain| {
+        let builder = builder(protocol, &terms.terms());
+        connection(stream, builder, caller, service.clone(), drain)
+    };
+    accept(listener, connections, speak, until).await;
+}
+
+/// As `serve`, whatever is spoken. `speak` is to end soon after its last argument is cancelled.
+pub(crate) async fn accept<F>(
+    listener: TcpListener,
+    connections: Arc<Connections>,
+    speak: impl Fn(Wire, Caller, CancellationToken) -> F + Clone + Send + 'static,
+    (drain, close): (CancellationToken, CancellationToken),
+) where
+    F: Future<Output = ()> + Send,
+{
+    let tasks = TaskTracker::new();
+    let mut sweep = task::every(SWEEP_EVERY);
+    loop {
+        let stream = tokio::select! {
+            stream = listener.accept() => stream,
+            _ = sweep.tick() => {
+                connections.sweep();
+                continue;
+            }
+            () = drain.cancelled() => break,
+        };
+        let (stream, address) = match stream {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        // Dropped at once where there is no room: its caller is told so, and the kernel's queue
+        // stays short.
+        let Some(caller) = connections.admit(stream.as_raw_fd(), &close) else {
+            continue;
+        };
+        let (connections, speak, drain) = (connections.clone(), speak.clone(), drain.clone());
+        let served = async move {
+            let accepted = tokio::select! {
+                accepted = connections.accept(stream, address) => accepted,
+                () = caller.ended() => return,
+                () = drain.cancelled() => return,
+            };
+            if let Some((stream, remote)) = accepted {
+                speak(stream, caller.known_as(remote), drain).await;
+            }
+        };
+        drop(tasks.spawn(served.in_current_span()));
+    }
+    drop(listener);
+    tasks.close();
+    loop {
+        tokio::select! {
+            () = tasks.wait() => return,
+            _ = sweep.tick() => connections.sweep(),
+        }
+    }
+}
+
+/// One connection, from its first request to its end.
+async fn connection<S, B>(
+    stream: Wire,
+    builder: auto::Builder<TokioExecutor>,
+    caller: Caller,
+    service: S,
+    drain: CancellationToken,
+) where
+    S: Service<http::Request<Incoming>, Response = http::Response<B>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
+    S::Future: Send,
+    B: http_body::Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>>
+        + Send
+        + Unpin
+        + 'static,
+{
+    let known = caller.clone();
+    let asked = move |mut request: http::Request<Incoming>| {
+        let in_flight = InFlight::of(known.clone());
+        let is_head = request.method() == http::Method::HEAD;
+        request.extensions_mut().insert(known.clone());
+        let answer = service.clone().oneshot(request);
+        async move { Ok::<_, Infallible>(answer.await?.map(|body| in_flight.holds(body, is_head))) }
+    };
+    let mut connection =
+        std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service_fn(asked)));
+    let mut is_ending = false;
+    loop {
+        tokio::select! {
+            ended = connection.as_mut() => {
+                if let Err(error) = ended {
+                    tracing::debug!(error, "a connection ended");
+                }
+                return;
+            }
+            () = caller.ended() => return,
+            () = caller.asked_to_leave(), if !is_ending => {
+                is_ending = true;
+                connection.as_mut().graceful_shutdown();
+            }
+            () = drain.cancelled(), if !is_ending => {
+                is_ending = true;
+                connection.as_mut().graceful_shutdown();
+            }
+        }
+    }
+}
+
+fn builder(protocol: Protocol, terms: &Terms) -> auto::Builder<TokioExecutor> {
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    // hyper counts the time between two requests too. Clients may be idle for longer, and who sends
+    // half a head is as idle as they are.
+    let head_timeout = matches!(protocol, Protocol::Http1).then_some(terms.handshake);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(head_timeout)
+        .max_buf_size(HTTP1_BUFFER_BYTES_MIN.max(terms.header_bytes_max as usize));
+    if let Protocol::Http2(windows) | Protocol::Either(windows) = protocol {
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .max_concurrent_streams(terms.streams_max)
+            .max_header_list_size(terms.header_bytes_max)
+            .max_frame_size(windows.frame)
+            .initial_stream_window_size(windows.stream)
+            .initial_connection_window_size(windows.connection);
+    }
+    match protocol {
+        Protocol::Http1 => builder.http1_only(),
+        Protocol::Http2(_) => builder.http2_only(),
+        Protocol::Either(_) => builder,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_raft::Clock;
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpStream,
+    };
+    use tokio_rustls::TlsConnector;
+
+    use super::*;
+    use crate::net::{tls, tls::Accepted};
+
+    fn loopback(port: u16) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], port))
+    }
+
+    #[tokio::test]
+    async fn a_port_is_known_before_it_is_open_and_refused_while_it_is_used() {
+        let bound = Bound::bind("clients", loopback(0)).unwrap();
+        let address = bound.address();
+        assert_ne!(address.port(), 0);
+        assert!(
+            TcpStream::connect(address).await.is_err(),
+            "it must not be open yet"
+        );
+        let _listener = bound.open().unwrap();
+        TcpStream::connect(address).await.unwrap();
+
+        let error = Bound::bind("peers", address).err().unwrap();
+        assert_eq!(error.error.kind(), io::ErrorKind::AddrInUse);
+        assert!(
+            error
+                .to_string()
+                .starts_with(&format!("cannot listen for peers on {address}: ")),
+            "{error}"
+        );
+    }
+
+    const TERMS: Terms = Terms {
+        connections_max: 2,
+        idle: Duration::from_secs(60),
+        ..Terms::LOOSE
+    };
+    const WINDOWS: Windows = Windows {
+        stream: 1 << 20,
+        connection: 1 << 20,
+        frame: 16 << 10,
+    };
+    const HTTP2: Protocol = Protocol::Http2(WINDOWS);
+    const EITHER: Protocol = Protocol::Either(WINDOWS);
+
+    /// A listener that answers each request with nothing.
+    fn listening(protocol: Protocol, clock: Clock) -> (SocketAddr, Arc<Connections>, Serving) {
+        let bound = Bound::bind("clients", loopback(0)).unwrap();
+        let (address, listener) = (bound.address(), bound.open().unwrap());
+        let connections = Connections::new("test", TERMS, clock);
+        let known = connections.clone();
+        let service = tower::service_fn(|_| async {
+            Ok::<_, Infallible>(http::Response::new(axum::body::Body::empty()))
+        });
+        let serving = Serving::start(Arc::new(()), |drain, close| async move {
+            serve(listener, protocol, known, service, (drain, close)).await;
+        });
+        (address, connections, serving)
+    }
+
+    /// What comes until the other side ends the connection; panics if it does not.
+    async fn until_ended(stream: &mut TcpStream) -> Vec<u8> {
+        let mut read = Vec::new();
+        let ended = stream.read_to_end(&mut read);
+        let _ = tokio::time::timeout(Duration::from_secs(20), ended)
+            .await
+            .expect("the connection ends in time");
+        read
+    }
+
+    async fn counted(connections: &Connections, count: usize) {
+        let reached = async {
+            while connections.count() != count {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), reached)
+            .await
+            .expect("so many connections in time");
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_says_nothing_or_half_a_preface_ends_by_itself() {
+        for (protocol, begins) in [
+            (Protocol::Http1, "GET / HT"),
+            (Protocol::Http1, ""),
+            (HTTP2, "PRI * HTTP/2.0\r\n"),
+            (HTTP2, ""),
+            (EITHER, ""),
+            (EITHER, "PRI * HTTP/2.0\r\n"),
+            (EITHER, "GET / HT"),
+            (
+                HTTP2,
+                "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
+            ),
+        ] {
+            let clock = Clock::system();
+            let (address, connections, serving) = listening(protocol, clock.clone());
+            let mut silent = TcpStream::connect(address).await.unwrap();
+            silent.write_all(begins.as_bytes()).await.unwrap();
+            counted(&connections, 1).await;
+            clock.advance(Duration::from_secs(15));
+            until_ended(&mut silent).await;
+            counted(&connections, 0).await;
+            serving.stop(Duration::ZERO).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn who_is_idle_for_too_long_is_let_go_after_its_answers() {
+        let clock = Clock::system();
+        let (address, connections, serving) = listening(Protocol::Http1, clock.clone());
+        let mut caller = TcpStream::connect(address).await.unwrap();
+        caller
+            .write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n")
+            .await
+            .unwrap();
+        let mut begin = [0; 12];
+        caller.read_exact(&mut begin).await.unwrap();
+        assert_eq!(&begin, b"HTTP/1.1 200");
+        clock.advance(Duration::from_secs(30));
+        tokio::time::sleep(2 * SWEEP_EVERY).await;
+        assert_eq!(connections.count(), 1);
+        clock.advance(Duration::from_secs(30));
+        until_ended(&mut caller).await;
+        counted(&connections, 0).await;
+        serving.stop(Duration::ZERO).await;
+    }
+
+    #[tokio::test]
+    async fn silent_connections_keep_nobody_out() {
+        let (address, connections, serving) = listening(Protocol::Http1, Clock::system());
+        let mut silent = Vec::new();
+        for _ in 0..2 {
+            silent.push(TcpStream::connect(address).await.unwrap());
+        }
+        counted(&connections, 2).await;
+        let request = b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+        let answered = async {
+            loop {
+                let mut caller = TcpStream::connect(address).await.unwrap();
+                let _ = caller.write_all(request).await;
+                if until_ended(&mut caller).await.starts_with(b"HTTP/1.1 200") {
+                    return;
+                }
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(5), answered)
+            .await
+            .expect("there is room long before the silent ones end by themselves");
+        serving.stop(Duration::ZERO).await;
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_says_nothing_ends_when_its_listener_is_closed() {
+        let (address, connections, serving) = listening(HTTP2, Clock::system());
+        let mut silent = TcpStream::connect(address).await.unwrap();
+        counted(&connections, 1).await;
+        serving.stop(Duration::ZERO).await;
+        until_ended(&mut silent).await;
+        assert_eq!(connections.count(), 0);
+    }
+
+    /// A certificate of its own for this listener, and who trusts it.
+    fn encrypted(or_plain: bool) -> (Accepted, TlsConnector) {
+        let directory = tempfile::tempdir().unwrap();
+        let file = |name: &str, text: String| {
+            let file = directory.path().join(name);
+            std::fs::write(&file, text).unwrap();
+            file
+        };
+        let key = rcgen::KeyPair::generate().unwrap();
+        let params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
+        let cert = file("crt", params.self_signed(&key).unwrap().pem());
+        let key = file("key", key.serialize_pem());
+        let identity = tls::read_identity(&cert, &key).unwrap();
+        let accepted = tls::for_clients(&identity, tls::Clients::Unasked, &[b"http/1.1"], or_plain);
+        let trusts = rustls::ClientConfig::builder_with_provider(tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(tls::read_roots(&cert).unwrap())
+            .with_no_client_auth();
+        (accepted.unwrap(), TlsConnector::from(Arc::new(trusts)))
+    }
+
+    const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+
+    /// Whether a request is answered over a new connection, in plain text or not.
+    async fn is_answered(address: SocketAddr, over: Option<&TlsConnector>) -> bool {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        let mut read = Vec::new();
+        match over {
+            Some(tls) => {
+                let name = "localhost".try_into().unwrap();
+                let Ok(mut stream) = tls.connect(name, stream).await else {
+                    return false;
+                };
+                stream.write_all(REQUEST).await.unwrap();
+                let _ = stream.read_to_end(&mut read).await;
+            }
+            None => {
+                stream.write_all(REQUEST).await.unwrap();
+                let _ = stream.read_to_end(&mut read).await;
+            }
+        }
+        read.starts_with(b"HTTP/1.1 200")
+    }
+
+    #[tokio::test]
+    async fn how_a_listener_is_encrypted_changes_while_it_runs() {
+        let (address, connections, serving) = listening(Protocol::Http1, Clock::system());
+        let (both, trusts_both) = encrypted(true);
+        let (only, trusts_only) = encrypted(false);
+        assert!(is_answered(address, None).await);
+        assert!(!is_answered(address, Some(&trusts_both)).await);
+        connections.encrypt(Some(both));
+        assert!(is_answered(address, None).await);
+        assert!(is_answered(address, Some(&trusts_both)).await);
+        // Who is connected in plain text has to come again.
+        let mut plain = TcpStream::connect(address).await.unwrap();
+        counted(&connections, 1).await;
+        connections.encrypt(Some(only));
+        until_ended(&mut plain).await;
+        assert!(!is_answered(address, None).await);
+        assert!(is_answered(address, Some(&trusts_only)).await);
+        assert!(
+            !is_answered(address, Some(&trusts_both)).await,
+            "another certificate"
+        );
+        // Who refuses our certificate says so a moment later.
+        let both_are_counted = async {
+            while connections.strangers() < 2 {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), both_are_counted)
+            .await
+            .expect("both are counted");
+        serving.stop(Duration::ZERO).await;
+    }
+
+    #[tokio::test]
+    async fn a_handshake_that_never_ends_does() {
+        let clock = Clock::system();
+        let (address, connections, serving) = listening(Protocol::Http1, clock.clone());
+        for or_plain in [false, true] {
+            connections.encrypt(Some(encrypted(or_plain).0));
+            // Nothing at all, and the beginning of a hello.
+            for begins in [&b""[..], &[22, 3, 1, 1, 0, 1]] {
+                let mut silent = TcpStream::connect(address).await.unwrap();
+                silent.write_all(begins).await.unwrap();
+                counted(&connections, 1).await;
+                clock.advance(Duration::from_secs(15));
+                until_ended(&mut silent).await;
+                counted(&connections, 0).await;
+            }
+        }
+        serving.stop(Duration::ZERO).await;
+    }
+
+    #[tokio::test]
+    async fn a_listener_that_panics_says_so() {
+        let serving = Serving::start(Arc::new(()), |_, _| async { panic!("it stops") });
+        let why = serving.failed().await;
+        assert!(why.contains("listener"), "{why}");
+    }
+
+    #[tokio::test]
+    async fn what_does_not_end_by_itself_is_closed() {
+        let serving = Serving::start(Arc::new(()), |_drain, close| async move {
+            close.cancelled().await
+        });
+        let close = serving.close.clone();
+        serving.stop(Duration::ZERO).await;
+        assert!(close.is_cancelled());
+        Serving::start(Arc::new(()), |_, _| std::future::pending())
+            .stop(Duration::ZERO)
+            .await;
+    }
+}

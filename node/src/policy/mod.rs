@@ -1,0 +1,742 @@
+//! What holds for the keys that match a pattern, and the arithmetic of a fetched value's life and
+//! of retries.
+//!
+//! Promises that the first policy that matches decides alone, and that the arithmetic is pure:
+//! chance and what is known of the upstream come in as arguments. Must never know a clock, a random
+//! source or how values are fetched.
+
+pub mod accept;
+pub(crate) mod directives;
+pub mod glob;
+pub(crate) mod prefix_index;
+pub mod rules;
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use holdfast_proto::{
+    Key, content_hash,
+    limits::{TAG_BYTES_MAX, VALUE_BYTES_DEFAULT},
+    peer::Lifetime,
+    timeline::{FOREVER, Millis},
+};
+
+pub(crate) use crate::upstream::directives::{ExplicitSettings, millis};
+use crate::{
+    policy::{
+        accept::Wanted,
+        glob::{Captures, Glob},
+        prefix_index::Beginnings,
+    },
+    upstream::{Said, secret::Secrets, template::TextTemplate},
+};
+
+/// How many usual fetch times before a value goes stale its refresh begins at the latest: room for
+/// one slow fetch and one that has to be repeated. Never more than half its life, or an upstream
+/// would be called the more often the slower it is.
+const FETCH_TIMES_AHEAD: u32 = 4;
+/// Where in its life the first refresh of a value that a miss brought falls, so that keys loaded
+/// together do not come due together.
+const FIRST_REFRESH: std::ops::Range<f64> = 0.3..0.8;
+
+/// In the order of the configuration.
+#[derive(Debug, Clone)]
+pub struct Policies {
+    declared: Arc<[Policy]>,
+    /// One for each declared policy.
+    explicit: Arc<[ExplicitSettings]>,
+    beginnings: Arc<Beginnings>,
+    /// For values of keys that none of them matches, made under a lease.
+    others: Arc<Policy>,
+}
+
+/// One policy, every parameter resolved.
+#[derive(Debug, Clone)]
+pub struct Policy {
+    pub pattern: Glob,
+    /// The upstream's name, which the configuration declares. Empty: the values are made by
+    /// applications, under leases.
+    pub upstream: Arc<str>,
+    /// How long a value is fresh whose origin does not say.
+    pub ttl: Duration,
+    /// Bounds on the freshness that remains when a value arrives, after its `Age` is subtracted.
+    pub min_ttl: Duration,
+    pub max_ttl: Duration,
+    /// Whether the origin's own words on how long its values are good count.
+    pub origin: OriginHeaders,
+    /// Share of a lifetime by which it may be shorter, 0 to 1.
+    pub ttl_jitter: f64,
+    /// Share of the lifetime after which a refresh is due, 0 to 1; 0 turns refreshing ahead off.
+    pub eager_refresh_threshold: f64,
+    pub min_refresh_interval: Duration,
+    pub refresh: Refresh,
+    /// What goes first where an upstream has more to do than it can.
+    pub priority: Priority,
+    /// Keys that are fetched without a reader when the cluster has none of them, and match.
+    pub warm: Vec<Key>,
+    pub read: Read,
+    pub fetch_on_miss: FetchOnMiss,
+    /// What a reader is given while the first fetch runs and nobody waits for it.
+    pub placeholder: Option<Bytes>,
+    pub stale_while_revalidate: Window,
+    pub stale_if_error: Window,
+    /// How long what is served no more is kept in case that the origin says it is still the same.
+    pub keep: Window,
+    /// How long a reader waits for a fetch before it gets the old value; 0 never.
+    pub soft_timeout: Duration,
+    /// How long a reader without any value waits.
+    pub hard_timeout: Duration,
+    /// How long it is remembered that the origin has no such thing, and once more so long it is told
+    /// while that is asked anew.
+    pub negative_ttl: Duration,
+    pub on_not_found: OnNotFound,
+    /// How long a failed miss is remembered.
+    pub error_ttl: Duration,
+    /// `None`: a twentieth of the `ttl`, a second at least.
+    pub retry_base: Option<Duration>,
+    /// At least 1.
+    pub retry_multiplier: f64,
+    pub retry_cap: Duration,
+    /// Which fetched values are values at all.
+    pub wanted: Wanted,
+    /// A larger fetched value goes to its waiters and is not stored.
+    pub max_value_bytes: u64,
+    /// Logs show a hash of each key instead of the key.
+    pub redact_keys: bool,
+    /// No secrets in them, and no captures that the pattern does not have.
+    pub tags: Vec<TextTemplate>,
+}
+
+/// Which values are refreshed ahead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refresh {
+    /// Those that were read since their last refresh.
+    OnAccess,
+    /// All.
+    Always,
+    /// None: only a reader who finds one stale has it refreshed.
+    Never,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Priority {
+    Low,
+    Normal,
+    High,
+}
+
+/// When readers get what is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Read {
+    /// As long as it may be served; it is refreshed ahead.
+    RefreshAhead,
+    /// Only if the upstream, which each read asks, does not answer.
+    NetworkFirst,
+}
+
+/// Whether a reader without any value waits for the fetch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FetchOnMiss {
+    Sync,
+    Async,
+}
+
+/// What becomes of a value of which the origin says that there is no such thing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnNotFound {
+    /// It stays, and the fetch has failed.
+    KeepOld,
+    /// That there is none takes its place.
+    Negative,
+}
+
+/// `Cache-Control` and the like.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OriginHeaders {
+    Honour,
+    Ignore,
+}
+
+/// A stale window.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Window {
+    For(Duration),
+    Forever,
+}
+
+/// The policy of a key, and what its pattern captured of it.
+#[derive(Debug, Clone)]
+pub struct Matched<'a> {
+    pub policy: &'a Policy,
+    pub captures: Captures<'a>,
+}
+
+impl Matched<'_> {
+    /// What a value of this key is tagged with; `None` if one of the tags is empty or too long.
+    pub(crate) fn tags(&self, key: &Key) -> Option<Vec<String>> {
+        let fill = |template: &TextTemplate| {
+            let filled = template.fill(key, self.captures.as_slice(), &Secrets::default());
+            filled.ok().filter(|tag| is_tag(tag))
+        };
+        self.policy.tags.iter().map(fill).collect()
+    }
+}
+
+pub(crate) fn is_tag(text: &str) -> bool {
+    (1..=TAG_BYTES_MAX).contains(&text.len())
+}
+
+impl Policies {
+    /// With the upstream behind the key; `None` if there is none.
+    pub fn find<'a>(&'a self, key: &'a [u8]) -> Option<Matched<'a>> {
+        let policy = self.of(key)?;
+        Some(Matched {
+            policy,
+            captures: policy.pattern.captures(key)?,
+        })
+    }
+
+    /// As `find`, for every read: without captures, which have to be collected.
+    pub fn of(&self, key: &[u8]) -> Option<&Policy> {
+        self.first(key).filter(|policy| policy.has_upstream())
+    }
+
+    /// What holds for a value that is made under a lease.
+    pub fn leased(&self, key: &[u8]) -> &Policy {
+        self.first(key).unwrap_or(&self.others)
+    }
+
+    /// With or without an upstream.
+    pub fn first(&self, key: &[u8]) -> Option<&Policy> {
+        self.declared.get(self.position(key)?)
+    }
+
+    /// Returns the settings that the policy of `key` sets explicitly.
+    pub(crate) fn explicit(&self, key: &[u8]) -> ExplicitSettings {
+        self.position(key)
+            .map_or_else(ExplicitSettings::default, |position| {
+                self.explicit[position]
+            })
+    }
+
+    fn position(&self, key: &[u8]) -> Option<usize> {
+        let matches = |place: usize| self.declared[place].pattern.matches(key);
+        self.beginnings.first(key, matches)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Policy> {
+        self.declared.iter()
+    }
+
+    pub(crate) fn new(
+        declared: impl Iterator<Item = (Policy, ExplicitSettings)>,
+        others: Policy,
+    ) -> Self {
+        let (declared, explicit): (Vec<_>, Vec<_>) = declared.unzip();
+        let patterns = declared.iter().map(|policy| &policy.pattern);
+        Self {
+            beginnings: Arc::new(Beginnings::of(patterns)),
+            declared: declared.into(),
+            explicit: explicit.into(),
+            others: Arc::new(others),
+        }
+    }
+}
+
+impl Default for Policies {
+    fn default() -> Self {
+        Self::from_iter([])
+    }
+}
+
+/// In a policy that is built in code, a setting counts as explicit if it differs from the default.
+impl FromIterator<Policy> for Policies {
+    fn from_iter<I: IntoIterator<Item = Policy>>(policies: I) -> Self {
+        let default = Policy::new(Glob::default(), "");
+        let declared = policies.into_iter().map(|policy| {
+            let explicit = ExplicitSettings {
+                stale_while_revalidate: policy.stale_while_revalidate
+                    != default.stale_while_revalidate,
+                stale_if_error: policy.stale_if_error != default.stale_if_error,
+                on_not_found: policy.on_not_found != default.on_not_found,
+            };
+            (policy, explicit)
+        });
+        Self::new(declared, default.clone())
+    }
+}
+
+const SECOND: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(86_400);
+/// A year.
+const MAX_TTL: Duration = Duration::from_secs(31_557_600);
+
+impl Policy {
+    /// With every default.
+    pub fn new(pattern: Glob, upstream: impl Into<Arc<str>>) -> Self {
+        Self {
+            pattern,
+            upstream: upstream.into(),
+            ttl: 60 * SECOND,
+            min_ttl: Duration::ZERO,
+            max_ttl: MAX_TTL,
+            origin: OriginHeaders::Honour,
+            ttl_jitter: 0.10,
+            eager_refresh_threshold: 0.80,
+            min_refresh_interval: SECOND,
+            refresh: Refresh::OnAccess,
+            priority: Priority::Normal,
+            warm: Vec::new(),
+            read: Read::RefreshAhead,
+            fetch_on_miss: FetchOnMiss::Sync,
+            placeholder: None,
+            stale_while_revalidate: Window::For(600 * SECOND),
+            stale_if_error: Window::For(30 * DAY),
+            keep: Window::For(3_600 * SECOND),
+            soft_timeout: SECOND / 10,
+            hard_timeout: 4 * SECOND,
+            negative_ttl: 5 * SECOND,
+            on_not_found: OnNotFound::KeepOld,
+            error_ttl: SECOND,
+            retry_base: None,
+            retry_multiplier: 1.5,
+            retry_cap: 60 * SECOND,
+            wanted: Wanted::default(),
+            max_value_bytes: VALUE_BYTES_DEFAULT as u64,
+            redact_keys: false,
+            tags: Vec::new(),
+        }
+    }
+
+    pub fn has_upstream(&self) -> bool {
+        !self.upstream.is_empty()
+    }
+
+    /// A key as logs may show it.
+    pub(crate) fn shown(&self, key: &Key) -> String {
+        match self.redact_keys {
+            true => format!("xxh3:{:016x}", content_hash(key)),
+            false => key.to_string(),
+        }
+    }
+
+    /// The life of a value fetched just now, of which its origin `said` so much. `random` is uniform
+    /// in 0 to 1; `usual_fetch` what a fetch from this upstream usually takes; `after_miss` whether
+    /// nothing was stored before.
+    pub fn lifetime(
+        &self,
+        said: &Said,
+        random: f64,
+        usual_fetch: Duration,
+        after_miss: bool,
+    ) -> Lifetime {
+        let random = random.clamp(0.0, 1.0);
+        let life = said.lifetime.unwrap_or(self.ttl);
+        // Not `clamp`, which panics if the bounds contradict each other.
+        let remaining = life
+            .saturating_sub(said.age)
+            .max(self.min_ttl)
+            .min(self.max_ttl);
+        // The origin's stale windows began when the value went stale there.
+        let overdue = said.age.saturating_sub(life);
+        let ends_in_ms = said.ends_in.map_or(FOREVER, millis);
+        let remaining_ms = scaled(remaining, 1.0 - self.ttl_jitter * random).min(ends_in_ms);
+        let window = |said: Option<Duration>, own: Window| {
+            let window_ms =
+                said.map_or(own.as_millis(), |said| millis(said.saturating_sub(overdue)));
+            match ends_in_ms {
+                FOREVER => window_ms,
+                _ => window_ms.min(ends_in_ms - remaining_ms),
+            }
+        };
+        let age_ms = millis(said.age);
+        let mut refresh_after_ms =
+            self.refresh_after(remaining_ms, random, usual_fetch, after_miss);
+        let mut min_refresh_interval_ms = millis(self.min_refresh_interval);
+        // The interval is also a lower bound on freshness. Where that could outlast the source's
+        // limit, the refresh point enforces the interval instead.
+        if said.ends_in.is_some() || (age_ms > 0 && remaining_ms < min_refresh_interval_ms) {
+            let earliest = min_refresh_interval_ms.saturating_add(millis(usual_fetch));
+            refresh_after_ms = refresh_after_ms.max(earliest);
+            min_refresh_interval_ms = 0;
+        }
+        Lifetime {
+            fresh_ms: remaining_ms.saturating_add(age_ms),
+            refresh_after_ms: refresh_after_ms.saturating_add(age_ms),
+            stale_while_revalidate_ms: window(
+                said.stale_while_revalidate,
+                self.stale_while_revalidate,
+            ),
+            stale_if_error_ms: window(said.stale_if_error, self.stale_if_error),
+            min_refresh_interval_ms,
+            keep_ms: self.keep.as_millis(),
+        }
+    }
+
+    /// How long it is told that the origin has no such thing.
+    pub fn negative_lifetime(&self, random: f64, usual_fetch: Duration) -> Lifetime {
+        let fresh_ms = scaled(self.negative_ttl, 1.0 - self.ttl_jitter * random);
+        Lifetime {
+            fresh_ms,
+            refresh_after_ms: self.refresh_after(fresh_ms, random, usual_fetch, false),
+            stale_while_revalidate_ms: millis(self.negative_ttl),
+            stale_if_error_ms: 0,
+            min_refresh_interval_ms: millis(self.min_refresh_interval),
+            keep_ms: 0,
+        }
+    }
+
+    /// Drops the cache directives if the policy ignores them. Expiry at the source always applies.
+    pub fn heeded(&self, said: Said) -> Said {
+        match self.origin {
+            OriginHeaders::Honour => said,
+            OriginHeaders::Ignore => Said {
+                ends_in: said.ends_in,
+                ..Said::default()
+            },
+        }
+    }
+
+    /// When what a client stored while its node had no such policy is to be refreshed: as what is
+    /// fetched would be.
+    pub fn refresh_after_plain(&self) -> Millis {
+        let share = match self.is_refreshed_ahead() {
+            true => self.eager_refresh_threshold,
+            false => 1.0,
+        };
+        scaled(self.ttl, share).max(millis(self.min_refresh_interval))
+    }
+
+    /// The delay after a first failure, at most.
+    pub fn retry_base(&self) -> Duration {
+        let default = || default_retry_base(self.ttl).min(self.retry_cap);
+        self.retry_base.unwrap_or_else(default)
+    }
+
+    /// How long to leave the upstream alone after failure number `count` in a row, counted from 1.
+    pub fn retry_delay(&self, count: u32, random: f64) -> Duration {
+        let earlier = i32::try_from(count.saturating_sub(1)).unwrap_or(i32::MAX);
+        let grown = self.retry_base().as_secs_f64() * self.retry_multiplier.powi(earlier);
+        // Grown may be infinite, never NaN: the base is not 0 and the multiplier at least 1.
+        let delay = grown.min(self.retry_cap.as_secs_f64());
+        Duration::from_secs_f64(delay * (0.5 + 0.5 * random.clamp(0.0, 1.0)))
+    }
+
+    fn is_refreshed_ahead(&self) -> bool {
+        self.eager_refresh_threshold != 0.0 && self.refresh != Refresh::Never
+    }
+
+    fn refresh_after(
+        &self,
+        fresh_ms: Millis,
+        random: f64,
+        usual_fetch: Duration,
+        after_miss: bool,
+    ) -> Millis {
+        if !self.is_refreshed_ahead() {
+            return FOREVER;
+        }
+        let share = if after_miss {
+            FIRST_REFRESH.start + (FIRST_REFRESH.end - FIRST_REFRESH.start) * random
+        } else {
+            self.eager_refresh_threshold
+        };
+        let eager = scaled(Duration::from_millis(fresh_ms), share);
+        let lead = millis(usual_fetch.saturating_mul(FETCH_TIMES_AHEAD)).min(fresh_ms / 2);
+        eager.min(fresh_ms - lead)
+    }
+}
+
+impl Window {
+    pub fn as_millis(self) -> Millis {
+        match self {
+            Self::For(duration) => millis(duration),
+            Self::Forever => FOREVER,
+        }
+    }
+}
+
+/// What the first retry waits where nobody chose.
+pub(crate) fn default_retry_base(ttl: Duration) -> Duration {
+    SECOND.max(ttl / 20)
+}
+
+/// A share of a duration, never more than all of it.
+fn scaled(duration: Duration, share: f64) -> Millis {
+    let all = millis(duration);
+    // A cast from a float saturates, and is exact enough: a millisecond in 285,000 years.
+    ((all as f64 * share).round() as Millis).min(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::timeline::Timeline;
+    use proptest::prelude::*;
+    use rand::{SeedableRng as _, rngs::StdRng};
+
+    use super::*;
+
+    fn policy(pattern: &str) -> Policy {
+        Policy {
+            stale_if_error: Window::Forever,
+            ..Policy::new(Glob::parse(pattern).unwrap(), "u")
+        }
+    }
+
+    fn unsaid() -> Said {
+        Said::default()
+    }
+
+    #[test]
+    fn the_first_policy_that_matches_decides() {
+        let policies =
+            Policies::from_iter([policy("user/*/profile"), policy("user/*"), policy("*.json")]);
+        let matched = policies.find(b"user/7/profile").unwrap();
+        assert_eq!(
+            (matched.policy.pattern.as_str(), matched.captures.get(1)),
+            ("user/*/profile", Some(b"7".as_slice()))
+        );
+        assert_eq!(
+            policies.find(b"user/7").unwrap().policy.pattern.as_str(),
+            "user/*"
+        );
+        assert_eq!(
+            policies.find(b"a.json").unwrap().policy.pattern.as_str(),
+            "*.json"
+        );
+        assert!(policies.find(b"other").is_none());
+        for key in ["user/7/profile", "user/7", "a.json", "other"] {
+            let found = policies
+                .find(key.as_bytes())
+                .map(|matched| matched.policy.pattern.as_str());
+            assert_eq!(
+                policies
+                    .of(key.as_bytes())
+                    .map(|policy| policy.pattern.as_str()),
+                found
+            );
+        }
+    }
+
+    #[test]
+    fn a_lifetime_is_what_the_defaults_say() {
+        let policy = policy("*");
+        let lifetime = policy.lifetime(&unsaid(), 0.0, Duration::from_millis(50), false);
+        assert_eq!(
+            (lifetime.fresh_ms, lifetime.refresh_after_ms),
+            (60_000, 48_000)
+        );
+        assert_eq!(
+            (
+                lifetime.stale_while_revalidate_ms,
+                lifetime.stale_if_error_ms
+            ),
+            (600_000, FOREVER)
+        );
+        assert_eq!(
+            policy
+                .lifetime(&unsaid(), 1.0, Duration::ZERO, false)
+                .fresh_ms,
+            54_000
+        );
+        // A slow upstream is asked earlier, and after a miss chance decides.
+        let slow = |seconds| {
+            let usual_fetch = Duration::from_secs(seconds);
+            policy
+                .lifetime(&unsaid(), 0.0, usual_fetch, false)
+                .refresh_after_ms
+        };
+        assert_eq!(
+            [slow(5), slow(7), slow(8), slow(60)],
+            [40_000, 32_000, 30_000, 30_000]
+        );
+        assert_eq!(
+            policy
+                .lifetime(&unsaid(), 0.0, Duration::ZERO, true)
+                .refresh_after_ms,
+            18_000
+        );
+        assert_eq!(
+            policy
+                .lifetime(&unsaid(), 1.0, Duration::ZERO, true)
+                .refresh_after_ms,
+            43_200
+        );
+    }
+
+    #[test]
+    fn what_ends_at_its_origin_is_served_no_longer_fresh_or_stale() {
+        let policy = policy("*");
+        let life = |seconds| {
+            let said = Said {
+                ends_in: Some(Duration::from_secs(seconds)),
+                ..unsaid()
+            };
+            let lifetime = policy.lifetime(&said, 0.0, Duration::ZERO, false);
+            [
+                lifetime.fresh_ms,
+                lifetime.stale_while_revalidate_ms,
+                lifetime.stale_if_error_ms,
+            ]
+        };
+        assert_eq!(life(0), [0, 0, 0]);
+        assert_eq!(life(30), [30_000, 0, 0]);
+        assert_eq!(life(100), [60_000, 40_000, 40_000]);
+        assert_eq!(life(3_600), [60_000, 600_000, 3_540_000]);
+    }
+
+    #[test]
+    fn expiry_at_the_source_outranks_every_setting() {
+        let policy = Policy {
+            origin: OriginHeaders::Ignore,
+            min_ttl: 30 * SECOND,
+            min_refresh_interval: 30 * SECOND,
+            ..policy("*")
+        };
+        for ends_in_ms in [50, 2_000, 100_000] {
+            let said = policy.heeded(Said {
+                ends_in: Some(Duration::from_millis(ends_in_ms)),
+                ..unsaid()
+            });
+            let lifetime = policy.lifetime(&said, 0.0, Duration::ZERO, false);
+            // The fetch began at 0 and took 50 ms.
+            let timeline = Timeline::from_lifetime(50, 50, 0, &lifetime);
+            assert_eq!(timeline.expires_at(), ends_in_ms);
+            assert!(timeline.refresh_at >= 30_000);
+        }
+    }
+
+    #[test]
+    fn value_expired_by_age_is_neither_fresh_nor_refetched_at_once() {
+        const NOW: Millis = 1_000_000;
+        let said = Said {
+            lifetime: Some(60 * SECOND),
+            age: 70 * SECOND,
+            stale_while_revalidate: Some(30 * SECOND),
+            ..unsaid()
+        };
+        let lifetime = policy("*").lifetime(&said, 0.0, Duration::ZERO, false);
+        let timeline = Timeline::from_lifetime(NOW, 0, 70_000, &lifetime);
+        assert_eq!(timeline.fresh_until, NOW);
+        assert_eq!(timeline.refresh_at, NOW + 1_000);
+        assert_eq!(timeline.stale_until(), NOW + 20_000);
+    }
+
+    #[test]
+    fn a_threshold_of_nothing_never_refreshes_ahead() {
+        let policy = Policy {
+            eager_refresh_threshold: 0.0,
+            ..policy("*")
+        };
+        assert_eq!(
+            policy
+                .lifetime(&unsaid(), 0.5, Duration::ZERO, false)
+                .refresh_after_ms,
+            FOREVER
+        );
+        assert_eq!(
+            policy
+                .lifetime(&unsaid(), 0.5, Duration::ZERO, true)
+                .refresh_after_ms,
+            FOREVER
+        );
+    }
+
+    #[test]
+    fn retries_come_later_and_later_until_the_cap() {
+        let policy = policy("*");
+        let delays = [1, 2, 3, 100, u32::MAX].map(|count| policy.retry_delay(count, 1.0));
+        assert_eq!(
+            delays,
+            [3_000, 4_500, 6_750, 60_000, 60_000].map(Duration::from_millis)
+        );
+        assert_eq!(policy.retry_delay(1, 0.0), Duration::from_millis(1_500));
+        assert_eq!(policy.retry_delay(0, 1.0), policy.retry_delay(1, 1.0));
+    }
+
+    /// As after a bulk load: what comes due together stays together, if nothing spreads it.
+    #[test]
+    fn a_hundred_thousand_keys_loaded_within_ten_seconds_are_refreshed_evenly_soon_after() {
+        const KEYS: usize = 100_000;
+        let (policy, mut chance) = (policy("*"), StdRng::seed_from_u64(7));
+        let ttl = millis(policy.ttl);
+        let mut seconds = vec![0u64; 60];
+        for _ in 0..KEYS {
+            let mut at = chance.random_range(0..10_000);
+            let mut is_first = true;
+            // Over the third lifetime.
+            while at < 3 * ttl {
+                if at >= 2 * ttl {
+                    seconds[((at - 2 * ttl) / 1_000) as usize] += 1;
+                }
+                let usual = Duration::from_millis(20);
+                let lifetime = policy.lifetime(&unsaid(), chance.random(), usual, is_first);
+                at += lifetime.refresh_after_ms;
+                is_first = false;
+            }
+        }
+        let mean = seconds.iter().sum::<u64>() / 60;
+        assert!(mean > 1_000, "{seconds:?}");
+        assert!(
+            seconds.iter().all(|&refreshes| refreshes <= 2 * mean),
+            "{seconds:?}"
+        );
+    }
+
+    prop_compose! {
+        fn any_policy()(ttl in 0..10_000_000u64, ttl_jitter in 0.0..=1.0f64, threshold in 0.0..=1.0f64, interval in 0..100_000u64,
+                        base in 1..1_000_000u64, multiplier in 1.0..=100.0f64, cap in 1..1_000_000u64) -> Policy {
+            Policy {
+                ttl: Duration::from_millis(ttl),
+                ttl_jitter,
+                eager_refresh_threshold: threshold,
+                min_refresh_interval: Duration::from_millis(interval),
+                retry_base: Some(Duration::from_millis(base)),
+                retry_multiplier: multiplier,
+                retry_cap: Duration::from_millis(cap),
+                ..policy("*")
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn jitter_only_shortens(policy in any_policy(), random in 0.0..=1.0f64, miss: bool) {
+            let fresh = policy.lifetime(&unsaid(), random, Duration::ZERO, miss).fresh_ms as f64;
+            let ttl = policy.ttl.as_millis() as f64;
+            prop_assert!(fresh <= ttl && fresh >= ttl * (1.0 - policy.ttl_jitter) - 1.0);
+        }
+
+        #[test]
+        fn a_refresh_is_in_time_but_a_slow_upstream_is_not_called_more_often(policy in any_policy(), random in 0.0..=1.0f64, usual in 0..100_000u64, miss: bool) {
+            prop_assume!(policy.eager_refresh_threshold > 0.0);
+            let lifetime = policy.lifetime(&unsaid(), random, Duration::from_millis(usual), miss);
+            let refresh = lifetime.refresh_after_ms;
+            prop_assert!(refresh + (4 * usual).min(lifetime.fresh_ms / 2) <= lifetime.fresh_ms);
+            let share = if miss { 0.3 + 0.5 * random } else { policy.eager_refresh_threshold };
+            prop_assert!(refresh as f64 >= share.min(0.5) * lifetime.fresh_ms as f64 - 1.0);
+            prop_assert!(refresh as f64 <= share * lifetime.fresh_ms as f64 + 1.0);
+            prop_assert_eq!(lifetime.min_refresh_interval_ms, policy.min_refresh_interval.as_millis() as u64);
+        }
+
+        #[test]
+        fn after_a_miss_a_fast_upstream_is_asked_between_three_and_eight_tenths(policy in any_policy(), random in 0.0..=1.0f64) {
+            prop_assume!(policy.eager_refresh_threshold > 0.0);
+            let policy = Policy { min_refresh_interval: Duration::ZERO, ..policy };
+            let lifetime = policy.lifetime(&unsaid(), random, Duration::ZERO, true);
+            let share = lifetime.refresh_after_ms as f64;
+            let fresh = lifetime.fresh_ms as f64;
+            prop_assert!(share >= 0.3 * fresh - 1.0 && share <= 0.8 * fresh + 1.0);
+        }
+
+        #[test]
+        fn a_retry_waits_between_half_and_all_of_its_delay(policy in any_policy(), count: u32, random in 0.0..=1.0f64) {
+            let full = policy.retry_delay(count, 1.0);
+            let delay = policy.retry_delay(count, random);
+            prop_assert!(full <= policy.retry_cap);
+            prop_assert!(delay <= full && delay + Duration::from_nanos(2) >= full / 2);
+            prop_assert!(full >= policy.retry_base().min(policy.retry_cap).saturating_sub(Duration::from_nanos(2)));
+            prop_assert!(policy.retry_delay(count.saturating_add(1), 1.0) >= full);
+        }
+    }
+}

@@ -1,0 +1,494 @@
+//! The circuit breaker of one upstream. The leader counts calls and replicates each verdict, so that
+//! all nodes and the next leader know it. With default settings:
+//!
+//! ```text
+//!          half of the calls within 10 s failed, for 20 different keys
+//!  closed ────────────────────────────────────────────────► open: no calls for 1 to 10 s
+//!    ▲                                                        │        ▲
+//!    └──── 3 probes succeeded ──── half open: 3 calls at once ◄────────┘ a probe failed
+//! ```
+//! It stays open for a quarter of the outage so far, so readers recover soon after a short outage.
+//!
+//! A few broken keys must not deny healthy ones, so a key's repeated failures neither open nor reopen
+//! the breaker. If only a few keys are requested and all of them fail, the upstream may still be down:
+//! each of these keys then backs off for as long as the breaker would have been open.
+
+pub(crate) mod failures;
+pub(crate) mod gate;
+pub(crate) mod window;
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
+};
+
+use holdfast_proto::{
+    peer::UpstreamRecord,
+    timeline::{Millis, after},
+    v1::FailureClass,
+};
+
+use self::window::Tally;
+use super::access_times::Hashed;
+use crate::upstream::{BreakerSettings, FetchFailed};
+
+/// How an upstream stands, as the cluster knows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Standing {
+    Closed,
+    Paused,
+    Open { until: Millis },
+    HalfOpen,
+}
+
+/// What the calls of one upstream come to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Opens,
+    Closes,
+}
+
+/// How long it is left alone at least, if it may be so long.
+const OPEN_MIN: Duration = Duration::from_secs(1);
+/// And so many times shorter than it has failed.
+const OPEN_SHARE: u32 = 4;
+/// Bounds the linear search for suspects when `calls` is set very high.
+const SUSPECTS_MAX: u32 = 1_000;
+
+/// For how long an upstream is left alone that has failed for so long.
+pub(crate) fn open_for(settings: &BreakerSettings, failing_for: Duration) -> Duration {
+    (failing_for / OPEN_SHARE).max(OPEN_MIN).min(settings.open)
+}
+
+/// A call that the breaker admitted.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Attempt {
+    key: Hashed,
+    /// The number of verdicts when the call began. A later verdict makes its result obsolete.
+    verdicts: u64,
+    /// For a probe, when the outage began.
+    probing_since: Option<Millis>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Breaker {
+    verdicts: u64,
+    /// When it last opened. The replicated record follows only after a commit.
+    opened_at: Option<Millis>,
+    tally: Tally,
+    failing_keys: FailingKeys,
+    /// Since when every call has failed, for too few keys to open or reopen the breaker.
+    all_failing_since: Option<Millis>,
+    /// The last keys that failed as probes, oldest first. They may be broken themselves.
+    suspects: VecDeque<Hashed>,
+    probes_answered: u32,
+}
+
+/// Keys whose last call failed within the window, up to the number that opens the breaker.
+#[derive(Debug, Default)]
+struct FailingKeys {
+    /// The second of the last failure, by key hash.
+    seconds: HashMap<u64, u64>,
+    pruned_at_second: u64,
+}
+
+/// Calls under way to an upstream that failed. Apart from the breaker, since readers ask without its lock.
+#[derive(Debug, Default)]
+pub(crate) struct Probes(AtomicU32);
+
+impl Standing {
+    /// The breaker alone, paused or not.
+    pub(crate) fn of_breaker(record: Option<&UpstreamRecord>, now: Millis) -> Self {
+        match record.map_or(0, |record| record.probe_at_ms) {
+            0 => Self::Closed,
+            until if now < until => Self::Open { until },
+            _ => Self::HalfOpen,
+        }
+    }
+}
+
+impl Probes {
+    /// One begins, if there may be another.
+    fn try_begin(&self, limit: u32) -> bool {
+        let another = |running| (running < limit).then(|| running + 1);
+        self.0
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, another)
+            .is_ok()
+    }
+
+    pub(crate) fn may_begin(&self, settings: &BreakerSettings) -> bool {
+        self.0.load(Ordering::Acquire) < settings.probes
+    }
+
+    /// One has ended, however.
+    pub(crate) fn ended(&self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl Attempt {
+    /// Returns whether the call holds one of the [`Probes`].
+    pub(crate) fn is_probe(&self) -> bool {
+        self.probing_since.is_some()
+    }
+}
+
+impl Breaker {
+    /// Returns until when this node's last verdict forbids calls, even if it is not committed.
+    pub(crate) fn open_until(
+        &self,
+        record: Option<&UpstreamRecord>,
+        settings: &BreakerSettings,
+        now: Millis,
+    ) -> Option<Millis> {
+        let opened_at = self.opened_at?;
+        let outage = record.filter(|record| record.probe_at_ms != 0);
+        let since = outage.map_or(opened_at, |record| record.failing_since_ms);
+        let until = later(opened_at, open_for(settings, elapsed(since, opened_at)));
+        (now < until).then_some(until)
+    }
+
+    /// Admits a call for `key`, or returns when to try again. `is_forced` marks an explicit refresh.
+    pub(crate) fn admit(
+        &self,
+        key: Hashed,
+        is_forced: bool,
+        record: Option<&UpstreamRecord>,
+        probes: &Probes,
+        settings: &BreakerSettings,
+        now: Millis,
+    ) -> Result<Attempt, Millis> {
+        if let Some(until) = self.open_until(record, settings, now) {
+            return Err(until);
+        }
+        let outage = record.filter(|record| record.probe_at_ms != 0);
+        if let Some(record) = outage {
+            let moment = open_for(settings, Duration::ZERO);
+            // Other keys make better probes: they get a head start and keep one slot.
+            let (from, limit) = if !is_forced && self.suspects.contains(&key) {
+                (
+                    later(record.probe_at_ms, moment),
+                    settings.probes.saturating_sub(1).max(1),
+                )
+            } else {
+                (record.probe_at_ms, settings.probes)
+            };
+            if now < from {
+                return Err(from);
+            }
+            if !probes.try_begin(limit) {
+                return Err(later(now, moment));
+            }
+        }
+        Ok(Attempt {
+            key,
+            verdicts: self.verdicts,
+            probing_since: outage.map(|record| record.failing_since_ms),
+        })
+    }
+
+    /// Records the result of a call and returns the verdict that it leads to.
+    pub(crate) fn called(
+        &mut self,
+        attempt: Attempt,
+        failed: bool,
+        settings: &BreakerSettings,
+        now: Millis,
+    ) -> Option<Verdict> {
+        let was_suspect = attempt.is_probe() && self.update_suspects(attempt.key, failed, settings);
+        if attempt.verdicts != self.verdicts {
+            return None;
+        }
+        if !failed {
+            self.all_failing_since = None;
+        }
+        let verdict = match attempt.probing_since {
+            None => self.count(attempt.key, failed, settings, now),
+            Some(since) if failed && was_suspect => {
+                self.all_failing_since = Some(since);
+                None
+            }
+            Some(_) if failed => Some(Verdict::Opens),
+            Some(_) => {
+                self.probes_answered += 1;
+                (self.probes_answered >= settings.probes).then_some(Verdict::Closes)
+            }
+        }?;
+        let opens = verdict == Verdict::Opens;
+        let mut suspects = std::mem::take(&mut self.suspects);
+        if !attempt.is_probe() {
+            // A new outage begins.
+            suspects.clear();
+        }
+        *self = Self {
+            verdicts: self.verdicts + 1,
+            opened_at: opens.then_some(now),
+            suspects,
+            ..Self::default()
+        };
+        Some(verdict)
+    }
+
+    /// Returns the minimum backoff of a failed key while every call fails and the breaker is not open.
+    pub(crate) fn key_backoff(&self, settings: &BreakerSettings, now: Millis) -> Option<Duration> {
+        Some(open_for(settings, elapsed(self.all_failing_since?, now)))
+    }
+
+    /// Counts a call made while the breaker was closed.
+    fn count(
+        &mut self,
+        key: Hashed,
+        failed: bool,
+        settings: &BreakerSettings,
+        now: Millis,
+    ) -> Option<Verdict> {
+        let window = settings.window.as_secs().max(1);
+        self.tally.add(failed, window, now);
+        if !failed {
+            self.failing_keys.seconds.remove(&key.0);
+            return None;
+        }
+        let total = self.tally.total(window, now);
+        if total.failed == total.calls && total.calls >= u64::from(settings.calls) {
+            self.all_failing_since.get_or_insert(now);
+        }
+        let enough_keys = self
+            .failing_keys
+            .add(key, settings.calls as usize, window, now);
+        let enough_calls = total.failed as f64 >= settings.share * total.calls as f64;
+        (enough_keys && enough_calls).then_some(Verdict::Opens)
+    }
+
+    /// Records the result of a probe and returns whether its key was already a suspect.
+    fn update_suspects(&mut self, key: Hashed, failed: bool, settings: &BreakerSettings) -> bool {
+        let was_suspect = self.suspects.contains(&key);
+        self.suspects.retain(|suspect| *suspect != key);
+        if failed {
+            self.suspects.push_back(key);
+        }
+        // Enough failing keys to open the breaker are also enough to reopen it.
+        let capacity = settings.calls.saturating_sub(1).min(SUSPECTS_MAX) as usize;
+        let excess = self.suspects.len().saturating_sub(capacity);
+        self.suspects.drain(..excess);
+        was_suspect
+    }
+}
+
+impl FailingKeys {
+    /// Records a failure and returns whether `enough` keys have failed in the last `window` seconds.
+    fn add(&mut self, key: Hashed, enough: usize, window: u64, now: Millis) -> bool {
+        let second = now / 1_000;
+        if std::mem::replace(&mut self.pruned_at_second, second) != second {
+            self.seconds
+                .retain(|_, at| *at <= second && *at + window > second);
+        }
+        if self.seconds.len() < enough || self.seconds.contains_key(&key.0) {
+            self.seconds.insert(key.0, second);
+        }
+        self.seconds.len() >= enough
+    }
+}
+
+fn elapsed(since: Millis, now: Millis) -> Duration {
+    Duration::from_millis(now.saturating_sub(since))
+}
+
+fn later(instant: Millis, by: Duration) -> Millis {
+    after(
+        instant,
+        Millis::try_from(by.as_millis()).unwrap_or(Millis::MAX),
+    )
+}
+
+/// Whether a failed call says that the upstream fails, and not that this key is odd.
+pub(crate) fn is_trouble(failed: &FetchFailed) -> bool {
+    match failed.class {
+        FailureClass::Connect | FailureClass::Timeout | FailureClass::Incomplete => true,
+        FailureClass::Status => failed.status >= 500 || failed.status == 429,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SETTINGS: BreakerSettings = BreakerSettings::DEFAULT;
+
+    /// An outage that began at 1 s and may be probed from this instant on.
+    const PROBE_AT: Millis = 60_000;
+
+    fn call(breaker: &mut Breaker, key: u64, failed: bool, now: Millis) -> Option<Verdict> {
+        let attempt = breaker.admit(Hashed(key), false, None, &Probes::default(), &SETTINGS, now);
+        breaker.called(attempt.unwrap(), failed, &SETTINGS, now)
+    }
+
+    fn outage(probe_at_ms: Millis) -> UpstreamRecord {
+        UpstreamRecord {
+            probe_at_ms,
+            failing_since_ms: 1_000,
+            ..Default::default()
+        }
+    }
+
+    fn admit(breaker: &Breaker, key: u64, probes: &Probes, now: Millis) -> Result<Attempt, Millis> {
+        breaker.admit(
+            Hashed(key),
+            false,
+            Some(&outage(PROBE_AT)),
+            probes,
+            &SETTINGS,
+            now,
+        )
+    }
+
+    fn probe(breaker: &mut Breaker, key: u64, failed: bool, now: Millis) -> Option<Verdict> {
+        let attempt = admit(breaker, key, &Probes::default(), now).unwrap();
+        breaker.called(attempt, failed, &SETTINGS, now)
+    }
+
+    #[test]
+    fn opens_when_half_of_the_calls_fail_for_enough_keys() {
+        let mut breaker = Breaker::default();
+        for n in 0..39 {
+            assert_eq!(call(&mut breaker, n, n % 2 == 1, 1_000 + n), None);
+        }
+        assert_eq!(call(&mut breaker, 39, true, 3_000), Some(Verdict::Opens));
+        assert_eq!(breaker.open_until(None, &SETTINGS, 3_999), Some(4_000));
+        assert_eq!(call(&mut breaker, 40, true, 4_000), None);
+    }
+
+    #[test]
+    fn rare_or_old_failures_do_not_open_it() {
+        let mut breaker = Breaker::default();
+        for n in 0..1_000 {
+            assert_eq!(call(&mut breaker, n, n % 3 == 0, 1_000 + n * 100), None);
+        }
+        let mut breaker = Breaker::default();
+        for n in 0..38 {
+            assert_eq!(call(&mut breaker, n, true, 1_000 + n / 19 * 10_000), None);
+        }
+        // The clock was set back.
+        assert_eq!(call(&mut breaker, 38, true, 500), None);
+    }
+
+    #[test]
+    fn few_failing_keys_back_off_without_opening_it() {
+        let mut breaker = Breaker::default();
+        for n in 0..1_000 {
+            assert_eq!(call(&mut breaker, n % 19, true, n * 100), None);
+        }
+        assert_eq!(breaker.key_backoff(&SETTINGS, 100_000), Some(SETTINGS.open));
+        assert_eq!(call(&mut breaker, 19, false, 100_000), None);
+        assert_eq!(breaker.key_backoff(&SETTINGS, 100_000), None);
+    }
+
+    #[test]
+    fn failed_probe_reopens_it_without_waiting_for_the_commit() {
+        let (mut breaker, probes) = (Breaker::default(), Probes::default());
+        assert_eq!(probe(&mut breaker, 0, false, PROBE_AT), None);
+        assert_eq!(probe(&mut breaker, 1, true, PROBE_AT), Some(Verdict::Opens));
+        assert_eq!(admit(&breaker, 2, &probes, 69_999).err(), Some(70_000));
+        // `upstream resume` removes the record.
+        assert_eq!(breaker.open_until(None, &SETTINGS, 61_000), None);
+        let verdicts = [2, 3, 4].map(|key| probe(&mut breaker, key, false, 70_000));
+        assert_eq!(verdicts, [None, None, Some(Verdict::Closes)]);
+    }
+
+    #[test]
+    fn broken_key_reopens_it_only_once() {
+        let mut breaker = Breaker::default();
+        assert_eq!(probe(&mut breaker, 0, true, PROBE_AT), Some(Verdict::Opens));
+        let verdicts = [1, 2, 3].map(|key| {
+            assert_eq!(probe(&mut breaker, 0, true, 70_000), None);
+            assert_eq!(breaker.key_backoff(&SETTINGS, 70_000), Some(SETTINGS.open));
+            probe(&mut breaker, key, false, 70_000)
+        });
+        assert_eq!(verdicts, [None, None, Some(Verdict::Closes)]);
+    }
+
+    #[test]
+    fn many_failing_keys_keep_reopening_it() {
+        let mut breaker = Breaker::default();
+        for n in 0..100 {
+            let verdict = probe(&mut breaker, n % 20, true, PROBE_AT + n * 10_000);
+            assert_eq!(verdict, Some(Verdict::Opens));
+        }
+    }
+
+    #[test]
+    fn suspects_probe_last_and_leave_a_slot() {
+        let (mut breaker, probes) = (Breaker::default(), Probes::default());
+        breaker.suspects.extend([0, 1, 2].map(Hashed));
+        assert_eq!(admit(&breaker, 0, &probes, PROBE_AT).err(), Some(61_000));
+        let admitted = [0, 1, 2, 3, 4].map(|key| admit(&breaker, key, &probes, 61_000).is_ok());
+        assert_eq!(admitted, [true, true, false, true, false]);
+        probes.ended();
+        let record = outage(PROBE_AT);
+        let forced = breaker.admit(Hashed(2), true, Some(&record), &probes, &SETTINGS, PROBE_AT);
+        assert!(forced.is_ok());
+    }
+
+    #[test]
+    fn it_is_left_alone_for_longer_the_longer_it_fails() {
+        let seconds = |failing_for| {
+            let open = open_for(&SETTINGS, Duration::from_secs(failing_for));
+            open.as_secs()
+        };
+        assert_eq!([0, 4, 12, 40, 4_000].map(seconds), [1, 1, 3, 10, 10]);
+        let short = BreakerSettings {
+            open: Duration::from_millis(100),
+            ..SETTINGS
+        };
+        assert_eq!(open_for(&short, Duration::from_secs(60)), short.open);
+    }
+
+    #[test]
+    fn a_probe_that_hangs_does_not_open_it_again_once_others_have_closed_it() {
+        let mut breaker = Breaker::default();
+        let begun = admit(&breaker, 0, &Probes::default(), PROBE_AT).unwrap();
+        let mut ended = |failed| breaker.called(begun, failed, &SETTINGS, 1_000);
+        let answered = [ended(false), ended(false), ended(false)];
+        assert_eq!(answered, [None, None, Some(Verdict::Closes)]);
+        assert_eq!(ended(true), None);
+    }
+
+    #[test]
+    fn it_stands_as_the_record_says() {
+        let record = |paused, probe_at_ms| UpstreamRecord {
+            name: "u".into(),
+            paused,
+            probe_at_ms,
+            failing_since_ms: 0,
+        };
+        let standing = |record: UpstreamRecord| Standing::of_breaker(Some(&record), 1_000);
+        assert_eq!(Standing::of_breaker(None, 1_000), Standing::Closed);
+        assert_eq!(standing(record(true, 0)), Standing::Closed);
+        let open = Standing::Open { until: 1_001 };
+        assert_eq!(standing(record(false, 1_001)), open);
+        assert_eq!(standing(record(true, 1_001)), open);
+        assert_eq!(standing(record(false, 1_000)), Standing::HalfOpen);
+    }
+
+    #[test]
+    fn one_keys_trouble_is_not_the_upstreams() {
+        let failed = |class, status| FetchFailed {
+            class,
+            status,
+            retry_after: None,
+        };
+        for (class, status, is) in [
+            (FailureClass::Connect, 0, true),
+            (FailureClass::Timeout, 0, true),
+            (FailureClass::Status, 500, true),
+            (FailureClass::Status, 429, true),
+            (FailureClass::Status, 404, false),
+            (FailureClass::Malformed, 0, false),
+            (FailureClass::TooLarge, 0, false),
+            (FailureClass::Refused, 0, false),
+        ] {
+            assert_eq!(is_trouble(&failed(class, status)), is, "{class:?} {status}");
+        }
+    }
+}

@@ -1,0 +1,956 @@
+//! How a flight begins, and what it does once it has a slot: it fetches a key's value and commits it.
+//!
+//! ```text
+//! note the revision ─► still needed? ─► upstream ─► commit ─┬─► stored or revalidated: everybody is told its revision
+//!        ▲                                                  ├─► not stored, or late: everybody is given the value itself
+//!        └──────────────── the key changed meanwhile ◄──────┘   (fenced)
+//! ```
+//! Promises that no answer holds what was fetched before a Delete or Invalidate that the asker
+//! could know of; that a failed fetch changes nothing stored (P3); and an end, whatever happens.
+//! Once it runs, a flight goes on when all who waited are gone. Must never know who
+//! waits.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use holdfast_proto::{
+    Key, Revision, content_hash,
+    limits::{FETCH_TIMEOUT_MAX, VALUE_BYTES_MAX},
+    peer::{
+        self, CommitFetch, Directives, SetBreaker, UpstreamRecord, Validators, command::Op,
+        commit_fetch, outcome,
+    },
+    timeline::Millis,
+    v1::{FailureClass, Origin},
+};
+use holdfast_raft::{InMemory, Replica, View};
+use tracing::Instrument as _;
+
+use super::{
+    outcome::{CommitOutcome, FetchOutcome, Need},
+    queue::{Cause, Flight, Held, Queue, Ready, Wish},
+    tags,
+    waiter::Waiter,
+};
+use crate::{
+    policy::{
+        ExplicitSettings, Matched, OnNotFound, Policy, accept::Before, directives, millis,
+        rules::Rules,
+    },
+    refresh::{
+        Refresher,
+        breaker::{Verdict, open_for},
+        is_due,
+    },
+    telemetry::trace,
+    upstream::{Content, FetchFailed, Question, Said, Upstream, Value, cause},
+};
+
+/// A key that changes during each of so many fetches changes faster than it can be fetched.
+const ROUNDS_MAX: usize = 3;
+/// How long a commit may take before its fate is nobody's concern.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// What waiters give a commit at least before they get the value unstored, though the policy says
+/// they never wait for a fetch: the value is here, and a commit takes a few milliseconds.
+const COMMIT_PATIENCE_MIN: Duration = Duration::from_millis(20);
+/// The feature level that has `Directives` and `Withdrawn`.
+const DIRECTIVES_SINCE_LEVEL: u32 = 8;
+
+/// A flight on its way: gives the slot back and ends the claim on the key, however it ends.
+struct Running<'a> {
+    refresher: &'a Arc<Refresher>,
+    queue: &'a Arc<Queue>,
+    flight: &'a Arc<Flight>,
+    cause: Cause,
+    /// Until the upstream has answered.
+    has_slot: AtomicBool,
+    /// The upstream was asked with it.
+    has_asked: AtomicBool,
+}
+
+/// How a flight ended.
+struct Ended {
+    outcome: FetchOutcome,
+    /// For all replicas to know.
+    to_log: Option<CommitFetch>,
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        let holds = self.has_slot.load(Ordering::Relaxed).then(|| Held {
+            cause: self.cause,
+            asked: self.has_asked.load(Ordering::Relaxed),
+        });
+        let left = self.queue.leave(self.flight, holds);
+        self.refresher.run_flights(self.queue, left.ready);
+        if left.is_notified {
+            self.refresher.refetch_changed(&self.flight.key);
+        } else if left.is_wanted_again {
+            self.refresher.ask(&self.flight.key, Cause::Asked);
+        }
+    }
+}
+
+impl Running<'_> {
+    /// The upstream is asked: for the first time with the slot that the flight has from the start.
+    fn asks(&self) {
+        self.has_asked.store(true, Ordering::Relaxed);
+        if !self.has_slot.swap(true, Ordering::Relaxed) {
+            self.queue.asks_again(self.cause);
+        }
+    }
+
+    /// What it answered need only be committed, which takes none of its time.
+    fn answered(&self) {
+        if self.has_slot.swap(false, Ordering::Relaxed) {
+            let ready = self.queue.answered(self.cause);
+            self.refresher.run_flights(self.queue, ready);
+        }
+    }
+}
+
+impl Refresher {
+    /// A refresh that nobody waits for, if this node leads and it is needed.
+    pub(crate) fn ask(self: &Arc<Self>, key: &Key, cause: Cause) {
+        let rules = self.rules.load();
+        if let (Some(policy), Some(replica)) = (rules.policy(key), self.replicas.of_key(key)) {
+            self.ask_by(policy, replica, key, cause, Need::IfDue);
+        }
+    }
+
+    /// Refetches a key that its upstream reported as changed. The change may have repaired an earlier
+    /// failure, so the key's backoff does not apply.
+    pub(crate) fn refetch_changed(self: &Arc<Self>, key: &Key) {
+        let rules = self.rules.load();
+        if let (Some(policy), Some(replica)) = (rules.policy(key), self.replicas.of_key(key)) {
+            self.ask_by(policy, replica, key, Cause::Asked, Need::Newest);
+        }
+    }
+
+    /// As `ask`, where the policy and the replica are known.
+    pub(crate) fn ask_by(
+        self: &Arc<Self>,
+        policy: &Policy,
+        replica: &Arc<Replica>,
+        key: &Key,
+        cause: Cause,
+        need: Need,
+    ) {
+        let queue = self.queue(&policy.upstream);
+        let now = replica.now();
+        let due_since = match replica.in_memory(key) {
+            InMemory::Found(view) => {
+                let may_be_fetched = view.is_live(now) || cause == Cause::Always;
+                let record = replica.upstream(&policy.upstream);
+                let skipped =
+                    || needless(&queue, key, policy, Some(&view), record.as_ref(), now, need);
+                if !may_be_fetched || !is_due(&view, policy, now) || skipped().is_some() {
+                    return;
+                }
+                view.timeline().due_at()
+            }
+            // Deleted since: whoever wants it reads it, and waits.
+            InMemory::Absent => return,
+            // The flight looks at what is on disk.
+            InMemory::Unknown => 0,
+        };
+        // Who leads no more for a moment has passed it in the due index all the same.
+        let Some(term) = replica.leads() else {
+            return queue.pass_over(replica.shard(), due_since);
+        };
+        // Without a place now it is found again there.
+        drop(self.join_queue(
+            &queue,
+            Wish {
+                key,
+                replica,
+                term,
+                rank: policy.rank(cause),
+                need,
+                due_since: Some(due_since),
+            },
+        ));
+    }
+
+    /// For who wants to wait; `None` if nobody does, or too much waits already.
+    pub(crate) fn join_queue(
+        self: &Arc<Self>,
+        queue: &Arc<Queue>,
+        wish: Wish<'_>,
+    ) -> Option<Waiter> {
+        let joined = queue.join(wish);
+        self.flight_joined.notify_one();
+        self.run_flights(queue, joined.ready);
+        if joined.is_joined {
+            queue.metrics.flight_joined();
+        }
+        if joined.is_refused {
+            queue.metrics.flight_refused();
+        }
+        joined.waiter
+    }
+
+    /// Starts flights that have a slot.
+    pub(crate) fn run_flights(self: &Arc<Self>, queue: &Arc<Queue>, ready: Vec<Ready>) {
+        for Ready { flight, cause } in ready {
+            // A flight may end while its runtime does.
+            if self.stop.is_cancelled() || tokio::runtime::Handle::try_current().is_err() {
+                flight.end(FetchOutcome::NotLeading);
+                continue;
+            }
+            let trace = flight.trace.clone();
+            let run = Box::pin(self.clone().run(queue.clone(), flight, cause));
+            // Whose slot it got has nothing to do with it.
+            self.tasks.spawn_apart("flight", trace.within(run));
+        }
+    }
+
+    async fn run(self: Arc<Self>, queue: Arc<Queue>, flight: Arc<Flight>, cause: Cause) {
+        let running = Running {
+            refresher: &self,
+            queue: &queue,
+            flight: &flight,
+            cause,
+            has_slot: AtomicBool::new(true),
+            has_asked: AtomicBool::new(false),
+        };
+        queue.metrics.flight_started();
+        let fetched = async {
+            let ended = Box::pin(self.rounds(&running)).await;
+            flight.report(ended.outcome);
+            // Before the slot is given back: an upstream that fails at once must not fill the
+            // proposer's queue.
+            if let Some(commit) = ended.to_log {
+                self.log_failure(&flight, commit).await;
+            }
+        };
+        // Also when this node stops: then all flights are ended.
+        tokio::select! {
+            () = flight.ended() => {}
+            () = fetched => {}
+        }
+    }
+
+    /// What the calls of all shards that this node leads came to holds for all of them.
+    fn tell_breakers(&self, queue: &Queue, verdict: Verdict) {
+        let upstream = &**queue.upstream();
+        match verdict {
+            Verdict::Opens => {
+                tracing::warn!(upstream, "circuit breaker opened: the upstream is failing")
+            }
+            Verdict::Closes => tracing::info!(
+                upstream,
+                "circuit breaker closed: the upstream has recovered"
+            ),
+        }
+        for replica in self.replicas.replicas() {
+            if replica.leads().is_some() {
+                self.tell_breaker(queue, replica, verdict);
+            }
+        }
+    }
+
+    /// All nodes shall know, and the next leader.
+    pub(crate) fn tell_breaker(&self, queue: &Queue, replica: &Arc<Replica>, verdict: Verdict) {
+        let open_ms = match (verdict, queue.gate.breaker()) {
+            _ if !replica.has_barriers() => return,
+            (Verdict::Opens, None) => return,
+            (Verdict::Opens, Some(settings)) => {
+                let record = replica.upstream(queue.upstream());
+                let since = record.map_or(0, |record| record.failing_since_ms);
+                let failing_for = match since {
+                    0 => Duration::ZERO,
+                    since => Duration::from_millis(replica.now().saturating_sub(since)),
+                };
+                millis(open_for(&settings, failing_for))
+            }
+            (Verdict::Closes, _) => 0,
+        };
+        let upstream = queue.upstream().to_string();
+        let op = Op::SetBreaker(SetBreaker { upstream, open_ms });
+        let (replica, deadline) = (replica.clone(), self.clock.deadline(COMMIT_TIMEOUT));
+        self.tasks.spawn("tell breaker", async move {
+            if let Err(error) = replica.write(op, None, &deadline).await {
+                tracing::debug!(%error, "cannot replicate the circuit breaker state");
+            }
+        });
+    }
+
+    async fn log_failure(&self, flight: &Flight, commit: CommitFetch) {
+        let op = Op::CommitFetch(commit);
+        // Without it the next leader tries once too often; not worth more than one try.
+        let deadline = self.clock.deadline(COMMIT_TIMEOUT);
+        if let Err(error) = flight.replica.write(op, None, &deadline).await {
+            tracing::debug!(%error, "cannot replicate a fetch failure");
+        }
+    }
+
+    async fn rounds(&self, running: &Running<'_>) -> Ended {
+        let (queue, flight) = (&**running.queue, &**running.flight);
+        let rules = self.rules.load_full();
+        let Some((matched, upstream)) = source(&rules, queue, &flight.key) else {
+            return FetchOutcome::NoPolicy.into();
+        };
+        for _ in 0..ROUNDS_MAX {
+            flight.round_begins();
+            // Before anything is looked at: whatever happens to the key from here on wins over what
+            // is fetched.
+            let started = flight.replica.applied().revision;
+            let stored = match flight.replica.peek(&flight.key).await {
+                Ok(stored) if flight.replica.leads() == Some(flight.term) => stored,
+                // Perhaps for a moment only, and then nobody else asks for it.
+                Ok(_) => {
+                    queue.give_back(flight);
+                    return FetchOutcome::NotLeading.into();
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "fetch aborted: cannot read the state");
+                    return FetchOutcome::NotLeading.into();
+                }
+            };
+            let now = flight.replica.now();
+            let live = stored.clone().filter(|stored| stored.is_live(now));
+            // A refresh of what is gone by now. A reader who misses it just now is told, and asks
+            // again.
+            if live.is_none() && !flight.may_be_absent(stored.is_some()) {
+                return FetchOutcome::NotLeading.into();
+            }
+            if let Some(view) = &live
+                && running.cause == Cause::Due
+                && !flight.has_waiters()
+                && !self.was_read_since(&flight.key, view)
+            {
+                // Memory knew that somebody had read the key, and not when this value came.
+                return FetchOutcome::Committed {
+                    revision: view.changed(),
+                }
+                .into();
+            }
+            let (key, policy, need) = (&flight.key, matched.policy, flight.need());
+            let record = flight.replica.upstream(&policy.upstream);
+            let record = record.as_ref();
+            if let Some(outcome) = needless(queue, key, policy, live.as_ref(), record, now, need) {
+                return outcome.into();
+            }
+            let permit = match queue.gate.permit(key, need, record, now) {
+                Ok(permit) => permit,
+                Err(refused) => return FetchOutcome::Failed(refused).into(),
+            };
+            let round = Round {
+                flight,
+                queue,
+                policy: matched.policy,
+                explicit: rules.policy_set().explicit(key),
+                started,
+                stored: stored.as_ref(),
+                live: live.as_ref(),
+            };
+            running.asks();
+            if need == Need::Newest {
+                upstream.cut_backoff_short();
+            }
+            let call = Box::pin(self.call(upstream, &round, &matched));
+            let (called, causes) = cause::capture(call).await;
+            if let Some(verdict) =
+                permit.finish(called.as_ref().err(), &causes, flight.replica.now())
+            {
+                self.tell_breakers(queue, verdict);
+            }
+            let came = match called {
+                Ok(came) => came,
+                Err(failed) => return round.failed(failed, &causes.of(&failed)),
+            };
+            // Before the slot is another's: an upstream that answers faster than a quorum writes
+            // must not fill the memory.
+            let _room = queue.room_to_commit(came.bytes()).await;
+            running.answered();
+            match self.store(&round, &came).await {
+                CommitOutcome::Stored(revision) => {
+                    queue.gate.succeeded(&flight.key);
+                    round.measure();
+                    self.extend_if_reloaded(&flight.replica, key, &rules).await;
+                    return FetchOutcome::Committed { revision }.into();
+                }
+                CommitOutcome::Unstored(class) if round.is_withdrawn_by(&came) => {
+                    if let Some(ended) = self.withdraw(&round, &came, class).await {
+                        return ended;
+                    }
+                }
+                CommitOutcome::Unstored(class)
+                    if !flight
+                        .replica
+                        .changed_since(&flight.key, &came.tags, started)
+                        .await =>
+                {
+                    // With an entry it must not be tried again at once; without one the next reader
+                    // may.
+                    let held_back = live
+                        .as_ref()
+                        .map(|_| round.failed(class.into(), &cause::describe(&class.into())));
+                    if held_back.is_none() {
+                        round.first_is_unstored(class, came.bytes());
+                    }
+                    return Ended {
+                        outcome: round
+                            .unstored(&came, class)
+                            .await
+                            .unwrap_or(FetchOutcome::Overloaded),
+                        to_log: held_back.and_then(|ended| ended.to_log),
+                    };
+                }
+                CommitOutcome::Unstored(_) | CommitOutcome::Fenced => {}
+            }
+        }
+        match live(flight).await {
+            Ok(Some(live)) => FetchOutcome::Committed {
+                revision: live.changed(),
+            }
+            .into(),
+            _ => FetchOutcome::Overloaded.into(),
+        }
+    }
+
+    async fn call(
+        &self,
+        upstream: &Upstream,
+        round: &Round<'_>,
+        matched: &Matched<'_>,
+    ) -> Result<Came, FetchFailed> {
+        let key = &round.flight.key;
+        // A key whose tags do not fit is refused before any call, as one that makes no URL is.
+        let of_policy = matched.tags(key).ok_or(FailureClass::Refused)?;
+        let span = trace::part(|| upstream.span());
+        let headers = span.in_scope(trace::headers);
+        // What is still the same keeps its tags.
+        let stored = round.stored;
+        let known = stored
+            .filter(|stored| stored.tags().to_vec().starts_with(&of_policy))
+            .filter(|stored| round.can_apply_not_modified(stored))
+            .and_then(View::validators)
+            .map(|known| tags::marked(&known, &of_policy));
+        let (began, asked_at) = (self.clock.monotonic(), round.flight.replica.now());
+        round.flight.called();
+        let call = upstream.fetch_with_directives(Question {
+            key,
+            captures: matched.captures.as_slice(),
+            headers: &headers,
+            known: known.as_ref(),
+            is_waited_for: round.flight.has_waiters(),
+        });
+        let called = tokio::time::timeout(FETCH_TIMEOUT_MAX, Box::pin(call.instrument(span))).await;
+        let called = called.unwrap_or(Err(FailureClass::Timeout.into()));
+        let http_directives = called.as_ref().ok().and_then(|(_, directives)| *directives);
+        let called = called.map(|(fetched, _)| fetched);
+        let took = self.clock.monotonic().saturating_sub(began);
+        round.queue.metrics.called((&called).into(), took);
+        // Log time may pass more slowly. By its clock the fetch began no earlier than it did, or who
+        // had it refreshed would count as a reader of what it brought.
+        let passed = round.flight.replica.now().saturating_sub(asked_at);
+        let took_in_log_time = took.min(Duration::from_millis(passed));
+        let mut fetched = match called {
+            Err(failed) if self.accepts_not_found(upstream, round, &failed) => {
+                return Ok(Came::nothing(of_policy, took_in_log_time));
+            }
+            called => called?,
+        };
+        let validators = fetched.validators;
+        let validators = validators.map(|new| tags::marked(&new, &of_policy));
+        let own_tags = std::mem::take(&mut fetched.said.tags);
+        let can_revalidate = round.flight.replica.can_revalidate();
+        let received = http_directives.unwrap_or_else(|| directives::from_said(&fetched.said));
+        let inherited = stored
+            .filter(|_| fetched.content == Content::Unchanged)
+            .and_then(View::directives);
+        let directives = directives::merge(inherited.unwrap_or_default(), received);
+        let mut said = round.policy.heeded(Said {
+            // A timeline cannot begin before the epoch, and the excess would count as freshness.
+            age: fetched.said.age.min(Duration::from_millis(asked_at)),
+            no_store: fetched.said.no_store,
+            ..directives::resolve(&directives, round.policy, round.explicit)
+        });
+        if !can_revalidate {
+            said.age = Duration::ZERO;
+        }
+        let (brought, tags) = match fetched.content {
+            Content::Unchanged => {
+                // Without a question it is the answer to none.
+                let stored = stored.filter(|_| known.is_some());
+                let stored = stored.ok_or(FailureClass::Malformed)?;
+                (Brought::Same(stored.clone()), stored.tags().to_vec())
+            }
+            Content::Value(value) => {
+                let before = round.live.filter(|live| !live.is_negative()).map(before);
+                round.policy.wanted.judge(&value, before)?;
+                let tags = tags::joined(of_policy, own_tags).ok_or(FailureClass::Malformed)?;
+                let is_known =
+                    |stored: &&View| stored.tags().to_vec() == tags && is_same(stored, &value);
+                match stored.filter(|stored| can_revalidate && is_known(stored)) {
+                    Some(stored) => (Brought::Same(stored.clone()), tags),
+                    None => (Brought::New(value), tags),
+                }
+            }
+        };
+        round.queue.fetch_took(took);
+        Ok(Came {
+            brought,
+            said,
+            directives: round.has_directives().then(|| Box::new(directives)),
+            validators: validators.filter(|_| can_revalidate),
+            tags,
+            took: took_in_log_time,
+        })
+    }
+
+    /// Returns whether `failed` is a "not found" that counts as a result rather than a failure.
+    fn accepts_not_found(
+        &self,
+        upstream: &Upstream,
+        round: &Round<'_>,
+        failed: &FetchFailed,
+    ) -> bool {
+        let (flight, policy) = (round.flight, round.policy);
+        let is_not_found =
+            failed.class == FailureClass::Status && matches!(failed.status, 404 | 410);
+        if !is_not_found || !flight.replica.can_revalidate() {
+            return false;
+        }
+        let caches_absence = !policy.negative_ttl.is_zero();
+        let Some(live) = round.live.filter(|live| !live.is_negative()) else {
+            return caches_absence;
+        };
+        // Without a notification, or a gap that may have hidden one, a 404 may be the upstream's fault.
+        let is_notified = (upstream.has_notifications() && live.is_invalidated())
+            || self.may_have_changed(&policy.upstream, &flight.key, live);
+        let is_deleted = policy.on_not_found == OnNotFound::Negative
+            || (!round.explicit.on_not_found && is_notified);
+        is_deleted && (caches_absence || round.has_directives())
+    }
+
+    /// Deletes the entry that an unstored response supersedes. Returns `None` if the key changed
+    /// during the fetch.
+    async fn withdraw(&self, round: &Round<'_>, came: &Came, class: FailureClass) -> Option<Ended> {
+        // After a 304 the waiters' value is the stored one, so read it before it is deleted.
+        let mut response = round.unstored(came, class).await;
+        let withdrawn = peer::Withdrawn {
+            tags: came.tags.clone(),
+        };
+        let op = Op::CommitFetch(round.commit(commit_fetch::Result::Withdrawn(withdrawn)));
+        let deadline = self.clock.deadline(COMMIT_TIMEOUT);
+        let written = round.flight.replica.write(op, None, &deadline).await;
+        let revision = match written.map(|outcome| outcome.result) {
+            Ok(Some(outcome::Result::Done(done))) => done.revision,
+            Ok(Some(outcome::Result::Fenced(_))) => return None,
+            result => {
+                let result = result.map_or_else(|error| error.to_string(), describe_rejection);
+                tracing::warn!(%result, "cannot delete a value that its upstream withdrew");
+                return Some(
+                    round.failed(class.into(), "the withdrawn value could not be deleted"),
+                );
+            }
+        };
+        round.queue.gate.succeeded(&round.flight.key);
+        if matches!(came.brought, Brought::Nothing) {
+            let emptied = Round {
+                stored: None,
+                live: None,
+                ..*round
+            };
+            return Some(emptied.failed(
+                FetchFailed::NOT_FOUND,
+                "the upstream no longer has the value",
+            ));
+        }
+        round.first_is_unstored(class, came.bytes());
+        // The flight's own deletion does not make its response outdated.
+        if let Some(FetchOutcome::Unstored { started, .. }) = &mut response {
+            *started = revision;
+        }
+        response.map(Ended::from)
+    }
+
+    /// Commits, and gives those who wait the value itself if that takes longer than they should
+    /// wait.
+    async fn store(&self, round: &Round<'_>, came: &Came) -> CommitOutcome {
+        let (flight, policy) = (round.flight, round.policy);
+        let bytes_max = policy.max_value_bytes.min(VALUE_BYTES_MAX as u64);
+        let refused = match &came.brought {
+            _ if came.said.no_store => Some(FailureClass::NoStore),
+            Brought::Nothing if policy.negative_ttl.is_zero() => Some(FailureClass::Unspecified),
+            Brought::New(value) if value.body.len() as u64 > bytes_max => {
+                Some(FailureClass::TooLarge)
+            }
+            _ => None,
+        };
+        if let Some(class) = refused {
+            self.metrics.commit("unstored");
+            return CommitOutcome::Unstored(class);
+        }
+        let (result, stored_as) = round.result(came);
+        let commit = Op::CommitFetch(round.commit(result));
+        let deadline = self.clock.deadline(COMMIT_TIMEOUT);
+        let mut write = Box::pin(flight.replica.write(commit, None, &deadline));
+        let patience = policy.soft_timeout.max(COMMIT_PATIENCE_MIN);
+        let written = match tokio::time::timeout(patience, &mut write).await {
+            Ok(written) => written,
+            Err(_) => {
+                if let Some(late) = round.unstored(came, FailureClass::Unspecified).await {
+                    flight.report(late);
+                }
+                write.await
+            }
+        };
+        let (outcome, counted) = match written.map(|outcome| outcome.result) {
+            Ok(Some(outcome::Result::Done(done))) => {
+                (CommitOutcome::Stored(done.revision), stored_as)
+            }
+            Ok(Some(outcome::Result::Fenced(_))) => (CommitOutcome::Fenced, "fenced"),
+            Ok(other) => {
+                let other = describe_rejection(other);
+                tracing::warn!(%other, "a fetched value was not stored");
+                (CommitOutcome::Unstored(FailureClass::Unspecified), "failed")
+            }
+            Err(error) => {
+                tracing::debug!(%error, "a fetched value was not stored");
+                let counted = if error.not_applied() {
+                    "unstored"
+                } else {
+                    "failed"
+                };
+                (CommitOutcome::Unstored(FailureClass::Unspecified), counted)
+            }
+        };
+        self.metrics.commit(counted);
+        outcome
+    }
+}
+
+/// What a call brought, as far as the policy heeds it.
+struct Came {
+    brought: Brought,
+    said: Said,
+    /// `None` if the cluster cannot store them yet.
+    directives: Option<Box<Directives>>,
+    validators: Option<Validators>,
+    tags: Vec<String>,
+    took: Duration,
+}
+
+enum Brought {
+    New(Value),
+    /// What is stored, by the upstream's word or because it is equal.
+    Same(View),
+    /// There is no such thing.
+    Nothing,
+}
+
+impl Came {
+    /// What waits for its commit.
+    fn bytes(&self) -> usize {
+        match &self.brought {
+            Brought::New(value) => value.body.len(),
+            Brought::Same(_) | Brought::Nothing => 0,
+        }
+    }
+
+    fn nothing(tags: Vec<String>, took: Duration) -> Self {
+        Self {
+            brought: Brought::Nothing,
+            said: Said::default(),
+            directives: None,
+            validators: None,
+            tags,
+            took,
+        }
+    }
+}
+
+/// One try of a flight.
+struct Round<'a> {
+    flight: &'a Flight,
+    queue: &'a Queue,
+    policy: &'a Policy,
+    explicit: ExplicitSettings,
+    started: Revision,
+    /// Also what is kept only to be asked about.
+    stored: Option<&'a View>,
+    /// What may be served.
+    live: Option<&'a View>,
+}
+
+impl Round<'_> {
+    fn has_directives(&self) -> bool {
+        self.flight.replica.feature_level() >= DIRECTIVES_SINCE_LEVEL
+    }
+
+    /// A 304 may omit the directives, so an entry stored without them is fetched in full once.
+    fn can_apply_not_modified(&self, stored: &View) -> bool {
+        stored.directives().is_some() || !self.has_directives()
+    }
+
+    /// Returns whether the stored entry must go although `came` is not stored in its place.
+    fn is_withdrawn_by(&self, came: &Came) -> bool {
+        let is_superseded = |stored: &View| match came.brought {
+            Brought::Nothing => !stored.is_negative(),
+            Brought::New(_) | Brought::Same(_) => came.said.no_store,
+        };
+        self.stored.is_some_and(is_superseded) && self.has_directives()
+    }
+
+    /// What a call brought, as a commit says it: of a value that is there already only the times.
+    /// Also how the commit is counted.
+    fn result(&self, came: &Came) -> (commit_fetch::Result, &'static str) {
+        let usual = self.queue.usual_fetch();
+        let mut lifetime =
+            self.policy
+                .lifetime(&came.said, rand::random(), usual, self.live.is_none());
+        let known = match &came.brought {
+            Brought::Same(stored) => stored.validators(),
+            Brought::New(_) | Brought::Nothing => None,
+        };
+        // What cannot be asked about is not kept for it.
+        if came.validators.is_none() && known.is_none() {
+            lifetime.keep_ms = 0;
+        }
+        let took_ms = millis(came.took);
+        let age_ms = millis(came.said.age);
+        match &came.brought {
+            Brought::Same(stored) => {
+                let new = came
+                    .validators
+                    .as_ref()
+                    .filter(|&new| known.as_ref() != Some(new));
+                let revalidated = peer::Revalidated {
+                    lifetime: Some(lifetime),
+                    took_ms,
+                    age_ms,
+                    content_hash: stored.content_hash(),
+                    validators: new.cloned(),
+                    directives: came.directives.clone(),
+                };
+                let result = commit_fetch::Result::Revalidated(revalidated);
+                (result, "revalidated")
+            }
+            Brought::New(value) => {
+                let fetched = peer::Fetched {
+                    value: value.body.clone(),
+                    content_type: value.content_type.clone(),
+                    tags: came.tags.clone(),
+                    lifetime: Some(lifetime),
+                    took_ms,
+                    age_ms,
+                    validators: came.validators.clone(),
+                    directives: came.directives.clone(),
+                };
+                (commit_fetch::Result::Fetched(fetched), "stored")
+            }
+            Brought::Nothing => {
+                let lifetime = self.policy.negative_lifetime(rand::random(), usual);
+                let tags = match self.flight.replica.has_barriers() {
+                    true => came.tags.clone(),
+                    false => Vec::new(),
+                };
+                let not_found = peer::NotFound {
+                    lifetime: Some(lifetime),
+                    took_ms,
+                    tags,
+                };
+                (commit_fetch::Result::NotFound(not_found), "negative")
+            }
+        }
+    }
+
+    /// What those who wait are given if it is not stored, or not in time.
+    async fn unstored(&self, came: &Came, class: FailureClass) -> Option<FetchOutcome> {
+        let (value, content_type) = match &came.brought {
+            Brought::Nothing => return None,
+            Brought::New(value) => (value.body.clone(), value.content_type.clone()),
+            Brought::Same(_) => {
+                let read = self.flight.replica.read(&self.flight.key).await;
+                let stored = read.ok().flatten();
+                let stored = stored.as_ref()?;
+                (stored.value()?, stored.content_type().to_owned())
+            }
+        };
+        Some(FetchOutcome::Unstored {
+            value,
+            content_type,
+            tags: came.tags.clone(),
+            started: self.started,
+            class,
+        })
+    }
+
+    /// Nobody misses a value that was never there, but each reader costs a call.
+    fn first_is_unstored(&self, class: FailureClass, bytes: usize) {
+        // Our own trouble with storing is said where it is found.
+        if class == FailureClass::Unspecified {
+            return;
+        }
+        let (key, now) = (&self.flight.key, self.flight.replica.now());
+        let failure = self.queue.gate.unstored(key, class, now);
+        // That it must not be stored is the upstream's own word, and as it should be.
+        if class == FailureClass::TooLarge
+            && failure.count.is_power_of_two()
+            && let Some(not_told) = self.queue.gate.may_tell(now)
+        {
+            tracing::warn!(
+                upstream = &**self.queue.upstream(),
+                key = self.policy.shown(key),
+                bytes,
+                max_value_bytes = self.policy.max_value_bytes,
+                in_a_row = failure.count,
+                not_told,
+                "a fetched value is too large to store; every read of its key calls the upstream"
+            );
+        }
+    }
+
+    fn failed(&self, failed: FetchFailed, cause: &str) -> Ended {
+        let now = self.flight.replica.now();
+        let noted = self.queue.gate.failed(
+            &self.flight.key,
+            self.live,
+            self.policy,
+            &failed,
+            now,
+            rand::random(),
+        );
+        let failure = noted.failure;
+        if let Some(not_told) = self.queue.gate.may_tell(now) {
+            let wait_ms = failure.next_attempt_ms.saturating_sub(now);
+            tracing::warn!(
+                upstream = &**self.queue.upstream(),
+                key = self.policy.shown(&self.flight.key),
+                failure = %failed,
+                cause,
+                in_a_row = failure.count,
+                next_attempt = ?Duration::from_millis(wait_ms),
+                has_value = self.live.is_some(),
+                not_told,
+                "a fetch failed"
+            );
+        }
+        // What has no class is our own trouble with storing, which the log would not take either.
+        let is_logged = noted.is_logged && failure.class != FailureClass::Unspecified;
+        let to_log = is_logged.then(|| {
+            self.commit(commit_fetch::Result::Failed(peer::FetchFailed {
+                class: failure.class.into(),
+                status: failure.status,
+                count: failure.count,
+                retry_after_ms: failure.next_attempt_ms.saturating_sub(now),
+            }))
+        });
+        Ended {
+            outcome: FetchOutcome::Failed(failure),
+            to_log,
+        }
+    }
+
+    /// How well in time it was.
+    fn measure(&self) {
+        let Some(live) = self.live.filter(|live| live.origin() != Origin::Plain) else {
+            return;
+        };
+        let (timeline, now) = (live.timeline(), self.flight.replica.now());
+        let past = |instant: Millis| Duration::from_millis(now.saturating_sub(instant));
+        // One that was asked for before it was due is not early.
+        if now >= timeline.due_at() {
+            let runway = timeline.expires_in(now).map(Duration::from_millis);
+            self.queue
+                .metrics
+                .refreshed(past(timeline.due_at()), runway);
+        }
+    }
+
+    fn commit(&self, result: commit_fetch::Result) -> CommitFetch {
+        CommitFetch {
+            key: self.flight.key.clone().into(),
+            fetch_started_revision: self.started,
+            term: self.flight.term,
+            result: Some(result),
+            fetched_by: self.flight.replica.node_id(),
+        }
+    }
+}
+
+impl From<FetchOutcome> for Ended {
+    fn from(outcome: FetchOutcome) -> Self {
+        Self {
+            outcome,
+            to_log: None,
+        }
+    }
+}
+
+/// `None` if the rules changed since the key was queued for this upstream.
+fn source<'a>(
+    rules: &'a Rules,
+    queue: &Queue,
+    key: &'a Key,
+) -> Option<(Matched<'a>, &'a Arc<Upstream>)> {
+    let matched = rules.matched(key)?;
+    let upstream = rules.upstream(&matched.policy.upstream)?;
+    (matched.policy.upstream == *queue.upstream()).then_some((matched, upstream))
+}
+
+/// The outcome that needs no fetch: the entry is not due, or the key is to be left alone.
+pub(crate) fn needless(
+    queue: &Queue,
+    key: &Key,
+    policy: &Policy,
+    live: Option<&View>,
+    record: Option<&UpstreamRecord>,
+    now: Millis,
+    need: Need,
+) -> Option<FetchOutcome> {
+    match live {
+        Some(view) if need == Need::IfDue && !is_due(view, policy, now) => {
+            Some(FetchOutcome::Committed {
+                revision: view.changed(),
+            })
+        }
+        // An explicit refresh ignores the key's backoff.
+        _ if need == Need::Newest => queue.gate.suspended(record, now).map(FetchOutcome::Failed),
+        _ => queue
+            .gate
+            .closed_by(key, live, record, now)
+            .map(FetchOutcome::Failed),
+    }
+}
+
+/// What is stored and may still be served.
+async fn live(flight: &Flight) -> io::Result<Option<View>> {
+    let view = flight.replica.peek(&flight.key).await?;
+    let now = flight.replica.now();
+    Ok(view.filter(|view| view.is_live(now)))
+}
+
+/// Whether a value is what is stored, so that only its times are new.
+fn is_same(stored: &View, value: &Value) -> bool {
+    !stored.is_negative()
+        && stored.size_bytes() == value.body.len() as u64
+        && stored.content_type() == value.content_type
+        && stored.content_hash() == content_hash(&value.body)
+}
+
+fn before(live: &View) -> Before<'_> {
+    Before {
+        content_type: live.content_type(),
+        origin: live.origin(),
+        is_empty: live.size_bytes() == 0,
+    }
+}
+
+/// Describes a commit outcome that is neither a success nor a fence, for the log.
+fn describe_rejection(result: Option<outcome::Result>) -> String {
+    match result {
+        Some(outcome::Result::Rejected(rejected)) => rejected.message,
+        _ => "unexpected outcome".to_owned(),
+    }
+}

@@ -1,0 +1,77 @@
+//! What a fetched value is tagged with: what its policy says, then what its upstream does.
+//!
+//! Promises that a value is stored anew for its tags only if they are others, and that validators say
+//! nothing once the policy's tags have changed. Must never know who looks for a tag.
+
+use holdfast_proto::{limits::TAGS_MAX, peer::Validators};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::policy::is_tag;
+
+/// `None` if one of the upstream's is none, or there are too many.
+pub(crate) fn joined(of_policy: Vec<String>, mut own: Vec<String>) -> Option<Vec<String>> {
+    // The upstream may say them in any order, and what the policy says too.
+    own.retain(|tag| !of_policy.contains(tag));
+    own.sort_unstable();
+    own.dedup();
+    let is_sound = own.iter().all(|tag| is_tag(tag)) && of_policy.len() + own.len() <= TAGS_MAX;
+    is_sound.then(|| [of_policy, own].concat())
+}
+
+/// What the validators of a value are stored as, and again what they were: the policy's tags count
+/// among what the value was asked for with.
+pub(crate) fn marked(validators: &Validators, of_policy: &[String]) -> Validators {
+    let mark = of_policy
+        .iter()
+        .fold(0, |mark, tag| xxh3_64_with_seed(tag.as_bytes(), mark ^ 1));
+    Validators {
+        source: validators.source ^ mark,
+        ..validators.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::limits::TAG_BYTES_MAX;
+
+    use super::*;
+
+    fn tags(names: &[&str]) -> Vec<String> {
+        names.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn the_upstreams_tags_follow_the_policys_each_once_and_in_order() {
+        let both = joined(tags(&["z", "a"]), tags(&["c", "a", "b", "c"]));
+        assert_eq!(both, Some(tags(&["z", "a", "b", "c"])));
+        assert_eq!(joined(tags(&["z"]), Vec::new()), Some(tags(&["z"])));
+    }
+
+    #[test]
+    fn what_is_no_tag_or_one_too_many_is_refused() {
+        let longest = "t".repeat(TAG_BYTES_MAX);
+        assert!(joined(Vec::new(), tags(&[&longest])).is_some());
+        assert!(joined(Vec::new(), tags(&[&format!("{longest}t")])).is_none());
+        assert!(joined(Vec::new(), tags(&["a", ""])).is_none());
+        let many: Vec<String> = (0..TAGS_MAX).map(|n| n.to_string()).collect();
+        assert!(joined(Vec::new(), many.clone()).is_some());
+        assert!(joined(tags(&["one more"]), many).is_none());
+    }
+
+    #[test]
+    fn validators_are_what_they_were_only_under_the_same_tags_of_the_policy() {
+        let own = Validators {
+            etag: "1".into(),
+            source: 7,
+            ..Default::default()
+        };
+        for same in [tags(&[]), tags(&["a", "b"])] {
+            assert_eq!(marked(&marked(&own, &same), &same), own);
+        }
+        let stored = marked(&own, &tags(&["a", "b"]));
+        for other in [tags(&[]), tags(&["a"]), tags(&["b", "a"]), tags(&["ab"])] {
+            assert_ne!(marked(&stored, &other).source, own.source, "{other:?}");
+        }
+        assert_eq!(marked(&own, &[]), own);
+    }
+}

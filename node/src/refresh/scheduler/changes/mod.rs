@@ -1,0 +1,208 @@
+//! Applies change notifications from upstreams: a changed key is invalidated and refetched.
+//!
+//! Every node listens, and the leader of the key's shard acts. Notifications that were missed or
+//! could not be applied are made up for by [`recovery`].
+
+mod recovery;
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use futures::{
+    FutureExt as _, StreamExt as _,
+    future::{join, join_all},
+};
+use holdfast_proto::{
+    Key,
+    peer::{Invalidate, command::Op, outcome},
+};
+use holdfast_raft::{Membership, task};
+
+use self::recovery::GapRecovery;
+use crate::{
+    policy::rules::Rules,
+    refresh::Refresher,
+    upstream::{ChangeEvent, Upstream},
+};
+
+/// Keys that are invalidated at once: they share their commits.
+const AT_ONCE: usize = 256;
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Refresher {
+    /// Listens to the upstreams that there are, and anew when there are others.
+    pub(crate) async fn follow_changes(self: Arc<Self>) {
+        let mut membership = self.replicas.membership();
+        if membership
+            .wait_for(|now| *now == Membership::Member)
+            .await
+            .is_err()
+        {
+            return;
+        }
+        loop {
+            let rules = self.rules.load_full();
+            self.gaps.lock().clear();
+            let followed = join_all(
+                rules
+                    .upstreams()
+                    .map(|upstream| self.follow_upstream(&rules, upstream)),
+            );
+            tokio::select! {
+                () = self.other_rules.notified() => {}
+                () = async {
+                    followed.await;
+                    std::future::pending().await
+                } => {}
+            }
+        }
+    }
+
+    async fn follow_upstream(self: &Arc<Self>, rules: &Arc<Rules>, upstream: &Upstream) {
+        let Some(events) = upstream.change_events() else {
+            return;
+        };
+        let mut recoveries = HashMap::new();
+        for replica in self.replicas.replicas() {
+            recoveries.insert(
+                replica.shard(),
+                GapRecovery::new(self, rules, upstream.name(), replica),
+            );
+        }
+        let recoveries = &recoveries;
+        let apply = |event: ChangeEvent| async move {
+            let ChangeEvent::Changed(key) = event else {
+                return recoveries.values().for_each(GapRecovery::report_gap);
+            };
+            let replica = self.replicas.of_key(&key);
+            let recovery = replica.and_then(|replica| recoveries.get(&replica.shard()));
+            let (this, name) = (self.clone(), upstream.name().to_owned());
+            // In its own task, so that a reload does not interrupt it.
+            let applied = task::spawn(async move { this.apply_change(&name, &key).await });
+            if !applied.await.unwrap_or(false)
+                && let Some(recovery) = recovery
+            {
+                recovery.report_gap();
+            }
+        };
+        let applied = events.for_each_concurrent(AT_ONCE, apply).boxed();
+        let recovered = join_all(recoveries.values().map(GapRecovery::run));
+        join(applied, recovered).await;
+    }
+
+    /// Invalidates and refetches `key` if it belongs to `upstream` and is stored or being fetched.
+    /// Returns false if this node does not lead the key's shard or cannot commit.
+    async fn apply_change(self: &Arc<Self>, upstream: &str, key: &Key) -> bool {
+        let rules = self.rules.load_full();
+        let Some(policy) = rules
+            .policy(key)
+            .filter(|policy| *policy.upstream == *upstream)
+        else {
+            return true;
+        };
+        let Some(replica) = self
+            .replicas
+            .of_key(key)
+            .filter(|replica| replica.leads().is_some())
+        else {
+            return false;
+        };
+        // In this order: what is being fetched may be the value from before.
+        if !self.is_refreshing(key, policy) && matches!(replica.peek(key).await, Ok(None)) {
+            return true;
+        }
+        let op = Op::Invalidate(Invalidate {
+            key: key.as_bytes().clone(),
+        });
+        let written = replica.write(op, None, &self.clock.deadline(TIMEOUT)).await;
+        match written.map(|outcome| outcome.result) {
+            Ok(Some(outcome::Result::Done(done))) => {
+                if done.existed {
+                    self.refetch_changed(key);
+                }
+                true
+            }
+            Ok(_) => false,
+            Err(error) => {
+                tracing::warn!(upstream, %error, "cannot invalidate a changed key; it will be revalidated");
+                false
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures::{future::BoxFuture, stream::BoxStream};
+    use holdfast_raft::Clock;
+    use tokio::sync::watch;
+    use tokio_stream::wrappers::WatchStream;
+
+    use super::*;
+    use crate::{
+        policy::Policies,
+        refresh::test_support::{Node, Origin, key, policy},
+        upstream::{
+            Content, Embedded, FetchFailed, Fetched, Limits, Question, Said, Shared, Source, Spec,
+            Upstreams, Value,
+        },
+    };
+
+    /// Gives the number of the call, and tells of a key once somebody says that it has changed.
+    #[derive(Debug)]
+    struct Telling {
+        calls: AtomicUsize,
+        changed: watch::Sender<Option<Key>>,
+    }
+
+    impl Source for Telling {
+        fn fetch<'a>(&'a self, _: Question<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
+            let call = self.calls.fetch_add(1, Ordering::SeqCst) + 1;
+            let fetched = Fetched {
+                content: Content::Value(Value {
+                    body: call.to_string().into(),
+                    content_type: String::new(),
+                }),
+                said: Said::default(),
+                validators: None,
+            };
+            Box::pin(std::future::ready(Ok(fetched)))
+        }
+
+        fn changes(&self) -> Option<BoxStream<'static, Key>> {
+            let changed = WatchStream::from_changes(self.changed.subscribe());
+            Some(changed.filter_map(std::future::ready).boxed())
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn what_an_upstream_says_has_changed_is_fetched_anew_though_nobody_reads_it() {
+        let origin = Origin::start().await;
+        let node = Node::alone(&origin, policy(), Clock::system()).await;
+        let telling = Arc::new(Telling {
+            calls: AtomicUsize::new(0),
+            changed: watch::Sender::new(None),
+        });
+        let spec = Spec::Embedded(Embedded(telling.clone()));
+        let (limits, shared) = (Limits::default(), Shared::new(Clock::system()));
+        let upstream = Upstream::new("u".to_owned(), &spec, limits, &Arc::default(), &shared);
+        let rules = Rules::new(
+            Policies::from_iter([policy()]),
+            Upstreams::from_iter([upstream.unwrap()]),
+        );
+        node.obeys(rules);
+        node.fetch(&key("a"), TIMEOUT).await;
+        node.applied(|node| node.value(&key("a")).as_deref() == Some("1"))
+            .await;
+        // Nothing is stored of this one, and nobody wants it.
+        while telling.changed.receiver_count() == 0 {
+            tokio::task::yield_now().await;
+        }
+        telling.changed.send_replace(Some(key("absent")));
+        telling.changed.send_replace(Some(key("a")));
+        node.applied(|node| node.value(&key("a")).as_deref() == Some("2"))
+            .await;
+        assert_eq!(telling.calls.load(Ordering::SeqCst), 2);
+    }
+}

@@ -1,0 +1,300 @@
+//! Recovers from gaps in change notifications: a reconnect, an election, a restart or a reload.
+//!
+//! After a gap, the shard's leader refetches every fresh entry that was fetched before it, recently
+//! read entries first. The fetches go through the upstream's queue at low priority, so its limits
+//! apply. Entries are not invalidated up front: most are unchanged, and a policy without stale
+//! windows would lose all of them. Stale entries are refetched by their next reader, and values
+//! written by clients keep their lifetime.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use holdfast_proto::{
+    Key,
+    timeline::{Millis, Phase},
+    v1::{FailureClass, Origin},
+};
+use holdfast_raft::{Replica, Shown, View};
+use tokio::sync::Notify;
+
+use super::AT_ONCE;
+use crate::{
+    policy::{Policy, rules::Rules},
+    refresh::{
+        Failure, FetchOutcome, Need, Refresher, Standing,
+        fetch::queue::{Cause, Queue, Wish},
+    },
+};
+
+const PAGE_ROWS: usize = 4_096;
+/// Backoff between passes that leave entries behind.
+const RETRY_MIN: Duration = Duration::from_millis(500);
+const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// Gap recovery for one upstream in one shard, under one set of rules.
+pub(super) struct GapRecovery {
+    refresher: Arc<Refresher>,
+    rules: Arc<Rules>,
+    queue: Arc<Queue>,
+    replica: Arc<Replica>,
+    gap: Notify,
+}
+
+/// The end of a gap: entries fetched after `time` are current for as long as `term` lasts.
+#[derive(Clone, Copy)]
+struct GapEnd {
+    term: u64,
+    time: Millis,
+    /// Only the first pass overrides the keys' backoff, as the lost notifications would have.
+    need: Need,
+}
+
+/// The result of revalidating one or more entries, from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Progress {
+    Done,
+    /// Some entries need another pass.
+    Incomplete,
+    /// No entry can be revalidated at present.
+    Blocked,
+}
+
+impl Refresher {
+    /// Returns whether `entry` was fetched before the last gap in its upstream's notifications.
+    pub(in crate::refresh) fn may_have_changed(
+        &self,
+        upstream: &str,
+        key: &Key,
+        entry: &View,
+    ) -> bool {
+        self.replicas.of_key(key).is_some_and(|replica| {
+            let gaps = self.gaps.lock();
+            let gap_end = gaps.get(&(upstream.to_owned(), replica.shard()));
+            gap_end.is_some_and(|&time| was_fetched_before(entry, time))
+        })
+    }
+}
+
+impl GapRecovery {
+    pub(super) fn new(
+        refresher: &Arc<Refresher>,
+        rules: &Arc<Rules>,
+        upstream: &str,
+        replica: &Arc<Replica>,
+    ) -> Self {
+        Self {
+            refresher: refresher.clone(),
+            rules: rules.clone(),
+            queue: refresher.queue(upstream),
+            replica: replica.clone(),
+            gap: Notify::new(),
+        }
+    }
+
+    /// Records that notifications may have been lost. Recovery starts once this node leads.
+    pub(super) fn report_gap(&self) {
+        self.gap.notify_one();
+    }
+
+    /// Recovers from each reported gap and, after the first, from each election that this node wins.
+    pub(super) async fn run(&self) {
+        let mut leads = self.replica.watch_leads();
+        self.gap.notified().await;
+        loop {
+            let Ok(Some(term)) = leads.wait_for(Option::is_some).await.map(|term| *term) else {
+                return;
+            };
+            let mut end = self.end_gap(term).await;
+            let mut backoff = RETRY_MIN;
+            loop {
+                // A new gap does not interrupt a pass, or frequent gaps would starve the last keys.
+                let progress = self.pass(end).await;
+                if progress != Progress::Blocked {
+                    end.need = Need::Anew;
+                }
+                tokio::time::sleep(RETRY_MIN).await;
+                let retry = async {
+                    tokio::time::sleep(backoff).await;
+                    while self.is_blocked(end) {
+                        tokio::time::sleep(RETRY_MIN).await;
+                    }
+                };
+                let elected = leads.wait_for(|now| now.is_some_and(|now| now != term));
+                tokio::select! {
+                    () = self.gap.notified() => break,
+                    is_closed = async { elected.await.is_err() } => if is_closed { return } else { break },
+                    () = retry, if progress != Progress::Done => {}
+                }
+                backoff = (backoff * 2).min(RETRY_MAX);
+            }
+        }
+    }
+
+    async fn end_gap(&self, term: u64) -> GapEnd {
+        // This recovery covers every gap reported so far.
+        self.gap.notified().now_or_never();
+        let (upstream, shard) = (self.queue.upstream(), self.replica.shard());
+        let in_flight = self.queue.called_keys(shard);
+        let time = self.replica.now();
+        self.refresher
+            .gaps
+            .lock()
+            .insert((upstream.to_string(), shard), time);
+        // These fetches may have read the old value, and would store it behind the scan.
+        let fenced = stream::iter(in_flight).for_each_concurrent(AT_ONCE, |key| async move {
+            if !self.refresher.apply_change(upstream, &key).await {
+                self.report_gap();
+            }
+        });
+        fenced.await;
+        let need = Need::Newest;
+        GapEnd { term, time, need }
+    }
+
+    async fn pass(&self, end: GapEnd) -> Progress {
+        // Timestamps are in milliseconds, and a refetched entry must be newer than the gap.
+        tokio::time::sleep(Duration::from_millis(2)).await;
+        let mut progress = Progress::Done;
+        for only_read in [true, false] {
+            for prefix in self.prefixes() {
+                progress = progress.max(self.scan(end, prefix, only_read).await);
+                if progress == Progress::Blocked {
+                    return progress;
+                }
+            }
+        }
+        progress
+    }
+
+    /// Revalidates the entries under `prefix`: all of them, or only those that were read recently.
+    async fn scan(&self, end: GapEnd, prefix: Bytes, only_read: bool) -> Progress {
+        let limits = self.queue.limits();
+        // Enough to fill a batch, while most slots stay free for readers.
+        let concurrency = (limits.max_concurrent / 4).max(limits.batch.keys).max(1);
+        let mut progress = Progress::Done;
+        let mut next = Some(prefix.clone());
+        while let Some(from) = next {
+            let page = match self
+                .replica
+                .scan(prefix.clone(), from, PAGE_ROWS, Shown::Records)
+                .await
+            {
+                Ok(page) => page,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot scan the entries to revalidate");
+                    return Progress::Blocked;
+                }
+            };
+            next = page.next;
+            let mut keys = Vec::new();
+            for (key, entry) in page.entries {
+                if self.is_affected(end, &entry)
+                    && (!only_read || self.refresher.read_at(&key).is_some())
+                {
+                    keys.push(key);
+                }
+            }
+            let fetches = stream::iter(keys).map(|key| self.revalidate(end, key));
+            let mut results = fetches.buffer_unordered(concurrency);
+            while let Some(result) = results.next().await {
+                progress = progress.max(result);
+                if progress == Progress::Blocked {
+                    return progress;
+                }
+            }
+        }
+        progress
+    }
+
+    async fn revalidate(&self, end: GapEnd, key: Key) -> Progress {
+        let upstream = self.queue.upstream();
+        let policy = self.rules.policy(&key);
+        let Some(policy) = policy.filter(|policy| policy.upstream == *upstream) else {
+            return Progress::Done;
+        };
+        // Under a rate limit, the page may have been read long ago.
+        match self.replica.peek(&key).await {
+            Ok(Some(entry)) if self.is_affected(end, &entry) => {}
+            Ok(_) => return Progress::Done,
+            Err(_) => return Progress::Blocked,
+        }
+        if self.is_blocked(end) {
+            return Progress::Blocked;
+        }
+        let is_outdated = match self.fetch(end, &key, policy).await {
+            Some(FetchOutcome::Committed { .. }) => return Progress::Done,
+            // The cluster cannot commit, so further fetches would be wasted.
+            Some(FetchOutcome::Unstored {
+                class: FailureClass::Unspecified,
+                ..
+            }) => return Progress::Blocked,
+            Some(FetchOutcome::Unstored { .. }) => true,
+            Some(FetchOutcome::Failed(failure)) => !is_outage(&failure),
+            _ => false,
+        };
+        // The upstream no longer returns the stored value, so it must not stay fresh.
+        if is_outdated && self.refresher.apply_change(upstream, &key).await {
+            Progress::Done
+        } else {
+            Progress::Incomplete
+        }
+    }
+
+    /// Returns the final outcome of a fetch, or `None` if the upstream was not called.
+    async fn fetch(&self, end: GapEnd, key: &Key, policy: &Policy) -> Option<FetchOutcome> {
+        let request = Wish {
+            key,
+            replica: &self.replica,
+            term: end.term,
+            rank: policy.rank(Cause::Always),
+            need: end.need,
+            due_since: None,
+        };
+        let mut waiter = self.refresher.join_queue(&self.queue, request)?;
+        waiter.ended().await;
+        waiter.reported().filter(|_| waiter.is_called())
+    }
+
+    fn is_affected(&self, end: GapEnd, entry: &View) -> bool {
+        was_fetched_before(entry, end.time) && entry.phase(self.replica.now()) == Phase::Fresh
+    }
+
+    fn is_blocked(&self, end: GapEnd) -> bool {
+        let record = self.replica.upstream(self.queue.upstream());
+        let standing = self
+            .queue
+            .gate
+            .standing_here(record.as_ref(), self.replica.now());
+        self.replica.leads() != Some(end.term)
+            || matches!(standing, Standing::Paused | Standing::Open { .. })
+    }
+
+    /// Returns disjoint prefixes that cover all keys of the upstream.
+    fn prefixes(&self) -> Vec<Bytes> {
+        let policies = self.rules.policies();
+        let policies = policies.filter(|policy| policy.upstream == *self.queue.upstream());
+        let mut prefixes: Vec<Bytes> = policies
+            .map(|policy| policy.pattern.literal_prefix().into())
+            .collect();
+        prefixes.sort();
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
+        prefixes
+    }
+}
+
+fn was_fetched_before(entry: &View, time: Millis) -> bool {
+    entry.origin() == Origin::Fetched && entry.timeline().fetched_at <= time
+}
+
+/// Returns whether a failure says nothing about the key's value.
+fn is_outage(failure: &Failure) -> bool {
+    match failure.class {
+        FailureClass::Connect
+        | FailureClass::Timeout
+        | FailureClass::Incomplete
+        | FailureClass::Overloaded => true,
+        FailureClass::Status => failure.status >= 500,
+        _ => false,
+    }
+}

@@ -1,0 +1,127 @@
+//! A place in the due index, from which it is read on in order of time and key.
+//!
+//! Promises that each row is seen once, however many share an instant. Must never know what a row is
+//! for.
+
+use std::io;
+
+use holdfast_proto::{Key, timeline::Millis};
+use holdfast_raft::Replica;
+
+/// A place in the index, in order of time and key: what is before it was read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Cursor {
+    from: Millis,
+    /// Of that instant, the last key that was read.
+    after: Option<Key>,
+}
+
+impl Cursor {
+    pub(crate) fn at(from: Millis) -> Self {
+        Self { from, after: None }
+    }
+
+    /// How far it is behind.
+    pub(crate) fn behind_ms(&self, now: Millis) -> Millis {
+        now.saturating_sub(self.from)
+    }
+
+    pub(crate) fn is_before(&self, instant: Millis) -> bool {
+        self.from < instant
+    }
+
+    pub(crate) async fn rows(
+        &self,
+        replica: &Replica,
+        until: Millis,
+        limit: usize,
+    ) -> io::Result<Vec<(Millis, Key)>> {
+        replica
+            .due_for_refresh(self.from, self.after.clone(), until, limit)
+            .await
+    }
+
+    /// Goes on behind what was read up to `until`, of `limit` rows. True if there is more up to there.
+    pub(crate) fn advance(
+        &mut self,
+        until: Millis,
+        limit: usize,
+        found: Vec<(Millis, Key)>,
+    ) -> bool {
+        if found.len() < limit {
+            *self = Self::at(until.saturating_add(1));
+            return false;
+        }
+        if let Some((from, key)) = found.into_iter().last() {
+            let after = Some(key);
+            *self = Self { from, after };
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    const LIMIT: usize = 1_000;
+
+    /// Reads an index as the scan does and counts how often each key is seen.
+    fn walk(
+        cursor: &mut Cursor,
+        index: &[(Millis, Key)],
+        until: Millis,
+        seen: &mut BTreeMap<Key, usize>,
+    ) {
+        for _ in 0..10_000 {
+            let is_ahead = |(at, key): &&(Millis, Key)| {
+                let is_after = cursor.after.as_ref().is_none_or(|after| key > after);
+                *at <= until && (*at > cursor.from || *at == cursor.from && is_after)
+            };
+            let found: Vec<_> = index.iter().filter(is_ahead).take(LIMIT).cloned().collect();
+            for (_, key) in &found {
+                *seen.entry(key.clone()).or_default() += 1;
+            }
+            if !cursor.advance(until, LIMIT, found) {
+                return;
+            }
+        }
+        panic!("the cursor does not come to an end");
+    }
+
+    fn key(n: u64) -> Key {
+        Key::new(format!("k{n:06}")).unwrap()
+    }
+
+    #[test]
+    fn every_row_is_looked_at_once_and_the_cursor_goes_on_behind_it() {
+        let index: Vec<_> = (0..10_000).map(|n| (n, key(n))).collect();
+        let (mut cursor, mut seen) = (Cursor::at(0), BTreeMap::new());
+        for until in (999..10_000).step_by(500) {
+            walk(&mut cursor, &index, until, &mut seen);
+            assert_eq!(cursor, Cursor::at(until + 1));
+        }
+        assert_eq!(seen.len(), 10_000);
+        assert!(seen.values().all(|&looks| looks == 1));
+    }
+
+    #[test]
+    fn rows_of_one_instant_that_do_not_fit_a_look_are_not_lost() {
+        let index: Vec<_> = (0..300_000)
+            .map(|n| (7, key(n)))
+            .chain([(8, key(300_000))])
+            .collect();
+        let (mut cursor, mut seen) = (Cursor::at(0), BTreeMap::new());
+        walk(&mut cursor, &index[..5_000], 7, &mut seen);
+        assert_eq!((seen.len(), cursor), (5_000, Cursor::at(8)));
+        let mut cursor = Cursor::at(7);
+        let found = index[..LIMIT].to_vec();
+        assert!(cursor.advance(10, LIMIT, found));
+        assert_eq!(
+            (cursor.from, cursor.after),
+            (7, Some(key(LIMIT as u64 - 1)))
+        );
+    }
+}

@@ -1,0 +1,113 @@
+//! What somebody shows to say who he is.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use holdfast_proto::reason;
+
+use super::TokenHash;
+use crate::{
+    error::Error,
+    net::{Caller, tls::Certificate},
+};
+
+/// A token, a certificate, both or neither.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Credentials<'a> {
+    /// As the header of this name has it: `Bearer TOKEN`, or `Basic` with the token as the user's
+    /// name.
+    pub(crate) authorization: Option<&'a [u8]>,
+    pub(crate) certificate: Option<&'a Certificate>,
+}
+
+impl<'a> Credentials<'a> {
+    pub(crate) fn of(caller: Option<&'a Caller>, authorization: Option<&'a [u8]>) -> Self {
+        let remote = caller.and_then(Caller::remote);
+        Self {
+            authorization,
+            certificate: remote.and_then(|remote| remote.certificate.as_ref()),
+        }
+    }
+
+    /// The hash of what was shown, or why that is no token. The error never shows any of it.
+    pub(super) fn token(&self) -> Result<Option<TokenHash>, Error> {
+        let Some(header) = self.authorization else {
+            return Ok(None);
+        };
+        let malformed = || {
+            Error::new(
+                reason::UNAUTHENTICATED,
+                "malformed `authorization` header: expected `Bearer TOKEN`, or `Basic` with the token as the user name",
+            )
+            .with(reason::FIELD, "authorization")
+        };
+        let at = header
+            .iter()
+            .position(|byte| *byte == b' ')
+            .ok_or_else(malformed)?;
+        let (scheme, rest) = (&header[..at], header[at..].trim_ascii());
+        let token = if scheme.eq_ignore_ascii_case(b"bearer") {
+            hash(rest)
+        } else if scheme.eq_ignore_ascii_case(b"basic") {
+            let plain = STANDARD.decode(rest).map_err(|_| malformed())?;
+            let user = plain.split(|byte| *byte == b':').next();
+            hash(user.ok_or_else(malformed)?)
+        } else {
+            return Err(malformed());
+        };
+        match token == hash(b"") {
+            true => Err(malformed()),
+            false => Ok(Some(token)),
+        }
+    }
+}
+
+/// SHA-256, as `token_sha256` has it.
+pub fn hash(token: &[u8]) -> TokenHash {
+    let digest = ring::digest::digest(&ring::digest::SHA256, token);
+    let mut hash = TokenHash::default();
+    hash.copy_from_slice(digest.as_ref());
+    hash
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token(header: &str) -> Result<Option<TokenHash>, Error> {
+        Credentials {
+            authorization: Some(header.as_bytes()),
+            certificate: None,
+        }
+        .token()
+    }
+
+    #[test]
+    fn a_token_comes_as_bearer_or_as_the_user_of_basic() {
+        let expected = hash(b"s3cret");
+        for header in [
+            "Bearer s3cret",
+            "bearer  s3cret",
+            "Basic czNjcmV0Og==",
+            "BASIC czNjcmV0Omlnbm9yZWQ=",
+        ] {
+            assert_eq!(token(header).unwrap(), Some(expected), "{header}");
+        }
+        assert!(Credentials::default().token().unwrap().is_none());
+    }
+
+    #[test]
+    fn what_cannot_be_read_is_refused_and_not_shown() {
+        for header in [
+            "",
+            "s3cret",
+            "Bearer",
+            "Bearer ",
+            "Digest s3cret",
+            "Basic s3cret!",
+            "Basic Og==",
+        ] {
+            let refused = token(header).unwrap_err();
+            assert_eq!(refused.reason(), reason::UNAUTHENTICATED, "{header}");
+            assert!(!refused.to_string().contains("s3cret"));
+        }
+    }
+}

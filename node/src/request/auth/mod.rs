@@ -1,0 +1,551 @@
+//! Who asks, and what he may do: found once for each request, by whoever takes it in, and asked by the
+//! rules.
+//!
+//! ```text
+//! no `auth`              everybody may do everything
+//! a token, a certificate its client: `read` and `write` by key, `admin` for the cluster and upstreams
+//! none                   what is `public`; UNAUTHENTICATED beyond it
+//! another node           everything: whoever asked there was judged there
+//! ```
+//! Promises that a refusal says nothing of whether a key is there, that tokens are kept and compared
+//! as hashes only, in a time that does not depend on them, and that none is ever shown. Must never
+//! know which door a request came through.
+
+mod budget;
+mod credentials;
+mod permission;
+
+use std::{sync::Arc, time::Duration};
+
+use holdfast_proto::reason;
+use subtle::ConstantTimeEq as _;
+
+pub use self::{budget::Budget, credentials::hash as hash_token};
+pub(crate) use self::{
+    credentials::Credentials,
+    permission::{Asked, Asks, Subject},
+};
+use crate::{error::Error, net::tls::NamePattern, policy::glob::Glob};
+
+/// SHA-256 of a token.
+pub type TokenHash = [u8; 32];
+
+/// Everybody who may ask. Never changed: a reload makes a new one.
+#[derive(Debug, Default, PartialEq)]
+pub struct Access(Option<Known>);
+
+#[derive(Debug, Clone, PartialEq)]
+struct Known {
+    clients: Vec<Client>,
+    /// Who shows no credentials.
+    public: Arc<Principal>,
+}
+
+/// A client as the configuration names it.
+#[derive(Clone, PartialEq)]
+pub struct Client {
+    pub(crate) tokens: Vec<TokenHash>,
+    pub(crate) certificates: Vec<NamePattern>,
+    pub(crate) principal: Arc<Principal>,
+}
+
+/// Who asks.
+#[derive(Debug, Clone, Default)]
+pub struct Principal {
+    name: String,
+    may: May,
+    budget: Arc<Budget>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+enum May {
+    #[default]
+    Everything,
+    These {
+        read: Vec<Glob>,
+        write: Vec<Glob>,
+        admin: bool,
+        /// Without credentials: more would do with some.
+        is_anonymous: bool,
+    },
+}
+
+/// What one client, or everybody, was granted.
+#[derive(Debug, Clone, Default)]
+pub struct Grant {
+    pub(crate) read: Vec<Glob>,
+    pub(crate) write: Vec<Glob>,
+    pub(crate) admin: bool,
+}
+
+impl Access {
+    /// `public`: what whoever may read, credentials or not.
+    pub(crate) fn of(clients: Vec<Client>, public: Vec<Glob>) -> Self {
+        let public = Principal {
+            name: String::new(),
+            may: May::These {
+                read: public,
+                write: Vec::new(),
+                admin: false,
+                is_anonymous: true,
+            },
+            budget: Arc::default(),
+        };
+        Self(Some(Known {
+            clients,
+            public: Arc::new(public),
+        }))
+    }
+
+    /// The same, with the budgets of before where they allow as much: who has used up his own gets no
+    /// new one by a reload.
+    pub(crate) fn after(&self, before: &Self) -> Self {
+        let (Some(known), Some(before)) = (&self.0, &before.0) else {
+            return Self(self.0.clone());
+        };
+        let mut known = known.clone();
+        for client in &mut known.clients {
+            let was = before
+                .clients
+                .iter()
+                .find(|was| was.principal.name == client.principal.name);
+            let budget = was.map(|was| &was.principal.budget);
+            let kept = budget.filter(|budget| budget.allows_as(&client.principal.budget));
+            if let Some(budget) = kept.cloned() {
+                let principal = Principal::clone(&client.principal);
+                client.principal = Arc::new(Principal {
+                    budget,
+                    ..principal
+                });
+            }
+        }
+        Self(Some(known))
+    }
+
+    /// Whether everybody may do everything.
+    pub fn is_open(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Who shows these. Credentials that nobody has are refused, whatever is asked: who believes to be
+    /// somebody has to be told.
+    pub(crate) fn identify(&self, shown: &Credentials<'_>) -> Result<Arc<Principal>, Error> {
+        let Some(known) = &self.0 else {
+            return Ok(Arc::default());
+        };
+        if let Some(token) = shown.token()? {
+            let mut found = None;
+            for client in &known.clients {
+                // All are looked at, found or not.
+                if client
+                    .tokens
+                    .iter()
+                    .fold(false, |found, own| found | bool::from(own.ct_eq(&token)))
+                {
+                    found = Some(&client.principal);
+                }
+            }
+            let unknown = || {
+                Error::new(
+                    reason::UNAUTHENTICATED,
+                    "invalid token: it matches no configured client",
+                )
+            };
+            return found.cloned().ok_or_else(unknown);
+        }
+        // A name as it stands there goes before a pattern that matches it too.
+        let named = |exactly: bool| {
+            let certificate = shown.certificate?;
+            known.clients.iter().find(|client| {
+                let patterns = client.certificates.iter();
+                let mut patterns = patterns.filter(|pattern| pattern.is_exact() == exactly);
+                patterns.any(|pattern| certificate.has(pattern))
+            })
+        };
+        let client = named(true).or_else(|| named(false));
+        Ok(client
+            .map_or(&known.public, |client| &client.principal)
+            .clone())
+    }
+}
+
+/// Who may do the same under the same name. How much of it does not count.
+impl PartialEq for Principal {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name && self.may == other.may
+    }
+}
+
+impl Principal {
+    pub(crate) fn client(name: String, grant: Grant, public: &[Glob], budget: Budget) -> Self {
+        let Grant {
+            mut read,
+            write,
+            admin,
+        } = grant;
+        read.extend_from_slice(public);
+        Self {
+            name,
+            may: May::These {
+                read,
+                write,
+                admin,
+                is_anonymous: false,
+            },
+            budget: Arc::new(budget),
+        }
+    }
+
+    /// Somebody whom another node knows, and let ask this.
+    pub(crate) fn judged_elsewhere(name: String) -> Self {
+        Self {
+            name,
+            ..Self::default()
+        }
+    }
+
+    /// Empty for who is nobody in particular.
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(crate) fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    /// Whether there is a difference between clients at all, and this one may do everything.
+    pub(crate) fn is_admin(&self) -> bool {
+        matches!(self.may, May::These { admin: true, .. })
+    }
+
+    /// Returns whether `auth` is configured and the caller matches no client.
+    pub(crate) fn is_anonymous(&self) -> bool {
+        matches!(
+            self.may,
+            May::These {
+                is_anonymous: true,
+                ..
+            }
+        )
+    }
+
+    /// Refuses anonymous mutations, and anonymous reads unless some keys are public.
+    pub(crate) fn require_credentials(&self, is_mutation: bool) -> Result<(), Error> {
+        if is_mutation && self.is_anonymous() {
+            return Err(self.refusal("write"));
+        }
+        self.check(&Asked::ReadEach)
+    }
+
+    /// Where the keys may go on that it may read, behind one that it may not: `None` if nowhere.
+    pub(crate) fn reads_on_from(&self, key: &[u8]) -> Option<Vec<u8>> {
+        let behind = [key, &[0]].concat();
+        let May::These { read, .. } = &self.may else {
+            return Some(behind);
+        };
+        let begins = read.iter().map(Glob::literal_prefix);
+        let places = begins.filter_map(|begin| {
+            if key.starts_with(&begin) {
+                Some(behind.clone())
+            } else {
+                (begin.as_slice() > key).then_some(begin)
+            }
+        });
+        places.min()
+    }
+
+    pub(crate) fn may_read_all(&self) -> bool {
+        match &self.may {
+            May::Everything => true,
+            May::These { read, .. } => covers(read, &Glob::default()),
+        }
+    }
+
+    /// Whether there may be a key with this prefix that it may read.
+    pub(crate) fn may_read_under(&self, prefix: &[u8]) -> bool {
+        let May::These { read, .. } = &self.may else {
+            return true;
+        };
+        let mut begins = read.iter().map(Glob::literal_prefix);
+        begins.any(|begin| begin.starts_with(prefix) || prefix.starts_with(&begin))
+    }
+
+    pub(crate) fn may_read_all_under(&self, prefix: &[u8]) -> bool {
+        match &self.may {
+            May::Everything => true,
+            May::These { read, .. } => covers(read, &Glob::beginning_with(prefix)),
+        }
+    }
+
+    pub(crate) fn may_read(&self, key: &[u8]) -> bool {
+        match &self.may {
+            May::Everything => true,
+            May::These { read, .. } => read.iter().any(|glob| glob.matches(key)),
+        }
+    }
+
+    /// As `may_read`, with what to say if not.
+    pub(crate) fn check_read(&self, key: &[u8]) -> Result<(), Error> {
+        match self.may_read(key) {
+            true => Ok(()),
+            false => Err(self.refusal("read this key")),
+        }
+    }
+
+    /// Whether a request may be answered. Where that is for each key to say, the rules ask again.
+    pub(crate) fn check(&self, asked: &Asked<'_>) -> Result<(), Error> {
+        let May::These {
+            write,
+            admin,
+            is_anonymous,
+            read,
+        } = &self.may
+        else {
+            return Ok(());
+        };
+        let matches = |globs: &[Glob], key: &[u8]| globs.iter().any(|glob| glob.matches(key));
+        let (may, what) = match asked {
+            Asked::Read(key) => (matches(read, key), "read this key"),
+            Asked::Write(key) => (matches(write, key), "write this key"),
+            Asked::Lease(key) => (
+                matches(read, key) && matches(write, key),
+                "read and write this key",
+            ),
+            Asked::WriteMany(wide) => {
+                let all = wide.all();
+                (
+                    covers(write, &all),
+                    "write every key that this request can affect: it needs write access to the whole prefix, or to `*` for a tag or all keys",
+                )
+            }
+            Asked::Admin => (*admin, "perform this operation: it needs admin access"),
+            // Somebody, or at least somebody who may read something.
+            Asked::ReadEach => (!is_anonymous || !read.is_empty(), "read any key"),
+        };
+        match may {
+            true => Ok(()),
+            false => Err(self.refusal(what)),
+        }
+    }
+
+    /// The same whether or not there is anything.
+    fn refusal(&self, what: &str) -> Error {
+        match &self.may {
+            May::These {
+                is_anonymous: true, ..
+            } => Error::new(
+                reason::UNAUTHENTICATED,
+                "authentication required: send a token or client certificate that belongs to a configured client",
+            ),
+            _ => Error::new(
+                reason::PERMISSION_DENIED,
+                format!("client `{}` is not allowed to {what}", self.name),
+            ),
+        }
+    }
+
+    /// One more request, if this client may ask again already.
+    pub(crate) fn take_turn(&self, now: Duration) -> Result<(), Error> {
+        self.budget.take(now).map_err(|wait| {
+            let message = format!(
+                "client `{}` exceeded its request rate limit; retry later",
+                self.name
+            );
+            Error::new(reason::RATE_LIMITED, message).with_retry_after(wait)
+        })
+    }
+}
+
+/// Without the hashes: they are of secrets.
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client")
+            .field("certificates", &self.certificates)
+            .field("principal", &self.principal)
+            .finish_non_exhaustive()
+    }
+}
+
+/// One of them has to cover all of it: what two cover together is not looked for.
+fn covers(globs: &[Glob], all: &Glob) -> bool {
+    globs.iter().any(|glob| glob.covers(all))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{permission::Wide, *};
+    use crate::{error::Code, net::tls::Certificate};
+
+    fn globs(texts: &[&str]) -> Vec<Glob> {
+        texts
+            .iter()
+            .map(|text| Glob::parse(text).unwrap())
+            .collect()
+    }
+
+    fn client(name: &str, read: &[&str], write: &[&str], admin: bool) -> Client {
+        let grant = Grant {
+            read: globs(read),
+            write: globs(write),
+            admin,
+        };
+        let public = globs(&["public/*"]);
+        Client {
+            tokens: vec![credentials::hash(name.as_bytes())],
+            certificates: vec![format!("{name}.svc").parse().unwrap()],
+            principal: Arc::new(Principal::client(
+                name.to_owned(),
+                grant,
+                &public,
+                Budget::default(),
+            )),
+        }
+    }
+
+    fn access() -> Access {
+        let clients = vec![
+            client("web", &["user/*"], &[], false),
+            client("jobs", &["*"], &["job/*"], false),
+            client("ops", &["*"], &["*"], true),
+            client("retired", &[], &[], false),
+            client("blind", &[], &["*"], false),
+        ];
+        Access::of(clients, globs(&["public/*"]))
+    }
+
+    fn bearer(token: &str) -> Result<Arc<Principal>, Error> {
+        let header = format!("Bearer {token}");
+        access().identify(&Credentials {
+            authorization: Some(header.as_bytes()),
+            certificate: None,
+        })
+    }
+
+    fn code(result: Result<(), Error>) -> Code {
+        result.map_or_else(|error| error.code(), |()| Code::Ok)
+    }
+
+    #[test]
+    fn each_client_may_do_what_its_globs_say() {
+        use Code::{Ok as Yes, PermissionDenied as No};
+        let all = Asked::WriteMany(Wide::All);
+        let under = |prefix| Asked::WriteMany(Wide::Prefix(prefix));
+        let tag = Asked::WriteMany(Wide::Tag);
+        for (name, asked, expected) in [
+            ("web", Asked::Read(b"user/1"), Yes),
+            ("web", Asked::Read(b"user/a/b"), Yes),
+            ("web", Asked::Read(b"job/1"), No),
+            ("web", Asked::Read(b"public/1"), Yes),
+            ("web", Asked::Write(b"user/1"), No),
+            ("web", Asked::Admin, No),
+            ("web", Asked::ReadEach, Yes),
+            ("jobs", Asked::Write(b"job/1"), Yes),
+            ("jobs", Asked::Write(b"user/1"), No),
+            ("jobs", Asked::Lease(b"job/1"), Yes),
+            ("jobs", Asked::Lease(b"user/1"), No),
+            ("blind", Asked::Lease(b"job/1"), No),
+            ("jobs", under(b"job/1"), Yes),
+            ("jobs", under(b"jo"), No),
+            ("jobs", Asked::WriteMany(Wide::All), No),
+            ("jobs", tag, No),
+            ("ops", all, Yes),
+            ("ops", Asked::WriteMany(Wide::Tag), Yes),
+            ("ops", Asked::Admin, Yes),
+            ("retired", Asked::Read(b"user/1"), No),
+        ] {
+            let principal = bearer(name).unwrap();
+            assert_eq!(code(principal.check(&asked)), expected, "{name} {asked:?}");
+        }
+    }
+
+    #[test]
+    fn who_shows_nothing_may_read_what_is_public_and_is_asked_who_he_is_beyond_it() {
+        let nobody = access().identify(&Credentials::default()).unwrap();
+        assert_eq!(code(nobody.check(&Asked::Read(b"public/1"))), Code::Ok);
+        for asked in [
+            Asked::Read(b"user/1"),
+            Asked::Write(b"public/1"),
+            Asked::Admin,
+        ] {
+            assert_eq!(
+                code(nobody.check(&asked)),
+                Code::Unauthenticated,
+                "{asked:?}"
+            );
+        }
+        assert!(nobody.name().is_empty());
+    }
+
+    #[test]
+    fn credentials_that_nobody_has_are_refused_whatever_is_asked() {
+        let refused = bearer("hunter2").unwrap_err();
+        assert_eq!(refused.code(), Code::Unauthenticated);
+        assert!(!refused.to_string().contains("hunter2"));
+    }
+
+    #[test]
+    fn a_certificate_names_its_client_and_a_token_goes_before_it() {
+        let certificate = Certificate {
+            names: vec!["jobs.svc".into()],
+            expires_at: 0,
+        };
+        let mut shown = Credentials {
+            authorization: None,
+            certificate: Some(&certificate),
+        };
+        assert_eq!(access().identify(&shown).unwrap().name(), "jobs");
+        shown.authorization = Some(b"Bearer ops");
+        assert_eq!(access().identify(&shown).unwrap().name(), "ops");
+        let stranger = Certificate {
+            names: vec!["other.svc".into()],
+            expires_at: 0,
+        };
+        let shown = Credentials {
+            authorization: None,
+            certificate: Some(&stranger),
+        };
+        assert_eq!(access().identify(&shown).unwrap().name(), "");
+    }
+
+    #[test]
+    fn what_a_client_may_not_read_is_passed_over_at_once() {
+        let web = bearer("web").unwrap();
+        let from = |key: &[u8]| web.reads_on_from(key);
+        assert_eq!(from(b"job/1").unwrap(), b"public/");
+        assert_eq!(from(b"public").unwrap(), b"public/");
+        assert_eq!(from(b"q").unwrap(), b"user/");
+        assert_eq!(from(b"user/1").unwrap(), b"user/1\0");
+        assert_eq!(from(b"usfr"), None);
+        assert_eq!(bearer("ops").unwrap().reads_on_from(b"a").unwrap(), b"a\0");
+    }
+
+    #[test]
+    fn what_a_client_may_read_under_a_prefix_is_some_all_or_nothing() {
+        let web = bearer("web").unwrap();
+        let some_and_all =
+            |prefix: &[u8]| (web.may_read_under(prefix), web.may_read_all_under(prefix));
+        assert_eq!(some_and_all(b"user/7"), (true, true));
+        assert_eq!(some_and_all(b"us"), (true, false));
+        assert_eq!(some_and_all(b"job/"), (false, false));
+        assert!(bearer("ops").unwrap().may_read_all_under(b"job/"));
+    }
+
+    #[test]
+    fn access_is_the_same_unless_somebody_may_do_something_else() {
+        assert!(access() == access() && access() != Access::default());
+        let public = || globs(&["public/*"]);
+        let one = |name, read: &[&str]| Access::of(vec![client(name, read, &[], false)], public());
+        assert!(one("web", &["user/*"]) == one("web", &["user/*"]));
+        assert!(one("web", &["user/*"]) != one("web", &["*"]));
+        assert!(one("web", &["user/*"]) != one("app", &["user/*"]));
+    }
+
+    #[test]
+    fn without_auth_everybody_may_do_everything() {
+        let anybody = Access::default().identify(&Credentials {
+            authorization: Some(b"nonsense"),
+            certificate: None,
+        });
+        assert_eq!(code(anybody.unwrap().check(&Asked::Admin)), Code::Ok);
+    }
+}

@@ -1,0 +1,314 @@
+//! One line for a request, with all that is known of how it went; and the audit: who was refused, and
+//! what admins did.
+//!
+//! Promises that nobody can flood a log: of requests and refusals a second has so many lines, and then
+//! one that says how many there were more. Shows keys as `redact_keys` says, and never a value, a
+//! token or anything an upstream said. Must never know what a request asks for.
+
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwap;
+use holdfast_proto::content_hash;
+
+use crate::{
+    net::Caller, policy::rules::Rules, request::auth::Subject, telemetry::methods::Method,
+};
+
+/// Lines of one kind in a second.
+const LINES_MAX: u64 = 200;
+/// Of a key or name, in a line: whoever is refused may have sent megabytes.
+const SHOWN_BYTES_MAX: usize = 256;
+
+/// What is said of requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Logging {
+    pub requests: Logged,
+    /// A request that takes longer is slow.
+    pub slow: Duration,
+    /// Keys are shown as hashes, whatever their policy says.
+    pub redact_keys: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Logged {
+    Off,
+    /// And slow ones.
+    Errors,
+    On,
+}
+
+#[derive(Debug)]
+pub(super) struct RequestLog {
+    logging: ArcSwap<Logging>,
+    /// Whose policies say which keys are not shown.
+    rules: ArcSwap<Rules>,
+    requests: Throttle,
+    refusals: Throttle,
+}
+
+/// How a request went.
+pub(super) struct Summary<'a> {
+    pub(super) method: &'static Method,
+    pub(super) client: &'a str,
+    /// The node that the client asked, where this one answers for it.
+    pub(super) via: Option<u64>,
+    pub(super) caller: Option<&'a Caller>,
+    pub(super) subject: Option<&'a Subject>,
+    pub(super) state: &'static str,
+    pub(super) code: &'static str,
+    pub(super) took: Duration,
+    pub(super) waited: String,
+    /// `None` if its trace is not recorded.
+    pub(super) trace_id: Option<String>,
+}
+
+/// So many in a second.
+#[derive(Debug, Default)]
+struct Throttle {
+    second: AtomicU64,
+    lines: AtomicU64,
+}
+
+/// A subject as the log may show it.
+struct Shown<'a> {
+    subject: Option<&'a Subject>,
+    redacted: bool,
+}
+
+impl Default for Logging {
+    fn default() -> Self {
+        Self {
+            requests: Logged::Errors,
+            slow: Duration::from_secs(1),
+            redact_keys: false,
+        }
+    }
+}
+
+impl Default for RequestLog {
+    fn default() -> Self {
+        Self {
+            logging: ArcSwap::from_pointee(Logging::default()),
+            rules: ArcSwap::default(),
+            requests: Throttle::default(),
+            refusals: Throttle::default(),
+        }
+    }
+}
+
+impl RequestLog {
+    pub(super) fn set(&self, logging: Logging, rules: Arc<Rules>) {
+        self.logging.store(logging.into());
+        self.rules.store(rules);
+    }
+
+    /// Whether a request that ended so has a line.
+    pub(super) fn wants(&self, is_ok: bool, took: Duration) -> bool {
+        let logging = self.logging.load();
+        match logging.requests {
+            Logged::Off => false,
+            Logged::Errors => !is_ok || took >= logging.slow,
+            Logged::On => true,
+        }
+    }
+
+    /// `now` is monotonic.
+    pub(super) fn request(&self, now: Duration, summary: Summary<'_>) {
+        let Summary {
+            method,
+            client,
+            via,
+            caller,
+            subject,
+            state,
+            code,
+            took,
+            waited,
+            trace_id,
+        } = summary;
+        if !self.requests.admits(now, "requests") {
+            return;
+        }
+        let key = self.shown(subject);
+        let took_ms = took.as_secs_f64() * 1e3;
+        tracing::info!(
+            target: "request",
+            method = method.name,
+            client,
+            via,
+            from = %Address(caller),
+            %key,
+            state,
+            code,
+            took_ms,
+            waited,
+            trace_id,
+            "request"
+        );
+    }
+
+    /// Somebody was refused for who he is or is not.
+    pub(super) fn refused(&self, now: Duration, summary: &Summary<'_>, why: &dyn fmt::Display) {
+        if self.refusals.admits(now, "refusals") {
+            tracing::warn!(
+                target: "audit",
+                method = summary.method.name,
+                client = summary.client,
+                from = %Address(summary.caller),
+                key = %self.shown(summary.subject),
+                code = summary.code,
+                %why,
+                "refused"
+            );
+        }
+    }
+
+    /// An admin did something, or tried to.
+    pub(super) fn done(&self, summary: &Summary<'_>) {
+        tracing::info!(
+            target: "audit",
+            method = summary.method.name,
+            client = summary.client,
+            from = %Address(summary.caller),
+            key = %self.shown(summary.subject),
+            code = summary.code,
+            "admin operation"
+        );
+    }
+
+    fn shown<'a>(&self, subject: Option<&'a Subject>) -> Shown<'a> {
+        let rules = self.rules.load();
+        let by_policy = match subject {
+            Some(Subject::Key(key)) => rules.redacts(key),
+            // It may be, or hold, a part of any key.
+            _ => rules.policies().any(|policy| policy.redact_keys),
+        };
+        Shown {
+            subject,
+            redacted: by_policy || self.logging.load().redact_keys,
+        }
+    }
+}
+
+impl Throttle {
+    fn admits(&self, now: Duration, what: &'static str) -> bool {
+        let second = now.as_secs();
+        if self.second.swap(second, Ordering::Relaxed) != second {
+            let lines = self.lines.swap(0, Ordering::Relaxed);
+            if let Some(more @ 1..) = lines.checked_sub(LINES_MAX) {
+                tracing::warn!(more, "log rate limit reached; some {what} were not logged");
+            }
+        }
+        self.lines.fetch_add(1, Ordering::Relaxed) < LINES_MAX
+    }
+}
+
+struct Address<'a>(Option<&'a Caller>);
+
+impl fmt::Display for Address<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.and_then(Caller::remote) {
+            Some(remote) => write!(f, "{}", remote.address),
+            None => Ok(()),
+        }
+    }
+}
+
+impl fmt::Display for Shown<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let key = |f: &mut fmt::Formatter<'_>, key: &[u8]| match self.redacted {
+            true => write!(f, "xxh3:{:016x}", content_hash(key)),
+            false => write!(f, "{}", cut(key).escape_ascii()),
+        };
+        match self.subject {
+            None | Some(Subject::None) => Ok(()),
+            Some(Subject::Key(bytes)) => key(f, bytes),
+            Some(Subject::Prefix(bytes)) => {
+                key(f, bytes)?;
+                f.write_str("*")
+            }
+            Some(Subject::Keys(count)) => write!(f, "{count} keys"),
+            // A tag is often made of a key's parts.
+            Some(Subject::Tag(tag)) => {
+                f.write_str("tag ")?;
+                key(f, tag.as_bytes())
+            }
+            Some(Subject::All) => f.write_str("*"),
+            Some(Subject::Named(name)) => write!(f, "{}", cut(name.as_bytes()).escape_ascii()),
+        }
+    }
+}
+
+fn cut(bytes: &[u8]) -> &[u8] {
+    &bytes[..bytes.len().min(SHOWN_BYTES_MAX)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_shown_or_hashed() {
+        let shown = |subject: &Subject, redacted| {
+            let subject = Some(subject);
+            Shown { subject, redacted }.to_string()
+        };
+        for subject in [
+            Subject::Key("planted\n".into()),
+            Subject::Prefix("planted".into()),
+            Subject::Tag("planted".into()),
+        ] {
+            assert!(shown(&subject, false).contains("planted"));
+            let redacted = shown(&subject, true);
+            assert!(redacted.contains("xxh3:") && !redacted.contains("planted"));
+        }
+        assert_eq!(shown(&Subject::Key("a\nb".into()), false), "a\\nb");
+        assert_eq!(shown(&Subject::Named("a\nb".into()), false), "a\\nb");
+        let long = Subject::Key(vec![b'a'; 10_000_000].into());
+        assert_eq!(shown(&long, false).len(), SHOWN_BYTES_MAX);
+    }
+
+    #[test]
+    fn a_second_has_so_many_lines() {
+        let throttle = Throttle::default();
+        let admitted = |second| {
+            let now = Duration::from_secs(second);
+            (0..2 * LINES_MAX)
+                .filter(|_| throttle.admits(now, "requests"))
+                .count() as u64
+        };
+        assert_eq!(
+            (admitted(7), admitted(7), admitted(8)),
+            (LINES_MAX, 0, LINES_MAX)
+        );
+    }
+
+    #[test]
+    fn errors_and_slow_requests_have_a_line_unless_told_otherwise() {
+        let log = RequestLog::default();
+        let (quick, slow) = (Duration::from_millis(1), Duration::from_secs(1));
+        let wants = |log: &RequestLog| {
+            [
+                log.wants(true, quick),
+                log.wants(true, slow),
+                log.wants(false, quick),
+            ]
+        };
+        assert_eq!(wants(&log), [false, true, true]);
+        for (requests, expected) in [(Logged::Off, false), (Logged::On, true)] {
+            let logging = Logging {
+                requests,
+                ..Logging::default()
+            };
+            log.set(logging, Arc::default());
+            assert_eq!(wants(&log), [expected; 3]);
+        }
+    }
+}

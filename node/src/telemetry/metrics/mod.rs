@@ -1,0 +1,557 @@
+//! What a node counts, for `/metrics`: a method per event, named after what happened.
+//!
+//! Promises that every label has a bounded set of values, whatever clients send, and that counting
+//! never blocks for longer than another thread counts. One per node, with its own registry: many
+//! nodes share a test process. Must never know a key, a value or a credential (P8).
+
+mod durations;
+pub(crate) mod upstream;
+
+use std::time::Duration;
+
+use holdfast_proto::ShardId;
+use prometheus_client::{
+    encoding::EncodeLabelSet,
+    metrics::{
+        counter::Counter,
+        family::{Family, MetricConstructor},
+        gauge::Gauge,
+        histogram::Histogram,
+    },
+    registry::{Registry, Unit},
+};
+
+pub(crate) use self::upstream::UpstreamMetrics;
+use self::{durations::Durations, upstream::Upstreams};
+use crate::{
+    error::Code,
+    telemetry::methods::{METHODS, Method},
+};
+
+/// What a scrape answers with.
+pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// What comes of a configuration that is read again.
+const RELOADS: [&str; 2] = ["taken", "refused"];
+
+/// Of a Get that is answered, as long as nothing makes the others.
+const SERVED_STATES: [&str; 4] = ["FRESH", "STALE", "STALE_ON_ERROR", "MISS"];
+/// What a read waits for beyond memory.
+const WAITS: [&str; 6] = [
+    "token",
+    "read_index",
+    "miss",
+    "soft_timeout",
+    "forwarded",
+    "lease",
+];
+/// What a flight's commit comes to.
+const COMMITS: [&str; 6] = [
+    "stored",
+    "revalidated",
+    "negative",
+    "fenced",
+    "failed",
+    "unstored",
+];
+
+/// What becomes of leases, and of who finds one out.
+const LEASES: [&str; 6] = ["won", "held", "completed", "lost", "abandoned", "failed"];
+
+/// From a look-up in memory to the longest deadline.
+const REQUEST_SECONDS: [f64; 16] = [
+    0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
+    1.0, 2.5, 5.0,
+];
+/// From a write cache that lies to a disk that makes the node leave its peers.
+const SYNC_SECONDS: [f64; 13] = [
+    0.000_1, 0.000_25, 0.000_5, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.512, 2.0,
+];
+/// From a neighbour to the longest fetch timeout.
+const UPSTREAM_SECONDS: [f64; 13] = [
+    0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 30.0, 300.0,
+];
+
+/// From what is due just now to what was left for an hour.
+const LATENESS_SECONDS: [f64; 11] = [
+    0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0, 600.0, 3_600.0,
+];
+/// From a moment to a month.
+const RUNWAY_SECONDS: [f64; 10] = [
+    1.0,
+    10.0,
+    60.0,
+    300.0,
+    900.0,
+    3_600.0,
+    21_600.0,
+    86_400.0,
+    604_800.0,
+    2_592_000.0,
+];
+
+#[derive(Debug)]
+pub struct Metrics {
+    pub(crate) registry: Registry,
+    requests: Family<RequestLabels, Counter>,
+    request_duration: Family<DurationLabels, Durations>,
+    reads_waited: Family<WhyLabel, Counter>,
+    upstreams: Upstreams,
+    commits: Family<OutcomeLabel, Counter>,
+    leases: Family<OutcomeLabel, Counter>,
+    stale_served: Histogram,
+    log_written: Counter,
+    log_sync_duration: Histogram,
+    tasks_panicked: Family<TaskLabel, Counter>,
+    leader_changes: Family<ShardLabel, Counter>,
+    snapshots_sent: Family<ShardLabel, Counter>,
+    snapshot_bytes_sent: Family<ShardLabel, Counter>,
+    snapshots_installed: Family<ShardLabel, Counter>,
+    snapshot_bytes_installed: Family<ShardLabel, Counter>,
+    config_reloads: Family<OutcomeLabel, Counter>,
+    config_reload_failed: Gauge,
+    insecure: Gauge,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RequestLabels {
+    method: &'static str,
+    state: &'static str,
+    code: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct DurationLabels {
+    method: &'static str,
+    state: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct WhyLabel {
+    why: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct OutcomeLabel {
+    outcome: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct TaskLabel {
+    task: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct ShardLabel {
+    pub(crate) shard: ShardId,
+}
+
+/// Makes the histograms of a family.
+#[derive(Debug, Clone)]
+struct Buckets(&'static [f64]);
+
+impl Metrics {
+    pub fn new() -> Self {
+        let mut registry = Registry::with_prefix("holdfast");
+        let mut metrics = Self {
+            upstreams: Upstreams::register(&mut registry),
+            registry,
+            requests: Family::default(),
+            request_duration: Family::new_with_constructor(|| Durations::new(&REQUEST_SECONDS)),
+            reads_waited: Family::default(),
+            commits: Family::default(),
+            leases: Family::default(),
+            stale_served: Buckets(&RUNWAY_SECONDS).new_metric(),
+            log_written: Counter::default(),
+            log_sync_duration: Buckets(&SYNC_SECONDS).new_metric(),
+            leader_changes: Family::default(),
+            tasks_panicked: Family::default(),
+            snapshots_sent: Family::default(),
+            snapshot_bytes_sent: Family::default(),
+            snapshots_installed: Family::default(),
+            snapshot_bytes_installed: Family::default(),
+            config_reloads: Family::default(),
+            config_reload_failed: Gauge::default(),
+            insecure: Gauge::default(),
+        };
+        metrics.register();
+        metrics
+    }
+
+    /// What can be counted is there before it happens, at 0: the first of its kind is a rise too,
+    /// and an alert sees it.
+    pub(crate) fn begin<'a>(&self, shards: ShardId, upstreams: impl IntoIterator<Item = &'a str>) {
+        for method in &METHODS {
+            let method = method.name;
+            let states: &[&'static str] = if method == "Get" {
+                &SERVED_STATES
+            } else {
+                &[""]
+            };
+            for &state in states {
+                self.requests
+                    .get_or_create(&RequestLabels {
+                        method,
+                        state,
+                        code: Code::Ok.name(),
+                    })
+                    .inc_by(0);
+                let duration = DurationLabels { method, state };
+                drop(self.request_duration.get_or_create(&duration));
+            }
+        }
+        for why in WAITS {
+            self.reads_waited.get_or_create(&WhyLabel { why }).inc_by(0);
+        }
+        for outcome in COMMITS {
+            self.commits
+                .get_or_create(&OutcomeLabel { outcome })
+                .inc_by(0);
+        }
+        for outcome in LEASES {
+            self.leases
+                .get_or_create(&OutcomeLabel { outcome })
+                .inc_by(0);
+        }
+        self.begin_upstreams(upstreams);
+        for shard in 0..shards {
+            let snapshots = [
+                &self.snapshots_sent,
+                &self.snapshot_bytes_sent,
+                &self.snapshots_installed,
+                &self.snapshot_bytes_installed,
+            ];
+            for counter in snapshots.into_iter().chain([&self.leader_changes]) {
+                counter.get_or_create(&ShardLabel { shard }).inc_by(0);
+            }
+        }
+        for outcome in RELOADS {
+            self.config_reloads
+                .get_or_create(&OutcomeLabel { outcome })
+                .inc_by(0);
+        }
+    }
+
+    pub(crate) fn begin_upstreams<'a>(&self, upstreams: impl IntoIterator<Item = &'a str>) {
+        upstreams
+            .into_iter()
+            .for_each(|upstream| drop(self.upstream(upstream)));
+    }
+
+    /// To count what is done with one upstream.
+    pub(crate) fn upstream(&self, upstream: &str) -> UpstreamMetrics {
+        self.upstreams.of(upstream)
+    }
+
+    /// Once per operation, when it has ended. `state` is that of the answer: empty where an answer
+    /// has none; an operation without an answer counts as `ERROR`.
+    pub(crate) fn request(&self, method: &Method, state: &'static str, code: Code, took: Duration) {
+        self.requests(method, state, code, took, 1);
+    }
+
+    /// So many at once, each of which took so long.
+    pub(crate) fn requests(
+        &self,
+        method: &Method,
+        state: &'static str,
+        code: Code,
+        took: Duration,
+        count: u64,
+    ) {
+        let (method, state) = match code {
+            Code::Ok => (method.name, state),
+            _ => (method.name, "ERROR"),
+        };
+        self.requests
+            .get_or_create(&RequestLabels {
+                method,
+                state,
+                code: code.name(),
+            })
+            .inc_by(count);
+        let durations = DurationLabels { method, state };
+        let durations = self.request_duration.get_or_create(&durations);
+        durations.observe(took, count);
+    }
+
+    /// Whether a listener beyond loopback is open to anybody.
+    pub(crate) fn insecure(&self, is_insecure: bool) {
+        self.insecure.set(i64::from(is_insecure));
+    }
+
+    /// `why` is one of `WAITS`.
+    pub fn read_waited(&self, why: &'static str) {
+        self.reads_waited(why, 1);
+    }
+
+    /// So many for the same thing.
+    pub(crate) fn reads_waited(&self, why: &'static str, count: u64) {
+        self.reads_waited
+            .get_or_create(&WhyLabel { why })
+            .inc_by(count);
+    }
+
+    /// What a flight's commit came to: one of `COMMITS`.
+    pub fn commit(&self, outcome: &'static str) {
+        self.commits.get_or_create(&OutcomeLabel { outcome }).inc();
+    }
+
+    /// One of `LEASES`.
+    pub fn lease(&self, outcome: &'static str) {
+        self.leases.get_or_create(&OutcomeLabel { outcome }).inc();
+    }
+
+    /// A reader got a value so long after its fresh time.
+    pub fn served_stale(&self, past: Duration) {
+        self.stale_served.observe(past.as_secs_f64());
+    }
+
+    /// The configuration was read again.
+    pub fn config_reloaded(&self, taken: bool) {
+        let outcome = RELOADS[usize::from(!taken)];
+        self.config_reloads
+            .get_or_create(&OutcomeLabel { outcome })
+            .inc();
+        self.config_reload_failed.set(i64::from(!taken));
+    }
+
+    #[cfg(test)]
+    pub(crate) fn requests_counted(
+        &self,
+        method: &'static str,
+        state: &'static str,
+        code: Code,
+    ) -> u64 {
+        self.requests
+            .get_or_create(&RequestLabels {
+                method,
+                state,
+                code: code.name(),
+            })
+            .get()
+    }
+
+    fn register(&mut self) {
+        let registry = &mut self.registry;
+        registry.register(
+            "requests",
+            "Requests by method, response state and gRPC code",
+            self.requests.clone(),
+        );
+        registry.register_with_unit(
+            "request_duration",
+            "Request latency by response state",
+            Unit::Seconds,
+            self.request_duration.clone(),
+        );
+        registry.register(
+            "reads_waited",
+            "Reads that could not be served from memory alone, by what they waited for",
+            self.reads_waited.clone(),
+        );
+        registry.register(
+            "commits",
+            "Fetched values by commit outcome",
+            self.commits.clone(),
+        );
+        registry.register(
+            "leases",
+            "Leases by outcome; held means that a reader found the lease already taken",
+            self.leases.clone(),
+        );
+        registry.register_with_unit(
+            "stale_served",
+            "Time past the end of its TTL at which a stale value was served",
+            Unit::Seconds,
+            self.stale_served.clone(),
+        );
+        registry.register_with_unit(
+            "log_written",
+            "Bytes written to the Raft log",
+            Unit::Bytes,
+            self.log_written.clone(),
+        );
+        let syncs = self.log_sync_duration.clone();
+        registry.register_with_unit(
+            "log_sync_duration",
+            "Duration of one Raft log sync, which may cover many writes",
+            Unit::Seconds,
+            syncs,
+        );
+        registry.register(
+            "leader_changes",
+            "Leader changes seen by this node",
+            self.leader_changes.clone(),
+        );
+        registry.register(
+            "tasks_panicked",
+            "Background tasks that panicked; any panic is a bug and should be reported",
+            self.tasks_panicked.clone(),
+        );
+        registry.register(
+            "snapshots_sent",
+            "Snapshots sent to followers",
+            self.snapshots_sent.clone(),
+        );
+        registry.register(
+            "snapshots_installed",
+            "Snapshots installed from a leader",
+            self.snapshots_installed.clone(),
+        );
+        let (sent, installed) = (
+            self.snapshot_bytes_sent.clone(),
+            self.snapshot_bytes_installed.clone(),
+        );
+        registry.register_with_unit(
+            "snapshot_sent",
+            "Bytes of snapshots sent to followers",
+            Unit::Bytes,
+            sent,
+        );
+        registry.register_with_unit(
+            "snapshot_installed",
+            "Bytes of snapshots installed from a leader",
+            Unit::Bytes,
+            installed,
+        );
+        registry.register(
+            "config_reloads",
+            "Configuration reloads by outcome",
+            self.config_reloads.clone(),
+        );
+        registry.register(
+            "config_reload_failed",
+            "1 if the last configuration reload failed and the previous configuration is still in effect",
+            self.config_reload_failed.clone(),
+        );
+        registry.register(
+            "insecure",
+            "1 if a non-loopback listener is open without TLS and authentication",
+            self.insecure.clone(),
+        );
+    }
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl MetricConstructor<Histogram> for Buckets {
+    fn new_metric(&self) -> Histogram {
+        Histogram::new(self.0.iter().copied())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::v1::FailureClass;
+    use holdfast_raft::Events as _;
+
+    use super::{upstream::Called, *};
+    use crate::upstream::FetchFailed;
+
+    fn status(status: u32) -> FetchFailed {
+        FetchFailed {
+            class: FailureClass::Status,
+            status,
+            retry_after: None,
+        }
+    }
+
+    fn text(metrics: &Metrics) -> String {
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &metrics.registry).unwrap();
+        text
+    }
+
+    #[test]
+    fn requests_are_counted_by_method_state_and_code() {
+        let metrics = Metrics::new();
+        let get = Method::of("/holdfast.v1.CacheService/Get");
+        metrics.request(get, "FRESH", Code::Ok, Duration::from_micros(80));
+        metrics.request(get, "FRESH", Code::Ok, Duration::from_micros(80));
+        metrics.request(get, "MISS", Code::Ok, Duration::from_millis(80));
+        metrics.request(get, "", Code::Unavailable, Duration::ZERO);
+        let watch = Method::of("/grpc.health.v1.Health/Watch");
+        metrics.request(watch, "", Code::Ok, Duration::ZERO);
+        let text = text(&metrics);
+        for line in [
+            r#"holdfast_requests_total{method="Get",state="FRESH",code="OK"} 2"#,
+            r#"holdfast_requests_total{method="Get",state="ERROR",code="UNAVAILABLE"} 1"#,
+            r#"holdfast_request_duration_seconds_count{method="Get",state="FRESH"} 2"#,
+            r#"holdfast_request_duration_seconds_count{method="Get",state="MISS"} 1"#,
+            r#"holdfast_requests_total{method="health",state="",code="OK"} 1"#,
+        ] {
+            assert!(text.contains(line), "{line} is not in\n{text}");
+        }
+    }
+
+    #[test]
+    fn what_has_not_happened_yet_is_counted_as_0() {
+        let metrics = Metrics::new();
+        metrics.begin(2, ["profiles"]);
+        let text = text(&metrics);
+        for line in [
+            r#"holdfast_requests_total{method="Get",state="STALE_ON_ERROR",code="OK"} 0"#,
+            r#"holdfast_requests_total{method="Set",state="",code="OK"} 0"#,
+            r#"holdfast_reads_waited_total{why="miss"} 0"#,
+            r#"holdfast_flights_joined_total{upstream="profiles"} 0"#,
+            r#"holdfast_upstream_calls_total{upstream="profiles",code="200"} 0"#,
+            r#"holdfast_leader_changes_total{shard="1"} 0"#,
+            r#"holdfast_snapshots_sent_total{shard="0"} 0"#,
+            r#"holdfast_snapshot_installed_bytes_total{shard="1"} 0"#,
+        ] {
+            assert!(text.contains(line), "{line} is not in\n{text}");
+        }
+        let counters = text.lines().filter(|line| line.ends_with(" counter"));
+        for name in counters.filter_map(|line| line.split(' ').nth(2)) {
+            assert!(
+                text.lines()
+                    .any(|line| line.starts_with(&format!("{name}_total"))),
+                "{name} has no series"
+            );
+        }
+    }
+
+    #[test]
+    fn no_client_can_make_new_labels() {
+        let metrics = Metrics::new();
+        for i in 0..100 {
+            let made_up = Method::of(&format!("/made.up/Method{i}"));
+            metrics.request(made_up, "", Code::Unimplemented, Duration::ZERO);
+        }
+        let text = text(&metrics);
+        let line =
+            r#"holdfast_requests_total{method="other",state="ERROR",code="UNIMPLEMENTED"} 100"#;
+        assert!(text.contains(line), "{line} is not in\n{text}");
+    }
+
+    #[test]
+    fn names_carry_their_units() {
+        let metrics = Metrics::new();
+        metrics.log_synced(Duration::from_millis(3));
+        metrics.snapshot_sent(2, 4096);
+        let profiles = metrics.upstream("profiles");
+        let failed = [FailureClass::Connect.into(), status(503)];
+        profiles.called(Called::Value, Duration::from_millis(20));
+        for failed in &failed {
+            profiles.called(Called::Failed(failed), Duration::from_millis(20));
+        }
+        let text = text(&metrics);
+        assert!(
+            text.contains("holdfast_log_sync_duration_seconds_count 1"),
+            "{text}"
+        );
+        assert!(
+            text.contains(r#"holdfast_snapshot_sent_bytes_total{shard="2"} 4096"#),
+            "{text}"
+        );
+        for code in ["200", "connect", "503"] {
+            let calls =
+                format!(r#"holdfast_upstream_calls_total{{upstream="profiles",code="{code}"}} 1"#);
+            assert!(text.contains(&calls), "{calls} is not in\n{text}");
+        }
+    }
+}

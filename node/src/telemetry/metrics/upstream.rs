@@ -1,0 +1,204 @@
+//! What is counted of one upstream: its series, looked up once, since a cluster may refresh tens of
+//! thousands of values a second.
+
+use std::time::Duration;
+
+use prometheus_client::{
+    encoding::EncodeLabelSet,
+    metrics::{counter::Counter, family::Family, histogram::Histogram},
+    registry::{Registry, Unit},
+};
+
+use super::{Buckets, LATENESS_SECONDS, RUNWAY_SECONDS, UPSTREAM_SECONDS};
+use crate::upstream::{Content, FetchFailed, Fetched};
+
+/// The series of all upstreams.
+#[derive(Debug)]
+pub(super) struct Upstreams {
+    flights_started: Family<UpstreamLabel, Counter>,
+    flights_joined: Family<UpstreamLabel, Counter>,
+    flights_refused: Family<UpstreamLabel, Counter>,
+    calls: Family<CallLabels, Counter>,
+    call_duration: Family<UpstreamLabel, Histogram, Buckets>,
+    lateness: Family<UpstreamLabel, Histogram, Buckets>,
+    runway: Family<UpstreamLabel, Histogram, Buckets>,
+}
+
+/// Those of one.
+#[derive(Debug, Clone)]
+pub(crate) struct UpstreamMetrics {
+    upstream: String,
+    flights_started: Counter,
+    flights_joined: Counter,
+    flights_refused: Counter,
+    calls: Family<CallLabels, Counter>,
+    values: Counter,
+    unchanged: Counter,
+    call_duration: Histogram,
+    lateness: Histogram,
+    runway: Histogram,
+}
+
+/// How a call to an upstream ended.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Called<'a> {
+    Value,
+    Unchanged,
+    Failed(&'a FetchFailed),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct UpstreamLabel {
+    pub(crate) upstream: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CallLabels {
+    upstream: String,
+    /// A status, or the class of a failure in lower case.
+    code: String,
+}
+
+impl Upstreams {
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        let all = Self {
+            flights_started: Family::default(),
+            flights_joined: Family::default(),
+            flights_refused: Family::default(),
+            calls: Family::default(),
+            call_duration: Family::new_with_constructor(Buckets(&UPSTREAM_SECONDS)),
+            lateness: Family::new_with_constructor(Buckets(&LATENESS_SECONDS)),
+            runway: Family::new_with_constructor(Buckets(&RUNWAY_SECONDS)),
+        };
+        for (name, help, flights) in [
+            ("flights_started", "Fetches started", &all.flights_started),
+            (
+                "flights_joined",
+                "Reads that joined a fetch already in flight",
+                &all.flights_joined,
+            ),
+            (
+                "flights_refused",
+                "Fetches refused because too many were waiting",
+                &all.flights_refused,
+            ),
+        ] {
+            registry.register(name, help, flights.clone());
+        }
+        registry.register(
+            "upstream_calls",
+            "Calls to upstreams by status or failure class",
+            all.calls.clone(),
+        );
+        for (name, help, seconds) in [
+            (
+                "upstream_call_duration",
+                "Upstream call latency",
+                &all.call_duration,
+            ),
+            (
+                "refresh_lateness",
+                "Delay between a value's refresh point and its refresh",
+                &all.lateness,
+            ),
+            (
+                "refresh_runway",
+                "Time a value could still have been served when it was refreshed",
+                &all.runway,
+            ),
+        ] {
+            registry.register_with_unit(name, help, Unit::Seconds, seconds.clone());
+        }
+        all
+    }
+
+    /// From here on they are there, at 0.
+    pub(super) fn of(&self, upstream: &str) -> UpstreamMetrics {
+        let label = UpstreamLabel::of(upstream);
+        let calls = |code: &str| {
+            self.calls
+                .get_or_create_owned(&CallLabels::new(upstream, code))
+        };
+        UpstreamMetrics {
+            upstream: upstream.to_owned(),
+            flights_started: self.flights_started.get_or_create_owned(&label),
+            flights_joined: self.flights_joined.get_or_create_owned(&label),
+            flights_refused: self.flights_refused.get_or_create_owned(&label),
+            calls: self.calls.clone(),
+            values: calls("200"),
+            unchanged: calls("304"),
+            call_duration: self.call_duration.get_or_create_owned(&label),
+            lateness: self.lateness.get_or_create_owned(&label),
+            runway: self.runway.get_or_create_owned(&label),
+        }
+    }
+}
+
+impl UpstreamMetrics {
+    pub(crate) fn flight_started(&self) {
+        self.flights_started.inc();
+    }
+
+    pub(crate) fn flight_joined(&self) {
+        self.flights_joined.inc();
+    }
+
+    pub(crate) fn flight_refused(&self) {
+        self.flights_refused.inc();
+    }
+
+    pub(crate) fn called(&self, ended: Called<'_>, took: Duration) {
+        match ended {
+            Called::Value => _ = self.values.inc(),
+            Called::Unchanged => _ = self.unchanged.inc(),
+            Called::Failed(failed) => {
+                let code = match failed.status {
+                    0 => failed.to_string(),
+                    status => status.to_string(),
+                };
+                let labels = CallLabels::new(&self.upstream, &code);
+                self.calls.get_or_create(&labels).inc();
+            }
+        }
+        self.call_duration.observe(took.as_secs_f64());
+    }
+
+    /// A value was refreshed so long after it was due, and so long before it would have been served
+    /// no more; `None` if it would be served for ever.
+    pub(crate) fn refreshed(&self, late: Duration, runway: Option<Duration>) {
+        self.lateness.observe(late.as_secs_f64());
+        if let Some(runway) = runway {
+            self.runway.observe(runway.as_secs_f64());
+        }
+    }
+}
+
+impl<'a> From<&'a Result<Fetched, FetchFailed>> for Called<'a> {
+    fn from(called: &'a Result<Fetched, FetchFailed>) -> Self {
+        match called {
+            Ok(Fetched {
+                content: Content::Unchanged,
+                ..
+            }) => Self::Unchanged,
+            Ok(_) => Self::Value,
+            Err(failed) => Self::Failed(failed),
+        }
+    }
+}
+
+impl UpstreamLabel {
+    pub(super) fn of(upstream: &str) -> Self {
+        Self {
+            upstream: upstream.to_owned(),
+        }
+    }
+}
+
+impl CallLabels {
+    fn new(upstream: &str, code: &str) -> Self {
+        Self {
+            upstream: upstream.to_owned(),
+            code: code.to_owned(),
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Interprets an origin's cache directives (RFC 9111 and RFC 5861).
+
+use std::time::Duration;
+
+use holdfast_proto::{
+    peer::Directives,
+    timeline::{FOREVER, Millis},
+};
+
+use super::Said;
+
+/// The settings that a policy or `policy_defaults` sets explicitly. An explicit value takes
+/// precedence over the upstream in cases where the built-in default does not.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ExplicitSettings {
+    pub(crate) stale_while_revalidate: bool,
+    pub(crate) stale_if_error: bool,
+    pub(crate) on_not_found: bool,
+}
+
+/// Returns the times that the directives dictate. `None` leaves a time to the policy.
+pub(crate) fn interpret(directives: &Directives, explicit: ExplicitSettings) -> Said {
+    let control = directives.cache_control.unwrap_or_default();
+    // `Expires` counts from `Date`, so the origin's clock need not be right.
+    let expires_in = match (directives.expires_ms, directives.date_ms) {
+        (Some(expires), Some(date)) => Some(expires.saturating_sub(date)),
+        (expires, _) => expires.filter(|&expires| expires == 0),
+    };
+    // `s-maxage` implies `proxy-revalidate` (RFC 9111 §5.2.2.10).
+    let forbids_stale = control.must_revalidate || control.has_s_maxage;
+    let fallback = |is_explicit: bool| (forbids_stale && !is_explicit).then_some(0);
+    let (while_revalidate, if_error) = if control.must_revalidate {
+        (Some(0), None)
+    } else {
+        (control.stale_while_revalidate_ms, control.stale_if_error_ms)
+    };
+    Said {
+        lifetime: control.max_age_ms.or(expires_in).map(Duration::from_millis),
+        stale_while_revalidate: while_revalidate
+            .or(fallback(explicit.stale_while_revalidate))
+            .map(Duration::from_millis),
+        stale_if_error: if_error
+            .or(fallback(explicit.stale_if_error))
+            .map(Duration::from_millis),
+        ends_in: directives.ends_in_ms.map(Duration::from_millis),
+        ..Said::default()
+    }
+}
+
+pub(crate) fn millis(duration: Duration) -> Millis {
+    Millis::try_from(duration.as_millis()).unwrap_or(FOREVER)
+}
