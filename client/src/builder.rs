@@ -5,16 +5,18 @@ use std::{sync::Arc, time::Duration};
 use holdfast_proto::limits::DEADLINE_DEFAULT;
 
 use crate::{
-    call::Patience,
     client::{Client, Shared},
-    hedge::Hedging,
-    load::LoadState,
     members::Members,
-    mutation::Mutations,
-    node::InvalidEndpoint,
-    retry::Budget,
-    route::{Follow, Place, Routes},
-    security::{Credentials, Security, Tls, TraceParent},
+    ops::load::LoadState,
+    request_id::Mutations,
+    transport::{
+        call::Patience,
+        hedge::Hedging,
+        node::InvalidEndpoint,
+        retry::Budget,
+        route::{Follow, Place, Routes},
+        security::{Credentials, Security, Tls, TraceParent},
+    },
 };
 
 /// Longer than a handshake around the world takes, and short enough that a dead endpoint leaves

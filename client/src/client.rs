@@ -12,24 +12,28 @@ use tonic::{Response, Status};
 
 use crate::{
     builder::Builder,
-    call::{Begun, Call, FromReplica, Patience},
-    cluster::Cluster,
-    deadline::Deadline,
     error::Error,
-    load::LoadState,
     members::{Member, Members},
-    mutation::Mutations,
-    read::{BatchGet, Get, Inspect},
-    refresh::Refresh,
-    retry::Kind,
-    route::Routes,
-    scan::Scan,
+    ops::{
+        cluster::Cluster,
+        load::LoadState,
+        read::{BatchGet, Get, Inspect},
+        refresh::Refresh,
+        scan::Scan,
+        upstreams::Upstreams,
+        watch::Watch,
+        write::{Delete, Invalidate, Set, Touch},
+    },
+    request_id::Mutations,
     session::Session,
-    upstreams::Upstreams,
-    value::Value,
-    watch::Watch,
-    wire::Wire,
-    write::{Delete, Invalidate, Set, Touch},
+    transport::{
+        call::{Begun, Call, FromReplica, Patience},
+        connection::Wire,
+        deadline::Deadline,
+        retry::Kind,
+        route::Routes,
+    },
+    types::value::Value,
 };
 
 /// A handle to a Holdfast cluster.

@@ -105,83 +105,58 @@
 //! nodes advertise are unreachable, for example behind a load balancer, restrict the client to its
 //! endpoints with [`Builder::follow`].
 
-mod answer;
 #[cfg(feature = "blocking")]
 mod blocking;
 mod builder;
-mod call;
 #[cfg(feature = "cli")]
 pub mod cli;
 mod client;
-mod cluster;
-mod deadline;
-mod diagnosis;
 mod error;
-mod exchange;
-mod hedge;
-#[cfg(feature = "json")]
-mod json;
-mod lease;
-mod load;
-mod lookup;
 mod members;
-mod mutation;
 mod near;
-mod node;
-mod quick;
-mod read;
-mod refresh;
-mod retry;
-mod route;
-mod scan;
-#[cfg(test)]
-mod scripted;
-mod security;
-#[cfg(feature = "tower")]
-mod service;
+mod ops;
+mod request_id;
 mod session;
-mod snapshot;
-mod stub;
-mod times;
-mod upstreams;
-mod value;
-mod watch;
-mod wire;
-mod write;
+#[cfg(test)]
+mod test_support;
+mod transport;
+mod types;
 
-pub use answer::{
-    Answer, Batch, Consistency, Done, Found, Inspection, KeyError, LastError, MatchedPolicy, Page,
-    Replica, Role, Scanned, State, Stored, StoredEntry, Ttl,
-};
 #[cfg(feature = "blocking")]
 pub use blocking::Blocking;
 pub use builder::{BuildError, Builder};
 pub use client::Client;
-pub use cluster::{Cluster, ClusterStatus, NodeStatus, ShardStatus};
-pub use diagnosis::Diagnosis;
 pub use error::{Applied, Context, Error};
 pub use holdfast_proto::{InvalidToken, Revision, Scope, Token};
-#[cfg(feature = "json")]
-pub use json::GetJson;
-pub use lease::{AbandonLease, CompleteLease, GetLease, Lease, Leased, Maker};
-pub use load::{GetOrLoad, LoadError};
-pub use lookup::Lookup;
 pub use members::Member;
 pub use near::{NearAnswer, NearCache, NearCacheBuilder};
-pub use node::InvalidEndpoint;
-pub use read::{BatchGet, FetchOnMiss, Get, Inspect};
-pub use refresh::{Refresh, Refreshed};
-pub use route::Follow;
-pub use scan::{Scan, ScanStream};
-pub use security::Tls;
+#[cfg(feature = "json")]
+pub use ops::json::GetJson;
 #[cfg(feature = "tower")]
-pub use service::Calls;
-pub use snapshot::{SavedSnapshot, SnapshotPart};
-pub use times::FOREVER;
-pub use tonic::Code;
-pub use upstreams::{
-    BreakerState, Preview, Previewed, Upstream, UpstreamAtNode, UpstreamState, Upstreams,
+pub use ops::service::Calls;
+pub use ops::{
+    cluster::{Cluster, ClusterStatus, NodeStatus, ShardStatus},
+    diagnosis::Diagnosis,
+    lease::{AbandonLease, CompleteLease, GetLease, Lease, Leased, Maker},
+    load::{GetOrLoad, LoadError},
+    read::{BatchGet, FetchOnMiss, Get, Inspect},
+    refresh::{Refresh, Refreshed},
+    scan::{Scan, ScanStream},
+    snapshot::{SavedSnapshot, SnapshotPart},
+    upstreams::{
+        BreakerState, Preview, Previewed, Upstream, UpstreamAtNode, UpstreamState, Upstreams,
+    },
+    watch::{Cause, Event, Subject, Watch, WatchStream, Watched},
+    write::{Delete, Invalidate, Set, Touch},
 };
-pub use value::Value;
-pub use watch::{Cause, Event, Subject, Watch, WatchStream, Watched};
-pub use write::{Delete, Invalidate, Set, Touch};
+pub use tonic::Code;
+pub use transport::{node::InvalidEndpoint, route::Follow, security::Tls};
+pub use types::{
+    answer::{
+        Answer, Batch, Consistency, Done, Found, Inspection, KeyError, LastError, MatchedPolicy,
+        Page, Replica, Role, Scanned, State, Stored, StoredEntry, Ttl,
+    },
+    lookup::Lookup,
+    times::FOREVER,
+    value::Value,
+};

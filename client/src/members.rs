@@ -11,13 +11,15 @@ use tokio::{sync::watch, task::AbortHandle};
 use tonic::Streaming;
 
 use crate::{
-    answer::Role,
-    call::Call,
     client::Shared,
-    cluster,
-    deadline::Deadline,
     error::Error,
-    retry::{Backoff, Kind},
+    ops::cluster,
+    transport::{
+        call::Call,
+        deadline::Deadline,
+        retry::{Backoff, Kind},
+    },
+    types::answer::Role,
 };
 
 /// To begin.

@@ -5,7 +5,10 @@ use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 
-use crate::{Client, retry::Kind, stub::timed};
+use crate::{
+    Client,
+    transport::{retry::Kind, stub::timed},
+};
 
 /// Why the node cannot answer reads; `None` if it can.
 pub(super) async fn problem(client: &Client) -> Option<String> {

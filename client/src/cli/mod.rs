@@ -208,7 +208,7 @@ mod tests {
     use holdfast_proto::v1;
 
     use super::*;
-    use crate::scripted::{Node, client, token};
+    use crate::test_support::{Node, client, token};
 
     async fn run(node: &Node, line: &[&str]) -> (Outcome, String) {
         let (outcome, text) = try_run(node, line).await;
@@ -310,7 +310,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_check_exits_as_its_reader_wants_it() {
-        use crate::scripted::operators::{node, status, upstream};
+        use crate::test_support::operators::{node, status, upstream};
 
         let asked = Node::start([]).await;
         let check = |format| ["check", "--format", format];

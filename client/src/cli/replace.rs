@@ -14,7 +14,7 @@ use super::{
     failure::{Failure, say},
     output::safe,
 };
-use crate::{Client, ClusterStatus, Error, NodeStatus, ShardStatus, answer::Role};
+use crate::{Client, ClusterStatus, Error, NodeStatus, ShardStatus, types::answer::Role};
 
 /// Between two looks at the cluster when there is nothing to do but wait.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -332,7 +332,7 @@ mod tests {
     use holdfast_proto::v1;
 
     use super::*;
-    use crate::scripted::operators::{node, status};
+    use crate::test_support::operators::{node, status};
 
     fn replacement(old: &str, new: Option<&str>) -> Replacement {
         Replacement::new(old.into(), new.map(Into::into), None, false)

@@ -7,7 +7,7 @@
 //!                        └─► cannot ─► held, however old ─────► answered here, unverified
 //! ```
 
-mod held;
+mod entries;
 
 use std::{
     sync::{
@@ -23,13 +23,15 @@ use holdfast_proto::{Scope, Token};
 use parking_lot::Mutex;
 use tokio::{task::AbortHandle, time::Instant};
 
-use self::held::Held;
+use self::entries::Held;
 use crate::{
-    answer::{Answer, Consistency, Found},
     client::Client,
-    deadline::now,
     error::Error,
-    lookup::Lookup,
+    transport::deadline::now,
+    types::{
+        answer::{Answer, Consistency, Found},
+        lookup::Lookup,
+    },
 };
 
 const BYTES_MAX_DEFAULT: usize = 64 << 20;

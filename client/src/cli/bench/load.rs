@@ -12,7 +12,7 @@ use std::{
 use hdrhistogram::Histogram;
 use tokio::{task::JoinSet, time::Instant};
 
-use crate::deadline::now;
+use crate::transport::deadline::now;
 
 /// Longer times are counted as this.
 const LONGEST: Duration = Duration::from_secs(60);

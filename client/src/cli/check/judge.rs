@@ -265,7 +265,7 @@ fn of_upstream(upstream: &Upstream) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scripted::operators::{node, status, upstream};
+    use crate::test_support::operators::{node, status, upstream};
 
     fn problems(findings: &[Finding]) -> Vec<(Severity, &str)> {
         findings

@@ -165,7 +165,7 @@ fn print(report: &Report, output: &mut Output) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scripted::operators::{node, status, upstream};
+    use crate::test_support::operators::{node, status, upstream};
 
     /// A voter does not answer, and an upstream is paused.
     pub(super) fn troubled() -> Report {

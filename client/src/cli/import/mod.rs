@@ -44,7 +44,7 @@ use super::{
     failure::{Failure, say},
     output::{Output, OutputFormat, safe, shown},
 };
-use crate::{Client, Error, deadline};
+use crate::{Client, Error, transport::deadline};
 
 /// Enough for a cluster to sync many at once, and few beside all that it has to do.
 const WRITES_IN_FLIGHT: usize = 128;

@@ -67,7 +67,7 @@ mod tests {
     use holdfast_proto::v1;
 
     use super::{super::entry::Life, *};
-    use crate::scripted::{Node, client, token};
+    use crate::test_support::{Node, client, token};
 
     #[tokio::test]
     async fn what_the_cluster_does_not_show_is_missing_unless_it_has_ended() {

@@ -234,8 +234,8 @@ mod tests {
     use super::{super::Sample, *};
     use crate::{
         cli::top::metrics::Counted,
-        deadline::now,
-        scripted::operators::{node, status, upstream},
+        test_support::operators::{node, status, upstream},
+        transport::deadline::now,
     };
 
     fn drawn(screen: &Screen, at: Instant, width: u16, height: u16) -> Vec<String> {

@@ -28,7 +28,7 @@ use self::{
     screen::{Next, Screen},
 };
 use super::{Outcome, failure::Failure};
-use crate::{Client, ClusterStatus, Error, Upstream, deadline::now};
+use crate::{Client, ClusterStatus, Error, Upstream, transport::deadline::now};
 
 const EVERY: Duration = Duration::from_secs(1);
 

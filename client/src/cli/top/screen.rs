@@ -451,8 +451,8 @@ fn state(upstream: &Upstream) -> (&'static str, bool) {
 mod tests {
     use super::*;
     use crate::{
-        deadline::now,
-        scripted::operators::{node, status, upstream},
+        test_support::operators::{node, status, upstream},
+        transport::deadline::now,
     };
 
     fn sample(began: Instant, status: holdfast_proto::v1::StatusResponse) -> Sample {

@@ -16,12 +16,14 @@ use futures::future::BoxFuture;
 
 pub(crate) use self::state::LoadState;
 use crate::{
-    answer::{LastError, State},
     client::Client,
-    deadline::Deadline,
     error::{Applied, Error},
-    lease::{CompleteLease, Lease, Leased, Maker},
-    value::Value,
+    ops::lease::{CompleteLease, Lease, Leased, Maker},
+    transport::deadline::Deadline,
+    types::{
+        answer::{LastError, State},
+        value::Value,
+    },
 };
 
 type Store = Box<dyn FnOnce(CompleteLease) -> CompleteLease + Send>;

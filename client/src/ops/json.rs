@@ -5,7 +5,12 @@ use std::marker::PhantomData;
 use futures::future::BoxFuture;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{client::Client, error::Error, lookup::Lookup, read::Get, write::Set};
+use crate::{
+    client::Client,
+    error::Error,
+    ops::{read::Get, write::Set},
+    types::lookup::Lookup,
+};
 
 const CONTENT_TYPE: &str = "application/json";
 
@@ -90,7 +95,7 @@ mod tests {
     use super::*;
     use crate::{
         Applied,
-        scripted::{Node, client},
+        test_support::{Node, client},
     };
 
     #[tokio::test]

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::deadline::Deadline;
+use crate::transport::deadline::Deadline;
 
 /// Leaves most of the client's request ids to the application's own writes.
 const LEASE_REQUESTS_MAX: usize = 256;

@@ -16,7 +16,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use holdfast_proto::v1;
 use parking_lot::Mutex;
 
-use crate::{
+use crate::transport::{
     node::{Connected, HTTPS, InvalidEndpoint, Node, Reach},
     retry::Kind,
     security::Security,
@@ -420,7 +420,7 @@ fn contains(nodes: &[Arc<Node>], node: &Arc<Node>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::security::{Credentials, Tls};
+    use crate::transport::security::{Credentials, Tls};
 
     const CONNECT: Duration = Duration::from_secs(1);
 

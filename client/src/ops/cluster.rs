@@ -6,14 +6,15 @@ use std::time::Duration;
 use holdfast_proto::{Revision, limits::CLIENT_MESSAGE_BYTES_MAX, v1};
 
 use crate::{
-    answer::Role,
     client::Client,
-    diagnosis::Diagnosis,
     error::Error,
-    retry::Kind,
-    snapshot::SavedSnapshot,
-    stub::{Channel, timed},
-    wire::Wire,
+    ops::{diagnosis::Diagnosis, snapshot::SavedSnapshot},
+    transport::{
+        connection::Wire,
+        retry::Kind,
+        stub::{Channel, timed},
+    },
+    types::answer::Role,
 };
 
 /// The admin API for the cluster. Created by [`Client::cluster`].

@@ -10,11 +10,13 @@ use holdfast_proto::{
 };
 
 use crate::{
-    answer::{self, LastError, Replica},
     client::Client,
     error::Error,
-    retry::Kind,
-    stub::timed,
+    transport::{retry::Kind, stub::timed},
+    types::{
+        answer,
+        answer::{LastError, Replica},
+    },
 };
 
 /// A request that refetches one or more keys. Created by [`Client::refresh`] and

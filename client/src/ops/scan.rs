@@ -13,12 +13,14 @@ use holdfast_proto::{Token, limits::SCAN_LIMIT_MAX, v1};
 use tonic::{Response, Status, Streaming};
 
 use crate::{
-    answer::{self, Consistency, Page, Scanned},
     client::Client,
     error::Error,
-    read::{ReadOptions, encoded},
-    retry::Kind,
-    stub::timed,
+    ops::read::{ReadOptions, encoded},
+    transport::{retry::Kind, stub::timed},
+    types::{
+        answer,
+        answer::{Consistency, Page, Scanned},
+    },
 };
 
 /// A request that reads keys in order. Created by [`Client::scan`]. Await it for one page, or call

@@ -19,8 +19,8 @@ use holdfast_proto::{Revision, Scope, ShardId, Token};
 use tokio::time::Instant;
 
 use crate::{
-    answer::{Answer, Found, State, Ttl},
-    watch::{Event, Subject},
+    ops::watch::{Event, Subject},
+    types::answer::{Answer, Found, State, Ttl},
 };
 
 /// What an entry takes beside its key and value.
@@ -352,7 +352,7 @@ mod tests {
     use holdfast_proto::v1;
 
     use super::*;
-    use crate::{deadline::now, watch::Cause};
+    use crate::{ops::watch::Cause, transport::deadline::now};
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -26,14 +26,19 @@ use holdfast_proto::{
 use tonic::Streaming;
 
 use crate::{
-    answer::{self, Answer, Replica},
-    call::Call,
     client::Client,
-    deadline::Deadline,
     error::Error,
-    read::{ReadOptions, encoded},
-    retry::{Backoff, Kind},
-    times::duration,
+    ops::read::{ReadOptions, encoded},
+    transport::{
+        call::Call,
+        deadline::Deadline,
+        retry::{Backoff, Kind},
+    },
+    types::{
+        answer,
+        answer::{Answer, Replica},
+        times::duration,
+    },
 };
 
 /// What a node does if nobody says how often.

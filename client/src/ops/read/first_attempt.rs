@@ -8,13 +8,15 @@ use tokio::time::{Instant, Timeout};
 use tonic::{Response, Status};
 
 use crate::{
-    answer::{self, Found},
-    call::{Begun, Patience},
     client::Shared,
-    deadline::Deadline,
     error::Error,
-    exchange::{Asked, Outcome, Replied, Sent},
-    node::Node,
+    transport::{
+        call::{Begun, Patience},
+        deadline::Deadline,
+        exchange::{Asked, Outcome, Replied, Sent},
+        node::Node,
+    },
+    types::{answer, answer::Found},
 };
 
 /// A Get that was sent to the nearest node.

@@ -8,15 +8,20 @@ use futures::future::BoxFuture;
 use holdfast_proto::{limits::VALUE_BYTES_MAX, v1};
 
 use crate::{
-    answer::{self, Consistency, Done, Found, Stored},
     client::Client,
     error::Error,
-    mutation::Mutation,
-    read::{FetchOnMiss, ReadOptions, encoded},
-    stub::timed,
-    times::{duration, times},
-    value::Value,
-    write::kind,
+    ops::{
+        read::{FetchOnMiss, ReadOptions, encoded},
+        write::kind,
+    },
+    request_id::Mutation,
+    transport::stub::timed,
+    types::{
+        answer,
+        answer::{Consistency, Done, Found, Stored},
+        times::{duration, times},
+        value::Value,
+    },
 };
 
 /// A request that reads a key and tries to acquire the lease to compute its next value. Created by

@@ -1,5 +1,7 @@
 //! Get, BatchGet and Inspect: each a small builder that is awaited.
 
+pub(crate) mod first_attempt;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -7,13 +9,14 @@ use futures::future::BoxFuture;
 use holdfast_proto::{Revision, Token, limits::BATCH_KEYS_MAX, reason, v1};
 
 use crate::{
-    answer::{Batch, Consistency, Found, Inspection},
     client::Client,
-    deadline::Deadline,
     error::Error,
-    quick::QuickGet,
-    stub::timed,
-    times::duration,
+    ops::read::first_attempt::QuickGet,
+    transport::{deadline::Deadline, stub::timed},
+    types::{
+        answer::{Batch, Consistency, Found, Inspection},
+        times::duration,
+    },
 };
 
 /// A request that reads one key. Created by [`Client::get`].

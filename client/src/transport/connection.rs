@@ -8,10 +8,11 @@ use holdfast_proto::v1::{
 };
 use tonic::{Response, Status};
 
-use crate::{
+use crate::transport::{
     exchange::{Exchange, Sent},
     security::Credentials,
-    stub::{self, Channel, timed},
+    stub,
+    stub::{Channel, timed},
 };
 
 /// A larger value goes by itself: the other calls would wait for it.

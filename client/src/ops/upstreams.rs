@@ -10,13 +10,18 @@ use holdfast_proto::{
 };
 
 use crate::{
-    answer::{self, LastError, Replica},
     client::Client,
     error::Error,
-    read::encoded,
-    retry::Kind,
-    stub::{Channel, timed},
-    wire::Wire,
+    ops::read::encoded,
+    transport::{
+        connection::Wire,
+        retry::Kind,
+        stub::{Channel, timed},
+    },
+    types::{
+        answer,
+        answer::{LastError, Replica},
+    },
 };
 
 /// The admin API for upstreams and policies. Created by [`Client::upstreams`].

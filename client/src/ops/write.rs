@@ -11,13 +11,15 @@ use holdfast_proto::{
 };
 
 use crate::{
-    answer::{self, Done, Stored},
     client::Client,
-    deadline::Deadline,
     error::{Applied, Error},
-    mutation::Mutation,
-    retry::Kind,
-    times::times,
+    request_id::Mutation,
+    transport::{deadline::Deadline, retry::Kind},
+    types::{
+        answer,
+        answer::{Done, Stored},
+        times::times,
+    },
 };
 
 /// A request that replaces a key's value. Created by [`Client::set`].

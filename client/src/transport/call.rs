@@ -10,13 +10,17 @@ use tonic::{Response, Status};
 use tracing::Instrument as _;
 
 use crate::{
-    deadline::{Deadline, now},
-    error::{self, Applied, Error},
-    hedge::Hedging,
-    node::{Connected, Node},
-    retry::{self, Backoff, Budget, Kind, Verdict},
-    route::Routes,
-    wire::Wire,
+    error,
+    error::{Applied, Error},
+    transport::{
+        connection::Wire,
+        deadline::{Deadline, now},
+        hedge::Hedging,
+        node::{Connected, Node},
+        retry,
+        retry::{Backoff, Budget, Kind, Verdict},
+        route::Routes,
+    },
 };
 
 pub(crate) struct Call<'a> {

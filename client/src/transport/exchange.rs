@@ -32,9 +32,11 @@ use tonic::{Code, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::{
-    answer::Position,
-    deadline::now,
-    stub::{Channel, cache},
+    transport::{
+        deadline::now,
+        stub::{Channel, cache},
+    },
+    types::answer::Position,
 };
 
 /// Calls under way on one stream; more go by themselves.
@@ -464,7 +466,7 @@ mod tests {
     use tonic::transport::Endpoint;
 
     use super::*;
-    use crate::security::Credentials;
+    use crate::transport::security::Credentials;
 
     #[tokio::test]
     async fn callers_that_were_answered_together_get_one_turn_to_call_together() {

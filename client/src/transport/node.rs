@@ -15,10 +15,12 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::{
-    deadline::now,
     error::last_cause,
-    security::{Credentials, Security},
-    wire::Wire,
+    transport::{
+        connection::Wire,
+        deadline::now,
+        security::{Credentials, Security},
+    },
 };
 
 pub(crate) const HTTP: &str = "http://";

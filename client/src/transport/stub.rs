@@ -8,7 +8,7 @@ use holdfast_proto::{
 };
 use tonic::service::interceptor::InterceptedService;
 
-use crate::security::Credentials;
+use crate::transport::security::Credentials;
 
 /// A channel whose calls carry the credentials.
 pub(crate) type Channel = InterceptedService<tonic::transport::Channel, Credentials>;

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    deadline::now,
     error::{Applied, Error},
+    transport::deadline::now,
 };
 
 /// First pause between two rounds over the endpoints; an election usually takes a few of them.

@@ -1,0 +1,12 @@
+//! Delivers requests: node selection, connections, retries and hedging.
+
+pub(crate) mod call;
+pub(crate) mod connection;
+pub(crate) mod deadline;
+pub(crate) mod exchange;
+pub(crate) mod hedge;
+pub(crate) mod node;
+pub(crate) mod retry;
+pub(crate) mod route;
+pub(crate) mod security;
+pub(crate) mod stub;
