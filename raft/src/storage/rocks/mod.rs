@@ -1,7 +1,6 @@
 //! The durable engine: the only place that names RocksDB. One database for the log of all shards,
 //! one for each shard's state, with one block cache and one bound on write buffers for all of them.
 
-mod crc32c;
 mod generations;
 mod log;
 mod settings;

@@ -22,7 +22,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::crc32c::Crc32c;
+use crc32c::{crc32c, crc32c_append};
+
 use crate::storage::durable;
 
 const BLOCK_BYTES: usize = 32 << 10;
@@ -193,22 +194,22 @@ fn check_fragment(at: usize, header: &[u8; HEADER_BYTES], payload: &[u8]) -> Fra
 }
 
 fn checksum_of(kind: u8, payload: &[u8]) -> u32 {
-    let mut sum = Crc32c::new();
-    sum.update(&[kind]);
-    sum.update(payload);
-    sum.masked()
+    masked(crc32c_append(crc32c(&[kind]), payload))
 }
 
-/// Whether the checksum is that of a beginning of the payload.
+/// Returns whether `checksum` matches any prefix of the payload, including the empty one.
 fn holds_for_less(kind: u8, payload: &[u8], checksum: u32) -> bool {
-    let mut sum = Crc32c::new();
-    sum.update(&[kind]);
-    std::iter::once(sum)
-        .chain(payload.iter().map(|byte| {
-            sum.update(std::slice::from_ref(byte));
-            sum
-        }))
-        .any(|sum| sum.masked() == checksum)
+    let mut crc = crc32c(&[kind]);
+    masked(crc) == checksum
+        || payload.iter().any(|&byte| {
+            crc = crc32c_append(crc, &[byte]);
+            masked(crc) == checksum
+        })
+}
+
+/// Masks a CRC as RocksDB does before storing it: a CRC over data that embeds CRCs is weak.
+fn masked(crc: u32) -> u32 {
+    crc.rotate_right(15).wrapping_add(0xA282_EAD8)
 }
 
 fn zeros_from(block: &[u8], at: usize) -> Result<(), Damage> {
@@ -234,6 +235,14 @@ mod tests {
         let first = fragment(1, b"the first");
         let at = first.len();
         ([first, fragment(1, &[7; 300])].concat(), at)
+    }
+
+    #[test]
+    fn checksum_is_masked_crc32c() {
+        // Unmasked, these are 0xE306_9283, 0x8A91_36AA and 0x62A8_AB43.
+        assert_eq!(checksum_of(b'1', b"23456789"), 0xC78A_B0E5);
+        assert_eq!(checksum_of(0, &[0; 31]), 0x0FD7_FFFA);
+        assert_eq!(checksum_of(0xFF, &[0xFF; 31]), 0xF909_B029);
     }
 
     #[test]
