@@ -1,4 +1,4 @@
-//! Measures the memory tier: what an entry costs beside its key and value, and look-ups a second.
+//! Measures the memory tier: overhead per entry, and operations per second.
 //!
 //! ```text
 //! cargo run --release -p holdfast-raft --no-default-features --example memory
@@ -8,29 +8,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_proto::{Key, content_hash, peer::EntryRecord, timeline::FOREVER, v1::Origin};
-
-// Nobody outside the crate sees the memory tier; it needs nothing else of the crate.
-#[allow(
-    dead_code,
-    unused_imports,
-    unreachable_pub,
-    reason = "the crate uses all of it"
-)]
-#[path = "../src/state/memory/mod.rs"]
-mod memory;
-
-use memory::{Entry, Lookup, Memory};
+use holdfast_raft::HotPaths;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const ENTRIES: u64 = 1_000_000;
 const VALUE_BYTES: usize = 100;
+const VALUE: [u8; VALUE_BYTES] = [7; VALUE_BYTES];
 
 fn main() {
     let before = resident_bytes();
-    let memory = Memory::new(1 << 40);
-    let took = time(|| (0..ENTRIES).for_each(|n| memory.apply([(key(n), Some(entry(n)))])));
+    let memory = HotPaths::memory_tier(1 << 40);
+    let took = time(|| (0..ENTRIES).for_each(|n| memory.apply(key(n), &record(n), &VALUE)));
     println!(
         "apply     {:>10.0}/s, one thread",
         ENTRIES as f64 / took.as_secs_f64()
@@ -49,7 +39,7 @@ fn main() {
             std::thread::scope(|scope| {
                 for thread in 0..threads {
                     let memory = &memory;
-                    scope.spawn(move || read(memory, thread));
+                    scope.spawn(move || read(|key| memory.get(key), thread));
                 }
             });
         });
@@ -59,27 +49,20 @@ fn main() {
         );
     }
 
-    let small = Memory::new(memory.bytes() / 10);
-    let took = time(|| (0..ENTRIES).for_each(|n| _ = small.fill(small.ticket(&key(n)), entry(n))));
+    let small = HotPaths::memory_tier(memory.bytes() / 10);
+    let took = time(|| (0..ENTRIES).for_each(|n| small.fill(&key(n), &record(n), &VALUE)));
     println!(
         "fill      {:>10.0}/s, each evicting one, one thread",
         ENTRIES as f64 / took.as_secs_f64()
     );
 }
 
-fn found(lookup: Lookup) -> Option<Entry> {
-    match lookup {
-        Lookup::Found(entry) => Some(entry),
-        Lookup::Absent | Lookup::Unknown(_) => None,
-    }
-}
-
-/// Every entry once, in an order that caches do not foresee.
-fn read(memory: &Memory, thread: u64) {
+/// Reads every entry once, in a scattered order that defeats CPU caches.
+fn read(get: impl Fn(&[u8]) -> bool, thread: u64) {
     let mut name = *b"user/00000000/me";
     for n in 0..ENTRIES {
         write_number(&mut name, (n * 7_919 + thread * 104_729) % ENTRIES);
-        assert!(found(memory.get(&name)).is_some());
+        assert!(get(&name));
     }
 }
 
@@ -96,10 +79,10 @@ fn write_number(name: &mut [u8; 16], mut n: u64) {
     }
 }
 
-/// As a client sets it, for ever.
-fn entry(n: u64) -> Entry {
-    let (value, now) = ([7; VALUE_BYTES], 1_800_000_000_000);
-    let record = EntryRecord {
+/// Returns the record of a Set without a TTL.
+fn record(n: u64) -> EntryRecord {
+    let now = 1_800_000_000_000;
+    EntryRecord {
         version: n + 1,
         changed: n + 1,
         changed_at_ms: now,
@@ -108,10 +91,9 @@ fn entry(n: u64) -> Entry {
         fresh_until_ms: FOREVER,
         origin: Origin::Plain.into(),
         size_bytes: VALUE_BYTES as u64,
-        content_hash: content_hash(&value),
+        content_hash: content_hash(&VALUE),
         ..Default::default()
-    };
-    Entry::new(&key(n), &record, &value)
+    }
 }
 
 #[allow(clippy::disallowed_methods, reason = "measures real time")]

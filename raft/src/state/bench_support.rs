@@ -1,16 +1,20 @@
-//! The hottest paths of a state with nothing around them, for `benches/hot.rs`.
+//! Exposes the state machine to `benches/hot.rs` and the memory tier to `examples/memory.rs`.
 
 use std::{io, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use holdfast_proto::{
     Key, Revision,
-    peer::{Command, Lifetime, LogEntry, LogId, Set, command::Op},
+    peer::{Command, EntryRecord, Lifetime, LogEntry, LogId, Set, command::Op},
     timeline::FOREVER,
     v1::{Origin, RequestId},
 };
 
-use super::{Committed, CommittedPayload, InMemory, State, record::FORMAT};
+use super::{
+    Committed, CommittedPayload, InMemory, State,
+    memory::{Entry, Lookup, Memory},
+    record::FORMAT,
+};
 use crate::storage::{Budget, Engine, Stores};
 
 /// A state in memory. What happens to it is what happens on each replica of a cluster.
@@ -27,6 +31,11 @@ impl HotPaths {
             state: State::unloaded(&stores, 0, 1 << 30)?,
             value: vec![7; value_bytes].into(),
         })
+    }
+
+    /// Creates an empty memory tier with no store behind it.
+    pub fn memory_tier(bytes_max: u64) -> MemoryTier {
+        MemoryTier(Memory::new(bytes_max))
     }
 
     /// A log entry with a Set of each of these keys, as a leader writes it.
@@ -76,5 +85,32 @@ impl HotPaths {
             InMemory::Found(view) => Some((view.version(), view.value()?)),
             InMemory::Absent | InMemory::Unknown => None,
         }
+    }
+}
+
+/// The memory tier in isolation.
+pub struct MemoryTier(Memory);
+
+impl MemoryTier {
+    /// Inserts an entry as a committed write does.
+    pub fn apply(&self, key: Key, record: &EntryRecord, value: &[u8]) {
+        let entry = Entry::new(&key, record, value);
+        self.0.apply([(key, Some(entry))]);
+    }
+
+    /// Inserts an entry as a read from the store does, evicting others if necessary.
+    pub fn fill(&self, key: &Key, record: &EntryRecord, value: &[u8]) {
+        let ticket = self.0.ticket(key);
+        self.0.fill(ticket, Entry::new(key, record, value));
+    }
+
+    /// Looks a key up as a read does, and returns whether it was a hit.
+    pub fn get(&self, key: &[u8]) -> bool {
+        matches!(self.0.get(key), Lookup::Found(_))
+    }
+
+    /// Returns the bytes charged to the memory budget.
+    pub fn bytes(&self) -> u64 {
+        self.0.bytes()
     }
 }
