@@ -8,6 +8,8 @@
 pub mod codec;
 pub mod image;
 pub mod input;
+#[cfg(feature = "json")]
+pub mod json;
 pub mod limits;
 pub mod reason;
 pub mod timeline;

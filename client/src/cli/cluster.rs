@@ -9,8 +9,7 @@ use super::{
     Outcome,
     check::CLOCKS_DIFFER,
     failure::{Failure, say},
-    health,
-    json::{NodeJson, StatusJson},
+    health, json,
     output::{Output, OutputFormat, safe, time},
     recover::{self, RecoverArguments},
     replace::Replacement,
@@ -85,8 +84,8 @@ struct LeaderJson<'a> {
 }
 
 #[derive(Serialize)]
-struct NodesJson<'a> {
-    nodes: Vec<NodeJson<'a>>,
+struct NodesJson {
+    nodes: Vec<json::Object>,
 }
 
 #[derive(Serialize)]
@@ -191,7 +190,7 @@ fn print_id(id: u64, output: &mut Output) -> io::Result<()> {
 fn print_status(status: &ClusterStatus, output: &mut Output) -> io::Result<()> {
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => {
-            return output.object(&StatusJson::from(status));
+            return output.object(&json::status(status));
         }
         OutputFormat::Raw => {
             return output.line(&safe(status.leader.as_deref().unwrap_or_default()));
@@ -284,11 +283,11 @@ fn print_health(leader: Option<&str>, problems: &[String], output: &mut Output) 
 fn print_members(nodes: &[NodeStatus], output: &mut Output) -> io::Result<()> {
     match output.format {
         OutputFormat::Json => output.object(&NodesJson {
-            nodes: nodes.iter().map(Into::into).collect(),
+            nodes: nodes.iter().map(json::node).collect(),
         }),
         OutputFormat::Jsonl => nodes
             .iter()
-            .try_for_each(|node| output.object(&NodeJson::from(node))),
+            .try_for_each(|node| output.object(&json::node(node))),
         OutputFormat::Raw => nodes
             .iter()
             .try_for_each(|node| output.line(&safe(&node.name))),

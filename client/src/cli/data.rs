@@ -12,10 +12,7 @@ use holdfast_proto::{input::expand_home, limits::VALUE_BYTES_MAX};
 use super::{
     Outcome,
     failure::{Failure, say},
-    json::{
-        self, AnswerJson, DoneJson, GetJson, InspectJson, PreviewJson, RefreshJson, ReplicaJson,
-        ScannedJson, SetJson,
-    },
+    json,
     keys::{
         ChangeArguments, DeleteArguments, GetArguments, InspectArguments, RefreshArguments,
         ScanArguments, SetArguments, Target, TouchArguments, timed,
@@ -60,14 +57,7 @@ pub(super) async fn get(
     let answer = &found.answer;
     let is_unchanged = answer.stored && arguments.if_version_not == Some(answer.version);
     match (output.format, &answer.value) {
-        (OutputFormat::Json | OutputFormat::Jsonl, _) => {
-            let object = GetJson {
-                answer: AnswerJson::with_value(answer),
-                replica: (&found.replica).into(),
-                token: json::token(&found.token),
-            };
-            output.object(&object)?;
-        }
+        (OutputFormat::Json | OutputFormat::Jsonl, _) => output.object(&json::found(&found))?,
         (OutputFormat::Raw, Some(value)) => output.raw(value)?,
         (OutputFormat::Table, Some(value)) => {
             let mut fields = vec![("value", Some(output::shown_value(value)))];
@@ -123,14 +113,7 @@ pub(super) async fn set(
 
 pub(super) fn stored(stored: &Stored, output: &mut Output) -> Result<Outcome, Failure> {
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => {
-            let (replica, token) = ((&stored.replica).into(), json::token(&stored.token));
-            output.object(&SetJson {
-                version: stored.version,
-                replica,
-                token,
-            })?;
-        }
+        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::stored(stored))?,
         OutputFormat::Raw => output.line(&stored.version.to_string())?,
         OutputFormat::Table => output.fields(&[("version", Some(stored.version.to_string()))])?,
     }
@@ -250,7 +233,7 @@ async fn preview(client: &Client, target: Target, output: &mut Output) -> Result
 
 pub(super) fn print_preview(preview: &Preview, output: &mut Output) -> io::Result<()> {
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&PreviewJson::from(preview)),
+        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::preview(preview)),
         OutputFormat::Raw => output.line(&preview.entries.to_string()),
         OutputFormat::Table => {
             let mut fields = vec![
@@ -280,7 +263,7 @@ pub(super) async fn refresh(
     }
     let came = refresh.await?;
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&RefreshJson::from(&came))?,
+        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::refreshed(&came))?,
         OutputFormat::Raw => output.line(&came.keys.to_string())?,
         OutputFormat::Table => output.fields(&[
             ("keys", Some(came.keys.to_string())),
@@ -315,7 +298,7 @@ pub(super) async fn inspect(
     let why = inspection.why.iter().map(|why| safe(why));
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => {
-            output.object(&InspectJson::from(&inspection))?
+            output.object(&json::inspection(&inspection))?
         }
         _ if miss => {
             say(&format!("miss: {}", shown(&key)));
@@ -426,13 +409,12 @@ impl Listing<'_> {
                         self.output.bytes(b",\n")?;
                     }
                     self.output
-                        .object_inline(&ScannedJson::new(entry, self.keys_only))?;
+                        .object_inline(&json::scanned(entry, self.keys_only))?;
                 }
             }
             OutputFormat::Jsonl => {
                 for entry in &page.entries {
-                    self.output
-                        .object(&ScannedJson::new(entry, self.keys_only))?;
+                    self.output.object(&json::scanned(entry, self.keys_only))?;
                 }
             }
             // Each key as it is.
@@ -455,8 +437,7 @@ impl Listing<'_> {
             self.output.bytes(b"\n],\"next_cursor\":")?;
             self.output.object_inline(&cursor)?;
             self.output.bytes(b",\"replica\":")?;
-            self.output
-                .object_inline(&ReplicaJson::from(&last.replica))?;
+            self.output.object_inline(&json::replica(&last.replica))?;
             self.output.bytes(b",\"token\":")?;
             self.output.object_inline(&json::token(&last.token))?;
             self.output.bytes(b"}\n")?;
@@ -500,14 +481,7 @@ impl Listing<'_> {
 
 pub(super) fn done(done: &Done, output: &mut Output) -> Result<Outcome, Failure> {
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => {
-            let (replica, token) = ((&done.replica).into(), json::token(&done.token));
-            output.object(&DoneJson {
-                existed: done.existed,
-                replica,
-                token,
-            })?;
-        }
+        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::done(done))?,
         OutputFormat::Raw => output.line(&done.existed.to_string())?,
         OutputFormat::Table => output.fields(&[("existed", Some(done.existed.to_string()))])?,
     }

@@ -9,7 +9,6 @@ use std::{
     time::SystemTime,
 };
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::{Args, Subcommand};
 use futures::TryStreamExt as _;
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
@@ -19,7 +18,7 @@ use super::{
     Outcome,
     destination::{Destination, is_stdout},
     failure::{Failure, say},
-    json::{KeyJson, instant},
+    json::{Object, instant},
     output::{Output, OutputFormat},
     paths,
     snapshot::unusable,
@@ -50,11 +49,9 @@ pub(super) struct ExportArguments {
 #[derive(Serialize)]
 struct LineJson<'a> {
     #[serde(flatten)]
-    key: KeyJson<'a>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
+    key: Object,
+    #[serde(flatten)]
+    value: Object,
     content_type: Option<&'a str>,
     tags: &'a [String],
     fresh_until: Option<String>,
@@ -131,12 +128,10 @@ fn line(scanned: &Scanned) -> Result<LineJson<'_>, Error> {
     let entry = scanned.entry.as_ref();
     let entry = entry.ok_or_else(|| Error::malformed(unknown, false))?;
     let value = scanned.answer.value.as_deref().unwrap_or_default();
-    let text = std::str::from_utf8(value).ok();
     let at = |at: Option<SystemTime>| at.map(instant);
     Ok(LineJson {
-        key: KeyJson::from(&scanned.key),
-        value: text,
-        value_base64: text.is_none().then(|| STANDARD.encode(value)),
+        key: Object::from_bytes("key", &scanned.key),
+        value: Object::from_bytes("value", value),
         content_type: scanned.answer.content_type.as_deref(),
         tags: &entry.tags,
         fresh_until: at(entry.fresh_until),

@@ -1,510 +1,306 @@
-//! The shapes of `-o json`: a contract. The names are the `.proto`'s, 64-bit integers are numbers,
-//! what is unset is null. Bytes that are UTF-8 stand as text under their name, others as standard
-//! base64 under `<name>_base64`; tokens and cursors are base64 without padding, safe in a URL.
+//! Converts the client's response types back to API messages, which [`holdfast_proto::json`] encodes
+//! for `-o json`. Field names and their order are a stable interface.
 
 use std::time::{Duration, SystemTime};
 
-use base64::{
-    Engine as _,
-    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+pub(super) use holdfast_proto::json::{Object, url_safe};
+use holdfast_proto::{
+    json::{Style, encode},
+    v1::{self, watch_event::Target},
 };
-use bytes::Bytes;
 use serde::Serialize;
 
 use crate::{
-    Answer, ClusterStatus, Event, Inspection, LastError, MatchedPolicy, NodeStatus, Preview,
-    Refreshed, Replica, Scanned, Scope, ShardStatus, StoredEntry, Subject, Token, Ttl, Watched,
+    Answer, ClusterStatus, Done, Event, Found, Inspection, LastError, NodeStatus, Preview,
+    Refreshed, Replica, Scanned, Scope, Stored, StoredEntry, Subject, Token, Ttl, Watched,
 };
 
-/// `get`: one flat object.
+/// `inspect`: unlike everywhere else, the answer is nested.
 #[derive(Serialize)]
-pub(super) struct GetJson<'a> {
+pub(super) struct InspectJson {
+    answer: Object,
     #[serde(flatten)]
-    pub(super) answer: AnswerJson<'a>,
-    pub(super) replica: ReplicaJson<'a>,
-    pub(super) token: String,
+    rest: Object,
 }
 
+/// `watch`: the start of the stream, or progress without changes.
 #[derive(Serialize)]
-pub(super) struct SetJson<'a> {
-    pub(super) version: u64,
-    pub(super) replica: ReplicaJson<'a>,
-    pub(super) token: String,
-}
-
-#[derive(Serialize)]
-pub(super) struct DoneJson<'a> {
-    pub(super) existed: bool,
-    pub(super) replica: ReplicaJson<'a>,
-    pub(super) token: String,
-}
-
-/// `del --preview` and `invalidate --preview`.
-#[derive(Serialize)]
-pub(super) struct PreviewJson<'a> {
-    entries: u64,
-    fresh: u64,
-    size_bytes: u64,
-    examples: Vec<KeyJson<'a>>,
-    replica: ReplicaJson<'a>,
-    token: String,
-}
-
-/// `refresh`.
-#[derive(Serialize)]
-pub(super) struct RefreshJson<'a> {
-    keys: u64,
-    refreshed: u64,
-    failed: u64,
-    last_error: Option<LastErrorJson<'a>>,
-    replica: ReplicaJson<'a>,
-    token: String,
-}
-
-#[derive(Serialize)]
-pub(super) struct KeyJson<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
-}
-
-#[derive(Serialize)]
-pub(super) struct ScannedJson<'a> {
-    #[serde(flatten)]
-    key: KeyJson<'a>,
-    #[serde(flatten)]
-    answer: AnswerJson<'a>,
-}
-
-/// `watch`: that it begins, or goes on though nothing changed.
-#[derive(Serialize)]
-pub(super) struct WatchedJson<'a> {
-    /// What was known from before is void.
+pub(super) struct WatchedJson {
+    /// The reader must discard its earlier state.
     begins: bool,
-    replica: ReplicaJson<'a>,
+    replica: Object,
     token: Option<String>,
 }
 
-/// `watch`: one flat object for each change. One of `key`, `tag`, `prefix` and `all`, or none.
+/// `watch`: one change.
 #[derive(Serialize)]
-pub(super) struct EventJson<'a> {
-    cause: &'static str,
+pub(super) struct EventJson {
     #[serde(flatten)]
-    key: Option<KeyJson<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    tag: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix_base64: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    all: Option<bool>,
-    shard: u32,
-    revision: u64,
-    at: Option<String>,
-    removed: bool,
-    /// Nothing of it where there is no entry.
-    #[serde(flatten)]
-    answer: Option<AnswerJson<'a>>,
-    tags: &'a [String],
-    /// Only of the last change that came at once.
+    event: Object,
+    /// Set only for the last event of a response.
     token: Option<String>,
 }
 
-#[derive(Serialize)]
-pub(super) struct AnswerJson<'a> {
-    /// Null on a miss; left out where no value was asked for.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<Option<&'a str>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
-    state: &'static str,
-    version: u64,
-    age_ms: u64,
-    ttl_ms: Option<i64>,
-    expires_in_ms: Option<u64>,
-    refresh_due: bool,
-    refreshing: bool,
-    stored: bool,
-    upstream: Option<&'a str>,
-    last_error: Option<LastErrorJson<'a>>,
-    content_type: Option<&'a str>,
+pub(super) fn found(found: &Found) -> Object {
+    let message = v1::GetResponse {
+        answer: Some(wire_answer(&found.answer)),
+        replica: Some(wire_replica(&found.replica)),
+        token: found.token.encode(),
+        lease: None,
+    };
+    encode("GetResponse", &message, Style::Cli)
 }
 
-#[derive(Serialize)]
-pub(super) struct LastErrorJson<'a> {
-    class: &'a str,
-    status: Option<u16>,
-    at: Option<String>,
-    count: u32,
-    next_attempt: Option<String>,
+pub(super) fn stored(stored: &Stored) -> Object {
+    let message = v1::SetResponse {
+        version: stored.version,
+        replica: Some(wire_replica(&stored.replica)),
+        token: stored.token.encode(),
+    };
+    encode("SetResponse", &message, Style::Cli)
 }
 
-#[derive(Serialize)]
-pub(super) struct ReplicaJson<'a> {
-    node_id: u64,
-    region: &'a str,
-    role: &'static str,
-    revision: u64,
-    replica_lag_ms: Option<u64>,
-    stale: bool,
+pub(super) fn done(done: &Done) -> Object {
+    let message = v1::DeleteResponse {
+        existed: done.existed,
+        replica: Some(wire_replica(&done.replica)),
+        token: done.token.encode(),
+    };
+    encode("DeleteResponse", &message, Style::Cli)
 }
 
-#[derive(Serialize)]
-pub(super) struct InspectJson<'a> {
-    answer: AnswerJson<'a>,
-    replica: ReplicaJson<'a>,
-    token: String,
-    why: &'a [String],
-    shard: u32,
-    slot: u32,
-    now: Option<String>,
-    entry: Option<StoredEntryJson<'a>>,
-    tombstone_revision: Option<u64>,
-    policy: Option<PolicyJson<'a>>,
+pub(super) fn preview(preview: &Preview) -> Object {
+    let message = v1::PreviewResponse {
+        entries: preview.entries,
+        fresh: preview.fresh,
+        size_bytes: preview.size_bytes,
+        examples: preview.examples.clone(),
+        replica: Some(wire_replica(&preview.replica)),
+        token: preview.token.encode(),
+    };
+    encode("PreviewResponse", &message, Style::Cli)
 }
 
-#[derive(Serialize)]
-struct StoredEntryJson<'a> {
-    version: u64,
-    changed: u64,
-    origin: &'a str,
-    size_bytes: u64,
-    tags: &'a [String],
-    fetched_at: Option<String>,
-    refresh_at: Option<String>,
-    fresh_until: Option<String>,
-    stale_until: Option<String>,
-    expires_at: Option<String>,
-    content_hash: u64,
-    in_memory: bool,
-    etag: Option<&'a str>,
-    last_modified: Option<&'a str>,
-    kept_until: Option<String>,
-    fetched_by: Option<u64>,
+pub(super) fn refreshed(refreshed: &Refreshed) -> Object {
+    let message = v1::RefreshResponse {
+        keys: refreshed.keys,
+        refreshed: refreshed.refreshed,
+        failed: refreshed.failed,
+        last_error: refreshed.last_error.as_ref().map(wire_last_error),
+        replica: Some(wire_replica(&refreshed.replica)),
+        token: refreshed.token.encode(),
+    };
+    encode("RefreshResponse", &message, Style::Cli)
 }
 
-#[derive(Serialize)]
-struct PolicyJson<'a> {
-    r#match: &'a str,
-    captures: &'a [String],
-    upstream: Option<&'a str>,
+pub(super) fn scanned(scanned: &Scanned, keys_only: bool) -> Object {
+    let message = v1::ScanEntry {
+        key: scanned.key.clone(),
+        answer: Some(wire_answer(&scanned.answer)),
+        entry: None,
+    };
+    let mut object = encode("ScanEntry", &message, Style::Cli);
+    if keys_only {
+        object.remove("value");
+    }
+    object
 }
 
-#[derive(Serialize)]
-pub(super) struct StatusJson<'a> {
-    cluster_id: &'a str,
-    epoch: u64,
-    shards: u32,
-    leader: Option<&'a str>,
-    nodes: Vec<NodeJson<'a>>,
-    per_shard: Vec<ShardJson<'a>>,
-    expect: u32,
-    removed: &'a [String],
+pub(super) fn inspection(inspection: &Inspection) -> InspectJson {
+    let mut answer = encode("Answer", &wire_answer(&inspection.answer), Style::Cli);
+    answer.remove("value");
+    let message = v1::InspectResponse {
+        answer: None,
+        replica: Some(wire_replica(&inspection.replica)),
+        token: inspection.token.encode(),
+        why: inspection.why.clone(),
+        shard: inspection.shard,
+        slot: inspection.slot,
+        now: inspection.now.map(Into::into),
+        entry: inspection.entry.as_ref().map(wire_entry),
+        tombstone_revision: inspection.tombstone_revision,
+        policy: inspection.policy.clone().map(|policy| v1::MatchedPolicy {
+            r#match: policy.pattern,
+            captures: policy.captures,
+            upstream: policy.upstream.unwrap_or_default(),
+        }),
+    };
+    let rest = encode("InspectResponse", &message, Style::Cli);
+    InspectJson { answer, rest }
 }
 
-#[derive(Serialize)]
-pub(super) struct NodeJson<'a> {
-    name: &'a str,
-    id: u64,
-    role: &'static str,
-    region: &'a str,
-    zone: &'a str,
-    revision: u64,
-    lag: u64,
-    replica_lag_ms: Option<u64>,
-    version: &'a str,
-    healthy: bool,
-    client_address: &'a str,
-    peer_address: &'a str,
-    problems: &'a [String],
-    policy_hash: u64,
-    policies_differ: bool,
-    learner_only: bool,
+pub(super) fn watched(watched: &Watched) -> WatchedJson {
+    WatchedJson {
+        begins: watched.begins,
+        replica: replica(&watched.replica),
+        token: watched.token.as_ref().map(token),
+    }
 }
 
-#[derive(Serialize)]
-struct ShardJson<'a> {
-    shard: u32,
-    leader: Option<&'a str>,
-    term: u64,
-    revision: u64,
-    voters: &'a [String],
-    learners: &'a [String],
-    log_time_ahead_ms: i64,
+pub(super) fn event(event: &Event, resume_from: Option<&Token>, keys_only: bool) -> EventJson {
+    let cause = event.cause.as_str();
+    let message = v1::WatchEvent {
+        cause: enum_number(v1::ChangeCause::from_str_name, "CHANGE_CAUSE_", cause),
+        target: match event.subject.clone() {
+            Subject::Key(key) => Some(Target::Key(key)),
+            Subject::Many(Scope::Tag(tag)) => Some(Target::Tag(tag)),
+            Subject::Many(Scope::Prefix(prefix)) => Some(Target::Prefix(prefix)),
+            Subject::Many(Scope::All) => Some(Target::All(true)),
+            Subject::Unnamed => None,
+        },
+        shard: event.shard,
+        revision: event.revision,
+        at: event.at.map(Into::into),
+        removed: event.removed,
+        answer: event.answer.as_ref().map(wire_answer),
+        tags: event.tags.clone(),
+    };
+    let mut object = encode("WatchEvent", &message, Style::Cli);
+    // An event carries only a new value, so null would wrongly suggest a miss.
+    if keys_only || !event.answer.as_ref().is_some_and(Answer::is_hit) {
+        object.remove("value");
+    }
+    EventJson {
+        event: object,
+        token: resume_from.map(token),
+    }
+}
+
+pub(super) fn status(status: &ClusterStatus) -> Object {
+    let per_shard = status.per_shard.iter().map(|shard| v1::ShardStatus {
+        shard: shard.shard,
+        leader: shard.leader.clone().unwrap_or_default(),
+        term: shard.term,
+        revision: shard.revision,
+        voters: shard.voters.clone(),
+        learners: shard.learners.clone(),
+        log_time_ahead_ms: shard.log_time_ahead_ms,
+    });
+    let message = v1::StatusResponse {
+        cluster_id: status.cluster_id.clone(),
+        epoch: status.epoch,
+        shards: status.shards,
+        leader: status.leader.clone().unwrap_or_default(),
+        nodes: status.nodes.iter().map(wire_node).collect(),
+        per_shard: per_shard.collect(),
+        expect: status.expect,
+        removed: status.removed.clone(),
+    };
+    encode("StatusResponse", &message, Style::Cli)
+}
+
+pub(super) fn node(node: &NodeStatus) -> Object {
+    encode("NodeStatus", &wire_node(node), Style::Cli)
+}
+
+pub(super) fn replica(replica: &Replica) -> Object {
+    encode("Replica", &wire_replica(replica), Style::Cli)
+}
+
+pub(super) fn last_error(error: &LastError) -> Object {
+    encode("LastError", &wire_last_error(error), Style::Cli)
 }
 
 pub(super) fn token(token: &Token) -> String {
     url_safe(&token.encode())
 }
 
-pub(super) fn url_safe(bytes: &[u8]) -> String {
-    URL_SAFE_NO_PAD.encode(bytes)
-}
-
 pub(super) fn instant(at: SystemTime) -> String {
     humantime::format_rfc3339_millis(at).to_string()
 }
 
-impl<'a> AnswerJson<'a> {
-    pub(super) fn with_value(answer: &'a Answer) -> Self {
-        let bytes = answer.value.as_deref();
-        let (text, base64) = match bytes.map(std::str::from_utf8) {
-            None => (Some(None), None),
-            Some(Ok(text)) => (Some(Some(text)), None),
-            Some(Err(_)) => (None, bytes.map(|bytes| STANDARD.encode(bytes))),
-        };
-        Self {
-            value: text,
-            value_base64: base64,
-            ..Self::without_value(answer)
-        }
-    }
-
-    pub(super) fn without_value(answer: &'a Answer) -> Self {
-        Self {
-            value: None,
-            value_base64: None,
-            state: answer.state.as_str(),
-            version: answer.version,
-            age_ms: millis(answer.age),
-            ttl_ms: answer.ttl.map(signed_millis),
-            expires_in_ms: answer.expires_in.map(millis),
-            refresh_due: answer.refresh_due,
-            refreshing: answer.refreshing,
-            stored: answer.stored,
-            upstream: answer.upstream.as_deref(),
-            last_error: answer.last_error.as_ref().map(Into::into),
-            content_type: answer.content_type.as_deref(),
-        }
-    }
-}
-
-impl<'a> ScannedJson<'a> {
-    pub(super) fn new(scanned: &'a Scanned, keys_only: bool) -> Self {
-        let answer = match keys_only {
-            true => AnswerJson::without_value(&scanned.answer),
-            false => AnswerJson::with_value(&scanned.answer),
-        };
-        Self {
-            key: KeyJson::from(&scanned.key),
-            answer,
-        }
-    }
-}
-
-impl<'a> From<&'a Watched> for WatchedJson<'a> {
-    fn from(watched: &'a Watched) -> Self {
-        Self {
-            begins: watched.begins,
-            replica: (&watched.replica).into(),
-            token: watched.token.as_ref().map(token),
-        }
-    }
-}
-
-impl<'a> EventJson<'a> {
-    pub(super) fn new(event: &'a Event, behind: Option<&Token>, keys_only: bool) -> Self {
-        let (mut key, mut tag, mut prefix, mut all) = (None, None, None, None);
-        match &event.subject {
-            Subject::Key(bytes) => key = Some(KeyJson::from(bytes)),
-            Subject::Many(Scope::Tag(named)) => tag = Some(named.as_str()),
-            Subject::Many(Scope::Prefix(bytes)) => prefix = Some(bytes),
-            Subject::Many(Scope::All) => all = Some(true),
-            Subject::Unnamed => {}
-        }
-        // A value that is not new is not told.
-        let answer = |answer: &'a Answer| match answer.value.is_none() || keys_only {
-            true => AnswerJson::without_value(answer),
-            false => AnswerJson::with_value(answer),
-        };
-        let text = prefix.map(|prefix| std::str::from_utf8(prefix));
-        Self {
-            cause: event.cause.as_str(),
-            key,
-            tag,
-            prefix: text.and_then(Result::ok),
-            prefix_base64: prefix
-                .filter(|_| text.is_some_and(|text| text.is_err()))
-                .map(|prefix| STANDARD.encode(prefix)),
-            all,
-            shard: event.shard,
-            revision: event.revision,
-            at: event.at.map(instant),
-            removed: event.removed,
-            answer: event.answer.as_ref().map(answer),
-            tags: &event.tags,
-            token: behind.map(token),
-        }
-    }
-}
-
-impl<'a> From<&'a Bytes> for KeyJson<'a> {
-    fn from(key: &'a Bytes) -> Self {
-        let text = std::str::from_utf8(key).ok();
-        Self {
-            key_base64: text.is_none().then(|| STANDARD.encode(key)),
-            key: text,
-        }
-    }
-}
-
-impl<'a> From<&'a Refreshed> for RefreshJson<'a> {
-    fn from(came: &'a Refreshed) -> Self {
-        Self {
-            keys: came.keys,
-            refreshed: came.refreshed,
-            failed: came.failed,
-            last_error: came.last_error.as_ref().map(LastErrorJson::from),
-            replica: (&came.replica).into(),
-            token: token(&came.token),
-        }
-    }
-}
-
-impl<'a> From<&'a Preview> for PreviewJson<'a> {
-    fn from(preview: &'a Preview) -> Self {
-        Self {
-            entries: preview.entries,
-            fresh: preview.fresh,
-            size_bytes: preview.size_bytes,
-            examples: preview.examples.iter().map(KeyJson::from).collect(),
-            replica: (&preview.replica).into(),
-            token: token(&preview.token),
-        }
-    }
-}
-
-impl<'a> From<&'a LastError> for LastErrorJson<'a> {
-    fn from(error: &'a LastError) -> Self {
-        Self {
-            class: &error.class,
-            status: error.status,
-            at: error.at.map(instant),
-            count: error.count,
-            next_attempt: error.next_attempt.map(instant),
-        }
-    }
-}
-
-impl<'a> From<&'a Replica> for ReplicaJson<'a> {
-    fn from(replica: &'a Replica) -> Self {
-        Self {
-            node_id: replica.node_id,
-            region: &replica.region,
-            role: replica.role.as_str(),
-            revision: replica.revision,
-            replica_lag_ms: replica.lag.map(millis),
-            stale: replica.stale,
-        }
-    }
-}
-
-impl<'a> From<&'a Inspection> for InspectJson<'a> {
-    fn from(inspection: &'a Inspection) -> Self {
-        Self {
-            answer: AnswerJson::without_value(&inspection.answer),
-            replica: (&inspection.replica).into(),
-            token: token(&inspection.token),
-            why: &inspection.why,
-            shard: inspection.shard,
-            slot: inspection.slot,
-            now: inspection.now.map(instant),
-            entry: inspection.entry.as_ref().map(Into::into),
-            tombstone_revision: inspection.tombstone_revision,
-            policy: inspection.policy.as_ref().map(Into::into),
-        }
-    }
-}
-
-impl<'a> From<&'a StoredEntry> for StoredEntryJson<'a> {
-    fn from(entry: &'a StoredEntry) -> Self {
-        Self {
-            version: entry.version,
-            changed: entry.changed,
-            origin: &entry.origin,
-            size_bytes: entry.size_bytes,
-            tags: &entry.tags,
-            fetched_at: entry.fetched_at.map(instant),
-            refresh_at: entry.refresh_at.map(instant),
-            fresh_until: entry.fresh_until.map(instant),
-            stale_until: entry.stale_until.map(instant),
-            expires_at: entry.expires_at.map(instant),
-            content_hash: entry.content_hash,
-            in_memory: entry.in_memory,
-            etag: entry.etag.as_deref(),
-            last_modified: entry.last_modified.as_deref(),
-            kept_until: entry.kept_until.map(instant),
-            fetched_by: entry.fetched_by,
-        }
-    }
-}
-
-impl<'a> From<&'a MatchedPolicy> for PolicyJson<'a> {
-    fn from(policy: &'a MatchedPolicy) -> Self {
-        Self {
-            r#match: &policy.pattern,
-            captures: &policy.captures,
-            upstream: policy.upstream.as_deref(),
-        }
-    }
-}
-
-impl<'a> From<&'a ClusterStatus> for StatusJson<'a> {
-    fn from(status: &'a ClusterStatus) -> Self {
-        Self {
-            cluster_id: &status.cluster_id,
-            epoch: status.epoch,
-            shards: status.shards,
-            leader: status.leader.as_deref(),
-            nodes: status.nodes.iter().map(Into::into).collect(),
-            per_shard: status.per_shard.iter().map(Into::into).collect(),
-            expect: status.expect,
-            removed: &status.removed,
-        }
-    }
-}
-
-impl<'a> From<&'a NodeStatus> for NodeJson<'a> {
-    fn from(node: &'a NodeStatus) -> Self {
-        Self {
-            name: &node.name,
-            id: node.id,
-            role: node.role.as_str(),
-            region: &node.region,
-            zone: &node.zone,
-            revision: node.revision,
-            lag: node.lag,
-            replica_lag_ms: node.replica_lag.map(millis),
-            version: &node.version,
-            healthy: node.healthy,
-            client_address: &node.client_address,
-            peer_address: &node.peer_address,
-            problems: &node.problems,
-            policy_hash: node.policy_hash,
-            policies_differ: node.policies_differ,
-            learner_only: node.learner_only,
-        }
-    }
-}
-
-impl<'a> From<&'a ShardStatus> for ShardJson<'a> {
-    fn from(shard: &'a ShardStatus) -> Self {
-        Self {
-            shard: shard.shard,
-            leader: shard.leader.as_deref(),
-            term: shard.term,
-            revision: shard.revision,
-            voters: &shard.voters,
-            learners: &shard.learners,
-            log_time_ahead_ms: shard.log_time_ahead_ms,
-        }
-    }
-}
-
 pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn wire_answer(answer: &Answer) -> v1::Answer {
+    let last_error = answer.last_error.as_ref().map(wire_last_error);
+    v1::Answer {
+        value: answer.value.clone(),
+        state: enum_number(v1::State::from_str_name, "STATE_", answer.state.as_str()),
+        version: answer.version,
+        age_ms: millis(answer.age),
+        ttl_ms: answer.ttl.map(signed_millis),
+        expires_in_ms: answer.expires_in.map(millis),
+        refresh_due: answer.refresh_due,
+        refreshing: answer.refreshing,
+        stored: answer.stored,
+        upstream: answer.upstream.clone().unwrap_or_default(),
+        last_error: last_error.map(Box::new),
+        content_type: answer.content_type.clone().unwrap_or_default(),
+    }
+}
+
+fn wire_last_error(error: &LastError) -> v1::LastError {
+    v1::LastError {
+        class: enum_number(
+            v1::FailureClass::from_str_name,
+            "FAILURE_CLASS_",
+            &error.class,
+        ),
+        status: error.status.map_or(0, u32::from),
+        at: error.at.map(Into::into),
+        count: error.count,
+        next_attempt: error.next_attempt.map(Into::into),
+    }
+}
+
+fn wire_replica(replica: &Replica) -> v1::Replica {
+    v1::Replica {
+        node_id: replica.node_id,
+        region: replica.region.clone(),
+        role: enum_number(v1::Role::from_str_name, "ROLE_", replica.role.as_str()),
+        revision: replica.revision,
+        replica_lag_ms: replica.lag.map(millis),
+        stale: replica.stale,
+    }
+}
+
+fn wire_entry(entry: &StoredEntry) -> v1::StoredEntry {
+    v1::StoredEntry {
+        version: entry.version,
+        changed: entry.changed,
+        origin: enum_number(v1::Origin::from_str_name, "ORIGIN_", &entry.origin),
+        size_bytes: entry.size_bytes,
+        tags: entry.tags.clone(),
+        fetched_at: entry.fetched_at.map(Into::into),
+        refresh_at: entry.refresh_at.map(Into::into),
+        fresh_until: entry.fresh_until.map(Into::into),
+        stale_until: entry.stale_until.map(Into::into),
+        expires_at: entry.expires_at.map(Into::into),
+        content_hash: entry.content_hash,
+        in_memory: entry.in_memory,
+        etag: entry.etag.clone().unwrap_or_default(),
+        last_modified: entry.last_modified.clone().unwrap_or_default(),
+        kept_until: entry.kept_until.map(Into::into),
+        fetched_by: entry.fetched_by,
+    }
+}
+
+fn wire_node(node: &NodeStatus) -> v1::NodeStatus {
+    v1::NodeStatus {
+        name: node.name.clone(),
+        id: node.id,
+        role: enum_number(v1::Role::from_str_name, "ROLE_", node.role.as_str()),
+        region: node.region.clone(),
+        zone: node.zone.clone(),
+        revision: node.revision,
+        lag: node.lag,
+        replica_lag_ms: node.replica_lag.map(millis),
+        version: node.version.clone(),
+        healthy: node.healthy,
+        client_address: node.client_address.clone(),
+        peer_address: node.peer_address.clone(),
+        problems: node.problems.clone(),
+        policy_hash: node.policy_hash,
+        policies_differ: node.policies_differ,
+        learner_only: node.learner_only,
+    }
+}
+
+/// Returns the number of the enum value `name`, or 0 (unspecified) if `parse` does not know it.
+fn enum_number<E: Into<i32>>(parse: impl Fn(&str) -> Option<E>, prefix: &str, name: &str) -> i32 {
+    parse(&format!("{prefix}{}", name.to_ascii_uppercase())).map_or(0, Into::into)
 }
 
 fn signed_millis(ttl: Ttl) -> i64 {
@@ -516,8 +312,6 @@ fn signed_millis(ttl: Ttl) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_proto::v1;
-
     use super::*;
 
     fn answer(value: Option<&'static [u8]>) -> Answer {
@@ -552,11 +346,11 @@ mod tests {
             revision: 9,
             ..Default::default()
         });
-        serde_json::to_value(GetJson {
-            answer: AnswerJson::with_value(answer),
-            replica: (&replica).into(),
-            token: token(&Token::new(1)),
-        })
+        serde_json::to_value(found(&Found {
+            answer: answer.clone(),
+            replica,
+            token: Token::new(1),
+        }))
         .unwrap()
     }
 
@@ -590,7 +384,7 @@ mod tests {
             answer: answer(None),
             entry: None,
         };
-        let scanned = serde_json::to_value(ScannedJson::new(&scanned, true)).unwrap();
+        let scanned = serde_json::to_value(super::scanned(&scanned, true)).unwrap();
         assert_eq!(
             (
                 &scanned["key_base64"],
@@ -626,7 +420,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            serde_json::to_string(&StatusJson::from(&ClusterStatus::from(status))).unwrap(),
+            serde_json::to_string(&super::status(&ClusterStatus::from(status))).unwrap(),
             concat!(
                 r#"{"cluster_id":"c","epoch":0,"shards":1,"leader":null,"nodes":[{"name":"a","id":1,"role":"leader","region":"","zone":"","#,
                 r#""revision":0,"lag":0,"replica_lag_ms":20,"version":"","healthy":true,"client_address":"","peer_address":"","problems":[],"#,
@@ -634,5 +428,92 @@ mod tests {
                 r#""per_shard":[{"shard":0,"leader":null,"term":4,"revision":0,"voters":["a"],"learners":[],"log_time_ahead_ms":0}],"expect":3,"removed":["b"]}"#
             )
         );
+    }
+
+    #[test]
+    fn inspect_nests_the_answer_and_keeps_field_order() {
+        let response = v1::InspectResponse {
+            answer: Some(v1::Answer {
+                state: 99,
+                last_error: Some(Box::default()),
+                ..Default::default()
+            }),
+            replica: Some(v1::Replica::default()),
+            token: Token::new(1).encode(),
+            entry: Some(v1::StoredEntry {
+                origin: v1::Origin::Fetched as i32,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        assert_eq!(
+            serde_json::to_string(&inspection(&Inspection::from_wire(response).unwrap())).unwrap(),
+            concat!(
+                r#"{"answer":{"state":"UNKNOWN","version":0,"age_ms":0,"ttl_ms":null,"expires_in_ms":null,"refresh_due":false,"refreshing":false,"#,
+                r#""stored":false,"upstream":null,"last_error":{"class":"UNSPECIFIED","status":null,"at":null,"count":0,"next_attempt":null},"content_type":null},"#,
+                r#""replica":{"node_id":0,"region":"","role":"unknown","revision":0,"replica_lag_ms":null,"stale":false},"#,
+                r#""token":"AQE","why":[],"shard":0,"slot":0,"now":null,"entry":{"version":0,"changed":0,"origin":"FETCHED","size_bytes":0,"tags":[],"#,
+                r#""fetched_at":null,"refresh_at":null,"fresh_until":null,"stale_until":null,"expires_at":null,"content_hash":0,"in_memory":false,"#,
+                r#""etag":null,"last_modified":null,"kept_until":null,"fetched_by":null},"tombstone_revision":null,"policy":null}"#
+            )
+        );
+    }
+
+    #[test]
+    fn event_has_one_target_and_ends_with_the_token() {
+        let barrier = Event::from(v1::WatchEvent {
+            cause: v1::ChangeCause::Barrier as i32,
+            target: Some(Target::Prefix(b"\xff".as_slice().into())),
+            ..Default::default()
+        });
+        assert_eq!(
+            serde_json::to_string(&event(&barrier, Some(&Token::new(1)), false)).unwrap(),
+            r#"{"cause":"BARRIER","prefix_base64":"/w==","shard":0,"revision":0,"at":null,"removed":false,"tags":[],"token":"AQE"}"#
+        );
+    }
+
+    #[test]
+    fn preview_examples_are_objects() {
+        let json = serde_json::to_value(preview(&Preview {
+            entries: 2,
+            fresh: 0,
+            size_bytes: 0,
+            examples: vec!["a".into(), b"\xff".as_slice().into()],
+            replica: v1::Replica::default().into(),
+            token: Token::new(1),
+        }));
+        let expected = serde_json::json!([{"key": "a"}, {"key_base64": "/w=="}]);
+        assert_eq!(json.unwrap()["examples"], expected);
+    }
+
+    #[test]
+    fn every_other_message_name_resolves() {
+        let (replica, token) = (Replica::from(v1::Replica::default()), Token::new(1));
+        let last = answer(None).last_error.unwrap();
+        let objects = [
+            stored(&Stored {
+                version: 1,
+                replica: replica.clone(),
+                token: token.clone(),
+            }),
+            done(&Done {
+                existed: true,
+                replica: replica.clone(),
+                token: token.clone(),
+            }),
+            refreshed(&Refreshed {
+                keys: 1,
+                refreshed: 1,
+                failed: 0,
+                last_error: None,
+                replica: replica.clone(),
+                token,
+            }),
+            super::replica(&replica),
+            node(&NodeStatus::from(v1::NodeStatus::default())),
+            last_error(&last),
+        ];
+        let fields = objects.map(|object| serde_json::Map::from(object).len());
+        assert_eq!(fields, [3, 3, 6, 6, 16, 5]);
     }
 }

@@ -9,7 +9,7 @@ use super::{
     Outcome,
     data::{answer_fields, done, stored, value},
     failure::{Failure, say},
-    json::{self, AnswerJson, GetJson},
+    json,
     keys::{KeyArgument, TimesArguments, timed},
     output::{self, Output, OutputFormat, shown},
     times::{duration, timeout},
@@ -78,9 +78,9 @@ pub(super) struct AbandonArguments {
 
 /// `lease get`: what `get` says, and the lease; null if the value is good.
 #[derive(Serialize)]
-struct LeasedJson<'a> {
+struct LeasedJson {
     #[serde(flatten)]
-    found: GetJson<'a>,
+    found: json::Object,
     lease: Option<LeaseJson>,
 }
 
@@ -132,11 +132,7 @@ async fn get(
     let id = lease.as_ref().and_then(|lease| lease.id);
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => output.object(&LeasedJson {
-            found: GetJson {
-                answer: AnswerJson::with_value(answer),
-                replica: (&found.replica).into(),
-                token: json::token(&found.token),
-            },
+            found: json::found(&found),
             lease,
         })?,
         OutputFormat::Raw => {

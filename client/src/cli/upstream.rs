@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::{
     Outcome, data,
     failure::{Failure, say},
-    json::{self, LastErrorJson},
+    json,
     output::{self, Output, OutputFormat, safe},
 };
 use crate::{Client, Previewed, Upstream, UpstreamAtNode};
@@ -57,7 +57,7 @@ struct AtNodeJson<'a> {
     calls_failed: u64,
     usual_fetch_ms: Option<u64>,
     last_success: Option<String>,
-    last_failure: Option<LastErrorJson<'a>>,
+    last_failure: Option<json::Object>,
     last_failure_cause: Option<&'a str>,
 }
 
@@ -91,7 +91,7 @@ impl<'a> From<&'a UpstreamAtNode> for AtNodeJson<'a> {
             calls_failed: at.calls_failed,
             usual_fetch_ms: at.usual_fetch.map(json::millis),
             last_success: at.last_success.map(json::instant),
-            last_failure: at.last_failure.as_ref().map(LastErrorJson::from),
+            last_failure: at.last_failure.as_ref().map(json::last_error),
             last_failure_cause: at.last_failure_cause.as_deref(),
         }
     }

@@ -7,7 +7,7 @@ use futures::StreamExt as _;
 use super::{
     Outcome,
     failure::{Failure, say},
-    json::{self, EventJson, WatchedJson},
+    json,
     keys::{Target, WatchArguments},
     output::{self, Output, OutputFormat, shown},
 };
@@ -70,14 +70,14 @@ impl Printed<'_> {
         match self.output.format {
             OutputFormat::Json | OutputFormat::Jsonl => {
                 if watched.begins || is_progress {
-                    self.output.object(&WatchedJson::from(watched))?;
+                    self.output.object(&json::watched(watched))?;
                 }
                 for (index, event) in watched.events.iter().enumerate() {
                     // What is read again from there on begins behind this one.
                     let is_last = index + 1 == watched.events.len();
                     let token = watched.token.as_ref().filter(|_| is_last);
                     self.output
-                        .object(&EventJson::new(event, token, self.keys_only))?;
+                        .object(&json::event(event, token, self.keys_only))?;
                 }
             }
             // Each key as it is.

@@ -1,210 +1,40 @@
-//! The contract's messages as JSON, both ways, by their descriptors: what the command line prints too.
+//! Converts between API messages and REST's JSON, whose format [`holdfast_proto::json`] defines.
 //!
-//! ```text
-//! names          the .proto's; an answer's fields stand where the answer would
-//! bytes          text under their name if they are UTF-8, else base64 under `<name>_base64`
-//! token, cursor  base64 without padding, safe in a URL
-//! enums          without their prefix: FRESH; roles in lower case: leader
-//! integers       numbers, those of 64 bits too
-//! times          RFC 3339; durations in milliseconds under `<name>_ms`, and taken as in the configuration: 60s
-//! unset          null; of several that exclude each other only the one that is set
-//! ```
-//! What comes in may have numbers and booleans as text, as a URL's query does. Promises that a field
-//! nobody knows, or with what it cannot hold, is refused by name. Must never know what a field means.
+//! Requests may give numbers and booleans as strings, as a URL query does, and durations as in the
+//! configuration (`60s`). An unknown field or invalid value is rejected with the field's name.
 
-use std::{
-    fmt::Write as _,
-    sync::LazyLock,
-    time::{Duration, SystemTime},
-};
+use std::time::SystemTime;
 
 use base64::{
     Engine as _,
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
 use bytes::Bytes;
-use holdfast_proto::{input, reason};
+use holdfast_proto::{
+    input,
+    json::{BASE64_SUFFIX, OPAQUE_FIELDS, Style, descriptor, encode, enum_prefix},
+    reason,
+};
 use prost::Message;
 use prost_reflect::{
-    Cardinality, DescriptorPool, DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey,
-    MessageDescriptor, ReflectMessage as _, Value as Field,
+    Cardinality, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage as _,
+    Value as Field,
 };
 use serde_json::{Map, Value};
 
 use crate::error::Error;
 
-const PACKAGE: &str = "holdfast.v1";
-/// Opaque: nobody reads them.
-const OPAQUE: [&str; 3] = ["token", "cursor", "next_cursor"];
-/// Texts that are never empty: that says that there is none.
-const UNSET_IF_EMPTY: [&str; 5] = [
-    "upstream",
-    "content_type",
-    "etag",
-    "last_modified",
-    "leader",
-];
-/// Left out where they are unset, and not null.
-const ABSENT_IF_UNSET: [&str; 3] = [".answer", ".lease", "ScanEntry.entry"];
-const DURATION: &str = "google.protobuf.Duration";
-const SUFFIX: &str = "_base64";
-
-static CONTRACT: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(holdfast_proto::DESCRIPTORS).expect("the build wrote the descriptors")
-});
-
-/// A message of the contract, by its name there.
-fn described(name: &str) -> MessageDescriptor {
-    let name = format!("{PACKAGE}.{name}");
-    let found = CONTRACT.get_message_by_name(&name);
-    found.unwrap_or_else(|| panic!("the contract has no {name}"))
-}
-
-/// `name` is the message's own.
+/// Encodes `message`, whose type in `holdfast.v1` is `name`.
 pub(super) fn of(name: &str, message: &impl Message) -> Map<String, Value> {
-    let bytes = message.encode_to_vec();
-    let message = DynamicMessage::decode(described(name), bytes.as_slice());
-    message.map(|message| object(&message)).unwrap_or_default()
+    encode(name, message, Style::Rest).into()
 }
 
-fn object(message: &DynamicMessage) -> Map<String, Value> {
-    let mut object = Map::new();
-    for field in message.descriptor().fields() {
-        let is_set = !field.supports_presence() || message.has_field(&field);
-        let excludes = field
-            .containing_oneof()
-            .is_some_and(|oneof| !oneof.is_synthetic());
-        if !is_set && (excludes || is_absent(&field)) {
-            continue;
-        }
-        let value = message.get_field(&field);
-        match &*value {
-            Field::Message(answer) if field.name() == "answer" => {
-                object.append(&mut self::object(answer));
-            }
-            Field::Message(time) if time.descriptor().full_name() == DURATION => {
-                let millis = is_set.then(|| millis(time)).flatten();
-                object.insert(format!("{}_ms", field.name()), millis.into());
-            }
-            _ if !is_set => {
-                object.insert(field.name().to_owned(), Value::Null);
-            }
-            Field::Bytes(bytes) => {
-                let (name, text) = shown(field.name(), bytes);
-                object.insert(name, text.into());
-            }
-            value => {
-                object.insert(field.name().to_owned(), plain(&field, value));
-            }
-        }
-    }
-    object
-}
-
-/// It was not asked for.
-fn is_absent(field: &FieldDescriptor) -> bool {
-    ABSENT_IF_UNSET
-        .iter()
-        .any(|name| field.full_name().ends_with(name))
-}
-
-/// Bytes, and the name that they stand under.
-fn shown(name: &str, bytes: &[u8]) -> (String, String) {
-    if OPAQUE.contains(&name) {
-        return (name.to_owned(), URL_SAFE_NO_PAD.encode(bytes));
-    }
-    match std::str::from_utf8(bytes) {
-        Ok(text) => (name.to_owned(), text.to_owned()),
-        Err(_) => (format!("{name}{SUFFIX}"), STANDARD.encode(bytes)),
-    }
-}
-
-fn plain(field: &FieldDescriptor, value: &Field) -> Value {
-    match value {
-        Field::Bool(value) => (*value).into(),
-        Field::I32(value) => (*value).into(),
-        Field::I64(value) => (*value).into(),
-        Field::U32(value) => (*value).into(),
-        Field::U64(value) => (*value).into(),
-        Field::F32(value) => (*value).into(),
-        Field::F64(value) => (*value).into(),
-        Field::String(text) if text.is_empty() && UNSET_IF_EMPTY.contains(&field.name()) => {
-            Value::Null
-        }
-        Field::String(text) => text.as_str().into(),
-        // Of a list; one that stands alone has a name to say how it is written.
-        Field::Bytes(bytes) => shown(field.name(), bytes).1.into(),
-        Field::EnumNumber(number) => match field.kind() {
-            Kind::Enum(named) => word(&named, *number),
-            _ => (*number).into(),
-        },
-        Field::Message(message) => match message.descriptor().full_name() {
-            "google.protobuf.Timestamp" => instant(message),
-            _ => object(message).into(),
-        },
-        Field::List(values) => values.iter().map(|value| plain(field, value)).collect(),
-        Field::Map(values) => {
-            let entry = |(key, value): (&MapKey, &Field)| {
-                let key = match key {
-                    MapKey::String(key) => key.clone(),
-                    other => format!("{other:?}"),
-                };
-                (key, plain(field, value))
-            };
-            Value::Object(values.iter().map(entry).collect())
-        }
-    }
-}
-
-fn word(named: &EnumDescriptor, number: i32) -> Value {
-    let Some(value) = named.get_value(number) else {
-        return number.into();
-    };
-    let word = value
-        .name()
-        .strip_prefix(&prefix(named))
-        .unwrap_or(value.name());
-    match named.name() {
-        "Role" | "Origin" => word.to_ascii_lowercase().into(),
-        _ => word.into(),
-    }
-}
-
-/// `FailureClass` is `FAILURE_CLASS_`.
-fn prefix(named: &EnumDescriptor) -> String {
-    let mut prefix = String::new();
-    for letter in named.name().chars() {
-        if letter.is_ascii_uppercase() && !prefix.is_empty() {
-            prefix.push('_');
-        }
-        prefix.push(letter.to_ascii_uppercase());
-    }
-    prefix + "_"
-}
-
-fn millis(message: &DynamicMessage) -> Option<u64> {
-    let time = message.transcode_to::<prost_types::Duration>().ok()?;
-    u64::try_from(Duration::try_from(time).ok()?.as_millis()).ok()
-}
-
-fn instant(message: &DynamicMessage) -> Value {
-    let at = message.transcode_to::<prost_types::Timestamp>();
-    let at = at.ok().and_then(|at| SystemTime::try_from(at).ok());
-    let text = at.and_then(|at| {
-        // Beyond the year 9999 it has no words.
-        let mut text = String::new();
-        write!(text, "{}", humantime::format_rfc3339_millis(at)).ok()?;
-        Some(text)
-    });
-    text.into()
-}
-
-/// As `read`, of a URL's query: there a list of one is that one.
+/// Like `read`, for a URL query, where a single string stands for a list of one.
 pub(super) fn read_query<M: Message + Default>(
     name: &str,
     mut query: Map<String, Value>,
 ) -> Result<M, Error> {
-    for field in described(name).fields().filter(FieldDescriptor::is_list) {
+    for field in descriptor(name).fields().filter(FieldDescriptor::is_list) {
         if let Some(one) = query
             .get_mut(field.name())
             .filter(|value| value.is_string())
@@ -215,12 +45,12 @@ pub(super) fn read_query<M: Message + Default>(
     read(name, query)
 }
 
-/// The message of that name that an object stands for.
+/// Decodes `object` as the `holdfast.v1` message `name`.
 pub(super) fn read<M: Message + Default>(
     name: &str,
     object: Map<String, Value>,
 ) -> Result<M, Error> {
-    let encoded = fill(described(name), object, "")?.encode_to_vec();
+    let encoded = fill(descriptor(name), object, "")?.encode_to_vec();
     M::decode(Bytes::from(encoded))
         .map_err(|error| Error::internal("failed to decode the request", error))
 }
@@ -233,18 +63,18 @@ fn fill(
     let mut message = DynamicMessage::new(described);
     for (name, value) in object {
         let full = format!("{within}{name}");
-        let (own, is_base64) = match name.strip_suffix(SUFFIX) {
+        let (own, is_base64) = match name.strip_suffix(BASE64_SUFFIX) {
             Some(own) => (own, true),
             None => (name.as_str(), false),
         };
         let field = message.descriptor().get_field_by_name(own);
         let field = field.filter(|field| !is_base64 || field.kind() == Kind::Bytes);
-        let field = field.ok_or_else(|| wrong(&full, "unknown field"))?;
+        let field = field.ok_or_else(|| invalid_field(&full, "unknown field"))?;
         if value.is_null() {
             continue;
         }
         if message.has_field(&field) {
-            return Err(wrong(
+            return Err(invalid_field(
                 &full,
                 "given both as text and in base64; send only one",
             ));
@@ -259,25 +89,25 @@ fn fill(
                 other.name(),
                 field.name()
             );
-            return Err(wrong(&full, &both));
+            return Err(invalid_field(&full, &both));
         }
         let value = match (field.cardinality(), value) {
             (Cardinality::Repeated, Value::Array(values)) => Field::List(
                 values
                     .into_iter()
-                    .map(|value| taken(&field, value, is_base64, &full))
+                    .map(|value| field_value(&field, value, is_base64, &full))
                     .collect::<Result<_, _>>()?,
             ),
-            (Cardinality::Repeated, _) => return Err(wrong(&full, "expected a list")),
-            (_, value) => taken(&field, value, is_base64, &full)?,
+            (Cardinality::Repeated, _) => return Err(invalid_field(&full, "expected a list")),
+            (_, value) => field_value(&field, value, is_base64, &full)?,
         };
         let fits = message.try_set_field(&field, value);
-        fits.map_err(|_| wrong(&full, "invalid value for this field"))?;
+        fits.map_err(|_| invalid_field(&full, "invalid value for this field"))?;
     }
     Ok(message)
 }
 
-fn taken(
+fn field_value(
     field: &FieldDescriptor,
     value: Value,
     is_base64: bool,
@@ -287,7 +117,7 @@ fn taken(
         Value::String(text) => Some(text.as_str()),
         _ => None,
     };
-    let unparsed = |error: input::ParseError| wrong(name, &error.to_string());
+    let unparsed = |error: input::ParseError| invalid_field(name, &error.to_string());
     let found = match field.kind() {
         Kind::Bool => value
             .as_bool()
@@ -306,31 +136,34 @@ fn taken(
             .map(|text| Field::String(text.to_owned()))
             .ok_or("a string"),
         Kind::Bytes => text
-            .and_then(|text| match (is_base64, OPAQUE.contains(&field.name())) {
-                (true, _) => STANDARD.decode(text).ok(),
-                (false, true) => URL_SAFE_NO_PAD.decode(text).ok(),
-                (false, false) => Some(text.as_bytes().to_vec()),
-            })
+            .and_then(
+                |text| match (is_base64, OPAQUE_FIELDS.contains(&field.name())) {
+                    (true, _) => STANDARD.decode(text).ok(),
+                    (false, true) => URL_SAFE_NO_PAD.decode(text).ok(),
+                    (false, false) => Some(text.as_bytes().to_vec()),
+                },
+            )
             .map(|bytes| Field::Bytes(bytes.into()))
-            .ok_or(match is_base64 {
-                true => "a base64 string",
-                false if OPAQUE.contains(&field.name()) => {
-                    "the unmodified string from an earlier response"
-                }
-                false => "a string",
+            .ok_or(if is_base64 {
+                "a base64 string"
+            } else if OPAQUE_FIELDS.contains(&field.name()) {
+                "the unmodified string from an earlier response"
+            } else {
+                "a string"
             }),
         Kind::Enum(named) => text
             .and_then(|text| {
-                let name = prefix(&named) + &text.to_ascii_uppercase();
+                let name = enum_prefix(&named) + &text.to_ascii_uppercase();
                 Some(Field::EnumNumber(named.get_value_by_name(&name)?.number()))
             })
             .ok_or("a value that the holdfast.v1 API defines for this enum"),
         Kind::Message(described) => match described.full_name() {
-            DURATION => text
+            "google.protobuf.Duration" => text
                 .map(input::parse_duration)
                 .transpose()
                 .map_err(unparsed)?
-                .and_then(duration)
+                .and_then(|duration| prost_types::Duration::try_from(duration).ok())
+                .map(|duration| message(&duration, described))
                 .ok_or("a duration with a unit, such as 60s"),
             "google.protobuf.Timestamp" => text
                 .map(parse_time_or_utc)
@@ -346,10 +179,10 @@ fn taken(
                 _ => Err("an object"),
             },
         },
-        // The contract's requests have no others.
+        // No request has a field of another kind.
         _ => Err("nothing"),
     };
-    found.map_err(|wanted| wrong(name, &format!("expected {wanted}")))
+    found.map_err(|wanted| invalid_field(name, &format!("expected {wanted}")))
 }
 
 /// Parses a time, taking one without a zone as UTC because existing REST clients may send that form.
@@ -358,19 +191,13 @@ fn parse_time_or_utc(text: &str) -> Result<SystemTime, input::ParseError> {
         .or_else(|error| input::parse_time(&format!("{text}Z")).map_err(|_| error))
 }
 
-fn duration(duration: Duration) -> Option<Field> {
-    let duration = prost_types::Duration::try_from(duration).ok()?;
-    let described = CONTRACT.get_message_by_name(DURATION)?;
-    Some(message(&duration, described))
-}
-
 fn message(known: &impl Message, described: MessageDescriptor) -> Field {
     let mut message = DynamicMessage::new(described);
     message.transcode_from(known).ok();
     Field::Message(message)
 }
 
-fn wrong(field: &str, why: &str) -> Error {
+fn invalid_field(field: &str, why: &str) -> Error {
     Error::new(reason::INVALID_FIELD, format!("{field}: {why}")).with(reason::FIELD, field)
 }
 
