@@ -23,7 +23,7 @@ use tower::{Layer, Service};
 use crate::{
     error::{Code, Error},
     net::Caller,
-    request::{Operation, Operations, Place},
+    request::{Operation, Operations, Permit},
     telemetry::{
         methods::{Kind, Method},
         request,
@@ -250,7 +250,7 @@ impl<B> Arriving<B> {
     fn step_aside(&mut self) {
         let is_bounded = self.operation.method().kind != Kind::Endless;
         let place = self.operation.call().place().filter(|_| is_bounded);
-        self.is_aside = self.is_aside || place.is_some_and(Place::step_aside);
+        self.is_aside = self.is_aside || place.is_some_and(Permit::step_aside);
     }
 
     fn step_back(&mut self) {

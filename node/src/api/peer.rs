@@ -22,11 +22,11 @@ use holdfast_raft::{Replica, Replicas};
 use tonic::{Extensions, Request, Response, Status, Streaming, metadata::MetadataMap};
 
 use crate::{
-    cache::{Cache, Demand, Level},
+    cache::{Cache, ConsistencyParams, FetchOptions},
     refresh::{Answers, Refresher, Report},
     request::{
         ForPeer, Operation, Operations,
-        auth::{Asks as _, Subject},
+        auth::{ClientRequest as _, Subject},
     },
     telemetry::methods::Method,
 };
@@ -191,13 +191,13 @@ impl RefreshService for PeerServer {
             keys => (BATCH_GET, Subject::Keys(keys.len())),
         };
         let operation = self.begin(&metadata, &extensions, asked, header);
-        let level = Level {
+        let level = ConsistencyParams {
             consistency: message.consistency,
             token: message.token.clone(),
             max_staleness: message.max_staleness,
             on_behind: message.on_behind,
         };
-        let demand = Demand {
+        let demand = FetchOptions {
             max_age: message.max_age_ms,
             only_if_cached: message.only_if_cached,
             no_cache: message.no_cache,

@@ -26,8 +26,8 @@ use super::{
     Acknowledged, Cache,
     read::{
         answer,
-        answer::Behind,
-        options::{Controls, Demand, Level},
+        answer::UpstreamStatus,
+        options::{ConsistencyParams, FetchOptions, ReadOptions},
     },
     times::millis,
     write::{
@@ -54,7 +54,7 @@ const RETRY_AFTER_MAX: Millis = 86_400_000;
 /// A Get with `lease`, checked.
 struct Asked<'r> {
     key: Key,
-    controls: Controls,
+    controls: ReadOptions,
     /// What the lease is called if the caller wins it.
     id: u64,
     timeout_ms: Millis,
@@ -190,10 +190,10 @@ impl Cache {
                 }
             };
             let refreshing = lease.state() == LeaseState::Held && failure.is_none();
-            let behind = Behind {
+            let behind = UpstreamStatus {
                 refreshing,
                 failure,
-                ..Behind::default()
+                ..UpstreamStatus::default()
             };
             let answer = match &live {
                 Some(view) => v1::Answer {
@@ -480,10 +480,10 @@ impl<'r> Asked<'r> {
             return Err(Error::field(field, "cannot be combined with `lease`"));
         }
         let fetch_on_miss = FetchOnMiss::try_from(request.fetch_on_miss);
-        let demand = Demand {
+        let demand = FetchOptions {
             fetch_on_miss: fetch_on_miss
                 .map_err(|_| Error::field("fetch_on_miss", "unknown enum value"))?,
-            ..Demand::default()
+            ..FetchOptions::default()
         };
         let timeout_max = FETCH_TIMEOUT_MAX.as_millis() as Millis;
         let timeout_ms = match request.lease_timeout {
@@ -509,13 +509,13 @@ impl<'r> Asked<'r> {
             return Err(Error::field("lease", message));
         }
         let policy = rules.leased(&key);
-        let level = Level {
+        let level = ConsistencyParams {
             consistency: request.consistency,
             token: request.token,
-            ..Level::default()
+            ..ConsistencyParams::default()
         };
         Ok(Self {
-            controls: Controls::parse(level)?,
+            controls: ReadOptions::parse(level)?,
             id: (named & ID_MAX).max(1),
             timeout_ms,
             is_async: demand.is_async(policy),

@@ -40,7 +40,7 @@ pub(crate) use self::{
     lease::name_lease,
     read::{
         lookup::Glance,
-        options::{Demand, Level},
+        options::{ConsistencyParams, FetchOptions},
     },
     times::FOREVER_SECONDS,
 };

@@ -9,7 +9,7 @@ use holdfast_raft::{Replica, Scanned, Shown, View};
 
 use super::{
     Cache,
-    read::options::{Controls, Level},
+    read::options::{ConsistencyParams, ReadOptions},
 };
 use crate::{
     cache::target::{Previewed, Target},
@@ -80,7 +80,7 @@ impl Cache {
         call: &Call,
     ) -> Result<v1::PreviewResponse, Error> {
         let previewed = Previewed::try_from(request.target)?;
-        let controls = Controls::parse(Level {
+        let controls = ReadOptions::parse(ConsistencyParams {
             consistency: request.consistency,
             token: request.token,
             max_staleness: request.max_staleness,

@@ -11,7 +11,7 @@ use super::{
     Cache,
     read::{
         answer::last_error,
-        options::{Controls, Level},
+        options::{ConsistencyParams, ReadOptions},
     },
 };
 use crate::{
@@ -98,7 +98,7 @@ impl Cache {
         let target = Target::try_from(request.target)?;
         let peers = self.peers()?;
         let replicas = self.all_replicas()?;
-        let controls = Controls::parse(Level::default())?;
+        let controls = ReadOptions::parse(ConsistencyParams::default())?;
         for replica in &replicas {
             self.seen_here(replica, &controls, &call.deadline).await?;
         }

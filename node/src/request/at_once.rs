@@ -3,11 +3,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Answered, Asker, Operations};
+use super::{Answered, ClientSession, Operations};
 use crate::{
     error::Code,
     net::Caller,
-    request::auth::{Asks, Credentials, Principal},
+    request::auth::{ClientRequest, Credentials, Principal},
     telemetry::methods::Method,
 };
 
@@ -29,7 +29,7 @@ impl Operations {
     /// waited `since` then, if they had to.
     pub(crate) fn at_once(
         &self,
-        asker: &Asker,
+        asker: &ClientSession,
         method: &'static Method,
         since: Option<Duration>,
     ) -> Option<AtOnce<'_>> {
@@ -72,12 +72,12 @@ impl Operations {
 }
 
 impl AtOnce<'_> {
-    pub(crate) fn permits(&self, request: &impl Asks) -> bool {
-        self.principal.check(&request.asked()).is_ok()
+    pub(crate) fn permits(&self, request: &impl ClientRequest) -> bool {
+        self.principal.check(&request.permission()).is_ok()
     }
 
     /// Of a write of which nothing more is to be said: what an admin does is.
-    pub(crate) fn takes_write(&self, request: &impl Asks) -> bool {
+    pub(crate) fn takes_write(&self, request: &impl ClientRequest) -> bool {
         !self.principal.is_admin()
             && self.permits(request)
             && self.principal.take_turn(self.began).is_ok()
@@ -88,10 +88,10 @@ impl AtOnce<'_> {
     #[inline]
     pub(crate) fn answer<T: Answered>(
         &mut self,
-        request: &impl Asks,
+        request: &impl ClientRequest,
         answer: impl FnOnce() -> Option<T>,
     ) -> Option<T> {
-        self.principal.check(&request.asked()).ok()?;
+        self.principal.check(&request.permission()).ok()?;
         let answer = answer().filter(|answer| answer.bytes() <= SMALL_BYTES)?;
         self.principal.take_turn(self.began).ok()?;
         let state = answer.state();

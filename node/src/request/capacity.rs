@@ -90,7 +90,7 @@ struct Held {
 
 /// One operation in flight: gives back what it took when it is dropped.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct Permit {
     load: Arc<Load>,
     kind: Kind,
     /// That it is for.
@@ -105,7 +105,7 @@ pub(crate) struct Place {
 
 /// An operation that waits for something beyond memory.
 #[derive(Debug)]
-pub(crate) struct Parked<'a>(&'a Place);
+pub(crate) struct ParkedPermit<'a>(&'a Permit);
 
 /// There is no room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -182,7 +182,7 @@ impl Load {
         kind: Kind,
         timeout: Duration,
         caller: Option<Caller>,
-    ) -> Result<Place, Full> {
+    ) -> Result<Permit, Full> {
         self.admit_together(kind, 1, timeout, caller)
     }
 
@@ -193,7 +193,7 @@ impl Load {
         operations: usize,
         timeout: Duration,
         caller: Option<Caller>,
-    ) -> Result<Place, Full> {
+    ) -> Result<Permit, Full> {
         let is_write_or_read = matches!(kind, Kind::Read | Kind::Write);
         if is_write_or_read && self.request_bytes.is_full() {
             return Err(self.request_bytes.refuse());
@@ -216,7 +216,7 @@ impl Load {
                 .lock()
                 .insert(number, Held { until, caller });
         }
-        Ok(Place {
+        Ok(Permit {
             load: self.clone(),
             kind,
             operations,
@@ -318,7 +318,7 @@ impl Room {
     }
 }
 
-impl Place {
+impl Permit {
     /// So many more bytes of the request have come.
     pub(crate) fn request_came(&self, bytes: usize) -> Result<(), Full> {
         let room = &self.load.request_bytes;
@@ -344,8 +344,8 @@ impl Place {
 
     /// Gives the place back while its operation waits for something beyond memory, so that it keeps
     /// nobody out who need not wait. It comes back in any case.
-    pub(crate) fn park(&self) -> Result<Parked<'_>, Full> {
-        self.leave().map(|()| Parked(self))
+    pub(crate) fn park(&self) -> Result<ParkedPermit<'_>, Full> {
+        self.leave().map(|()| ParkedPermit(self))
     }
 
     /// Whether it gave the place back while the rest of its request is on the way: requests that never
@@ -430,7 +430,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.load.request_bytes.give(*self.request_bytes.get_mut());
         self.load.room(self.kind).give(self.operations);
@@ -441,7 +441,7 @@ impl Drop for Place {
     }
 }
 
-impl Drop for Parked<'_> {
+impl Drop for ParkedPermit<'_> {
     fn drop(&mut self) {
         self.0.step_back();
     }
@@ -478,7 +478,7 @@ mod tests {
         (0..count).map(|_| admit()).collect()
     }
 
-    fn admit(load: &Arc<Load>, kind: Kind) -> Result<Place, Full> {
+    fn admit(load: &Arc<Load>, kind: Kind) -> Result<Permit, Full> {
         load.admit(kind, LONG, None)
     }
 
@@ -492,7 +492,7 @@ mod tests {
             drop(held);
             assert!(admit(&load, kind).is_ok(), "{kind:?}");
         }
-        let reads: Vec<Place> = (0..32)
+        let reads: Vec<Permit> = (0..32)
             .map_while(|_| admit(&load, Kind::Read).ok())
             .collect();
         assert_eq!(reads.len(), 32);
@@ -550,9 +550,9 @@ mod tests {
         let (load, _) = load(LIMITS);
         let callers = callers(2);
         let admit = |caller: &Caller| load.admit(Kind::Read, LONG, Some(caller.clone()));
-        let greedy: Vec<Place> = (0..32).map_while(|_| admit(&callers[0]).ok()).collect();
+        let greedy: Vec<Permit> = (0..32).map_while(|_| admit(&callers[0]).ok()).collect();
         assert_eq!(greedy.len(), 24);
-        let modest: Vec<Place> = (0..32).map_while(|_| admit(&callers[1]).ok()).collect();
+        let modest: Vec<Permit> = (0..32).map_while(|_| admit(&callers[1]).ok()).collect();
         assert!(!modest.is_empty(), "the other one is let in");
     }
 
@@ -637,7 +637,7 @@ mod tests {
             ..LIMITS
         };
         let (load, _) = load(limits);
-        let half: Vec<(Place, bool)> = (0..32)
+        let half: Vec<(Permit, bool)> = (0..32)
             .map(|_| {
                 let place = admit(&load, Kind::Read).unwrap();
                 let is_aside = place.step_aside();

@@ -43,7 +43,7 @@ use tracing::Span;
 
 pub(crate) use self::{
     at_once::AtOnce,
-    capacity::{Full, Place},
+    capacity::{Full, Permit},
     together::Together,
     waits::{Waiting, name_client, waiting_for},
 };
@@ -62,7 +62,7 @@ use crate::{
     net as serve,
     net::Caller,
     policy::rules::Rules,
-    request::auth::{Access, Asked, Asks, Credentials, Principal, Subject},
+    request::auth::{Access, ClientRequest, Credentials, Permission, Principal, Subject},
     telemetry::{
         methods::{Kind, Method},
         metrics::Metrics,
@@ -151,7 +151,7 @@ pub(crate) struct ForPeer {
 /// One who asks again and again over one connection. Who it is is found out once, and again when
 /// who may do what has changed.
 #[derive(Debug)]
-pub(crate) struct Asker {
+pub(crate) struct ClientSession {
     caller: Option<Caller>,
     /// As the header of that name has it.
     authorization: Option<Vec<u8>>,
@@ -166,7 +166,7 @@ pub struct Call {
     /// Only of what has no end: all else ends soon after.
     until_access_changes: Option<CancellationToken>,
     /// `None` for what another node asks, which has a place there.
-    place: Option<Arc<Place>>,
+    place: Option<Arc<Permit>>,
 }
 
 impl Operations {
@@ -233,7 +233,7 @@ impl Operations {
     /// The same for one who asks again and again.
     pub(crate) fn begin_for(
         &self,
-        asker: &mut Asker,
+        asker: &mut ClientSession,
         method: &'static Method,
         timeout: Option<Duration>,
     ) -> Result<Arc<Operation>, Error> {
@@ -386,7 +386,7 @@ impl Operations {
     pub(crate) fn may_ask(&self, caller: &Caller, authorization: Option<&[u8]>) -> bool {
         let shown = Credentials::of(Some(caller), authorization);
         let known = self.access.load().identify(&shown);
-        known.is_ok_and(|principal| principal.check(&Asked::ReadEach).is_ok())
+        known.is_ok_and(|principal| principal.check(&Permission::ReadEach).is_ok())
     }
 
     /// Counts and logs a request that is refused before its client is known.
@@ -435,7 +435,7 @@ impl Operations {
     }
 }
 
-impl Asker {
+impl ClientSession {
     pub(crate) fn new(caller: Option<Caller>, authorization: Option<&[u8]>) -> Self {
         Self {
             caller,
@@ -447,16 +447,16 @@ impl Asker {
 
 impl Operation {
     /// Whether its client may ask this. Whoever takes a request in calls it before anything else.
-    pub(crate) fn asks(&self, request: &impl Asks) -> Result<(), Error> {
+    pub(crate) fn asks(&self, request: &impl ClientRequest) -> Result<(), Error> {
         let _ = self.subject.set(request.subject());
-        let (asked, principal) = (request.asked(), &self.call.principal);
+        let (asked, principal) = (request.permission(), &self.call.principal);
         principal
             .check(&asked)
             .map_err(|error| self.audit_refusal(error))?;
         let changes = match asked {
-            Asked::Read(_) | Asked::ReadEach => false,
-            Asked::Write(_) | Asked::WriteMany(_) | Asked::Lease(_) => true,
-            Asked::Admin => self.method.is_mutation,
+            Permission::Read(_) | Permission::ReadEach => false,
+            Permission::Write(_) | Permission::WriteMany(_) | Permission::Lease(_) => true,
+            Permission::Admin => self.method.is_mutation,
         };
         let is_admins = changes && principal.is_admin();
         self.is_admins.store(is_admins, Ordering::Relaxed);
@@ -560,7 +560,7 @@ impl Operation {
             return done;
         }
         let place = self.call.place().filter(|_| self.method.kind == Kind::Read);
-        let parked = place.map(Place::park).transpose();
+        let parked = place.map(Permit::park).transpose();
         let _parked = parked
             .map_err(|Full| refused(self.method, "too many requests are waiting; retry later"))?;
         work.await
@@ -769,7 +769,7 @@ impl Call {
         self.until_access_changes.clone()
     }
 
-    pub(crate) fn place(&self) -> Option<&Place> {
+    pub(crate) fn place(&self) -> Option<&Permit> {
         self.place.as_deref()
     }
 }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use holdfast_raft::{Clock, Deadline};
 
 use super::{
-    Asker, Operations,
-    capacity::Place,
+    ClientSession, Operations,
+    capacity::Permit,
     log::{RequestLog, Summary},
     reserve,
 };
@@ -32,7 +32,7 @@ pub(crate) struct Together {
     bytes: usize,
     /// Not answered yet, nor asked by themselves.
     left: u64,
-    _place: Place,
+    _place: Permit,
 }
 
 impl Operations {
@@ -40,7 +40,7 @@ impl Operations {
     /// is not known who asks, or there is no room for all of them.
     pub(crate) fn together(
         &self,
-        asker: &Asker,
+        asker: &ClientSession,
         method: &'static Method,
         (writes, bytes): (usize, usize),
         timeout: Duration,

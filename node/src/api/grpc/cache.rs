@@ -18,7 +18,7 @@ use crate::{
     api::{authorization_of, batch_get},
     cache::{Acknowledged, Cache, name_lease},
     net::Caller,
-    request::{Asker, Operations},
+    request::{ClientSession, Operations},
 };
 
 /// What the client listener serves of the cache.
@@ -163,7 +163,7 @@ impl CacheService for CacheServer {
         request: Request<Streaming<v1::ExchangeRequest>>,
     ) -> Result<Response<Exchange>, Status> {
         let caller = request.extensions().get::<Caller>().cloned();
-        let asker = Asker::new(
+        let asker = ClientSession::new(
             caller.clone(),
             authorization_of(request.metadata().as_ref()),
         );

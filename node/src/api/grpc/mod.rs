@@ -25,7 +25,7 @@ pub use self::{
 };
 use crate::{
     error::Error,
-    request::{Operation, auth::Asks},
+    request::{Operation, auth::ClientRequest},
 };
 
 /// Largest request to the cluster, upstream, health and reflection services. These carry only names,
@@ -34,7 +34,7 @@ pub(crate) const CONTROL_MESSAGE_BYTES_MAX: usize = 16 << 10;
 
 /// A request, and what the layer began for it. The only way to either, so that nothing is answered to
 /// whoever may not ask it.
-fn taken<T: Asks>(request: Request<T>) -> Result<(Arc<Operation>, T), Status> {
+fn taken<T: ClientRequest>(request: Request<T>) -> Result<(Arc<Operation>, T), Status> {
     let operation = request.extensions().get::<Arc<Operation>>().cloned();
     let operation = operation.ok_or_else(|| {
         Error::internal(

@@ -45,7 +45,7 @@ use super::{AtOnce, Door, Talk, layer::Arriving};
 use crate::{
     cache::Cache,
     error::{Code, Error, error_of},
-    request::{Operation, auth::Asks},
+    request::{Operation, auth::ClientRequest},
     telemetry::methods::Method,
 };
 
@@ -203,7 +203,7 @@ where
 
 impl Taken {
     /// Whether its client may ask this. Nothing is answered before.
-    fn asks(&self, request: &impl Asks) -> Result<(), Error> {
+    fn asks(&self, request: &impl ClientRequest) -> Result<(), Error> {
         self.operation.asks(request)
     }
 

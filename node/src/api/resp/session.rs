@@ -19,7 +19,7 @@ use super::{
 use crate::{
     error::Error,
     net::Caller,
-    request::{Operation, auth::Asks},
+    request::{Operation, auth::ClientRequest},
     telemetry::methods::Method,
 };
 
@@ -111,7 +111,7 @@ impl Session {
     fn begin(
         &mut self,
         method: &'static str,
-        request: &impl Asks,
+        request: &impl ClientRequest,
     ) -> Result<Arc<Operation>, Error> {
         let operation = self.resp.operations.begin(
             Method::of(method),

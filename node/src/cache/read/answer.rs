@@ -12,7 +12,7 @@ use crate::{policy::Policy, refresh::Failure};
 
 /// What stands behind a key.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Behind<'a> {
+pub(crate) struct UpstreamStatus<'a> {
     /// Empty if there is no upstream.
     pub(crate) upstream: &'a str,
     pub(crate) refreshing: bool,
@@ -23,7 +23,7 @@ pub(crate) struct Behind<'a> {
 
 /// A stored value at an instant.
 #[inline]
-pub(crate) fn stored(view: &View, now: Millis, behind: Behind<'_>) -> v1::Answer {
+pub(crate) fn stored(view: &View, now: Millis, behind: UpstreamStatus<'_>) -> v1::Answer {
     v1::Answer {
         value: view.value(),
         state: state_of(view, now).into(),
@@ -59,7 +59,7 @@ pub(crate) fn unstored(value: Bytes, content_type: String, upstream: &str) -> v1
     }
 }
 
-pub(crate) fn miss(behind: Behind<'_>) -> v1::Answer {
+pub(crate) fn miss(behind: UpstreamStatus<'_>) -> v1::Answer {
     v1::Answer {
         state: v1::State::Miss.into(),
         refreshing: behind.refreshing,
@@ -70,7 +70,7 @@ pub(crate) fn miss(behind: Behind<'_>) -> v1::Answer {
 }
 
 /// Nothing is stored yet, and nobody waits.
-pub(crate) fn placeholder(policy: &Policy, behind: Behind<'_>) -> v1::Answer {
+pub(crate) fn placeholder(policy: &Policy, behind: UpstreamStatus<'_>) -> v1::Answer {
     v1::Answer {
         value: policy.placeholder.clone(),
         state: v1::State::Placeholder.into(),
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
     use crate::policy::glob::Glob;
 
-    const BEHIND: Behind<'_> = Behind {
+    const BEHIND: UpstreamStatus<'_> = UpstreamStatus {
         upstream: "profiles",
         refreshing: false,
         failure: None,
@@ -184,7 +184,7 @@ mod tests {
         let answer = stored(
             &view(),
             1_500,
-            Behind {
+            UpstreamStatus {
                 refreshing: true,
                 ..BEHIND
             },
@@ -212,7 +212,7 @@ mod tests {
         let answer = stored(
             &View::with_value(&record, b"v"),
             31_536_001_000,
-            Behind::default(),
+            UpstreamStatus::default(),
         );
         assert_eq!(
             (answer.state(), answer.age_ms),
@@ -224,7 +224,7 @@ mod tests {
         );
 
         // Invalidated, with nobody who could refresh it.
-        let answer = stored(&view(), 1_900, Behind::default());
+        let answer = stored(&view(), 1_900, UpstreamStatus::default());
         assert!(!answer.refresh_due);
     }
 
@@ -283,7 +283,7 @@ mod tests {
         );
         assert_eq!(answer.last_error, None);
 
-        let failed = |count| Behind {
+        let failed = |count| UpstreamStatus {
             failure: Some(Failure {
                 class: FailureClass::Connect,
                 status: 0,

@@ -18,8 +18,8 @@ use holdfast_raft::{Deadline, ReadManyError, Replica, Standing};
 use super::{
     forward::{Hop, Reached},
     get::Settled,
-    options::{Controls, Demand, Level},
-    wait::Asked,
+    options::{ConsistencyParams, FetchOptions, ReadOptions},
+    wait::KeyRead,
 };
 use crate::{
     cache::{Cache, watch::start::ConcurrentWrites, with_other},
@@ -58,7 +58,7 @@ impl Cache {
         request: v1::BatchGetRequest,
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
-        let level = Level {
+        let level = ConsistencyParams {
             consistency: request.consistency,
             token: request.token.clone(),
             max_staleness: request.max_staleness,
@@ -80,8 +80,8 @@ impl Cache {
     pub(crate) async fn read_for_peer(
         &self,
         keys: Vec<Bytes>,
-        level: Level,
-        demand: Demand,
+        level: ConsistencyParams,
+        demand: FetchOptions,
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
         let controls = check(&keys, level)?.with(demand)?;
@@ -91,7 +91,7 @@ impl Cache {
     async fn read_many(
         &self,
         keys: Vec<Bytes>,
-        controls: &Controls,
+        controls: &ReadOptions,
         hop: Hop,
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
@@ -205,7 +205,7 @@ impl Cache {
     async fn read_group(
         &self,
         group: &Group<'_>,
-        controls: &Controls,
+        controls: &ReadOptions,
         rules: &Rules,
         hop: Hop,
         deadline: &Deadline,
@@ -257,7 +257,7 @@ impl Cache {
             read.results.push(match settled {
                 Ok(Ok(answer)) => KeyResult::Answer(answer),
                 Ok(Err(wait)) => {
-                    let asked = Asked {
+                    let asked = KeyRead {
                         key,
                         replica: group.replica,
                         controls,
@@ -313,14 +313,14 @@ impl Group<'_> {
     }
 }
 
-fn check(keys: &[Bytes], level: Level) -> Result<Controls, Error> {
+fn check(keys: &[Bytes], level: ConsistencyParams) -> Result<ReadOptions, Error> {
     match keys.len() {
         0 => Err(Error::field("keys", "at least one key is required")),
         count if count > BATCH_KEYS_MAX => Err(Error::field(
             "keys",
             format_args!("too many keys; send at most {BATCH_KEYS_MAX} in one request"),
         )),
-        _ => Controls::parse(level),
+        _ => ReadOptions::parse(level),
     }
 }
 
@@ -384,7 +384,7 @@ mod tests {
     #[test]
     fn a_batch_has_1_to_1000_keys() {
         let checked = |count: usize| {
-            check(&vec!["k".into(); count], Level::default())
+            check(&vec!["k".into(); count], ConsistencyParams::default())
                 .err()
                 .map(|error| (error.code(), error.metadata("field").map(str::to_owned)))
         };

@@ -7,7 +7,7 @@ use holdfast_proto::{Key, peer::ReadRequest, reason, v1};
 use holdfast_raft::{CallError, Deadline, Leader, ReadError, Replica, Seen};
 use tracing::{Instrument as _, Span};
 
-use super::options::Controls;
+use super::options::ReadOptions;
 use crate::{
     cache::Cache,
     error::{Error, error_of},
@@ -50,7 +50,7 @@ impl Cache {
         &self,
         replica: &Arc<Replica>,
         keys: &[Key],
-        controls: &Controls,
+        controls: &ReadOptions,
         hop: Hop,
         deadline: &Deadline,
     ) -> Result<Reached, Error> {
@@ -94,7 +94,7 @@ impl Cache {
     fn without_leader(
         &self,
         replica: &Replica,
-        controls: &Controls,
+        controls: &ReadOptions,
         behind: ReadError,
         error: Error,
     ) -> Result<Reached, Error> {
@@ -112,7 +112,7 @@ impl Cache {
     async fn wait_here(
         &self,
         replica: &Replica,
-        controls: &Controls,
+        controls: &ReadOptions,
         deadline: &Deadline,
     ) -> Result<(), ReadError> {
         let waits = match &controls.seen {
@@ -136,7 +136,7 @@ impl Cache {
         &self,
         replica: &Arc<Replica>,
         keys: &[Key],
-        controls: &Controls,
+        controls: &ReadOptions,
         patience: Duration,
         deadline: &Deadline,
     ) -> Result<Reached, Error> {
@@ -170,7 +170,7 @@ impl Cache {
 
     /// Resolves when this replica has seen enough; never, if it does not in time or has not caught
     /// up since it joined.
-    async fn level(&self, replica: &Replica, controls: &Controls, deadline: &Deadline) {
+    async fn level(&self, replica: &Replica, controls: &ReadOptions, deadline: &Deadline) {
         if replica.must_catch_up()
             || replica
                 .wait_until_seen(&controls.seen, deadline.left(), deadline)
@@ -187,7 +187,7 @@ impl Cache {
         replica: &Replica,
         leader: Leader,
         keys: &[Key],
-        controls: &Controls,
+        controls: &ReadOptions,
         deadline: &Deadline,
     ) -> Result<v1::BatchGetResponse, Error> {
         let peers = self.peers()?;

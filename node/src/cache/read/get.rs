@@ -21,11 +21,11 @@ use holdfast_raft::{Replica, View};
 
 use super::{
     answer,
-    answer::Behind,
+    answer::UpstreamStatus,
     forward::{Hop, Reached},
-    options::{Controls, Demand, Level},
+    options::{ConsistencyParams, FetchOptions, ReadOptions},
     provenance::{FetchStatus, ForwardReason, Provenance},
-    wait::{Asked, Wait, Waited},
+    wait::{KeyRead, Wait, Waited},
 };
 use crate::{
     cache::{Cache, lease, times::millis},
@@ -101,7 +101,7 @@ impl Cache {
         let standing = replica.standing();
         let view = replica.read(&key).await;
         let view = view.map_err(|error| Error::disk(&error))?;
-        let asked = Asked {
+        let asked = KeyRead {
             key: &key,
             replica,
             controls: &controls,
@@ -129,7 +129,7 @@ impl Cache {
     /// Turns what was looked up into an answer, waiting only when the stored entry cannot be served.
     pub(crate) async fn settle(
         &self,
-        asked: Asked<'_>,
+        asked: KeyRead<'_>,
         view: Option<View>,
     ) -> Result<(Settled, Provenance), Error> {
         let now = asked.replica.now();
@@ -169,7 +169,7 @@ impl Cache {
     pub(crate) fn settle_at_once<'p>(
         &self,
         key: &Key,
-        demand: &Demand,
+        demand: &FetchOptions,
         policy: Option<&'p Policy>,
         now: Millis,
         view: Option<View>,
@@ -186,7 +186,7 @@ impl Cache {
         Err(Box::new(match (live, policy) {
             (None, Some(policy)) if demand.is_async(policy) => {
                 let refreshing = self.refresher.fetch_behind(key, policy);
-                let behind = Behind {
+                let behind = UpstreamStatus {
                     refreshing,
                     ..self.behind_nothing(key, Some(policy))
                 };
@@ -221,7 +221,7 @@ impl Cache {
             }
             (_, Some(policy)) => Wait::ForValue { policy },
             (_, None) if by_others() => Wait::NoPolicy,
-            (_, None) => return Ok(answer::miss(Behind::default())),
+            (_, None) => return Ok(answer::miss(UpstreamStatus::default())),
         }))
     }
 
@@ -236,7 +236,7 @@ impl Cache {
     /// As `settle`, of what memory alone does not answer.
     pub(crate) async fn settle_later(
         &self,
-        asked: Asked<'_>,
+        asked: KeyRead<'_>,
         wait: Wait<'_>,
         policy: Option<&Policy>,
     ) -> Result<Settled, Error> {
@@ -244,7 +244,12 @@ impl Cache {
         Ok(self.settle_waited(asked, waited, policy))
     }
 
-    fn settle_waited(&self, asked: Asked<'_>, waited: Waited, policy: Option<&Policy>) -> Settled {
+    fn settle_waited(
+        &self,
+        asked: KeyRead<'_>,
+        waited: Waited,
+        policy: Option<&Policy>,
+    ) -> Settled {
         let answer = match waited {
             Waited::Stored(view, FetchStatus::Succeeded) => {
                 // A value can be stale on arrival. That is no error, and no reason to fetch it again.
@@ -270,7 +275,7 @@ impl Cache {
                 answer::unstored(value, content_type, upstream)
             }
             Waited::Nothing => answer::miss(self.behind_nothing(asked.key, policy)),
-            Waited::NoUpstream => answer::miss(Behind::default()),
+            Waited::NoUpstream => answer::miss(UpstreamStatus::default()),
             Waited::Leader(response) => return Settled::Leader(response),
         };
         Settled::Here(answer)
@@ -282,28 +287,32 @@ impl Cache {
         key: &Key,
         due: bool,
         policy: Option<&'p Policy>,
-    ) -> Behind<'p> {
+    ) -> UpstreamStatus<'p> {
         match policy {
-            Some(policy) => Behind {
+            Some(policy) => UpstreamStatus {
                 upstream: &policy.upstream,
                 refreshing: due && self.refresher.is_refreshing(key, policy),
                 failure: due
                     .then(|| self.refresher.left_alone(key, policy))
                     .flatten(),
             },
-            None => Behind::default(),
+            None => UpstreamStatus::default(),
         }
     }
 
     /// The same of a key without a value.
-    pub(crate) fn behind_nothing<'p>(&self, key: &Key, policy: Option<&'p Policy>) -> Behind<'p> {
+    pub(crate) fn behind_nothing<'p>(
+        &self,
+        key: &Key,
+        policy: Option<&'p Policy>,
+    ) -> UpstreamStatus<'p> {
         match policy {
-            Some(policy) => Behind {
+            Some(policy) => UpstreamStatus {
                 upstream: &policy.upstream,
                 refreshing: self.refresher.is_refreshing(key, policy),
                 failure: self.refresher.why_absent(key, policy),
             },
-            None => Behind::default(),
+            None => UpstreamStatus::default(),
         }
     }
 
@@ -346,10 +355,10 @@ impl Cache {
     }
 }
 
-fn check(request: v1::GetRequest) -> Result<(Key, Controls), Error> {
+fn check(request: v1::GetRequest) -> Result<(Key, ReadOptions), Error> {
     lease::check_without(&request)?;
     let fetch_on_miss = FetchOnMiss::try_from(request.fetch_on_miss);
-    let demand = Demand {
+    let demand = FetchOptions {
         max_age: request
             .max_age
             .map(|max_age| millis("max_age", max_age))
@@ -360,13 +369,13 @@ fn check(request: v1::GetRequest) -> Result<(Key, Controls), Error> {
             .map_err(|_| Error::field("fetch_on_miss", "unknown enum value"))?,
     };
     let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
-    let level = Level {
+    let level = ConsistencyParams {
         consistency: request.consistency,
         token: request.token,
         max_staleness: request.max_staleness,
         on_behind: request.on_behind,
     };
-    let controls = Controls::parse(level)?.with(demand)?;
+    let controls = ReadOptions::parse(level)?.with(demand)?;
     Ok((key, controls))
 }
 

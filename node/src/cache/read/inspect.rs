@@ -13,8 +13,8 @@ use holdfast_raft::{Inspected, KeyLease, View};
 
 use super::{
     answer,
-    answer::Behind,
-    options::{Controls, Level},
+    answer::UpstreamStatus,
+    options::{ConsistencyParams, ReadOptions},
 };
 use crate::{
     cache::Cache,
@@ -46,7 +46,7 @@ impl Cache {
         call: &Call,
     ) -> Result<v1::InspectResponse, Error> {
         let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
-        let controls = Controls::parse(Level {
+        let controls = ReadOptions::parse(ConsistencyParams {
             consistency: request.consistency,
             token: request.token,
             max_staleness: request.max_staleness,
@@ -74,7 +74,7 @@ impl Cache {
             Some(view) => {
                 let behind = self.behind(&key, true, policy);
                 let failure = behind.failure.filter(|_| view.is_due(now));
-                Behind { failure, ..behind }
+                UpstreamStatus { failure, ..behind }
             }
         };
         let own_failure = match live {

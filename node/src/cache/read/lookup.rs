@@ -16,7 +16,7 @@ use holdfast_proto::{
 };
 use holdfast_raft::{Deadline, InMemory, Replica, Seen, Standing};
 
-use super::options::Demand;
+use super::options::FetchOptions;
 use crate::{cache::Cache, policy::rules::Rules};
 
 /// One look at memory, for as many reads as come together.
@@ -177,7 +177,7 @@ impl Glance<'_> {
         let (cache, policy) = (self.cache, self.rules.policy(&key));
         let (replica, rules, known) = (shard.replica, &self.rules, &mut shard.others_judge);
         let by_others = || *known.get_or_insert_with(|| cache.others_judge(replica, rules));
-        let demand = Demand::default();
+        let demand = FetchOptions::default();
         let settled = cache.settle_at_once(&key, &demand, policy, shard.now, view, by_others);
         settled.ok()
     }

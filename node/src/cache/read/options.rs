@@ -18,18 +18,18 @@ use crate::{
 
 /// How much a read must have seen, and what becomes of it where that cannot be.
 #[derive(Debug, Clone)]
-pub(crate) struct Controls {
+pub(crate) struct ReadOptions {
     pub(crate) seen: Seen,
     /// A replica that is behind shall answer all the same.
     pub(crate) serves_behind: bool,
     /// As the caller gave it, to pass on.
-    pub(crate) level: Level,
-    pub(crate) demand: Demand,
+    pub(crate) level: ConsistencyParams,
+    pub(crate) demand: FetchOptions,
 }
 
 /// The same as a request names it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Level {
+pub(crate) struct ConsistencyParams {
     pub(crate) consistency: i32,
     pub(crate) token: Bytes,
     pub(crate) max_staleness: Option<prost_types::Duration>,
@@ -38,7 +38,7 @@ pub(crate) struct Level {
 
 /// What a read takes for an answer, and what it starts where there is none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Demand {
+pub(crate) struct FetchOptions {
     /// No older value will do.
     pub(crate) max_age: Option<Millis>,
     /// Nobody is asked or waited for, nor has anything refreshed.
@@ -48,7 +48,7 @@ pub(crate) struct Demand {
     pub(crate) fetch_on_miss: FetchOnMiss,
 }
 
-impl Demand {
+impl FetchOptions {
     pub(crate) fn check(self) -> Result<Self, Error> {
         match self.only_if_cached && self.no_cache {
             true => Err(Error::field(
@@ -78,9 +78,9 @@ impl Demand {
     }
 }
 
-impl Controls {
-    pub(crate) fn parse(level: Level) -> Result<Self, Error> {
-        let Level {
+impl ReadOptions {
+    pub(crate) fn parse(level: ConsistencyParams) -> Result<Self, Error> {
+        let ConsistencyParams {
             consistency,
             ref token,
             max_staleness,
@@ -118,11 +118,11 @@ impl Controls {
             seen,
             serves_behind: on_behind == OnBehind::Serve,
             level,
-            demand: Demand::default(),
+            demand: FetchOptions::default(),
         })
     }
 
-    pub(crate) fn with(self, demand: Demand) -> Result<Self, Error> {
+    pub(crate) fn with(self, demand: FetchOptions) -> Result<Self, Error> {
         Ok(Self {
             demand: demand.check()?,
             ..self
@@ -148,21 +148,21 @@ mod tests {
     use super::*;
     use crate::error::Code;
 
-    fn checked(level: Level) -> Result<Controls, (Code, Option<String>)> {
-        Controls::parse(level)
+    fn checked(level: ConsistencyParams) -> Result<ReadOptions, (Code, Option<String>)> {
+        ReadOptions::parse(level)
             .map_err(|error| (error.code(), error.metadata("field").map(str::to_owned)))
     }
 
-    fn parse(consistency: i32, token: &[u8]) -> Result<Controls, (Code, Option<String>)> {
-        checked(Level {
+    fn parse(consistency: i32, token: &[u8]) -> Result<ReadOptions, (Code, Option<String>)> {
+        checked(ConsistencyParams {
             consistency,
             token: Bytes::copy_from_slice(token),
             ..Default::default()
         })
     }
 
-    fn bounded(seconds: i64, nanos: i32) -> Level {
-        Level {
+    fn bounded(seconds: i64, nanos: i32) -> ConsistencyParams {
+        ConsistencyParams {
             consistency: Consistency::Bounded.into(),
             max_staleness: Some(prost_types::Duration { seconds, nanos }),
             ..Default::default()
@@ -227,11 +227,11 @@ mod tests {
         );
         assert_eq!(seen(bounded(0, 1)), Seen::Within(Duration::from_millis(1)));
         let wrong = (Code::InvalidArgument, Some("max_staleness".to_owned()));
-        let unbounded = Level {
+        let unbounded = ConsistencyParams {
             max_staleness: None,
             ..bounded(1, 0)
         };
-        let of_session = Level {
+        let of_session = ConsistencyParams {
             consistency: Consistency::Session.into(),
             ..bounded(1, 0)
         };
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn a_linearizable_read_is_never_served_from_behind() {
         let serve = |consistency: Consistency| {
-            let level = Level {
+            let level = ConsistencyParams {
                 consistency: consistency.into(),
                 on_behind: OnBehind::Serve.into(),
                 ..Default::default()

@@ -20,7 +20,7 @@ use holdfast_raft::{Deadline, InMemory, ReadError, Replica, Shown, Standing, Vie
 use super::{
     answer,
     inspect::stored_entry,
-    options::{Controls, Level},
+    options::{ConsistencyParams, ReadOptions},
 };
 use crate::{
     cache::{Cache, watch::start::ConcurrentWrites},
@@ -53,7 +53,7 @@ struct Checked {
     limit: u32,
     shown: Shown,
     with_entries: bool,
-    controls: Controls,
+    controls: ReadOptions,
 }
 
 /// A page on its way to the caller.
@@ -163,7 +163,7 @@ impl Cache {
     pub(crate) async fn seen_here(
         &self,
         replica: &Replica,
-        controls: &Controls,
+        controls: &ReadOptions,
         deadline: &Deadline,
     ) -> Result<bool, Error> {
         self.has_caught_up(replica)?;
@@ -422,7 +422,7 @@ fn check(request: v1::ScanRequest) -> Result<Checked, Error> {
             Shown::Values
         },
         with_entries,
-        controls: Controls::parse(Level {
+        controls: ReadOptions::parse(ConsistencyParams {
             consistency,
             token,
             max_staleness,

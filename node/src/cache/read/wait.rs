@@ -17,7 +17,7 @@ use tracing::Instrument as _;
 
 use super::{
     forward::Hop,
-    options::{Controls, Demand},
+    options::{FetchOptions, ReadOptions},
     provenance::FetchStatus,
 };
 use crate::{
@@ -34,10 +34,10 @@ const FETCHES_MAX: usize = 3;
 
 /// One key asked for, at a replica that has seen enough.
 #[derive(Clone, Copy)]
-pub(crate) struct Asked<'a> {
+pub(crate) struct KeyRead<'a> {
     pub(crate) key: &'a Key,
     pub(crate) replica: &'a Arc<Replica>,
-    pub(crate) controls: &'a Controls,
+    pub(crate) controls: &'a ReadOptions,
     pub(crate) rules: &'a Rules,
     pub(crate) hop: Hop,
     pub(crate) deadline: &'a Deadline,
@@ -99,7 +99,7 @@ impl Cache {
         waiting_for(why)
     }
 
-    pub(crate) async fn wait(&self, asked: Asked<'_>, wait: Wait<'_>) -> Result<Waited, Error> {
+    pub(crate) async fn wait(&self, asked: KeyRead<'_>, wait: Wait<'_>) -> Result<Waited, Error> {
         match wait {
             Wait::ForValue { policy } => self.wait_for_value(asked, policy).await,
             Wait::Softly {
@@ -131,7 +131,7 @@ impl Cache {
     /// Waits for the upstream, and serves the stored value if that fails.
     async fn fetch_or_fall_back(
         &self,
-        asked: Asked<'_>,
+        asked: KeyRead<'_>,
         live: Option<View>,
         policy: &Policy,
     ) -> Result<Waited, Error> {
@@ -156,7 +156,7 @@ impl Cache {
 
     /// Nothing is stored, and by the rules here no upstream has it either. Where the leader has
     /// other rules, they count.
-    async fn ask_other_rules(&self, asked: Asked<'_>) -> Result<Waited, Error> {
+    async fn ask_other_rules(&self, asked: KeyRead<'_>) -> Result<Waited, Error> {
         let judge = self.refresher.judged_by(asked.replica, asked.rules);
         let Some(leader) = judge.filter(|_| asked.hop == Hop::Allowed) else {
             return Ok(Waited::NoUpstream);
@@ -175,7 +175,7 @@ impl Cache {
     /// time, else the one there is.
     async fn wait_softly(
         &self,
-        asked: Asked<'_>,
+        asked: KeyRead<'_>,
         old: View,
         policy: &Policy,
         leave: SoftWait,
@@ -234,7 +234,7 @@ impl Cache {
 
     /// A miss: waits for the flight that the whole cluster shares. Once the upstream is called, the
     /// fetch goes on and is stored whether somebody waits or not.
-    async fn wait_for_value(&self, asked: Asked<'_>, policy: &Policy) -> Result<Waited, Error> {
+    async fn wait_for_value(&self, asked: KeyRead<'_>, policy: &Policy) -> Result<Waited, Error> {
         let wanted = Wanted {
             need: Need::IfDue,
             known: None,
@@ -245,7 +245,7 @@ impl Cache {
 
     async fn wait_for(
         &self,
-        asked: Asked<'_>,
+        asked: KeyRead<'_>,
         policy: &Policy,
         wanted: &Wanted,
     ) -> Result<Waited, Error> {
@@ -296,11 +296,15 @@ impl Cache {
     }
 
     /// The rules may have been replaced while this waited: then by the new ones.
-    async fn wait_by_new_rules(&self, asked: Asked<'_>, wanted: &Wanted) -> Result<Waited, Error> {
+    async fn wait_by_new_rules(
+        &self,
+        asked: KeyRead<'_>,
+        wanted: &Wanted,
+    ) -> Result<Waited, Error> {
         let rules = self.rules.load_full();
         match rules.policy(asked.key) {
             Some(policy) if rules.hash() != asked.rules.hash() => {
-                let asked = Asked {
+                let asked = KeyRead {
                     rules: &rules,
                     ..asked
                 };
@@ -314,7 +318,7 @@ impl Cache {
     /// answer.
     async fn catch_up_with(
         &self,
-        asked: Asked<'_>,
+        asked: KeyRead<'_>,
         revision: Revision,
         patience: &Deadline,
     ) -> Result<Option<Waited>, Error> {
@@ -337,8 +341,8 @@ impl Cache {
             Some(leader) => {
                 let (key, deadline) = (std::slice::from_ref(asked.key), asked.deadline);
                 // The upstream was asked: what that brought is good enough.
-                let controls = &Controls {
-                    demand: Demand::default(),
+                let controls = &ReadOptions {
+                    demand: FetchOptions::default(),
                     ..asked.controls.clone()
                 };
                 tokio::pin!(rest);
@@ -361,7 +365,7 @@ impl Cache {
     /// nothing.
     async fn without_fetch(
         &self,
-        asked: Asked<'_>,
+        asked: KeyRead<'_>,
         policy: &Policy,
         wanted: &Wanted,
         outcome: FetchOutcome,
@@ -394,7 +398,7 @@ impl Wanted {
 }
 
 /// What this replica has of the key.
-async fn read(asked: Asked<'_>) -> Result<Option<View>, Error> {
+async fn read(asked: KeyRead<'_>) -> Result<Option<View>, Error> {
     let read = asked.replica.read(asked.key).await;
     read.map_err(|error| Error::disk(&error))
 }

@@ -38,8 +38,8 @@ use super::{
     Cache,
     read::{
         answer,
-        answer::Behind,
-        options::{Controls, Level},
+        answer::UpstreamStatus,
+        options::{ConsistencyParams, ReadOptions},
     },
 };
 use crate::{
@@ -67,7 +67,7 @@ const EVENT_BYTES: usize = 192;
 /// A Watch that was checked.
 struct Checked {
     target: Target,
-    controls: Controls,
+    controls: ReadOptions,
     first_state: bool,
     wanted: Wanted,
     progress: Duration,
@@ -471,12 +471,12 @@ impl Asked {
     }
 
     fn answer(&self, key: &Key, view: &View, now: Millis) -> v1::Answer {
-        let behind = Behind {
+        let behind = UpstreamStatus {
             upstream: self
                 .rules
                 .policy(key)
                 .map_or("", |policy| &*policy.upstream),
-            ..Behind::default()
+            ..UpstreamStatus::default()
         };
         let mut answer = answer::stored(view, now, behind);
         answer.value = answer.value.filter(|_| self.wanted == Wanted::Values);
@@ -608,7 +608,7 @@ fn check(request: v1::WatchRequest) -> Result<Checked, Error> {
             && !first_state
             && !with_values,
         target,
-        controls: Controls::parse(Level {
+        controls: ReadOptions::parse(ConsistencyParams {
             token,
             ..Default::default()
         })?,

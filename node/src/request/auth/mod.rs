@@ -23,7 +23,7 @@ use subtle::ConstantTimeEq as _;
 pub use self::{budget::Budget, credentials::hash as hash_token};
 pub(crate) use self::{
     credentials::Credentials,
-    permission::{Asked, Asks, Subject},
+    permission::{ClientRequest, Permission, Subject},
 };
 use crate::{error::Error, net::tls::NamePattern, policy::glob::Glob};
 
@@ -234,7 +234,7 @@ impl Principal {
         if is_mutation && self.is_anonymous() {
             return Err(self.refusal("write"));
         }
-        self.check(&Asked::ReadEach)
+        self.check(&Permission::ReadEach)
     }
 
     /// Where the keys may go on that it may read, behind one that it may not: `None` if nowhere.
@@ -293,7 +293,7 @@ impl Principal {
     }
 
     /// Whether a request may be answered. Where that is for each key to say, the rules ask again.
-    pub(crate) fn check(&self, asked: &Asked<'_>) -> Result<(), Error> {
+    pub(crate) fn check(&self, asked: &Permission<'_>) -> Result<(), Error> {
         let May::These {
             write,
             admin,
@@ -305,22 +305,22 @@ impl Principal {
         };
         let matches = |globs: &[Glob], key: &[u8]| globs.iter().any(|glob| glob.matches(key));
         let (may, what) = match asked {
-            Asked::Read(key) => (matches(read, key), "read this key"),
-            Asked::Write(key) => (matches(write, key), "write this key"),
-            Asked::Lease(key) => (
+            Permission::Read(key) => (matches(read, key), "read this key"),
+            Permission::Write(key) => (matches(write, key), "write this key"),
+            Permission::Lease(key) => (
                 matches(read, key) && matches(write, key),
                 "read and write this key",
             ),
-            Asked::WriteMany(wide) => {
+            Permission::WriteMany(wide) => {
                 let all = wide.all();
                 (
                     covers(write, &all),
                     "write every key that this request can affect: it needs write access to the whole prefix, or to `*` for a tag or all keys",
                 )
             }
-            Asked::Admin => (*admin, "perform this operation: it needs admin access"),
+            Permission::Admin => (*admin, "perform this operation: it needs admin access"),
             // Somebody, or at least somebody who may read something.
-            Asked::ReadEach => (!is_anonymous || !read.is_empty(), "read any key"),
+            Permission::ReadEach => (!is_anonymous || !read.is_empty(), "read any key"),
         };
         match may {
             true => Ok(()),
@@ -428,30 +428,30 @@ mod tests {
     #[test]
     fn each_client_may_do_what_its_globs_say() {
         use Code::{Ok as Yes, PermissionDenied as No};
-        let all = Asked::WriteMany(Wide::All);
-        let under = |prefix| Asked::WriteMany(Wide::Prefix(prefix));
-        let tag = Asked::WriteMany(Wide::Tag);
+        let all = Permission::WriteMany(Wide::All);
+        let under = |prefix| Permission::WriteMany(Wide::Prefix(prefix));
+        let tag = Permission::WriteMany(Wide::Tag);
         for (name, asked, expected) in [
-            ("web", Asked::Read(b"user/1"), Yes),
-            ("web", Asked::Read(b"user/a/b"), Yes),
-            ("web", Asked::Read(b"job/1"), No),
-            ("web", Asked::Read(b"public/1"), Yes),
-            ("web", Asked::Write(b"user/1"), No),
-            ("web", Asked::Admin, No),
-            ("web", Asked::ReadEach, Yes),
-            ("jobs", Asked::Write(b"job/1"), Yes),
-            ("jobs", Asked::Write(b"user/1"), No),
-            ("jobs", Asked::Lease(b"job/1"), Yes),
-            ("jobs", Asked::Lease(b"user/1"), No),
-            ("blind", Asked::Lease(b"job/1"), No),
+            ("web", Permission::Read(b"user/1"), Yes),
+            ("web", Permission::Read(b"user/a/b"), Yes),
+            ("web", Permission::Read(b"job/1"), No),
+            ("web", Permission::Read(b"public/1"), Yes),
+            ("web", Permission::Write(b"user/1"), No),
+            ("web", Permission::Admin, No),
+            ("web", Permission::ReadEach, Yes),
+            ("jobs", Permission::Write(b"job/1"), Yes),
+            ("jobs", Permission::Write(b"user/1"), No),
+            ("jobs", Permission::Lease(b"job/1"), Yes),
+            ("jobs", Permission::Lease(b"user/1"), No),
+            ("blind", Permission::Lease(b"job/1"), No),
             ("jobs", under(b"job/1"), Yes),
             ("jobs", under(b"jo"), No),
-            ("jobs", Asked::WriteMany(Wide::All), No),
+            ("jobs", Permission::WriteMany(Wide::All), No),
             ("jobs", tag, No),
             ("ops", all, Yes),
-            ("ops", Asked::WriteMany(Wide::Tag), Yes),
-            ("ops", Asked::Admin, Yes),
-            ("retired", Asked::Read(b"user/1"), No),
+            ("ops", Permission::WriteMany(Wide::Tag), Yes),
+            ("ops", Permission::Admin, Yes),
+            ("retired", Permission::Read(b"user/1"), No),
         ] {
             let principal = bearer(name).unwrap();
             assert_eq!(code(principal.check(&asked)), expected, "{name} {asked:?}");
@@ -461,11 +461,11 @@ mod tests {
     #[test]
     fn who_shows_nothing_may_read_what_is_public_and_is_asked_who_he_is_beyond_it() {
         let nobody = access().identify(&Credentials::default()).unwrap();
-        assert_eq!(code(nobody.check(&Asked::Read(b"public/1"))), Code::Ok);
+        assert_eq!(code(nobody.check(&Permission::Read(b"public/1"))), Code::Ok);
         for asked in [
-            Asked::Read(b"user/1"),
-            Asked::Write(b"public/1"),
-            Asked::Admin,
+            Permission::Read(b"user/1"),
+            Permission::Write(b"public/1"),
+            Permission::Admin,
         ] {
             assert_eq!(
                 code(nobody.check(&asked)),
@@ -546,6 +546,6 @@ mod tests {
             authorization: Some(b"nonsense"),
             certificate: None,
         });
-        assert_eq!(code(anybody.unwrap().check(&Asked::Admin)), Code::Ok);
+        assert_eq!(code(anybody.unwrap().check(&Permission::Admin)), Code::Ok);
     }
 }

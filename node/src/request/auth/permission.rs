@@ -11,7 +11,7 @@ use crate::policy::glob::Glob;
 
 /// What a request wants, as far as permission goes.
 #[derive(Debug)]
-pub(crate) enum Asked<'a> {
+pub(crate) enum Permission<'a> {
     Read(&'a [u8]),
     /// Many keys, each of which is judged by itself: others are left out, or refused one by one.
     ReadEach,
@@ -32,8 +32,8 @@ pub(crate) enum Wide<'a> {
 }
 
 /// A request of the API.
-pub(crate) trait Asks {
-    fn asked(&self) -> Asked<'_>;
+pub(crate) trait ClientRequest {
+    fn permission(&self) -> Permission<'_>;
 
     /// What it is about, for logs: a key, or the name of something that is no key.
     fn subject(&self) -> Subject {
@@ -75,11 +75,11 @@ impl Wide<'_> {
     }
 }
 
-impl Asks for v1::GetRequest {
-    fn asked(&self) -> Asked<'_> {
+impl ClientRequest for v1::GetRequest {
+    fn permission(&self) -> Permission<'_> {
         match self.lease {
-            true => Asked::Lease(&self.key),
-            false => Asked::Read(&self.key),
+            true => Permission::Lease(&self.key),
+            false => Permission::Read(&self.key),
         }
     }
 
@@ -88,9 +88,9 @@ impl Asks for v1::GetRequest {
     }
 }
 
-impl Asks for v1::InspectRequest {
-    fn asked(&self) -> Asked<'_> {
-        Asked::Read(&self.key)
+impl ClientRequest for v1::InspectRequest {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Read(&self.key)
     }
 
     fn subject(&self) -> Subject {
@@ -98,9 +98,9 @@ impl Asks for v1::InspectRequest {
     }
 }
 
-impl Asks for v1::BatchGetRequest {
-    fn asked(&self) -> Asked<'_> {
-        Asked::ReadEach
+impl ClientRequest for v1::BatchGetRequest {
+    fn permission(&self) -> Permission<'_> {
+        Permission::ReadEach
     }
 
     fn subject(&self) -> Subject {
@@ -108,9 +108,9 @@ impl Asks for v1::BatchGetRequest {
     }
 }
 
-impl Asks for v1::ScanRequest {
-    fn asked(&self) -> Asked<'_> {
-        Asked::ReadEach
+impl ClientRequest for v1::ScanRequest {
+    fn permission(&self) -> Permission<'_> {
+        Permission::ReadEach
     }
 
     fn subject(&self) -> Subject {
@@ -119,24 +119,24 @@ impl Asks for v1::ScanRequest {
 }
 
 /// Who may ask for anything may know whom to ask.
-impl Asks for v1::WatchMembersRequest {
-    fn asked(&self) -> Asked<'_> {
-        Asked::ReadEach
+impl ClientRequest for v1::WatchMembersRequest {
+    fn permission(&self) -> Permission<'_> {
+        Permission::ReadEach
     }
 }
 
 /// Each of its calls is judged by itself.
-impl Asks for tonic::Streaming<v1::ExchangeRequest> {
-    fn asked(&self) -> Asked<'_> {
-        Asked::ReadEach
+impl ClientRequest for tonic::Streaming<v1::ExchangeRequest> {
+    fn permission(&self) -> Permission<'_> {
+        Permission::ReadEach
     }
 }
 
-impl Asks for v1::WatchRequest {
-    fn asked(&self) -> Asked<'_> {
+impl ClientRequest for v1::WatchRequest {
+    fn permission(&self) -> Permission<'_> {
         match &self.target {
-            Some(watch_request::Target::Key(key)) => Asked::Read(key),
-            _ => Asked::ReadEach,
+            Some(watch_request::Target::Key(key)) => Permission::Read(key),
+            _ => Permission::ReadEach,
         }
     }
 
@@ -154,9 +154,9 @@ impl Asks for v1::WatchRequest {
 /// Requests that change one key.
 macro_rules! writing {
     ($($request:ty),+) => {$(
-        impl Asks for $request {
-            fn asked(&self) -> Asked<'_> {
-                Asked::Write(&self.key)
+        impl ClientRequest for $request {
+            fn permission(&self) -> Permission<'_> {
+                Permission::Write(&self.key)
             }
 
             fn subject(&self) -> Subject {
@@ -176,13 +176,13 @@ writing!(
 /// Requests for one key or for many; one that names nothing is for the rules to refuse.
 macro_rules! targeted {
     ($($request:ty, $target:ident);+) => {$(
-        impl Asks for $request {
-            fn asked(&self) -> Asked<'_> {
+        impl ClientRequest for $request {
+            fn permission(&self) -> Permission<'_> {
                 match &self.target {
-                    Some($target::Target::Key(key)) => Asked::Write(key),
-                    Some($target::Target::Prefix(prefix)) => Asked::WriteMany(Wide::Prefix(prefix)),
-                    Some($target::Target::Tag(_)) => Asked::WriteMany(Wide::Tag),
-                    Some($target::Target::All(_)) | None => Asked::WriteMany(Wide::All),
+                    Some($target::Target::Key(key)) => Permission::Write(key),
+                    Some($target::Target::Prefix(prefix)) => Permission::WriteMany(Wide::Prefix(prefix)),
+                    Some($target::Target::Tag(_)) => Permission::WriteMany(Wide::Tag),
+                    Some($target::Target::All(_)) | None => Permission::WriteMany(Wide::All),
                 }
             }
 
@@ -208,9 +208,9 @@ targeted!(
 /// Requests about the cluster and its upstreams, with what they name.
 macro_rules! administrative {
     ($($request:ty: $($name:ident)?);+) => {$(
-        impl Asks for $request {
-            fn asked(&self) -> Asked<'_> {
-                Asked::Admin
+        impl ClientRequest for $request {
+            fn permission(&self) -> Permission<'_> {
+                Permission::Admin
             }
 
             $(fn subject(&self) -> Subject {

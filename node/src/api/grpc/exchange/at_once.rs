@@ -7,7 +7,7 @@ use holdfast_proto::v1;
 
 use crate::{
     cache::{Cache, Glance},
-    request::{Asker, AtOnce, Operations},
+    request::{AtOnce, ClientSession, Operations},
     telemetry::methods::Method,
 };
 
@@ -36,19 +36,23 @@ impl<'a> AtOnceGets<'a> {
     }
 
     #[inline]
-    pub(super) fn answer(&mut self, request: &v1::GetRequest, asker: &Asker) -> Option<v1::Answer> {
+    pub(super) fn answer(
+        &mut self,
+        request: &v1::GetRequest,
+        asker: &ClientSession,
+    ) -> Option<v1::Answer> {
         let (at_once, glance) = self.begin(asker)?;
         at_once.answer(request, || glance.get(request))
     }
 
     /// Whether it may be answered so, as far as that is known before it is looked up.
-    pub(super) fn permits(&mut self, request: &v1::GetRequest, asker: &Asker) -> bool {
+    pub(super) fn permits(&mut self, request: &v1::GetRequest, asker: &ClientSession) -> bool {
         self.begin(asker)
             .is_some_and(|(at_once, _)| at_once.permits(request))
     }
 
     /// Whether nothing speaks against a write, and nothing is to be said of it.
-    pub(super) fn takes_write(&mut self, request: &v1::SetRequest, asker: &Asker) -> bool {
+    pub(super) fn takes_write(&mut self, request: &v1::SetRequest, asker: &ClientSession) -> bool {
         self.begin(asker)
             .is_some_and(|(at_once, _)| at_once.takes_write(request))
     }
@@ -59,7 +63,7 @@ impl<'a> AtOnceGets<'a> {
         glance.position()
     }
 
-    fn begin(&mut self, asker: &Asker) -> Option<&mut (AtOnce<'a>, Glance<'a>)> {
+    fn begin(&mut self, asker: &ClientSession) -> Option<&mut (AtOnce<'a>, Glance<'a>)> {
         if self.begun.is_none() {
             let method = Method::of("/holdfast.v1.CacheService/Get");
             let at_once = self.operations.at_once(asker, method, self.since)?;

@@ -44,7 +44,7 @@ use crate::{
     cache::{Acknowledged, Cache, name_lease},
     error::{Code, Error},
     net::Caller,
-    request::{Asker, Operation, Operations, auth::Asks},
+    request::{ClientSession, Operation, Operations, auth::ClientRequest},
     telemetry::{methods::Method, request, trace::Trace},
 };
 
@@ -64,7 +64,7 @@ pub struct Exchange {
     operations: Arc<Operations>,
     /// The stream's own.
     stream: Arc<Operation>,
-    asker: Asker,
+    asker: ClientSession,
     messages: Streaming<v1::ExchangeRequest>,
     /// Of the last message, not begun yet.
     calls: std::vec::IntoIter<v1::ExchangeCall>,
@@ -108,7 +108,7 @@ impl Exchange {
         cache: Arc<Cache>,
         operations: Arc<Operations>,
         stream: Arc<Operation>,
-        asker: Asker,
+        asker: ClientSession,
         caller: Option<Caller>,
         messages: Streaming<v1::ExchangeRequest>,
     ) -> Self {
@@ -441,7 +441,7 @@ async fn read(
     operation.run_read(read).await
 }
 
-async fn write<Q: Asks + Message, T, F>(
+async fn write<Q: ClientRequest + Message, T, F>(
     operation: &Arc<Operation>,
     request: Q,
     write: impl FnOnce(Q) -> F,

@@ -19,7 +19,7 @@ use holdfast_proto::v1::{self, exchange_call::Call, exchange_reply::Reply};
 use super::{Gathered, MESSAGE_BYTES, at_once::AtOnceGets, reply_bytes};
 use crate::{
     cache::Cache,
-    request::{Asker, Operations},
+    request::{ClientSession, Operations},
 };
 
 /// Where a round takes longer, what each Get is told is its own matter.
@@ -72,7 +72,7 @@ impl Rounds {
     pub(super) fn poll(
         &mut self,
         (cache, operations): (&Arc<Cache>, &Operations),
-        asker: &Asker,
+        asker: &ClientSession,
         context: &mut Context<'_>,
     ) -> Option<v1::ExchangeResponse> {
         if self.has_gathered() {
@@ -102,7 +102,7 @@ impl Rounds {
         mut round: Round,
         cache: &Cache,
         operations: &Operations,
-        asker: &Asker,
+        asker: &ClientSession,
     ) -> Option<v1::ExchangeResponse> {
         let mut at_once = AtOnceGets::new(cache, operations, Some(round.began));
         let waited = operations.clock().monotonic().saturating_sub(round.began);

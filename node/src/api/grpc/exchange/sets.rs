@@ -24,7 +24,7 @@ use super::{Done, Gathered};
 use crate::{
     cache::Cache,
     error::Code,
-    request::{Asker, Operations, Together},
+    request::{ClientSession, Operations, Together},
     telemetry::methods::Method,
 };
 
@@ -89,7 +89,7 @@ impl Sets {
         &mut self,
         cache: &Arc<Cache>,
         operations: &Operations,
-        asker: &Asker,
+        asker: &ClientSession,
     ) -> bool {
         let (sets, bytes) = (
             std::mem::take(&mut self.gathered),
