@@ -1,11 +1,11 @@
-//! Why an operation on a shard or on the cluster has no result: one narrow enum per operation, each
-//! of which says whether the operation may have happened. What a node's error table is made from.
+//! The errors of reads, writes and membership changes, with one enum per operation. Each tells
+//! whether the operation may have taken effect. The server maps them to API errors.
 
 use std::{io, time::Duration};
 
 use holdfast_proto::{Revision, ShardId, reason};
 
-/// Why a write has no outcome.
+/// The reason a write returned no outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
     #[error("the shard has no leader")]
@@ -38,7 +38,7 @@ pub enum WriteError {
 }
 
 impl WriteError {
-    /// It is certain that the write was not and will not be applied.
+    /// Returns true if the write certainly was not, and will not be, applied.
     pub fn not_applied(&self) -> bool {
         match self {
             Self::DeadlineAfter | Self::Unknown(_) => false,
@@ -74,7 +74,7 @@ impl WriteError {
     }
 }
 
-/// Why a replica may not answer a read.
+/// The reason a replica cannot serve a read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     #[error("the shard has no leader")]
@@ -85,7 +85,7 @@ pub enum ReadError {
     Behind { applied: Revision, wanted: Revision },
     #[error("{}", too_old(*.lag, *.most))]
     TooOld {
-        /// `None` if it never knew itself to be current.
+        /// `None` if the replica was never confirmed current.
         lag: Option<Duration>,
         most: Duration,
     },
@@ -118,16 +118,17 @@ fn too_old(lag: Option<Duration>, most: Duration) -> String {
     }
 }
 
-/// A restore begins a later epoch: a token of a later one was never this cluster's.
+/// A restore only raises the epoch, so a token from a later epoch is from another cluster.
 fn other_epoch(token: u64, cluster: u64) -> String {
-    let whose = match token < cluster {
-        true => "it was issued before this cluster was restored, or by another cluster",
-        false => "it was issued by another cluster",
+    let whose = if token < cluster {
+        "it was issued before this cluster was restored, or by another cluster"
+    } else {
+        "it was issued by another cluster"
     };
     format!("the token is from epoch {token}, but this cluster is in epoch {cluster}: {whose}")
 }
 
-/// Why a change of the cluster's members was not carried out.
+/// The reason a membership change did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
     #[error("there is no member `{0}`")]
@@ -154,7 +155,7 @@ impl ChangeError {
     }
 }
 
-/// Why one key of many was not read.
+/// The reason one key of a batch was not read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadManyError {
     #[error("the requested size limit was reached before this value")]

@@ -1,6 +1,6 @@
-//! All replicas of a node: one per shard, the log they share, and the node's place in a cluster.
-//! The composition root of this crate; a node opens one of these, mounts its services on the peer
-//! listener and runs it.
+//! A node's replicas, one per shard, with their shared log and the node's cluster membership. This
+//! is the crate's composition root: the server opens one [`Replicas`], serves its services on the
+//! peer listener and starts it.
 
 use std::{
     io,
@@ -21,20 +21,20 @@ use tokio::sync::watch;
 
 use crate::{
     backup,
-    backup::{ImagePart, SaveError, Saving},
+    backup::{ImagePart, SaveError, SnapshotExport},
     cluster::{
-        bootstrap::Forming,
+        bootstrap::Bootstrap,
         identity::{IdentityError, IdentityFile},
-        local::{Local, Membership, Opened, Options},
+        local::{LocalNode, Membership, OpenReplicas, Options},
         membership,
-        membership::{Change, Changes, Contact, Placement},
+        membership::{ChangeCoordinator, HelloExchange, LeaderPlacement, MemberChange},
         membership_server::MembershipServer,
         replica_server::ReplicaServer,
-        tasks::Upkeep,
+        tasks::NodeMaintenance,
     },
     consensus::{election::timeouts::SharedPace, log::SharedLog, snapshot},
     error::ChangeError,
-    replica::{Parts, Replica},
+    replica::{Replica, ReplicaParts},
     runtime::{
         clock::{Clock, Deadline},
         events::Events,
@@ -53,12 +53,12 @@ pub enum OpenError {
 }
 
 pub struct Replicas {
-    local: Arc<Local>,
-    forming: Arc<Forming>,
-    changes: Arc<Changes>,
-    contact: Arc<Contact>,
-    placement: Arc<Placement>,
-    upkeep: Arc<Upkeep>,
+    local: Arc<LocalNode>,
+    bootstrap: Arc<Bootstrap>,
+    changes: Arc<ChangeCoordinator>,
+    contact: Arc<HelloExchange>,
+    placement: Arc<LeaderPlacement>,
+    maintenance: Arc<NodeMaintenance>,
     events: Arc<dyn Events>,
     stores: Stores,
     log: SharedLog,
@@ -67,7 +67,7 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// Opens what is on disk. Speaks to nobody yet.
+    /// Opens the data on disk. Does not contact any peer yet.
     pub async fn open(
         options: Options,
         stores: Stores,
@@ -96,13 +96,13 @@ impl Replicas {
             space.clone(),
         )?);
         let tasks = Tasks::new(events.clone());
-        let local = Arc::new(Local::new(options, clock, identity));
+        let local = Arc::new(LocalNode::new(options, clock, identity));
         let replicas = Arc::new(Self {
-            forming: Arc::new(Forming::new(local.clone())),
-            changes: Arc::new(Changes::new(local.clone())),
-            contact: Arc::new(Contact::new(local.clone())),
-            placement: Arc::new(Placement::new(local.clone())),
-            upkeep: Arc::new(Upkeep::new(local.clone(), log.clone(), space)),
+            bootstrap: Arc::new(Bootstrap::new(local.clone())),
+            changes: Arc::new(ChangeCoordinator::new(local.clone())),
+            contact: Arc::new(HelloExchange::new(local.clone())),
+            placement: Arc::new(LeaderPlacement::new(local.clone())),
+            maintenance: Arc::new(NodeMaintenance::new(local.clone(), log.clone(), space)),
             local,
             events,
             stores,
@@ -119,7 +119,7 @@ impl Replicas {
         Ok(replicas)
     }
 
-    /// Services for the peer listener.
+    /// Returns the Raft service for the peer listener.
     pub fn replica_service(&self) -> ReplicaServiceServer<ReplicaServer> {
         ReplicaServiceServer::new(ReplicaServer::new(self.local.clone()))
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
@@ -129,13 +129,13 @@ impl Replicas {
     pub fn membership_service(&self) -> MembershipServiceServer<MembershipServer> {
         MembershipServiceServer::new(MembershipServer::new(
             self.local.clone(),
-            self.forming.clone(),
+            self.bootstrap.clone(),
             self.changes.clone(),
             self.contact.clone(),
         ))
     }
 
-    /// Starts finding or joining a cluster, if there is none yet, and the node's duties. Call once
+    /// Starts the background tasks, and bootstraps or joins a cluster if necessary. Call it once
     /// the peer listener is open.
     pub fn start(self: &Arc<Self>) {
         self.duty("form or join", self, |this| async move {
@@ -145,19 +145,27 @@ impl Replicas {
             }
         });
         self.duty("watch failures", self, Self::watch_failures);
-        let upkeep = &self.upkeep;
-        self.duty("guard against stalls", upkeep, |upkeep| async move {
-            upkeep.guard_against_stalls().await;
+        let maintenance = &self.maintenance;
+        self.duty(
+            "guard against stalls",
+            maintenance,
+            |maintenance| async move {
+                maintenance.guard_against_stalls().await;
+            },
+        );
+        self.duty("measure the disk", maintenance, |maintenance| async move {
+            maintenance.measure_disk().await;
         });
-        self.duty("measure the disk", upkeep, |upkeep| async move {
-            upkeep.measure_disk().await;
+        self.duty("keep space", maintenance, |maintenance| async move {
+            maintenance.keep_space().await;
         });
-        self.duty("keep space", upkeep, |upkeep| async move {
-            upkeep.keep_space().await;
-        });
-        self.duty("maintain membership", upkeep, |upkeep| async move {
-            upkeep.maintain().await;
-        });
+        self.duty(
+            "maintain membership",
+            maintenance,
+            |maintenance| async move {
+                maintenance.maintain().await;
+            },
+        );
         self.duty("place leaders", &self.placement, |placement| async move {
             placement.keep().await;
         });
@@ -176,7 +184,7 @@ impl Replicas {
         });
     }
 
-    /// Runs until the node closes.
+    /// Spawns a task that runs until the node closes.
     fn duty<T, F>(
         &self,
         name: &'static str,
@@ -191,7 +199,7 @@ impl Replicas {
         self.tasks.duty(name, span, move || run(owner.clone()));
     }
 
-    // ---- what it is ----
+    // ---- accessors ----
 
     pub fn membership(&self) -> watch::Receiver<Membership> {
         self.local.membership()
@@ -213,33 +221,33 @@ impl Replicas {
         self.local.replica(shard).cloned()
     }
 
-    /// Of the shards that are kept here, none until the node belongs to a cluster.
+    /// Returns this node's replicas. There are none until it belongs to a cluster.
     pub fn replicas(&self) -> impl Iterator<Item = &Arc<Replica>> + Clone {
         self.local.replicas()
     }
 
-    /// How many the cluster has; 0 until the node belongs to one.
+    /// Returns the cluster's shard count, or 0 until this node belongs to one.
     pub fn shards(&self) -> u32 {
         self.local.shards()
     }
 
-    /// Why this node answers no data for good, though its replicas may be open: it was removed, is
-    /// a copy, or its log lost what it had acknowledged.
+    /// Returns the reason this node is out of service, even if its replicas are open: it was
+    /// removed, is a copy, or lost acknowledged log entries.
     pub fn why_retired(&self) -> Option<String> {
         self.local.why_retired()
     }
 
-    /// What this node says of its policies in every Status.
+    /// Sets the policy hash that this node reports in the cluster status.
     pub fn set_policy_hash(&self, hash: u64) {
         self.local.policy_hash().store(hash, Ordering::Relaxed);
     }
 
-    /// Whose keys have such an xxh3_64.
+    /// Returns the shard that owns the keys with this `xxh3_64` hash.
     pub fn shard_of_hash(&self, hash: u64) -> Option<ShardId> {
         Some(self.local.opened()?.table.shard_of_hash(hash))
     }
 
-    /// The replica of the shard that owns a key; `None` unless the node belongs to a cluster.
+    /// Returns the replica that owns a key, or `None` unless the node is an active member.
     pub fn of_key(&self, key: &[u8]) -> Option<&Arc<Replica>> {
         if self.local.why_retired().is_some() {
             return None;
@@ -249,13 +257,13 @@ impl Replicas {
     }
 
     #[cfg(all(test, feature = "rocksdb"))]
-    pub(crate) fn local(&self) -> Arc<Local> {
+    pub(crate) fn local(&self) -> Arc<LocalNode> {
         self.local.clone()
     }
 
-    // ---- what operators ask for, on any node ----
+    // ---- operator commands, on any node ----
 
-    /// An image of every shard as this node has it, as the bytes of one file.
+    /// Streams a backup image of this node's copy of every shard.
     pub fn save_snapshot(
         &self,
     ) -> Result<impl Stream<Item = Result<ImagePart, SaveError>> + Send + use<>, SaveError> {
@@ -274,7 +282,7 @@ impl Replicas {
                 "this node's state has diverged from the majority",
             ));
         }
-        let saving = Saving {
+        let saving = SnapshotExport {
             replicas,
             snapshots: self.snapshots.clone(),
             identity: peers.identity().clone(),
@@ -284,36 +292,39 @@ impl Replicas {
         Ok(saving.start(&self.tasks))
     }
 
-    /// Admits the node of that name, which answers at that address, as a learner: its id.
+    /// Admits the node `name` at `peer_address` as a learner, and returns its ID.
     pub async fn add_member(&self, name: &str, peer_address: &str) -> Result<u64, ChangeError> {
         self.changes.add(name, peer_address).await
     }
 
     pub async fn promote(&self, name: &str) -> Result<(), ChangeError> {
-        let promoted = self.changes.run(0, Change::Promote(name.into())).await;
+        let promoted = self
+            .changes
+            .run(0, MemberChange::Promote(name.into()))
+            .await;
         promoted.map(|_| ())
     }
 
-    /// The member of that name; with an `id`, only if it has that one.
+    /// Removes the member `name`. If `id` is given, the member must have that ID.
     pub async fn remove(&self, name: &str, id: Option<u64>) -> Result<(), ChangeError> {
         let name = name.into();
-        let removed = self.changes.run(0, Change::Remove { name, id }).await;
+        let removed = self.changes.run(0, MemberChange::Remove { name, id }).await;
         removed.map(|_| ())
     }
 
-    /// Of every shard, to the named voter or, if `to` is empty, to the one that is furthest; the
-    /// name of shard 0's new leader.
+    /// Transfers the leadership of every shard to the voter `to` or, if that is empty, to the most
+    /// up-to-date voter. Returns the name of shard 0's new leader.
     pub async fn transfer_leader(&self, to: &str) -> Result<String, ChangeError> {
         self.changes.transfer_leader(to).await
     }
 
-    /// Lets the node of that name stop, this one if `name` is empty. Who owns a node waits for
+    /// Asks the node `name` to stop, or this node if `name` is empty. The node's owner waits for
     /// [`asked_to_drain`](Self::asked_to_drain).
     pub async fn drain(&self, name: &str, deadline: &Deadline) -> Result<(), ChangeError> {
         self.changes.drain(name, deadline).await
     }
 
-    /// Resolves when an operator wants this node to stop.
+    /// Resolves when an operator asks this node to stop.
     pub async fn asked_to_drain(&self) {
         self.local.asked_to_drain().await;
     }
@@ -322,22 +333,22 @@ impl Replicas {
         membership::status(&self.local).await
     }
 
-    /// As clients find them; none while this node does not take part.
+    /// Returns the members for client discovery. Empty unless this node is an active member.
     pub fn members(&self) -> Vec<v1::Member> {
         membership::members(&self.local)
     }
 
-    // ---- entering ----
+    // ---- joining a cluster ----
 
     async fn form_or_join(&self) -> io::Result<()> {
         match self.local.opened() {
             Some(_) => Ok(()),
             None if self.local.is_retired() => Ok(()),
-            None => self.enter(self.forming.run().await?).await,
+            None => self.enter(self.bootstrap.run().await?).await,
         }
     }
 
-    /// Belongs to a cluster from now on: opens a replica of each of its shards.
+    /// Opens a replica of each of the cluster's shards and becomes a member.
     async fn enter(&self, cluster: ClusterRecord) -> io::Result<()> {
         let record = self.local.identity().record();
         // Checked before the log is claimed, or the next start would accept the empty log.
@@ -375,7 +386,7 @@ impl Replicas {
         let pace = Arc::new(SharedPace::default());
         let mut replicas = Vec::new();
         for shard in 0..cluster.shards.max(1) {
-            let parts = Parts {
+            let parts = ReplicaParts {
                 shard,
                 clock: self.local.clock().clone(),
                 stores: self.stores.clone(),
@@ -391,7 +402,7 @@ impl Replicas {
             };
             let replica = Replica::open(parts).await?;
             if let Some(formation) = record.accepted.as_ref().filter(|_| cluster.founder) {
-                found(&replica, formation).await?;
+                initialize_group(&replica, formation).await?;
             }
             replicas.push(replica);
         }
@@ -402,7 +413,7 @@ impl Replicas {
             shards = cluster.shards,
             "this node is a cluster member"
         );
-        let opened = Opened::new(peers, replicas, table);
+        let opened = OpenReplicas::new(peers, replicas, table);
         if !self.local.open(opened) {
             return Err(io::Error::other("this node already belongs to a cluster"));
         }
@@ -410,7 +421,7 @@ impl Replicas {
         Ok(())
     }
 
-    /// Anything that makes this node's answers or acknowledgements worthless ends it.
+    /// Fails the node when the log or a replica fails, since its responses can no longer be trusted.
     async fn watch_failures(self: Arc<Self>) {
         let mut log_failed = self.log.failed();
         let mut membership = self.membership();
@@ -441,7 +452,7 @@ impl Replicas {
 
     // ---- stopping ----
 
-    /// Hands leadership on, before listeners close.
+    /// Transfers leadership to other voters. Call it before the listeners close.
     pub async fn hand_over(&self) {
         for replica in self.replicas() {
             if replica.leader().is_some_and(|leader| leader.is_self) && replica.voters().len() > 1 {
@@ -450,7 +461,7 @@ impl Replicas {
         }
     }
 
-    /// Stops replicas and flushes what they have. The node speaks to nobody afterwards.
+    /// Stops and flushes the replicas. The node sends nothing to peers afterwards.
     pub async fn close(&self) {
         self.local.begin_to_close();
         self.stores.stop_waiting();
@@ -465,9 +476,9 @@ impl Replicas {
     }
 }
 
-/// Every founder initialises its replica with the same formation; one that already has a log has
-/// done so before.
-async fn found(replica: &Replica, formation: &Formation) -> io::Result<()> {
+/// Initialises the Raft group. Every founding member does so with the same formation; a replica
+/// that already has a log is left unchanged.
+async fn initialize_group(replica: &Replica, formation: &Formation) -> io::Result<()> {
     if replica
         .raft()
         .is_initialized()

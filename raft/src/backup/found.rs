@@ -1,12 +1,12 @@
-//! States become the states of another cluster, which has one node.
+//! Turns existing shard states into the states of a new single-node cluster.
 //!
 //! ```text
-//! state   … last entry ─► one more, as of a new term: this node alone is the cluster
-//! log     empty, purged up to that entry; the vote is this node's own for that term
+//! state   … last entry ─► one more entry, in a new term: this node is the only member
+//! log     empty, purged up to that entry; the node has voted for itself in that term
 //! ```
-//! It is what a leader would leave that had removed everybody else and then purged its log. Values,
-//! versions and instants stay, and so does log time. The node is a new member, of another
-//! incarnation, with an id that nobody had.
+//! The result is what a leader would leave after removing all other members and purging its log.
+//! Values, versions, timestamps and log time are kept. The node gets a new incarnation and an
+//! unused ID.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -20,16 +20,16 @@ use holdfast_proto::{
 
 use super::{Founded, FoundedShard};
 use crate::{
-    cluster::{identity, identity::draw},
+    cluster::identity,
     runtime::clock::Clock,
     state::{State, record},
     storage::{Family, LogBatch, LogMark, StateBatch, Stores},
 };
 
-/// A new cluster of the states in `stores`, which have no log yet: they are all of one cluster, by
-/// number, and were in `epoch`. `node` is who shall be its first one, as far as it is known. Durable
-/// on return, but for the identity that is answered.
-pub(super) fn found(
+/// Creates a cluster with `node` as its only member in `stores`, which have no log yet. `states`
+/// are the shards of one cluster in `epoch`, in order. Everything is durable on return except the
+/// returned identity, which the caller must write.
+pub(super) fn create_cluster(
     stores: &Stores,
     states: Vec<Arc<State>>,
     epoch: u64,
@@ -39,7 +39,7 @@ pub(super) fn found(
     let old = states.first().ok_or_else(no_data)?.roster();
     let member = Member {
         id: old.next_id.max(1),
-        incarnation: draw(),
+        incarnation: identity::random_id(),
         ..node
     };
     let roster = RosterRecord {
@@ -50,7 +50,7 @@ pub(super) fn found(
         removed: Vec::new(),
     };
     let cluster = ClusterRecord {
-        cluster_id: identity::draw_cluster_id(),
+        cluster_id: identity::random_cluster_id(),
         epoch: epoch_after(epoch, clock),
         shards: u32::try_from(states.len()).map_err(io::Error::other)?,
         node_id: member.id,
@@ -76,7 +76,7 @@ pub(super) fn found(
     };
     log.set_mark(0, LogMark::Cluster, record::encode(&owner));
     for state in states {
-        let last = make_it_the_clusters(&state, &cluster, &member)?;
+        let last = rewrite_membership(&state, &cluster, &member)?;
         begin_log(&mut log, state.shard(), last, member.id);
     }
     stores.open_log()?.write(log, true)?;
@@ -89,8 +89,8 @@ pub(super) fn found(
     Ok((identity, founded))
 }
 
-/// Later than any that a token may be from: one snapshot may be restored more than once, and what
-/// was written in between has been seen as well.
+/// Returns an epoch later than that of any token. It follows the clock because one snapshot may be
+/// restored more than once, and clients hold tokens from each restore.
 fn epoch_after(epoch: u64, clock: &Clock) -> u64 {
     let now = Duration::from_millis(clock.wall_ms());
     now.as_secs().max(epoch + 1)
@@ -109,8 +109,8 @@ fn no_data() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "no cluster data found")
 }
 
-/// Durable on return. Answers the id of the entry that says so.
-fn make_it_the_clusters(
+/// Durably makes `member` the state's only member. Returns the log ID given to that change.
+fn rewrite_membership(
     state: &State,
     cluster: &ClusterRecord,
     member: &Member,
@@ -145,7 +145,7 @@ fn make_it_the_clusters(
     batch.put(Family::System, record::APPLIED, record::encode(&applied));
     batch.put(Family::System, record::ROSTER, record::encode(&roster));
     batch.put(Family::System, record::CLUSTER, record::encode(&owner));
-    // There is no majority any more that it could differ from.
+    // The majority that this state diverged from no longer exists.
     batch.delete(Family::System, record::DIVERGED);
     let generation = state.generation();
     let store = &generation.store;

@@ -1,13 +1,12 @@
-//! A cluster's data outside of its nodes: saved while they serve, and made a cluster again.
+//! Saves a running cluster's data, and creates a new cluster from a backup or a surviving node.
 //!
 //! ```text
 //! save      checkpoints of all shards ─► one file
-//! restore   that file ─────────────────────────────────┐
-//! recover   a surviving node's states, and all its log ─┴─► found: a cluster of one ─► it takes its place in the directory
+//! restore   that file ──────────────────────────────┐
+//! recover   a surviving node's states and whole log ┴─► new_cluster ─► staging: moved into place
 //! ```
-//! What is founded is another cluster, in a later epoch: whoever belongs to the old one, and every
-//! token from it, is refused. Restore and recover run while no node does, and change nothing before
-//! everything is built. Must never know: openraft, a network.
+//! The new cluster has a new ID and a later epoch, so it refuses the old cluster's nodes and tokens.
+//! Restore and recover run offline and change nothing until the new data is completely built.
 
 mod found;
 mod place;
@@ -19,7 +18,7 @@ use std::{io, path::PathBuf};
 
 use holdfast_proto::{Revision, image::ImageError, peer::LogId, timeline::Millis};
 
-pub(crate) use self::{place::finish, save::Saving};
+pub(crate) use self::{place::finish, save::SnapshotExport};
 pub use self::{
     recover::{Recovered, Recovery, recover},
     restore::{restore, restore_stream},
@@ -27,29 +26,29 @@ pub use self::{
 };
 use crate::cluster::identity::IdentityError;
 
-/// Of entries, while a log is applied.
+/// The size of the memory tier while a log is applied.
 const MEMORY_BYTES: u64 = 64 << 20;
 
-/// The first node of a new cluster, on disk.
+/// A newly created single-node cluster, on disk.
 #[derive(Debug, Clone)]
 pub struct Founded {
     pub name: String,
     pub cluster_id: String,
     pub epoch: u64,
-    /// By number.
+    /// Indexed by shard.
     pub shards: Vec<FoundedShard>,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct FoundedShard {
     pub revision: Revision,
-    /// The last entry of the old cluster's log that is in it.
+    /// The last entry of the old cluster's log that the shard has applied.
     pub last_applied: LogId,
-    /// When that cluster last wrote something, by its own time.
+    /// The log time of the old cluster's last write.
     pub log_time: Millis,
 }
 
-/// Why no new cluster was made. Everything is as it was.
+/// The reason a restore or recovery failed. The existing data is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum FoundError {
     #[error(transparent)]
@@ -62,7 +61,7 @@ pub enum FoundError {
     Io { dir: PathBuf, error: io::Error },
 }
 
-/// How far it is: so much is done, of so much.
-pub trait Progress: Fn(u64, u64) {}
+/// A progress callback, called with the amount done and the total.
+pub trait ProgressFn: Fn(u64, u64) {}
 
-impl<F: Fn(u64, u64)> Progress for F {}
+impl<F: Fn(u64, u64)> ProgressFn for F {}

@@ -1,46 +1,45 @@
-//! How what was built beside takes its place in a data directory, so that a crash at any moment
-//! leaves a node that starts as it was, or as it is to be, or none, and the same command can be run
-//! again.
+//! Moves newly built data from a staging directory into the data directory. After a crash at any
+//! point, the node starts with the old data, with the new data or not at all, and the same command
+//! can be run again.
 //!
 //! ```text
-//! anew/{log,state}           built here; `identity` comes last
-//! anew/replaced/             what was there goes here, the identity first: without it nothing starts
-//! {log,state}                move in
-//! identity                   moves in: from here on it is done
-//! epoch-<n>/                 what was replaced, for its owner to look at and to remove
+//! anew/{log,state}           built here; `identity` is written last
+//! anew/replaced/             the old data moves here, `identity` first: no node starts without it
+//! {log,state}                move into the data directory
+//! identity                   moves into the data directory: the commit point
+//! epoch-<n>/                 the old data, for the operator to inspect and remove
 //! ```
-//! Must never know what is in these files but the epoch.
 
 use std::{fs, io, path::Path};
 
 use holdfast_proto::peer::IdentityRecord;
 
 use crate::{
-    cluster::identity::{IDENTITY, UNFINISHED},
+    cluster::identity::{IDENTITY, STAGING_DIR},
     state::record,
-    storage::{durable::replace_file, permissions as private},
+    storage::{durable::replace_file, permissions},
     transport::ACKNOWLEDGED,
 };
 
 const REPLACED: &str = "replaced";
-/// Of a node's data, what belongs to one cluster.
+/// The subdirectories whose contents belong to one cluster.
 const PARTS: [&str; 2] = ["log", "state"];
 
-/// An empty directory to build in. What an earlier run left is undone.
+/// Creates an empty staging directory, after rolling back any interrupted run.
 pub(super) fn begin(data_dir: &Path) -> io::Result<()> {
     undo(data_dir)?;
-    private::create_directory(&data_dir.join(UNFINISHED))
+    permissions::create_directory(&data_dir.join(STAGING_DIR))
 }
 
-/// What was built takes its place. Answers the name of the directory that has what was there, if
-/// anything was.
-pub(super) fn take(data_dir: &Path, identity: &IdentityRecord) -> io::Result<Option<String>> {
+/// Moves the staged data into place. Returns the name of the directory that holds the old data, if
+/// there was any.
+pub(super) fn commit(data_dir: &Path, identity: &IdentityRecord) -> io::Result<Option<String>> {
     let (anew, replaced) = (
-        data_dir.join(UNFINISHED),
-        data_dir.join(UNFINISHED).join(REPLACED),
+        data_dir.join(STAGING_DIR),
+        data_dir.join(STAGING_DIR).join(REPLACED),
     );
     replace_file(&anew.join(IDENTITY), &record::encode(identity))?;
-    private::create_directory(&replaced)?;
+    permissions::create_directory(&replaced)?;
     sync(&anew)?;
     for name in [IDENTITY, ACKNOWLEDGED] {
         move_if_there(name, data_dir, &replaced)?;
@@ -53,10 +52,10 @@ pub(super) fn take(data_dir: &Path, identity: &IdentityRecord) -> io::Result<Opt
     finish(data_dir)
 }
 
-/// Of a directory with an identity: what is left of building goes, and what was replaced gets its
-/// name, which is answered.
+/// Cleans up after the commit point: renames the old data and removes the staging directory.
+/// Returns the old data's new name. The data directory must have an identity.
 pub(crate) fn finish(data_dir: &Path) -> io::Result<Option<String>> {
-    let anew = data_dir.join(UNFINISHED);
+    let anew = data_dir.join(STAGING_DIR);
     let kept = match fs::read(anew.join(REPLACED).join(IDENTITY)) {
         Ok(bytes) => {
             let replaced: IdentityRecord = record::decode("identity", &bytes.into())?;
@@ -73,14 +72,14 @@ pub(crate) fn finish(data_dir: &Path) -> io::Result<Option<String>> {
     Ok(kept)
 }
 
-/// What was begun and not done goes, and what it had begun to replace is back.
+/// Rolls back an uncommitted run: removes the staged data and moves the old data back.
 pub(super) fn undo(data_dir: &Path) -> io::Result<()> {
     if data_dir.join(IDENTITY).exists() {
         return finish(data_dir).map(|_| ());
     }
-    let replaced = data_dir.join(UNFINISHED).join(REPLACED);
+    let replaced = data_dir.join(STAGING_DIR).join(REPLACED);
     if replaced.exists() {
-        // Nothing was there before, or it is in `replaced` as far as it was moved.
+        // Either there was no old data, or the parts moved so far are in `replaced`.
         let was_empty = !replaced.join(IDENTITY).exists();
         for part in PARTS {
             if was_empty || replaced.join(part).exists() {
@@ -91,7 +90,7 @@ pub(super) fn undo(data_dir: &Path) -> io::Result<()> {
             move_if_there(name, &replaced, data_dir)?;
         }
     }
-    remove(&data_dir.join(UNFINISHED))
+    remove(&data_dir.join(STAGING_DIR))
 }
 
 fn move_if_there(name: &str, from: &Path, to: &Path) -> io::Result<()> {
@@ -147,13 +146,14 @@ mod tests {
                 let entry = entry.unwrap();
                 (entry.path(), entry.file_name().into_string().unwrap())
             };
-            match path.is_dir() {
-                true => files.extend(
+            if path.is_dir() {
+                files.extend(
                     self::files(&path)
                         .into_iter()
                         .map(|(inner, bytes)| (format!("{name}/{inner}"), bytes)),
-                ),
-                false => _ = files.insert(name, fs::read(path).unwrap()),
+                );
+            } else {
+                files.insert(name, fs::read(path).unwrap());
             }
         }
         files
@@ -172,8 +172,8 @@ mod tests {
     /// `take`, cut off before each of its renames.
     fn cut_off(data_dir: &Path) -> Vec<tempfile::TempDir> {
         let (anew, replaced) = (
-            data_dir.join(UNFINISHED),
-            data_dir.join(UNFINISHED).join(REPLACED),
+            data_dir.join(STAGING_DIR),
+            data_dir.join(STAGING_DIR).join(REPLACED),
         );
         replace_file(&anew.join(IDENTITY), &record::encode(&identity(2))).unwrap();
         let mut states = vec![copy(data_dir)];
@@ -189,7 +189,7 @@ mod tests {
         for (name, from, to) in moves {
             move_if_there(name, from, to).unwrap();
             let state = copy(data_dir);
-            fs::create_dir_all(state.path().join(UNFINISHED).join(REPLACED)).unwrap();
+            fs::create_dir_all(state.path().join(STAGING_DIR).join(REPLACED)).unwrap();
             states.push(state);
         }
         states
@@ -201,8 +201,8 @@ mod tests {
         write(dir.path(), 1);
         replace_file(&dir.path().join(IDENTITY), &record::encode(&identity(1))).unwrap();
         begin(dir.path()).unwrap();
-        write(&dir.path().join(UNFINISHED), 2);
-        let kept = take(dir.path(), &identity(2)).unwrap();
+        write(&dir.path().join(STAGING_DIR), 2);
+        let kept = commit(dir.path(), &identity(2)).unwrap();
         assert_eq!(kept.as_deref(), Some("epoch-1"));
         let found = files(dir.path());
         assert_eq!(found["log/file"], b"2");
@@ -223,7 +223,7 @@ mod tests {
             }
             let before = files(dir.path());
             begin(dir.path()).unwrap();
-            write(&dir.path().join(UNFINISHED), 2);
+            write(&dir.path().join(STAGING_DIR), 2);
             for (step, state) in cut_off(dir.path()).into_iter().enumerate() {
                 let starts =
                     crate::cluster::identity::IdentityFile::open(Some(state.path()), "").is_ok();

@@ -1,8 +1,8 @@
-//! A surviving node becomes the first one of a new cluster, with all that it has.
+//! Makes a surviving node the first member of a new cluster, keeping all of its data.
 //!
-//! What an acknowledged write left may be in this log only, and this node may not have heard that it
-//! was committed: so the whole log is applied. What was never acknowledged may come to life with it,
-//! as it may after any election.
+//! An acknowledged write may survive only in this log, and this node may not know that it was
+//! committed, so the whole log is applied. Unacknowledged writes may take effect too, as they can
+//! after any election.
 
 use std::{
     io,
@@ -15,9 +15,9 @@ use holdfast_proto::{
     peer::{self, ClusterRecord, IdentityRecord, LogId, Member},
 };
 
-use super::{FoundError, Founded, MEMORY_BYTES, Progress, found::found, place};
+use super::{FoundError, Founded, MEMORY_BYTES, ProgressFn, found::create_cluster, place};
 use crate::{
-    cluster::identity::{UNFINISHED, lock, read_identity},
+    cluster::identity::{STAGING_DIR, lock, read_identity},
     runtime::clock::Clock,
     state::{Committed, State, owner, record},
     storage::{Budget, Engine, LogMark, LogStore, Stores},
@@ -25,35 +25,35 @@ use crate::{
 };
 
 const COPY: &str = "copy";
-/// Of the log, held at a time.
-const RUN_BYTES: usize = 4 << 20;
+/// The most log data held in memory at a time.
+const BATCH_BYTES: usize = 4 << 20;
 
-/// What a surviving node had, and what it became.
+/// The result of a recovery.
 #[derive(Debug, Clone)]
 pub struct Recovered {
     pub founded: Founded,
-    /// The cluster that it was of.
+    /// The cluster that the node belonged to.
     pub old_cluster_id: String,
-    /// What is known to be missing, or to be in doubt, in words.
+    /// Warnings for the operator about data that is, or may be, missing.
     pub doubts: Vec<String>,
-    /// The directory that has the node's data as it was; `None` if it is where it was, and nothing was
-    /// changed.
+    /// The directory that holds the node's previous data, or `None` after a dry run, which changes
+    /// nothing.
     pub replaced: Option<PathBuf>,
 }
 
-/// Whether a recovery is carried out, or only tells what it would come to.
+/// Whether a recovery is carried out or is a dry run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Recovery {
     CarriedOut,
     Tried,
 }
 
-/// Makes the node in `data_dir` a cluster of its own, with every entry that its log has.
+/// Makes the node in `data_dir` a single-node cluster that includes every entry in its log.
 pub fn recover(
     data_dir: &Path,
     recovery: Recovery,
     clock: &Clock,
-    progress: impl Progress,
+    progress: impl ProgressFn,
 ) -> Result<Recovered, FoundError> {
     let failed = |error| FoundError::Io {
         dir: data_dir.to_owned(),
@@ -89,9 +89,9 @@ fn build(
     identity: &IdentityRecord,
     cluster: &ClusterRecord,
     (recovery, clock): (Recovery, &Clock),
-    progress: &impl Progress,
+    progress: &impl ProgressFn,
 ) -> io::Result<Recovered> {
-    let anew = data_dir.join(UNFINISHED);
+    let anew = data_dir.join(STAGING_DIR);
     let old = Stores::open(Engine::Rocksdb, data_dir, Budget::default())?;
     let new = Stores::open(Engine::Rocksdb, &anew, Budget::default())?;
     let log = old.open_log()?;
@@ -136,10 +136,10 @@ fn build(
         learner_only: false,
         ..me.cloned().unwrap_or_default()
     };
-    let (founder, founded) = found(&new, states, cluster.epoch, node, clock)?;
+    let (founder, founded) = create_cluster(&new, states, cluster.epoch, node, clock)?;
     drop(new);
     let replaced = match recovery {
-        Recovery::CarriedOut => place::take(data_dir, &founder)?,
+        Recovery::CarriedOut => place::commit(data_dir, &founder)?,
         Recovery::Tried => None,
     };
     Ok(Recovered {
@@ -160,16 +160,17 @@ fn check_owner(log: &dyn LogStore, cluster: &ClusterRecord) -> io::Result<()> {
         // Logs of the first release have a vote but no owner.
         None => log.mark(0, LogMark::Vote)?.is_some(),
     };
-    match is_its {
-        true => Ok(()),
-        false => Err(io::Error::new(
+    if is_its {
+        Ok(())
+    } else {
+        Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "the log is empty or belongs to another node",
-        )),
+        ))
     }
 }
 
-/// The node's state, apart from it: what is applied to it changes nothing there.
+/// Copies a shard's state to the staging directory, so that the original stays unchanged.
 fn copy(
     old: &Stores,
     new: &Stores,
@@ -189,8 +190,8 @@ fn copy(
     Ok(state)
 }
 
-/// Applies what the log has after the state, whether or not it is known to be committed.
-fn apply_log(state: &Arc<State>, log: &dyn LogStore, progress: &impl Progress) -> io::Result<()> {
+/// Applies the log entries that follow the state, whether or not they are known to be committed.
+fn apply_log(state: &Arc<State>, log: &dyn LogStore, progress: &impl ProgressFn) -> io::Result<()> {
     let shard = state.shard();
     let read = |from: u64, bytes: usize| -> io::Result<Vec<peer::Entry>> {
         let rows = log.read(shard, from..u64::MAX, bytes)?;
@@ -205,7 +206,7 @@ fn apply_log(state: &Arc<State>, log: &dyn LogStore, progress: &impl Progress) -
     };
     let applied = state.applied_record().last_applied;
     if let Some(applied) = applied {
-        // Another one in the place of what is applied was never committed, nor was any after it.
+        // An entry that conflicts with an applied one was never committed, nor was any after it.
         let there = read(applied.index, 1)?;
         if begins_at(&there, applied.index) && there[0].log_id != Some(applied) {
             return Ok(());
@@ -215,14 +216,15 @@ fn apply_log(state: &Arc<State>, log: &dyn LogStore, progress: &impl Progress) -
     let mut next = applied.map_or(0, |applied: LogId| applied.index + 1);
     loop {
         progress(next.min(end), end);
-        let entries = read(next, RUN_BYTES)?;
+        let entries = read(next, BATCH_BYTES)?;
         if !begins_at(&entries, next) {
-            return match entries.is_empty() {
-                true => Ok(()),
-                false => Err(io::Error::new(
+            return if entries.is_empty() {
+                Ok(())
+            } else {
+                Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     format!("entries are missing between the state and the log of shard {shard}"),
-                )),
+                ))
             };
         }
         let run: Vec<Committed> = entries.into_iter().map(Committed::from).collect();

@@ -1,4 +1,4 @@
-//! An image becomes the data of a new cluster's first node.
+//! Restores a backup image into the data directory of a new cluster's first node.
 
 use std::{
     cell::Cell,
@@ -12,31 +12,31 @@ use holdfast_proto::{
     peer::{ImageHeader, Member},
 };
 
-use super::{FoundError, Founded, MEMORY_BYTES, Progress, found::found, place};
+use super::{FoundError, Founded, MEMORY_BYTES, ProgressFn, found::create_cluster, place};
 use crate::{
-    cluster::identity::{UNFINISHED, lock},
+    cluster::identity::{STAGING_DIR, lock},
     consensus::snapshot::{engine_family, is_plain_name},
     runtime::clock::Clock,
     state::State,
-    storage::{Budget, Engine, Stores, permissions as private, space},
+    storage::{Budget, Engine, Stores, permissions, space},
 };
 
 const UNPACKED: &str = "unpacked";
-/// Whose files outlive a process.
+/// The only engine whose files outlive the process.
 const ENGINE: &str = "rocksdb";
 const LOCK: &str = "lock";
-/// What an empty data directory may have.
-const NOTHING: [&str; 2] = [LOCK, "lost+found"];
+/// Entries that a data directory may contain and still count as empty.
+const IGNORED_ENTRIES: [&str; 2] = [LOCK, "lost+found"];
 
-/// Makes `data_dir`, which is empty or not there, the data of node `name`: the first one of a new
-/// cluster, which has what is in the image. A regular file is verified before anything is written;
-/// a pipe or a device is read as by [`restore_stream`].
+/// Restores `image` into `data_dir`, which must be empty or absent, and makes node `name` the first
+/// member of a new cluster. A regular file is verified before anything is written; a pipe or a
+/// device is read as by [`restore_stream`].
 pub fn restore(
     image: &Path,
     data_dir: &Path,
     name: &str,
     clock: &Clock,
-    progress: impl Progress,
+    progress: impl ProgressFn,
 ) -> Result<Founded, FoundError> {
     let unreadable = |error| FoundError::Refused(format!("snapshot {}: {error}", image.display()));
     let mut file = File::open(image).map_err(unreadable)?;
@@ -66,7 +66,7 @@ pub fn restore_stream(
     data_dir: &Path,
     name: &str,
     clock: &Clock,
-    progress: impl Progress,
+    progress: impl ProgressFn,
 ) -> Result<Founded, FoundError> {
     let size_bytes = Cell::new(0);
     let report = |read: u64| progress(read, read.max(size_bytes.get()));
@@ -79,7 +79,7 @@ pub fn restore_stream(
         error,
     };
     let is_new = !data_dir.exists();
-    private::create_directories(data_dir).map_err(failed)?;
+    permissions::create_directories(data_dir).map_err(failed)?;
     let _lock = lock(data_dir)?;
     place::undo(data_dir).map_err(failed)?;
     refuse_data(data_dir)?;
@@ -97,7 +97,7 @@ pub fn restore_stream(
     built
 }
 
-/// What the files in it are read with, and what they are called.
+/// Validates the image's storage engine and file names.
 fn check_header(header: &ImageHeader) -> Result<(), FoundError> {
     if engine_family(&header.engine) != ENGINE {
         return Err(FoundError::Refused(format!(
@@ -106,11 +106,12 @@ fn check_header(header: &ImageHeader) -> Result<(), FoundError> {
         )));
     }
     let mut files = header.shards.iter().flat_map(|shard| &shard.files);
-    match files.all(|file| is_plain_name(&file.name)) && !header.shards.is_empty() {
-        true => Ok(()),
-        false => Err(FoundError::Refused(
+    if files.all(|file| is_plain_name(&file.name)) && !header.shards.is_empty() {
+        Ok(())
+    } else {
+        Err(FoundError::Refused(
             "the snapshot has no shards or contains an invalid file name".into(),
-        )),
+        ))
     }
 }
 
@@ -121,7 +122,7 @@ fn refuse_data(data_dir: &Path) -> Result<(), FoundError> {
     };
     for entry in std::fs::read_dir(data_dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
-        if !NOTHING.iter().any(|nothing| name == *nothing) {
+        if !IGNORED_ENTRIES.iter().any(|ignored| name == *ignored) {
             return Err(FoundError::Refused(format!(
                 "data directory {} contains `{}`; restore into an empty directory",
                 data_dir.display(),
@@ -149,13 +150,13 @@ fn build(
     name: &str,
     clock: &Clock,
 ) -> Result<Founded, FoundError> {
-    let anew = data_dir.join(UNFINISHED);
+    let anew = data_dir.join(STAGING_DIR);
     let unpacked = |shard: usize| anew.join(format!("{UNPACKED}-{shard}"));
     for shard in 0..reader.header().shards.len() {
-        private::create_directory(&unpacked(shard)).map_err(image::ImageError::Unwritable)?;
+        permissions::create_directory(&unpacked(shard)).map_err(image::ImageError::Unwritable)?;
     }
     let header = reader.unpack(|shard, file| {
-        private::create_file(&unpacked(shard).join(&file.name)).map(Synced)
+        permissions::create_file(&unpacked(shard).join(&file.name)).map(SyncOnFlush)
     })?;
     let founded = || -> io::Result<Founded> {
         let stores = Stores::open(Engine::Rocksdb, &anew, Budget::default())?;
@@ -169,9 +170,9 @@ fn build(
             name: name.to_owned(),
             ..Default::default()
         };
-        let (identity, founded) = found(&stores, states, header.epoch, node, clock)?;
+        let (identity, founded) = create_cluster(&stores, states, header.epoch, node, clock)?;
         drop(stores);
-        place::take(data_dir, &identity)?;
+        place::commit(data_dir, &identity)?;
         Ok(founded)
     };
     founded().map_err(|error| FoundError::Io {
@@ -206,10 +207,10 @@ impl<R: Read, F: Fn(u64)> Read for ProgressReader<R, F> {
     }
 }
 
-/// On disk once it is flushed.
-struct Synced(File);
+/// A file whose `flush` syncs it to disk.
+struct SyncOnFlush(File);
 
-impl io::Write for Synced {
+impl io::Write for SyncOnFlush {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.write(bytes)
     }

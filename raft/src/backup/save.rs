@@ -1,7 +1,7 @@
-//! An image of all shards on its way out, while the node serves.
+//! Streams a backup image of all shards while the node keeps serving.
 //!
-//! Each shard is of one moment, and they are not of the same. What an image takes of the disk is
-//! given back when its last byte is taken, or its reader is gone or takes nothing for a while.
+//! Each shard is a point-in-time checkpoint, but the shards' points differ. The checkpoints' disk
+//! space is freed when the last byte is read, or when the reader disconnects or stalls.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -23,12 +23,12 @@ use crate::{
     transport::Identity,
 };
 
-/// Parts that wait to be taken.
+/// The number of parts buffered ahead of the reader.
 const PARTS_AHEAD: usize = 2;
-/// How long a quorum has to say what was acknowledged. A cluster without one is saved as well.
-const PROOF_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of the initial ReadIndex round. A cluster without a quorum is still saved.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why an image ends early, or does not begin.
+/// The reason a backup image could not be started or completed.
 #[derive(Debug, thiserror::Error)]
 pub enum SaveError {
     #[error("{0}")]
@@ -41,15 +41,15 @@ pub enum SaveError {
     Gone,
 }
 
-/// What comes next of an image's file.
+/// The next chunk of a backup image.
 #[derive(Debug)]
 pub struct ImagePart {
     pub data: Bytes,
-    /// Of the whole file.
+    /// The size of the whole image.
     pub size_bytes: u64,
 }
 
-pub(crate) struct Saving {
+pub(crate) struct SnapshotExport {
     pub(crate) replicas: Vec<Arc<Replica>>,
     pub(crate) snapshots: Arc<snapshot::Sender>,
     pub(crate) identity: Identity,
@@ -57,10 +57,10 @@ pub(crate) struct Saving {
     pub(crate) clock: Clock,
 }
 
-type Parts = mpsc::Sender<Result<ImagePart, SaveError>>;
+type PartSender = mpsc::Sender<Result<ImagePart, SaveError>>;
 
-impl Saving {
-    /// Begins at once, whether or not anything is taken.
+impl SnapshotExport {
+    /// Starts the export at once, whether or not the returned stream is polled.
     pub(crate) fn start(
         self,
         tasks: &Tasks,
@@ -73,19 +73,19 @@ impl Saving {
                 () = self.run(parts) => {}
             }
         });
-        to_its_end(taken)
+        fail_if_truncated(taken)
     }
 
-    async fn run(self, parts: Parts) {
-        if let Err(error) = self.give(&parts).await {
+    async fn run(self, parts: PartSender) {
+        if let Err(error) = self.send(&parts).await {
             tracing::warn!(%error, "saving a snapshot did not complete");
-            // Without room for it, the end of the parts says the same.
+            // If the channel is full, the reader still sees that the stream ended early.
             let _ = parts.try_send(Err(error));
         }
     }
 
-    async fn give(self, parts: &Parts) -> Result<(), SaveError> {
-        let may_be_behind = !self.has_everything().await;
+    async fn send(self, parts: &PartSender) -> Result<(), SaveError> {
+        let may_be_behind = !self.catch_up().await;
         let mut checkpoints = Vec::new();
         for replica in &self.replicas {
             checkpoints.push(self.snapshots.checkpoint(replica.state()).await?);
@@ -101,7 +101,7 @@ impl Saving {
         };
         let size_bytes = image::size_bytes(&header);
         tracing::info!(bytes = size_bytes, "saving a snapshot");
-        let give = async |data| {
+        let send = async |data| {
             let given = parts.send(Ok(ImagePart { data, size_bytes }));
             match tokio::time::timeout(STALLED, given).await {
                 Ok(Ok(())) => Ok(()),
@@ -110,7 +110,7 @@ impl Saving {
             }
         };
         let (mut writer, begun) = ImageWriter::begin(&header);
-        give(begun).await?;
+        send(begun).await?;
         for Checkpoint { dir, files, .. } in checkpoints {
             for file in files {
                 let mut file = tokio::fs::File::open(dir.path().join(file.name)).await?;
@@ -119,19 +119,19 @@ impl Saving {
                     if data.is_empty() {
                         break;
                     }
-                    give(writer.part(data)).await?;
+                    send(writer.part(data)).await?;
                 }
             }
         }
-        give(writer.end()).await
+        send(writer.end()).await
     }
 
-    /// Waits until these replicas have every write that was acknowledged before now; false if nobody
-    /// can say what was.
-    async fn has_everything(&self) -> bool {
-        let deadline = self.clock.deadline(PROOF_TIMEOUT);
+    /// Waits until the replicas have applied every write acknowledged so far. Returns false if that
+    /// cannot be confirmed.
+    async fn catch_up(&self) -> bool {
+        let deadline = self.clock.deadline(READ_INDEX_TIMEOUT);
         let seen = self.replicas.iter().map(|replica| {
-            let seen = replica.wait_until_seen(&Seen::Everything, PROOF_TIMEOUT, &deadline);
+            let seen = replica.wait_until_seen(&Seen::Everything, READ_INDEX_TIMEOUT, &deadline);
             Box::pin(seen)
         });
         join_all(seen).await.iter().all(Result::is_ok)
@@ -151,8 +151,8 @@ fn shard_of(checkpoint: &Checkpoint) -> ImageShard {
     }
 }
 
-/// Parts that end before all of the file came are an error.
-fn to_its_end(
+/// Turns the channel into a stream that fails if it ends before the image is complete.
+fn fail_if_truncated(
     taken: mpsc::Receiver<Result<ImagePart, SaveError>>,
 ) -> impl Stream<Item = Result<ImagePart, SaveError>> + Send {
     stream::unfold(Some((taken, 0u64, None)), |state| async {

@@ -1,8 +1,7 @@
-//! Who this node is, in its data directory: a name, an incarnation drawn once, and the cluster it
-//! belongs to.
+//! The `identity` file in the data directory: the node's name, its random incarnation and its cluster.
 //!
-//! Each change is a new file, synced, renamed over the old one, and its directory synced. A lock
-//! keeps a second process out.
+//! Each change is written to a new file, synced, and renamed over the old one; then the directory
+//! is synced. A lock file keeps a second process out.
 
 use std::{
     fs::File,
@@ -17,7 +16,7 @@ use parking_lot::Mutex;
 
 use crate::{
     state::record,
-    storage::{durable::replace_file, permissions as private},
+    storage::{durable::replace_file, permissions},
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -44,29 +43,28 @@ pub enum IdentityError {
     Unfinished { dir: PathBuf },
 }
 
-/// The identity as it is on disk, or only in memory for the memory engine.
+/// The node's identity, stored on disk or, with the memory engine, only in memory.
 pub(crate) struct IdentityFile {
     dir: Option<PathBuf>,
     record: ArcSwap<IdentityRecord>,
-    /// Whoever changes the record waits for the disk; who reads it does not.
+    /// Serialises writers, which wait for the disk. Readers do not take it.
     changing: Mutex<()>,
     /// Held until the node has closed.
     lock: Mutex<Option<DirectoryLock>>,
 }
 
-/// Who the node is.
 pub(crate) const IDENTITY: &str = "identity";
-/// Where a restore or a recovery builds.
-pub(crate) const UNFINISHED: &str = "anew";
+/// The directory in which a restore or recovery builds the new data.
+pub(crate) const STAGING_DIR: &str = "anew";
 
 impl IdentityFile {
-    /// Reads who this node is; draws an incarnation the first time. `dir` is `None` if nothing
-    /// shall outlive the process.
+    /// Reads the identity, or creates one with a random incarnation on first start. `dir` is `None`
+    /// if nothing is persisted.
     pub(crate) fn open(dir: Option<&Path>, name: &str) -> Result<Self, IdentityError> {
         let Some(dir) = dir else {
             let record = IdentityRecord {
                 name: name.into(),
-                incarnation: draw(),
+                incarnation: random_id(),
                 ..Default::default()
             };
             return Ok(Self {
@@ -80,7 +78,7 @@ impl IdentityFile {
             dir: dir.into(),
             error,
         };
-        private::create_directories(dir).map_err(failed)?;
+        permissions::create_directories(dir).map_err(failed)?;
         let lock = lock(dir)?;
         let record = match read_identity(dir).map_err(failed)? {
             Some(record) if record.name == name => record,
@@ -92,7 +90,7 @@ impl IdentityFile {
                 });
             }
             None => {
-                if dir.join(UNFINISHED).exists() {
+                if dir.join(STAGING_DIR).exists() {
                     return Err(IdentityError::Unfinished { dir: dir.into() });
                 }
                 if let Some(found) = data_without_identity(dir).map_err(failed)? {
@@ -101,7 +99,7 @@ impl IdentityFile {
                 }
                 let record = IdentityRecord {
                     name: name.into(),
-                    incarnation: draw(),
+                    incarnation: random_id(),
                     ..Default::default()
                 };
                 write(dir, &record).map_err(failed)?;
@@ -124,12 +122,12 @@ impl IdentityFile {
         self.record.load().incarnation
     }
 
-    /// Lets another process, or this one again, use the directory.
+    /// Releases the directory lock, so that this or another process can open it again.
     pub(crate) fn release(&self) {
         self.lock.lock().take();
     }
 
-    /// Accepts a formation, durably. One, ever: another one is refused, the same one again is fine.
+    /// Durably accepts a formation. Repeating the call is fine; any other formation is refused.
     pub(crate) fn accept(&self, formation: &Formation) -> io::Result<bool> {
         let _changing = self.changing.lock();
         let record = self.record.load_full();
@@ -146,7 +144,7 @@ impl IdentityFile {
         Ok(true)
     }
 
-    pub(crate) fn belong(&self, cluster: ClusterRecord) -> io::Result<()> {
+    pub(crate) fn set_cluster(&self, cluster: ClusterRecord) -> io::Result<()> {
         let _changing = self.changing.lock();
         let record = self.record.load_full();
         let changed = IdentityRecord {
@@ -157,7 +155,7 @@ impl IdentityFile {
         Ok(())
     }
 
-    /// It must never take part again, whatever becomes of the process. The first reason stays.
+    /// Durably marks this node as out of service for good. The first reason is kept.
     pub(crate) fn retire(&self, retired: Retired) -> io::Result<()> {
         let _changing = self.changing.lock();
         let record = self.record.load_full();
@@ -172,7 +170,7 @@ impl IdentityFile {
         Ok(())
     }
 
-    /// `None` if nothing outlives the process.
+    /// Returns the data directory, or `None` if nothing is persisted.
     pub(crate) fn dir(&self) -> Option<&Path> {
         self.dir.as_deref()
     }
@@ -186,7 +184,7 @@ impl IdentityFile {
     }
 }
 
-/// Whose directory it is, if it is somebody's.
+/// Reads the directory's identity file, if there is one.
 pub(crate) fn read_identity(dir: &Path) -> io::Result<Option<IdentityRecord>> {
     match std::fs::read(dir.join(IDENTITY)) {
         Ok(bytes) => Ok(Some(record::decode("identity", &bytes.into())?)),
@@ -195,7 +193,7 @@ pub(crate) fn read_identity(dir: &Path) -> io::Result<Option<IdentityRecord>> {
     }
 }
 
-/// Which of a node's data is there already: only a node that has an identity has any.
+/// Returns the name of a non-empty data subdirectory. Only a node with an identity may have one.
 fn data_without_identity(dir: &Path) -> io::Result<Option<&'static str>> {
     for name in ["log", "state"] {
         match std::fs::read_dir(dir.join(name)) {
@@ -211,18 +209,18 @@ fn data_without_identity(dir: &Path) -> io::Result<Option<&'static str>> {
     Ok(None)
 }
 
-/// Never 0, which stands for none.
-pub(crate) fn draw() -> u64 {
+/// Returns a random ID. It is never 0, which means none.
+pub(crate) fn random_id() -> u64 {
     rand::random_range(1..u64::MAX)
 }
 
-/// 32 hexadecimal digits that no other cluster has.
-pub(crate) fn draw_cluster_id() -> String {
+/// Returns a random cluster ID of 32 hexadecimal digits.
+pub(crate) fn random_cluster_id() -> String {
     let (high, low) = (rand::random::<u64>(), rand::random::<u64>());
     format!("{high:016x}{low:016x}")
 }
 
-/// Keeps others out of a directory until it is dropped.
+/// An exclusive lock on a data directory, released on drop.
 pub(crate) struct DirectoryLock(File);
 
 pub(crate) fn lock(dir: &Path) -> Result<DirectoryLock, IdentityError> {
@@ -230,14 +228,14 @@ pub(crate) fn lock(dir: &Path) -> Result<DirectoryLock, IdentityError> {
         dir: dir.into(),
         error,
     };
-    let file = private::open_file(&dir.join("lock")).map_err(failed)?;
+    let file = permissions::open_file(&dir.join("lock")).map_err(failed)?;
     rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)
         .map_err(|_| IdentityError::InUse { dir: dir.into() })?;
     Ok(DirectoryLock(file))
 }
 
 impl Drop for DirectoryLock {
-    /// Closing is not enough: a child process that is being started has the file too, for a moment.
+    /// Closing is not enough: a child process that is being spawned briefly shares the descriptor.
     fn drop(&mut self) {
         let _ = rustix::fs::flock(&self.0, rustix::fs::FlockOperation::Unlock);
     }

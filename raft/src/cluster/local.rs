@@ -1,8 +1,7 @@
-//! This node, to the parts of this crate that act for it: what it was configured with, who it is,
-//! where it stands, and its replicas once it belongs to a cluster.
+//! This node's shared state: its options, identity and membership status, and its replicas once it
+//! belongs to a cluster.
 //!
-//! The bottom of forming, membership and the peer services, which share it and do not know each
-//! other's insides. Must never know any of them.
+//! Bootstrap, membership and the peer services all use this module. It depends on none of them.
 
 use std::{
     collections::BTreeMap,
@@ -22,47 +21,47 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    cluster::{identity, identity::IdentityFile, progress::Progress},
+    cluster::{identity, identity::IdentityFile, progress::StallTracker},
     consensus::log::LogKept,
     replica::Replica,
     runtime::clock::Clock,
     transport::{PeerLinks, Peers},
 };
 
-/// What a node's replicas are opened with.
+/// The options with which a node opens its replicas.
 #[derive(Debug, Clone)]
 pub struct Options {
     pub name: String,
     pub region: String,
     pub zone: String,
-    /// Never becomes a voter by itself.
+    /// Prevents this node from becoming a voter.
     pub learner_only: bool,
     pub data_dir: PathBuf,
-    /// Where peers reach this node.
+    /// The address that peers connect to.
     pub peer_address: String,
-    /// Where clients reach this node.
+    /// The address that clients connect to.
     pub client_address: String,
-    /// Nodes that form the cluster, and voters that a learner's promotion fills up to.
+    /// The number of nodes that bootstrap the cluster, and the target number of voters.
     pub expect: u32,
-    /// Where leaders are wanted, the best region first; anywhere without it.
+    /// The preferred regions for leaders, best first. Empty means no preference.
     pub leader_regions: Vec<String>,
     pub autopilot: Autopilot,
-    /// Host names and ports of possible peers, this node perhaps among them.
+    /// Host names and ports of possible peers. May include this node.
     pub discover: Vec<String>,
     pub shards: u32,
     pub memory_bytes_max: u64,
     pub disk_bytes_max: u64,
     pub log_kept: LogKept,
-    /// How peers are dialled.
+    /// The settings for connecting to peers.
     pub peer_links: Arc<PeerLinks>,
 }
 
-/// What becomes of voters without an operator's word.
+/// Settings for automatic changes to the voters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Autopilot {
-    /// Learners that keep up vote while there are fewer voters than expected.
+    /// Promotes caught-up learners while there are fewer voters than expected.
     pub promotes: bool,
-    /// A voter that its leader has not heard from for so long gives its vote to a learner.
+    /// Replaces a voter with a learner once the leader has not heard from it for this long.
     pub replaces_dead_after: Option<Duration>,
 }
 
@@ -75,46 +74,45 @@ impl Default for Autopilot {
     }
 }
 
-/// How far a node is on its way into a cluster, and out of it.
+/// A node's membership status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Membership {
-    /// It looks for the others; the text says what it waits for.
+    /// The node is bootstrapping or joining. The text says what it is waiting for.
     Forming(String),
-    /// Its replicas are open.
+    /// The node belongs to a cluster and its replicas are open.
     Member,
-    /// It must not take part any more, and answers no data: removed, a copy of another node, or its
-    /// log lost what it had acknowledged. The text says which, and what to do.
+    /// The node is out of service and serves no data: it was removed, is a copy of another node, or
+    /// lost acknowledged log entries. The text says which, and what to do.
     Retired(String),
-    /// It can go on no more.
+    /// The node hit a fatal error.
     Failed(String),
 }
 
-pub(crate) struct Local {
+pub(crate) struct LocalNode {
     options: Options,
     clock: Clock,
     identity: IdentityFile,
-    /// This process of the node.
+    /// A random ID of this process.
     session: u64,
-    /// It is about to end, and says nothing of itself any more.
+    /// Set during shutdown, when the node stops responding to `Hello`.
     closing: AtomicBool,
-    /// An operator wants it to stop.
+    /// Cancelled when an operator asks the node to stop.
     drain: CancellationToken,
     membership: watch::Sender<Membership>,
-    progress: Progress,
-    opened: OnceLock<Opened>,
-    /// Of the policies that this node is configured with; whoever opens it says which.
+    progress: StallTracker,
+    opened: OnceLock<OpenReplicas>,
+    /// The hash of this node's configured policies, set by the caller.
     policy_hash: AtomicU64,
 }
 
-/// What there is once the node belongs to a cluster.
-pub(crate) struct Opened {
+/// The peers, replicas and slot table of a node that belongs to a cluster.
+pub(crate) struct OpenReplicas {
     pub(crate) peers: Arc<Peers>,
-    /// Of the shards that are kept here.
     replicas: BTreeMap<ShardId, Arc<Replica>>,
     pub(crate) table: SlotTable,
 }
 
-impl Opened {
+impl OpenReplicas {
     pub(crate) fn new(
         peers: Arc<Peers>,
         replicas: impl IntoIterator<Item = Arc<Replica>>,
@@ -128,28 +126,28 @@ impl Opened {
         }
     }
 
-    /// `None` if the shard is not kept here.
+    /// Returns `None` if this node has no replica of the shard.
     pub(crate) fn replica(&self, shard: ShardId) -> Option<&Arc<Replica>> {
         self.replicas.get(&shard)
     }
 
-    /// By shard.
+    /// Returns the replicas in shard order.
     pub(crate) fn replicas(&self) -> impl DoubleEndedIterator<Item = &Arc<Replica>> + Clone {
         self.replicas.values()
     }
 }
 
-impl Local {
+impl LocalNode {
     pub(crate) fn new(options: Options, clock: Clock, identity: IdentityFile) -> Self {
         Self {
             options,
             clock,
             identity,
-            session: identity::draw(),
+            session: identity::random_id(),
             closing: AtomicBool::new(false),
             drain: CancellationToken::new(),
             membership: watch::Sender::new(Membership::Forming("starting".into())),
-            progress: Progress::default(),
+            progress: StallTracker::default(),
             opened: OnceLock::new(),
             policy_hash: AtomicU64::new(0),
         }
@@ -171,7 +169,7 @@ impl Local {
         &self.identity
     }
 
-    /// The node itself, as peers know it.
+    /// Returns this node's member record, as sent to peers.
     pub(crate) fn myself(&self) -> Member {
         let identity = self.identity.record();
         Member {
@@ -191,7 +189,7 @@ impl Local {
         self.session
     }
 
-    /// Where what outlives the process is; `None` if nothing does.
+    /// Returns the data directory, or `None` if nothing is persisted.
     pub(crate) fn durable_dir(&self) -> Option<&Path> {
         self.identity.dir()
     }
@@ -212,7 +210,7 @@ impl Local {
         self.closing.load(Ordering::Relaxed)
     }
 
-    // ---- where it stands ----
+    // ---- membership status ----
 
     pub(crate) fn membership(&self) -> watch::Receiver<Membership> {
         self.membership.subscribe()
@@ -226,14 +224,14 @@ impl Local {
         });
     }
 
-    /// Ends the node: its owner sees it, and stops the process.
+    /// Marks the node as failed. Its owner watches the status and stops the process.
     pub(crate) fn fail(&self, why: String) {
         tracing::error!("{why}");
         self.set_membership(Membership::Failed(why));
     }
 
-    /// Ends this node's part in the cluster: it talks to no peer and answers no data any more. Not
-    /// written down for a copy: whether it is one is found out at each start.
+    /// Takes this node out of service: it stops talking to peers and serving data. This is
+    /// persisted unless the node is a copy, which is detected again at each start.
     pub(crate) fn retire(&self, standing: Standing, reason: String) {
         if let Some(peers) = self.peers() {
             peers.retire();
@@ -243,7 +241,7 @@ impl Local {
         }
         let retired = Retired {
             standing: standing.into(),
-            reason: self.what_to_do(standing, &reason),
+            reason: self.with_remedy(standing, &reason),
         };
         if standing != Standing::Copy
             && let Err(error) = self.identity.retire(retired.clone())
@@ -253,7 +251,7 @@ impl Local {
         self.show_retired(retired.reason);
     }
 
-    /// In memory only: it may still be needed by those that let it go.
+    /// Stops serving data without persisting that: the remaining voters may still need this node.
     pub(crate) fn show_retired(&self, reason: String) {
         if !matches!(*self.membership.borrow(), Membership::Retired(_)) {
             tracing::error!("this node has stopped serving data: {reason}");
@@ -265,7 +263,7 @@ impl Local {
         self.identity.record().retired.is_some()
     }
 
-    /// Why this node answers no data though its replicas may be open.
+    /// Returns the reason this node serves no data, even if its replicas are open.
     pub(crate) fn why_retired(&self) -> Option<String> {
         match &*self.membership.borrow() {
             Membership::Retired(why) => Some(why.clone()),
@@ -273,7 +271,7 @@ impl Local {
         }
     }
 
-    pub(crate) fn what_to_do(&self, standing: Standing, reason: &str) -> String {
+    pub(crate) fn with_remedy(&self, standing: Standing, reason: &str) -> String {
         let name = &self.options.name;
         match standing {
             Standing::Copy => format!(
@@ -288,18 +286,18 @@ impl Local {
         }
     }
 
-    pub(crate) fn progress(&self) -> &Progress {
+    pub(crate) fn progress(&self) -> &StallTracker {
         &self.progress
     }
 
-    // ---- its replicas ----
+    // ---- replicas ----
 
-    pub(crate) fn opened(&self) -> Option<&Opened> {
+    pub(crate) fn opened(&self) -> Option<&OpenReplicas> {
         self.opened.get()
     }
 
-    /// Once, ever: false if there were replicas already.
-    pub(crate) fn open(&self, opened: Opened) -> bool {
+    /// Sets the replicas. Returns false if they were already set.
+    pub(crate) fn open(&self, opened: OpenReplicas) -> bool {
         self.opened.set(opened).is_ok()
     }
 
@@ -311,12 +309,12 @@ impl Local {
         self.opened()?.replica(shard)
     }
 
-    /// Of the shards that are kept here, none until the node belongs to a cluster.
+    /// Returns this node's replicas. There are none until it belongs to a cluster.
     pub(crate) fn replicas(&self) -> impl DoubleEndedIterator<Item = &Arc<Replica>> + Clone {
-        self.opened().into_iter().flat_map(Opened::replicas)
+        self.opened().into_iter().flat_map(OpenReplicas::replicas)
     }
 
-    /// How many the cluster has; 0 until the node belongs to one.
+    /// Returns the cluster's shard count, or 0 until this node belongs to one.
     pub(crate) fn shards(&self) -> u32 {
         self.opened().map_or(0, |opened| opened.table.shards())
     }

@@ -1,5 +1,4 @@
-//! Forming, joining and membership inwards: what nodes ask of this one. The node mounts it on its
-//! peer listener.
+//! The gRPC service for bootstrap, joins and membership changes, served on the peer listener.
 
 use std::sync::Arc;
 
@@ -12,10 +11,10 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     cluster::{
-        bootstrap::{Forming, discovery::state_of},
-        local::Local,
+        bootstrap::{Bootstrap, discovery::state_of},
+        local::LocalNode,
         membership,
-        membership::{Admission, Change, Changes, Contact},
+        membership::{Admission, ChangeCoordinator, HelloExchange, MemberChange},
     },
     state::record::FEATURE_LEVEL,
     transport::Peers,
@@ -23,22 +22,22 @@ use crate::{
 
 #[derive(Clone)]
 pub struct MembershipServer {
-    local: Arc<Local>,
-    forming: Arc<Forming>,
-    changes: Arc<Changes>,
-    contact: Arc<Contact>,
+    local: Arc<LocalNode>,
+    bootstrap: Arc<Bootstrap>,
+    changes: Arc<ChangeCoordinator>,
+    contact: Arc<HelloExchange>,
 }
 
 impl MembershipServer {
     pub(crate) fn new(
-        local: Arc<Local>,
-        forming: Arc<Forming>,
-        changes: Arc<Changes>,
-        contact: Arc<Contact>,
+        local: Arc<LocalNode>,
+        bootstrap: Arc<Bootstrap>,
+        changes: Arc<ChangeCoordinator>,
+        contact: Arc<HelloExchange>,
     ) -> Self {
         Self {
             local,
-            forming,
+            bootstrap,
             changes,
             contact,
         }
@@ -49,7 +48,7 @@ impl MembershipServer {
         self.local.peers().ok_or_else(not_formed)
     }
 
-    /// Why a node with this identity cannot be one of ours; empty if nothing stands in the way.
+    /// Returns the reason why `caller` conflicts with an existing member, or an empty string.
     fn refusal(&self, caller: &Member) -> String {
         let Some(peers) = self.local.peers() else {
             return String::new();
@@ -73,7 +72,7 @@ impl MembershipServer {
         refusal
     }
 
-    /// Why the caller of a hello is not taken in.
+    /// Returns the reason for refusing the sender of a `Hello`, or an empty string.
     fn hello_refusal(&self, caller: &HelloRequest, cluster_id: &str) -> String {
         let member = caller.self_.clone().unwrap_or_default();
         if caller.state() != NodeState::Formed {
@@ -99,7 +98,7 @@ impl MembershipServer {
     }
 }
 
-/// A member of which nothing survives a restart comes back as another one under its name.
+/// Returns true if `caller` is a volatile member that restarted with a new incarnation.
 fn is_replaced(member: &Member, caller: &Member) -> bool {
     member.volatile && caller.volatile && member.name == caller.name
 }
@@ -116,7 +115,7 @@ impl MembershipService for MembershipServer {
                 "this node is not an active member of a cluster",
             ));
         }
-        self.forming.invite(&caller);
+        self.bootstrap.invite(&caller);
         let record = self.local.identity().record();
         let state = state_of(&record);
         let (cluster_id, refusal) = match record.cluster {
@@ -127,9 +126,10 @@ impl MembershipService for MembershipServer {
             None => Default::default(),
         };
         let is_colleague = caller.state() == NodeState::Formed && state == NodeState::Formed;
-        let verdict = match is_colleague && refusal.is_empty() && !caller.is_probe {
-            true => Some(self.contact.judge(&caller).await),
-            false => None,
+        let verdict = if is_colleague && refusal.is_empty() && !caller.is_probe {
+            Some(self.contact.judge(&caller).await)
+        } else {
+            None
         };
         let peers = self.local.peers();
         Ok(Response::new(HelloResponse {
@@ -137,7 +137,7 @@ impl MembershipService for MembershipServer {
             state: state.into(),
             cluster_id,
             expect: self.local.options().expect,
-            sees: self.forming.sees(),
+            sees: self.bootstrap.sees(),
             formation: record.accepted,
             refusal,
             session: self.local.session(),
@@ -158,7 +158,7 @@ impl MembershipService for MembershipServer {
         let formation = request
             .formation
             .ok_or_else(|| Status::invalid_argument("the bootstrap proposal is missing"))?;
-        let accepted = self.forming.accept(&formation, request.proposer);
+        let accepted = self.bootstrap.accept(&formation, request.proposer);
         let accepted = accepted.map_err(|error| {
             Status::unavailable(format!("cannot persist the bootstrap proposal: {error}"))
         })?;
@@ -197,7 +197,7 @@ impl MembershipService for MembershipServer {
         let request = request.into_inner();
         let peers = self.peers()?;
         let shard = peers.check(request.header.as_ref())?.shard;
-        let change = Change::try_from(request.change).map_err(Status::invalid_argument)?;
+        let change = MemberChange::try_from(request.change).map_err(Status::invalid_argument)?;
         let answer = self.changes.run_here(shard, change).await;
         let (reason, message, id, leader) = match answer {
             Ok(changed) => (String::new(), String::new(), changed.id, changed.leader),

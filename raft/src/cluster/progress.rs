@@ -1,14 +1,14 @@
-//! Who moves and who does not.
+//! Detects replicas that are behind and make no progress.
 
 use std::{collections::HashMap, time::Duration};
 
 use holdfast_proto::ShardId;
 use parking_lot::Mutex;
 
-/// Since when each replica has been where it is, though there was more to have: a follower's log as
-/// its leader sees it, and what this node has applied of its own. Exact to how often it is asked.
+/// The time each lagging replica last advanced: a follower's match index on its leader, or this
+/// node's own applied index. The precision depends on how often it is sampled.
 #[derive(Default)]
-pub(crate) struct Progress(Mutex<HashMap<(ShardId, u64), Position>>);
+pub(crate) struct StallTracker(Mutex<HashMap<(ShardId, u64), Position>>);
 
 #[derive(Debug, Clone, Copy)]
 struct Position {
@@ -16,8 +16,8 @@ struct Position {
     since: Duration,
 }
 
-impl Progress {
-    /// How long a replica has not moved, though it is not where it could be.
+impl StallTracker {
+    /// Records a replica's `index` and returns how long it has been stuck there, short of `target`.
     pub(crate) fn stuck_for(
         &self,
         shard: ShardId,
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn who_is_behind_and_does_not_move_is_stuck() {
-        let progress = Progress::default();
+        let progress = StallTracker::default();
         let at = |index, target, second| {
             progress
                 .stuck_for(0, 2, index, target, Duration::from_secs(second))

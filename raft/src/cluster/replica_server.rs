@@ -1,5 +1,4 @@
-//! The Raft protocol inwards: what peers ask of this node's replicas. The node mounts it on its
-//! peer listener.
+//! The gRPC service for Raft RPCs and forwarded writes, served on the peer listener.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,7 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
-    cluster::local::Local,
+    cluster::local::LocalNode,
     consensus::{
         election::campaign::voting_past_leases,
         read_index::leader_proof::Word,
@@ -36,18 +35,18 @@ use crate::{
     transport::{packed, proposals},
 };
 
-/// What a leader may take over a forwarded command when its sender names no time.
+/// The timeout of a forwarded command whose sender set none.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Answers of one append stream that wait to be sent; openraft keeps as many requests at work.
+/// The responses buffered per append stream. openraft keeps as many requests in flight.
 const APPENDS_IN_PIPELINE: usize = 64;
 
 #[derive(Clone)]
 pub struct ReplicaServer {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
 }
 
 impl ReplicaServer {
-    pub(crate) fn new(local: Arc<Local>) -> Self {
+    pub(crate) fn new(local: Arc<LocalNode>) -> Self {
         Self { local }
     }
 
@@ -58,7 +57,7 @@ impl ReplicaServer {
         self.of_shard(shard)
     }
 
-    /// For what openraft takes part in.
+    /// Like `replica`, with the stricter checks for RPCs that reach openraft.
     fn raft_replica(&self, header: Option<&Header>) -> Result<Arc<Replica>, Status> {
         let shard = header.map_or(0, |header| header.shard);
         let peers = self.local.peers().ok_or_else(not_formed)?;
@@ -72,8 +71,7 @@ impl ReplicaServer {
         })
     }
 
-    /// A voter that restarted may have granted a lease it no longer knows of: it votes for nobody
-    /// until that has run out.
+    /// Refuses to vote right after a restart, until any lease granted before it has expired.
     fn may_vote(replica: &Replica) -> Result<(), Status> {
         if replica.campaign().is_quiet() {
             return Err(Status::unavailable(
@@ -115,11 +113,12 @@ impl ReplicaService for ReplicaServer {
         let requests = requests.map(move |message| {
             let message = message?;
             server.raft_replica(message.header.as_ref())?;
-            target.heard_append(message.vote.as_ref(), message.header.as_ref());
-            target.hear_agreed(message.vote.as_ref(), message.header.as_ref());
-            let entries = match message.packed_entries.is_empty() {
-                true => message.entries,
-                false => packed::unpack(&message.packed_entries)?,
+            target.record_append(message.vote.as_ref(), message.header.as_ref());
+            target.check_majority_hash(message.vote.as_ref(), message.header.as_ref());
+            let entries = if message.packed_entries.is_empty() {
+                message.entries
+            } else {
+                packed::unpack(&message.packed_entries)?
             };
             append_request(
                 message.vote,
@@ -139,10 +138,10 @@ impl ReplicaService for ReplicaServer {
         let replica = self.raft_replica(message.header.as_ref())?;
         let arrived_at = replica.monotonic();
         replica.note_acknowledged(message.header.as_ref());
-        replica.hear_of_disks(message.header.as_ref());
-        // On arrival, as on the stream: the answer waits for the disk, and for a snapshot that is
-        // being installed.
-        replica.heard_append(message.vote.as_ref(), message.header.as_ref());
+        replica.adopt_disk_decision(message.header.as_ref());
+        // Record it on arrival, as the stream does: the response waits for the disk and for any
+        // snapshot that is being installed.
+        replica.record_append(message.vote.as_ref(), message.header.as_ref());
         let rpc = append_request(
             message.vote,
             message.prev_log_id,
@@ -219,7 +218,7 @@ impl ReplicaService for ReplicaServer {
         }
         let granted = replica.campaign().would_vote(&candidate, last);
         Ok(Response::new(wire::PreVoteResponse {
-            // Nothing was waited for.
+            // A pre-vote does not wait for anything.
             header: Some(ReplyHeader {
                 held_us: Some(0),
                 ..replica.reply()
@@ -281,12 +280,12 @@ impl ReplicaService for ReplicaServer {
                 "this replica does not need a snapshot from this node",
             ));
         }
-        // The old state goes on answering until it is replaced.
+        // The old state keeps serving reads until it is replaced.
         let received = replica.snapshots().receive(&header, &mut parts).await;
         let (dir, applied, bytes) =
             received.map_err(|error| Status::data_loss(error.to_string()))?;
         if header.repair {
-            let _installing = replica.install_begins();
+            let _installing = replica.begin_install();
             replica.repair(dir).await.map_err(fatal)?;
             return Ok(Response::new(wire::InstallSnapshotResponse {
                 header: Some(replica.reply()),
@@ -296,8 +295,8 @@ impl ReplicaService for ReplicaServer {
         let meta = snapshot_meta(&applied)
             .map_err(fatal)?
             .ok_or_else(|| Status::invalid_argument("the snapshot is empty"))?;
-        // The files may be newer than the header, and its sender deposed since: openraft takes no
-        // entry of a term that is later than its sender's.
+        // The files may be newer than the header, and the sender may have been deposed since.
+        // openraft accepts no entry with a later term than its sender's.
         let newest_term = meta
             .last_log_id
             .as_ref()
@@ -307,7 +306,7 @@ impl ReplicaService for ReplicaServer {
                 "the snapshot's term is later than its sender's",
             ));
         }
-        let _installing = replica.install_begins();
+        let _installing = replica.begin_install();
         tracing::info!(shard = replica.shard(), bytes, "installing a snapshot");
         let snapshot = Snapshot {
             meta,
@@ -362,7 +361,7 @@ impl ReplicaService for ReplicaServer {
         request: Request<Streaming<wire::StreamProposeRequest>>,
     ) -> Result<Response<Self::StreamProposeStream>, Status> {
         let server = self.clone();
-        // Each is checked as a call is: its sender may have been removed since the last.
+        // Check every message, because the sender may have been removed since the previous one.
         let (proposals, refusal) = until_refused(request.into_inner().map(move |message| {
             let message = message?;
             Ok(propose(server.replica(message.header.as_ref())?, message))
@@ -380,7 +379,7 @@ impl ReplicaService for ReplicaServer {
         let message = request.into_inner();
         let header = message.header.as_ref();
         let replica = self.replica(header)?;
-        // The word of one whose log may have lost something counts as little as its vote.
+        // A voter that may have lost log entries cannot confirm leadership, just as it cannot vote.
         let voter = header.filter(|header| self.raft_replica(Some(header)).is_ok());
         let word = voter.zip(message.voted_in).map(|(header, voted_in)| Word {
             voter: header.from,
@@ -402,8 +401,8 @@ impl ReplicaService for ReplicaServer {
     }
 }
 
-/// The requests before the first that is refused, and then why, if one was: to be told after the last answer,
-/// so that none that was accepted goes without its own.
+/// Splits a stream into the requests before the first error, and that error. Send the error after
+/// the last response, so that every accepted request gets its own.
 fn until_refused<T>(
     requests: impl Stream<Item = Result<T, Status>>,
 ) -> (impl Stream<Item = T>, impl Stream<Item = Status> + Unpin) {
@@ -432,7 +431,7 @@ async fn propose(
     }
 }
 
-/// Without a header.
+/// Converts a proposal's result to a response without a header.
 fn proposed(result: Result<wire::Outcome, WriteError>) -> wire::ProposeResponse {
     wire::ProposeResponse {
         header: None,
@@ -452,13 +451,13 @@ fn failed(error: &WriteError) -> wire::ProposeFailed {
     }
 }
 
-/// Feeds openraft's pipeline, and answers in order.
+/// Feeds requests to openraft's append pipeline and returns the responses in order.
 fn answers(
     replica: Arc<Replica>,
     requests: impl Stream<Item = Result<AppendEntriesRequest<Types>, Status>> + Send + 'static,
 ) -> impl Stream<Item = Result<wire::StreamAppendResponse, Status>> + Send + 'static {
     let (accepted, mut refusal) = until_refused(requests);
-    // openraft's stream borrows its handle, a response may not: a task in between owns both.
+    // openraft's stream borrows its handle, but a response must be `'static`, so a task owns both.
     let (answers, received) = mpsc::channel(APPENDS_IN_PIPELINE);
     let tasks = replica.tasks().clone();
     tasks.detach("appends", async move {

@@ -1,5 +1,5 @@
-//! What a node does by itself for as long as it belongs to a cluster. Each duty is a task of its
-//! own: the one that watches for a stalled disk must wait for nothing that needs the disk.
+//! Node-wide background tasks for membership, disk space and stalled disks. Each runs as a separate
+//! task, because the stall detector must not wait for anything that needs the disk.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use holdfast_proto::peer::{
 
 use crate::{
     cluster::{
-        local::{Local, Opened},
+        local::{LocalNode, OpenReplicas},
         membership::{Reconciler, health},
     },
     consensus::log::SharedLog,
@@ -22,25 +22,25 @@ use crate::{
 
 const GUARD_EVERY: Duration = Duration::from_millis(200);
 const MAINTAIN_EVERY: Duration = Duration::from_millis(200);
-/// How often the file system is asked. What log and states take is added up each fifth time.
+/// How often free space is measured. The log and states are measured every fifth time.
 const MEASURE_EVERY: Duration = Duration::from_millis(200);
 const ADD_UP_EVERY: u32 = 5;
-/// A sync older than this is a stalled disk: a leader on it must not go on leading.
+/// A sync in flight for longer than this means a stalled disk, on which a node must not lead.
 const STALL: Duration = Duration::from_secs(2);
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(500);
-/// From here on a leader gives space back without being asked.
+/// The disk usage at which the node reclaims space automatically.
 const COMPACT_PERMILLE: u32 = 950;
 const COMPACT_EVERY: Duration = Duration::from_secs(15);
 
-pub(crate) struct Upkeep {
-    local: Arc<Local>,
+pub(crate) struct NodeMaintenance {
+    local: Arc<LocalNode>,
     log: SharedLog,
     space: Arc<DiskSpace>,
     reconciler: Reconciler,
 }
 
-impl Upkeep {
-    pub(crate) fn new(local: Arc<Local>, log: SharedLog, space: Arc<DiskSpace>) -> Self {
+impl NodeMaintenance {
+    pub(crate) fn new(local: Arc<LocalNode>, log: SharedLog, space: Arc<DiskSpace>) -> Self {
         Self {
             reconciler: Reconciler::new(local.clone()),
             local,
@@ -56,12 +56,12 @@ impl Upkeep {
             let Some(opened) = self.local.opened() else {
                 continue;
             };
-            self.know_members(opened);
+            self.update_peers(opened);
             self.note_caught_up(opened).await;
             self.raise_feature_levels(opened).await;
-            // Keeps the time of who is stuck, whoever asks.
-            let _ = health::of_self(&self.local, opened);
-            let _ = health::of_others(&self.local, opened);
+            // Sample progress regularly, whether or not anyone requests the status.
+            let _ = health::own_problems(&self.local, opened);
+            let _ = health::peer_problems(&self.local, opened);
             self.reconciler.step(opened).await;
         }
     }
@@ -77,10 +77,9 @@ impl Upkeep {
         }
     }
 
-    /// A disk that hangs, or has no room for the log, must not keep a leader that can commit
-    /// nothing: it hands over if it can, and speaks to no peer until the disk takes writes again.
-    /// Local reads go on.
-    async fn guard_stalled_disk(&self, opened: &Opened) {
+    /// Gives up leadership if the disk hangs or has no space for the log, because such a leader cannot
+    /// commit. Peer traffic is suspended until the disk accepts writes again. Local reads continue.
+    async fn guard_stalled_disk(&self, opened: &OpenReplicas) {
         let out_of_room = self.space.is_out_of_room();
         let stalled = out_of_room || self.log.stalled_for() > STALL;
         if stalled == opened.peers.is_stalled() {
@@ -110,9 +109,9 @@ impl Upkeep {
         opened.peers.set_closed(stalled);
     }
 
-    /// What shard 0 has applied says who is a member; the groups may know some sooner, and need
-    /// some longer.
-    fn know_members(&self, opened: &Opened) {
+    /// Updates the peer list from shard 0's applied roster and from the Raft groups, which may know
+    /// a member earlier or need it for longer.
+    fn update_peers(&self, opened: &OpenReplicas) {
         let Some(first) = opened.replica(0) else {
             return;
         };
@@ -133,7 +132,7 @@ impl Upkeep {
             } else {
                 // The remaining voters may need its vote or its log to commit the removal.
                 self.local
-                    .show_retired(self.local.what_to_do(Standing::Removed, &reason));
+                    .show_retired(self.local.with_remedy(Standing::Removed, &reason));
             }
         }
         opened.peers.roster().set(&roster, groups);
@@ -141,7 +140,7 @@ impl Upkeep {
         opened.peers.acknowledged().keep_only(is_member);
     }
 
-    async fn note_caught_up(&self, opened: &Opened) {
+    async fn note_caught_up(&self, opened: &OpenReplicas) {
         let Some(cluster) = self.local.identity().record().cluster else {
             return;
         };
@@ -156,7 +155,7 @@ impl Upkeep {
                 ..cluster
             },
         );
-        let noted = task::blocking(move || local.identity().belong(noted)).await;
+        let noted = task::blocking(move || local.identity().set_cluster(noted)).await;
         if let Err(error) = noted.map_err(io::Error::other).and_then(|noted| noted) {
             tracing::warn!(%error, "cannot record that this node has caught up");
         }
@@ -171,7 +170,7 @@ impl Upkeep {
                 continue;
             };
             if measured.is_multiple_of(ADD_UP_EVERY) {
-                self.add_up(opened).await;
+                self.measure_usage(opened).await;
             }
             measured = measured.wrapping_add(1);
             let space = self.space.clone();
@@ -181,13 +180,13 @@ impl Upkeep {
                 Err(_) => {}
             }
             for replica in opened.replicas() {
-                replica.judge_disks();
+                replica.update_disk_decision();
                 replica.hand_over_for_space().await;
             }
         }
     }
 
-    async fn add_up(&self, opened: &Opened) {
+    async fn measure_usage(&self, opened: &OpenReplicas) {
         let (log, states) = (
             self.log.clone(),
             opened
@@ -207,22 +206,22 @@ impl Upkeep {
         }
     }
 
-    /// Gives space back when there is little left. What is measured goes on being told meanwhile.
+    /// Reclaims disk space when little is left. A separate task, so that measurements continue.
     pub(crate) async fn keep_space(&self) {
         let mut every = every(COMPACT_EVERY);
         loop {
             every.tick().await;
             match self.local.opened() {
                 Some(opened) if opened.peers.disk_used_permille() >= COMPACT_PERMILLE => {
-                    self.give_space_back(opened).await
+                    self.reclaim_space(opened).await
                 }
                 _ => {}
             }
         }
     }
 
-    /// Purges what the state has on disk, and compacts what was deleted.
-    async fn give_space_back(&self, opened: &Opened) {
+    /// Purges the log entries that the states have flushed, and compacts both.
+    async fn reclaim_space(&self, opened: &OpenReplicas) {
         for replica in opened.replicas() {
             replica.purge_for_space().await;
             let state = replica.state().clone();
@@ -236,10 +235,10 @@ impl Upkeep {
         }
     }
 
-    /// A shard's level is what all its members speak; nothing above it is written.
-    async fn raise_feature_levels(&self, opened: &Opened) {
+    /// Raises each shard's feature level to what all members support. Nothing above it is written.
+    async fn raise_feature_levels(&self, opened: &OpenReplicas) {
         for replica in opened.replicas() {
-            let level = spoken_by_all(opened, replica);
+            let level = common_feature_level(opened, replica);
             if replica.leads().is_none() || replica.feature_level() >= level {
                 continue;
             }
@@ -249,14 +248,14 @@ impl Upkeep {
                 caller: String::new(),
                 op: Some(op),
             };
-            // Without it the next round tries again.
+            // On failure, the next round retries.
             let _ = replica.propose_here(command, MAINTAIN_EVERY).await;
         }
     }
 }
 
-/// The highest feature level that every member of the shard speaks, as far as they have been heard.
-fn spoken_by_all(opened: &Opened, replica: &Replica) -> u32 {
+/// Returns the highest feature level that every member of the shard is known to support.
+fn common_feature_level(opened: &OpenReplicas, replica: &Replica) -> u32 {
     let me = opened.peers.identity().node_id;
     let members = replica.voters().into_iter().chain(replica.learners());
     let spoken_by = |id| {

@@ -1,14 +1,13 @@
-//! Writes on their way from a follower to the leader: all that wait go in one message. It sets out at once,
-//! or waits a few milliseconds at most for the answer to the one before.
+//! Forwards writes from a follower to the leader, batching all queued writes into one message. A
+//! message is sent at once, or waits at most a few milliseconds for the previous response.
 //!
 //! ```text
-//! write ─► queue ─► one message, while the one before is under way ─► leader's proposer
+//! write ─► queue ─► one message, while the previous one is in flight ─► leader's proposer
 //! ```
-//! Messages share a stream, which is replaced every few seconds. Until the leader has accepted it, and with
-//! an older one that never does, each is a call of its own.
+//! Messages share a stream, which is replaced every few seconds. Until the leader accepts the
+//! stream, which older versions never do, each message is a unary call.
 //!
-//! Promises that a command is sent once, and what its failure says: `NeverSent` holds for all of a
-//! message.
+//! A command is sent at most once. `NeverSent` means that no command of the message was sent.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -35,20 +34,20 @@ use crate::{
     },
 };
 
-/// Between two messages, unless the first is answered sooner: near leaders are sent fewer and larger
-/// ones, and to far ones nobody waits to set out.
-const APART: Duration = Duration::from_millis(1);
-/// After one with many commands. A near leader has one such entry under way at a time, so what set out
-/// sooner would wait there, and cost a message more.
-const APART_BUSY: Duration = Duration::from_millis(3);
-/// How long a stream takes messages, and so how soon another is tried after one that failed. A stream does
-/// not learn that its connection is asked to go, as a plain one is once TLS is required: it must have moved
-/// on before that is cut, five seconds later.
+/// The gap between two messages, unless the first completes sooner. A nearby leader gets fewer and
+/// larger messages, and writes to a distant one do not wait for a round trip.
+const BATCH_GAP: Duration = Duration::from_millis(1);
+/// The gap after a large message. A nearby leader has one such entry in flight at a time, so an
+/// earlier message would only queue there.
+const BATCH_GAP_BUSY: Duration = Duration::from_millis(3);
+/// How long a stream is used, and so how soon a failed one is replaced. A stream is not told that
+/// its connection is draining, as a plaintext one is once TLS is required, so it must be replaced
+/// before the connection is cut five seconds later.
 const STREAM_AGE: Duration = Duration::from_secs(2);
 
-/// The way to the leader of one shard.
+/// The handles needed to reach a shard's current leader.
 #[derive(Clone)]
-pub(super) struct Way {
+pub(super) struct LeaderRoute {
     pub(super) shard: ShardId,
     pub(super) peers: Arc<Peers>,
     pub(super) leader: watch::Receiver<Option<Leader>>,
@@ -58,11 +57,11 @@ pub(super) struct Way {
 
 pub(super) struct Forwarder {
     queue: Commands,
-    way: Way,
+    route: LeaderRoute,
 }
 
-/// The stream that was opened last.
-struct Opened {
+/// The most recently opened stream.
+struct OpenStream {
     to: Leader,
     /// On the monotonic clock.
     at: Duration,
@@ -70,36 +69,36 @@ struct Opened {
 }
 
 impl Forwarder {
-    pub(super) fn start(tasks: &Tasks, way: Way) -> Self {
+    pub(super) fn start(tasks: &Tasks, route: LeaderRoute) -> Self {
         let (queue, waiting) = Commands::new();
-        tasks.essential("forwarder", forward_all(way.clone(), waiting));
-        Self { queue, way }
+        tasks.essential("forwarder", forward_all(route.clone(), waiting));
+        Self { queue, route }
     }
 
     pub(super) async fn forward(&self, commands: Vec<Command>, timeout: Duration) -> Outcomes {
         self.queue.outcomes_of(commands, timeout).await
     }
 
-    /// Resolves when it is for nothing to wait for this leader's answer any longer.
+    /// Resolves when a response from `old` can no longer be expected.
     pub(super) async fn deposed(&self, old: Leader) {
-        self.way.deposed(old).await;
+        self.route.deposed(old).await;
     }
 }
 
-/// Ends when every handle to the queue is gone.
-async fn forward_all(way: Way, mut waiting: mpsc::Receiver<Pending>) {
-    let mut under_way = FuturesUnordered::new();
-    let mut apart = pin!(tokio::time::sleep(Duration::ZERO));
+/// Sends queued writes until every handle to the queue is dropped.
+async fn forward_all(route: LeaderRoute, mut waiting: mpsc::Receiver<Pending>) {
+    let mut in_flight = FuturesUnordered::new();
+    let mut gap = pin!(tokio::time::sleep(Duration::ZERO));
     let (mut held_back, mut opened) = (None, None);
-    let mut leaders = way.leader.clone();
+    let mut leaders = route.leader.clone();
     loop {
         let first = match held_back.take() {
             Some(first) => first,
             None => tokio::select! {
-                Some(()) = under_way.next() => continue,
+                Some(()) = in_flight.next() => continue,
                 Ok(()) = leaders.changed() => {
-                    // It ends with the last message that is under way on it.
-                    opened.take_if(|opened: &mut Opened| *leaders.borrow() != Some(opened.to));
+                    // The old stream closes when its last in-flight message completes.
+                    opened.take_if(|opened: &mut OpenStream| *leaders.borrow() != Some(opened.to));
                     continue;
                 }
                 first = waiting.recv() => match first {
@@ -108,10 +107,10 @@ async fn forward_all(way: Way, mut waiting: mpsc::Receiver<Pending>) {
                 },
             },
         };
-        while !under_way.is_empty() && (!apart.is_elapsed() || under_way.len() >= UNDER_WAY_MAX) {
+        while !in_flight.is_empty() && (!gap.is_elapsed() || in_flight.len() >= UNDER_WAY_MAX) {
             tokio::select! {
-                _ = under_way.next() => {}
-                () = apart.as_mut(), if !apart.is_elapsed() => {}
+                _ = in_flight.next() => {}
+                () = gap.as_mut(), if !gap.is_elapsed() => {}
             }
         }
         let mut taken = Taken::all(first, &mut waiting);
@@ -121,24 +120,24 @@ async fn forward_all(way: Way, mut waiting: mpsc::Receiver<Pending>) {
             tell_all(taken.callers, &WriteError::NotLeader { leader: None });
             continue;
         };
-        // All were withdrawn.
+        // All callers have cancelled.
         if taken.commands.is_empty() {
             continue;
         }
-        apart.set(tokio::time::sleep(match taken.commands.len() {
-            MANY_COMMANDS.. => APART_BUSY,
-            _ => APART,
+        gap.set(tokio::time::sleep(match taken.commands.len() {
+            MANY_COMMANDS.. => BATCH_GAP_BUSY,
+            _ => BATCH_GAP,
         }));
-        under_way.push(way.forward(taken, leader, way.stream(&mut opened, leader)));
+        in_flight.push(route.forward(taken, leader, route.stream(&mut opened, leader)));
     }
 }
 
-impl Way {
-    /// The stream to this leader, if it takes messages. Opens one for those that follow.
-    fn stream(&self, opened: &mut Option<Opened>, leader: Leader) -> Option<Arc<Proposals>> {
+impl LeaderRoute {
+    /// Returns the stream to `leader` if it is ready. Opens one for later messages if needed.
+    fn stream(&self, opened: &mut Option<OpenStream>, leader: Leader) -> Option<Arc<Proposals>> {
         let now = self.clock.monotonic();
         opened.take_if(|opened| opened.to != leader || now >= opened.at + STREAM_AGE);
-        let Opened { stream, .. } = opened.get_or_insert_with(|| Opened {
+        let OpenStream { stream, .. } = opened.get_or_insert_with(|| OpenStream {
             to: leader,
             at: now,
             stream: Proposals::open(self.peers.clone(), self.shard, leader.id).into(),
@@ -150,7 +149,7 @@ impl Way {
         let Taken {
             commands, callers, ..
         } = taken;
-        // The leader proposes nothing that nobody waits for any more.
+        // The leader does not propose commands whose callers have timed out.
         let deadline = self.clock.deadline(taken.timeout);
         let results = match stream {
             Some(stream) => {
@@ -183,7 +182,7 @@ impl Way {
         Ok(answer.await?.results)
     }
 
-    /// Resolves when another term's leader is known, and the old one had the time to answer what it
+    /// Resolves once a later term's leader is known and `old` has had time to respond for what it
     /// committed.
     async fn deposed(&self, old: Leader) {
         let mut leader = self.leader.clone();
@@ -196,7 +195,7 @@ impl Way {
     }
 }
 
-/// What the leader answered to one command.
+/// Converts the leader's response for one command.
 pub(super) fn outcome(response: ProposeResponse) -> Result<Outcome, WriteError> {
     match response.result {
         Some(propose_response::Result::Outcome(outcome)) => Ok(outcome),

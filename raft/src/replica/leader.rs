@@ -1,4 +1,4 @@
-//! Who leads the shard, and the waits for whoever leads next.
+//! Reports the shard's leader, waits for leader changes and transfers leadership.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -12,9 +12,9 @@ use crate::{
     runtime::clock::Deadline,
 };
 
-/// Between two tries at whoever leads.
+/// The pause between two attempts to reach the leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(15);
-/// How long a voter that was asked to may take to lead.
+/// The timeout of each phase of a leadership transfer.
 const HAND_OVER: Duration = Duration::from_secs(2);
 
 impl Replica {
@@ -43,8 +43,8 @@ impl Replica {
         self.leader.subscribe()
     }
 
-    /// The term this node leads, once everything before it is applied: what refreshing, sweeping
-    /// and ticking go by.
+    /// Watches the term that this node leads, which is set once all earlier entries are applied.
+    /// Refreshes, sweeps and ticks run only while it is set.
     pub fn watch_leads(&self) -> watch::Receiver<Option<u64>> {
         self.leads.subscribe()
     }
@@ -65,7 +65,7 @@ impl Replica {
         }
     }
 
-    /// The same as of a moment ago, for answers: `role` takes a lock that Raft holds with each write.
+    /// Returns a cached `role`, for responses. `role` takes a lock that Raft holds on every write.
     pub fn noted_role(&self) -> Role {
         Role::try_from(self.noted_role.load(Ordering::Acquire)).unwrap_or_default()
     }
@@ -74,7 +74,7 @@ impl Replica {
         self.noted_role.store(self.role().into(), Ordering::Release);
     }
 
-    /// Whoever leads, or is the first to within that time.
+    /// Returns the leader, waiting up to `within` for one to be elected.
     pub async fn some_leader(&self, within: Duration) -> Option<Leader> {
         let mut leader = self.watch_leader();
         let elected = leader.wait_for(Option::is_some);
@@ -82,7 +82,7 @@ impl Replica {
         *elected
     }
 
-    /// Resolves when another leader, or another term of the same, is known.
+    /// Resolves when a different leader, or a different term, is known.
     pub async fn another_leader(&self, than: Leader) {
         let mut leader = self.watch_leader();
         let another = |leader: &Option<Leader>| leader.is_some_and(|leader| leader != than);
@@ -91,7 +91,7 @@ impl Replica {
         }
     }
 
-    /// Resolves when this one does not lead any more, as far as is known here.
+    /// Resolves when this replica no longer considers `leader` the leader.
     pub async fn leader_is_gone(&self, leader: Leader) {
         let mut watched = self.watch_leader();
         let leads = |now: Leader| (now.id, now.term) == (leader.id, leader.term);
@@ -102,10 +102,10 @@ impl Replica {
         }
     }
 
-    /// The pause before whoever leads is tried again: a moment, or less if a leader comes up.
+    /// Pauses briefly before a retry. Ends early if a leader appears.
     pub async fn next_leader(&self, deadline: &Deadline) {
         let mut leader = self.watch_leader();
-        // What is known already was tried: only news ends it, or this would be no pause.
+        // The known leader was already tried, so only a change ends the pause.
         let news = async {
             while leader.changed().await.is_ok() {
                 if leader.borrow_and_update().is_some() {
@@ -117,8 +117,8 @@ impl Replica {
         let _ = deadline.at_most(RETRY_PAUSE).limit(news).await;
     }
 
-    /// Hands leadership to that voter, or to the one that is furthest, and waits a moment for it to
-    /// take over.
+    /// Transfers leadership to `to`, or else to the most up-to-date voter, and waits briefly for it
+    /// to take over. Returns the new leader.
     pub async fn hand_over(&self, to: Option<u64>) -> Option<u64> {
         let to = tokio::time::timeout(HAND_OVER, self.successor(to))
             .await
@@ -133,9 +133,8 @@ impl Replica {
             .and_then(|leader| leader.map(|leader| leader.id))
     }
 
-    /// The voter that is to lead next, once it can. A leader that hands over takes no more writes,
-    /// whether the other takes over or refuses, as one does that has just started, or lacks what is
-    /// in the log: then whoever stands first is elected.
+    /// Waits for a voter that can take over. A transfer stops writes even if the target refuses, as it
+    /// does if it has just started or lacks log entries; then the first voter to campaign is elected.
     async fn successor(&self, to: Option<u64>) -> u64 {
         let last = self.campaign.last_log_id();
         loop {
@@ -149,7 +148,7 @@ impl Replica {
         }
     }
 
-    /// As far as the leader, this one, has heard.
+    /// Returns true if this leader knows that the voter's log reaches `last`.
     fn has_log_until(&self, voter: u64, last: Option<LogId>) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -1,6 +1,5 @@
-//! What a replica has of a key: from memory or, if memory cannot know, by one disk read off the
-//! runtime's workers. Nothing here waits for anybody else: what must have been seen before is
-//! `read.rs`'s.
+//! Looks up keys in the local state: in memory or, failing that, with one disk read on a blocking
+//! thread. Nothing here waits for other nodes; consistency waits are in `read`.
 
 use std::io;
 
@@ -14,16 +13,16 @@ use crate::{
     state::{InMemory, KeyLease, Scanned, Shown, View, record::DueKind},
 };
 
-/// All there is of a key.
+/// Everything that a replica stores for a key.
 pub struct Inspected {
-    /// Without its value if that is on disk.
+    /// The entry, without its value if that is only on disk.
     pub view: Option<View>,
     pub in_memory: bool,
     pub tombstone: Option<TombstoneRecord>,
 }
 
 impl Replica {
-    /// The entry with its value. Counts as a use; what comes from disk is kept in memory.
+    /// Returns the entry with its value. Counts as an access, and caches a disk read in memory.
     pub async fn read(&self, key: &Key) -> io::Result<Option<View>> {
         match self.state.get_in_memory(key) {
             InMemory::Found(view) => Ok(Some(view)),
@@ -35,13 +34,13 @@ impl Replica {
         }
     }
 
-    /// As `read`, as far as memory knows.
+    /// Like `read`, but consults only memory.
     pub fn read_in_memory(&self, key: &Key) -> InMemory {
         self.state.get_in_memory(key)
     }
 
-    /// As `read`, with one trip to the disk for all keys that memory does not know, which ends once
-    /// the values read there hold more than `bytes_max`. In the order of `keys`.
+    /// Like `read` for many keys, in order. One blocking task reads all keys that memory cannot
+    /// resolve, and stops once the values it has read exceed `bytes_max`.
     pub async fn read_many(
         &self,
         keys: &[Key],
@@ -89,8 +88,8 @@ impl Replica {
         found
     }
 
-    /// The entry without side effects: no use counted, nothing brought into memory. Without its
-    /// value if that is on disk.
+    /// Returns the entry without counting an access or caching it. Omits the value if that is only
+    /// on disk.
     pub async fn peek(&self, key: &Key) -> io::Result<Option<View>> {
         match self.in_memory(key) {
             InMemory::Found(view) => Ok(Some(view)),
@@ -102,14 +101,14 @@ impl Replica {
         }
     }
 
-    /// As `peek`, as far as memory knows.
+    /// Like `peek`, but consults only memory.
     pub fn in_memory(&self, key: &Key) -> InMemory {
         self.state.peek_in_memory(key)
     }
 
-    /// Whether a value that was asked for at a revision and never stored may be too old to be shown:
-    /// the key changed in any way since, as far as this replica has applied, or anything with these
-    /// tags did, or it is not known any more. For what was stored there is `entry_changed_since`.
+    /// Returns true if a value that was requested at `revision` and never stored may be outdated:
+    /// this replica has since applied a change to the key or to one of `tags`, or can no longer
+    /// tell. For stored values, use `entry_changed_since`.
     pub async fn changed_since(&self, key: &Key, tags: &[String], revision: Revision) -> bool {
         if self.applied().revision <= revision {
             return false;
@@ -122,7 +121,7 @@ impl Replica {
             return true;
         }
         if let InMemory::Found(view) = self.in_memory(key) {
-            // An entry is newer than any tombstone of its key, and says what barriers did to it.
+            // An entry is newer than any tombstone of its key, and its view reflects barriers.
             return view.changed() > revision;
         }
         let (state, key) = (self.state.clone(), key.clone());
@@ -136,19 +135,19 @@ impl Replica {
         !changed.await.is_ok_and(|changed| changed <= revision)
     }
 
-    /// Whether the entry that was there at a revision changed since, or is gone. If that cannot be
-    /// read, it did.
+    /// Returns true if the entry that existed at `revision` has since changed, is gone, or cannot
+    /// be read.
     pub async fn entry_changed_since(&self, key: &Key, revision: Revision) -> bool {
         let entry = self.peek(key).await.ok().flatten();
         entry.is_none_or(|entry| entry.changed() > revision)
     }
 
-    /// Who makes the value of a key that has this entry, or none.
+    /// Returns the lease on `key`, given its current entry.
     pub fn lease(&self, key: &Key, entry: Option<&View>) -> Option<KeyLease> {
         self.state.lease(key, entry)
     }
 
-    /// Everything known of a key, as `peek`.
+    /// Returns everything stored for a key. Like `peek`, it has no side effects.
     pub async fn inspect(&self, key: &Key) -> io::Result<Inspected> {
         let in_memory = matches!(self.in_memory(key), InMemory::Found(_));
         let view = self.peek(key).await?;
@@ -160,8 +159,8 @@ impl Replica {
         })
     }
 
-    /// Entries under `prefix` from `from` on, in key order: `limit` at most, and fewer, or none, also
-    /// where more follow. No use counted.
+    /// Returns up to `limit` entries under `prefix` in key order, starting at `from`. It may return
+    /// fewer, or none, even if more follow. Counts no accesses.
     pub async fn scan(
         &self,
         prefix: Bytes,
@@ -173,8 +172,8 @@ impl Replica {
         disk(move || state.scan(&prefix, &from, limit, shown)).await
     }
 
-    /// Keys whose refresh point is in `[from, until]`, oldest first, of one instant in their order; of
-    /// `from` only those behind the key `after`.
+    /// Returns the keys due for refresh in `[from, until]`, ordered by time and then by key. At the
+    /// time `from`, only keys greater than `after` are included.
     pub async fn due_for_refresh(
         &self,
         from: Millis,

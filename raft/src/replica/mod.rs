@@ -1,6 +1,6 @@
-//! One replica of one shard: the face of this crate. Writes go through the leader, here or
-//! forwarded once (`write.rs`); reads come from memory, after whatever wait their consistency asks
-//! for (`read.rs`); the rest is what a replica does by itself for as long as it is open.
+//! One replica of one shard, and the main API of this crate. Writes are proposed locally or
+//! forwarded once to the leader (`write`). Reads wait as their consistency level requires (`read`)
+//! and then use the local state (`lookup`). Background work is in `tasks`.
 
 mod forward;
 mod leader;
@@ -30,7 +30,7 @@ use openraft::type_config::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
 use self::forward::Forwarder;
-pub(crate) use self::open::Parts;
+pub(crate) use self::open::ReplicaParts;
 pub use self::{lookup::Inspected, read::Seen};
 use crate::{
     consensus::{
@@ -53,21 +53,21 @@ use crate::{
     transport::Peers,
 };
 
-/// How often a replica looks whether its openraft still runs.
+/// How often to check that openraft is still running.
 const LIFE_CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// How far a replica is at least. Of an answer it is asked for before the look-up: what is applied
-/// after that may not be in it.
+/// A lower bound on a replica's position. Take it before the lookup, because the response may not
+/// reflect entries that are applied later.
 #[derive(Debug, Clone, Copy)]
 pub struct Standing {
     pub revision: Revision,
-    /// When it last had all that was acknowledged by then, as monotonic time; `None` if it never
-    /// knew.
+    /// The monotonic time at which the replica last had every acknowledged write, or `None` if that
+    /// was never confirmed.
     pub current_at: Option<Duration>,
 }
 
 impl Standing {
-    /// Of an answer that waited and shows this version.
+    /// Raises the revision to `version`, for a response that waited for that version.
     pub fn showing(self, version: Revision) -> Self {
         Self {
             revision: self.revision.max(version),
@@ -95,31 +95,31 @@ pub struct Replica {
     log_kept: LogKept,
     events: Arc<dyn Events>,
     campaign: Arc<Campaign>,
-    /// It joined and has not been level with its leader since.
+    /// The replica joined and has not caught up with the leader yet.
     must_catch_up: AtomicBool,
-    /// Its log lost what it had acknowledged and is not level with its leader since.
+    /// The log lost acknowledged entries and has not caught up with the leader since.
     log_is_short: Arc<AtomicBool>,
-    /// Snapshots that are being installed.
+    /// The number of snapshot installations in progress.
     installing: AtomicUsize,
     leader: watch::Sender<Option<Leader>>,
-    /// The term in which this node leads and has applied all that came before.
+    /// The term that this node leads, once it has applied all earlier entries.
     leads: watch::Sender<Option<u64>>,
-    /// A `Role`, noted whenever Raft says that it changed.
+    /// The cached `Role`, updated whenever Raft reports a change.
     noted_role: AtomicI32,
-    /// The state is not the majority's.
+    /// The state differs from the majority's.
     diverged: Arc<AtomicBool>,
-    /// As leader: no majority has the same state.
+    /// On the leader: no majority of the voters has the same state.
     split: AtomicBool,
     agreed: Arc<Agreed>,
-    /// As this leader found last, or as it was last heard from the leader.
+    /// The leader's latest decision on full disks, made here or received in a heartbeat.
     refuses_values: Arc<AtomicBool>,
     tasks: Tasks,
 }
 
-/// A snapshot that is being installed.
-pub(crate) struct Installing<'r>(&'r AtomicUsize);
+/// Counts a snapshot installation as in progress until dropped.
+pub(crate) struct InstallGuard<'r>(&'r AtomicUsize);
 
-impl Drop for Installing<'_> {
+impl Drop for InstallGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -130,7 +130,7 @@ impl Replica {
         self.shard
     }
 
-    /// This node's, as members know it.
+    /// Returns this node's member ID.
     pub fn node_id(&self) -> u64 {
         self.peers.identity().node_id
     }
@@ -143,50 +143,50 @@ impl Replica {
         self.state.applied()
     }
 
-    /// What all members of the shard understand: nothing newer is proposed.
+    /// Returns the feature level that all members support. Nothing newer is proposed.
     pub fn feature_level(&self) -> u32 {
         self.state.applied_record().feature_level
     }
 
-    /// Whether they understand `Revalidated`, and what else came with it.
+    /// Returns true if all members support `Revalidated` and the rest of its feature level.
     pub fn can_revalidate(&self) -> bool {
         self.feature_level() >= 2
     }
 
-    /// Whether they understand barriers.
+    /// Returns true if all members support barriers.
     pub fn has_barriers(&self) -> bool {
         self.feature_level() >= 3
     }
 
-    /// Whether they understand leases.
+    /// Returns true if all members support leases.
     pub fn has_leases(&self) -> bool {
         self.feature_level() >= 5
     }
 
-    /// Whether they take many forwarded commands at once.
+    /// Returns true if all members accept batches of forwarded commands.
     pub(crate) fn takes_many(&self) -> bool {
         self.feature_level() >= 7
     }
 
-    /// Whether they understand `Touch`.
+    /// Returns true if all members support `Touch`.
     pub fn can_touch(&self) -> bool {
         self.feature_level() >= 7
     }
 
-    /// What the cluster remembers of an upstream; `None` if it is simply asked.
+    /// Returns an upstream's replicated state, or `None` if nothing restricts calls to it.
     pub fn upstream(&self, name: &str) -> Option<UpstreamRecord> {
         let applied = self.state.applied_record();
         let known = &applied.upstreams;
         known.iter().find(|record| record.name == name).cloned()
     }
 
-    /// Invalidates and Deletes of many keys at once that are remembered.
+    /// Returns the number of retained bulk invalidations and deletes.
     pub fn barrier_count(&self) -> BarrierCount {
         self.state.barrier_count()
     }
 
-    /// Since when entries may have come due whose rows are new in the due index, if there are any:
-    /// whoever reads the index in order of time has passed them. Told once.
+    /// Returns and clears the earliest time at which rows may have been added to the due index
+    /// behind a reader that scans it in time order.
     pub fn take_due_behind(&self) -> Option<Millis> {
         self.state.take_due_behind()
     }
@@ -195,24 +195,24 @@ impl Replica {
         self.state.watch_applied()
     }
 
-    /// For tokens: no answer shows more than this, if it is asked for after the look-up.
+    /// Returns the revision for session tokens. Taken after a lookup, it covers all that was read.
     pub fn visible(&self) -> Revision {
         self.state.visible()
     }
 
-    /// The part of the feed in which the change after this revision is; `None` if there is none yet.
-    /// What is told can be read.
+    /// Returns the part of the change feed that holds the first change after `revision`, or `None`
+    /// if there is none yet. Changes in the feed are already visible to reads.
     pub fn changes_after(&self, revision: Revision) -> Result<Option<Arc<Part>>, Compacted> {
         self.state.changes_after(revision)
     }
 
-    /// How far the feed is.
+    /// Watches the position of the change feed.
     pub fn watch_changes(&self) -> watch::Receiver<FeedPosition> {
         self.state.watch_changes()
     }
 
-    /// Whether an Invalidate or Delete of a tag, at this revision, may have been for the key: not if
-    /// an older entry is there as it was.
+    /// Returns true if an invalidation or delete by tag at `revision` may have affected the key. An
+    /// older entry that is still unchanged rules that out.
     pub fn may_have_changed_by(&self, key: &Key, revision: Revision) -> bool {
         match self.in_memory(key) {
             InMemory::Found(view) => view.changed() >= revision,
@@ -220,7 +220,7 @@ impl Replica {
         }
     }
 
-    /// Writes that wait to be put into the log.
+    /// Returns the number of writes queued for the log.
     pub fn proposals_waiting(&self) -> usize {
         self.proposer.waiting()
     }
@@ -229,39 +229,39 @@ impl Replica {
         self.state.memory_use()
     }
 
-    /// Of the state, without the log.
+    /// Returns the size of the state on disk, without the log.
     pub fn disk_bytes(&self) -> io::Result<u64> {
         self.state.disk_bytes()
     }
 
-    /// What a read on this replica judges by.
+    /// Returns the time against which reads on this replica evaluate expiry.
     pub fn now(&self) -> Millis {
         self.leader_clock.now()
     }
 
-    /// Joined and not yet level with its leader: it must not answer reads by itself.
+    /// Returns true if the replica is catching up or has diverged. It must not serve local reads.
     pub fn must_catch_up(&self) -> bool {
         self.must_catch_up.load(Ordering::Relaxed) || self.is_diverged()
     }
 
-    /// The log lost what this replica had acknowledged: until it is level again it neither votes nor
-    /// stands, and answers no reads by itself.
+    /// Returns true if the log lost acknowledged entries. Until it has caught up, the replica does
+    /// not vote, campaign or serve local reads.
     pub fn log_is_short(&self) -> bool {
         self.log_is_short.load(Ordering::Relaxed)
     }
 
-    /// A snapshot has arrived: what this replica has is being replaced by it.
+    /// Returns true while a received snapshot is replacing the state.
     pub fn is_installing(&self) -> bool {
         self.installing.load(Ordering::Relaxed) > 0
     }
 
-    /// For as long as the guard lives.
-    pub(crate) fn install_begins(&self) -> Installing<'_> {
+    /// Marks a snapshot installation as in progress until the guard is dropped.
+    pub(crate) fn begin_install(&self) -> InstallGuard<'_> {
         self.installing.fetch_add(1, Ordering::Relaxed);
-        Installing(&self.installing)
+        InstallGuard(&self.installing)
     }
 
-    /// What every look-up that begins now will show.
+    /// Returns the position that every lookup starting now is guaranteed to reflect.
     pub fn standing(&self) -> Standing {
         Standing {
             revision: self.state.applied().revision,
@@ -269,24 +269,24 @@ impl Replica {
         }
     }
 
-    /// When this replica last had all that was acknowledged by then, as monotonic time; `None` if
-    /// it never knew.
+    /// Returns the monotonic time at which this replica last had every acknowledged write, if that
+    /// was ever confirmed.
     fn current_at(&self) -> Option<Duration> {
         let leads = self.leads().filter(|_| self.noted_role() == Role::Leader);
         self.leader_clock.current_at(leads)
     }
 
-    /// How long ago this replica was current.
+    /// Returns how long ago this replica was last confirmed current.
     pub fn lag(&self) -> Option<Duration> {
         self.current_at().map(|at| self.lag_since(at))
     }
 
-    /// How far behind is now what was current then.
+    /// Returns the present staleness of data that was current at `current_at`.
     pub fn lag_since(&self, current_at: Duration) -> Duration {
         self.clock.monotonic().saturating_sub(current_at)
     }
 
-    /// What heartbeats and elections are timed by.
+    /// Returns the current heartbeat and election timeouts.
     pub fn pace(&self) -> Pace {
         self.leader_clock.pace()
     }
@@ -295,8 +295,8 @@ impl Replica {
         self.raft.voter_ids().collect()
     }
 
-    /// Without those that a change under way makes voters: until it is committed, the quorum of before
-    /// is needed as well, and who relied on the new ones could lose one node too many.
+    /// Returns the voters without those that an uncommitted change adds. Until it commits, the old
+    /// quorum is needed too, so relying on the new voters could lose one node too many.
     pub fn settled_voters(&self) -> BTreeSet<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -308,7 +308,7 @@ impl Replica {
         self.raft.learner_ids().collect()
     }
 
-    /// Of any member of the Raft group, also of one that the roster has forgotten.
+    /// Finds a member of the Raft group by name, even if it is no longer in the roster.
     pub(crate) fn node_named(&self, name: &str) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -319,7 +319,7 @@ impl Replica {
             .map(|(&id, _)| id)
     }
 
-    /// How far log time is ahead of the voters' clocks if this replica leads, else of its own.
+    /// Returns how far log time is ahead of the voters' clocks, or on a follower, of its own.
     pub fn log_time_ahead_ms(&self) -> i64 {
         if self.leads().is_some() {
             return self.leader_clock.log_time_ahead_ms();
@@ -328,30 +328,30 @@ impl Replica {
         i64::try_from(ahead).unwrap_or(i64::MAX)
     }
 
-    /// Whether this leader's own clock is off.
+    /// Returns true if this leader's own wall clock is skewed.
     pub fn clock_is_skewed(&self) -> bool {
         self.leader_clock.is_skewed()
     }
 
-    /// Last log index minus applied: what this replica has and has not applied, plus what it knows
-    /// to be committed.
+    /// Returns the index of the last entry in the log, whether or not it is applied.
     pub fn log_last_index(&self) -> u64 {
         self.log.last_index()
     }
 
-    /// How far the log went: what is applied was in it, and what is known to be lost.
-    pub(crate) fn log_reached(&self) -> u64 {
-        let lost = match self.log_is_short() {
-            true => self.log.lost_acknowledged().ok().flatten(),
-            false => None,
+    /// Returns the highest index that the log ever reached, counting applied and lost entries.
+    pub(crate) fn highest_log_index(&self) -> u64 {
+        let lost = if self.log_is_short() {
+            self.log.lost_acknowledged().ok().flatten()
+        } else {
+            None
         };
         let last = self.log_last_index().max(self.applied().index);
         lost.map_or(last, |lost| lost.acknowledged.max(last))
     }
 
-    /// As a leader: a follower is about to come back with less log than it had. openraft would
-    /// count what it had acknowledged for ever.
-    pub(crate) async fn expect_less_of(&self, follower: u64) {
+    /// On the leader, allows a follower to return with a shorter log. Otherwise openraft would keep
+    /// its old match index for ever.
+    pub(crate) async fn allow_log_revert(&self, follower: u64) {
         if self.raft.is_leader() {
             let allowed = self.raft.trigger().allow_next_revert(&follower, true).await;
             if let Ok(Err(error)) = allowed {
@@ -375,7 +375,7 @@ impl Replica {
         self.peers.identity()
     }
 
-    /// So much from now, by the clock that this replica goes by.
+    /// Returns the deadline `timeout` from now on this replica's clock.
     pub fn deadline(&self, timeout: Duration) -> Deadline {
         self.clock.deadline(timeout)
     }
@@ -384,7 +384,7 @@ impl Replica {
         self.clock.monotonic()
     }
 
-    // ---- what peers say ----
+    // ---- peer RPCs ----
 
     pub(crate) fn raft(&self) -> &RaftHandle {
         &self.raft
@@ -394,12 +394,12 @@ impl Replica {
         &self.snapshots
     }
 
-    /// What a message to a peer about this shard begins with.
+    /// Returns the header for a request to a peer about this shard.
     pub fn header(&self, to: u64) -> Header {
         self.peers.header(to, self.shard)
     }
 
-    /// What an answer to a peer about this shard begins with.
+    /// Returns the header for a response to a peer about this shard.
     pub fn reply(&self) -> ReplyHeader {
         ReplyHeader {
             mark: Some(self.leader_clock.mark()),
@@ -412,7 +412,7 @@ impl Replica {
         &self.campaign
     }
 
-    /// As a leader: how far the log of each member has what this one has; 0 if it has nothing.
+    /// On the leader, returns each member's match index, or 0 if it has none.
     pub(crate) fn matched(&self) -> Vec<(u64, u64)> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -425,7 +425,7 @@ impl Replica {
         })
     }
 
-    /// As a leader: how far each member has acknowledged what is committed.
+    /// On the leader, returns the highest committed index that each member has acknowledged.
     pub(crate) fn acknowledged(&self) -> Vec<(u64, u64)> {
         let committed = self.applied().index;
         let mut acknowledged = self.matched();
@@ -436,14 +436,14 @@ impl Replica {
         acknowledged
     }
 
-    /// What the leader says that voters have acknowledged.
+    /// Records the acknowledged positions that the leader sent.
     pub(crate) fn note_acknowledged(&self, header: Option<&Header>) {
         if let Some(header) = header {
             self.peers.acknowledged().note(&header.acknowledged);
         }
     }
 
-    /// Every member of the Raft group as its log has it, committed or not.
+    /// Returns the members of the latest membership in the log, committed or not.
     pub(crate) fn members(&self) -> Vec<peer::Member> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -461,7 +461,7 @@ impl Replica {
         nodes.map(|(_, member)| member.clone()).collect()
     }
 
-    /// Returns whether the group is known to do without this member.
+    /// Returns true if the group is known to no longer need this member.
     pub(crate) fn has_released(&self, id: u64) -> bool {
         let participants = self.participants();
         !participants.is_empty() && participants.iter().all(|member| member.id != id)
@@ -472,12 +472,12 @@ impl Replica {
         self.monitor.stalled_recently(self.clock.monotonic())
     }
 
-    pub(crate) fn heard_append(&self, vote: Option<&peer::Vote>, header: Option<&Header>) {
+    pub(crate) fn record_append(&self, vote: Option<&peer::Vote>, header: Option<&Header>) {
         self.leader_clock.hear(vote, header);
     }
 
-    /// Resolves when this replica can go on no more, and says why. Looks now and then: openraft
-    /// tells of each entry, and of its end in the same place.
+    /// Resolves with the reason when this replica fails. It polls, because openraft reports a fatal
+    /// error on a channel that also fires for every entry.
     pub(crate) async fn died(&self) -> String {
         let raft_stopped = async {
             let mut every = every(LIFE_CHECK_EVERY);
@@ -494,7 +494,7 @@ impl Replica {
         }
     }
 
-    /// Of this replica: they stop with it.
+    /// Returns the task set that stops with this replica.
     pub(crate) fn tasks(&self) -> &Tasks {
         &self.tasks
     }
@@ -502,7 +502,7 @@ impl Replica {
     // ---- stopping ----
 
     pub(crate) async fn close(&self) -> io::Result<()> {
-        // Whoever waits to apply must be able to end.
+        // Unblock a paused apply, so that it can exit.
         self.state.hold(false);
         self.tasks.stop().await;
         if let Err(error) = self.raft.shutdown().await {

@@ -1,4 +1,4 @@
-//! How a replica comes to be: state and log are brought to one point, then openraft starts over them.
+//! Opens a replica: brings the state and the log to a consistent point, then starts openraft.
 
 use std::{
     io,
@@ -13,12 +13,11 @@ use tokio::sync::watch;
 
 use super::{
     Replica,
-    forward::{Forwarder, Way},
+    forward::{Forwarder, LeaderRoute},
 };
 use crate::{
-    consensus as agreement,
     consensus::{
-        RaftHandle,
+        self, RaftHandle,
         election::{campaign::Campaign, timeouts::SharedPace},
         leadership::{LeaderClock, replication_monitor::ReplicationMonitor},
         log::{LogKept, ShardLog, SharedLog, pins::LogPins},
@@ -35,8 +34,8 @@ use crate::{
     transport::Peers,
 };
 
-/// What a replica is opened with.
-pub(crate) struct Parts {
+/// The dependencies and settings of a replica.
+pub(crate) struct ReplicaParts {
     pub(crate) shard: ShardId,
     pub(crate) clock: Clock,
     pub(crate) stores: Stores,
@@ -51,8 +50,8 @@ pub(crate) struct Parts {
 }
 
 impl Replica {
-    pub(crate) async fn open(parts: Parts) -> io::Result<Arc<Self>> {
-        let Parts {
+    pub(crate) async fn open(parts: ReplicaParts) -> io::Result<Arc<Self>> {
+        let ReplicaParts {
             shard,
             clock,
             stores,
@@ -65,7 +64,7 @@ impl Replica {
             log_kept,
             must_catch_up,
         } = parts;
-        // Off the async threads: other shards' heartbeats go on while this one is read.
+        // Use a blocking thread, so that other shards' heartbeats continue while this one loads.
         let (opening, cluster_id) = (stores.clone(), peers.identity().cluster_id.clone());
         let opened = crate::runtime::task::blocking(move || -> io::Result<_> {
             let state = State::open(&opening, shard, memory_bytes_max)?;
@@ -111,7 +110,7 @@ impl Replica {
         replay(&state, &mut log).await?;
         let raft = RaftHandle::new(
             peers.identity().node_id,
-            agreement::config(shard).map_err(io::Error::other)?,
+            consensus::config(shard).map_err(io::Error::other)?,
             network,
             log.clone(),
             machine,
@@ -144,7 +143,7 @@ impl Replica {
         ));
         let tasks = Tasks::new(events.clone());
         let leader = watch::Sender::new(None);
-        let to_leader = Way {
+        let to_leader = LeaderRoute {
             shard,
             peers: peers.clone(),
             leader: leader.subscribe(),
@@ -183,12 +182,12 @@ impl Replica {
             tasks,
         });
         replica.note_role();
-        replica.start_duties();
+        replica.start_tasks();
         Ok(replica)
     }
 }
 
-/// Says what is lost. With nobody to get it back from, that is the end.
+/// Reports lost log entries. Fails if there is no other voter to recover them from.
 async fn lost_log(
     raft: &RaftHandle,
     log: &ShardLog,
@@ -201,7 +200,7 @@ async fn lost_log(
         lost.acknowledged,
         log.last_index()
     );
-    // From the core itself: its metrics may not be out yet.
+    // Ask the Raft core, because its metrics may not be published yet.
     let is_alone = raft
         .with_raft_state(move |state| {
             let membership = state.membership_state.effective();

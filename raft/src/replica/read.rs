@@ -1,6 +1,5 @@
-//! What a read must have seen before memory may answer it: nothing, a session's revisions, every
-//! write acknowledged until some time ago, or every one before it, which takes a round that proves
-//! who leads.
+//! Read consistency: waits until the local state is recent enough for a read. A read requires nothing,
+//! a session's revisions, bounded staleness, or linearizability, which takes a ReadIndex round.
 
 use std::time::Duration;
 
@@ -13,21 +12,21 @@ use crate::{
     runtime::clock::Deadline,
 };
 
-/// What a read must have seen.
+/// The writes that a replica must have applied before it serves a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Seen {
-    /// Whatever this replica has.
+    /// No requirement.
     Anything,
-    /// What a session has seen.
+    /// Every write that the session has seen.
     Token(Token),
-    /// Every write acknowledged until so long ago.
+    /// Every write acknowledged at least this long ago.
     Within(Duration),
-    /// Every write acknowledged before now.
+    /// Every write acknowledged so far: a linearizable read.
     Everything,
 }
 
 impl Replica {
-    /// Whether this replica may answer a read that must have `seen` so much, at once.
+    /// Returns true if this replica meets the requirement without waiting.
     pub fn has_seen(&self, seen: &Seen) -> bool {
         let has_seen = match seen {
             Seen::Anything => true,
@@ -41,9 +40,8 @@ impl Replica {
         has_seen && !self.must_catch_up()
     }
 
-    /// Waits until this replica may answer a read that must have `seen` so much. `patience` is how
-    /// long it waits for a session's revision, or for a proof that it is current, before it says that
-    /// it is behind.
+    /// Waits until this replica meets the requirement. `patience` limits the wait for a session's
+    /// revision, or for confirmation that the replica is current, before the read fails as behind.
     pub async fn wait_until_seen(
         &self,
         seen: &Seen,
@@ -76,8 +74,8 @@ impl Replica {
         self.wait_for_revision(wanted, deadline).await
     }
 
-    /// A session has seen more than this replica, which leads or asks whoever does: what it does not
-    /// have once it is level, the shard never had.
+    /// Catches up with the leader for a session that is ahead of this replica. If `wanted` is still
+    /// not applied after a ReadIndex round, the shard never had it.
     pub async fn wait_until_level(
         &self,
         wanted: Revision,
@@ -85,13 +83,14 @@ impl Replica {
     ) -> Result<(), ReadError> {
         self.wait_for_everything(deadline).await?;
         let applied = self.state.applied().revision;
-        match applied >= wanted {
-            true => Ok(()),
-            false => Err(ReadError::TokenAhead {
+        if applied >= wanted {
+            Ok(())
+        } else {
+            Err(ReadError::TokenAhead {
                 shard: self.shard,
                 applied,
                 wanted,
-            }),
+            })
         }
     }
 
@@ -99,8 +98,8 @@ impl Replica {
         self.lag().is_some_and(|lag| lag <= most)
     }
 
-    /// By what is known already, else by a round of its own while somebody leads: who is cut off says
-    /// so at once.
+    /// Waits until the lag is at most `most`, with a ReadIndex round if necessary. Fails at once if
+    /// no leader is known.
     async fn wait_until_current(
         &self,
         most: Duration,
@@ -108,7 +107,7 @@ impl Replica {
         deadline: &Deadline,
     ) -> Result<(), ReadError> {
         let deadline = deadline.at_most(match self.leader() {
-            // At a slow pace a silent leader counts for seconds: its silence is time already waited.
+            // With long timeouts a silent leader stays known for seconds. Count that time as waited.
             Some(leader) if !leader.is_self => (patience + self.peers.round_trip(leader.id))
                 .saturating_sub(self.leader_clock.overdue()),
             _ => patience,
@@ -122,9 +121,10 @@ impl Replica {
                 Ok(Some(Ok(index))) => {
                     let _ = self.wait_for_index(index, &deadline).await;
                     // Another round would take as long as this one.
-                    return match self.is_current_within(most) {
-                        true => Ok(()),
-                        false => Err(self.too_old(most)),
+                    return if self.is_current_within(most) {
+                        Ok(())
+                    } else {
+                        Err(self.too_old(most))
                     };
                 }
                 Ok(Some(Err(_))) => self.next_leader(&deadline).await,
@@ -183,12 +183,12 @@ impl Replica {
         }
     }
 
-    /// Proves that this node leads, and says what must be applied before a read may be answered.
+    /// Confirms this node's leadership with a quorum and returns the read index.
     pub(crate) async fn confirm_leadership(&self) -> Result<u64, Unproven> {
         self.proof.prove(|agreed| agreed.is_quorum(None)).await
     }
 
-    /// The same for the reads of a peer, in a round with all others.
+    /// Returns the read index for a peer's reads, sharing a round with other reads.
     pub(crate) async fn read_index_for_peer(&self, word: Option<Word>) -> Result<u64, Unproven> {
         let joined = self.read_rounds.join_for_peer(word).await;
         joined.unwrap_or(Err(Unproven::NoQuorum))

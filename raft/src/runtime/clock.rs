@@ -1,6 +1,6 @@
-//! The one clock of a node: wall time for stamps, monotonic time for leases. Built at the
-//! composition root, handed down, moved by tests. Every other clock is banned by lint, so that
-//! nothing in the system can disagree about the time.
+//! The node's clock: wall time for timestamps and monotonic time for leases and deadlines. It is
+//! created at startup and passed down, so that tests can move it. A lint bans all other clocks, so
+//! that no two components disagree about the time.
 
 use std::{
     sync::{
@@ -16,7 +16,7 @@ use holdfast_proto::timeline::Millis;
 #[derive(Debug, Clone)]
 pub struct Clock {
     inner: Arc<Inner>,
-    /// How far this machine's wall clock is set off.
+    /// The simulated skew of this machine's wall clock.
     skew_ms: Arc<AtomicI64>,
 }
 
@@ -28,8 +28,8 @@ struct Inner {
     monotonic_offset_ms: AtomicI64,
 }
 
-/// By when something has to be over, by the monotonic clock of one node. Handed down from whoever
-/// waits, so that every step of a request sees the same end. Cheap to clone.
+/// A point on one node's monotonic clock by which an operation must finish. It is passed down from
+/// the caller, so that all steps of a request share it. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Deadline {
     clock: Clock,
@@ -63,7 +63,7 @@ impl Clock {
         clock
     }
 
-    /// The same time with a wall clock of its own, which can be set off alone. For tests.
+    /// Returns a clock with the same time whose wall clock can be skewed separately. For tests.
     pub fn of_another_machine(&self) -> Self {
         Self {
             inner: self.inner.clone(),
@@ -71,8 +71,8 @@ impl Clock {
         }
     }
 
-    /// Milliseconds since 1970, as this node's wall clock has them. May go backwards: never order
-    /// by it.
+    /// Returns the wall time in milliseconds since the Unix epoch. It may go backwards, so never
+    /// use it for ordering.
     #[expect(
         clippy::disallowed_methods,
         reason = "the one place that reads the system's clocks"
@@ -88,7 +88,7 @@ impl Clock {
             .unwrap_or(0)
     }
 
-    /// Since the clock was made; never goes back.
+    /// Returns the time since the clock was created. It never goes backwards.
     #[expect(
         clippy::disallowed_methods,
         reason = "the one place that reads the system's clocks"
@@ -107,7 +107,7 @@ impl Clock {
         u64::try_from(self.monotonic().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// So much from now.
+    /// Returns the deadline `timeout` from now.
     pub fn deadline(&self, timeout: Duration) -> Deadline {
         Deadline {
             clock: self.clone(),
@@ -124,14 +124,14 @@ impl Clock {
             .fetch_add(by, Ordering::Relaxed);
     }
 
-    /// Sets the wall clock off by so much, as a badly set machine would be. For tests.
+    /// Skews the wall clock by `by` milliseconds. For tests.
     pub fn skew_wall_ms(&self, by: i64) {
         self.skew_ms.fetch_add(by, Ordering::Relaxed);
     }
 }
 
 impl Deadline {
-    /// What is left; zero once it has passed.
+    /// Returns the remaining time, or zero once the deadline has passed.
     pub fn left(&self) -> Duration {
         self.at.saturating_sub(self.clock.monotonic())
     }
@@ -140,7 +140,7 @@ impl Deadline {
         self.left().is_zero()
     }
 
-    /// The sooner of this one and so much from now.
+    /// Returns the earlier of this deadline and `longest` from now.
     pub fn at_most(&self, longest: Duration) -> Self {
         let other = self.clock.deadline(longest);
         Self {
@@ -149,12 +149,12 @@ impl Deadline {
         }
     }
 
-    /// Whether this one ends before another of the same node.
+    /// Returns true if this deadline is earlier than `other`, which must be from the same node.
     pub fn is_before(&self, other: &Self) -> bool {
         self.at < other.at
     }
 
-    /// The future's output, if it comes in time.
+    /// Runs `future` until it completes or the deadline passes.
     pub async fn limit<F: Future>(&self, future: F) -> Result<F::Output, DeadlinePassed> {
         tokio::time::timeout(self.left(), future)
             .await
@@ -162,7 +162,7 @@ impl Deadline {
     }
 }
 
-/// Something was not over by its deadline.
+/// The error returned by [`Deadline::limit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the deadline passed")]
 pub struct DeadlinePassed;

@@ -1,25 +1,26 @@
-//! What a replica tells its owner as it happens, for metrics. The owner counts; this crate knows no
-//! registry.
+//! Hooks through which replicas report events to their owner. This crate has no metrics registry of
+//! its own.
 
 use std::time::Duration;
 
 use holdfast_proto::ShardId;
 
-/// Called from hot paths and from threads without a runtime: must not block.
+/// Callbacks for metrics and tracing. They run on hot paths and on threads without a runtime, so
+/// they must not block.
 pub trait Events: Send + Sync + 'static {
-    /// So many bytes went into the log, of however many entries.
+    /// Called for each write to the log, which may hold many entries.
     fn log_written(&self, _bytes: u64) {}
-    /// One sync of the log, of however many entries.
+    /// Called for each sync of the log, which may cover many entries.
     fn log_synced(&self, _took: Duration) {}
-    /// A leader that this node did not follow before.
+    /// Called when this node learns of a new leader.
     fn leader_changed(&self, _shard: ShardId) {}
     fn snapshot_sent(&self, _shard: ShardId, _bytes: u64) {}
     fn snapshot_installed(&self, _shard: ShardId, _bytes: u64) {}
-    /// A background task, which is logged and begins again or ends its owner.
+    /// Called when a background task panics. The task restarts or fails its owner.
     fn task_panicked(&self, _task: &'static str) {}
-    /// A client's request goes on to another node: the place to pass its trace context.
+    /// Called before a client's request is forwarded to another node, to add its trace context.
     fn outgoing(&self, _metadata: &mut tonic::metadata::MetadataMap) {}
 }
 
-/// Nobody listens.
+/// Ignores all events.
 impl Events for () {}

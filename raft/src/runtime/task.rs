@@ -1,5 +1,5 @@
-//! Background work, for this crate and for the node's: spawning that keeps the tracing span, and an
-//! owner of tasks that stops and awaits them and sees one that panics.
+//! Task supervision for this crate and the server: spawn functions that keep the tracing span, and
+//! [`Tasks`], which stops and awaits its tasks and reports their panics.
 
 use std::{
     any::Any,
@@ -20,14 +20,14 @@ use tracing::{Instrument, Span};
 
 use crate::runtime::events::Events;
 
-/// Before a duty that panicked begins again.
+/// The pause before a background task that panicked is restarted.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
-/// The target of spans that say in logs which duty speaks. They are in no trace: a duty has no end.
+/// The target of spans that name a background task in logs. They never end, so traces omit them.
 pub const DUTY: &str = "duty";
 
-/// The tasks of one owner. None of them is ever silently gone: a panic is logged and counted, and
-/// then a duty begins again, and without an essential task the owner has failed.
+/// A set of tasks with one owner. No task dies silently: a panic is logged and counted. A
+/// [`duty`](Self::duty) then restarts, and an [`essential`](Self::essential) task fails the owner.
 #[derive(Clone)]
 pub struct Tasks {
     events: Arc<dyn Events>,
@@ -46,12 +46,12 @@ impl Tasks {
         }
     }
 
-    /// Cancelled when the owner stops.
+    /// Returns a token that is cancelled when the owner stops.
     pub fn stopping(&self) -> &CancellationToken {
         &self.stop
     }
 
-    /// Work for as long as the owner runs, which can begin again at any time.
+    /// Spawns a background task that runs until the owner stops, and restarts it after a panic.
     pub fn duty<F>(&self, name: &'static str, span: Span, run: impl Fn() -> F + Send + 'static)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -66,7 +66,7 @@ impl Tasks {
         self.until_stopped(work.instrument(span));
     }
 
-    /// Work that cannot begin again and without which the owner is worthless: `failed` says so.
+    /// Spawns a task that cannot be restarted. If it panics, [`failed`](Self::failed) resolves.
     pub fn essential(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let (events, failed) = (self.events.clone(), self.failed.clone());
         let work = async move {
@@ -78,37 +78,37 @@ impl Tasks {
         self.until_stopped(work.in_current_span());
     }
 
-    /// Work that ends by itself, and sees to it when the owner stops.
+    /// Spawns a task that is awaited but not cancelled. It must end by itself when the owner stops.
     pub fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let work = reporting(self.events.clone(), name, work);
         self.tracker.spawn(work.in_current_span());
     }
 
-    /// The same for work that is not its caller's: in no span, or in one of its own.
+    /// Like [`spawn`](Self::spawn), but outside the caller's span.
     pub fn spawn_apart(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         self.tracker
             .spawn(reporting(self.events.clone(), name, work));
     }
 
-    /// Work that ends by itself, soon after whoever gave it: nobody waits for it.
+    /// Spawns a task that is never awaited. It must end by itself soon after its caller.
     pub fn detach(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         drop(spawn(reporting(self.events.clone(), name, work)));
     }
 
-    /// Resolves when an essential task is gone, and says which.
+    /// Resolves with a message when an essential task panics.
     pub async fn failed(&self) -> String {
         let mut failed = self.failed.subscribe();
         let why = failed.wait_for(Option::is_some).await.ok();
         why.and_then(|why| why.clone()).unwrap_or_default()
     }
 
-    /// Stops all of them and waits until they are gone.
+    /// Signals the tasks to stop and waits for them.
     pub async fn stop(&self) {
         self.stop.cancel();
         self.ended().await;
     }
 
-    /// Waits until all of them have ended by themselves.
+    /// Waits for the tasks to end without signalling them.
     pub async fn ended(&self) {
         self.tracker.close();
         self.tracker.wait().await;
@@ -148,7 +148,7 @@ where
     tokio::spawn(future.in_current_span())
 }
 
-/// The span of the request that is worked for here; none for a duty, or if the request has none.
+/// Returns the current request's span, or a disabled one in a background task or untraced request.
 pub fn request_span() -> Span {
     let span = Span::current();
     match span.metadata() {
@@ -168,24 +168,24 @@ where
     tokio::task::spawn_blocking(move || span.in_scope(work))
 }
 
-/// What all periods of this process are counted from: duties of one period, or of its multiples, wake an
-/// idle machine together.
+/// The origin of all intervals in this process. Tasks with the same period, or multiples of it,
+/// wake an idle machine together.
 static BEGAN: LazyLock<Instant> = LazyLock::new(now);
 
-/// At once, and then at each multiple of the period. After a pause of the whole process a duty goes on
-/// once, not as often as it was missed.
+/// Returns an interval that ticks at once and then at each multiple of `period`. Ticks missed while
+/// the process was paused are skipped.
 pub fn every(period: Duration) -> Interval {
     let mut every = tokio::time::interval_at(now() - passed(period), period);
     every.set_missed_tick_behavior(MissedTickBehavior::Skip);
     every
 }
 
-/// Waits for a period at most: until `every` of the same period comes next.
+/// Sleeps until the next tick of [`every`] with the same period, which is at most one period.
 pub async fn until_next(period: Duration) {
     tokio::time::sleep(period - passed(period)).await;
 }
 
-/// Of the present period.
+/// Returns the time elapsed in the current period.
 fn passed(period: Duration) -> Duration {
     let since = now().saturating_duration_since(*BEGAN).as_nanos();
     let passed = since.checked_rem(period.as_nanos()).unwrap_or_default();

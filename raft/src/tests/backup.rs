@@ -1,4 +1,4 @@
-//! Data saved from a running node, and what a recovery finds in a log.
+//! Tests of saving a running node's data, and of recovering from its log.
 
 use std::time::Duration;
 

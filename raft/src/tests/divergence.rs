@@ -1,5 +1,5 @@
-//! States that have parted: the majority is right, whoever leads; the odd one serves nothing until the
-//! majority's state has taken its place; nobody else's word counts.
+//! Tests of diverged states: the majority wins even against the leader, a diverged replica serves
+//! nothing until it is repaired, and hashes from anyone but the leader are ignored.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -156,14 +156,14 @@ async fn a_hash_from_anybody_but_the_leader_accuses_nobody() {
         ..genuine.clone()
     };
     for header in [&stranger, &another_member, &of_an_earlier_life] {
-        follower.hear_agreed(Some(&vote), Some(header));
+        follower.check_majority_hash(Some(&vote), Some(header));
     }
     let mut older = vote;
     older.term -= 1;
-    follower.hear_agreed(Some(&older), Some(&genuine));
+    follower.check_majority_hash(Some(&older), Some(&genuine));
     let mut uncommitted = vote;
     uncommitted.committed = false;
-    follower.hear_agreed(Some(&uncommitted), Some(&genuine));
+    follower.check_majority_hash(Some(&uncommitted), Some(&genuine));
     let another_version = Header {
         agreed: Some(StateHash {
             version: wrong.version + 1,
@@ -171,10 +171,10 @@ async fn a_hash_from_anybody_but_the_leader_accuses_nobody() {
         }),
         ..genuine.clone()
     };
-    follower.hear_agreed(Some(&vote), Some(&another_version));
+    follower.check_majority_hash(Some(&vote), Some(&another_version));
     assert!(!follower.is_diverged());
 
-    follower.hear_agreed(Some(&vote), Some(&genuine));
+    follower.check_majority_hash(Some(&vote), Some(&genuine));
     assert!(follower.is_diverged(), "the leader's own word counts");
     assert!(
         follower.state().may_apply().now_or_never().is_none(),

@@ -1,4 +1,4 @@
-//! Writes that a follower passes on, many at a time.
+//! Tests of batched write forwarding from a follower to the leader.
 
 use std::{
     collections::BTreeSet,

@@ -1,5 +1,5 @@
-//! What this crate has on disk and says to peers, in every version of it: today's code reads it as it
-//! was meant, and writes the same bytes. Every field is spelled out, so that a new one does not
+//! Golden tests of every version of the disk and peer formats: the current code must decode them
+//! correctly and write the same bytes. Every field is spelled out, so that a new one does not
 //! compile until it has a version.
 
 use std::fmt::Debug;

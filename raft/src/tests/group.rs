@@ -1,4 +1,4 @@
-//! Groups of nodes in one process, on real listeners: form, write, read, fail over, restart, join.
+//! In-process clusters on real listeners: bootstrap, writes, reads, failover, restarts and joins.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 

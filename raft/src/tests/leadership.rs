@@ -1,4 +1,4 @@
-//! What a follower knows of who leads it.
+//! Tests of how a follower tracks its leader.
 
 use holdfast_proto::peer::{Header, Vote};
 
@@ -20,7 +20,7 @@ async fn a_message_that_says_nothing_of_the_quorum_takes_no_leader_away() {
         proof: None,
         ..leads.header(follower.peers_identity().node_id)
     };
-    follower.heard_append(Some(&vote), Some(&header));
+    follower.record_append(Some(&vote), Some(&header));
     assert!(follower.leader().is_some());
     drop((leads, follower));
     stop(nodes).await;

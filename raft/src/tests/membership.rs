@@ -1,5 +1,5 @@
-//! Who takes part: what a removed member, a copy, a moved one, one with a log that went back in
-//! time and a stranger may and may not do. On stores that last over a restart, whatever the engine.
+//! Tests of what removed, copied, moved, rolled-back and unknown nodes may do. The stores survive a
+//! restart with either engine.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! The crate held to its promises: openraft's storage suite on both engines, and whole groups of
-//! nodes in one process.
+//! Crate-level tests: openraft's storage suite on both engines, and whole clusters in one process.
 
 mod backup;
 mod divergence;

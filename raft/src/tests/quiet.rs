@@ -1,5 +1,5 @@
-//! A replica that starts again may have acknowledged a lease that it no longer knows of: it votes
-//! for nobody until that is over.
+//! Tests that a restarted replica does not vote until any lease that it granted before the restart
+//! has expired.
 
 // The memory engine keeps no vote across a restart.
 #![cfg(feature = "rocksdb")]

@@ -1,4 +1,4 @@
-//! The leader's own work behind barriers, where others write as well.
+//! Tests of the leader applying barriers to stored entries during concurrent writes.
 
 use holdfast_proto::peer::{Command, Settle, Tick, command::Op};
 
@@ -32,7 +32,7 @@ async fn what_barriers_cover_is_settled_though_too_many_writes_wait() {
         settled_revision: 7,
         ..Settle::default()
     };
-    let settled = replica.insist(Op::Settle(settle));
+    let settled = replica.propose_with_retry(Op::Settle(settle));
     let settled = tokio::time::timeout(PATIENCE, settled).await;
     settled.expect("in time").expect("it leads");
     assert_eq!(replica.state().applied_record().settled_revision, 7);

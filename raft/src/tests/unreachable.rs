@@ -1,4 +1,4 @@
-//! A leader that is known and cannot be reached: nothing of a write has left, and it says so; a bounded
+//! Tests with a known but unreachable leader: a write fails as not applied, and a bounded-staleness
 //! read does not wait for it.
 
 use std::time::Duration;

@@ -1,22 +1,25 @@
-//! Finding others: every address that the names resolve to is said hello to, and whoever answers
-//! has been met. Names are resolved again each time.
+//! Discovers other nodes by sending a `Hello` to every address that the configured names resolve
+//! to. Names are resolved again in each round.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use futures::future::join_all;
 use holdfast_proto::peer::{HelloRequest, HelloResponse, IdentityRecord, NodeState};
 
-use super::Met;
+use super::DiscoveredNode;
 use crate::{
-    cluster::local::Local,
+    cluster::local::LocalNode,
     transport::{CallError, ask_stranger},
 };
 
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// Everybody but this node itself, a node with several addresses once; and why one of the others does
-/// not answer.
-pub(crate) async fn all(local: &Local, names: Vec<String>) -> (Vec<Met>, Option<String>) {
+/// Returns the other nodes that responded, each once even if it has several addresses, and the
+/// error from one address that did not respond.
+pub(crate) async fn all(
+    local: &LocalNode,
+    names: Vec<String>,
+) -> (Vec<DiscoveredNode>, Option<String>) {
     let resolved = names
         .iter()
         .map(|name| tokio::net::lookup_host(name.clone()));
@@ -24,7 +27,7 @@ pub(crate) async fn all(local: &Local, names: Vec<String>) -> (Vec<Met>, Option<
     let addresses: BTreeSet<SocketAddr> = resolved.into_iter().flatten().flatten().collect();
     let asked = addresses.into_iter().map(|address| async move {
         match ask(local, hello(local), &address.to_string(), HELLO_TIMEOUT).await {
-            Ok(hello) => Ok(Met { address, hello }),
+            Ok(hello) => Ok(DiscoveredNode { address, hello }),
             Err(error) => Err(format!("{address}: {error}")),
         }
     });
@@ -43,18 +46,18 @@ pub(crate) async fn all(local: &Local, names: Vec<String>) -> (Vec<Met>, Option<
     (met, silent)
 }
 
-/// A hello that wants to be judged.
+/// Sends a `Hello` that asks the peer to verify this node's membership.
 pub(crate) async fn greet(
-    local: &Local,
+    local: &LocalNode,
     address: &str,
     timeout: Duration,
 ) -> Option<HelloResponse> {
     ask(local, hello(local), address, timeout).await.ok()
 }
 
-/// Only asks who is there.
+/// Sends a `Hello` that only asks for the peer's identity.
 pub(crate) async fn probe(
-    local: &Local,
+    local: &LocalNode,
     address: &str,
     timeout: Duration,
 ) -> Option<HelloResponse> {
@@ -66,7 +69,7 @@ pub(crate) async fn probe(
 }
 
 async fn ask(
-    local: &Local,
+    local: &LocalNode,
     hello: HelloRequest,
     address: &str,
     timeout: Duration,
@@ -75,8 +78,8 @@ async fn ask(
     ask_stranger(address, &local.options().peer_links, &deadline, hello).await
 }
 
-/// Who this node is.
-fn hello(local: &Local) -> HelloRequest {
+/// Builds the request that describes this node.
+fn hello(local: &LocalNode) -> HelloRequest {
     let record = local.identity().record();
     let logs = local.replicas();
     HelloRequest {
@@ -89,7 +92,7 @@ fn hello(local: &Local) -> HelloRequest {
         expect: local.options().expect,
         session: local.session(),
         log_is_short: logs.clone().any(|replica| replica.log_is_short()),
-        last_index: logs.map(|replica| replica.log_reached()).collect(),
+        last_index: logs.map(|replica| replica.highest_log_index()).collect(),
         is_probe: false,
     }
 }

@@ -1,5 +1,5 @@
-//! How empty nodes form one cluster, ever, and later ones join it: what `rules` decides is done
-//! here, round by round.
+//! Bootstraps exactly one cluster from empty nodes, and joins later nodes to it. Each round
+//! discovers the other nodes and carries out the step that `rules` decides on.
 //!
 //! ```text
 //! EMPTY ──(all `expect` empty nodes see each other; the least incarnation proposes F)──► ACCEPTED F, durably
@@ -7,7 +7,7 @@
 //!   └──(sees a formed cluster: joins)──► member      FORMED ◄──(every member of F accepted F)┘
 //! ```
 //!
-//! Knows no replicas: it ends with the record of the cluster that this node belongs to from then on.
+//! The result is the node's durable `ClusterRecord`. The caller opens the replicas.
 
 pub(crate) mod discovery;
 mod rules;
@@ -20,15 +20,15 @@ use holdfast_proto::peer::{
 };
 use parking_lot::Mutex;
 
-pub(crate) use self::rules::Met;
+pub(crate) use self::rules::DiscoveredNode;
 use self::{
     discovery::{HELLO_TIMEOUT, state_of},
-    rules::{Mine, Step},
+    rules::{BootstrapStep, LocalState},
 };
 use crate::{
     cluster::{
-        identity::draw_cluster_id,
-        local::{Local, Membership},
+        identity::random_cluster_id,
+        local::{LocalNode, Membership},
     },
     runtime::clock::Deadline,
     transport::ask_stranger,
@@ -36,88 +36,88 @@ use crate::{
 
 const HELLO_EVERY: Duration = Duration::from_millis(150);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Words about what stands in the way are repeated no sooner.
-const SAY_EVERY: Duration = Duration::from_secs(10);
+/// The minimum interval between identical log messages about a wait.
+const LOG_REPEAT_EVERY: Duration = Duration::from_secs(10);
 /// Nodes never start at the same instant, so waiting for peers is a warning only after this long.
 const WARN_AFTER: Duration = Duration::from_secs(60);
 
-/// What a node that belongs to no cluster does and knows of the others.
-pub(crate) struct Forming {
-    local: Arc<Local>,
-    /// Incarnations of the empty nodes that answered in the last round, this node among them.
+/// The bootstrap state of a node that does not belong to a cluster yet.
+pub(crate) struct Bootstrap {
+    local: Arc<LocalNode>,
+    /// Incarnations of the empty nodes that responded in the last round, including this one.
     sees: Mutex<BTreeSet<u64>>,
-    /// A formed cluster that wants this node: its address, from an operator's AddMember.
+    /// The address of a formed cluster to which an operator's `AddMember` invited this node.
     invited_by: Mutex<Option<String>>,
-    /// Why one of the others did not answer in the last round.
+    /// The error from one address that did not respond in the last round.
     silent: Mutex<Option<String>>,
-    said: Mutex<Option<(Duration, String)>>,
+    last_logged: Mutex<Option<(Duration, String)>>,
     /// When this node started looking for a cluster, on the monotonic clock.
     started: Duration,
 }
 
-impl Forming {
-    pub(crate) fn new(local: Arc<Local>) -> Self {
+impl Bootstrap {
+    pub(crate) fn new(local: Arc<LocalNode>) -> Self {
         Self {
             started: local.clock().monotonic(),
             local,
             sees: Mutex::default(),
             invited_by: Mutex::default(),
             silent: Mutex::default(),
-            said: Mutex::default(),
+            last_logged: Mutex::default(),
         }
     }
 
-    /// Ends once this node belongs to a cluster, durably.
+    /// Runs until this node durably belongs to a cluster.
     pub(crate) async fn run(&self) -> io::Result<ClusterRecord> {
         let mut every = tokio::time::interval(HELLO_EVERY);
         loop {
             every.tick().await;
-            let met = self.meet_others().await;
+            let met = self.discover().await;
             if let Some(cluster) = self.take_step(&met).await? {
-                self.local.identity().belong(cluster.clone())?;
+                self.local.identity().set_cluster(cluster.clone())?;
                 return Ok(cluster);
             }
         }
     }
 
-    async fn meet_others(&self) -> Vec<Met> {
+    async fn discover(&self) -> Vec<DiscoveredNode> {
         let invited = self.invited_by.lock().clone();
         let names = self.local.options().discover.iter().cloned().chain(invited);
-        let (met, silent) = meet::all(&self.local, names.collect()).await;
+        let (met, silent) = discovery::all(&self.local, names.collect()).await;
         *self.silent.lock() = silent;
         *self.sees.lock() = rules::sees(&self.mine(), &met);
         met
     }
 
-    fn mine(&self) -> Mine {
-        Mine {
+    fn mine(&self) -> LocalState {
+        LocalState {
             member: self.local.myself(),
             expect: self.local.options().expect,
             accepted: self.local.identity().record().accepted,
         }
     }
 
-    async fn take_step(&self, met: &[Met]) -> io::Result<Option<ClusterRecord>> {
+    async fn take_step(&self, met: &[DiscoveredNode]) -> io::Result<Option<ClusterRecord>> {
         let mut accepted = BTreeSet::new();
         loop {
             match rules::decide(&self.mine(), met, &accepted) {
-                Step::Join(address) => return Ok(self.join(address, met).await),
-                Step::Propose(members) => {
+                BootstrapStep::Join(address) => return Ok(self.join(address, met).await),
+                BootstrapStep::Propose(members) => {
                     if !self.propose(members, rules::epoch(met, self.seconds()))? {
                         return Ok(None);
                     }
                 }
-                Step::Ask { nodes, so_far } => {
+                BootstrapStep::RequestAccept { nodes, so_far } => {
                     let before = accepted.len();
                     accepted.extend(self.ask_to_accept(nodes).await);
                     if accepted.len() == before {
-                        self.say(&so_far, false);
+                        self.report_wait(&so_far, false);
                         return Ok(None);
                     }
                 }
-                Step::Found => return self.founded().map(Some),
-                Step::Wait(why) => {
-                    self.say(&why, rules::is_misconfigured(&self.mine(), met));
+                BootstrapStep::Initialize => return self.founded().map(Some),
+                BootstrapStep::Wait(why) => {
+                    self.report_wait(&why, rules::is_misconfigured(&self.mine(), met));
                     return Ok(None);
                 }
             }
@@ -130,7 +130,7 @@ impl Forming {
 
     fn propose(&self, members: Vec<Member>, epoch: u64) -> io::Result<bool> {
         let formation = Formation {
-            cluster_id: draw_cluster_id(),
+            cluster_id: random_cluster_id(),
             members,
             shards: self.local.options().shards,
             epoch,
@@ -146,7 +146,7 @@ impl Forming {
         Ok(accepted)
     }
 
-    /// Incarnations of those that said yes.
+    /// Sends the accepted proposal to `nodes`. Returns the incarnations of those that accept it.
     async fn ask_to_accept(&self, nodes: Vec<(u64, SocketAddr)>) -> BTreeSet<u64> {
         let Some(formation) = self.local.identity().record().accepted else {
             return BTreeSet::new();
@@ -204,20 +204,20 @@ impl Forming {
         })
     }
 
-    /// Asks a formed cluster to take this node in.
-    async fn join(&self, address: SocketAddr, met: &[Met]) -> Option<ClusterRecord> {
+    /// Asks a formed cluster to admit this node.
+    async fn join(&self, address: SocketAddr, met: &[DiscoveredNode]) -> Option<ClusterRecord> {
         let formed = met.iter().find(|met| met.address == address);
         if let Some(refusal) = formed.map(|met| &met.hello.refusal)
             && !refusal.is_empty()
         {
-            self.say(&format!("the cluster refused this node: {refusal}"), true);
+            self.report_wait(&format!("the cluster refused this node: {refusal}"), true);
             return None;
         }
         let mut address = address.to_string();
-        // The first answer may name the leader; once more is enough.
+        // The first response may redirect to the leader. One redirect is enough.
         for _ in 0..2 {
             let Some(result) = self.ask_to_join(&address).await else {
-                self.say(
+                self.report_wait(
                     "found a cluster, but it has not responded to the join request",
                     false,
                 );
@@ -228,7 +228,7 @@ impl Forming {
                 join_response::Result::LeaderPeerAddress(leader) => address = leader,
                 join_response::Result::Refusal(refusal) => {
                     // A cluster that is still electing its leader also refuses.
-                    self.say(&format!("the cluster refused this node: {refusal}"), false);
+                    self.report_wait(&format!("the cluster refused this node: {refusal}"), false);
                     return None;
                 }
             }
@@ -248,7 +248,7 @@ impl Forming {
 
     /// Logs what this node is waiting for, when it changes and periodically after that. It is a
     /// warning if an operator must act or the wait has lasted longer than `WARN_AFTER`.
-    fn say(&self, what: &str, needs_operator: bool) {
+    fn report_wait(&self, what: &str, needs_operator: bool) {
         let silent = self.silent.lock().clone();
         let what = match silent {
             Some(why) => format!("{what} ({why})"),
@@ -256,25 +256,25 @@ impl Forming {
         };
         self.local.set_membership(Membership::Forming(what.clone()));
         let now = self.local.clock().monotonic();
-        let mut said = self.said.lock();
-        let again = said
+        let mut last_logged = self.last_logged.lock();
+        let again = last_logged
             .as_ref()
-            .is_none_or(|(at, last)| *last != what || now.saturating_sub(*at) > SAY_EVERY);
+            .is_none_or(|(at, last)| *last != what || now.saturating_sub(*at) > LOG_REPEAT_EVERY);
         if again {
             if needs_operator || now.saturating_sub(self.started) > WARN_AFTER {
                 tracing::warn!("{what}");
             } else {
                 tracing::info!("{what}");
             }
-            *said = Some((now, what));
+            *last_logged = Some((now, what));
         }
     }
 }
 
-// ---- what others ask ----
+// ---- requests from other nodes ----
 
-impl Forming {
-    /// A node that belongs to a cluster says hello to one that does not: an operator wants it in.
+impl Bootstrap {
+    /// Treats a `Hello` from a cluster member to this empty node as an operator's invitation.
     pub(crate) fn invite(&self, caller: &HelloRequest) {
         let address = caller.self_.as_ref().map(|member| &member.peer_address);
         let is_empty = state_of(&self.local.identity().record()) == NodeState::Empty;
@@ -290,7 +290,7 @@ impl Forming {
         self.sees.lock().iter().copied().collect()
     }
 
-    /// Accepts a formation, durably and once for ever, or says why not.
+    /// Durably accepts a proposal, or returns the reason for refusing it. A node only ever accepts one.
     pub(crate) fn accept(
         &self,
         formation: &Formation,
@@ -304,9 +304,10 @@ impl Forming {
                 return Ok(Err(why));
             }
         }
-        Ok(match identity.accept(formation)? {
-            true => Ok(()),
-            false => Err("this node has accepted another bootstrap proposal"),
+        Ok(if identity.accept(formation)? {
+            Ok(())
+        } else {
+            Err("this node has accepted another bootstrap proposal")
         })
     }
 }

@@ -1,49 +1,49 @@
-//! What a node without a cluster does next, from what it knows and whom it met: no I/O, no clock,
-//! no chance.
+//! Decides the next bootstrap step from this node's state and the discovered nodes. All functions
+//! are pure.
 //!
-//! Why there is at most one cluster: a node accepts one formation for ever, a formation has exactly
-//! `expect` members, and nobody initialises before all of its members accepted it. Two formations
-//! would need two disjoint sets of `expect` nodes that do not see each other; nodes that see more
-//! than `expect` empty ones propose none, and say so.
+//! At most one cluster forms: a node only ever accepts one `Formation`, a formation has exactly
+//! `expect` members, and no node initialises Raft until all of them have accepted. Two formations
+//! would need two disjoint sets of `expect` nodes that cannot see each other. A node that sees more
+//! than `expect` empty nodes proposes nothing and reports why.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use holdfast_proto::peer::{Formation, HelloResponse, Member, NodeState};
 
-/// What this node brings.
+/// This node's inputs to the decision.
 #[derive(Debug, Clone)]
-pub(super) struct Mine {
+pub(super) struct LocalState {
     pub(super) member: Member,
     pub(super) expect: u32,
     pub(super) accepted: Option<Formation>,
 }
 
-/// One answer of one address.
+/// A node that responded to a `Hello`.
 #[derive(Debug, Clone)]
-pub(crate) struct Met {
+pub(crate) struct DiscoveredNode {
     pub(crate) address: SocketAddr,
     pub(crate) hello: HelloResponse,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Step {
-    /// Ask the formed cluster there to take this node in.
+pub(super) enum BootstrapStep {
+    /// Ask the formed cluster at this address to admit this node.
     Join(SocketAddr),
-    /// Accept this formation and ask the others to: the cluster's id is still to be drawn.
+    /// Accept a formation of these members and propose it. The caller generates the cluster ID.
     Propose(Vec<Member>),
-    /// Ask these empty nodes to accept what this node has accepted.
-    Ask {
+    /// Ask these empty nodes to accept the formation that this node has accepted.
+    RequestAccept {
         nodes: Vec<(u64, SocketAddr)>,
-        /// What to say if none of them accepts.
+        /// The status to report if none of them accepts.
         so_far: String,
     },
-    /// Every member has accepted: initialise.
-    Found,
-    /// Nothing to do but wait; why.
+    /// Every member has accepted, so initialise the cluster.
+    Initialize,
+    /// Wait, for the given reason.
     Wait(String),
 }
 
-impl Met {
+impl DiscoveredNode {
     fn incarnation(&self) -> u64 {
         self.member().map_or(0, |member| member.incarnation)
     }
@@ -52,8 +52,9 @@ impl Met {
         self.hello.self_.as_ref()
     }
 
-    /// An empty node that votes: a learner founds no cluster and keeps nobody from it.
-    fn may_found(&self) -> bool {
+    /// Returns true for a node without a cluster, unless it is a learner. Learners neither
+    /// bootstrap a cluster nor block one.
+    fn can_bootstrap(&self) -> bool {
         self.hello.state() != NodeState::Formed
             && self.member().is_some_and(|member| !member.learner_only)
     }
@@ -63,84 +64,94 @@ impl Met {
         theirs.is_some_and(|theirs| theirs.cluster_id == formation.cluster_id)
     }
 
-    /// Whether it has accepted a formation that has this member.
+    /// Returns true if the node has accepted a formation that includes `incarnation`.
     fn wants(&self, incarnation: u64) -> bool {
         let formation = self.hello.formation.as_ref();
         formation.is_some_and(|formation| has(formation, incarnation))
     }
 }
 
-/// Incarnations of the empty nodes that may found a cluster, this node among them.
-pub(super) fn sees(mine: &Mine, met: &[Met]) -> BTreeSet<u64> {
-    let others = met.iter().filter(|met| met.may_found());
-    let mut sees: BTreeSet<u64> = others.map(Met::incarnation).collect();
+/// Returns the incarnations of the nodes that can bootstrap a cluster, including this one.
+pub(super) fn sees(mine: &LocalState, met: &[DiscoveredNode]) -> BTreeSet<u64> {
+    let others = met.iter().filter(|met| met.can_bootstrap());
+    let mut sees: BTreeSet<u64> = others.map(DiscoveredNode::incarnation).collect();
     if !mine.member.learner_only {
         sees.insert(mine.member.incarnation);
     }
     sees
 }
 
-/// `just_accepted` are those that said yes since `met` was heard.
-pub(super) fn decide(mine: &Mine, met: &[Met], just_accepted: &BTreeSet<u64>) -> Step {
-    let formed = |met: &&Met| met.hello.state() == NodeState::Formed;
+/// Returns the next step. `just_accepted` lists the nodes that accepted after `met` was collected.
+pub(super) fn decide(
+    mine: &LocalState,
+    met: &[DiscoveredNode],
+    just_accepted: &BTreeSet<u64>,
+) -> BootstrapStep {
+    let formed = |met: &&DiscoveredNode| met.hello.state() == NodeState::Formed;
     if let Some(formation) = &mine.accepted {
-        let strange = |met: &&Met| formed(met) && met.hello.cluster_id != formation.cluster_id;
+        let strange =
+            |met: &&DiscoveredNode| formed(met) && met.hello.cluster_id != formation.cluster_id;
         if met.iter().any(|met| strange(&met)) {
-            return Step::Wait(
+            return BootstrapStep::Wait(
                 "found a different cluster from the one this node agreed to form; to join it, stop this node and delete this node's data directory".into(),
             );
         }
         return finish(mine, formation, met, just_accepted);
     }
-    // One that refuses this node is asked only if all do.
-    let willing = |met: &&Met| formed(met) && met.hello.refusal.is_empty();
+    // Try a node that refuses this one only if all of them do.
+    let willing = |met: &&DiscoveredNode| formed(met) && met.hello.refusal.is_empty();
     match met.iter().find(willing).or_else(|| met.iter().find(formed)) {
-        Some(met) => Step::Join(met.address),
+        Some(met) => BootstrapStep::Join(met.address),
         None => form(mine, met),
     }
 }
 
 /// Returns true if waiting cannot help: there is a foreign cluster, there are more empty nodes than
 /// expected, or another node has this node's name.
-pub(super) fn is_misconfigured(mine: &Mine, met: &[Met]) -> bool {
+pub(super) fn is_misconfigured(mine: &LocalState, met: &[DiscoveredNode]) -> bool {
     if let Some(formation) = &mine.accepted {
         return met.iter().any(|met| {
             met.hello.state() == NodeState::Formed && met.hello.cluster_id != formation.cluster_id
         });
     }
-    let mut others = met.iter().filter_map(Met::member);
+    let mut others = met.iter().filter_map(DiscoveredNode::member);
     sees(mine, met).len() > mine.expect as usize
         || others.any(|other| other.name == mine.member.name)
 }
 
-/// Among empty nodes.
-fn form(mine: &Mine, met: &[Met]) -> Step {
+/// Decides the next step when no formed cluster was discovered.
+fn form(mine: &LocalState, met: &[DiscoveredNode]) -> BootstrapStep {
     if mine.member.learner_only {
-        return Step::Wait("this node is a learner; waiting for a cluster to join".into());
+        return BootstrapStep::Wait("this node is a learner; waiting for a cluster to join".into());
     }
     let (expect, sees) = (mine.expect as usize, sees(mine, met));
-    let others: Vec<&Met> = met.iter().filter(|met| met.may_found()).collect();
+    let others: Vec<&DiscoveredNode> = met.iter().filter(|met| met.can_bootstrap()).collect();
     if let Some(why) = must_wait(mine, &others, &sees) {
-        return Step::Wait(why);
+        return BootstrapStep::Wait(why);
     }
     if sees.first() != Some(&mine.member.incarnation) {
-        return Step::Wait(format!(
+        return BootstrapStep::Wait(format!(
             "found all {expect} nodes; waiting for the cluster to form"
         ));
     }
     let members = others.iter().filter_map(|met| met.member().cloned());
-    Step::Propose(numbered(members.chain([mine.member.clone()]).collect()))
+    BootstrapStep::Propose(numbered(members.chain([mine.member.clone()]).collect()))
 }
 
-/// What keeps this node from proposing, and from waiting for a proposal.
-fn must_wait(mine: &Mine, others: &[&Met], sees: &BTreeSet<u64>) -> Option<String> {
+/// Returns the reason, if any, why no proposal can be made yet.
+fn must_wait(
+    mine: &LocalState,
+    others: &[&DiscoveredNode],
+    sees: &BTreeSet<u64>,
+) -> Option<String> {
     let (expect, count) = (mine.expect as usize, sees.len());
-    let accepted = |met: &&&Met| met.hello.state() == NodeState::Accepted;
+    let accepted = |met: &&&DiscoveredNode| met.hello.state() == NodeState::Accepted;
     if others.iter().any(|met| accepted(&met)) {
         let wanted = others.iter().any(|met| met.wants(mine.member.incarnation));
-        return Some(match wanted {
-            true => "other nodes accepted a bootstrap proposal that includes this node; waiting to receive it".into(),
-            false => "other nodes are bootstrapping without this node; waiting to join their cluster".into(),
+        return Some(if wanted {
+            "other nodes accepted a bootstrap proposal that includes this node; waiting to receive it".into()
+        } else {
+            "other nodes are bootstrapping without this node; waiting to join their cluster".into()
         });
     }
     if count > expect {
@@ -152,7 +163,7 @@ fn must_wait(mine: &Mine, others: &[&Met], sees: &BTreeSet<u64>) -> Option<Strin
     if count < expect {
         return Some(format!("found {count} of {expect} nodes"));
     }
-    let agrees = |met: &&&Met| {
+    let agrees = |met: &&&DiscoveredNode| {
         met.hello.expect == mine.expect
             && met.hello.sees.iter().copied().collect::<BTreeSet<_>>() == *sees
     };
@@ -171,7 +182,7 @@ fn must_wait(mine: &Mine, others: &[&Met], sees: &BTreeSet<u64>) -> Option<Strin
         .then(|| "two nodes have the same `node.name`; give each a unique name".into())
 }
 
-/// Ids in the order of names, so that they are what people expect.
+/// Assigns IDs in name order, which is what operators expect.
 fn numbered(mut members: Vec<Member>) -> Vec<Member> {
     members.sort_by(|a, b| a.name.cmp(&b.name));
     for (member, id) in members.iter_mut().zip(1..) {
@@ -180,15 +191,20 @@ fn numbered(mut members: Vec<Member>) -> Vec<Member> {
     members
 }
 
-/// Of a cluster that is formed now, with those that were met: a node of a version that knows no other
-/// is always in epoch 1, and refuses peers that are not.
-pub(super) fn epoch(met: &[Met], seconds: u64) -> u64 {
-    let knows = |met: &Met| met.hello.feature_level > 0;
+/// Returns the epoch for a new cluster. Nodes that predate feature levels are always in epoch 1 and
+/// refuse peers in any other.
+pub(super) fn epoch(met: &[DiscoveredNode], seconds: u64) -> u64 {
+    let knows = |met: &DiscoveredNode| met.hello.feature_level > 0;
     if met.iter().all(knows) { seconds } else { 1 }
 }
 
-/// Brings an accepted formation to its end.
-fn finish(mine: &Mine, formation: &Formation, met: &[Met], just_accepted: &BTreeSet<u64>) -> Step {
+/// Decides the next step once this node has accepted a formation.
+fn finish(
+    mine: &LocalState,
+    formation: &Formation,
+    met: &[DiscoveredNode],
+    just_accepted: &BTreeSet<u64>,
+) -> BootstrapStep {
     let mut accepted = just_accepted.clone();
     accepted.insert(mine.member.incarnation);
     let of_formation = met.iter().filter(|met| has(formation, met.incarnation()));
@@ -197,14 +213,14 @@ fn finish(mine: &Mine, formation: &Formation, met: &[Met], just_accepted: &BTree
         .filter(|met| met.has_accepted(formation))
     {
         accepted.insert(met.incarnation());
-        // Formed with it: then all had accepted.
+        // A member forms the cluster only after all members have accepted.
         if met.hello.state() == NodeState::Formed {
             accepted.extend(formation.members.iter().map(|member| member.incarnation));
         }
     }
     let all = |member: &Member| accepted.contains(&member.incarnation);
     if formation.members.iter().all(all) {
-        return Step::Found;
+        return BootstrapStep::Initialize;
     }
     let to_ask: Vec<(u64, SocketAddr)> = of_formation
         .filter(|met| met.hello.state() == NodeState::Empty)
@@ -217,19 +233,19 @@ fn finish(mine: &Mine, formation: &Formation, met: &[Met], just_accepted: &BTree
         formation.members.len()
     );
     if to_ask.is_empty() {
-        return Step::Wait(so_far);
+        return BootstrapStep::Wait(so_far);
     }
-    Step::Ask {
+    BootstrapStep::RequestAccept {
         nodes: to_ask,
         so_far,
     }
 }
 
-/// Why an empty node does not accept a formation. One that came since the proposer looked joins
-/// what is formed: to refuse because of it would leave those that have accepted, once and for ever,
-/// with nothing to form.
+/// Checks whether an empty node may accept a formation. Extra nodes that appeared after the
+/// proposer's discovery are no reason to refuse. They can join later, whereas a refusal would
+/// strand the nodes that have already accepted irrevocably.
 pub(super) fn may_accept(
-    mine: &Mine,
+    mine: &LocalState,
     shards: u32,
     sees: &BTreeSet<u64>,
     formation: &Formation,
@@ -274,8 +290,8 @@ mod tests {
         }
     }
 
-    fn mine(incarnation: u64) -> Mine {
-        Mine {
+    fn mine(incarnation: u64) -> LocalState {
+        LocalState {
             member: member(incarnation),
             expect: 3,
             accepted: None,
@@ -286,8 +302,8 @@ mod tests {
         SocketAddr::from(([127, 0, 0, 1], incarnation as u16))
     }
 
-    fn met(incarnation: u64, state: NodeState, sees: &[u64]) -> Met {
-        Met {
+    fn met(incarnation: u64, state: NodeState, sees: &[u64]) -> DiscoveredNode {
+        DiscoveredNode {
             address: address(incarnation),
             hello: HelloResponse {
                 self_: Some(member(incarnation)),
@@ -308,7 +324,7 @@ mod tests {
         }
     }
 
-    fn accepted(incarnation: u64, state: NodeState, formation: &Formation) -> Met {
+    fn accepted(incarnation: u64, state: NodeState, formation: &Formation) -> DiscoveredNode {
         let mut met = met(incarnation, state, &[]);
         met.hello.formation = Some(formation.clone());
         if state == NodeState::Formed {
@@ -317,13 +333,13 @@ mod tests {
         met
     }
 
-    fn next(mine: &Mine, met: &[Met]) -> Step {
+    fn next(mine: &LocalState, met: &[DiscoveredNode]) -> BootstrapStep {
         decide(mine, met, &BTreeSet::new())
     }
 
-    fn waits(step: Step) -> String {
+    fn waits(step: BootstrapStep) -> String {
         match step {
-            Step::Wait(why) => why,
+            BootstrapStep::Wait(why) => why,
             other => panic!("{other:?}"),
         }
     }
@@ -334,7 +350,7 @@ mod tests {
     fn the_least_of_exactly_the_expected_nodes_proposes() {
         let empty = |incarnation| met(incarnation, NodeState::Empty, &ALL);
         match next(&mine(1), &[empty(2), empty(3)]) {
-            Step::Propose(members) => {
+            BootstrapStep::Propose(members) => {
                 assert_eq!(members.iter().map(|m| m.id).collect::<Vec<_>>(), [1, 2, 3])
             }
             other => panic!("{other:?}"),
@@ -401,13 +417,13 @@ mod tests {
         let formed = accepted(2, NodeState::Formed, &formation(&ALL));
         assert_eq!(
             next(&mine(9), std::slice::from_ref(&formed)),
-            Step::Join(address(2))
+            BootstrapStep::Join(address(2))
         );
-        let founder = Mine {
+        let founder = LocalState {
             accepted: Some(formation(&ALL)),
             ..mine(1)
         };
-        assert_eq!(next(&founder, &[formed]), Step::Found);
+        assert_eq!(next(&founder, &[formed]), BootstrapStep::Initialize);
         let mut other = accepted(4, NodeState::Formed, &formation(&[4, 5, 6]));
         other.hello.cluster_id = "g".into();
         let why = waits(next(&founder, &[other]));
@@ -416,7 +432,7 @@ mod tests {
 
     #[test]
     fn a_formation_begins_when_all_its_members_have_accepted_it() {
-        let mine = Mine {
+        let mine = LocalState {
             accepted: Some(formation(&ALL)),
             ..mine(1)
         };
@@ -425,12 +441,15 @@ mod tests {
             met(3, NodeState::Empty, &[]),
         );
         let both = [two.clone(), three];
-        let asks = Step::Ask {
+        let asks = BootstrapStep::RequestAccept {
             nodes: vec![(3, address(3))],
             so_far: "2 of 3 nodes have accepted the bootstrap proposal".into(),
         };
         assert_eq!(next(&mine, &both), asks);
-        assert_eq!(decide(&mine, &both, &BTreeSet::from([3])), Step::Found);
+        assert_eq!(
+            decide(&mine, &both, &BTreeSet::from([3])),
+            BootstrapStep::Initialize
+        );
         let why = waits(next(&mine, &[two]));
         assert_eq!(why, "2 of 3 nodes have accepted the bootstrap proposal");
     }
@@ -472,7 +491,7 @@ mod tests {
         ) {
             let everybody: Vec<u64> = (1..=count).collect();
             let proposals = everybody.iter().filter(|&&me| {
-                let others: Vec<Met> = everybody
+                let others: Vec<DiscoveredNode> = everybody
                     .iter()
                     .filter(|&&other| other != me)
                     .map(|&other| {
@@ -481,8 +500,8 @@ mod tests {
                         met
                     })
                     .collect();
-                let mine = Mine { expect, ..mine(me) };
-                matches!(next(&mine, &others), Step::Propose(_))
+                let mine = LocalState { expect, ..mine(me) };
+                matches!(next(&mine, &others), BootstrapStep::Propose(_))
             });
             prop_assert_eq!(proposals.count(), usize::from(count == u64::from(expect)));
         }

@@ -1,4 +1,4 @@
-//! What operators ask for, on any node: carried out where the shard is led, and waited for.
+//! Accepts operators' membership changes on any node, runs them on the leader and waits for them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,10 +14,10 @@ use holdfast_proto::{
 
 use super::{
     CAUGHT_UP_ENTRIES, CHANGE_TIMEOUT, entries_behind, members_of, propose, rules,
-    status::ask_for_report, unexpected,
+    status::request_report, unexpected,
 };
 use crate::{
-    cluster::{bootstrap::discovery as meet, local::Local},
+    cluster::{bootstrap::discovery, local::LocalNode},
     error::{ChangeError, WriteError},
     replica::{Replica, Seen},
     runtime::clock::Deadline,
@@ -27,20 +27,20 @@ use crate::{
 const POLL_EVERY: Duration = Duration::from_millis(50);
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What an operator asks for.
+/// A membership change requested by an operator.
 #[derive(Debug, Clone)]
-pub(crate) enum Change {
+pub(crate) enum MemberChange {
     Add(Member),
     Promote(String),
     Remove {
         name: String,
-        /// Only if it is the member's.
+        /// If set, removes the member only if it has this ID.
         id: Option<u64>,
     },
     TransferLeader(String),
 }
 
-impl TryFrom<Option<change_member_request::Change>> for Change {
+impl TryFrom<Option<change_member_request::Change>> for MemberChange {
     type Error = &'static str;
 
     fn try_from(change: Option<change_member_request::Change>) -> Result<Self, Self::Error> {
@@ -56,51 +56,53 @@ impl TryFrom<Option<change_member_request::Change>> for Change {
     }
 }
 
-impl From<Change> for change_member_request::Change {
-    fn from(change: Change) -> Self {
+impl From<MemberChange> for change_member_request::Change {
+    fn from(change: MemberChange) -> Self {
         match change {
-            Change::Add(member) => Self::Add(member),
-            Change::Promote(name) => Self::Promote(name),
-            Change::Remove { name, id: None } => Self::Remove(name),
-            Change::Remove { name, id: Some(id) } => Self::RemoveMember(RemoveMember { name, id }),
-            Change::TransferLeader(name) => Self::TransferLeaderTo(name),
+            MemberChange::Add(member) => Self::Add(member),
+            MemberChange::Promote(name) => Self::Promote(name),
+            MemberChange::Remove { name, id: None } => Self::Remove(name),
+            MemberChange::Remove { name, id: Some(id) } => {
+                Self::RemoveMember(RemoveMember { name, id })
+            }
+            MemberChange::TransferLeader(name) => Self::TransferLeaderTo(name),
         }
     }
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Changed {
+pub(crate) struct ChangeOutcome {
     pub(crate) id: u64,
-    /// Who leads then.
+    /// The name of the new leader, after a transfer.
     pub(crate) leader: String,
 }
 
-/// Where a node that wants to join is taken in.
+/// The response to a join request: admitted, or redirected to the leader's address.
 pub(crate) enum Admission {
     Here(Joined),
     AskLeader(String),
 }
 
-pub(crate) struct Changes {
-    local: Arc<Local>,
-    /// Held by a change of the voters: the next one sees what it came to.
+pub(crate) struct ChangeCoordinator {
+    local: Arc<LocalNode>,
+    /// Serialises changes to the voters, so that each sees the result of the previous one.
     changing: tokio::sync::Mutex<()>,
 }
 
 // ---- on any node ----
 
-impl Changes {
-    pub(crate) fn new(local: Arc<Local>) -> Self {
+impl ChangeCoordinator {
+    pub(crate) fn new(local: Arc<LocalNode>) -> Self {
         Self {
             local,
             changing: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Admits a node as a learner: asks it who it is, gives it an id, and lets it know where the
-    /// cluster is.
+    /// Admits a node as a learner: verifies its identity with a `Hello`, which also gives it the
+    /// cluster's address, and assigns it an ID.
     pub(crate) async fn add(&self, name: &str, peer_address: &str) -> Result<u64, ChangeError> {
-        let answer = meet::greet(&self.local, peer_address, GREETING_TIMEOUT).await;
+        let answer = discovery::greet(&self.local, peer_address, GREETING_TIMEOUT).await;
         let answer = answer
             .ok_or_else(|| ChangeError::Refused(format!("no node responds at {peer_address}")))?;
         let found = answer.self_.clone().unwrap_or_default();
@@ -116,17 +118,17 @@ impl Changes {
                 "the node at {peer_address} belongs to another cluster"
             )));
         }
-        // One that is known has moved: an operator says so, and with it there may be a leader again.
+        // A known member has moved. Using its new address at once may allow a leader to be elected.
         if let Some(peers) = self.local.peers()
             && let Some(known) = peers.member(found.id)
             && known.incarnation == found.incarnation
         {
             peers.roster().meet(&found, answer.session);
         }
-        Ok(self.run(0, Change::Add(found)).await?.id)
+        Ok(self.run(0, MemberChange::Add(found)).await?.id)
     }
 
-    /// Lets a node stop.
+    /// Asks a node to drain and stop.
     pub(crate) async fn drain(&self, name: &str, deadline: &Deadline) -> Result<(), ChangeError> {
         if name.is_empty() || name == self.local.options().name {
             self.local.ask_to_drain();
@@ -143,20 +145,19 @@ impl Changes {
         asked.map(|_| ()).map_err(failed)
     }
 
-    /// Of every shard; the name of shard 0's new leader.
+    /// Transfers the leadership of every shard. Returns the name of shard 0's new leader.
     pub(crate) async fn transfer_leader(&self, to: &str) -> Result<String, ChangeError> {
         let deadline = self.local.clock().deadline(CHANGE_TIMEOUT);
         let mut leader = String::new();
-        // Shard 0 last: it is the one whose leader is told.
+        // Shard 0 goes last, because its leader is the one returned.
         for replica in self.local.replicas().rev() {
             leader = loop {
-                let transfer = Change::TransferLeader(to.into());
+                let transfer = MemberChange::TransferLeader(to.into());
                 let leader = self.run(replica.shard(), transfer).await?.leader;
                 if to.is_empty() || leader == to {
                     break leader;
                 }
-                // The election that a transfer begins was won by a third voter: now that one is
-                // asked.
+                // If a third voter won the election, repeat the transfer from that voter.
                 if deadline.has_passed() {
                     return Err(ChangeError::Refused(format!(
                         "`{leader}` was elected instead of `{to}`"
@@ -167,8 +168,12 @@ impl Changes {
         Ok(leader)
     }
 
-    /// Carries a change out where the shard is led. The roster's changes are shard 0's.
-    pub(crate) async fn run(&self, shard: ShardId, change: Change) -> Result<Changed, ChangeError> {
+    /// Runs a change on the shard's leader. Roster changes go to shard 0.
+    pub(crate) async fn run(
+        &self,
+        shard: ShardId,
+        change: MemberChange,
+    ) -> Result<ChangeOutcome, ChangeError> {
         let deadline = self.local.clock().deadline(CHANGE_TIMEOUT);
         loop {
             let (Some(peers), Some(group)) = (self.local.peers(), self.local.replica(shard)) else {
@@ -190,8 +195,8 @@ async fn ask_leader(
     peers: &Peers,
     shard: ShardId,
     leader: u64,
-    change: Change,
-) -> Result<Changed, ChangeError> {
+    change: MemberChange,
+) -> Result<ChangeOutcome, ChangeError> {
     let question = ChangeMemberRequest {
         header: None,
         change: Some(change.into()),
@@ -208,16 +213,16 @@ async fn ask_leader(
             message: answer.message,
         });
     }
-    Ok(Changed {
+    Ok(ChangeOutcome {
         id: answer.id,
         leader: answer.leader,
     })
 }
 
-// ---- where the shard is led ----
+// ---- on the leader ----
 
-impl Changes {
-    /// Gives a node that asks for it its id, if shard 0 is led here.
+impl ChangeCoordinator {
+    /// Assigns an ID to a joining node if this node leads shard 0, and redirects it otherwise.
     pub(crate) async fn admit(&self, member: Member) -> Result<Admission, ChangeError> {
         let (Some(peers), Some(first)) = (self.local.peers(), self.local.replica(0)) else {
             return Err(WriteError::NoLeader.into());
@@ -238,7 +243,7 @@ impl Changes {
         }))
     }
 
-    /// A member of which nothing survives a restart is replaced by whoever comes under its name.
+    /// Admits a node. A volatile node replaces a volatile member of the same name.
     async fn admit_here(
         &self,
         first: &Replica,
@@ -254,7 +259,7 @@ impl Changes {
             return admit(first, member).await;
         };
         let _one = self.changing.lock().await;
-        has_seen_everything(first).await?;
+        wait_for_read_index(first).await?;
         self.may_remove(first, &replaced).await?;
         tracing::info!(
             name = member.name,
@@ -267,25 +272,25 @@ impl Changes {
     pub(crate) async fn run_here(
         &self,
         shard: ShardId,
-        change: Change,
-    ) -> Result<Changed, ChangeError> {
+        change: MemberChange,
+    ) -> Result<ChangeOutcome, ChangeError> {
         let group = self.local.replica(shard).ok_or(WriteError::NoLeader)?;
         let first = self.local.replica(0).ok_or(WriteError::NoLeader)?;
         match change {
-            Change::Add(member) => admit(first, member).await.map(changed),
-            Change::Promote(name) => {
-                // Two changes that each leave a quorum may together leave none: the second one
-                // sees what the first one came to.
+            MemberChange::Add(member) => admit(first, member).await.map(changed),
+            MemberChange::Promote(name) => {
+                // Two changes that each leave a quorum may together leave none, so the second must
+                // see the result of the first.
                 let _one = self.changing.lock().await;
-                has_seen_everything(first).await?;
+                wait_for_read_index(first).await?;
                 self.promote(first, &name).await.map(changed)
             }
-            Change::Remove { name, id } => {
+            MemberChange::Remove { name, id } => {
                 let _one = self.changing.lock().await;
-                has_seen_everything(first).await?;
+                wait_for_read_index(first).await?;
                 self.remove(first, &name, id).await.map(changed)
             }
-            Change::TransferLeader(name) => self.transfer(group, &name).await,
+            MemberChange::TransferLeader(name) => self.transfer(group, &name).await,
         }
     }
 
@@ -328,14 +333,14 @@ impl Changes {
         wanted: Option<u64>,
     ) -> Result<u64, ChangeError> {
         let id = match (self.find(first, name), wanted) {
-            // It is gone, and its name is another one's.
+            // The member is already gone, and another one has its name.
             (Ok(member), Some(id)) if member.id != id => id,
             (Ok(member), _) => {
                 self.may_remove(first, &member).await?;
                 propose(first, Op::ForgetMember(ForgetMember { id: member.id })).await?;
                 member.id
             }
-            // Forgotten before, and not yet gone from every group: repeated to wait for it.
+            // Already out of the roster, but not of every group. A repeated command waits for that.
             (Err(error), _) => {
                 let mut groups = self.local.replicas();
                 groups
@@ -353,7 +358,8 @@ impl Changes {
         Ok(id)
     }
 
-    /// Each voter is asked now, because one that died a moment ago was heard from a moment ago.
+    /// Checks that the removal leaves a quorum. It probes the voters, because a recent heartbeat
+    /// may be from one that has just died.
     async fn may_remove(&self, first: &Replica, member: &Member) -> Result<(), ChangeError> {
         let voters = first.voters().into_iter().collect();
         let members = members_of(&self.local, first);
@@ -362,11 +368,11 @@ impl Changes {
             return Ok(());
         }
         let asked = members.iter().map(|member| {
-            let asked = ask_for_report(&self.local, &peers, member);
+            let asked = request_report(&self.local, &peers, member);
             async move { asked.await.map(|_| member.id) }
         });
         let alive = join_all(asked).await.into_iter().flatten().collect();
-        // Those that are forgotten already and not yet gone are on their way out as well.
+        // Voters that are no longer in the roster are leaving too.
         let stays =
             |voter: &u64| *voter != member.id && members.iter().any(|member| member.id == *voter);
         let gone = first
@@ -388,12 +394,13 @@ impl Changes {
             .map_err(|_| ChangeError::Unfinished)
     }
 
-    /// Who leads then: another voter than the one named, if it won the election.
-    async fn transfer(&self, group: &Replica, name: &str) -> Result<Changed, ChangeError> {
+    /// Transfers leadership and returns the new leader, which is another voter if that one won.
+    async fn transfer(&self, group: &Replica, name: &str) -> Result<ChangeOutcome, ChangeError> {
         let first = self.local.replica(0).ok_or(WriteError::NoLeader)?;
-        let to = match name.is_empty() {
-            true => None,
-            false => Some(self.find(first, name)?.id),
+        let to = if name.is_empty() {
+            None
+        } else {
+            Some(self.find(first, name)?.id)
         };
         let leader = group
             .leader()
@@ -411,22 +418,22 @@ impl Changes {
         };
         let members = members_of(&self.local, first);
         let leader = members.into_iter().find(|member| member.id == id);
-        Ok(Changed {
+        Ok(ChangeOutcome {
             id,
             leader: leader.map(|member| member.name).unwrap_or_default(),
         })
     }
 }
 
-fn changed(id: u64) -> Changed {
-    Changed {
+fn changed(id: u64) -> ChangeOutcome {
+    ChangeOutcome {
         id,
-        ..Changed::default()
+        ..ChangeOutcome::default()
     }
 }
 
-/// A new leader too: it may not have applied yet what its predecessor's operators did.
-async fn has_seen_everything(first: &Replica) -> Result<(), ChangeError> {
+/// Waits for a ReadIndex round. A new leader may not have applied its predecessor's changes yet.
+async fn wait_for_read_index(first: &Replica) -> Result<(), ChangeError> {
     first
         .wait_until_seen(
             &Seen::Everything,

@@ -1,13 +1,13 @@
-//! Staying in touch: a node says hello to every member that does not know its process yet, at its
-//! start and whenever somebody starts again, and tells those that say hello where they stand.
+//! The `Hello` handshake between members. A node greets every member that has not verified its
+//! current process, at startup and whenever a peer restarts, and verifies the nodes that greet it.
 //!
 //! ```text
-//! hello ─► is it a member? ─► is another process of it alive where it was? ─► did its log lose what it
-//!          removed             a copy of it, else it has moved                  had acknowledged?
+//! Hello ─► a member? ─► another process at its old address? ─► acknowledged log entries lost?
+//!          no: Removed  yes: Copy; no: it has moved            yes: LostLog
 //! ```
-//! Addresses that changed travel with the hello; while there is no leader, `discover` is asked again
-//! and again, so that nodes find each other though none is where it was. A verdict that this node
-//! must not take part ends its part for good: it answers no data any more and says why.
+//! A `Hello` also carries address changes. While there is no leader, `discover` is resolved
+//! repeatedly, so that nodes find each other even if all addresses changed. A negative verdict
+//! takes this node out of service for good: it stops serving data and reports why.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -21,38 +21,38 @@ use holdfast_proto::peer::{self, HelloRequest, HelloResponse, Member, Standing};
 
 use crate::{
     cluster::{
-        bootstrap::{discovery as meet, discovery::HELLO_TIMEOUT},
-        local::{Local, Opened},
+        bootstrap::discovery::{self, HELLO_TIMEOUT},
+        local::{LocalNode, OpenReplicas},
     },
     replica::Replica,
     runtime::task::every,
     transport::Peers,
 };
 
-/// How often somebody may be due to be greeted.
+/// How often to check for members that are due a `Hello`.
 const GREET_EVERY: Duration = Duration::from_millis(50);
-/// A greeting's own time: who is greeted looks at an address that may not answer first.
+/// Longer than `HELLO_TIMEOUT`, because the peer may first probe an address that does not respond.
 const GREETING_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Between two greetings of a member that does not answer, or not yet as wished.
+/// The initial backoff for a member that has not responded or not yet confirmed this node.
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_LAST: Duration = Duration::from_secs(1);
 const SEARCH_EVERY: Duration = Duration::from_millis(500);
 const NOTE_EVERY: Duration = Duration::from_millis(50);
 const WRITE_EVERY: Duration = Duration::from_secs(1);
 
-pub(crate) struct Contact {
-    local: Arc<Local>,
+pub(crate) struct HelloExchange {
+    local: Arc<LocalNode>,
 }
 
-/// What a node that said hello is told.
+/// The result of verifying a node that sent a `Hello`.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Verdict {
+pub(crate) struct HelloVerdict {
     pub(crate) standing: Standing,
-    /// In words, unless it is a member.
+    /// Empty for a member in good standing.
     pub(crate) reason: String,
 }
 
-impl Verdict {
+impl HelloVerdict {
     fn new(standing: Standing, reason: impl Into<String>) -> Self {
         Self {
             standing,
@@ -65,19 +65,19 @@ impl Verdict {
     }
 }
 
-// ---- saying hello ----
+// ---- sending `Hello` ----
 
-impl Contact {
-    pub(crate) fn new(local: Arc<Local>) -> Self {
+impl HelloExchange {
+    pub(crate) fn new(local: Arc<LocalNode>) -> Self {
         Self { local }
     }
 
-    /// Greets whoever is to be greeted, for ever.
+    /// Greets each member that is due a `Hello`. Never returns.
     pub(crate) async fn greet(&self) {
         let mut every = every(GREET_EVERY);
         let mut asked = FuturesUnordered::new();
         let mut busy = HashSet::new();
-        let mut retries: HashMap<u64, Retry> = HashMap::new();
+        let mut retries: HashMap<u64, HelloBackoff> = HashMap::new();
         loop {
             let Some(opened) = self.local.opened() else {
                 every.tick().await;
@@ -94,9 +94,10 @@ impl Contact {
             tokio::select! {
                 Some(id) = asked.next() => {
                     busy.remove(&id);
-                    match roster.is_to_greet(id) {
-                        true => retries.entry(id).or_default().later(now),
-                        false => _ = retries.remove(&id),
+                    if roster.is_to_greet(id) {
+                        retries.entry(id).or_default().later(now);
+                    } else {
+                        retries.remove(&id);
                     }
                 }
                 _ = every.tick() => {}
@@ -105,17 +106,17 @@ impl Contact {
         }
     }
 
-    /// Its id. Another one may answer where it was.
+    /// Greets a member and returns its ID. A different node may respond at its address.
     async fn greet_one(&self, member: Member) -> u64 {
         let address = &member.peer_address;
-        if let Some(answer) = meet::greet(&self.local, address, GREETING_TIMEOUT).await {
-            self.take_answer(address, answer).await;
+        if let Some(answer) = discovery::greet(&self.local, address, GREETING_TIMEOUT).await {
+            self.handle_response(address, answer).await;
         }
         member.id
     }
 
-    /// Asks all members and `discover` again while this node knows of no leader: nobody may be where
-    /// it was, and it may have been removed since it was judged.
+    /// Greets all members and the `discover` addresses while no leader is known. All addresses may
+    /// have changed, or this node may have been removed since it was last verified.
     pub(crate) async fn search(&self) {
         let mut every = every(SEARCH_EVERY);
         loop {
@@ -131,14 +132,15 @@ impl Contact {
             let others = members.filter(|member| member.id != me);
             join_all(others.map(|member| self.greet_one(member))).await;
             let names = self.local.options().discover.clone();
-            for met in meet::all(&self.local, names).await.0 {
-                self.take_answer(&met.address.to_string(), met.hello).await;
+            for met in discovery::all(&self.local, names).await.0 {
+                self.handle_response(&met.address.to_string(), met.hello)
+                    .await;
             }
         }
     }
 
-    /// What a node that was said hello to answered, at the address that was dialled.
-    async fn take_answer(&self, dialled: &str, answer: HelloResponse) {
+    /// Handles the response to a `Hello` that was sent to `dialled`.
+    async fn handle_response(&self, dialled: &str, answer: HelloResponse) {
         let (Some(opened), Some(member)) = (self.local.opened(), answer.self_.clone()) else {
             return;
         };
@@ -178,47 +180,48 @@ impl Contact {
     }
 }
 
-/// When a member is greeted again.
+/// The backoff before a member is greeted again.
 #[derive(Debug, Clone, Copy, Default)]
-struct Retry {
+struct HelloBackoff {
     at: Duration,
     pause: Duration,
 }
 
-impl Retry {
+impl HelloBackoff {
     fn later(&mut self, now: Duration) {
         self.pause = (self.pause * 2).clamp(RETRY_FIRST, RETRY_LAST);
         self.at = now + self.pause;
     }
 }
 
-// ---- being said hello to ----
+// ---- receiving `Hello` ----
 
-impl Contact {
-    /// Where a node of a formed cluster stands with this one. Meets it if it is a member.
-    pub(crate) async fn judge(&self, hello: &HelloRequest) -> Verdict {
+impl HelloExchange {
+    /// Verifies a caller that belongs to a cluster. Records its address and session if it is a member.
+    pub(crate) async fn judge(&self, hello: &HelloRequest) -> HelloVerdict {
         let (Some(opened), Some(member)) = (self.local.opened(), &hello.self_) else {
-            return Verdict::new(Standing::Unspecified, "this node has no cluster");
+            return HelloVerdict::new(Standing::Unspecified, "this node has no cluster");
         };
         let (peers, roster) = (&opened.peers, opened.peers.roster());
         let cluster_id = &peers.identity().cluster_id;
         if hello.cluster_id != *cluster_id {
-            return Verdict::new(Standing::Unspecified, "it belongs to another cluster");
+            return HelloVerdict::new(Standing::Unspecified, "it belongs to another cluster");
         }
         let Some(known) = roster.member(member.id) else {
-            return match roster.is_removed(member.id) && is_removal_committed(opened, member.id) {
-                true => Verdict::new(
+            return if roster.is_removed(member.id) && is_removal_committed(opened, member.id) {
+                HelloVerdict::new(
                     Standing::Removed,
                     format!("this node was removed from cluster {cluster_id}"),
-                ),
-                false => Verdict::new(
+                )
+            } else {
+                HelloVerdict::new(
                     Standing::Unspecified,
                     "its id is not in the member list yet",
-                ),
+                )
             };
         };
         if known.incarnation != member.incarnation {
-            return Verdict::new(
+            return HelloVerdict::new(
                 Standing::Copy,
                 format!(
                     "node id {} belongs to another node, `{}`",
@@ -236,12 +239,12 @@ impl Contact {
                     "its log of shard {shard} lost entries that it had acknowledged, up to index {index}"
                 );
                 roster.refuse(member.id, lost.clone());
-                Verdict::new(Standing::LostLog, lost)
+                HelloVerdict::new(Standing::LostLog, lost)
             }
             (Standing::Member, None) => {
                 if hello.log_is_short {
                     for replica in opened.replicas() {
-                        replica.expect_less_of(member.id).await;
+                        replica.allow_log_revert(member.id).await;
                     }
                 }
                 roster.meet(member, hello.session);
@@ -251,33 +254,33 @@ impl Contact {
         }
     }
 
-    /// Whether that process is the member: no other one of it is alive where it was, and it is where
-    /// it says it is.
+    /// Verifies that the process is the member: no other process with its identity runs at the
+    /// known address, and it responds at the address it claims.
     async fn locate(
         &self,
         peers: &Peers,
         known: &Member,
         member: &Member,
         session: u64,
-    ) -> Verdict {
+    ) -> HelloVerdict {
         let roster = peers.roster();
         if roster.session(member.id) == Some(session) && known == member {
-            return Verdict::member();
+            return HelloVerdict::member();
         }
         let there = self.session_at(&known.peer_address, member).await;
         if let Some(other) = there.filter(|&there| there != session) {
-            // It is the one to talk to, wherever this node met it last.
+            // Keep talking to the process at the known address, wherever it was last seen.
             roster.meet(known, other);
             let reason = format!(
                 "another process with the identity of `{}` is running at {}",
                 member.name, known.peer_address
             );
-            return Verdict::new(Standing::Copy, reason);
+            return HelloVerdict::new(Standing::Copy, reason);
         }
         if known.peer_address != member.peer_address && there.is_none() {
             let here = self.session_at(&member.peer_address, member).await;
             if here != Some(session) {
-                return Verdict::new(
+                return HelloVerdict::new(
                     Standing::Unspecified,
                     format!("it does not respond at {}", member.peer_address),
                 );
@@ -289,12 +292,12 @@ impl Contact {
                 "a member's address changed"
             );
         }
-        Verdict::member()
+        HelloVerdict::member()
     }
 
-    /// Which process of a member answers at an address.
+    /// Returns the session of the member's process that responds at `address`.
     async fn session_at(&self, address: &str, member: &Member) -> Option<u64> {
-        let answer = meet::probe(&self.local, address, HELLO_TIMEOUT).await?;
+        let answer = discovery::probe(&self.local, address, HELLO_TIMEOUT).await?;
         let found = answer.self_?;
         (found.id == member.id && found.incarnation == member.incarnation).then_some(answer.session)
     }
@@ -302,17 +305,17 @@ impl Contact {
 
 /// Checks this node's own replicas, because the verdict is final: a roster learned from a peer drops a
 /// member before the Raft groups do.
-fn is_removal_committed(opened: &Opened, id: u64) -> bool {
+fn is_removal_committed(opened: &OpenReplicas, id: u64) -> bool {
     let knows_member = opened
         .replica(0)
         .is_some_and(|first| id < first.state().roster().next_id);
     knows_member && opened.replicas().all(|group| group.has_released(id))
 }
 
-// ---- what voters have acknowledged ----
+// ---- acknowledged log positions ----
 
-impl Contact {
-    /// As a leader, notes it for everybody.
+impl HelloExchange {
+    /// Records each member's acknowledged position in the shards that this node leads.
     pub(crate) async fn note_acknowledged(&self) {
         let mut every = every(NOTE_EVERY);
         loop {
@@ -329,7 +332,7 @@ impl Contact {
         }
     }
 
-    /// Writes down what others have acknowledged, as far as it changed.
+    /// Persists the acknowledged positions when they change.
     pub(crate) async fn write_acknowledged(&self) {
         let mut every = every(WRITE_EVERY);
         let mut written = None;
@@ -355,12 +358,13 @@ impl Contact {
     }
 }
 
-fn acknowledged(opened: &Opened, replica: &Replica) -> Vec<peer::Acknowledged> {
+fn acknowledged(opened: &OpenReplicas, replica: &Replica) -> Vec<peer::Acknowledged> {
     let me = opened.peers.identity();
     let of = |(id, index)| {
-        let session = match id == me.node_id {
-            true => me.session,
-            false => opened.peers.roster().session(id)?,
+        let session = if id == me.node_id {
+            me.session
+        } else {
+            opened.peers.roster().session(id)?
         };
         Some(peer::Acknowledged {
             shard: replica.shard(),

@@ -1,7 +1,7 @@
-//! Who keeps up: what this node says is wrong with itself, and, of the shards it leads, with the
-//! others. A voter that answers and does not move is no voter to count on.
+//! Detects health problems of this node, and of the followers in the shards that it leads. A voter
+//! that responds but makes no progress is unhealthy.
 //!
-//! Looked at all the time, since it also keeps the time: see `Progress`.
+//! These functions must be called regularly, because they also feed the `StallTracker`.
 
 use std::time::Duration;
 
@@ -9,20 +9,20 @@ use holdfast_proto::peer::Accusation;
 
 use super::CAUGHT_UP_ENTRIES;
 use crate::{
-    cluster::local::{Local, Opened},
+    cluster::local::{LocalNode, OpenReplicas},
     replica::Replica,
 };
 
-/// Behind and without a move for so long is stuck.
+/// A replica that is behind and has made no progress for this long is stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
-/// A follower that the leader has not heard from for so long is not there.
+/// A follower that the leader has not heard from for this long is unresponsive.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
-/// A voter's answer, and a new leader, wait for syncs.
+/// Syncs this slow are reported, because acknowledgements and elections wait for them.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
 const FULL_PERMILLE: u32 = 1000;
 
-/// What keeps this node from its work, in words.
-pub(crate) fn of_self(local: &Local, opened: &Opened) -> Vec<String> {
+/// Describes this node's own problems.
+pub(crate) fn own_problems(local: &LocalNode, opened: &OpenReplicas) -> Vec<String> {
     let mut problems: Vec<String> = local.why_retired().into_iter().collect();
     let peers = &opened.peers;
     if peers.disk_used_permille() >= FULL_PERMILLE || peers.file_system_is_full() {
@@ -40,7 +40,12 @@ pub(crate) fn of_self(local: &Local, opened: &Opened) -> Vec<String> {
     problems
 }
 
-fn of_replica(local: &Local, opened: &Opened, replica: &Replica, now: Duration) -> Option<String> {
+fn of_replica(
+    local: &LocalNode,
+    opened: &OpenReplicas,
+    replica: &Replica,
+    now: Duration,
+) -> Option<String> {
     let shard = replica.shard();
     if replica.log_is_short() {
         return Some(format!(
@@ -74,8 +79,8 @@ fn of_replica(local: &Local, opened: &Opened, replica: &Replica, now: Duration) 
     })
 }
 
-/// What this node, where it leads, sees of the others, and whom it has told not to take part.
-pub(crate) fn of_others(local: &Local, opened: &Opened) -> Vec<Accusation> {
+/// Describes the problems of this node's followers, and the members that it has refused.
+pub(crate) fn peer_problems(local: &LocalNode, opened: &OpenReplicas) -> Vec<Accusation> {
     let refused = opened.peers.roster().refused().into_iter();
     let mut accusations: Vec<Accusation> = refused
         .map(|(id, problem)| Accusation {
@@ -93,7 +98,7 @@ pub(crate) fn of_others(local: &Local, opened: &Opened) -> Vec<Accusation> {
     accusations
 }
 
-fn of_followers(local: &Local, opened: &Opened, replica: &Replica) -> Vec<Accusation> {
+fn of_followers(local: &LocalNode, opened: &OpenReplicas, replica: &Replica) -> Vec<Accusation> {
     let (shard, now) = (replica.shard(), local.clock().monotonic());
     let me = opened.peers.identity().node_id;
     let committed = replica.applied().index;
@@ -126,7 +131,7 @@ fn of_followers(local: &Local, opened: &Opened, replica: &Replica) -> Vec<Accusa
     others.flat_map(follower).collect()
 }
 
-/// Too far behind the others to be counted on.
+/// Returns true if a member with this lag is too far behind to be relied on.
 pub(super) fn is_behind(lag: u64) -> bool {
     lag > CAUGHT_UP_ENTRIES
 }

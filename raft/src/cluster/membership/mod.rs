@@ -1,16 +1,16 @@
-//! Who is a member of what: the roster in shard 0 says who shall be, and each shard's leader brings
-//! its Raft group to it, one change at a time. So an operator's command is one write to shard 0 and
-//! a wait, can be repeated, and is resumed by whoever leads next.
+//! Maintains the cluster's membership. The roster in shard 0 is the desired state, and each shard's
+//! leader reconciles its Raft group with it, one change at a time. An operator's command is thus
+//! one write to shard 0 and a wait: it can be repeated, and the next leader resumes it.
 //!
 //! ```text
-//! change     what operators ask for, on any node ─► a command in shard 0
-//! reconcile  every leader ─► its Raft group follows the roster
-//! promotions shard 0's leader ─► learners that keep up vote where voters are missing or dead
-//! placement  every leader ─► leadership goes where it is wanted
-//! contact    who is who: hellos, addresses that change, verdicts
-//! health     who keeps up, and who does not
-//! status     what this node knows of the cluster, and what the others say of themselves
-//! rules      what may be done and what is next, as pure functions
+//! change      an operator's request, on any node ─► a command in shard 0
+//! reconcile   every leader ─► its Raft group follows the roster
+//! promotions  shard 0's leader ─► caught-up learners replace missing or dead voters
+//! placement   every leader ─► leadership moves to the preferred regions
+//! contact     the `Hello` handshake: verifies members and tracks their addresses
+//! health      problems of this node and of its followers
+//! status      the cluster status, from local state and the members' reports
+//! rules       safety checks and the next step, as pure functions
 //! ```
 
 mod caught_up;
@@ -28,22 +28,22 @@ use std::time::Duration;
 use holdfast_proto::peer::{Command, Member, Outcome, command::Op, outcome};
 
 pub(crate) use self::{
-    change::{Admission, Change, Changes},
-    contact::Contact,
-    placement::Placement,
+    change::{Admission, ChangeCoordinator, MemberChange},
+    contact::HelloExchange,
+    placement::LeaderPlacement,
     reconcile::Reconciler,
     status::{members, report, status},
 };
-use crate::{cluster::local::Local, error::ChangeError, replica::Replica, transport::Peers};
+use crate::{cluster::local::LocalNode, error::ChangeError, replica::Replica, transport::Peers};
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A learner that is at most so many entries behind is level with the leader.
+/// A member at most this many entries behind the leader is caught up.
 const CAUGHT_UP_ENTRIES: u64 = 1000;
-/// A member that was heard of within this is alive.
+/// A member heard from within this time is alive.
 const ALIVE_WITHIN: Duration = Duration::from_secs(1);
 
-/// The roster, or before the first applied membership whoever this node was told of.
-fn members_of(local: &Local, first: &Replica) -> Vec<Member> {
+/// Returns the roster's members or, until a roster is applied, the peers that this node knows.
+fn members_of(local: &LocalNode, first: &Replica) -> Vec<Member> {
     let roster = first.state().roster();
     if !roster.members.is_empty() {
         return roster.members.clone();

@@ -1,30 +1,30 @@
-//! Leadership goes back to the regions that it is wanted in, once a voter there can take it.
+//! Moves leadership back to the preferred regions once a voter there can take over.
 
 use std::{sync::Arc, time::Duration};
 
-use super::{caught_up::Level, reconcile::group_of, rules};
+use super::{caught_up::CaughtUpTracker, reconcile::group_of, rules};
 use crate::{
-    cluster::local::{Local, Opened},
+    cluster::local::{LocalNode, OpenReplicas},
     replica::Replica,
     runtime::task::every,
 };
 
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-pub(crate) struct Placement {
-    local: Arc<Local>,
-    level: Level,
+pub(crate) struct LeaderPlacement {
+    local: Arc<LocalNode>,
+    caught_up: CaughtUpTracker,
 }
 
-impl Placement {
-    pub(crate) fn new(local: Arc<Local>) -> Self {
+impl LeaderPlacement {
+    pub(crate) fn new(local: Arc<LocalNode>) -> Self {
         Self {
             local,
-            level: Level::default(),
+            caught_up: CaughtUpTracker::default(),
         }
     }
 
-    /// Hands on what this node leads and another region should, for ever.
+    /// Transfers the leadership of shards that a better region should lead. Never returns.
     pub(crate) async fn keep(&self) {
         if self.local.options().leader_regions.is_empty() {
             return std::future::pending().await;
@@ -43,22 +43,22 @@ impl Placement {
         }
     }
 
-    async fn place(&self, opened: &Opened, group: &Replica) {
+    async fn place(&self, opened: &OpenReplicas, group: &Replica) {
         let me = opened.peers.identity().node_id;
         let members = group_of(group);
         let preferred = &self.local.options().leader_regions;
         let better = rules::better_leaders(me, &members.voters, &members.members, preferred);
-        // All are asked for, so that the time of each is kept.
+        // Check every candidate, because each check also updates its timer.
         let ready: Vec<u64> = better
             .into_iter()
-            .filter(|&voter| self.level.is_lasting(group, &opened.peers, voter))
+            .filter(|&voter| self.caught_up.is_stable(group, &opened.peers, voter))
             .collect();
-        // Whoever handed over because of its disk or its state would do so again.
+        // A voter that gave up leadership over its disk or state would do so again.
         let Some(voter) = ready.into_iter().find(|&voter| group.is_fit_to_lead(voter)) else {
             return;
         };
-        // Whether or not it takes over: one that refuses is not asked again at once.
-        self.level.forget(group, voter);
+        // Restart its timer, so that a voter that refuses is not asked again at once.
+        self.caught_up.forget(group, voter);
         let shard = group.shard();
         let leader = group.hand_over(Some(voter)).await;
         if leader == Some(voter) {

@@ -1,5 +1,5 @@
-//! Who votes without an operator's word, as shard 0's leader sees it: learners that keep up, while
-//! there are too few voters or in the place of one that is dead.
+//! Autopilot: shard 0's leader promotes caught-up learners when there are too few voters, or to
+//! replace a dead voter.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -10,31 +10,31 @@ use std::{
 use holdfast_proto::peer::{Member, PromoteMember, RosterRecord, command::Op};
 use parking_lot::Mutex;
 
-use super::{caught_up::Level, entries_behind, propose, rules};
+use super::{caught_up::CaughtUpTracker, entries_behind, propose, rules};
 use crate::{
-    cluster::local::{Local, Opened},
+    cluster::local::{LocalNode, OpenReplicas},
     replica::Replica,
 };
 
-/// Older members know of no vote that is given to another.
+/// The first feature level that supports replacing a voter.
 const REPLACES_SINCE_LEVEL: u32 = 6;
 
-pub(super) struct Promotions {
-    local: Arc<Local>,
-    level: Level,
-    silent: Mutex<Silent>,
+pub(super) struct AutoPromoter {
+    local: Arc<LocalNode>,
+    caught_up: CaughtUpTracker,
+    silent: Mutex<SilentVoters>,
 }
 
-/// Voters that the leader of shard 0 does not hear from, and since when it has noticed. What it saw in
-/// another term does not count: it may have been the one that was cut off.
+/// The voters that shard 0's leader does not hear from, and since when. Observations from earlier
+/// terms are discarded, because this node may have been the one that was partitioned.
 #[derive(Debug, Default)]
-struct Silent {
+struct SilentVoters {
     term: u64,
     since: HashMap<u64, Duration>,
 }
 
-impl Silent {
-    /// One that has been silent for as long as that.
+impl SilentVoters {
+    /// Records the voters that are silent now, and returns one that has been for at least `patience`.
     fn dead(
         &mut self,
         term: u64,
@@ -55,33 +55,37 @@ impl Silent {
     }
 }
 
-impl Promotions {
-    pub(super) fn new(local: Arc<Local>) -> Self {
+impl AutoPromoter {
+    pub(super) fn new(local: Arc<LocalNode>) -> Self {
         Self {
             local,
-            level: Level::default(),
+            caught_up: CaughtUpTracker::default(),
             silent: Mutex::default(),
         }
     }
 
-    /// Where shard 0 is led.
-    pub(super) async fn step(&self, opened: &Opened, first: &Replica, roster: &RosterRecord) {
+    /// Runs one round. Call it only on shard 0's leader.
+    pub(super) async fn step(&self, opened: &OpenReplicas, first: &Replica, roster: &RosterRecord) {
         if self.local.options().autopilot.promotes {
             self.promote_caught_up(opened, first, roster).await;
         }
         self.replace_dead(opened, first, roster).await;
     }
 
-    /// A learner that keeps up becomes a voter while there are fewer than expected, dead ones
-    /// included.
-    async fn promote_caught_up(&self, opened: &Opened, first: &Replica, roster: &RosterRecord) {
+    /// Promotes a caught-up learner if there are fewer voters than expected, counting dead ones.
+    async fn promote_caught_up(
+        &self,
+        opened: &OpenReplicas,
+        first: &Replica,
+        roster: &RosterRecord,
+    ) {
         if roster.voters.len() >= self.local.options().expect as usize {
             return;
         }
         let wanted = &self.local.options().leader_regions;
-        let may_vote = |member: &&Member| rules::may_vote_unasked(member, roster, wanted);
+        let may_vote = |member: &&Member| rules::may_auto_promote(member, roster, wanted);
         for learner in roster.members.iter().filter(may_vote) {
-            if !self.level.is_lasting(first, &opened.peers, learner.id) {
+            if !self.caught_up.is_stable(first, &opened.peers, learner.id) {
                 continue;
             }
             tracing::info!(
@@ -93,9 +97,9 @@ impl Promotions {
         }
     }
 
-    /// A voter that has been dead for as long as is configured gives its vote to a learner that keeps
-    /// up, one at a time. It stays a member: should it come back, it is the next one's successor.
-    async fn replace_dead(&self, opened: &Opened, first: &Replica, roster: &RosterRecord) {
+    /// Replaces one voter that has been dead for the configured time with a caught-up learner. The
+    /// dead voter stays a learner, so it can replace another voter if it returns.
+    async fn replace_dead(&self, opened: &OpenReplicas, first: &Replica, roster: &RosterRecord) {
         let options = self.local.options();
         let Some(patience) = options.autopilot.replaces_dead_after else {
             return;
@@ -116,7 +120,7 @@ impl Promotions {
             return;
         };
         let learners = first.learners().into_iter();
-        let ready = learners.filter(|&id| self.level.is_lasting(first, &opened.peers, id));
+        let ready = learners.filter(|&id| self.caught_up.is_stable(first, &opened.peers, id));
         let successor = rules::successor(
             dead,
             &alive,

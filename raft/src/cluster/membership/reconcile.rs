@@ -1,4 +1,4 @@
-//! Every shard's leader brings its Raft group to the roster, one change at a time.
+//! Reconciles each Raft group that this node leads with the roster, one change at a time.
 
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 
@@ -6,33 +6,33 @@ use holdfast_proto::peer::{AdmitMember, Member, RosterRecord, command::Op};
 use openraft::ChangeMembers;
 
 use super::{
-    promotions::Promotions,
+    promotions::AutoPromoter,
     propose,
-    rules::{self, Group, Step},
+    rules::{self, GroupMembership, ReconcileStep},
 };
 use crate::{
-    cluster::local::{Local, Opened},
+    cluster::local::{LocalNode, OpenReplicas},
     replica::{Replica, Seen},
 };
 
-/// One step of a change may take this long.
+/// The timeout of one step.
 const RECONCILE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Reconciler {
-    local: Arc<Local>,
-    promotions: Promotions,
+    local: Arc<LocalNode>,
+    promotions: AutoPromoter,
 }
 
 impl Reconciler {
-    pub(crate) fn new(local: Arc<Local>) -> Self {
+    pub(crate) fn new(local: Arc<LocalNode>) -> Self {
         Self {
-            promotions: Promotions::new(local.clone()),
+            promotions: AutoPromoter::new(local.clone()),
             local,
         }
     }
 
-    /// One step of each group that this node leads.
-    pub(crate) async fn step(&self, opened: &Opened) {
+    /// Takes one step in each group that this node leads.
+    pub(crate) async fn step(&self, opened: &OpenReplicas) {
         let Some(first) = opened.replica(0) else {
             return;
         };
@@ -56,9 +56,9 @@ impl Reconciler {
         }
     }
 
-    /// Members that moved, or are configured otherwise than the roster says: this node too, which
-    /// may be alone.
-    async fn write_announced(&self, opened: &Opened, first: &Replica, roster: &RosterRecord) {
+    /// Updates the roster entries of members whose addresses or settings changed. That includes
+    /// this node, which may have no peers.
+    async fn write_announced(&self, opened: &OpenReplicas, first: &Replica, roster: &RosterRecord) {
         let myself = self.local.myself();
         let differs = |known: &Member| known.id == myself.id && *known != myself;
         let moved = roster.members.iter().any(differs).then_some(myself);
@@ -79,8 +79,8 @@ impl Reconciler {
     }
 }
 
-pub(super) fn group_of(group: &Replica) -> Group {
-    Group {
+pub(super) fn group_of(group: &Replica) -> GroupMembership {
+    GroupMembership {
         voters: group.voters().into_iter().collect(),
         learners: group.learners().into_iter().collect(),
         members: group
@@ -93,8 +93,7 @@ pub(super) fn group_of(group: &Replica) -> Group {
 }
 
 async fn reconcile(first: &Replica, group: &Replica) {
-    // Another shard's leader may lag behind in shard 0: what it does not know yet must not be
-    // undone.
+    // This node's replica of shard 0 may lag, and acting on a stale roster could undo a change.
     let deadline = first.deadline(RECONCILE_TIMEOUT);
     let seen = first.wait_until_seen(&Seen::Everything, RECONCILE_TIMEOUT, &deadline);
     if seen.await.is_err() {
@@ -105,7 +104,7 @@ async fn reconcile(first: &Replica, group: &Replica) {
         return;
     };
     tracing::info!(shard = group.shard(), %step, "changing cluster membership");
-    // Without a quorum a change waits for ever; this task has other duties.
+    // Without a quorum a change never completes, and this task has other work.
     match tokio::time::timeout(RECONCILE_TIMEOUT, take(group, step)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
@@ -118,20 +117,20 @@ async fn reconcile(first: &Replica, group: &Replica) {
     }
 }
 
-async fn take(group: &Replica, step: Step) -> io::Result<()> {
+async fn take(group: &Replica, step: ReconcileStep) -> io::Result<()> {
     let raft = group.raft();
     let (change, retain) = match step {
-        Step::Admit(member) => {
+        ReconcileStep::AddLearner(member) => {
             let added = raft.add_learner(member.id, member, false).await;
             return added.map(|_| ()).map_err(io::Error::other);
         }
-        // Adding nobody takes the second step; while the first one is not committed it is refused,
-        // and tried again.
-        Step::FinishVoters => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
-        Step::SetVoters(voters) => (ChangeMembers::ReplaceAllVoters(voters), true),
-        Step::RemoveVoters(voters) => (ChangeMembers::RemoveVoters(voters), false),
-        Step::RemoveLearners(gone) => (ChangeMembers::RemoveNodes(gone), false),
-        Step::Describe(members) => (ChangeMembers::SetNodes(members), true),
+        // An empty change leaves the joint configuration. It is refused, and retried, until that
+        // configuration is committed.
+        ReconcileStep::FinishVoters => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
+        ReconcileStep::SetVoters(voters) => (ChangeMembers::ReplaceAllVoters(voters), true),
+        ReconcileStep::RemoveVoters(voters) => (ChangeMembers::RemoveVoters(voters), false),
+        ReconcileStep::RemoveLearners(gone) => (ChangeMembers::RemoveNodes(gone), false),
+        ReconcileStep::UpdateMembers(members) => (ChangeMembers::SetNodes(members), true),
     };
     let changed = raft.change_membership(change, retain).await;
     changed.map(|_| ()).map_err(io::Error::other)

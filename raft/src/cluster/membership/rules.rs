@@ -1,4 +1,4 @@
-//! What may change and what is to be done next, from what is known: no I/O and no clock.
+//! Pure functions that decide which membership changes are safe and which one comes next.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,65 +9,65 @@ use holdfast_proto::peer::{Member, RosterRecord};
 
 /// The members of one Raft group.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Group {
+pub(super) struct GroupMembership {
     pub(super) voters: BTreeSet<u64>,
     pub(super) learners: BTreeSet<u64>,
-    /// Both, as the group has them.
+    /// Voters and learners, as recorded in the group.
     pub(super) members: BTreeMap<u64, Member>,
-    /// Between the two steps of a change of voters.
+    /// True during joint consensus.
     pub(super) is_joint: bool,
 }
 
 /// One change of a Raft group towards the roster.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Step {
-    /// A change of voters is two steps, and whoever began it lost its leadership or its time
-    /// between them: nobody else takes the second one.
+pub(super) enum ReconcileStep {
+    /// Leaves a joint configuration whose proposer lost leadership or timed out. Nothing else would
+    /// complete the change.
     FinishVoters,
-    Admit(Member),
-    /// These vote and no others. Who does so no more stays as a learner.
+    AddLearner(Member),
+    /// Makes exactly these members the voters. Demoted voters stay as learners.
     SetVoters(BTreeSet<u64>),
     RemoveVoters(BTreeSet<u64>),
     RemoveLearners(BTreeSet<u64>),
-    /// Their addresses, region or kind have changed.
-    Describe(BTreeMap<u64, Member>),
+    /// Updates members whose addresses, region or role have changed.
+    UpdateMembers(BTreeMap<u64, Member>),
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for ReconcileStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (action, ids): (&str, Vec<&u64>) = match self {
             Self::FinishVoters => return f.write_str("FinishVoters"),
-            Self::Admit(member) => {
+            Self::AddLearner(member) => {
                 return write!(f, "AddLearner {} ({})", member.id, member.name);
             }
             Self::SetVoters(ids) => ("SetVoters", ids.iter().collect()),
             Self::RemoveVoters(ids) => ("RemoveVoters", ids.iter().collect()),
             Self::RemoveLearners(ids) => ("RemoveLearners", ids.iter().collect()),
-            Self::Describe(members) => ("UpdateMembers", members.keys().collect()),
+            Self::UpdateMembers(members) => ("UpdateMembers", members.keys().collect()),
         };
         let ids: Vec<String> = ids.into_iter().map(u64::to_string).collect();
         write!(f, "{action} {}", ids.join(", "))
     }
 }
 
-impl Group {
+impl GroupMembership {
     fn present(&self) -> BTreeSet<u64> {
         self.voters.union(&self.learners).copied().collect()
     }
 }
 
-/// `None` if the group is as the roster wants it.
-pub(super) fn next_step(group: &Group, roster: &RosterRecord) -> Option<Step> {
+/// Returns the next step, or `None` if the group matches the roster.
+pub(super) fn next_step(group: &GroupMembership, roster: &RosterRecord) -> Option<ReconcileStep> {
     if group.is_joint {
-        return Some(Step::FinishVoters);
+        return Some(ReconcileStep::FinishVoters);
     }
     let present = group.present();
     let wanted: BTreeSet<u64> = roster.members.iter().map(|member| member.id).collect();
     let mut members = roster.members.iter();
     if let Some(new) = members.find(|member| !present.contains(&member.id)) {
-        return Some(Step::Admit(new.clone()));
+        return Some(ReconcileStep::AddLearner(new.clone()));
     }
-    // Those that are gone for good are another step.
+    // Voters that leave the cluster are removed in a separate step.
     let leaving = group.voters.difference(&wanted).copied();
     let told = roster
         .voters
@@ -76,19 +76,19 @@ pub(super) fn next_step(group: &Group, roster: &RosterRecord) -> Option<Step> {
         .filter(|id| wanted.contains(id));
     let voters: BTreeSet<u64> = leaving.chain(told).collect();
     if voters != group.voters {
-        return Some(Step::SetVoters(voters));
+        return Some(ReconcileStep::SetVoters(voters));
     }
     let gone: BTreeSet<u64> = present.difference(&wanted).copied().collect();
     let voters: BTreeSet<u64> = gone.intersection(&group.voters).copied().collect();
     match (voters.is_empty(), gone.is_empty()) {
-        (false, _) => Some(Step::RemoveVoters(voters)),
-        (true, false) => Some(Step::RemoveLearners(gone)),
-        (true, true) => changed(group, roster).map(Step::Describe),
+        (false, _) => Some(ReconcileStep::RemoveVoters(voters)),
+        (true, false) => Some(ReconcileStep::RemoveLearners(gone)),
+        (true, true) => changed(group, roster).map(ReconcileStep::UpdateMembers),
     }
 }
 
-/// Members of the group that the roster describes otherwise.
-fn changed(group: &Group, roster: &RosterRecord) -> Option<BTreeMap<u64, Member>> {
+/// Returns the members whose roster entry differs from the group's.
+fn changed(group: &GroupMembership, roster: &RosterRecord) -> Option<BTreeMap<u64, Member>> {
     let differs = |member: &&Member| {
         group
             .members
@@ -104,10 +104,10 @@ fn changed(group: &Group, roster: &RosterRecord) -> Option<BTreeMap<u64, Member>
     (!changed.is_empty()).then_some(changed)
 }
 
-/// Whether a member that has caught up may become a voter without an operator's word. Where all voters
-/// are in one region, one of another region would make every write wait for the distance: it has to be
-/// of a region where leaders are wanted.
-pub(super) fn may_vote_unasked(
+/// Returns true if a caught-up learner may be promoted automatically. If all voters are in one
+/// region, a voter elsewhere would add cross-region latency to every write, so it must be in a
+/// preferred leader region.
+pub(super) fn may_auto_promote(
     learner: &Member,
     roster: &RosterRecord,
     leader_regions: &[String],
@@ -124,9 +124,8 @@ pub(super) fn may_vote_unasked(
     is_near && !learner.learner_only && !roster.voters.contains(&learner.id)
 }
 
-/// Who votes in the place of `dead`, of the learners that are `ready`: one of its own region, else one
-/// that may vote there unasked. `None` as well if fewer than a quorum of the voters are `alive`, by
-/// whom it is decided.
+/// Picks the learner in `ready` that replaces `dead`: one in the same region, or else any that may
+/// be promoted automatically. Returns `None` if `alive` lacks the quorum to commit the change.
 pub(super) fn successor(
     dead: u64,
     alive: &BTreeSet<u64>,
@@ -140,14 +139,14 @@ pub(super) fn successor(
     }
     let find = |id: u64| roster.members.iter().find(|member| member.id == id);
     let region = &find(dead)?.region;
-    let may_vote = |learner: &&Member| may_vote_unasked(learner, roster, leader_regions);
+    let may_vote = |learner: &&Member| may_auto_promote(learner, roster, leader_regions);
     let ready = ready.iter().filter_map(|&id| find(id)).filter(may_vote);
     let successor = ready.min_by_key(|learner| (learner.region != *region, learner.id));
     successor.map(|learner| learner.id)
 }
 
-/// Who had better lead than `leader`: voters of regions that come before its own in `preferred`, the
-/// best first. A region that is not in there comes last.
+/// Returns the voters whose region comes before the leader's in `preferred`, best first. Unlisted
+/// regions rank last.
 pub(super) fn better_leaders(
     leader: u64,
     voters: &BTreeSet<u64>,
@@ -165,8 +164,8 @@ pub(super) fn better_leaders(
     better
 }
 
-/// Whether a voter can go: those that vote now must be able to decide it, and those that are left
-/// must be able to decide anything afterwards. `alive` are those that answered just now.
+/// Checks that removing `gone` is safe: both the current and the remaining voters need a quorum in
+/// `alive`, the members that have just responded.
 pub(super) fn may_remove(
     voters: &BTreeSet<u64>,
     alive: &BTreeSet<u64>,
@@ -204,8 +203,8 @@ mod tests {
         ids.iter().copied().collect()
     }
 
-    fn group(voters: &[u64], learners: &[u64]) -> Group {
-        Group {
+    fn group(voters: &[u64], learners: &[u64]) -> GroupMembership {
+        GroupMembership {
             voters: ids(voters),
             learners: ids(learners),
             members: BTreeMap::new(),
@@ -231,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_group_comes_to_the_roster_one_change_at_a_time() {
-        let joint = Group {
+        let joint = GroupMembership {
             is_joint: true,
             ..group(&[1, 2], &[])
         };
@@ -239,40 +238,44 @@ mod tests {
             peer_address: "elsewhere:1".into(),
             ..member(1)
         };
-        let before = Group {
+        let before = GroupMembership {
             members: BTreeMap::from([(1, moved), (2, member(2))]),
             ..group(&[1, 2], &[])
         };
         let now = BTreeMap::from([(1, member(1))]);
         for (group, roster, step) in [
-            (before, roster(&[1, 2], &[1, 2]), Some(Step::Describe(now))),
+            (
+                before,
+                roster(&[1, 2], &[1, 2]),
+                Some(ReconcileStep::UpdateMembers(now)),
+            ),
             (group(&[1, 2], &[3]), roster(&[1, 2, 3], &[1, 2]), None),
-            (joint, roster(&[1], &[1]), Some(Step::FinishVoters)),
+            (joint, roster(&[1], &[1]), Some(ReconcileStep::FinishVoters)),
             (
                 group(&[1, 2], &[3]),
                 roster(&[1, 2, 4], &[1, 2]),
-                Some(Step::Admit(member(4))),
+                Some(ReconcileStep::AddLearner(member(4))),
             ),
             (
                 group(&[1, 2], &[3, 4]),
                 roster(&[1, 2, 3], &[1, 2, 3]),
-                Some(Step::SetVoters(ids(&[1, 2, 3]))),
+                Some(ReconcileStep::SetVoters(ids(&[1, 2, 3]))),
             ),
             // One votes in the place of another.
             (
                 group(&[1, 2], &[3]),
                 roster(&[1, 2, 3], &[1, 3]),
-                Some(Step::SetVoters(ids(&[1, 3]))),
+                Some(ReconcileStep::SetVoters(ids(&[1, 3]))),
             ),
             (
                 group(&[1, 2], &[3]),
                 roster(&[1], &[1]),
-                Some(Step::RemoveVoters(ids(&[2]))),
+                Some(ReconcileStep::RemoveVoters(ids(&[2]))),
             ),
             (
                 group(&[1], &[3]),
                 roster(&[1], &[1]),
-                Some(Step::RemoveLearners(ids(&[3]))),
+                Some(ReconcileStep::RemoveLearners(ids(&[3]))),
             ),
             // Told to vote, and forgotten before it did.
             (group(&[1], &[]), roster(&[1], &[1, 7]), None),
@@ -308,14 +311,14 @@ mod tests {
                 voters: vec![1, 2],
                 ..Default::default()
             };
-            let votes = |wanted: &[String]| may_vote_unasked(&learner, &roster, wanted);
+            let votes = |wanted: &[String]| may_auto_promote(&learner, &roster, wanted);
             assert_eq!(votes(&[]), may, "{learner:?}");
             assert!(votes(std::slice::from_ref(&learner.region)));
             let of_reads = Member {
                 learner_only: true,
                 ..learner.clone()
             };
-            assert!(!may_vote_unasked(&of_reads, &roster, &[]));
+            assert!(!may_auto_promote(&of_reads, &roster, &[]));
         }
     }
 

@@ -1,4 +1,4 @@
-//! How the cluster is: what this node knows of it, and what the others say of themselves now.
+//! Builds the cluster status from this node's state and a fresh report from each member.
 
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
@@ -10,19 +10,19 @@ use holdfast_proto::{
 };
 
 use super::{health, members_of};
-use crate::{cluster::local::Local, replica::Replica, transport::Peers};
+use crate::{cluster::local::LocalNode, replica::Replica, transport::Peers};
 
 const REPORT_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Needs neither a leader nor a quorum; a node without a cluster knows nothing.
-pub(crate) async fn status(local: &Local) -> v1::StatusResponse {
+/// Returns the status. Needs no leader or quorum, and is empty on a node without a cluster.
+pub(crate) async fn status(local: &LocalNode) -> v1::StatusResponse {
     let (Some(peers), Some(first)) = (local.peers(), local.replica(0)) else {
-        return alone(local);
+        return retired_status(local);
     };
     let members = members_of(local, first);
     let asked = members
         .iter()
-        .map(|member| ask_for_report(local, &peers, member));
+        .map(|member| request_report(local, &peers, member));
     let reports = join_all(asked).await;
     let name = |id: u64| {
         let member = members.iter().find(|member| member.id == id);
@@ -52,8 +52,8 @@ pub(crate) async fn status(local: &Local) -> v1::StatusResponse {
     }
 }
 
-/// The members as clients find them, in the order of their ids. None if this node does not take part.
-pub(crate) fn members(local: &Local) -> Vec<v1::Member> {
+/// Returns the members in ID order, for client discovery. Empty if this node is out of service.
+pub(crate) fn members(local: &LocalNode) -> Vec<v1::Member> {
     let first = local.replica(0).filter(|_| local.why_retired().is_none());
     let Some(first) = first else {
         return Vec::new();
@@ -83,8 +83,8 @@ fn role(member: u64, leader: u64, voters: &BTreeSet<u64>) -> v1::Role {
     }
 }
 
-/// Of a node that was told not to take part and started again: it knows itself.
-fn alone(local: &Local) -> v1::StatusResponse {
+/// Returns the status of a node that restarted while out of service. It lists only that node.
+fn retired_status(local: &LocalNode) -> v1::StatusResponse {
     let Some(why) = local.why_retired() else {
         return v1::StatusResponse::default();
     };
@@ -106,7 +106,7 @@ fn alone(local: &Local) -> v1::StatusResponse {
     }
 }
 
-/// What the members said, as far as they answered.
+/// The members' reports, with `None` for those that did not respond.
 struct Reports<'r>(&'r [Option<ReportResponse>]);
 
 impl Reports<'_> {
@@ -114,14 +114,14 @@ impl Reports<'_> {
         self.0.iter().flatten()
     }
 
-    /// Of a shard, the most that anybody has applied.
+    /// Returns the highest applied index that any member reported for a shard.
     fn furthest(&self, shard: ShardId) -> u64 {
         let shards = self.answered().flat_map(|report| &report.shards);
         let applied = shards.filter(|of| of.shard == shard);
         applied.map(|of| of.applied_index).max().unwrap_or(0)
     }
 
-    /// Why a member is not healthy.
+    /// Returns the reasons why a member is unhealthy.
     fn problems(&self, member: u64, own: Option<&ReportResponse>) -> Vec<String> {
         let accusations = self.answered().flat_map(|report| &report.accusations);
         let accusations = accusations.filter(|accusation| accusation.id == member);
@@ -131,9 +131,10 @@ impl Reports<'_> {
                 .filter(|accusation| accusation.is_refused)
                 .map(said)
                 .collect();
-            return match refused.is_empty() {
-                true => vec!["it does not respond".to_owned()],
-                false => refused.into_iter().collect(),
+            return if refused.is_empty() {
+                vec!["it does not respond".to_owned()]
+            } else {
+                refused.into_iter().collect()
             };
         };
         let behind = own.shards.iter().filter_map(|of| {
@@ -198,7 +199,7 @@ fn nodes(
     members.iter().zip(reports).map(node).collect()
 }
 
-/// Of the shard that is furthest behind.
+/// Returns the lag of the shard that is furthest behind.
 fn lag_ms(report: &ReportResponse) -> Option<u64> {
     let lags = report.shards.iter().map(|shard| shard.lag_ms);
     lags.reduce(|one, other| Some(one?.max(other?))).flatten()
@@ -219,9 +220,9 @@ fn of_shard(replica: &Replica, name: impl Fn(u64) -> String) -> v1::ShardStatus 
     }
 }
 
-/// A member's own word, this node's included; `None` if it does not answer now.
-pub(super) async fn ask_for_report(
-    local: &Local,
+/// Requests a report from a member, which may be this node. Returns `None` if it does not respond.
+pub(super) async fn request_report(
+    local: &LocalNode,
     peers: &Peers,
     member: &Member,
 ) -> Option<ReportResponse> {
@@ -239,8 +240,8 @@ pub(super) async fn ask_for_report(
     asked.await.ok()
 }
 
-/// This node's word of itself.
-pub(crate) fn report(local: &Local) -> ReportResponse {
+/// Builds this node's own report.
+pub(crate) fn report(local: &LocalNode) -> ReportResponse {
     let first = local.replica(0);
     let peers = local.peers();
     ReportResponse {
@@ -250,11 +251,11 @@ pub(crate) fn report(local: &Local) -> ReportResponse {
         shards: local.replicas().map(|shard| of(shard)).collect(),
         problems: local
             .opened()
-            .map(|opened| health::of_self(local, opened))
+            .map(|opened| health::own_problems(local, opened))
             .unwrap_or_default(),
         accusations: local
             .opened()
-            .map(|opened| health::of_others(local, opened))
+            .map(|opened| health::peer_problems(local, opened))
             .unwrap_or_default(),
     }
 }

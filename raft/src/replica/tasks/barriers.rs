@@ -1,5 +1,5 @@
-//! The leader's work behind barriers: what they say of each entry they cover is written down, and
-//! those that cover nothing any more are retired.
+//! The leader's background work on barriers: applies each one to the stored entries that it covers
+//! ("settles" it), then retires it.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -17,17 +17,16 @@ use crate::{
 };
 
 const SETTLE_EVERY: Duration = Duration::from_millis(1000);
-/// Rows looked at between two commits.
+/// The rows scanned between two commits.
 const ROWS: usize = 4_096;
-/// Keys of one commit. Each that is not in memory is read from disk while other writes wait.
+/// The keys per commit. Each one that is not in memory is read from disk while other writes wait.
 const KEYS: usize = 128;
-/// One commit may take this long.
+/// The timeout of one commit.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Before a commit that failed is tried again.
+/// The pause before a failed commit is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Where barriers come all the time, a pass over all entries rests for so many times as long as it
-/// read.
-const RESTS: u32 = 9;
+/// After a full pass, pause for this multiple of its read time, in case barriers keep arriving.
+const PAUSE_FACTOR: u32 = 9;
 /// Barriers retired in one commit.
 const RETIRE_BATCH: usize = 1_000;
 
@@ -35,7 +34,7 @@ impl Replica {
     pub(crate) async fn settle(self: Arc<Self>) {
         let mut every = every(SETTLE_EVERY);
         let mut rests_until = Duration::ZERO;
-        // Those that were old by then are gone.
+        // All barriers created before this time are retired.
         let mut retired_to: Millis = 0;
         loop {
             every.tick().await;
@@ -46,7 +45,7 @@ impl Replica {
             let newest = self.state.newest_barrier();
             if newest > self.settled() && self.monotonic() >= rests_until && self.has_barriers() {
                 match self.settle_all(newest, &mut retired_to).await {
-                    Ok(read_for) => rests_until = self.monotonic() + read_for * RESTS,
+                    Ok(read_for) => rests_until = self.monotonic() + read_for * PAUSE_FACTOR,
                     Err(error) => {
                         tracing::warn!(%error, shard = self.shard, "cannot apply bulk deletes and invalidations to stored entries; retrying");
                     }
@@ -58,13 +57,13 @@ impl Replica {
         }
     }
 
-    /// Up to which revision barriers cover nothing.
+    /// Returns the revision up to which barriers no longer cover any entry.
     fn settled(&self) -> Revision {
         self.state.applied_record().settled_revision
     }
 
-    /// One pass: afterwards no barrier up to `newest` covers anything. Those that were settled before
-    /// go meanwhile. Tells how long it read.
+    /// Settles all barriers up to `newest` in one pass, retiring earlier ones along the way.
+    /// Returns the time spent reading.
     async fn settle_all(&self, newest: Revision, retired_to: &mut Millis) -> io::Result<Duration> {
         let mut read_for = Duration::ZERO;
         let mut from = Some(Bytes::new());
@@ -79,7 +78,7 @@ impl Replica {
                     keys: keys.to_vec(),
                     settled_revision: 0,
                 };
-                self.insist(Op::Settle(settle)).await?;
+                self.propose_with_retry(Op::Settle(settle)).await?;
             }
             self.retire(retired_to).await?;
         }
@@ -87,11 +86,11 @@ impl Replica {
             keys: Vec::new(),
             settled_revision: newest,
         };
-        self.insist(Op::Settle(all)).await?;
+        self.propose_with_retry(Op::Settle(all)).await?;
         Ok(read_for)
     }
 
-    /// Those that are settled, and old enough that they keep no fetch out any more.
+    /// Retires the barriers that are settled and too old to fence any fetch.
     async fn retire(&self, retired_to: &mut Millis) -> io::Result<()> {
         loop {
             let (from, now, settled) = (*retired_to, self.applied().log_time, self.settled());
@@ -105,9 +104,9 @@ impl Replica {
             };
             let since = last.since;
             let barriers = old.into_iter().map(SettledBarrier::from).collect();
-            self.insist(Op::RetireBarriers(peer::RetireBarriers { barriers }))
+            self.propose_with_retry(Op::RetireBarriers(peer::RetireBarriers { barriers }))
                 .await?;
-            // There may be more of this instant.
+            // More barriers may have this timestamp.
             *retired_to = since;
             if is_last {
                 return Ok(());
@@ -115,9 +114,9 @@ impl Replica {
         }
     }
 
-    /// Tries until it is done, as long as this node leads: where much is written, a part that failed
-    /// must not cost the whole pass. Then leaves the shard to others for as long as it took.
-    pub(crate) async fn insist(&self, op: Op) -> io::Result<()> {
+    /// Retries `op` for as long as this node leads, so that under load one failure does not lose the
+    /// whole pass. Then sleeps for as long as the commit took, to leave capacity for other writes.
+    pub(crate) async fn propose_with_retry(&self, op: Op) -> io::Result<()> {
         loop {
             let began = self.monotonic();
             match self.propose_own(op.clone(), SETTLE_TIMEOUT).await {

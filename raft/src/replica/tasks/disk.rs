@@ -1,8 +1,8 @@
-//! Whether the voters' disks take values, and who shall lead when this node's does not.
+//! Decides whether the voters' disks can accept values, and moves leadership off a full disk.
 //!
-//! A voter over its `storage.max_bytes` keeps everybody from storing values: what it cannot keep is
-//! not durable there. A full file system is the machine's trouble, not the cluster's: while a quorum
-//! of others has room, values go on there, and who leads on a full disk hands over.
+//! One voter over its `storage.max_bytes` blocks new values everywhere, because they would not be
+//! durable there. A full file system is a local fault: values are accepted while a quorum has free
+//! space, and a leader on a full disk transfers leadership.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -11,22 +11,21 @@ use holdfast_proto::peer::Header;
 use crate::replica::Replica;
 
 const FULL_PERMILLE: u32 = 1000;
-/// What a voter said of its disk; one that is gone keeps nobody from writing to the others.
+/// How long a voter's disk report is valid, so that a dead voter does not block writes.
 const REPORT_COUNTS_FOR: Duration = Duration::from_secs(5);
 
-/// What is known of a voter's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Disk {
+enum DiskStatus {
     HasRoom,
-    /// It has as much as it may have.
+    /// It has reached `storage.max_bytes`.
     OverLimit,
     /// Its file system is full.
     Full,
-    /// Not heard of for a while.
+    /// There is no recent report.
     Unknown,
 }
 
-impl Disk {
+impl DiskStatus {
     fn of(used_permille: u32, file_system_is_full: bool) -> Self {
         match (used_permille >= FULL_PERMILLE, file_system_is_full) {
             (_, true) => Self::Full,
@@ -36,57 +35,58 @@ impl Disk {
     }
 }
 
-/// Of all voters.
-fn take_values(disks: &[Disk]) -> bool {
-    let count = |of: Disk| disks.iter().filter(|disk| **disk == of).count();
+/// Returns true if values can be stored, given the disks of all voters.
+fn accept_values(disks: &[DiskStatus]) -> bool {
+    let count = |of: DiskStatus| disks.iter().filter(|disk| **disk == of).count();
     let quorum = disks.len() / 2 + 1;
-    count(Disk::OverLimit) == 0 && (count(Disk::Full) == 0 || count(Disk::HasRoom) >= quorum)
+    count(DiskStatus::OverLimit) == 0
+        && (count(DiskStatus::Full) == 0 || count(DiskStatus::HasRoom) >= quorum)
 }
 
 impl Replica {
-    /// Values are refused, as far as this node has heard of the disks; deletes and sweeps go on.
+    /// Returns true if the disk reports known here rule out new values. Deletes and sweeps continue.
     pub fn disk_full(&self) -> bool {
-        let disks: Vec<Disk> = self
+        let disks: Vec<DiskStatus> = self
             .voters()
             .into_iter()
             .map(|voter| self.disk_of(voter))
             .collect();
-        !take_values(&disks)
+        !accept_values(&disks)
     }
 
-    /// Whether Sets through this node are refused because disks are full. Only the leader hears of all
-    /// disks: its word counts on the others.
+    /// Returns true if Sets through this node are refused because disks are full. Only the leader
+    /// receives all disk reports, so followers adopt its decision.
     pub fn refuses_values(&self) -> bool {
         self.refuses_values.load(Ordering::Relaxed)
     }
 
-    /// Keeps `refuses_values` true, as long as no other node's word counts.
-    pub(crate) fn judge_disks(&self) {
+    /// Recomputes `refuses_values`, unless another node leads.
+    pub(crate) fn update_disk_decision(&self) {
         if self.leader().is_none_or(|leader| leader.is_self) {
             self.refuses_values
                 .store(self.disk_full(), Ordering::Relaxed);
         }
     }
 
-    /// From the leader's heartbeats.
-    pub(crate) fn hear_of_disks(&self, header: Option<&Header>) {
+    /// Adopts the decision in the leader's heartbeat.
+    pub(crate) fn adopt_disk_decision(&self, header: Option<&Header>) {
         if let Some(header) = header {
             self.refuses_values
                 .store(header.refuses_values, Ordering::Relaxed);
         }
     }
 
-    /// If this node leads on a full disk, and others can go on without it: one of them shall.
+    /// Transfers leadership if this leader's disk is full and the other voters can do without it.
     pub(crate) async fn hand_over_for_space(&self) {
         let me = self.peers.identity().node_id;
         let leads = self.leader().is_some_and(|leader| leader.is_self);
-        if !leads || self.disk_of(me) != Disk::Full || self.disk_full() {
+        if !leads || self.disk_of(me) != DiskStatus::Full || self.disk_full() {
             return;
         }
         let furthest = self
             .voters()
             .into_iter()
-            .filter(|&voter| voter != me && self.disk_of(voter) == Disk::HasRoom)
+            .filter(|&voter| voter != me && self.disk_of(voter) == DiskStatus::HasRoom)
             .max_by_key(|&voter| {
                 self.peers
                     .view(self.shard, voter)
@@ -102,23 +102,23 @@ impl Replica {
         }
     }
 
-    /// Whether a voter has room and the majority's state, as far as this node has heard.
+    /// Returns true if a voter last reported free space and no divergence.
     pub(crate) fn is_fit_to_lead(&self, voter: u64) -> bool {
         let view = self.peers.view(self.shard, voter);
-        view.is_some_and(|view| !view.diverged) && self.disk_of(voter) == Disk::HasRoom
+        view.is_some_and(|view| !view.diverged) && self.disk_of(voter) == DiskStatus::HasRoom
     }
 
-    fn disk_of(&self, voter: u64) -> Disk {
+    fn disk_of(&self, voter: u64) -> DiskStatus {
         if voter == self.peers.identity().node_id {
             let peers = &self.peers;
-            return Disk::of(peers.disk_used_permille(), peers.file_system_is_full());
+            return DiskStatus::of(peers.disk_used_permille(), peers.file_system_is_full());
         }
         let now = self.clock.monotonic();
         match self.peers.view(self.shard, voter) {
             Some(view) if now.saturating_sub(view.heard_at) < REPORT_COUNTS_FOR => {
-                Disk::of(view.disk_used_permille, view.file_system_is_full)
+                DiskStatus::of(view.disk_used_permille, view.file_system_is_full)
             }
-            _ => Disk::Unknown,
+            _ => DiskStatus::Unknown,
         }
     }
 }
@@ -126,7 +126,7 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::{
-        Disk::{Full, HasRoom, OverLimit, Unknown},
+        DiskStatus::{Full, HasRoom, OverLimit, Unknown},
         *,
     };
 
@@ -146,7 +146,7 @@ mod tests {
             (&[Full, OverLimit, HasRoom, HasRoom, HasRoom], false),
             (&[Full, Full, HasRoom, HasRoom, HasRoom], true),
         ] {
-            assert_eq!(take_values(disks), taken, "{disks:?}");
+            assert_eq!(accept_values(disks), taken, "{disks:?}");
         }
     }
 }

@@ -1,14 +1,14 @@
-//! What a replica does about states that have parted: the leader finds out what the majority has
-//! and sends its state to who has another; who has another stops serving until that has come.
+//! Detects and repairs diverged states. The leader determines the majority's state hash and sends
+//! its state to each replica that differs. That replica stops serving until the state arrives.
 //!
 //! ```text
-//! leader:    own and voters' hashes ─► judge ─► agreed ─┬─► in each append
-//!                                                       └─► own differs: serve no more, hand over
-//! follower:  agreed ≠ own ─► serve no more, say so in each answer ─► the leader's state comes ─► serve
+//! leader:    own and voters' hashes ─► majority hash ─┬─► sent in each append
+//!                                                     └─► differs: stop serving, transfer leadership
+//! follower:  hash differs ─► stop serving, flag each response ─► install the leader's state ─► serve
 //! ```
-//! Heard is only who leads this replica's term and is a member. The log is right on all of them, so
-//! an odd replica goes on acknowledging and voting; it stands for no election and applies nothing
-//! more, so that the leader's state overtakes it.
+//! A replica trusts only a member that leads its current term. The log is correct on all replicas,
+//! so a diverged one keeps acknowledging and voting. It does not campaign, and it stops applying
+//! entries so that the leader's state overtakes its own.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -32,16 +32,16 @@ use crate::{
 };
 
 const JUDGE_EVERY: Duration = Duration::from_millis(200);
-/// A follower has so long to put the state it was sent in the place of its own.
+/// The time that a follower has to install a repair snapshot.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Replica {
-    /// The state here is not the majority's: it answers nothing by itself.
+    /// Returns true if the state differs from the majority's. The replica then serves no reads.
     pub fn is_diverged(&self) -> bool {
         self.diverged.load(Ordering::Relaxed)
     }
 
-    /// No majority of the voters has the same state: an operator has to choose.
+    /// Returns true if no majority of the voters has the same state. An operator must choose one.
     pub fn states_are_split(&self) -> bool {
         self.split.load(Ordering::Relaxed)
     }
@@ -109,9 +109,9 @@ impl Replica {
         }
     }
 
-    /// What a message of this shard's leader says a majority has. Whoever else sends it, an id that
-    /// is no member's or a leader of another term, is not heard.
-    pub(crate) fn hear_agreed(&self, vote: Option<&peer::Vote>, header: Option<&Header>) {
+    /// Compares the local state with the majority hash in a message from the leader. Ignores
+    /// messages from non-members and from leaders of other terms.
+    pub(crate) fn check_majority_hash(&self, vote: Option<&peer::Vote>, header: Option<&Header>) {
         let agreed = header.and_then(|header| header.agreed);
         if let Some(agreed) = agreed
             && self.is_from_leader(vote, header)
@@ -136,7 +136,7 @@ impl Replica {
         is_member && vote.committed && vote.voted_for == Some(header.from) && *vote == accepted
     }
 
-    /// True if that is not what this replica had there: it serves no more.
+    /// Returns true, and stops serving, if this replica had a different hash at that index.
     fn compare(&self, agreed: StateHash) -> bool {
         let own = self.state.hash_at(agreed.index);
         let differs = own.is_some_and(|own| own.version == agreed.version && own != agreed);
@@ -155,7 +155,7 @@ impl Replica {
     fn remember_divergence(&self) {
         let (state, shard) = (self.state.clone(), self.shard);
         let diverged = state.generation();
-        // Detached on purpose: it is one write, and this replica serves no more, remembered or not.
+        // Detached on purpose: it is one write, and the replica stops serving even if it fails.
         drop(crate::runtime::task::blocking(move || {
             if let Err(error) = state.remember_divergence(&diverged) {
                 tracing::warn!(%error, shard, "cannot persist the divergence marker; it will be lost on restart");
@@ -163,7 +163,7 @@ impl Replica {
         }));
     }
 
-    /// One after the other: each costs a checkpoint.
+    /// Repairs diverged replicas one at a time, because each repair needs a checkpoint.
     async fn repair_others(&self) {
         let me = self.peers.identity().node_id;
         let members = self.voters().into_iter().chain(self.learners());
@@ -198,8 +198,7 @@ impl Replica {
         }
     }
 
-    /// Puts the leader's state in the place of the one here, which is kept aside for whoever wants
-    /// to know what happened.
+    /// Replaces the local state with the leader's, and keeps a copy of the old one for diagnosis.
     pub(crate) async fn repair(&self, dir: Scratch) -> std::io::Result<()> {
         if let Err(error) = self.snapshots.set_aside(self.state.clone()).await {
             tracing::warn!(%error, shard = self.shard, "cannot keep a copy of the diverged state");
@@ -209,7 +208,7 @@ impl Replica {
             .await
             .map_err(std::io::Error::other)??;
         self.leader_clock.begin_anew();
-        // In this order: who finds it diverged again holds it again.
+        // In this order, so that a newly detected divergence pauses apply again.
         self.state.hold(false);
         self.diverged.store(false, Ordering::Release);
         tracing::info!(

@@ -1,10 +1,10 @@
-//! Duties: tasks that a replica runs for as long as it is open.
+//! The background tasks that a replica runs for as long as it is open.
 
-pub(crate) mod barriers;
-pub(crate) mod disk;
-pub(crate) mod divergence;
-pub(crate) mod purge;
-pub(crate) mod sweep;
+mod barriers;
+mod disk;
+mod divergence;
+mod purge;
+mod sweep;
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -24,19 +24,19 @@ use crate::{
     runtime::task::{DUTY, every},
 };
 
-/// How often a replica looks at who leads, beside whenever Raft says that something changed.
+/// How often to check the leader, in addition to Raft's change notifications.
 const WATCH_EVERY: Duration = Duration::from_millis(50);
-/// How often the leader looks at what the pace follows from.
+/// How often the leader re-evaluates the Raft timeouts.
 const PACE_EVERY: Duration = Duration::from_millis(500);
-/// What was measured of a voter that has not been heard for longer does not count.
+/// The measurements of a voter that has been silent for longer than this are ignored.
 const MEASURE_COUNTS_FOR: Duration = Duration::from_secs(10);
 /// How often the leader checks that its log reaches a quorum.
 const MONITOR_EVERY: Duration = Duration::from_millis(500);
-/// Log time moves at least this often while there is a leader.
+/// Log time advances at least this often while there is a leader.
 const TICK_EVERY: Duration = Duration::from_millis(500);
 
 impl Replica {
-    pub(super) fn start_duties(self: &Arc<Self>) {
+    pub(super) fn start_tasks(self: &Arc<Self>) {
         self.duty("replica.watch", Self::watch_who_leads);
         self.duty("replica.heartbeat", |replica| async move {
             replica.campaign.send_heartbeats().await;
@@ -53,7 +53,7 @@ impl Replica {
         self.duty("replica.judge", Self::judge_states);
     }
 
-    /// Runs until the replica closes; the replica awaits it then.
+    /// Spawns a task that runs until the replica closes and awaits it.
     fn duty<F>(self: &Arc<Self>, name: &'static str, run: impl Fn(Arc<Self>) -> F + Send + 'static)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -71,7 +71,7 @@ impl Replica {
         loop {
             tokio::select! {
                 _ = every.tick() => {}
-                // A replica that has failed has a leader for a while, and is told nothing more.
+                // After Raft fails, this channel is closed, but the leader stays known for a while.
                 told = server.changed(), if is_told => is_told = told.is_ok(),
             }
             self.leader_clock.follow_pace();
@@ -112,7 +112,7 @@ impl Replica {
         }
     }
 
-    /// Leadership is used only after everything before it is applied, and ends at once.
+    /// Sets `leads` once all earlier entries are applied, and clears it as soon as leadership ends.
     async fn watch_own_leadership(&self, leader: Option<Leader>) {
         let term = leader
             .filter(|leader| leader.is_self)
@@ -142,7 +142,7 @@ impl Replica {
                 .await
                 .is_ok()
         {
-            // It has all that a leader proved to be committed since it started.
+            // The replica has applied a read index that a leader confirmed after it started.
             if self.log_is_short() {
                 if let Err(error) = self.log.made_good().await {
                     tracing::warn!(%error, shard = self.shard, "cannot record that the log is complete again");
@@ -156,7 +156,7 @@ impl Replica {
         }
     }
 
-    /// Keeps log time going, so that replicas agree on what has expired though nobody writes.
+    /// Advances log time while the shard is idle, so that replicas agree on what has expired.
     async fn tick(self: Arc<Self>) {
         let mut every = every(TICK_EVERY);
         let mut last_index = 0;
@@ -210,8 +210,8 @@ impl Replica {
         }
     }
 
-    /// The leader of shard 0 measures what the cluster's pace follows from, and proposes another one
-    /// when it changed.
+    /// On shard 0's leader, measures disk and network latency and proposes new Raft timeouts when
+    /// they change.
     async fn keep_pace(self: Arc<Self>) {
         let mut every = every(PACE_EVERY);
         let mut governor = Governor::default();
@@ -235,7 +235,7 @@ impl Replica {
         }
     }
 
-    /// The slowest disk and the longest way among the voters that are there.
+    /// Returns the timeouts for the slowest disk and longest round trip among the live voters.
     fn measured_pace(&self, now: Duration) -> Pace {
         let own = Pace::new(self.peers.sync_time(), Duration::ZERO);
         let me = self.peers.identity().node_id;

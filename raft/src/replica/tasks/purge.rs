@@ -1,4 +1,4 @@
-//! Keeps the log bounded: flushes the state, then lets go of what is before what is to be kept.
+//! Keeps the log bounded: flushes the state, then purges the entries beyond the retention limits.
 
 use std::{
     io,
@@ -14,8 +14,8 @@ use crate::{replica::Replica, runtime::task::every};
 const PURGE_EVERY: Duration = Duration::from_millis(500);
 /// A flush of a full write buffer takes seconds on a slow disk.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
-/// openraft drops a trigger while an older build runs, which may not be far enough: asked again
-/// after this long.
+/// openraft drops a trigger while an older snapshot build runs, which may not reach far enough. The
+/// trigger is repeated after this long.
 const TRIGGER_AGAIN: Duration = Duration::from_millis(500);
 
 impl Replica {
@@ -32,8 +32,8 @@ impl Replica {
         }
     }
 
-    /// Lets go of all of the log that the state has on disk, but for what a snapshot's follower
-    /// reads on from. If nothing else helps, of that too: it gets the next snapshot.
+    /// Purges all applied entries, except those that a follower needs after its snapshot. If the
+    /// disk is full, purges those too, and the follower gets another snapshot.
     pub(crate) async fn purge_for_space(&self) {
         let _alone = self.log.purge_alone().await;
         let applied = self.applied().index;
@@ -95,9 +95,9 @@ impl Replica {
     }
 }
 
-/// Ends the streams of followers that need what is about to go. If it does not go after all, they
-/// are served from the log again: between what is purged and a bound that stayed up they would get
-/// neither log nor snapshot.
+/// Raises `bound` for a purge, which ends the streams of followers that need older entries.
+/// Restores it if the purge fails: followers between the log's start and the bound would otherwise
+/// get neither entries nor a snapshot.
 async fn keeping_from(
     bound: &AtomicU64,
     keep_from: u64,

@@ -1,4 +1,4 @@
-//! The leader's broom: proposes the removal of what is past its last instant.
+//! The leader's sweep: proposes the removal of expired entries, tombstones and leases.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -11,34 +11,34 @@ use holdfast_proto::{
 use crate::{replica::Replica, runtime::task::every, state::record::DueKind};
 
 const SWEEP_EVERY: Duration = Duration::from_millis(1000);
-/// The due index is read from its beginning again this often: rows may be written behind the broom.
+/// Rescan the due index from its start every this many rounds: rows may appear behind the cursor.
 const SWEEP_ALL_EVERY: u32 = 60;
-/// One batch may take this long.
+/// The timeout of one batch.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(1);
 const SWEEP_BATCH: usize = 1000;
-/// Batches of one tick.
+/// The maximum number of batches per round.
 const SWEEP_BATCHES: usize = 50;
 
-/// Where in the due index the next batch begins: what was removed before is not passed over again.
+/// The position in the due index where the next batch starts, so that removed rows are skipped.
 #[derive(Clone, Default)]
-struct Broom {
-    entries: Place,
-    tombstones: Place,
+struct SweepCursor {
+    entries: IndexPosition,
+    tombstones: IndexPosition,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Place {
+struct IndexPosition {
     at: Millis,
-    /// The last key of this instant that was seen: there may be more of one instant than of a batch.
+    /// The last key seen at this time. More keys may share one timestamp than fit in a batch.
     behind: Option<Key>,
 }
 
-/// One batch of what is past its last instant.
-struct Batch {
+/// One batch of expired records.
+struct SweepBatch {
     entries: Vec<SweepKey>,
     tombstones: Vec<SweepKey>,
     leases: Vec<SweepKey>,
-    next: Broom,
+    next: SweepCursor,
     more: bool,
 }
 
@@ -46,22 +46,22 @@ impl Replica {
     pub(crate) async fn sweep(self: Arc<Self>) {
         let mut every = every(SWEEP_EVERY);
         let mut rounds = 0u32;
-        let mut broom = Broom::default();
+        let mut cursor = SweepCursor::default();
         loop {
             every.tick().await;
             if self.leads().is_none() {
-                broom = Broom::default();
+                cursor = SweepCursor::default();
                 continue;
             }
             rounds = rounds.wrapping_add(1);
             if rounds.is_multiple_of(SWEEP_ALL_EVERY) {
-                broom = Broom::default();
+                cursor = SweepCursor::default();
             }
-            // On without a pause while there is more, so that what expires cannot outrun the broom.
+            // Continue without a pause while there is more, so that expiry cannot outrun the sweep.
             for _ in 0..SWEEP_BATCHES {
-                match self.sweep_once(broom.clone()).await {
+                match self.sweep_once(cursor.clone()).await {
                     Ok((next, more)) => {
-                        broom = next;
+                        cursor = next;
                         if !more {
                             break;
                         }
@@ -75,8 +75,8 @@ impl Replica {
         }
     }
 
-    /// One batch, and whether there is more.
-    async fn sweep_once(self: &Arc<Self>, from: Broom) -> io::Result<(Broom, bool)> {
+    /// Sweeps one batch. Returns the next cursor and whether there is more.
+    async fn sweep_once(self: &Arc<Self>, from: SweepCursor) -> io::Result<(SweepCursor, bool)> {
         let now = self.applied().log_time;
         let this = self.clone();
         let batch = crate::runtime::task::blocking(move || this.expired(from, now))
@@ -95,7 +95,7 @@ impl Replica {
         Ok(next)
     }
 
-    /// A command of the leader's own.
+    /// Proposes an internal command, which has no caller or request ID.
     pub(crate) async fn propose_own(&self, op: Op, timeout: Duration) -> io::Result<()> {
         let command = Command {
             request_id: None,
@@ -108,8 +108,8 @@ impl Replica {
         Ok(())
     }
 
-    fn expired(&self, from: Broom, now: Millis) -> io::Result<Batch> {
-        let due = |kind, Place { at, behind }| {
+    fn expired(&self, from: SweepCursor, now: Millis) -> io::Result<SweepBatch> {
+        let due = |kind, IndexPosition { at, behind }| {
             self.state.due(kind, at, behind.as_ref(), now, SWEEP_BATCH)
         };
         let entries = due(DueKind::Expire, from.entries)?;
@@ -124,10 +124,10 @@ impl Replica {
                 .tombstone(key)?
                 .map(|tombstone| tombstone.revision))
         };
-        Ok(Batch {
-            entries: as_they_are(entries, changed)?,
-            tombstones: as_they_are(tombstones, deleted)?,
-            next: Broom {
+        Ok(SweepBatch {
+            entries: with_revisions(entries, changed)?,
+            tombstones: with_revisions(tombstones, deleted)?,
+            next: SweepCursor {
                 entries: next_entries,
                 tombstones: next_tombstones,
             },
@@ -137,17 +137,17 @@ impl Replica {
     }
 }
 
-/// Where the index is read next, and whether there is more of it.
-fn after(due: &[(Millis, Key)], now: Millis) -> (Place, bool) {
-    let place = |at, behind| Place { at, behind };
+/// Returns the position to read from next, and whether more rows are due.
+fn after(due: &[(Millis, Key)], now: Millis) -> (IndexPosition, bool) {
+    let place = |at, behind| IndexPosition { at, behind };
     match due.last() {
         Some((at, key)) if due.len() == SWEEP_BATCH => (place(*at, Some(key.clone())), true),
         _ => (place(now, None), false),
     }
 }
 
-/// With the revision that each key has now: what changes until the sweep is applied stays.
-fn as_they_are(
+/// Adds each key's current revision, so that a key that changes before the sweep applies is kept.
+fn with_revisions(
     due: Vec<(Millis, Key)>,
     revision: impl Fn(&Key) -> io::Result<Option<Revision>>,
 ) -> io::Result<Vec<SweepKey>> {
@@ -172,7 +172,7 @@ mod tests {
         let key = |n: usize| Key::new(format!("k{n:04}")).unwrap();
         for count in [0, 1, SWEEP_BATCH, 3 * SWEEP_BATCH + 1] {
             let index: Vec<_> = (0..count).map(|n| (7, key(n))).collect();
-            let (mut place, mut more, mut seen) = (Place::default(), true, Vec::new());
+            let (mut place, mut more, mut seen) = (IndexPosition::default(), true, Vec::new());
             while more && seen.len() <= count {
                 let from = (place.at, place.behind.as_ref());
                 let rest = index.iter().filter(|(at, key)| (*at, Some(key)) > from);
