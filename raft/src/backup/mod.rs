@@ -8,22 +8,22 @@
 //! The new cluster has a new ID and a later epoch, so it refuses the old cluster's nodes and tokens.
 //! Restore and recover run offline and change nothing until the new data is completely built.
 
-mod found;
-mod place;
+mod new_cluster;
 mod recover;
 mod restore;
 mod save;
+mod staging;
 
 use std::{io, path::PathBuf};
 
 use holdfast_proto::{Revision, image::ImageError, peer::LogId, timeline::Millis};
 
-pub(crate) use self::{place::finish, save::SnapshotExport};
 pub use self::{
     recover::{Recovered, Recovery, recover},
     restore::{restore, restore_stream},
     save::{ImagePart, SaveError},
 };
+pub(crate) use self::{save::SnapshotExport, staging::finish};
 use crate::cluster::identity::IdentityError;
 
 /// The size of the memory tier while a log is applied.

@@ -15,7 +15,7 @@ use holdfast_proto::{
     peer::{self, ClusterRecord, IdentityRecord, LogId, Member},
 };
 
-use super::{FoundError, Founded, MEMORY_BYTES, ProgressFn, found::create_cluster, place};
+use super::{FoundError, Founded, MEMORY_BYTES, ProgressFn, new_cluster::create_cluster, staging};
 use crate::{
     cluster::identity::{STAGING_DIR, lock, read_identity},
     runtime::clock::Clock,
@@ -64,7 +64,7 @@ pub fn recover(
         return Err(FoundError::Refused(message));
     }
     let _lock = lock(data_dir)?;
-    place::undo(data_dir).map_err(failed)?;
+    staging::undo(data_dir).map_err(failed)?;
     let identity = read_identity(data_dir).map_err(failed)?;
     let Some((identity, cluster)) = identity.and_then(|identity| {
         let cluster = identity.cluster.clone()?;
@@ -76,10 +76,10 @@ pub fn recover(
         );
         return Err(FoundError::Refused(message));
     };
-    place::begin(data_dir).map_err(failed)?;
+    staging::begin(data_dir).map_err(failed)?;
     let recovered = build(data_dir, &identity, &cluster, (recovery, clock), &progress);
     if recovered.is_err() || recovery == Recovery::Tried {
-        place::undo(data_dir).map_err(failed)?;
+        staging::undo(data_dir).map_err(failed)?;
     }
     recovered.map_err(failed)
 }
@@ -139,7 +139,7 @@ fn build(
     let (founder, founded) = create_cluster(&new, states, cluster.epoch, node, clock)?;
     drop(new);
     let replaced = match recovery {
-        Recovery::CarriedOut => place::commit(data_dir, &founder)?,
+        Recovery::CarriedOut => staging::commit(data_dir, &founder)?,
         Recovery::Tried => None,
     };
     Ok(Recovered {

@@ -12,7 +12,7 @@ use holdfast_proto::{
     peer::{ImageHeader, Member},
 };
 
-use super::{FoundError, Founded, MEMORY_BYTES, ProgressFn, found::create_cluster, place};
+use super::{FoundError, Founded, MEMORY_BYTES, ProgressFn, new_cluster::create_cluster, staging};
 use crate::{
     cluster::identity::{STAGING_DIR, lock},
     consensus::snapshot::{engine_family, is_plain_name},
@@ -81,13 +81,13 @@ pub fn restore_stream(
     let is_new = !data_dir.exists();
     permissions::create_directories(data_dir).map_err(failed)?;
     let _lock = lock(data_dir)?;
-    place::undo(data_dir).map_err(failed)?;
+    staging::undo(data_dir).map_err(failed)?;
     refuse_data(data_dir)?;
     refuse_too_large(data_dir, reader.header())?;
-    place::begin(data_dir).map_err(failed)?;
+    staging::begin(data_dir).map_err(failed)?;
     let built = build(reader, data_dir, name, clock);
     if built.is_err() {
-        place::undo(data_dir).map_err(failed)?;
+        staging::undo(data_dir).map_err(failed)?;
         if is_new {
             // Best effort: an empty directory does not prevent another attempt.
             let _ = std::fs::remove_file(data_dir.join(LOCK));
@@ -172,7 +172,7 @@ fn build(
         };
         let (identity, founded) = create_cluster(&stores, states, header.epoch, node, clock)?;
         drop(stores);
-        place::commit(data_dir, &identity)?;
+        staging::commit(data_dir, &identity)?;
         Ok(founded)
     };
     founded().map_err(|error| FoundError::Io {
