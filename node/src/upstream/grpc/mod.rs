@@ -132,7 +132,7 @@ impl From<CallError> for FetchFailed {
     fn from(error: CallError) -> Self {
         match error {
             CallError::Transport(cause) => Self::from(FailureClass::Connect).because(cause),
-            CallError::Status(status) => question::failed_by(&status),
+            CallError::Status(status) => request::failed_by(&status),
         }
     }
 }
@@ -255,7 +255,7 @@ impl Loader {
             async move { client.load_batch(request).await }.boxed()
         });
         match loaded.await {
-            Ok(response) => Some(question::all_answered(&questions, response)),
+            Ok(response) => Some(request::all_answered(&questions, response)),
             Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
                 let until = self.clock.monotonic_ms() + WITHOUT_BATCHES_FOR_MS;
                 if self.without_batches_until.swap(until, Ordering::Relaxed) == 0 {

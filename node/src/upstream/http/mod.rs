@@ -271,7 +271,7 @@ impl Http {
             let (answered, proof) = Box::pin(self.ask(&mut asked, &reach, auth)).await?;
             let (answer, connection) = &answered;
             let status = answer.status();
-            if !answer::is_redirect(status) {
+            if !response::is_redirect(status) {
                 let code = i64::from(status.as_u16());
                 request_span().record("http.response.status_code", code);
                 let begun = Begun {
@@ -366,7 +366,7 @@ impl Http {
                 directives,
             ));
         }
-        let wanted = match answer::judge(&answer, &self.spec) {
+        let wanted = match response::judge(&answer, &self.spec) {
             Ok(wanted) => wanted,
             Err(failed) => {
                 self.client.drain((answer, connection)).await;

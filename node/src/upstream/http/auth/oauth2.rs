@@ -45,7 +45,7 @@ use crate::upstream::{
         proxy::Proxy,
         redirect::Reach,
         request::Asked,
-        response as answer,
+        response,
     },
 };
 
@@ -320,8 +320,8 @@ impl Tokens {
     }
 
     async fn read(&self, (response, connection): Answered) -> Result<Bytes, FetchFailed> {
-        let coding = answer::coding(response.headers())?;
-        let allows_abrupt_end = answer::is_close_delimited(&response);
+        let coding = response::coding(response.headers())?;
+        let allows_abrupt_end = response::is_close_delimited(&response);
         let read = self
             .client
             .read(response.into_body(), ANSWER_BYTES_MAX, 0, allows_abrupt_end)
@@ -396,6 +396,6 @@ fn refusal(status: StatusCode, headers: &HeaderMap) -> FetchFailed {
     FetchFailed {
         class: FailureClass::Status,
         status: shown.as_u16().into(),
-        retry_after: answer::retry_after(status, headers),
+        retry_after: response::retry_after(status, headers),
     }
 }
