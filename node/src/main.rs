@@ -1,4 +1,4 @@
-//! The server `holdfastd`. All of it is in the library, so that a test's binary can be it too.
+//! The `holdfastd` binary. The code is in the library so that test binaries can run it too.
 
 #[global_allocator]
 static ALLOCATOR: holdfast_node::Allocator = holdfast_node::Allocator;

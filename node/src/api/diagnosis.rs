@@ -1,7 +1,6 @@
-//! What there is to know of a node when something is wrong with it: `holdfast debug bundle` asks for it.
+//! Collects a node's configuration, metrics and recent log for `holdfast debug bundle`.
 //!
-//! Promises that no secret, no value, and no key that the log does not show is in it. Must never know
-//! who asks.
+//! The result contains no secrets, no values, and no keys beyond those in the log.
 
 use std::sync::Arc;
 
@@ -11,11 +10,11 @@ use holdfast_proto::{limits::SCAN_MESSAGE_BYTES, v1::DiagnoseResponse};
 
 use crate::{api::admin::Shown, config::Config, telemetry};
 
-/// One per node.
+/// The source of one node's debug bundle.
 pub struct Diagnosis {
     name: String,
     shown: Arc<Shown>,
-    /// As it holds now, and as others may read it.
+    /// The configuration in effect, redacted.
     config: ArcSwap<String>,
 }
 
@@ -28,11 +27,11 @@ impl Diagnosis {
         })
     }
 
-    pub(crate) fn configured(&self, config: &Config) {
+    pub(crate) fn set_config(&self, config: &Config) {
         self.config.store(Arc::new(config.shown.clone()));
     }
 
-    /// All of it, file by file, in parts that fit a message.
+    /// Returns the bundle's files, in chunks that fit a message.
     pub(crate) async fn tell(&self) -> Vec<DiagnoseResponse> {
         let metrics = self.shown.clone().scrape().await;
         let files: [(&str, Vec<u8>); 3] = [
@@ -43,7 +42,7 @@ impl Diagnosis {
         let mut parts = Vec::new();
         for (file, text) in files {
             let mut text = Bytes::from(text);
-            // One without anything in it is a file too.
+            // An empty file still gets one chunk.
             loop {
                 parts.push(DiagnoseResponse {
                     name: self.name.clone(),

@@ -1,7 +1,5 @@
-//! The cluster's members, told to clients whenever they change: so that these read from the nearest
-//! node, and know whom to ask when it is gone.
-//!
-//! Must never know who listens.
+//! Streams the member list to clients whenever it changes, so that they can read from the nearest
+//! node and fail over when it is gone.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,23 +13,23 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::Error;
 
-/// A few members are compared so often: cheaper than to wake everybody with each write.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// So many looks without a change are followed by a word that there was none.
-const SILENT_LOOKS: u32 = 10;
+/// Polling a short member list is cheaper than waking every stream on each write.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// After this many polls without a change, the list is sent again as a heartbeat.
+const HEARTBEAT_POLLS: u32 = 10;
 
-/// Ends with an error when the node stops, or does not take part any more.
+/// Streams the member list. Ends with an error when the node stops or leaves the cluster.
 pub(crate) fn told(
     replicas: Arc<Replicas>,
     stopping: CancellationToken,
 ) -> BoxStream<'static, Result<WatchMembersResponse, Error>> {
-    let telling = Some((replicas, stopping, Vec::new()));
-    let told = stream::unfold(telling, |telling| async {
-        let (replicas, stopping, known) = telling?;
-        for look in 0.. {
-            if look > 0 {
+    let state = Some((replicas, stopping, Vec::new()));
+    let told = stream::unfold(state, |state| async {
+        let (replicas, stopping, known) = state?;
+        for poll in 0.. {
+            if poll > 0 {
                 tokio::select! {
-                    () = tokio::time::sleep(LOOK_EVERY) => {}
+                    () = tokio::time::sleep(POLL_INTERVAL) => {}
                     () = stopping.cancelled() => {}
                 }
             }
@@ -39,7 +37,7 @@ pub(crate) fn told(
             if members.is_empty() || stopping.is_cancelled() {
                 break;
             }
-            if members != known || look == SILENT_LOOKS {
+            if members != known || poll == HEARTBEAT_POLLS {
                 let told = WatchMembersResponse {
                     members: members.clone(),
                 };

@@ -1,8 +1,7 @@
-//! Whether this node can do its work, and if not, why: for the probes and for gRPC's health
-//! service.
+//! Readiness checks for the HTTP probes and the gRPC health service.
 //!
-//! Reading needs neither leader nor quorum nor upstream, only that this node has what the cluster
-//! had. Writing also needs a leader, and disks that take values. Must never know who asks.
+//! Reads need only a member that has caught up, not a leader, a quorum or an upstream. Writes also
+//! need a leader and enough disk space.
 
 use std::{
     fmt,
@@ -21,9 +20,9 @@ use tonic_health::{
     server::{HealthReporter, HealthService},
 };
 
-/// How often gRPC's health service looks.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// What gRPC's health service speaks for: the node as a whole, and each service.
+/// How often the gRPC health status is updated.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The names that the health service reports on: the whole node, and each service.
 const SERVICES: [&str; 4] = [
     "",
     cache_service_server::SERVICE_NAME,
@@ -36,15 +35,15 @@ pub struct Readiness {
     is_stopping: AtomicBool,
 }
 
-/// One thing that has to hold.
+/// The result of one readiness check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
     pub name: &'static str,
-    /// Why it does not hold; `None` if it does.
+    /// Why the check failed, or `None` if it passed.
     pub problem: Option<String>,
 }
 
-/// What a probe answers: all checks, and whether all hold.
+/// The results of all of a probe's checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checks(pub Vec<Check>);
 
@@ -56,12 +55,12 @@ impl Readiness {
         })
     }
 
-    /// From now on this node is not ready, whatever else holds.
+    /// Marks the node as permanently not ready.
     pub(crate) fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it can answer reads.
+    /// Checks whether the node can serve reads.
     pub fn to_read(&self) -> Checks {
         let stopping = self
             .is_stopping
@@ -87,7 +86,7 @@ impl Readiness {
         ])
     }
 
-    /// Whether it can also have writes done.
+    /// Checks whether the node can serve reads and writes.
     pub fn to_write(&self) -> Checks {
         let mut checks = self.to_read();
         let without = self.shards_where(|replica| replica.leader().is_none());
@@ -104,16 +103,16 @@ impl Readiness {
         checks
     }
 
-    /// Tells gRPC's health service, for ever.
+    /// Keeps the gRPC health status up to date. Never returns.
     pub(crate) async fn report(self: Arc<Self>, health: HealthReporter) {
-        let mut every = task::every(LOOK_EVERY);
+        let mut every = task::every(POLL_INTERVAL);
         let mut told = None;
         loop {
             every.tick().await;
             let is_ready = self.to_read().all_hold();
             if told.replace(is_ready) != Some(is_ready) {
                 tracing::info!(ready = is_ready, "readiness changed");
-                tell(&health, is_ready).await;
+                set_health(&health, is_ready).await;
             }
         }
     }
@@ -128,9 +127,9 @@ impl Readiness {
     }
 }
 
-/// Says it to everybody who asks or watches. A watch is sent changes only, which the reporter does not
-/// see to by itself.
-pub(crate) async fn tell(health: &HealthReporter, is_ready: bool) {
+/// Sets the health status of every service. Skips unchanged ones, because the reporter would notify
+/// watchers even without a change.
+pub(crate) async fn set_health(health: &HealthReporter, is_ready: bool) {
     let status = if is_ready {
         ServingStatus::Serving
     } else {
@@ -197,7 +196,7 @@ mod tests {
         let mut watch = service.watch(request_for("")).await.unwrap().into_inner();
         watch.next().await.unwrap().unwrap();
         for (is_ready, is_sent) in [(true, false), (false, true), (false, false), (true, true)] {
-            tell(&health, is_ready).await;
+            set_health(&health, is_ready).await;
             assert_eq!(watch.next().now_or_never().is_some(), is_sent);
         }
     }

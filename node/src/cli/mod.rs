@@ -1,16 +1,16 @@
-//! The commands of `holdfastd`, and the life of its process: telemetry, the node, what is read again
-//! while it runs, the end.
+//! The `holdfastd` subcommands and the process lifecycle: telemetry, startup, configuration reloads
+//! and shutdown.
 //!
-//! | exit code | why |
+//! | Exit code | Cause |
 //! |--|--|
 //! | 0 | stopped by SIGTERM or SIGINT |
-//! | 1 | a port in use, storage that does not open, a node that can go on no more |
-//! | 2 | the configuration or the command line is wrong; no port was opened |
+//! | 1 | a port in use, storage that does not open, a fatal failure of the node |
+//! | 2 | invalid configuration or command line; no port was opened |
 
 pub mod dev;
-pub(crate) mod offline;
-pub(crate) mod process;
-pub(crate) mod reload;
+mod offline;
+mod process;
+mod reload;
 
 use std::{
     io::Write as _,
@@ -23,19 +23,17 @@ use holdfast_raft::Clock;
 
 use crate::{
     cli::{
-        dev, offline,
-        process::{DataDir, Failure, Signals, load, path_parser},
-        reload::Source,
+        process::{CliError, DataDir, Signals, load, path_parser},
+        reload::ConfigWatcher,
     },
     config::{Config, ConfigError, DEFAULT_YAML, Overrides},
     net::resources,
-    server as node,
-    server::{Node, StartError},
+    server::{self, Node, StartError},
     telemetry::Telemetry,
     upstream::Shared,
 };
 
-/// For tasks that still run when everything is stopped.
+/// How long the runtime waits for tasks that are still running after shutdown.
 const RUNTIME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Run a node of Holdfast, a replicated, durable cache.
@@ -49,7 +47,7 @@ struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
     #[command(flatten)]
-    run: Run,
+    run: RunArguments,
 }
 
 #[derive(Debug, Subcommand)]
@@ -72,7 +70,7 @@ enum Command {
 
 /// Options for running a node.
 #[derive(Debug, Args)]
-struct Run {
+struct RunArguments {
     #[command(flatten)]
     data_dir: DataDir,
     /// Node name, unique in the cluster (node.name)
@@ -89,7 +87,7 @@ struct Run {
     listen_admin: Option<String>,
 }
 
-/// The process `holdfastd`.
+/// Runs `holdfastd` and exits the process.
 pub fn main() -> ! {
     let arguments = Arguments::parse();
     let ended = match arguments.command {
@@ -97,14 +95,14 @@ pub fn main() -> ! {
             .run
             .config()
             .map_err(StartError::from)
-            .map_err(Failure::from)
-            .and_then(|_| running(run(arguments.run))),
+            .map_err(CliError::from)
+            .and_then(|_| with_runtime(run(arguments.run))),
         Some(Command::CheckConfig { file }) => check(&file),
         Some(Command::DefaultConfig) => {
             print!("{DEFAULT_YAML}");
             Ok(())
         }
-        Some(Command::Dev(arguments)) => running(dev::run(arguments)),
+        Some(Command::Dev(arguments)) => with_runtime(dev::run(arguments)),
         Some(Command::Restore(arguments)) => offline::restore(&arguments),
         Some(Command::Recover(arguments)) => offline::recover(&arguments),
     };
@@ -117,17 +115,18 @@ pub fn main() -> ! {
     }
 }
 
-/// Without the C runtime's exit handlers. They destroy the storage engine's static objects, and a thread
-/// that a stop does not wait for, in a compaction or on a disk that hangs, would then abort the process.
+/// Exits without running the C runtime's exit handlers. They destroy the storage engine's statics,
+/// so a thread still in a compaction or on a hung disk would abort the process.
 fn exit(code: u8) -> ! {
     let _ = std::io::stdout().flush();
     signal_hook::low_level::exit(code.into())
 }
 
-async fn run(run: Run) -> Result<(), Failure> {
+async fn run(run: RunArguments) -> Result<(), CliError> {
     resources::raise_descriptors();
     let mut signals = Signals::new()?;
-    let (mut source, config) = Source::load(run.data_dir.config.clone(), run.overrides()).await?;
+    let (mut source, config) =
+        ConfigWatcher::load(run.data_dir.config.clone(), run.overrides()).await?;
     let node = tokio::select! {
         node = Node::start(config, Clock::system()) => node?,
         () = signals.received() => return Ok(()),
@@ -137,35 +136,34 @@ async fn run(run: Run) -> Result<(), Failure> {
             why = node.failed() => break Some(why),
             () = signals.received() => break None,
             () = node.asked_to_drain() => break None,
-            // What is wrong with it is logged and counted.
+            // The node logs and counts a failed reload.
             read = source.changed() => match read {
                 Ok(config) => _ = node.reload(config),
                 Err(error) => node.reload_failed(&error),
             },
         }
     };
-    // A second signal does not wait for anything.
+    // A second signal skips the graceful shutdown.
     tokio::select! {
         () = node.stop() => {}
         () = signals.received() => {}
     }
-    why.map_or(Ok(()), |why| Err(Failure::Ended(why)))
+    why.map_or(Ok(()), |why| Err(CliError::Ended(why)))
 }
 
-fn check(file: &Path) -> Result<(), Failure> {
+fn check(file: &Path) -> Result<(), CliError> {
     let config = load(Some(file), &Overrides::default()).map_err(StartError::from)?;
-    node::upstreams(&config, &Shared::new(Clock::system())).map_err(StartError::from)?;
+    server::upstreams(&config, &Shared::new(Clock::system())).map_err(StartError::from)?;
     println!("{}: ok", file.display());
     Ok(())
 }
 
-/// Everything from here on happens inside a runtime, with telemetry set up before and flushed
-/// after.
-fn running(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+/// Runs `work` on a new runtime, with telemetry initialized before and flushed after.
+fn with_runtime(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .map_err(Failure::Runtime)?;
+        .map_err(CliError::Runtime)?;
     let ended = runtime.block_on(async {
         let telemetry = Telemetry::init()?;
         let ended = work.await;
@@ -176,7 +174,7 @@ fn running(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failur
     ended
 }
 
-impl Run {
+impl RunArguments {
     fn config(&self) -> Result<Config, ConfigError> {
         load(self.data_dir.config.as_deref(), &self.overrides())
     }

@@ -1,5 +1,5 @@
-//! The commands that make a new cluster of a data directory in which no node runs. They say on stdout
-//! what they made of what, and what an operator does next.
+//! `restore` and `recover`, which create a new cluster in the data directory of a stopped node.
+//! Both print the result and the operator's next steps to stdout.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -12,7 +12,7 @@ use holdfast_raft::{Clock, FoundError, Founded, Recovered, Recovery};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::{
-    cli::process::{DataDir, Failure, load, path_parser},
+    cli::process::{CliError, DataDir, load, path_parser},
     config::{Config, ConfigError, Engine, Overrides},
     server::StartError,
 };
@@ -38,28 +38,34 @@ pub(crate) struct Recover {
     yes: bool,
 }
 
-pub(crate) fn restore(arguments: &Restore) -> Result<(), Failure> {
+pub(crate) fn restore(arguments: &Restore) -> Result<(), CliError> {
     let named = arguments.name.as_ref();
     let overrides = named
         .into_iter()
         .fold(arguments.data_dir.overrides(), |overrides, name| {
             overrides.text("--name", "node.name", name)
         });
-    let config = durable(&arguments.data_dir, &overrides)?;
+    let config = load_durable_config(&arguments.data_dir, &overrides)?;
     let (data_dir, name) = (&config.node.data_dir, &config.node.name);
     let bar = bar("{wide_bar} {bytes} of {total_bytes}, {eta} left");
     let clock = Clock::system();
     let founded = if arguments.from.as_os_str() != "-" {
-        holdfast_raft::restore(&arguments.from, data_dir, name, &clock, told(&bar))
+        holdfast_raft::restore(
+            &arguments.from,
+            data_dir,
+            name,
+            &clock,
+            progress_callback(&bar),
+        )
     } else if io::stdin().is_terminal() {
         let message = "stdin is a terminal: pipe a snapshot into `--from -`, or name a file";
         Err(FoundError::Refused(message.to_owned()))
     } else {
-        holdfast_raft::restore_stream(io::stdin(), data_dir, name, &clock, told(&bar))
+        holdfast_raft::restore_stream(io::stdin(), data_dir, name, &clock, progress_callback(&bar))
     };
     bar.finish_and_clear();
     let founded = founded?;
-    println!("{}", described(&founded));
+    println!("{}", describe_cluster(&founded));
     println!(
         "`{name}` is the first node, with its data in {}. Start it, then start the other nodes with empty data directories so that they join. Session tokens from before the restore are rejected.",
         data_dir.display()
@@ -67,18 +73,19 @@ pub(crate) fn restore(arguments: &Restore) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(crate) fn recover(arguments: &Recover) -> Result<(), Failure> {
-    let config = durable(&arguments.data_dir, &arguments.data_dir.overrides())?;
-    let recovery = match arguments.yes {
-        true => Recovery::CarriedOut,
-        false => Recovery::Tried,
+pub(crate) fn recover(arguments: &Recover) -> Result<(), CliError> {
+    let config = load_durable_config(&arguments.data_dir, &arguments.data_dir.overrides())?;
+    let recovery = if arguments.yes {
+        Recovery::CarriedOut
+    } else {
+        Recovery::Tried
     };
     let bar = bar("{wide_bar} log entry {pos} of {len}");
     let recovered = holdfast_raft::recover(
         &config.node.data_dir,
         recovery,
         &Clock::system(),
-        told(&bar),
+        progress_callback(&bar),
     );
     bar.finish_and_clear();
     let Recovered {
@@ -101,9 +108,9 @@ pub(crate) fn recover(arguments: &Recover) -> Result<(), Failure> {
     );
     doubts.iter().for_each(|doubt| println!("  {doubt}"));
     let Some(replaced) = replaced else {
-        return Err(Failure::Unconfirmed);
+        return Err(CliError::Unconfirmed);
     };
-    println!("{}", described(&founded));
+    println!("{}", describe_cluster(&founded));
     println!(
         "`{}` is the only node. Start it, then start new nodes with empty data directories so that they join. Nodes of the old cluster are refused until their data directories are deleted. The previous data is kept in {}; delete it once the cluster is healthy.",
         founded.name,
@@ -112,8 +119,8 @@ pub(crate) fn recover(arguments: &Recover) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Of a node whose data outlives it.
-fn durable(data_dir: &DataDir, overrides: &Overrides) -> Result<Config, Failure> {
+/// Loads the configuration and rejects the memory engine, which has no data directory.
+fn load_durable_config(data_dir: &DataDir, overrides: &Overrides) -> Result<Config, CliError> {
     let config = load(data_dir.config.as_deref(), overrides).map_err(StartError::from)?;
     match config.storage.engine {
         Engine::Rocksdb => Ok(config),
@@ -125,7 +132,7 @@ fn durable(data_dir: &DataDir, overrides: &Overrides) -> Result<Config, Failure>
     }
 }
 
-fn described(founded: &Founded) -> String {
+fn describe_cluster(founded: &Founded) -> String {
     let revisions = founded
         .shards
         .iter()
@@ -143,20 +150,20 @@ fn instant(ms: u64) -> String {
     humantime::format_rfc3339_millis(at.unwrap_or(std::time::UNIX_EPOCH)).to_string()
 }
 
-/// On stderr, and only at a terminal.
+/// Creates a progress bar that is drawn only if stderr is a terminal.
 fn bar(template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("the template is well formed");
     ProgressBar::new(0).with_style(style)
 }
 
-fn told(bar: &ProgressBar) -> impl Fn(u64, u64) {
+fn progress_callback(bar: &ProgressBar) -> impl Fn(u64, u64) {
     |done, all| {
         bar.set_length(all);
         bar.set_position(done);
     }
 }
 
-impl From<FoundError> for Failure {
+impl From<FoundError> for CliError {
     fn from(error: FoundError) -> Self {
         Self::Ended(error.to_string())
     }

@@ -1,5 +1,5 @@
-//! What every command of `holdfastd` shares: whose data it is about, its configuration with the process's
-//! variables, its signals, and why it ends before its time. Must never know which command runs.
+//! Code shared by the subcommands: data directory options, configuration loading, signal handling
+//! and exit codes.
 
 use std::path::{Path, PathBuf};
 
@@ -19,9 +19,9 @@ use crate::{
 const FAILED: u8 = 1;
 const MISCONFIGURED: u8 = 2;
 
-/// Why the process ends before its time.
+/// An error that makes the process exit with a non-zero code.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum CliError {
     #[error(transparent)]
     Start(#[from] StartError),
     #[error(transparent)]
@@ -58,12 +58,12 @@ pub(crate) fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().map(|path: PathBuf| expand_home(&path))
 }
 
-/// With the process's variables.
+/// Loads the configuration with the process's environment variables.
 pub(crate) fn load(file: Option<&Path>, overrides: &Overrides) -> Result<Config, ConfigError> {
     Config::load(file, std::env::vars_os(), overrides)
 }
 
-impl Failure {
+impl CliError {
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             Self::Start(StartError::Config(_))
@@ -90,8 +90,8 @@ impl DataDir {
 }
 
 impl Signals {
-    pub(crate) fn new() -> Result<Self, Failure> {
-        let one = |kind| signal(kind).map_err(Failure::Signals);
+    pub(crate) fn new() -> Result<Self, CliError> {
+        let one = |kind| signal(kind).map_err(CliError::Signals);
         Ok(Self {
             terminate: one(SignalKind::terminate())?,
             interrupt: one(SignalKind::interrupt())?,

@@ -1,7 +1,7 @@
-//! What a node was configured from, read again on SIGHUP and when one of its files is another.
+//! Reloads the configuration on SIGHUP or when one of its files changes.
 //!
-//! Promises that what is wrong is told once and tried again by itself, and that what was written
-//! while it was read is read again. Must never know what of it takes effect without a restart.
+//! A failed load is retried periodically, and a repeated error is reported once. A file that is
+//! modified during a load is read again.
 
 use std::{
     os::unix::fs::MetadataExt as _,
@@ -13,66 +13,66 @@ use holdfast_raft::task::{self, blocking};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::{
-    cli::process::{Failure, load},
+    cli::process::{CliError, load},
     config::{Config, ConfigError, Overrides},
     server::StartError,
 };
 
-/// How often the files of a configuration are looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// And what could not be read is read again after so many looks.
-const RETRY_LOOKS: u32 = 5;
+/// How often the configuration files are checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A failed load is retried after this many polls.
+const RETRY_POLLS: u32 = 5;
 
-/// What a node was configured from, to be read again.
-pub(crate) struct Source {
+/// Loads the configuration and watches its files.
+pub(crate) struct ConfigWatcher {
     file: Option<PathBuf>,
     overrides: Overrides,
     hangup: Signal,
-    /// How the files were before they were last read.
-    seen: Vec<Seen>,
-    /// Why that was for nothing: it is tried again by itself, since a file that was missing may come.
+    /// The state of the files before the last load.
+    stamps: Vec<FileStamp>,
+    /// The last load's error. The load is retried, because a missing file may appear.
     failed: Option<String>,
 }
 
-/// A file by what changes when its content does, be it by a rename or a link that is swapped, as
-/// Kubernetes does it.
+/// Metadata that changes with a file's content, including through a rename or the symlink swap that
+/// Kubernetes uses.
 #[derive(Debug, PartialEq, Eq)]
-struct Seen {
+struct FileStamp {
     path: PathBuf,
-    /// `None` if it is not there.
-    is: Option<(PathBuf, u64, u64, SystemTime)>,
+    /// Canonical path, inode, size and modification time; `None` if the file is missing.
+    metadata: Option<(PathBuf, u64, u64, SystemTime)>,
 }
 
-impl Source {
-    /// Together with the configuration that it has now.
+impl ConfigWatcher {
+    /// Returns the watcher and the current configuration.
     pub(crate) async fn load(
         file: Option<PathBuf>,
         overrides: Overrides,
-    ) -> Result<(Self, Config), Failure> {
+    ) -> Result<(Self, Config), CliError> {
         let mut source = Self {
             file,
             overrides,
-            hangup: signal(SignalKind::hangup()).map_err(Failure::Signals)?,
-            seen: Vec::new(),
+            hangup: signal(SignalKind::hangup()).map_err(CliError::Signals)?,
+            stamps: Vec::new(),
             failed: None,
         };
         let config = source.read().await.map_err(StartError::from)?;
         Ok((source, config))
     }
 
-    /// Resolves on SIGHUP, or when one of the files is another; then what there is to read. What is
-    /// still wrong in the same way is told once.
+    /// Waits for SIGHUP or a file change, then loads the configuration. An unchanged error is
+    /// returned again only on SIGHUP.
     pub(crate) async fn changed(&mut self) -> Result<Config, ConfigError> {
-        let mut every = task::every(LOOK_EVERY);
-        let mut looks = 0u32;
+        let mut every = task::every(POLL_INTERVAL);
+        let mut polls = 0u32;
         loop {
-            let asked = tokio::select! {
+            let is_hangup = tokio::select! {
                 _ = self.hangup.recv() => true,
                 _ = every.tick() => false,
             };
-            looks = looks.wrapping_add(1);
-            let again = self.failed.is_some() && looks.is_multiple_of(RETRY_LOOKS);
-            if !asked && !again && !self.is_changed().await {
+            polls = polls.wrapping_add(1);
+            let again = self.failed.is_some() && polls.is_multiple_of(RETRY_POLLS);
+            if !is_hangup && !again && !self.is_changed().await {
                 continue;
             }
             match self.read().await {
@@ -84,7 +84,7 @@ impl Source {
                     let why = error.to_string();
                     let is_known = self.failed.as_ref() == Some(&why);
                     self.failed = Some(why);
-                    if asked || !is_known {
+                    if is_hangup || !is_known {
                         return Err(error);
                     }
                 }
@@ -93,24 +93,25 @@ impl Source {
     }
 
     async fn is_changed(&self) -> bool {
-        look_at(self.seen.iter().map(|seen| seen.path.clone()).collect()).await != self.seen
+        stamp_files(self.stamps.iter().map(|stamp| stamp.path.clone()).collect()).await
+            != self.stamps
     }
 
-    /// What was written while it was read is read again.
+    /// Loads the configuration, repeating until no file changed during the load.
     async fn read(&mut self) -> Result<Config, ConfigError> {
         loop {
-            // Off this thread: a file system that hangs must not keep signals waiting.
+            // On a blocking thread, so that a hung file system does not delay signals.
             let (file, overrides) = (self.file.clone(), self.overrides.clone());
-            let files: Vec<PathBuf> = self.seen.iter().map(|seen| seen.path.clone()).collect();
-            self.seen = look_at(files).await;
+            let files: Vec<PathBuf> = self.stamps.iter().map(|stamp| stamp.path.clone()).collect();
+            self.stamps = stamp_files(files).await;
             let read = blocking(move || load(file.as_deref(), &overrides)).await;
             let config = match read {
                 Ok(config) => config?,
                 Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
             };
-            let now = look_at(config.files.clone()).await;
-            let is_new = self.seen != now;
-            self.seen = now;
+            let now = stamp_files(config.files.clone()).await;
+            let is_new = self.stamps != now;
+            self.stamps = now;
             if !is_new {
                 return Ok(config);
             }
@@ -118,11 +119,10 @@ impl Source {
     }
 }
 
-/// How they are.
-async fn look_at(files: Vec<PathBuf>) -> Vec<Seen> {
+async fn stamp_files(files: Vec<PathBuf>) -> Vec<FileStamp> {
     let look = move || {
-        let one = |path: PathBuf| Seen {
-            is: seen(&path),
+        let one = |path: PathBuf| FileStamp {
+            metadata: stat(&path),
             path,
         };
         files.into_iter().map(one).collect()
@@ -130,7 +130,7 @@ async fn look_at(files: Vec<PathBuf>) -> Vec<Seen> {
     blocking(look).await.unwrap_or_default()
 }
 
-fn seen(path: &Path) -> Option<(PathBuf, u64, u64, SystemTime)> {
+fn stat(path: &Path) -> Option<(PathBuf, u64, u64, SystemTime)> {
     let real = path.canonicalize().ok()?;
     let metadata = real.metadata().ok()?;
     let modified = metadata.modified().ok()?;

@@ -1,11 +1,11 @@
-//! The section `auth`: who may ask what. Promises that two clients never share a credential, and that
-//! no error shows one.
+//! Parses the `auth` section: clients, their credentials and their grants. Two clients cannot share
+//! a credential, and errors never show one.
 
 use std::sync::Arc;
 
 use super::{
     error::Place,
-    fields::{Fields, Keys, Set, check_name},
+    fields::{Fields, Located, SectionKeys, check_name},
     quantity::parse_rate,
     secrets::DeclaredSecrets,
     tree::Key,
@@ -16,11 +16,11 @@ use crate::{
     request::auth::{Access, Budget, Client, Grant, Principal, TokenHash, hash_token},
 };
 
-pub(super) const AUTH: Keys = Keys {
+pub(super) const AUTH: SectionKeys = SectionKeys {
     built: &["clients", "public"],
     not_built: &[],
 };
-pub(super) const CLIENT: Keys = Keys {
+pub(super) const CLIENT: SectionKeys = SectionKeys {
     built: &[
         "token_sha256",
         "tokens",
@@ -34,7 +34,7 @@ pub(super) const CLIENT: Keys = Keys {
     ],
     not_built: &[],
 };
-pub(super) const PUBLIC: Keys = Keys {
+pub(super) const PUBLIC: SectionKeys = SectionKeys {
     built: &["read"],
     not_built: &[],
 };
@@ -43,9 +43,9 @@ const HEX_DIGITS: usize = 64;
 const BURST_MAX: u64 = 1_000_000;
 const BYTES_MAX: u64 = 1 << 40;
 
-/// Whom each credential was given to, to find those that two have.
+/// The client that owns each credential, for detecting duplicates.
 #[derive(Default)]
-struct Given {
+struct CredentialOwners {
     tokens: Vec<(TokenHash, String)>,
     names: Vec<(NamePattern, String)>,
 }
@@ -54,7 +54,7 @@ pub(super) fn auth(mut fields: Fields<'_>, secrets: &DeclaredSecrets) -> Access 
     let mut public = fields.section("public", &PUBLIC);
     let public = globs(&mut public, "read");
     let problems = fields.problems;
-    let mut given = Given::default();
+    let mut owners = CredentialOwners::default();
     let mut clients = Vec::new();
     if let Some(tree) = fields.take("clients") {
         for (Key { name, place }, tree) in Fields::open_any("auth.clients", tree, problems).rest() {
@@ -62,7 +62,7 @@ pub(super) fn auth(mut fields: Fields<'_>, secrets: &DeclaredSecrets) -> Access 
                 problems.add(&place, reason);
             }
             let fields = Fields::open(format!("auth.clients.{name}"), tree, &CLIENT, problems);
-            clients.push(client(name, &place, fields, secrets, &public, &mut given));
+            clients.push(client(name, &place, fields, secrets, &public, &mut owners));
         }
     }
     Access::of(clients, public)
@@ -74,7 +74,7 @@ fn client(
     mut fields: Fields<'_>,
     secrets: &DeclaredSecrets,
     public: &[Glob],
-    given: &mut Given,
+    owners: &mut CredentialOwners,
 ) -> Client {
     let credentials = ["token_sha256", "tokens", "certificates"];
     if !credentials.iter().any(|key| fields.has(key)) {
@@ -84,7 +84,7 @@ fn client(
         fields.problems.add(place, reason);
     }
     let mut tokens = Vec::new();
-    for Set { value, place } in fields.texts("token_sha256") {
+    for Located { value, place } in fields.texts("token_sha256") {
         match parse_hash(&value) {
             Some(hash) => tokens.push((hash, place)),
             None => fields.problems.add(
@@ -95,10 +95,10 @@ fn client(
             ),
         }
     }
-    for Set { value, place } in fields.texts("tokens") {
+    for Located { value, place } in fields.texts("tokens") {
         match secrets.get(&value) {
             Some(Some(secret)) => tokens.push((hash_token(secret.expose().as_bytes()), place)),
-            // It has a mistake of its own.
+            // Its own error is already reported.
             Some(None) => {}
             None => {
                 let reason = format!(
@@ -109,15 +109,15 @@ fn client(
         }
     }
     for (hash, place) in &tokens {
-        let mut others = given.tokens.iter().filter(|(_, other)| *other != name);
+        let mut others = owners.tokens.iter().filter(|(_, other)| *other != name);
         if let Some((_, other)) = others.find(|(known, _)| known == hash) {
             let reason =
                 format!("clients `{other}` and `{name}` have the same token; give each its own");
             fields.problems.add(place, reason);
         }
-        given.tokens.push((*hash, name.clone()));
+        owners.tokens.push((*hash, name.clone()));
     }
-    let certificates = certificates(&name, &mut fields, given);
+    let certificates = certificates(&name, &mut fields, owners);
     let grant = Grant {
         read: globs(&mut fields, "read"),
         write: globs(&mut fields, "write"),
@@ -138,9 +138,13 @@ fn client(
     }
 }
 
-fn certificates(name: &str, fields: &mut Fields<'_>, given: &mut Given) -> Vec<NamePattern> {
+fn certificates(
+    name: &str,
+    fields: &mut Fields<'_>,
+    owners: &mut CredentialOwners,
+) -> Vec<NamePattern> {
     let mut certificates: Vec<NamePattern> = Vec::new();
-    for Set { value, place } in fields.texts("certificates") {
+    for Located { value, place } in fields.texts("certificates") {
         let pattern: NamePattern = match value.parse() {
             Ok(pattern) => pattern,
             Err(reason) => {
@@ -149,14 +153,14 @@ fn certificates(name: &str, fields: &mut Fields<'_>, given: &mut Given) -> Vec<N
                 continue;
             }
         };
-        let mut others = given.names.iter().filter(|(_, other)| other != name);
+        let mut others = owners.names.iter().filter(|(_, other)| other != name);
         if let Some((_, other)) = others.find(|(known, _)| *known == pattern) {
             let reason = format!(
                 "clients `{other}` and `{name}` have the same certificate name `{pattern}`; give each its own"
             );
             fields.problems.add(&place, reason);
         }
-        given.names.push((pattern.clone(), name.to_owned()));
+        owners.names.push((pattern.clone(), name.to_owned()));
         certificates.push(pattern);
     }
     certificates
@@ -165,7 +169,7 @@ fn certificates(name: &str, fields: &mut Fields<'_>, given: &mut Given) -> Vec<N
 fn globs(fields: &mut Fields<'_>, key: &str) -> Vec<Glob> {
     let name = fields.full(key);
     let texts = fields.texts(key).into_iter();
-    let parsed = texts.filter_map(|Set { value, place }| {
+    let parsed = texts.filter_map(|Located { value, place }| {
         let parsed = Glob::parse(&value);
         parsed
             .map_err(|reason| {

@@ -1,4 +1,4 @@
-//! A host and a port, as nodes dial each other.
+//! The `host:port` address at which nodes reach each other.
 
 use std::{
     fmt,
@@ -14,8 +14,7 @@ const HOST_BYTES_MAX: usize = 253;
 pub struct Address {
     /// A name or an IP address, without brackets.
     pub host: String,
-    /// 0 only where it was made of a listen address that leaves the port open: the port bound
-    /// counts then.
+    /// 0 only if derived from a listen address with port 0; it then stands for the bound port.
     pub port: u16,
 }
 

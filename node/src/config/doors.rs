@@ -1,33 +1,33 @@
-//! The section `doors`: what the faces of other servers need to be told. What they have in common with
-//! REST and gRPC needs no telling.
+//! Parses the `doors` section: settings of the compatibility APIs, beyond those that they share
+//! with REST and gRPC.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use super::{
-    fields::{Fields, Keys, text},
+    fields::{Fields, SectionKeys, text},
     tree::Key,
 };
 
-pub(super) const DOORS: Keys = Keys {
+pub(super) const DOORS: SectionKeys = SectionKeys {
     built: &["cachish"],
     not_built: &["memcached"],
 };
-pub(super) const CACHISH: Keys = Keys {
+pub(super) const CACHISH: SectionKeys = SectionKeys {
     built: &["items", "public_404"],
     not_built: &[],
 };
 
-/// Paths that mean something else already.
+/// Path prefixes that other APIs use.
 const TAKEN: [&str; 2] = ["/v1/", "/dache/"];
 
-/// What the configuration says: `doors.cachish`.
+/// The `doors.cachish` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cachish {
     /// The key of each path.
     pub items: BTreeMap<String, Bytes>,
-    /// Whoever asks learns which paths there are not, before he says who he is.
+    /// Whether an unknown path is reported before the client has authenticated.
     pub tells_unknown: bool,
 }
 

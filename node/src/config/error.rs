@@ -1,7 +1,7 @@
-//! What is wrong with a configuration, and where.
+//! Configuration errors and their source locations.
 //!
-//! Promises `file:line: reason` for everything that came from the file, the variable's or flag's
-//! name for the rest, and never a secret's text. Must never know what a setting means.
+//! An error is prefixed with `file:line`, or with the name of the variable or flag. It never
+//! contains a secret.
 
 use std::{
     cell::RefCell,
@@ -10,13 +10,13 @@ use std::{
     sync::Arc,
 };
 
-/// Problems shown of one configuration. Whoever has more has a wrong file.
+/// The maximum number of problems shown. More than this suggests the wrong file.
 const PROBLEMS_MAX: usize = 50;
 
 /// Where a setting came from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Place {
-    /// Nobody set it: the setting's full name.
+    /// The setting is unset; holds its full name.
     Default(&'static str),
     /// The file as a whole.
     File(Arc<Path>),
@@ -26,7 +26,7 @@ pub enum Place {
     Flag(Arc<str>),
 }
 
-/// One thing to correct.
+/// One error in a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     pub place: Place,
@@ -40,7 +40,7 @@ pub struct ConfigError {
     pub problems: Vec<Problem>,
 }
 
-/// Collects what is wrong, so that one run of `check-config` shows all of it.
+/// Collects problems, so that one run of `check-config` reports them all.
 #[derive(Debug, Default)]
 pub(super) struct Problems(RefCell<Vec<Problem>>);
 

@@ -1,8 +1,7 @@
-//! Takes typed settings out of a section of the tree.
+//! Reads typed settings from one section of the configuration tree.
 //!
-//! Promises that every key of a section is taken, refused by name because its feature is not built,
-//! or refused as unknown; and that reading goes on after a mistake, so that all mistakes are shown.
-//! Must never know which sections there are.
+//! Every key is either accepted, or rejected as unsupported or unknown. Parsing continues after an
+//! error, so that all errors are reported together.
 
 use std::{fmt::Display, ops::RangeInclusive, time::Duration};
 
@@ -13,37 +12,37 @@ use super::{
 };
 use crate::policy::Window;
 
-/// Longest any reader may be made to wait.
+/// The longest that a read may be configured to wait.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(300);
 const NAME_BYTES_MAX: usize = 128;
 
-/// The keys of a kind of section.
+/// The keys that a section may have.
 #[derive(Debug)]
-pub(super) struct Keys {
+pub(super) struct SectionKeys {
     pub(super) built: &'static [&'static str],
-    /// Of the design, for later.
+    /// Reserved keys, rejected as not supported yet.
     pub(super) not_built: &'static [&'static str],
 }
 
-/// A setting and where it stands.
+/// A value and its source location.
 #[derive(Debug, Clone)]
-pub(super) struct Set<T> {
+pub(super) struct Located<T> {
     pub(super) value: T,
     pub(super) place: Place,
 }
 
-/// One section, being read.
+/// A section that is being parsed.
 pub(super) struct Fields<'p> {
     /// Its full name, empty for the whole configuration.
     pub(super) name: String,
     pub(super) place: Place,
-    /// Whether it has keys and values at all; if not, that is reported already.
+    /// Whether it is a mapping or empty. If not, the error is already reported.
     pub(super) is_section: bool,
     entries: Vec<(Key, Tree)>,
     pub(super) problems: &'p Problems,
 }
 
-impl Set<Duration> {
+impl Located<Duration> {
     pub(super) fn is_default(&self) -> bool {
         matches!(self.place, Place::Default(_))
     }
@@ -54,7 +53,7 @@ impl<'p> Fields<'p> {
     pub(super) fn open(
         name: impl Into<String>,
         tree: Tree,
-        keys: &Keys,
+        keys: &SectionKeys,
         problems: &'p Problems,
     ) -> Self {
         let mut fields = Self::open_any(name, tree, problems);
@@ -97,7 +96,7 @@ impl<'p> Fields<'p> {
         }
     }
 
-    /// The key's full name, as errors say it.
+    /// Returns the key's full name, for errors.
     pub(super) fn full(&self, key: &str) -> String {
         if self.name.is_empty() {
             key.to_owned()
@@ -106,14 +105,14 @@ impl<'p> Fields<'p> {
         }
     }
 
-    /// Whether somebody set it, well or not.
+    /// Returns whether the key is set, even to an invalid value.
     pub(super) fn has(&self, key: &str) -> bool {
         self.entries
             .iter()
             .any(|(own, tree)| own.name == key && !matches!(tree.value, Value::Null))
     }
 
-    /// Where a key stands that has nothing behind it.
+    /// Returns the key's location if it has no value.
     pub(super) fn place_if_empty(&self, key: &str) -> Option<Place> {
         let found = self.entries.iter().find(|(own, _)| own.name == key);
         found
@@ -121,7 +120,7 @@ impl<'p> Fields<'p> {
             .map(|(own, _)| own.place.clone())
     }
 
-    /// A text that is taken later.
+    /// Returns a string without consuming it.
     pub(super) fn peek_text(&self, key: &str) -> Option<&str> {
         let found = self.entries.iter().find(|(own, _)| own.name == key);
         found.and_then(|(_, tree)| match &tree.value {
@@ -130,12 +129,12 @@ impl<'p> Fields<'p> {
         })
     }
 
-    /// Whether it is the word `off`.
+    /// Returns whether the value is the word `off`.
     pub(super) fn is_off(&self, key: &str) -> bool {
         self.switch(key) == Some(false)
     }
 
-    /// The words `on` and `off`, which some YAML takes for booleans.
+    /// Parses `on` or `off`, which some YAML dialects treat as booleans.
     pub(super) fn switch(&self, key: &str) -> Option<bool> {
         let (_, tree) = self.entries.iter().find(|(own, _)| own.name == key)?;
         match &tree.value {
@@ -146,7 +145,7 @@ impl<'p> Fields<'p> {
         }
     }
 
-    /// The key's own place, the section's if it is not there.
+    /// Returns the key's location, or the section's if the key is absent.
     pub(super) fn place_of(&self, key: &str) -> Place {
         self.entries
             .iter()
@@ -160,32 +159,32 @@ impl<'p> Fields<'p> {
         Some(self.entries.swap_remove(at).1).filter(|tree| !matches!(tree.value, Value::Null))
     }
 
-    /// What is left, as it was written.
+    /// Returns the entries that were not consumed.
     pub(super) fn rest(self) -> impl Iterator<Item = (Key, Tree)> {
         self.entries.into_iter()
     }
 
-    pub(super) fn section(&mut self, key: &str, keys: &Keys) -> Fields<'p> {
+    pub(super) fn section(&mut self, key: &str, keys: &SectionKeys) -> Fields<'p> {
         let tree = self
             .take(key)
             .unwrap_or_else(|| Tree::null(self.place.clone()));
         Fields::open(self.full(key), tree, keys, self.problems)
     }
 
-    pub(super) fn text(&mut self, key: &str) -> Option<Set<String>> {
+    pub(super) fn text(&mut self, key: &str) -> Option<Located<String>> {
         let tree = self.take(key)?;
         text(tree, &self.full(key), self.problems)
     }
 
-    /// A text that `parse` understands.
+    /// Reads a string and converts it with `parse`.
     pub(super) fn parsed<T, E: Display>(
         &mut self,
         key: &str,
         parse: impl FnOnce(&str) -> Result<T, E>,
-    ) -> Option<Set<T>> {
-        let Set { value, place } = self.text(key)?;
+    ) -> Option<Located<T>> {
+        let Located { value, place } = self.text(key)?;
         match parse(&value) {
-            Ok(value) => Some(Set { value, place }),
+            Ok(value) => Some(Located { value, place }),
             Err(reason) => {
                 self.problems
                     .add(&place, format!("`{}`: {reason}", self.full(key)));
@@ -208,24 +207,24 @@ impl<'p> Fields<'p> {
         self.quantity(key, bare_time, parse)
     }
 
-    /// With its place, for settings that are compared with others.
+    /// Reads a duration with its location, for settings that are checked against others.
     pub(super) fn duration_or(
         &mut self,
         key: &'static str,
         range: RangeInclusive<Duration>,
         default: Duration,
-    ) -> Set<Duration> {
+    ) -> Located<Duration> {
         let place = self.value_place(key);
         match self.duration(key, range) {
-            Some(value) => Set { value, place },
-            None => Set {
+            Some(value) => Located { value, place },
+            None => Located {
                 value: default,
                 place: Place::Default(key),
             },
         }
     }
 
-    /// Where its value stands, the section's place if it is not there.
+    /// Returns the value's location, or the section's if the key is absent.
     pub(super) fn value_place(&self, key: &str) -> Place {
         self.entries
             .iter()
@@ -254,13 +253,17 @@ impl<'p> Fields<'p> {
         self.quantity(key, bare_size, parse)
     }
 
-    pub(super) fn integer(&mut self, key: &str, range: RangeInclusive<u64>) -> Option<Set<u64>> {
+    pub(super) fn integer(
+        &mut self,
+        key: &str,
+        range: RangeInclusive<u64>,
+    ) -> Option<Located<u64>> {
         let tree = self.take(key)?;
         self.whole(tree, key, &range)
     }
 
     /// Empty if absent.
-    pub(super) fn integers(&mut self, key: &str, range: RangeInclusive<u64>) -> Vec<Set<u64>> {
+    pub(super) fn integers(&mut self, key: &str, range: RangeInclusive<u64>) -> Vec<Located<u64>> {
         let name = format!("{key}[]");
         self.list(key)
             .into_iter()
@@ -295,8 +298,12 @@ impl<'p> Fields<'p> {
         None
     }
 
-    /// One of a few words.
-    pub(super) fn choice<T: Copy>(&mut self, key: &str, choices: &[(&str, T)]) -> Option<Set<T>> {
+    /// Reads one of a fixed set of words.
+    pub(super) fn choice<T: Copy>(
+        &mut self,
+        key: &str,
+        choices: &[(&str, T)],
+    ) -> Option<Located<T>> {
         let find = |text: &str| {
             let found = choices
                 .iter()
@@ -314,7 +321,7 @@ impl<'p> Fields<'p> {
         self.parsed(key, find)
     }
 
-    /// Whether it is there and has no items.
+    /// Returns whether the key is present and has no items.
     pub(super) fn is_empty_list(&self, key: &str) -> bool {
         self.entries.iter().any(|(own, tree)| {
             own.name == key && matches!(&tree.value, Value::List(items) if items.is_empty())
@@ -340,7 +347,7 @@ impl<'p> Fields<'p> {
         }
     }
 
-    pub(super) fn texts(&mut self, key: &str) -> Vec<Set<String>> {
+    pub(super) fn texts(&mut self, key: &str) -> Vec<Located<String>> {
         let name = format!("{}[]", self.full(key));
         self.list(key)
             .into_iter()
@@ -348,7 +355,7 @@ impl<'p> Fields<'p> {
             .collect()
     }
 
-    /// A time or a size: a text, and a number is a unit forgotten.
+    /// Reads a duration or a size. A bare number is reported as lacking its unit.
     fn quantity<T>(
         &mut self,
         key: &str,
@@ -373,7 +380,7 @@ impl<'p> Fields<'p> {
             .ok()
     }
 
-    fn whole(&self, tree: Tree, key: &str, range: &RangeInclusive<u64>) -> Option<Set<u64>> {
+    fn whole(&self, tree: Tree, key: &str, range: &RangeInclusive<u64>) -> Option<Located<u64>> {
         let found = match tree.value {
             Value::Integer(integer) => u64::try_from(integer)
                 .ok()
@@ -384,7 +391,7 @@ impl<'p> Fields<'p> {
             let wanted = format!("a whole number from {} to {}", range.start(), range.end());
             self.wrong(&tree, key, &wanted);
         }
-        found.map(|value| Set {
+        found.map(|value| Located {
             value,
             place: tree.place,
         })
@@ -403,7 +410,7 @@ impl<'p> Fields<'p> {
     }
 }
 
-/// Names of nodes, secrets and upstreams stand in URLs, metrics and variables, so they are plain.
+/// Checks the name of a node, secret or upstream, which appears in URLs, metrics and variables.
 pub(super) fn check_name(name: &str) -> Result<(), String> {
     match name {
         "" => Err("the name is empty".to_owned()),
@@ -422,17 +429,17 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
     }
 }
 
-pub(super) fn text(tree: Tree, name: &str, problems: &Problems) -> Option<Set<String>> {
+pub(super) fn text(tree: Tree, name: &str, problems: &Problems) -> Option<Located<String>> {
     let found = match tree.value {
         Value::Text(value) => {
-            return Some(Set {
+            return Some(Located {
                 value,
                 place: tree.place,
             });
         }
-        // A variable is a text that may be meant as something else, and here it is not.
+        // YAML gave the variable another type, but this setting wants its original string.
         Value::Integer(_) | Value::Float(_) | Value::Bool(_) if tree.written.is_some() => {
-            return Some(Set {
+            return Some(Located {
                 value: tree.written.unwrap_or_default(),
                 place: tree.place,
             });
@@ -468,7 +475,7 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
-fn refusal(key: &str, section: &str, keys: &Keys) -> String {
+fn refusal(key: &str, section: &str, keys: &SectionKeys) -> String {
     let within = if section.is_empty() {
         String::new()
     } else {
@@ -511,7 +518,7 @@ mod tests {
 
     #[test]
     fn a_misspelt_key_is_recognised_and_a_strange_one_is_not() {
-        let keys = Keys {
+        let keys = SectionKeys {
             built: &["ttl", "ttl_jitter", "soft_timeout"],
             not_built: &["keep"],
         };

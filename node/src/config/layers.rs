@@ -1,8 +1,7 @@
-//! Stacks file, variables and flags into one tree.
+//! Merges the configuration file, `HOLDFAST__SECTION__KEY` variables and flags into one tree.
 //!
-//! Promises that of a setting in several layers the last counts: file, then
-//! `HOLDFAST__SECTION__KEY`, then flags. Must never read the process's own environment: it is
-//! given.
+//! Later layers override earlier ones, in that order. The environment is passed in, never read from
+//! the process.
 
 use std::{collections::BTreeMap, ffi::OsString, io::Read, path::Path, sync::Arc};
 
@@ -11,17 +10,17 @@ use super::{
     tree::{Source, Tree, bare_ipv6},
 };
 
-/// Variables that count begin so. Kubernetes sets `HOLDFAST_PORT` for a service of our name, which
-/// must not.
+/// The prefix of configuration variables. It must not match `HOLDFAST_PORT`, which Kubernetes sets
+/// for a service named `holdfast`.
 const PREFIX: &str = "HOLDFAST__";
-/// Largest file read at all.
+/// The maximum size of a configuration file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The variables of the process, as its start gave them. A name that is no text is kept as near to
-/// one as it comes; a value that is none is not kept.
+/// Environment variables. A name that is not UTF-8 is converted lossily, and such a value becomes
+/// `None`.
 pub(super) type Environment = BTreeMap<String, Option<String>>;
 
-/// Settings of the command line. They go over all others.
+/// Settings from the command line, which override all other layers.
 #[derive(Debug, Clone, Default)]
 pub struct Overrides(Vec<Override>);
 
@@ -123,7 +122,7 @@ fn parse_file(path: &Path) -> Result<Tree, ConfigError> {
     })
 }
 
-/// What `Config::load` is given, in the form in which it is looked up.
+/// Converts the variables that `Config::load` receives into a map.
 pub(super) fn environment(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Environment {
@@ -159,7 +158,7 @@ fn put_variable(
     {
         *header = header.replace('_', "-");
     }
-    // An address, or several: to YAML that would be a list and something behind it.
+    // YAML would parse a leading IPv6 address as a list with trailing text.
     let value = if text.starts_with('[') && bare_ipv6(text).is_some_and(|at| text.starts_with(at)) {
         Tree::text(place, text)
     } else {

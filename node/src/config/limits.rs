@@ -1,12 +1,11 @@
-//! The section `limits`: what whoever connects may take of a node. Promises that no limit can be set so
-//! low that a well-behaved client is kept out.
+//! Parses the `limits` section. No limit can be set so low that it locks out a well-behaved client.
 
 use std::time::Duration;
 
-use super::fields::{Fields, Keys, WAIT_MAX};
+use super::fields::{Fields, SectionKeys, WAIT_MAX};
 use crate::net::Limits;
 
-pub(super) const LIMITS: Keys = Keys {
+pub(super) const LIMITS: SectionKeys = SectionKeys {
     built: &[
         "max_connections",
         "max_concurrent_streams",
@@ -23,10 +22,10 @@ pub(super) const LIMITS: Keys = Keys {
 
 const CONNECTIONS_MAX: u64 = 1_000_000;
 const STREAMS_MAX: u64 = 1 << 20;
-/// A token, a trace and what gRPC adds.
+/// Enough for a token, trace headers and gRPC's own headers.
 const HEADER_BYTES_MIN: u64 = 4 << 10;
 const HEADER_BYTES_MAX: u64 = 1 << 20;
-/// Less is a slip of the unit: connections would do nothing but come and go.
+/// A lower value is probably a wrong unit, and would make connections churn.
 const SECOND: Duration = Duration::from_secs(1);
 const AGE_MAX: Duration = Duration::from_secs(365 * 86_400);
 

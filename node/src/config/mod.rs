@@ -1,9 +1,8 @@
-//! What a node is told to be: defaults < file < `HOLDFAST__*` variables < flags, checked once,
-//! whole, before anything runs.
+//! Loads and validates the configuration. Precedence: defaults < file < `HOLDFAST__*` variables <
+//! flags.
 //!
-//! Promises that a `Config` makes sense as it is, that every mistake is reported with its file and
-//! line, and that no formatting shows a secret. Must never know how a setting is used, nor read the
-//! process's environment by itself.
+//! A `Config` is validated as a whole before anything runs. Every error names its source, and no
+//! output shows a secret. The environment is passed in, never read from the process.
 //!
 //! ```text
 //! file, variables, flags ─► layers (one tree) ─► fields (types) ─► sections, upstreams, policies ─► Config
@@ -45,8 +44,7 @@ pub use self::{
     layers::Overrides,
 };
 use crate::{
-    net as serve,
-    net::tls::Accepted,
+    net::{self, tls::Accepted},
     policy::Policies,
     request::{Logging, auth::Access},
     upstream::{Limits, Spec, secret::Secrets},
@@ -75,16 +73,16 @@ pub struct Config {
     pub access: Arc<Access>,
     pub logging: Logging,
     pub drain: Drain,
-    /// Of the old clients of cachish.
+    /// Settings of the cachish compatibility API.
     pub cachish: Cachish,
-    /// What whoever connects may take.
-    pub limits: serve::Limits,
+    /// Limits on client connections.
+    pub limits: net::Limits,
     pub places: Places,
-    /// What was set, as JSON, without what could be a credential.
+    /// The settings as JSON, with possible credentials redacted.
     pub shown: String,
-    /// Peers that are reached elsewhere than where they say: for `dev` and tests, no setting.
+    /// Addresses to dial instead of peers' advertised ones. Only for `dev` and tests.
     pub detours: HashMap<String, SocketAddr>,
-    /// What it was read from, secrets and certificates included.
+    /// The files that it was loaded from, including secrets and certificates.
     pub files: Vec<PathBuf>,
 }
 
@@ -93,7 +91,7 @@ pub struct Node {
     pub name: String,
     /// Empty if there is only one.
     pub region: String,
-    /// Where in its region. Empty if nobody said.
+    /// The zone within the region; empty by default.
     pub zone: String,
     pub role: Role,
     pub data_dir: PathBuf,
@@ -102,17 +100,17 @@ pub struct Node {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     Voter,
-    /// Holds everything and never votes.
+    /// Replicates all data and never votes.
     Learner,
 }
 
-/// A port of 0 takes any that is free.
+/// Listen addresses. Port 0 selects any free port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listen {
     pub client: SocketAddr,
     pub peer: SocketAddr,
     pub admin: SocketAddr,
-    /// For clients of Redis, if there are any.
+    /// The Redis protocol listener, if enabled.
     pub resp: Option<SocketAddr>,
 }
 
@@ -125,18 +123,18 @@ pub struct Advertise {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cluster {
-    /// How many empty nodes form it, and the most voters it has. 1 without `discover`.
+    /// The number of nodes that bootstrap it, and its voter limit. 1 without `discover`.
     pub expect: u64,
-    /// Peer addresses, this node's own perhaps among them.
+    /// Peer addresses, which may include this node's.
     pub discover: Vec<Address>,
-    /// Counts only when the cluster is formed.
+    /// Takes effect only at bootstrap.
     pub shards: u16,
-    /// Where leaders are wanted, the best region first.
+    /// Preferred regions for leaders, best first.
     pub leader_regions: Vec<String>,
     pub autopilot: Autopilot,
 }
 
-/// A place where values come from.
+/// A configured upstream.
 #[derive(Debug, Clone)]
 pub struct Upstream {
     pub name: String,
@@ -169,7 +167,7 @@ pub struct Memory {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reads {
-    /// How long a read waits for its token's revision before the leader is asked.
+    /// How long a read waits for its token's revision before going to the leader.
     pub session_wait: Duration,
 }
 
@@ -179,23 +177,23 @@ pub struct Security {
     pub insecure: bool,
 }
 
-/// How each listener is encrypted; in plain text if unset.
+/// The TLS configuration of each listener; `None` means plaintext.
 #[derive(Debug, Clone, Default)]
 pub struct Tls {
     pub client: Option<Accepted>,
-    /// And how peers are dialled.
+    /// The configurations for accepting and for dialling peers.
     pub peer: Option<(Accepted, Arc<Encrypted>)>,
     pub admin: Option<Accepted>,
 }
 
-/// How a node ends.
+/// Graceful shutdown settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Drain {
-    /// So long it is not ready and answers on, so that load balancers notice.
+    /// How long the node keeps serving after it reports not ready, so that load balancers notice.
     pub endpoints_lag: Duration,
 }
 
-/// Where the settings stand that may turn out to be unusable only when they are used.
+/// The source locations of settings whose errors may only appear at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Places {
     pub name: Place,
@@ -207,8 +205,8 @@ pub struct Places {
 }
 
 impl Config {
-    /// `environment` is the process's, whole: of it count the names that begin `HOLDFAST__`, and
-    /// those that a secret names.
+    /// Loads and validates a configuration. Of `environment`, it uses the `HOLDFAST__` variables
+    /// and those that secrets refer to.
     pub fn load(
         file: Option<&Path>,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -222,7 +220,7 @@ impl Config {
         Ok(config)
     }
 
-    /// The sections that differ from another configuration's and hold only from a start on.
+    /// Returns the settings that differ in `new` and cannot change without a restart.
     pub fn needs_restart_for(&self, new: &Self) -> Vec<&'static str> {
         let changed = [
             ("`node`", self.node != new.node),
@@ -238,8 +236,8 @@ impl Config {
         changed.map(|(section, _)| section).collect()
     }
 
-    /// Listeners beyond loopback that let in whoever comes, also those that do so for the time of a
-    /// move to TLS.
+    /// Returns the non-loopback listeners that admit anyone, including those that are permissive
+    /// during a migration to TLS.
     pub fn open_to_all(&self) -> impl Iterator<Item = SocketAddr> {
         let is_encrypted = |tls: Option<&Accepted>| tls.is_some_and(|tls| !tls.or_plain);
         let Tls {
@@ -265,7 +263,7 @@ impl Config {
         open.map(|(listen, _)| listen)
     }
 
-    /// Makes the data directory, for its owner only, and proves that it can be written.
+    /// Creates the data directory, accessible only to its owner, and checks that it is writable.
     pub fn check_data_dir(&self) -> Result<(), ConfigError> {
         let path = &self.node.data_dir;
         let cannot = |what: &str, error: std::io::Error| {
@@ -282,16 +280,16 @@ impl Config {
             .mode(0o700)
             .create(path)
             .map_err(|error| cannot("created", error))?;
-        // Permissions alone do not say it: the file system may be full or read-only.
+        // Permissions are not enough: the file system may be full or read-only.
         let probe = path.join(format!(".write-test-{}", std::process::id()));
         let written =
             std::fs::write(&probe, b"holdfast").and_then(|()| std::fs::remove_file(&probe));
         written.map_err(|error| cannot("written", error))
     }
 
-    /// Whether every user of the machine may look into the data directory, or write there. One that
-    /// this node did not make keeps its mode: a volume's is somebody else's to say, and its group may
-    /// well be this node's.
+    /// Returns whether all users of the machine have access to the data directory. An existing
+    /// directory keeps its mode, because a volume's mode is managed elsewhere and the node may rely
+    /// on its group.
     pub fn data_dir_is_open_to_all(&self) -> bool {
         let found = std::fs::metadata(&self.node.data_dir);
         found.is_ok_and(|found| found.permissions().mode() & 0o007 != 0)

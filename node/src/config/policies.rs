@@ -1,5 +1,5 @@
-//! The sections `policies` and `policy_defaults`: patterns, what holds for the keys that match them,
-//! and what does where a policy does not say.
+//! Parses `policies`, the key patterns and their caching rules, and `policy_defaults`, which
+//! applies where a policy omits a setting.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use holdfast_proto::{
 
 use super::{
     error::{Place, Problems},
-    fields::{Fields, Keys, Set, WAIT_MAX},
+    fields::{Fields, Located, SectionKeys, WAIT_MAX},
     tree::Tree,
     upstreams::DeclaredUpstreams,
 };
@@ -25,7 +25,7 @@ use crate::{
     upstream::{Spec, redis::TimeToLive, template::TextTemplate},
 };
 
-pub(super) const POLICY: Keys = Keys {
+pub(super) const POLICY: SectionKeys = SectionKeys {
     built: &[
         "match",
         "upstream",
@@ -63,13 +63,13 @@ pub(super) const POLICY: Keys = Keys {
     not_built: &[],
 };
 
-/// All of a policy but its first five keys, which are its own.
-pub(super) const POLICY_DEFAULTS: Keys = Keys {
+/// A policy's keys except the first five, which have no defaults.
+pub(super) const POLICY_DEFAULTS: SectionKeys = SectionKeys {
     built: POLICY.built.split_at(5).1,
     not_built: &[],
 };
 
-/// What there is to say of upstreams only.
+/// Keys that apply only to a policy with an upstream.
 const OF_UPSTREAMS: [&str; 12] = [
     "warm",
     "tags",
@@ -121,7 +121,7 @@ pub(super) fn policies(
     for (at, (policy, place, _)) in read.iter().enumerate() {
         let covering = read[..at]
             .iter()
-            // What the command line puts before the file is meant to go over it.
+            // Policies from the command line are meant to shadow the file's.
             .filter(|(_, place, _)| !matches!(place, Place::Flag(_)))
             .find(|(earlier, ..)| earlier.pattern.covers(&policy.pattern));
         if let Some((earlier, earlier_place, _)) = covering {
@@ -169,19 +169,19 @@ fn defaults_for(spec: Option<&Spec>, defaults: &Policy, explicit: ExplicitSettin
     defaults
 }
 
-/// The times of a policy that have to fit each other.
-struct Times {
-    ttl: Set<Duration>,
-    min_ttl: Set<Duration>,
-    max_ttl: Set<Duration>,
-    min_refresh_interval: Set<Duration>,
-    soft_timeout: Set<Duration>,
-    hard_timeout: Set<Duration>,
-    retry_base: Set<Duration>,
-    retry_cap: Set<Duration>,
+/// A policy's durations, which are validated against each other.
+struct PolicyDurations {
+    ttl: Located<Duration>,
+    min_ttl: Located<Duration>,
+    max_ttl: Located<Duration>,
+    min_refresh_interval: Located<Duration>,
+    soft_timeout: Located<Duration>,
+    hard_timeout: Located<Duration>,
+    retry_base: Located<Duration>,
+    retry_cap: Located<Duration>,
 }
 
-impl Times {
+impl PolicyDurations {
     fn read(fields: &mut Fields<'_>, default: &Policy) -> Self {
         let mut one = |key, range, default| fields.duration_or(key, range, default);
         let ttl = one("ttl", Duration::ZERO..=YEAR, default.ttl);
@@ -207,13 +207,13 @@ impl Times {
     }
 
     fn check(&self, problems: &Problems) {
-        let ordered = |(small_name, small): (&str, &Set<Duration>),
-                       (large_name, large): (&str, &Set<Duration>),
+        let ordered = |(small_name, small): (&str, &Located<Duration>),
+                       (large_name, large): (&str, &Located<Duration>),
                        why: &str| {
             if small.value <= large.value {
                 return;
             }
-            let shown = |set: &Set<Duration>| {
+            let shown = |set: &Located<Duration>| {
                 let default = if set.is_default() { " (default)" } else { "" };
                 format!("{}{default}", humantime::format_duration(set.value))
             };
@@ -239,7 +239,7 @@ impl Times {
             ("max_ttl", &self.max_ttl),
             "the minimum must not exceed the maximum",
         );
-        // The default is brought between the two, as what an origin says is.
+        // The default is clamped to the bounds, like an origin's TTL.
         if !self.ttl.is_default() {
             ordered(
                 ("min_ttl", &self.min_ttl),
@@ -300,26 +300,27 @@ fn policy(
         tags,
         upstream: upstream?.value,
         pattern: pattern.value,
-        // Said or not, it is the same policy.
+        // Makes the policy the same whether or not the default is written out.
         retry_base: Some(parameters.retry_base()),
         ..parameters
     };
     Some((policy, pattern.place))
 }
 
-/// What may be said for all policies too, over `default`. The rest is the default's.
+/// Parses the settings that `policy_defaults` also accepts, falling back to `default`.
 fn parameters(mut fields: Fields<'_>, default: &Policy) -> Policy {
     let wanted = wanted(&mut fields, default);
-    let times = Times::read(&mut fields, default);
+    let times = PolicyDurations::read(&mut fields, default);
     times.check(fields.problems);
     let error_ttl = fields.duration("error_ttl", Duration::ZERO..=DAY);
     let negative_ttl = fields.duration("negative_ttl", Duration::ZERO..=YEAR);
     let max_value_bytes = fields.size("max_value_bytes", 1..=VALUE_BYTES_MAX as u64);
-    let ahead = Ahead::read(&mut fields, default);
+    let ahead = RefreshAhead::read(&mut fields, default);
     let placeholder = fields.text("placeholder").map(|text| text.value.into());
-    let retry_base = match times.retry_base.is_default() {
-        true => default.retry_base,
-        false => Some(times.retry_base.value),
+    let retry_base = if times.retry_base.is_default() {
+        default.retry_base
+    } else {
+        Some(times.retry_base.value)
     };
     Policy {
         ttl: times.ttl.value,
@@ -364,7 +365,7 @@ fn parameters(mut fields: Fields<'_>, default: &Policy) -> Policy {
 fn check_max_value_bytes(
     bytes: u64,
     place: &Place,
-    upstream: &Set<Arc<str>>,
+    upstream: &Located<Arc<str>>,
     upstreams: &DeclaredUpstreams,
     problems: &Problems,
 ) {
@@ -384,7 +385,7 @@ fn check_max_value_bytes(
 fn wanted(fields: &mut Fields<'_>, default: &Policy) -> Wanted {
     let name = fields.full("accept");
     let problems = fields.problems;
-    let parse = |Set { value, place }: Set<String>| {
+    let parse = |Located { value, place }: Located<String>| {
         MediaRange::parse(&value)
             .map_err(|reason| problems.add(&place, format!("`{name}`: {reason}")))
             .ok()
@@ -395,13 +396,14 @@ fn wanted(fields: &mut Fields<'_>, default: &Policy) -> Wanted {
         );
         problems.add(&fields.place_of("accept"), reason);
     }
-    let accept = match fields.has("accept") {
-        true => fields
+    let accept = if fields.has("accept") {
+        fields
             .texts("accept")
             .into_iter()
             .filter_map(parse)
-            .collect(),
-        false => default.wanted.accept.clone(),
+            .collect()
+    } else {
+        default.wanted.accept.clone()
     };
     let on_empty = fields.choice(
         "on_empty",
@@ -417,13 +419,13 @@ fn wanted(fields: &mut Fields<'_>, default: &Policy) -> Wanted {
     }
 }
 
-/// Whether values are refreshed ahead, and how far.
-struct Ahead {
+/// A policy's refresh-ahead settings.
+struct RefreshAhead {
     refresh: Refresh,
     threshold: f64,
 }
 
-impl Ahead {
+impl RefreshAhead {
     fn read(fields: &mut Fields<'_>, default: &Policy) -> Self {
         let choices = [
             ("on_access", Refresh::OnAccess),
@@ -460,7 +462,7 @@ fn priority(fields: &mut Fields<'_>) -> Option<Priority> {
     Some(fields.choice("priority", &choices)?.value)
 }
 
-fn warm(fields: &mut Fields<'_>, pattern: Option<&Set<Glob>>) -> Vec<Key> {
+fn warm(fields: &mut Fields<'_>, pattern: Option<&Located<Glob>>) -> Vec<Key> {
     let (place, problems) = (fields.place_of("warm"), fields.problems);
     let mut keys = Vec::new();
     for text in fields.texts("warm") {
@@ -517,7 +519,7 @@ fn required<T, E: std::fmt::Display>(
     fields: &mut Fields<'_>,
     key: &str,
     parse: impl FnOnce(&str) -> Result<T, E>,
-) -> Option<Set<T>> {
+) -> Option<Located<T>> {
     if !fields.has(key) {
         fields
             .problems
@@ -526,8 +528,8 @@ fn required<T, E: std::fmt::Display>(
     fields.parsed(key, parse)
 }
 
-/// Where the values come from: an upstream, by its name, or nowhere but applications.
-fn source(fields: &mut Fields<'_>, upstreams: &DeclaredUpstreams) -> Option<Set<Arc<str>>> {
+/// Reads the name of the policy's upstream. Without one, only applications write the values.
+fn source(fields: &mut Fields<'_>, upstreams: &DeclaredUpstreams) -> Option<Located<Arc<str>>> {
     let (place, problems) = (fields.place_of("leases"), fields.problems);
     if fields.boolean("leases") != Some(true) {
         return required(fields, "upstream", |name| find_upstream(name, upstreams));
@@ -539,7 +541,7 @@ fn source(fields: &mut Fields<'_>, upstreams: &DeclaredUpstreams) -> Option<Set<
         );
         problems.add(&fields.place_of(key), reason);
     }
-    Some(Set {
+    Some(Located {
         value: "".into(),
         place,
     })
@@ -562,7 +564,7 @@ fn find_upstream(name: &str, upstreams: &DeclaredUpstreams) -> Result<Arc<str>, 
     Err(format!("unknown upstream `{name}`: {declared}"))
 }
 
-fn tags(fields: &mut Fields<'_>, pattern: Option<&Set<Glob>>) -> Vec<TextTemplate> {
+fn tags(fields: &mut Fields<'_>, pattern: Option<&Located<Glob>>) -> Vec<TextTemplate> {
     let place = fields.place_of("tags");
     let problems = fields.problems;
     let mut tags = Vec::new();
@@ -592,9 +594,9 @@ fn tags(fields: &mut Fields<'_>, pattern: Option<&Set<Glob>>) -> Vec<TextTemplat
     tags
 }
 
-/// What the upstream's url and headers take from a key, the pattern must give.
+/// Checks that the pattern has every capture that the upstream's URL and headers use.
 fn check_captures(
-    pattern: &Set<Glob>,
+    pattern: &Located<Glob>,
     upstream: &str,
     upstreams: &DeclaredUpstreams,
     problems: &Problems,

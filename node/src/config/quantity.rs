@@ -1,4 +1,4 @@
-//! Durations, sizes and rates in the configuration. They always have a unit.
+//! Parses durations, sizes and rates, which always have a unit.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ pub(super) fn parse_size(text: &str) -> Result<u64, String> {
     input::parse_size(text).map_err(|error| error.to_string())
 }
 
-/// Calls, requests or the like in a while, as so many a second: `100/s`, `30/min`, `5/h`.
+/// Parses a rate such as `100/s`, `30/min` or `5/h` into events per second.
 pub(super) fn parse_rate(text: &str) -> Result<f64, String> {
     let wrong = || {
         format!("`{text}` is not a valid rate; expected a value such as `100/s`, `30/min` or `5/h`")

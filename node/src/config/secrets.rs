@@ -1,7 +1,7 @@
-//! The section `secrets`: with what credentials upstreams are asked, and clients known.
+//! Parses the `secrets` section: credentials for upstreams and clients.
 //!
-//! Promises that a secret's text leaves the file or variable it is in for `Secrets` only: no error
-//! shows any of it, nor what stands where a secret's place should be named.
+//! A secret's value goes only into `Secrets`. Errors show neither the value nor text that was
+//! written in place of its source.
 
 use std::{
     io::Read,
@@ -12,19 +12,19 @@ use holdfast_proto::input::{expand_home, secret_text};
 
 use super::{
     error::Problems,
-    fields::{Fields, Keys, check_name},
+    fields::{Fields, SectionKeys, check_name},
     layers::Environment,
     tree::{Key, Tree, Value},
 };
 use crate::upstream::secret::{Secret, Secrets};
 
-pub(super) const SECRET: Keys = Keys {
+pub(super) const SECRET: SectionKeys = SectionKeys {
     built: &["file", "env"],
     not_built: &[],
 };
 const SECRET_BYTES_MAX: u64 = 64 << 10;
 
-/// The secrets, and the names of those that could not be read: one mistake is reported once.
+/// The secrets, and the names of unreadable ones, so that each error is reported once.
 #[derive(Default)]
 pub(super) struct DeclaredSecrets {
     known: Secrets,
@@ -37,7 +37,7 @@ impl DeclaredSecrets {
         self.files.iter()
     }
 
-    /// `None` if nobody declared it; `Some(None)` if it cannot be read.
+    /// Returns `None` if it is not declared, and `Some(None)` if it is unreadable.
     pub(super) fn get(&self, name: &str) -> Option<Option<&Secret>> {
         let is_declared = self.names.iter().any(|own| own == name);
         is_declared.then(|| self.known.get(name))
@@ -129,7 +129,7 @@ fn secret(
     };
     let read = read.and_then(|text| match text.trim_end_matches(['\r', '\n']) {
         "" => Err("it is empty".to_owned()),
-        // Most go into a header.
+        // Most secrets are sent in a header.
         text if text.chars().any(|c| c.is_ascii_control() && c != '\t') => Err(
             "it contains a line break or another control character, which is not allowed in a header".to_owned(),
         ),

@@ -1,4 +1,4 @@
-//! The sections of a node itself: who it is, where it listens, what it may use.
+//! Assembles a `Config`, and parses the node's own sections: identity, listeners and resources.
 
 use std::{
     collections::HashMap,
@@ -16,7 +16,7 @@ use super::{
     Address, Advertise, Cluster, Config, Drain, Engine, Listen, Memory, Node, Places, Reads, Role,
     Security, Storage, access, doors,
     error::{ConfigError, Place, Problems},
-    fields::{Fields, Keys, Set, WAIT_MAX, check_name},
+    fields::{Fields, Located, SectionKeys, WAIT_MAX, check_name},
     layers::Environment,
     limits, policies, secrets, shown, tls,
     tree::{Tree, Value},
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::request::{Logged, Logging, auth::Access};
 
-pub(super) const TOP: Keys = Keys {
+pub(super) const TOP: SectionKeys = SectionKeys {
     built: &[
         "node",
         "listen",
@@ -47,19 +47,19 @@ pub(super) const TOP: Keys = Keys {
     ],
     not_built: &[],
 };
-pub(super) const NODE: Keys = Keys {
+pub(super) const NODE: SectionKeys = SectionKeys {
     built: &["name", "region", "zone", "role", "data_dir"],
     not_built: &[],
 };
-pub(super) const LISTEN: Keys = Keys {
+pub(super) const LISTEN: SectionKeys = SectionKeys {
     built: &["client", "peer", "admin", "resp"],
     not_built: &[],
 };
-pub(super) const ADVERTISE: Keys = Keys {
+pub(super) const ADVERTISE: SectionKeys = SectionKeys {
     built: &["client", "peer"],
     not_built: &[],
 };
-pub(super) const CLUSTER: Keys = Keys {
+pub(super) const CLUSTER: SectionKeys = SectionKeys {
     built: &[
         "expect",
         "discover",
@@ -69,50 +69,50 @@ pub(super) const CLUSTER: Keys = Keys {
     ],
     not_built: &[],
 };
-pub(super) const AUTOPILOT: Keys = Keys {
+pub(super) const AUTOPILOT: SectionKeys = SectionKeys {
     built: &["promote", "replace_dead_after"],
     not_built: &[],
 };
-pub(super) const STORAGE: Keys = Keys {
+pub(super) const STORAGE: SectionKeys = SectionKeys {
     built: &["engine", "max_bytes", "log_keep_entries", "log_keep_bytes"],
     not_built: &[],
 };
-pub(super) const MEMORY: Keys = Keys {
+pub(super) const MEMORY: SectionKeys = SectionKeys {
     built: &["max_bytes"],
     not_built: &[],
 };
-pub(super) const READS: Keys = Keys {
+pub(super) const READS: SectionKeys = SectionKeys {
     built: &["session_wait"],
     not_built: &[],
 };
-pub(super) const SECURITY: Keys = Keys {
+pub(super) const SECURITY: SectionKeys = SectionKeys {
     built: &["insecure"],
     not_built: &[],
 };
-pub(super) const DRAIN: Keys = Keys {
+pub(super) const DRAIN: SectionKeys = SectionKeys {
     built: &["endpoints_lag"],
     not_built: &[],
 };
-pub(super) const LOGGING: Keys = Keys {
+pub(super) const LOGGING: SectionKeys = SectionKeys {
     built: &["requests", "slow", "redact_keys"],
     not_built: &[],
 };
 
-/// Nodes that may form a cluster; far more than voters make sense.
+/// The maximum of `cluster.expect`, far above any sensible number of voters.
 const EXPECT_MAX: u64 = 64;
 const SHARDS_MAX: u64 = 256;
-/// A node that restarts is not dead.
+/// A restarting node must not be taken for dead.
 const DEAD_AFTER: RangeInclusive<Duration> =
     Duration::from_secs(10)..=Duration::from_secs(30 * 86_400);
 const LOG_KEEP_ENTRIES_DEFAULT: u64 = 100_000;
 const LOG_KEEP_BYTES_DEFAULT: u64 = 512 << 20;
-/// Less holds neither a log nor a snapshot of anything.
+/// Less would not hold a log or a snapshot.
 const STORAGE_BYTES_MIN: u64 = 16 << 20;
 /// One log entry may be as large as the largest value.
 const LOG_KEEP_BYTES_MIN: u64 = VALUE_BYTES_MAX as u64;
-/// More is a slip of the unit.
+/// A larger size is probably a wrong unit.
 const SIZE_MAX: u64 = 1 << 50;
-/// Beyond it whoever stops a node gives up waiting for it.
+/// A supervisor would stop waiting for the node before a longer lag ends.
 const ENDPOINTS_LAG_MAX: Duration = Duration::from_secs(300);
 const SESSION_WAIT_DEFAULT: Duration = Duration::from_millis(100);
 
@@ -123,16 +123,17 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     let (node, name_place, data_dir_place, role_place) = node(top.section("node", &NODE));
     let security = security(top.section("security", &SECURITY));
     let secrets = secrets::secrets(top.take("secrets"), environment, &problems);
-    // One with a mistake in it is there all the same: that is said once.
+    // An invalid section still counts as present, so that it causes only one error.
     let has_auth = top.has("auth");
     if let Some(place) = top.place_if_empty("auth") {
         let reason = "`auth` is empty: add `clients` or `public`, or remove the section to disable authentication";
         problems.add(&place, reason);
     }
     let auth = top.section("auth", &access::AUTH);
-    let access = match has_auth {
-        true => access::auth(auth, &secrets),
-        false => Access::default(),
+    let access = if has_auth {
+        access::auth(auth, &secrets)
+    } else {
+        Access::default()
     };
     let tls_fields = top.section("tls", &tls::TLS);
     let is_closed = [
@@ -220,7 +221,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     })
 }
 
-/// Top-level keys `x-…` hold what is used elsewhere by YAML's anchors, as in compose files.
+/// Removes the top-level `x-…` keys, which hold YAML anchors as in Compose files.
 fn without_anchors(mut tree: Tree) -> Tree {
     if let Value::Map(entries) = &mut tree.value {
         entries.retain(|(key, _)| !key.name.starts_with("x-"));
@@ -243,11 +244,14 @@ fn node(mut fields: Fields<'_>) -> (Node, Place, Place, Place) {
         } else {
             host_name(&place, fields.problems)
         };
-        Set { value, place }
+        Located { value, place }
     });
-    let place = |text: &str| match text.is_empty() {
-        true => Ok(String::new()),
-        false => named(text),
+    let place = |text: &str| {
+        if text.is_empty() {
+            Ok(String::new())
+        } else {
+            named(text)
+        }
     };
     let region = fields.parsed("region", place);
     let zone = fields.parsed("zone", place);
@@ -263,7 +267,7 @@ fn node(mut fields: Fields<'_>) -> (Node, Place, Place, Place) {
         }
     };
     let data_dir = fields.parsed("data_dir", path);
-    let data_dir = data_dir.unwrap_or_else(|| Set {
+    let data_dir = data_dir.unwrap_or_else(|| Located {
         value: PathBuf::from("./holdfast-data"),
         place: default("node.data_dir"),
     });
@@ -323,7 +327,7 @@ fn logging(mut fields: Fields<'_>) -> Logging {
     }
 }
 
-/// `is_closed`: whether each of the three lets in only whom it should.
+/// Parses `listen`. `is_closed` says whether each of the three listeners is secured.
 fn listen(
     mut fields: Fields<'_>,
     security: &Security,
@@ -337,7 +341,7 @@ fn listen(
             );
             text.parse::<SocketAddr>().map_err(|_| example)
         };
-        let default = || Set {
+        let default = || Located {
             value: SocketAddr::from(([127, 0, 0, 1], port)),
             place: Place::Default(name),
         };
@@ -470,12 +474,11 @@ fn cluster(mut fields: Fields<'_>) -> Cluster {
 
 fn autopilot(mut fields: Fields<'_>) -> Autopilot {
     let default = Autopilot::default();
-    let replaces_dead_after = match fields.is_off("replace_dead_after") {
-        true => {
-            fields.take("replace_dead_after");
-            None
-        }
-        false => fields.duration("replace_dead_after", DEAD_AFTER),
+    let replaces_dead_after = if fields.is_off("replace_dead_after") {
+        fields.take("replace_dead_after");
+        None
+    } else {
+        fields.duration("replace_dead_after", DEAD_AFTER)
     };
     Autopilot {
         promotes: fields.boolean("promote").unwrap_or(default.promotes),
@@ -483,15 +486,15 @@ fn autopilot(mut fields: Fields<'_>) -> Autopilot {
     }
 }
 
-/// The items of a list of `cluster` in which nothing may stand twice.
+/// Parses a list in `cluster`, rejecting duplicates.
 fn each_once<T: PartialEq>(
     key: &str,
-    items: Vec<Set<String>>,
+    items: Vec<Located<String>>,
     problems: &Problems,
     parse: impl Fn(&str) -> Result<T, String>,
 ) -> Vec<T> {
     let mut found = Vec::new();
-    for Set { value, place } in items {
+    for Located { value, place } in items {
         let reason = match parse(&value) {
             Ok(item) if !found.contains(&item) => {
                 found.push(item);
@@ -510,7 +513,7 @@ fn storage(mut fields: Fields<'_>) -> (Storage, Place) {
         "engine",
         &[("rocksdb", Engine::Rocksdb), ("memory", Engine::Memory)],
     );
-    let engine = engine.unwrap_or(Set {
+    let engine = engine.unwrap_or(Located {
         value: Engine::Rocksdb,
         place: Place::Default("storage.engine"),
     });

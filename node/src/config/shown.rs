@@ -1,20 +1,19 @@
-//! A configuration as others may read it: what was set, in all layers together, and nothing that could
-//! be a credential.
+//! Renders the merged configuration with credentials redacted, for debug bundles.
 //!
-//! Promises that texts which may hold one are left out whether they do or not: nobody can tell.
+//! A string that could hold a credential is always redacted, since its content cannot be judged.
 
 use serde_json::{Value as Json, json};
 
 use super::tree::{Tree, Value};
 
-/// Instead of what is left out.
+/// The replacement for redacted text.
 const HIDDEN: &str = "[redacted]";
 /// Settings whose texts may hold a credential, or a value.
 const HIDDEN_KEYS: [&str; 4] = ["headers", "body", "token_sha256", "placeholder"];
 /// How a text names a secret (`template`).
 const SECRET: &str = "${secret:";
 
-/// As JSON, which is YAML too.
+/// Renders the tree as JSON, which is also YAML.
 pub(super) fn shown(tree: &Tree) -> String {
     format!("{:#}\n", json(tree, false))
 }
@@ -49,7 +48,7 @@ fn json(tree: &Tree, is_hidden: bool) -> Json {
     }
 }
 
-/// A key of an API often stands there.
+/// Redacts a URL's query, which often holds an API key.
 fn without_query(url: &str) -> String {
     match url.split_once('?') {
         Some((url, _)) => format!("{url}?{HIDDEN}"),
@@ -62,8 +61,9 @@ fn secrets_named(text: &str) -> String {
     let names = text.split(SECRET).skip(1);
     let named = names.filter_map(|rest| Some(format!("{SECRET}{}}}", rest.split_once('}')?.0)));
     let named: String = named.collect();
-    match named.is_empty() {
-        true => HIDDEN.to_owned(),
-        false => named,
+    if named.is_empty() {
+        HIDDEN.to_owned()
+    } else {
+        named
     }
 }

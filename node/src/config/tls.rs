@@ -1,5 +1,5 @@
-//! The section `tls`, and what upstreams say of theirs: every file is read and checked here, so that
-//! a wrong one is said with its line.
+//! Parses the `tls` section and upstreams' TLS settings. Every file is read and checked here, so
+//! that an error names the configuration line.
 
 use std::{
     path::{Path, PathBuf},
@@ -12,46 +12,46 @@ use rustls::RootCertStore;
 use super::{
     Tls,
     error::Place,
-    fields::{Fields, Keys},
+    fields::{Fields, SectionKeys},
 };
 use crate::net::{
     tls,
-    tls::{Accepted, Clients, Identity, NamePattern, read_identity, read_roots},
+    tls::{Accepted, ClientAuth, Identity, NamePattern, read_identity, read_roots},
 };
 
-pub(super) const TLS: Keys = Keys {
+pub(super) const TLS: SectionKeys = SectionKeys {
     built: &["client", "peer", "admin"],
     not_built: &[],
 };
-pub(super) const LISTENER: Keys = Keys {
+pub(super) const LISTENER: SectionKeys = SectionKeys {
     built: &["cert", "key", "ca", "client_certificates", "mode"],
     not_built: &[],
 };
-pub(super) const PEER: Keys = Keys {
+pub(super) const PEER: SectionKeys = SectionKeys {
     built: &["cert", "key", "ca", "allowed_names", "mode"],
     not_built: &[],
 };
-/// Of an upstream.
-pub(super) const UPSTREAM: Keys = Keys {
+/// The keys of an upstream's `tls` section.
+pub(super) const UPSTREAM: SectionKeys = SectionKeys {
     built: &["ca", "cert", "key"],
     not_built: &[],
 };
 
-/// What `ca`, `cert` and `key` name.
-pub(super) struct Files {
+/// The contents of the `ca`, `cert` and `key` files.
+pub(super) struct TlsFiles {
     pub(super) roots: Option<Arc<RootCertStore>>,
     pub(super) identity: Option<Arc<Identity>>,
     pub(super) paths: Vec<PathBuf>,
 }
 
-/// How the listeners are encrypted, and the files that say so.
+/// Returns the listeners' TLS configuration and the files that it was read from.
 pub(super) fn tls(mut fields: Fields<'_>) -> (Tls, Vec<PathBuf>) {
     let mut files = Vec::new();
     let client = fields.has("client").then(|| {
         listener(
             fields.section("client", &LISTENER),
             &[b"h2", b"http/1.1"],
-            Clients::Unasked,
+            ClientAuth::NotRequested,
             &mut files,
         )
     });
@@ -62,7 +62,7 @@ pub(super) fn tls(mut fields: Fields<'_>) -> (Tls, Vec<PathBuf>) {
             &[b"http/1.1"],
             client
                 .as_ref()
-                .map_or(Clients::Unasked, Accepted::deferred_clients),
+                .map_or(ClientAuth::NotRequested, Accepted::deferred_clients),
             &mut files,
         )
     });
@@ -80,7 +80,7 @@ pub(super) fn tls(mut fields: Fields<'_>) -> (Tls, Vec<PathBuf>) {
 fn listener(
     mut fields: Fields<'_>,
     protocols: &[&[u8]],
-    without_ca: Clients,
+    without_ca: ClientAuth,
     paths: &mut Vec<PathBuf>,
 ) -> Option<Accepted> {
     let or_plain = is_permissive(&mut fields);
@@ -103,8 +103,8 @@ fn listener(
     };
     let clients = match (files.roots, required.is_some_and(|required| required.value)) {
         (None, _) => without_ca,
-        (Some(roots), false) => Clients::Optional(roots),
-        (Some(roots), true) => Clients::Required(roots),
+        (Some(roots), false) => ClientAuth::Optional(roots),
+        (Some(roots), true) => ClientAuth::Required(roots),
     };
     tls::for_clients(&identity, clients, protocols, or_plain)
         .map_err(|reason| fields.problems.add(&place, format!("`{name}`: {reason}")))
@@ -146,7 +146,7 @@ fn peer(
         return None;
     };
     match identity.certificate() {
-        // Empty: said above, or one of them is wrong.
+        // Empty `names` were reported above, or one of them is invalid.
         Ok(own) if !names.is_empty() && !own.has_any(&names) => {
             let own = own.names.join(", ");
             let reason = format!(
@@ -166,7 +166,7 @@ fn is_permissive(fields: &mut Fields<'_>) -> bool {
     mode.is_some_and(|mode| mode.value)
 }
 
-/// Nothing more is said where `cert` or `key` is wrong: that was.
+/// Reports a missing identity, unless an invalid `cert` or `key` was already reported.
 fn needs_identity(fields: &Fields<'_>, place: &Place, had_identity: bool) {
     if !had_identity {
         let reason = format!("`{}` needs `cert` and `key`", fields.name);
@@ -174,8 +174,8 @@ fn needs_identity(fields: &Fields<'_>, place: &Place, had_identity: bool) {
     }
 }
 
-/// A certificate goes with its key.
-pub(super) fn files(fields: &mut Fields<'_>) -> Files {
+/// Reads `ca`, `cert` and `key`. The last two must be set together.
+pub(super) fn files(fields: &mut Fields<'_>) -> TlsFiles {
     let expand = |path: &str| expand_home(Path::new(path));
     let paths = ["ca", "cert", "key"]
         .into_iter()
@@ -189,9 +189,10 @@ pub(super) fn files(fields: &mut Fields<'_>) -> Files {
     );
     let (cert, key) = (fields.text("cert"), fields.text("key"));
     if had_cert != had_key {
-        let (here, missing) = match had_cert {
-            true => ("cert", "key"),
-            false => ("key", "cert"),
+        let (here, missing) = if had_cert {
+            ("cert", "key")
+        } else {
+            ("key", "cert")
         };
         let reason = format!("`{}` also needs `{missing}`", fields.full(here));
         fields.problems.add(&fields.place, reason);
@@ -204,7 +205,7 @@ pub(super) fn files(fields: &mut Fields<'_>) -> Files {
             })
             .ok()
     });
-    Files {
+    TlsFiles {
         roots: ca.map(|set| set.value),
         identity,
         paths,

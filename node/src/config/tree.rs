@@ -1,8 +1,7 @@
-//! YAML as a tree in which everything knows where it came from, and the layers put over one
-//! another.
+//! A YAML tree in which every key and value has a source location.
 //!
-//! Promises that a later layer takes the place of what an earlier one said at the same path, whole.
-//! Must never know which keys there are. Not printable: an inline secret may be in it.
+//! A later layer replaces the whole value at its path. The tree is deliberately not printable,
+//! because it may hold an inline secret.
 
 use std::{fmt, net::Ipv6Addr, path::Path, sync::Arc};
 
@@ -11,18 +10,18 @@ use serde_saphyr::{MessageFormatter, Spanned, UserMessageFormatter};
 
 use super::error::{Place, Problem};
 
-/// A value and where it stands.
+/// A value and its source location.
 #[derive(Clone)]
 pub(super) struct Tree {
     pub(super) place: Place,
     pub(super) value: Value,
-    /// All of a variable, as it was before YAML made a number of it.
+    /// A variable's original text, before YAML converted it.
     pub(super) written: Option<String>,
 }
 
 #[derive(Clone)]
 pub(super) enum Value {
-    /// Nothing: as if the key were not there.
+    /// Treated as an absent key.
     Null,
     Bool(bool),
     Integer(i128),
@@ -41,7 +40,7 @@ pub(super) struct Key {
 /// Where a piece of text came from.
 pub(super) enum Source<'a> {
     File(&'a Arc<Path>),
-    /// Everything in it has the one place.
+    /// All values in it share one location.
     Whole(Place),
 }
 
@@ -51,7 +50,7 @@ impl Tree {
             strict_booleans: true, // `no` is a country
             with_snippet: false,   // a snippet may show an inline secret
         };
-        match serde_saphyr::from_str_with_options::<Spanned<Parsed>>(text, options) {
+        match serde_saphyr::from_str_with_options::<Spanned<SpannedValue>>(text, options) {
             Ok(parsed) => Ok(parsed.value.located(line_of(&parsed.referenced), source)),
             Err(error) => {
                 let line = error.location().map_or(1, |location| line_of(&location));
@@ -157,7 +156,7 @@ impl Tree {
     }
 }
 
-/// A variable's name has no case, so it finds a key in any, the exact one first.
+/// Finds a key, preferring an exact match. Case is ignored because variable names lose it.
 fn position(entries: &[(Key, Tree)], name: &str) -> Option<usize> {
     let exact = entries.iter().position(|(key, _)| key.name == name);
     exact.or_else(|| {
@@ -208,14 +207,14 @@ pub(super) fn bare_ipv6(line: &str) -> Option<&str> {
     })
 }
 
-/// A value whose parts know their line.
-enum Parsed {
+/// A deserialized value whose children have line numbers.
+enum SpannedValue {
     Scalar(Value),
     List(Vec<Spanned<Self>>),
     Map(Vec<(Spanned<String>, Spanned<Self>)>),
 }
 
-impl Parsed {
+impl SpannedValue {
     fn located(self, line: u64, source: &Source<'_>) -> Tree {
         let value = match self {
             Self::Scalar(value) => value,
@@ -249,66 +248,66 @@ impl Parsed {
     }
 }
 
-impl<'de> Deserialize<'de> for Parsed {
+impl<'de> Deserialize<'de> for SpannedValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(ParsedVisitor)
+        deserializer.deserialize_any(SpannedValueVisitor)
     }
 }
 
-struct ParsedVisitor;
+struct SpannedValueVisitor;
 
-impl<'de> Visitor<'de> for ParsedVisitor {
-    type Value = Parsed;
+impl<'de> Visitor<'de> for SpannedValueVisitor {
+    type Value = SpannedValue;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a YAML value")
     }
 
-    fn visit_unit<E>(self) -> Result<Parsed, E> {
-        Ok(Parsed::Scalar(Value::Null))
+    fn visit_unit<E>(self) -> Result<SpannedValue, E> {
+        Ok(SpannedValue::Scalar(Value::Null))
     }
 
-    fn visit_none<E>(self) -> Result<Parsed, E> {
-        Ok(Parsed::Scalar(Value::Null))
+    fn visit_none<E>(self) -> Result<SpannedValue, E> {
+        Ok(SpannedValue::Scalar(Value::Null))
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Parsed, E> {
-        Ok(Parsed::Scalar(Value::Bool(value)))
+    fn visit_bool<E>(self, value: bool) -> Result<SpannedValue, E> {
+        Ok(SpannedValue::Scalar(Value::Bool(value)))
     }
 
-    fn visit_i64<E>(self, value: i64) -> Result<Parsed, E> {
-        Ok(Parsed::Scalar(Value::Integer(value.into())))
+    fn visit_i64<E>(self, value: i64) -> Result<SpannedValue, E> {
+        Ok(SpannedValue::Scalar(Value::Integer(value.into())))
     }
 
-    fn visit_u64<E>(self, value: u64) -> Result<Parsed, E> {
-        Ok(Parsed::Scalar(Value::Integer(value.into())))
+    fn visit_u64<E>(self, value: u64) -> Result<SpannedValue, E> {
+        Ok(SpannedValue::Scalar(Value::Integer(value.into())))
     }
 
-    fn visit_i128<E>(self, value: i128) -> Result<Parsed, E> {
-        Ok(Parsed::Scalar(Value::Integer(value)))
+    fn visit_i128<E>(self, value: i128) -> Result<SpannedValue, E> {
+        Ok(SpannedValue::Scalar(Value::Integer(value)))
     }
 
-    fn visit_f64<E>(self, value: f64) -> Result<Parsed, E> {
-        Ok(Parsed::Scalar(Value::Float(value)))
+    fn visit_f64<E>(self, value: f64) -> Result<SpannedValue, E> {
+        Ok(SpannedValue::Scalar(Value::Float(value)))
     }
 
-    fn visit_str<E>(self, value: &str) -> Result<Parsed, E> {
-        Ok(Parsed::Scalar(Value::Text(value.to_owned())))
+    fn visit_str<E>(self, value: &str) -> Result<SpannedValue, E> {
+        Ok(SpannedValue::Scalar(Value::Text(value.to_owned())))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Parsed, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<SpannedValue, A::Error> {
         let mut list = Vec::new();
         while let Some(item) = items.next_element()? {
             list.push(item);
         }
-        Ok(Parsed::List(list))
+        Ok(SpannedValue::List(list))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Parsed, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<SpannedValue, A::Error> {
         let mut map = Vec::new();
         while let Some(entry) = entries.next_entry()? {
             map.push(entry);
         }
-        Ok(Parsed::Map(map))
+        Ok(SpannedValue::Map(map))
     }
 }

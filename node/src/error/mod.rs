@@ -1,10 +1,9 @@
-//! Why a request has no answer: a reason, its code, and what goes with them in one shape.
-//! Doors translate it into their own language.
+//! The protocol-independent error of a request: a reason, its code, a message and metadata. Each
+//! front end translates it.
 //!
-//! Promises that an error names what the caller can act on (the field, the leader, whether a write
-//! was applied, how long to wait), that a caller's mistake is never INTERNAL, and that nothing an
-//! upstream said is in it: only its name, the class of its failure and its status. Must never know
-//! which door the request came through, or what the request was.
+//! An error carries what the client can act on: the field, the leader, whether a write was applied,
+//! and when to retry. A client's mistake is never INTERNAL. Of an upstream's failure it reveals
+//! only the upstream's name, the failure class and the status.
 
 mod status;
 
@@ -19,7 +18,7 @@ use holdfast_proto::{
 };
 use holdfast_raft::{ReadError, WriteError};
 
-/// The names of metadata that go with an error.
+/// The metadata keys that an error can carry.
 pub(crate) const METADATA: [&str; 8] = [
     reason::FIELD,
     reason::LEADER,
@@ -31,7 +30,7 @@ pub(crate) const METADATA: [&str; 8] = [
     reason::OLDEST,
 ];
 
-/// The kinds of outcome that a caller tells apart: `google.rpc.Code`, by its numbers.
+/// A status code, numbered like `google.rpc.Code`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Code {
     Ok = 0,
@@ -53,9 +52,9 @@ pub enum Code {
     Unauthenticated = 16,
 }
 
-/// How long to wait where waiting helps, in milliseconds: about what each trouble usually takes, an
-/// election 300 ms, a compaction that frees the disk seconds.
-const WAITS: [(&str, u64); 10] = [
+/// Default retry delays in milliseconds, close to how long each condition usually lasts: 300 ms for
+/// an election, seconds for a compaction that frees disk space.
+const RETRY_DELAYS_MS: [(&str, u64); 10] = [
     (reason::RATE_LIMITED, 100),
     (reason::NO_LEADER, 300),
     (reason::NO_QUORUM, 500),
@@ -68,12 +67,12 @@ const WAITS: [(&str, u64); 10] = [
     (reason::MEMBERSHIP, 1000),
 ];
 
-/// One request's error. Small to pass; made only when something went wrong.
+/// The error of one request, boxed to keep results small.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{}", .0.message)]
 pub struct Error(Box<Details>);
 
-/// All that an error says, for the doors.
+/// The contents of an [`Error`], for front ends to translate.
 #[derive(Debug, Clone)]
 pub(crate) struct Details {
     pub(crate) reason: Cow<'static, str>,
@@ -82,20 +81,20 @@ pub(crate) struct Details {
     pub(crate) retry_after: Option<Duration>,
 }
 
-/// A failure of a key's upstream, with nothing to serve that would do for the read.
+/// An upstream failure that leaves a read with no acceptable value.
 #[derive(Debug, Clone, Copy)]
 pub struct UpstreamFailure<'a> {
     pub upstream: &'a str,
     pub class: FailureClass,
     pub status: u32,
-    /// Until the upstream is asked again for this key, if that is known.
+    /// The time until the next fetch of this key, if known.
     pub next_attempt: Option<Duration>,
-    /// What is stored is older than the read allows, or was not asked for.
+    /// Whether a value is stored that the read does not accept, for example because of its age.
     pub has_value: bool,
 }
 
 impl Code {
-    /// As metrics and clients name it.
+    /// Returns the name that metrics and clients use.
     pub fn name(self) -> &'static str {
         match self {
             Self::Ok => "OK",
@@ -122,7 +121,7 @@ impl Code {
 impl Error {
     pub fn new(reason: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Self {
         let reason = reason.into();
-        let wait = WAITS.iter().find(|(waits, _)| *waits == reason);
+        let wait = RETRY_DELAYS_MS.iter().find(|(waits, _)| *waits == reason);
         let retry_after = wait.map(|(_, wait)| Duration::from_millis(*wait));
         Self(Box::new(Details {
             reason,
@@ -132,7 +131,7 @@ impl Error {
         }))
     }
 
-    /// The request is wrong, and where.
+    /// Creates an error for an invalid request field.
     pub fn field(field: &'static str, message: impl std::fmt::Display) -> Self {
         Self::new(reason::INVALID_FIELD, format!("{field}: {message}")).with(reason::FIELD, field)
     }
@@ -178,9 +177,10 @@ impl Error {
         } else {
             format!(" {status}")
         };
-        let rest = match has_value {
-            true => "the stored value does not meet the read's freshness requirements",
-            false => "nothing is stored",
+        let rest = if has_value {
+            "the stored value does not meet the read's freshness requirements"
+        } else {
+            "nothing is stored"
         };
         let message = format!("upstream `{upstream}` failed ({class}{said}) and {rest}");
         let mut error = Self::new(reason::UPSTREAM_FAILED, message)
@@ -195,7 +195,7 @@ impl Error {
         error
     }
 
-    /// Something of ours broke. The cause goes to the log and not to the caller.
+    /// Creates an INTERNAL error. The cause is logged and not sent to the client.
     pub fn internal(what: &'static str, cause: impl std::fmt::Display) -> Self {
         tracing::error!(%cause, "{what}");
         Self::new(reason::INTERNAL, what)
@@ -205,7 +205,7 @@ impl Error {
         Self::internal("failed to read the state from disk", error)
     }
 
-    /// `why` is what the node itself says of it.
+    /// Creates a NOT_READY error, with the node's own explanation if it has one.
     pub fn not_ready(why: Option<String>) -> Self {
         let why = why.unwrap_or_else(|| "this node does not belong to a cluster yet".to_owned());
         Self::new(reason::NOT_READY, why)
@@ -236,14 +236,14 @@ impl Error {
         Self::new(reason::DEADLINE, "deadline exceeded")
     }
 
-    /// Beside the error: one of the names this table knows.
+    /// Adds metadata. `name` must be one of `METADATA`.
     pub fn with(mut self, name: &'static str, value: impl ToString) -> Self {
         debug_assert!(METADATA.contains(&name));
         self.0.metadata.insert(name, value.to_string());
         self
     }
 
-    /// The client address of the leader, so that the caller goes there next.
+    /// Adds the leader's client address, so that the client can go there next.
     pub fn with_leader(self, leader: Option<String>) -> Self {
         match leader {
             Some(leader) => self.with(reason::LEADER, leader),
@@ -251,13 +251,12 @@ impl Error {
         }
     }
 
-    /// When it is worth asking again.
     pub(crate) fn with_retry_after(mut self, wait: Duration) -> Self {
         self.0.retry_after = Some(wait);
         self
     }
 
-    /// It is certain that the mutation was not and will not be applied.
+    /// Marks the write as certainly not applied, now or later.
     pub fn not_applied(self) -> Self {
         self.with(reason::APPLIED, reason::APPLIED_NO)
     }
@@ -278,7 +277,7 @@ impl Error {
         self.0.metadata.get(name).map(String::as_str)
     }
 
-    /// A reason that this version does not know comes from a newer peer.
+    /// Returns the reason's code, or `Unknown` for a reason from a newer peer.
     pub fn code(&self) -> Code {
         let known = REASONS.iter().find(|known| known.name == self.0.reason);
         known.map_or(Code::Unknown, |known| known.code.into())
@@ -288,7 +287,7 @@ impl Error {
         *self.0
     }
 
-    /// As a peer tells it of one key.
+    /// Converts a peer's error for one key.
     pub fn from_key_error(error: KeyError) -> Self {
         let KeyError {
             reason,
@@ -298,18 +297,18 @@ impl Error {
             retry_after,
             ..
         } = error;
-        let mut told = Self::new(reason, message);
-        told.0.metadata = METADATA
+        let mut converted = Self::new(reason, message);
+        converted.0.metadata = METADATA
             .into_iter()
             .filter_map(|name| Some((name, metadata.remove(name)?)))
             .collect();
-        told.0.retry_after = retry_after
+        converted.0.retry_after = retry_after
             .and_then(|wait| Duration::try_from(wait).ok())
-            .or(told.0.retry_after);
+            .or(converted.0.retry_after);
         if upstream.is_empty() {
-            told
+            converted
         } else {
-            told.with(reason::UPSTREAM, upstream)
+            converted.with(reason::UPSTREAM, upstream)
         }
     }
 }
@@ -372,11 +371,11 @@ impl From<ReadError> for Error {
 
 impl From<WriteError> for Error {
     fn from(error: WriteError) -> Self {
-        let told = Self::new(error.reason().to_owned(), error.to_string());
+        let converted = Self::new(error.reason().to_owned(), error.to_string());
         if error.not_applied() {
-            told.not_applied()
+            converted.not_applied()
         } else {
-            told.maybe_applied()
+            converted.maybe_applied()
         }
     }
 }
@@ -403,7 +402,7 @@ mod tests {
             let is_ours = error.code() == Code::Internal;
             assert_eq!(is_ours, known.name == reason::INTERNAL, "{}", known.name);
         }
-        for (waits, _) in WAITS {
+        for (waits, _) in RETRY_DELAYS_MS {
             assert!(Error::new(waits, "").code() != Code::Unknown, "{waits}");
         }
         assert_eq!(Error::new("FROM_THE_FUTURE", "").code(), Code::Unknown);

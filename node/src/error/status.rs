@@ -1,5 +1,5 @@
-//! How gRPC says an error, to clients and between nodes: `google.rpc.Status` with `ErrorInfo`, and
-//! `RetryInfo` where waiting helps. Must never decide what is wrong.
+//! Converts errors to and from gRPC statuses, for clients and between nodes: `google.rpc.Status`
+//! with `ErrorInfo`, and `RetryInfo` if a retry can help.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,7 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::error::{Code, Details, Error, METADATA};
 
-/// What gRPC's own retry policies wait for (proposal A6).
+/// The delay that gRPC's built-in retry policies honour (proposal A6).
 const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
 impl From<Error> for Status {
@@ -75,8 +75,8 @@ impl From<tonic::Code> for Code {
     }
 }
 
-/// What another node's door said; `None` if the status is not of ours, as those of a broken
-/// connection.
+/// Decodes another node's error. Returns `None` for a status that Holdfast did not produce, such as
+/// a transport error.
 pub(crate) fn error_of(status: &Status) -> Option<Error> {
     let details = status.get_error_details();
     let info = details

@@ -1,13 +1,12 @@
-//! The connections of one listener: how many there may be, how they are encrypted, and which of them
-//! are over.
+//! Tracks one listener's connections and enforces their limits, timeouts and TLS settings.
 //!
 //! ```text
-//! accepted ── connected ── first request ──── idle, or old ──── asked to leave ── ended
+//! accepted ── connected ── first request ──── idle, or old ─────── draining ───── closed
 //!     │           └── 10 s without one ────────────────────────────┘    └ 5 s ┘      │
 //!     └── 10 s without TLS ──────────────────────────────────────────────────────────┘
 //! ```
-//! Who asks nothing makes room for who comes: where there is none left, the connection that has been
-//! idle for longest ends. Must never know what is asked.
+//! When the listener is full, it refuses the new connection and closes the one that has been idle
+//! longest, which frees capacity for the next.
 
 use std::{
     collections::HashMap,
@@ -33,54 +32,53 @@ use tokio_util::sync::CancellationToken;
 use super::encryption::{self, Wire};
 use crate::net::tls::{Accepted, Certificate};
 
-/// Who cannot connect is told of no sooner than this again: whoever is refused tries on for ever.
-const SAY_EVERY: Duration = Duration::from_secs(1);
-/// For those that were asked to leave.
-const LEAVING: Duration = Duration::from_secs(5);
-/// The share by which connections grow older or less old than their listener says: those that came
-/// together do not go together.
+/// The minimum interval between handshake warnings, since rejected clients retry indefinitely.
+const WARN_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between the start of a graceful shutdown and closing the connection.
+const DRAIN_GRACE: Duration = Duration::from_secs(5);
+/// Jitter on the maximum age, so that connections opened together do not close together.
 const AGE_JITTER: f64 = 0.1;
 
-/// What a listener allows.
+/// The limits and timeouts of one listener.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Terms {
     pub(crate) connections_max: usize,
-    /// Descriptors of the process from which on it takes no connection.
+    /// Connections are refused once the process has this many descriptors open.
     pub(crate) descriptors_max: u64,
-    /// Requests of one connection at once.
+    /// The maximum number of concurrent requests per connection.
     pub(crate) streams_max: u32,
     pub(crate) header_bytes_max: u32,
-    /// From the start of a connection to its first request.
+    /// The timeout from accepting a connection to its first request.
     pub(crate) handshake: Duration,
-    /// How long a connection may stay that asks nothing.
+    /// The timeout for a connection without requests in flight.
     pub(crate) idle: Duration,
-    /// How long a request may go on without another one; `None` where some have no end.
+    /// How long requests may be in flight with none starting or ending; `None` if some are endless.
     pub(crate) busy: Option<Duration>,
-    /// When a connection is asked to leave whatever it does, and how long it may take to go.
+    /// The maximum connection age, and the grace period after it.
     pub(crate) age: Option<(Duration, Duration)>,
 }
 
 /// All connections of one listener.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    /// For logs and metrics: `client`.
+    /// The name in logs and metrics, such as `client`.
     listener: &'static str,
     terms: ArcSwap<Terms>,
     clock: Clock,
-    /// In plain text without it.
+    /// `None` for plaintext.
     tls: ArcSwapOption<Accepted>,
-    open: Mutex<HashMap<u64, Arc<State>>>,
+    open: Mutex<HashMap<u64, Arc<ConnectionState>>>,
     accepted: AtomicU64,
     refused: AtomicU64,
     is_refusing: AtomicBool,
-    /// Connections that came to nothing before their first request: no TLS, or a wrong certificate.
-    strangers: AtomicU64,
-    said_ms: AtomicU64,
+    /// Handshakes that failed, for example because of missing TLS or a rejected certificate.
+    handshake_failures: AtomicU64,
+    warned_ms: AtomicU64,
 }
 
-/// Who connected, as far as the connection itself tells.
+/// The client's address and TLS identity.
 #[derive(Debug)]
-pub(crate) struct Remote {
+pub(crate) struct RemoteEndpoint {
     pub(crate) address: SocketAddr,
     pub(crate) certificate: Option<Certificate>,
     /// The chain that `certificate` is the leaf of.
@@ -88,67 +86,67 @@ pub(crate) struct Remote {
     pub(crate) is_encrypted: bool,
 }
 
-/// Who is at the other end of a connection. In the extensions of every request.
+/// A handle to a client's connection. Every request has one in its extensions.
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {
-    state: Arc<State>,
-    remote: Option<Arc<Remote>>,
-    /// Takes the connection off the list when the last that knows it is gone.
-    _listed: Arc<Listed>,
+    state: Arc<ConnectionState>,
+    remote: Option<Arc<RemoteEndpoint>>,
+    /// Unregisters the connection when the last handle is dropped.
+    _registration: Arc<Registration>,
 }
 
 #[derive(Debug)]
-struct State {
+struct ConnectionState {
     leave: CancellationToken,
     end: CancellationToken,
     requests: AtomicU64,
     in_flight: AtomicUsize,
-    /// Operations under way, which one request may have many of.
+    /// Operations in flight. One request can carry many.
     operations: AtomicUsize,
     /// When a request last began or ended, or the connection was made.
     active_ms: AtomicU64,
     is_encrypted: AtomicBool,
-    /// Since when plain text will do no more; 0 while it does.
-    unwanted_ms: AtomicU64,
-    /// It has passed TLS, or needed none.
+    /// When the listener stopped accepting plaintext, or 0.
+    plaintext_banned_ms: AtomicU64,
+    /// Whether the TLS handshake is complete or was not needed.
     is_connected: AtomicBool,
     began: Duration,
-    /// Its own measure of the age that its listener allows.
+    /// This connection's jitter on the maximum age.
     age_factor: f64,
-    /// Since when it is too old; 0 before.
+    /// When the connection was found to exceed the maximum age, or 0.
     old_ms: AtomicU64,
     clock: Clock,
 }
 
 #[derive(Debug)]
-struct Listed {
+struct Registration {
     number: u64,
     connections: Arc<Connections>,
 }
 
-/// What becomes of a connection.
+/// What a sweep does with a connection, in order of severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Verdict {
-    Stays,
-    Leaves,
-    Ends,
+enum SweepAction {
+    Keep,
+    Drain,
+    Close,
 }
 
-/// A request in flight, until the last byte of its answer is taken or nobody takes it any more.
+/// A guard that counts a request as in flight until its response is sent or dropped.
 #[derive(Debug)]
 pub(crate) struct InFlight(Caller);
 
-/// An answer's body that keeps its request in flight.
+/// A response body that keeps its request in flight.
 #[derive(Debug)]
-pub(super) struct Answer<B> {
+pub(super) struct TrackedBody<B> {
     body: B,
-    /// To a HEAD: it has the length of its body, and nothing of it.
+    /// A response to HEAD reports the body's length but sends no data.
     is_head: bool,
     _in_flight: InFlight,
 }
 
 impl Terms {
-    /// Of a listener without bounds, for tests to set some.
+    /// Permissive limits that tests override as needed.
     #[cfg(test)]
     pub(crate) const LOOSE: Self = Self {
         connections_max: usize::MAX,
@@ -173,12 +171,12 @@ impl Connections {
             accepted: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             is_refusing: AtomicBool::new(false),
-            strangers: AtomicU64::new(0),
-            said_ms: AtomicU64::new(0),
+            handshake_failures: AtomicU64::new(0),
+            warned_ms: AtomicU64::new(0),
         })
     }
 
-    /// For those that are connected too, but for what was agreed with them.
+    /// Replaces the limits. They also apply to open connections, except for negotiated settings.
     pub(crate) fn allow(&self, terms: Terms) {
         self.terms.store(Arc::new(terms));
     }
@@ -187,8 +185,8 @@ impl Connections {
         self.terms.load_full()
     }
 
-    /// From the next connection on. Where plain text will do no more, who is connected is asked to
-    /// leave, and comes again encrypted.
+    /// Sets TLS for new connections. If plaintext is no longer accepted, open plaintext connections
+    /// are shut down so that their clients reconnect with TLS.
     pub(crate) fn encrypt(&self, tls: Option<Accepted>) {
         let takes_plain = |tls: Option<&Accepted>| tls.is_none_or(|tls| tls.or_plain);
         let takes_it_still = takes_plain(tls.as_ref());
@@ -199,28 +197,28 @@ impl Connections {
             let plain = open.values().filter(|state| state.is_plain());
             for state in plain {
                 state.leave.cancel();
-                state.unwanted_ms.store(now, Ordering::Relaxed);
+                state.plaintext_banned_ms.store(now, Ordering::Relaxed);
             }
         }
     }
 
-    /// When the certificate ends that this listener shows: seconds since 1970.
+    /// Returns the Unix time at which this listener's certificate expires.
     pub(crate) fn certificate_expires_at(&self) -> Option<i64> {
         self.tls.load().as_ref().map(|tls| tls.expires_at)
     }
 
-    /// `None` where somebody turns out not to belong here.
+    /// Performs the TLS handshake, if any. Returns `None` if it fails.
     pub(super) async fn accept(
         &self,
         stream: TcpStream,
         address: SocketAddr,
-    ) -> Option<(Wire, Remote)> {
-        // Without it a small answer waits for the acknowledgement of the one before.
+    ) -> Option<(Wire, RemoteEndpoint)> {
+        // Otherwise a small response waits for the ACK of the previous one.
         let _ = stream.set_nodelay(true);
         let tls = self.tls.load_full();
         match encryption::accept(stream, tls.as_deref()).await {
             Ok((wire, certificate)) => {
-                let remote = Remote {
+                let remote = RemoteEndpoint {
                     address,
                     certificate,
                     chain: encryption::chain(&wire).to_vec(),
@@ -229,12 +227,12 @@ impl Connections {
                 Some((wire, remote))
             }
             Err(error) => {
-                self.strangers.fetch_add(1, Ordering::Relaxed);
+                self.handshake_failures.fetch_add(1, Ordering::Relaxed);
                 let now = self.clock.monotonic_ms();
-                let said = self.said_ms.load(Ordering::Relaxed);
-                let since = Duration::from_millis(now.saturating_sub(said));
-                if said == 0 || since >= SAY_EVERY {
-                    self.said_ms.store(now.max(1), Ordering::Relaxed);
+                let warned = self.warned_ms.load(Ordering::Relaxed);
+                let since = Duration::from_millis(now.saturating_sub(warned));
+                if warned == 0 || since >= WARN_INTERVAL {
+                    self.warned_ms.store(now.max(1), Ordering::Relaxed);
                     let (listener, why) = (self.listener, encryption::why(&error));
                     tracing::warn!(listener, from = %address, why, "a connection was refused");
                 }
@@ -243,9 +241,8 @@ impl Connections {
         }
     }
 
-    /// Connections that were refused before their first request.
-    pub(crate) fn strangers(&self) -> u64 {
-        self.strangers.load(Ordering::Relaxed)
+    pub(crate) fn handshake_failures(&self) -> u64 {
+        self.handshake_failures.load(Ordering::Relaxed)
     }
 
     pub(crate) fn listener(&self) -> &'static str {
@@ -256,18 +253,18 @@ impl Connections {
         self.open.lock().len()
     }
 
-    /// Connections that found room, those that ended too.
+    /// Returns the number of connections admitted, including closed ones.
     pub(crate) fn accepted(&self) -> u64 {
         self.accepted.load(Ordering::Relaxed)
     }
 
-    /// Connections that found no room.
+    /// Returns the number of connections refused for lack of capacity.
     pub(crate) fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Takes a new connection in, if there is room. The kernel gives the least descriptor that is
-    /// free: so many are open at least.
+    /// Admits a connection if there is capacity. The kernel assigns the lowest free descriptor, so
+    /// `descriptor` is a lower bound on the number of open ones.
     pub(crate) fn admit(
         self: &Arc<Self>,
         descriptor: i32,
@@ -278,7 +275,7 @@ impl Connections {
         let mut open = self.open.lock();
         let is_full = open.len() >= terms.connections_max;
         if is_full || descriptors >= terms.descriptors_max {
-            // Its room is free in a moment, for the next one.
+            // Frees capacity for the next connection, not for this one.
             if let Some(idlest) = idlest(open.values()) {
                 idlest.end.cancel();
             }
@@ -295,7 +292,7 @@ impl Connections {
         }
         self.is_refusing.store(false, Ordering::Relaxed);
         let number = self.accepted.fetch_add(1, Ordering::Relaxed);
-        let state = Arc::new(State {
+        let state = Arc::new(ConnectionState {
             leave: CancellationToken::new(),
             end: close.child_token(),
             requests: AtomicU64::new(0),
@@ -303,7 +300,7 @@ impl Connections {
             operations: AtomicUsize::new(0),
             active_ms: AtomicU64::new(self.clock.monotonic_ms()),
             is_encrypted: AtomicBool::new(false),
-            unwanted_ms: AtomicU64::new(0),
+            plaintext_banned_ms: AtomicU64::new(0),
             is_connected: AtomicBool::new(false),
             began: self.clock.monotonic(),
             age_factor: rand::random_range(1.0 - AGE_JITTER..=1.0 + AGE_JITTER),
@@ -311,84 +308,86 @@ impl Connections {
             clock: self.clock.clone(),
         });
         open.insert(number, state.clone());
-        let listed = Listed {
+        let listed = Registration {
             number,
             connections: self.clone(),
         };
         Some(Caller {
             state,
             remote: None,
-            _listed: Arc::new(listed),
+            _registration: Arc::new(listed),
         })
     }
 
-    /// Ends what is over.
+    /// Shuts down or closes the connections that have timed out.
     pub(super) fn sweep(&self) {
         let terms = self.terms.load();
         for state in self.open.lock().values() {
-            match state.verdict(&terms) {
-                _ if state.is_unwanted() => state.end.cancel(),
-                Verdict::Stays => {}
-                Verdict::Ends if state.leave.is_cancelled() => state.end.cancel(),
-                // Asked first in any case: a machine that slept has left nobody the time to go.
-                Verdict::Leaves | Verdict::Ends => state.leave.cancel(),
+            match state.sweep_action(&terms) {
+                _ if state.is_banned_plaintext() => state.end.cancel(),
+                SweepAction::Keep => {}
+                SweepAction::Close if state.leave.is_cancelled() => state.end.cancel(),
+                // Always start gracefully: after a system suspend, no client has had time to leave.
+                SweepAction::Drain | SweepAction::Close => state.leave.cancel(),
             }
         }
     }
 }
 
-/// The one that has asked nothing for longest; `None` if all wait for an answer.
-fn idlest<'a>(open: impl Iterator<Item = &'a Arc<State>>) -> Option<&'a Arc<State>> {
+/// Returns the connection that has been idle longest, or `None` if all have requests in flight.
+fn idlest<'a>(
+    open: impl Iterator<Item = &'a Arc<ConnectionState>>,
+) -> Option<&'a Arc<ConnectionState>> {
     open.filter(|state| state.in_flight.load(Ordering::Relaxed) == 0 && !state.end.is_cancelled())
         .min_by_key(|state| state.active_ms.load(Ordering::Relaxed))
 }
 
-impl State {
-    fn verdict(&self, terms: &Terms) -> Verdict {
-        self.verdict_on_silence(terms)
-            .max(self.verdict_on_age(terms))
+impl ConnectionState {
+    fn sweep_action(&self, terms: &Terms) -> SweepAction {
+        self.action_for_inactivity(terms)
+            .max(self.action_for_age(terms))
     }
 
-    fn verdict_on_age(&self, terms: &Terms) -> Verdict {
+    fn action_for_age(&self, terms: &Terms) -> SweepAction {
         let Some((most, grace)) = terms.age else {
-            return Verdict::Stays;
+            return SweepAction::Keep;
         };
         let now = self.clock.monotonic();
         if now.saturating_sub(self.began) < most.mul_f64(self.age_factor) {
-            return Verdict::Stays;
+            return SweepAction::Keep;
         }
         let now_ms = self.clock.monotonic_ms().max(1);
-        // Counted from when it was asked: the age may have been another one until now.
+        // The grace period starts with the shutdown, because a reload may have changed the age.
         let asked = self
             .old_ms
             .compare_exchange(0, now_ms, Ordering::Relaxed, Ordering::Relaxed);
         let since = asked.err().unwrap_or(now_ms);
         match Duration::from_millis(now_ms.saturating_sub(since)) {
-            waited if waited >= grace.max(LEAVING) => Verdict::Ends,
-            _ => Verdict::Leaves,
+            waited if waited >= grace.max(DRAIN_GRACE) => SweepAction::Close,
+            _ => SweepAction::Drain,
         }
     }
 
-    fn verdict_on_silence(&self, terms: &Terms) -> Verdict {
+    fn action_for_inactivity(&self, terms: &Terms) -> SweepAction {
         let inactive = self.inactive();
         if self.in_flight.load(Ordering::Relaxed) > 0 {
             return match terms.busy {
-                Some(busy) if inactive >= busy => Verdict::Ends,
-                _ => Verdict::Stays,
+                Some(busy) if inactive >= busy => SweepAction::Close,
+                _ => SweepAction::Keep,
             };
         }
-        let patience = match self.requests.load(Ordering::Relaxed) {
-            // Nobody there to be asked.
+        let timeout = match self.requests.load(Ordering::Relaxed) {
+            // Still in the TLS handshake, so a graceful shutdown is impossible.
             0 if !self.is_connected.load(Ordering::Relaxed) && inactive >= terms.handshake => {
-                return Verdict::Ends;
+                return SweepAction::Close;
             }
             0 => terms.handshake,
             _ => terms.idle,
         };
         match inactive {
-            inactive if inactive >= patience + LEAVING => Verdict::Ends,
-            inactive if inactive >= patience => Verdict::Leaves,
-            _ => Verdict::Stays,
+            inactive if inactive >= timeout + DRAIN_GRACE => SweepAction::Close,
+            inactive if inactive >= timeout => SweepAction::Drain,
+            _ => SweepAction::Keep,
         }
     }
 
@@ -396,12 +395,12 @@ impl State {
         !self.is_encrypted.load(Ordering::Relaxed)
     }
 
-    /// It was asked to leave, and had the time for it: also if it has requests without an end. One that
-    /// was only about to be encrypted then is not plain by now.
-    fn is_unwanted(&self) -> bool {
-        let since = self.unwanted_ms.load(Ordering::Relaxed);
+    /// Returns whether this plaintext connection has outlived its grace period, even if requests
+    /// are in flight. A connection that has since completed its TLS handshake is exempt.
+    fn is_banned_plaintext(&self) -> bool {
+        let since = self.plaintext_banned_ms.load(Ordering::Relaxed);
         let left = Duration::from_millis(self.clock.monotonic_ms().saturating_sub(since));
-        since != 0 && self.is_plain() && left >= LEAVING
+        since != 0 && self.is_plain() && left >= DRAIN_GRACE
     }
 
     fn inactive(&self) -> Duration {
@@ -409,14 +408,14 @@ impl State {
         Duration::from_millis(self.clock.monotonic_ms().saturating_sub(since))
     }
 
-    fn is_active(&self) {
+    fn mark_active(&self) {
         self.active_ms
             .store(self.clock.monotonic_ms(), Ordering::Relaxed);
     }
 }
 
 impl Caller {
-    pub(super) fn known_as(self, remote: Remote) -> Self {
+    pub(super) fn with_remote(self, remote: RemoteEndpoint) -> Self {
         self.state
             .is_encrypted
             .store(remote.is_encrypted, Ordering::Relaxed);
@@ -429,7 +428,7 @@ impl Caller {
 
     /// Returns the same connection as if the client had presented no certificate.
     pub(crate) fn without_certificate(&self) -> Self {
-        let remote = self.remote().map(|remote| Remote {
+        let remote = self.remote().map(|remote| RemoteEndpoint {
             certificate: None,
             chain: Vec::new(),
             ..*remote
@@ -440,12 +439,12 @@ impl Caller {
         }
     }
 
-    /// `None` where nobody connected, as in tests.
-    pub(crate) fn remote(&self) -> Option<&Remote> {
+    /// Returns `None` if there is no socket, as in tests.
+    pub(crate) fn remote(&self) -> Option<&RemoteEndpoint> {
         self.remote.as_deref()
     }
 
-    /// Ends its connection, and with it all that it asked for.
+    /// Closes the connection, which cancels all its requests.
     pub(crate) fn end(&self) {
         self.state.end.cancel();
     }
@@ -466,7 +465,7 @@ impl Caller {
         self.state.end.is_cancelled()
     }
 
-    /// Until it is dropped, the connection is not idle.
+    /// Marks the connection as busy until the guard is dropped.
     pub(crate) fn asks(&self) -> InFlight {
         InFlight::of(self.clone())
     }
@@ -475,13 +474,13 @@ impl Caller {
         self.state.end.cancelled().await;
     }
 
-    /// It has been idle for too long: it should go when it has its answers.
+    /// Waits until the connection should close gracefully, after its pending responses.
     pub(crate) async fn asked_to_leave(&self) {
         self.state.leave.cancelled().await;
     }
 }
 
-impl Drop for Listed {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.connections.open.lock().remove(&self.number);
     }
@@ -491,13 +490,13 @@ impl InFlight {
     pub(super) fn of(caller: Caller) -> Self {
         caller.state.requests.fetch_add(1, Ordering::Relaxed);
         caller.state.in_flight.fetch_add(1, Ordering::Relaxed);
-        caller.state.is_active();
+        caller.state.mark_active();
         Self(caller)
     }
 
-    /// It is in flight as long as this body.
-    pub(super) fn holds<B>(self, body: B, is_head: bool) -> Answer<B> {
-        Answer {
+    /// Keeps the request in flight until `body` is dropped.
+    pub(super) fn track_body<B>(self, body: B, is_head: bool) -> TrackedBody<B> {
+        TrackedBody {
             body,
             is_head,
             _in_flight: self,
@@ -508,12 +507,12 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         let Caller { state, .. } = &self.0;
-        state.is_active();
+        state.mark_active();
         state.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Body for Answer<B> {
+impl<B: Body<Data = Bytes> + Unpin> Body for TrackedBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
@@ -521,9 +520,10 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Answer<B> {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        match self.is_head {
-            true => Poll::Ready(None),
-            false => Pin::new(&mut self.body).poll_frame(context),
+        if self.is_head {
+            Poll::Ready(None)
+        } else {
+            Pin::new(&mut self.body).poll_frame(context)
         }
     }
 
@@ -557,8 +557,8 @@ mod tests {
         connections.admit(7, &CancellationToken::new())
     }
 
-    fn remote(is_encrypted: bool) -> Remote {
-        Remote {
+    fn remote(is_encrypted: bool) -> RemoteEndpoint {
+        RemoteEndpoint {
             address: SocketAddr::from(([127, 0, 0, 1], 1)),
             certificate: None,
             chain: Vec::new(),
@@ -567,23 +567,23 @@ mod tests {
     }
 
     fn connected(connections: &Arc<Connections>) -> Caller {
-        admit(connections).unwrap().known_as(remote(false))
+        admit(connections).unwrap().with_remote(remote(false))
     }
 
-    fn verdict(caller: &Caller) -> Verdict {
-        caller.state.verdict(&TERMS)
+    fn sweep_action(caller: &Caller) -> SweepAction {
+        caller.state.sweep_action(&TERMS)
     }
 
     #[test]
     fn who_asks_nothing_in_10_s_leaves_and_ends_soon_after() {
         let (connections, clock) = connections();
         let caller = connected(&connections);
-        assert_eq!(verdict(&caller), Verdict::Stays);
+        assert_eq!(sweep_action(&caller), SweepAction::Keep);
         clock.advance(TERMS.handshake);
-        assert_eq!(verdict(&caller), Verdict::Leaves);
+        assert_eq!(sweep_action(&caller), SweepAction::Drain);
         connections.sweep();
         assert!(caller.state.leave.is_cancelled() && !caller.state.end.is_cancelled());
-        clock.advance(LEAVING);
+        clock.advance(DRAIN_GRACE);
         connections.sweep();
         assert!(caller.state.end.is_cancelled());
     }
@@ -593,7 +593,7 @@ mod tests {
         let (connections, clock) = connections();
         let caller = admit(&connections).unwrap();
         clock.advance(TERMS.handshake);
-        assert_eq!(verdict(&caller), Verdict::Ends);
+        assert_eq!(sweep_action(&caller), SweepAction::Close);
     }
 
     #[test]
@@ -608,7 +608,7 @@ mod tests {
             age: Some((minute, minute)),
             ..TERMS
         };
-        assert_eq!(caller.state.verdict(&aging), Verdict::Stays);
+        assert_eq!(caller.state.sweep_action(&aging), SweepAction::Keep);
         // It was allowed to grow older than that until now.
         clock.advance(10 * minute);
         connections.allow(aging);
@@ -628,19 +628,23 @@ mod tests {
         let caller = admit(&connections).unwrap();
         let request = InFlight::of(caller.clone());
         clock.advance(Duration::from_secs(59));
-        assert_eq!(verdict(&caller), Verdict::Stays);
+        assert_eq!(sweep_action(&caller), SweepAction::Keep);
         clock.advance(Duration::from_secs(1));
-        assert_eq!(verdict(&caller), Verdict::Ends, "nobody asks for so long");
+        assert_eq!(
+            sweep_action(&caller),
+            SweepAction::Close,
+            "nobody asks for so long"
+        );
         let endless = Terms {
             busy: None,
             ..TERMS
         };
-        assert_eq!(caller.state.verdict(&endless), Verdict::Stays);
+        assert_eq!(caller.state.sweep_action(&endless), SweepAction::Keep);
         drop(request);
         clock.advance(Duration::from_secs(299));
-        assert_eq!(verdict(&caller), Verdict::Stays);
+        assert_eq!(sweep_action(&caller), SweepAction::Keep);
         clock.advance(Duration::from_secs(1));
-        assert_eq!(verdict(&caller), Verdict::Leaves);
+        assert_eq!(sweep_action(&caller), SweepAction::Drain);
     }
 
     #[test]
@@ -661,10 +665,10 @@ mod tests {
     fn who_was_shaking_hands_when_plain_text_came_to_its_end_stays() {
         let (connections, clock) = connections();
         let caller = admit(&connections).unwrap();
-        caller.state.unwanted_ms.store(1, Ordering::Relaxed);
-        clock.advance(LEAVING + Duration::from_secs(1));
-        assert!(caller.state.is_unwanted());
-        assert!(!caller.known_as(remote(true)).state.is_unwanted());
+        caller.state.plaintext_banned_ms.store(1, Ordering::Relaxed);
+        clock.advance(DRAIN_GRACE + Duration::from_secs(1));
+        assert!(caller.state.is_banned_plaintext());
+        assert!(!caller.with_remote(remote(true)).state.is_banned_plaintext());
     }
 
     #[test]

@@ -1,6 +1,4 @@
-//! From a connection's first byte to what HTTP is spoken over: TLS, or plain text where that will do.
-//!
-//! Must never know whose certificate is good: rustls was told.
+//! Accepts a connection as TLS or plaintext. In permissive mode the first byte decides.
 
 use std::io;
 
@@ -11,12 +9,12 @@ use tokio_util::either::Either;
 
 use crate::net::tls::{Accepted, Certificate};
 
-/// How every TLS connection begins: the content type of a handshake.
+/// The first byte of every TLS connection: the content type of a handshake record.
 const HANDSHAKE: u8 = 22;
 
 pub(crate) type Wire = Either<TcpStream, TlsStream<TcpStream>>;
 
-/// With the certificate of whoever connects, if one was shown.
+/// Returns the stream and the client's certificate, if it presented one.
 pub(super) async fn accept(
     stream: TcpStream,
     tls: Option<&Accepted>,
@@ -48,7 +46,7 @@ async fn speaks_tls(stream: &TcpStream) -> io::Result<bool> {
     Ok(stream.peek(&mut first).await? == 0 || first[0] == HANDSHAKE)
 }
 
-/// In words, for whoever has to find out why somebody cannot connect.
+/// Describes a failed handshake for an operator.
 pub(super) fn why(error: &io::Error) -> String {
     let of_tls = error
         .get_ref()

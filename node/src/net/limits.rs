@@ -1,31 +1,29 @@
-//! What whoever connects may take of a node, in connections, time and bytes.
-//!
-//! Promises that a client that is slow, silent or hostile is over after a bounded time. Must never
-//! know who it is.
+//! Per-client limits on connections, time and bytes. They bound how long a slow, silent or hostile
+//! client can hold resources.
 
 use std::time::Duration;
 
-/// `limits` of the configuration.
+/// The `limits` section of the configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Of clients. Fewer where the process may not open so many files.
+    /// The maximum number of client connections. A low open file limit reduces it.
     pub max_connections: usize,
-    /// Requests of one connection at once: a client library has one connection for all its callers.
+    /// Concurrent requests per connection. A client library shares one among all its callers.
     pub max_concurrent_streams: u32,
-    /// Of one request, as HTTP/2 counts them (RFC 9113 §6.5.2).
+    /// Header bytes per request, as HTTP/2 counts them (RFC 9113 §6.5.2).
     pub max_header_bytes: u32,
-    /// From the start of a connection to its first request, TLS included.
+    /// The timeout from accepting a connection to its first request, including TLS.
     pub handshake_timeout: Duration,
-    /// From a request's head to its last byte.
+    /// The timeout from a request's headers to its last byte.
     pub request_timeout: Duration,
-    /// How long an answer may wait to be taken once its caller's own time is over.
+    /// How long a response may stay unread after the request's deadline.
     pub send_timeout: Duration,
-    /// How long a connection may stay that asks nothing: clients dial again without noticing.
+    /// The timeout for a connection without requests. Clients reconnect transparently.
     pub idle_timeout: Duration,
-    /// After it a connection is asked to leave, also if it is in use: clients find nodes that came
-    /// since, and the certificates of now. `None` lets it stay.
+    /// The age at which even a busy connection is shut down gracefully, so that clients discover
+    /// new nodes and certificates. `None` means no limit.
     pub max_connection_age: Option<Duration>,
-    /// And how long its requests may go on then.
+    /// How long requests may continue after `max_connection_age`.
     pub max_connection_age_grace: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! The three listeners' terms, of one process's descriptors.
+//! Divides the process's file descriptors among the listeners and sets their limits.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,24 +7,24 @@ use holdfast_raft::Clock;
 use super::{Connections, Limits, Terms};
 use crate::net::resources;
 
-/// Each member has a handful.
+/// Each member opens a handful of connections.
 const PEERS_MAX: usize = 1024;
-/// A node's questions to another one share a few connections.
+/// All RPCs from one node to another share a few connections.
 const PEER_STREAMS_MAX: u32 = 2048;
-/// How long another node, a probe or a scraper may be silent.
+/// The idle timeout for peers, probes and scrapers.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Probes and scrapers.
+/// The maximum number of admin connections, which are mostly probes and scrapers.
 const ADMINS_MAX: usize = 256;
-/// No probe and no scrape takes so long.
+/// Longer than any probe or scrape.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Who is connected to a node.
+/// The connections of each of a node's listeners.
 #[derive(Debug)]
 pub(crate) struct Listeners {
     pub(crate) client: Arc<Connections>,
     pub(crate) peer: Arc<Connections>,
     pub(crate) admin: Arc<Connections>,
-    /// On the same terms as the other clients.
+    /// Has the same limits as `client`.
     pub(crate) resp: Arc<Connections>,
 }
 
@@ -48,8 +48,8 @@ impl Listeners {
     }
 }
 
-/// Of clients, peers and admins. A fifth of the descriptors is left to storage, other nodes and
-/// upstreams.
+/// Returns the limits of the client, peer and admin listeners. A fifth of the descriptors is
+/// reserved for storage and for connections to peers and upstreams.
 fn terms(limits: &Limits) -> [Terms; 3] {
     let descriptors = resources::descriptors_max();
     let share =

@@ -1,12 +1,9 @@
-//! Listening: ports taken before anything else, connections counted, and all of them ended within a
-//! bounded time.
+//! TCP listeners: binding, accept loops, connection limits, TLS and bounded shutdown.
 //!
-//! A port is bound first and opened later: so its address is known, and a port in use said, before
-//! the node's storage is touched, while nobody gets through to a node that turns out not to start.
-//! How a listener's connections are encrypted may change while it runs.
-//! Promises that a listener never takes more connections than its terms say, nor the process's last
-//! descriptors; that who says nothing is not kept, and makes room for who does. Must never know what
-//! is served.
+//! A port is bound first and starts listening later. Its address is therefore known, and a conflict
+//! is reported, before storage is touched, and no client reaches a node that then fails to start. A
+//! listener never exceeds its connection limit or takes the process's last descriptors, and it
+//! evicts idle connections when full. Its TLS settings can change while it runs.
 
 mod connections;
 mod encryption;
@@ -43,10 +40,10 @@ pub(crate) use self::{
 };
 
 const BACKLOG: u32 = 1024;
-/// After an accept that failed, most likely for want of file descriptors.
+/// The backoff after a failed accept, which usually means that descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// How often connections are looked through for those that are over.
-const SWEEP_EVERY: Duration = Duration::from_secs(1);
+/// How often connections are checked for timeouts.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// How long tasks may take to notice that their connections are gone.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// hyper has no smaller buffer.
@@ -63,42 +60,42 @@ pub struct ListenError {
     pub error: io::Error,
 }
 
-/// A port that is taken and not open yet.
-pub(crate) struct Bound {
+/// A socket that is bound but not yet listening.
+pub(crate) struct BoundSocket {
     purpose: &'static str,
     socket: TcpSocket,
     address: SocketAddr,
 }
 
-/// Something that serves, and the two ways to end it.
-pub(crate) struct Serving {
-    /// No new requests.
+/// A handle to a running server.
+pub(crate) struct ServerHandle {
+    /// Stops accepting requests.
     drain: CancellationToken,
-    /// No more connections.
+    /// Closes the remaining connections.
     close: CancellationToken,
     tasks: Tasks,
 }
 
-/// What a listener speaks.
+/// The HTTP versions that a listener accepts.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Protocol {
     Http1,
-    Http2(Windows),
-    /// Whichever begins.
-    Either(Windows),
+    Http2(Http2Windows),
+    /// Detected per connection.
+    Either(Http2Windows),
 }
 
 /// HTTP/2 windows of a listener, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Windows {
+pub(crate) struct Http2Windows {
     pub(crate) stream: u32,
     pub(crate) connection: u32,
     /// A frame is buffered whole before any other limit applies.
     pub(crate) frame: u32,
 }
 
-impl Bound {
-    /// `purpose` is for the error: `clients`.
+impl BoundSocket {
+    /// Binds `address`. `purpose`, such as `clients`, appears in errors.
     pub(crate) fn bind(purpose: &'static str, address: SocketAddr) -> Result<Self, ListenError> {
         let failed = |error| ListenError {
             purpose,
@@ -111,8 +108,8 @@ impl Bound {
             TcpSocket::new_v6()
         }
         .map_err(failed)?;
-        // A restart must not wait for the old connections to be forgotten. A port that the kernel
-        // picks must be nobody's.
+        // SO_REUSEADDR lets a restart ignore connections in TIME_WAIT. It is off for port 0, so
+        // that the kernel picks a port that nothing else uses.
         socket.set_reuseaddr(address.port() != 0).map_err(failed)?;
         socket.bind(address).map_err(failed)?;
         let address = socket.local_addr().map_err(failed)?;
@@ -123,7 +120,7 @@ impl Bound {
         })
     }
 
-    /// The port is the one that was bound, also where any would do.
+    /// Returns the bound address, with the actual port if 0 was requested.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
@@ -142,9 +139,8 @@ impl Bound {
     }
 }
 
-impl Serving {
-    /// Starts what `serve` makes of the two tokens: the first means no new requests, the second no
-    /// more connections.
+impl ServerHandle {
+    /// Spawns the future that `serve` builds from the `drain` and `close` tokens.
     pub(crate) fn start<F>(
         events: Arc<dyn Events>,
         serve: impl FnOnce(CancellationToken, CancellationToken) -> F,
@@ -162,12 +158,12 @@ impl Serving {
         }
     }
 
-    /// Why it serves no more; does not return while it does.
+    /// Waits for the server to fail and returns the reason.
     pub(crate) async fn failed(&self) -> String {
         self.tasks.failed().await
     }
 
-    /// Lets the requests in flight end for so long, then closes their connections.
+    /// Gives requests in flight `grace` to finish, then closes their connections.
     pub(crate) async fn stop(self, grace: Duration) {
         self.drain.cancel();
         if tokio::time::timeout(grace, self.tasks.ended())
@@ -186,8 +182,8 @@ impl Serving {
     }
 }
 
-/// Serves a listener's connections until `drain`, then those that are left until they end or
-/// `close`. An accept that fails is tried again.
+/// Serves HTTP. Accepts connections until `drain`, then serves the open ones until they end or
+/// `close` is cancelled. A failed accept is retried.
 pub(crate) async fn serve<S, B>(
     listener: TcpListener,
     protocol: Protocol,
@@ -213,7 +209,7 @@ pub(crate) async fn serve<S, B>(
     accept(listener, connections, speak, until).await;
 }
 
-/// As `serve`, whatever is spoken. `speak` is to end soon after its last argument is cancelled.
+/// Like `serve`, for any protocol. `speak` must return soon after its token is cancelled.
 pub(crate) async fn accept<F>(
     listener: TcpListener,
     connections: Arc<Connections>,
@@ -223,7 +219,7 @@ pub(crate) async fn accept<F>(
     F: Future<Output = ()> + Send,
 {
     let tasks = TaskTracker::new();
-    let mut sweep = task::every(SWEEP_EVERY);
+    let mut sweep = task::every(SWEEP_INTERVAL);
     loop {
         let stream = tokio::select! {
             stream = listener.accept() => stream,
@@ -241,7 +237,7 @@ pub(crate) async fn accept<F>(
                 continue;
             }
         };
-        // Dropped at once where there is no room: its caller is told so, and the kernel's queue
+        // Without capacity, close the socket at once: the client finds out, and the accept queue
         // stays short.
         let Some(caller) = connections.admit(stream.as_raw_fd(), &close) else {
             continue;
@@ -254,7 +250,7 @@ pub(crate) async fn accept<F>(
                 () = drain.cancelled() => return,
             };
             if let Some((stream, remote)) = accepted {
-                speak(stream, caller.known_as(remote), drain).await;
+                speak(stream, caller.with_remote(remote), drain).await;
             }
         };
         drop(tasks.spawn(served.in_current_span()));
@@ -269,7 +265,7 @@ pub(crate) async fn accept<F>(
     }
 }
 
-/// One connection, from its first request to its end.
+/// Serves HTTP on one connection until it ends.
 async fn connection<S, B>(
     stream: Wire,
     builder: auto::Builder<TokioExecutor>,
@@ -293,7 +289,13 @@ async fn connection<S, B>(
         let is_head = request.method() == http::Method::HEAD;
         request.extensions_mut().insert(known.clone());
         let answer = service.clone().oneshot(request);
-        async move { Ok::<_, Infallible>(answer.await?.map(|body| in_flight.holds(body, is_head))) }
+        async move {
+            Ok::<_, Infallible>(
+                answer
+                    .await?
+                    .map(|body| in_flight.track_body(body, is_head)),
+            )
+        }
     };
     let mut connection =
         std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service_fn(asked)));
@@ -321,8 +323,8 @@ async fn connection<S, B>(
 
 fn builder(protocol: Protocol, terms: &Terms) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    // hyper counts the time between two requests too. Clients may be idle for longer, and who sends
-    // half a head is as idle as they are.
+    // hyper's header timeout also covers the time between requests. Clients may idle for longer, so
+    // for them a partial header counts as idle time.
     let head_timeout = matches!(protocol, Protocol::Http1).then_some(terms.handshake);
     builder
         .http1()
@@ -366,7 +368,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_port_is_known_before_it_is_open_and_refused_while_it_is_used() {
-        let bound = Bound::bind("clients", loopback(0)).unwrap();
+        let bound = BoundSocket::bind("clients", loopback(0)).unwrap();
         let address = bound.address();
         assert_ne!(address.port(), 0);
         assert!(
@@ -376,7 +378,7 @@ mod tests {
         let _listener = bound.open().unwrap();
         TcpStream::connect(address).await.unwrap();
 
-        let error = Bound::bind("peers", address).err().unwrap();
+        let error = BoundSocket::bind("peers", address).err().unwrap();
         assert_eq!(error.error.kind(), io::ErrorKind::AddrInUse);
         assert!(
             error
@@ -391,7 +393,7 @@ mod tests {
         idle: Duration::from_secs(60),
         ..Terms::LOOSE
     };
-    const WINDOWS: Windows = Windows {
+    const WINDOWS: Http2Windows = Http2Windows {
         stream: 1 << 20,
         connection: 1 << 20,
         frame: 16 << 10,
@@ -400,15 +402,15 @@ mod tests {
     const EITHER: Protocol = Protocol::Either(WINDOWS);
 
     /// A listener that answers each request with nothing.
-    fn listening(protocol: Protocol, clock: Clock) -> (SocketAddr, Arc<Connections>, Serving) {
-        let bound = Bound::bind("clients", loopback(0)).unwrap();
+    fn listening(protocol: Protocol, clock: Clock) -> (SocketAddr, Arc<Connections>, ServerHandle) {
+        let bound = BoundSocket::bind("clients", loopback(0)).unwrap();
         let (address, listener) = (bound.address(), bound.open().unwrap());
         let connections = Connections::new("test", TERMS, clock);
         let known = connections.clone();
         let service = tower::service_fn(|_| async {
             Ok::<_, Infallible>(http::Response::new(axum::body::Body::empty()))
         });
-        let serving = Serving::start(Arc::new(()), |drain, close| async move {
+        let serving = ServerHandle::start(Arc::new(()), |drain, close| async move {
             serve(listener, protocol, known, service, (drain, close)).await;
         });
         (address, connections, serving)
@@ -475,7 +477,7 @@ mod tests {
         caller.read_exact(&mut begin).await.unwrap();
         assert_eq!(&begin, b"HTTP/1.1 200");
         clock.advance(Duration::from_secs(30));
-        tokio::time::sleep(2 * SWEEP_EVERY).await;
+        tokio::time::sleep(2 * SWEEP_INTERVAL).await;
         assert_eq!(connections.count(), 1);
         clock.advance(Duration::from_secs(30));
         until_ended(&mut caller).await;
@@ -530,7 +532,12 @@ mod tests {
         let cert = file("crt", params.self_signed(&key).unwrap().pem());
         let key = file("key", key.serialize_pem());
         let identity = tls::read_identity(&cert, &key).unwrap();
-        let accepted = tls::for_clients(&identity, tls::Clients::Unasked, &[b"http/1.1"], or_plain);
+        let accepted = tls::for_clients(
+            &identity,
+            tls::ClientAuth::NotRequested,
+            &[b"http/1.1"],
+            or_plain,
+        );
         let trusts = rustls::ClientConfig::builder_with_provider(tls::provider())
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -585,7 +592,7 @@ mod tests {
         );
         // Who refuses our certificate says so a moment later.
         let both_are_counted = async {
-            while connections.strangers() < 2 {
+            while connections.handshake_failures() < 2 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
@@ -616,20 +623,20 @@ mod tests {
 
     #[tokio::test]
     async fn a_listener_that_panics_says_so() {
-        let serving = Serving::start(Arc::new(()), |_, _| async { panic!("it stops") });
+        let serving = ServerHandle::start(Arc::new(()), |_, _| async { panic!("it stops") });
         let why = serving.failed().await;
         assert!(why.contains("listener"), "{why}");
     }
 
     #[tokio::test]
     async fn what_does_not_end_by_itself_is_closed() {
-        let serving = Serving::start(Arc::new(()), |_drain, close| async move {
+        let serving = ServerHandle::start(Arc::new(()), |_drain, close| async move {
             close.cancelled().await
         });
         let close = serving.close.clone();
         serving.stop(Duration::ZERO).await;
         assert!(close.is_cancelled());
-        Serving::start(Arc::new(()), |_, _| std::future::pending())
+        ServerHandle::start(Arc::new(()), |_, _| std::future::pending())
             .stop(Duration::ZERO)
             .await;
     }

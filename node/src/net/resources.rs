@@ -1,5 +1,5 @@
-//! What the machine has, for the limits that nobody set: memory as the cgroup allows it, the disk
-//! under a directory, and descriptors.
+//! Detects the machine's memory (respecting cgroups), disk size and descriptor limit, from which
+//! default limits are derived.
 
 use std::{
     fs, io,
@@ -10,10 +10,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// More than a node can use.
 const DESCRIPTORS_ENOUGH: u64 = 1 << 20;
-/// Where neither cgroup nor machine says how much memory there is.
+/// Assumed if neither the cgroup nor `/proc/meminfo` reports a size.
 const MEMORY_BYTES_UNKNOWN: u64 = 2 << 30;
 
-/// The least limit of the cgroup and those above it, or all memory of the machine.
+/// Returns the lowest limit of the cgroup and its ancestors, or the machine's total memory.
 pub(crate) fn memory_bytes() -> u64 {
     let machine = fs::read_to_string("/proc/meminfo")
         .ok()
@@ -28,19 +28,19 @@ pub(crate) fn memory_bytes() -> u64 {
         .unwrap_or(MEMORY_BYTES_UNKNOWN)
 }
 
-/// Size of the file system that holds `path`, which exists.
+/// Returns the size of the file system that holds `path`, which must exist.
 pub(crate) fn disk_bytes(path: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(path)?;
     Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
 }
 
-/// What holds `path`, if that is behind a network.
+/// Returns the type of the file system that holds `path`, if it is a network file system.
 pub(crate) fn network_file_system(path: &Path) -> Option<&'static str> {
     let kind = rustix::fs::statfs(path).ok()?.f_type;
     network_file_system_of(u32::try_from(kind).ok()?)
 }
 
-/// By the numbers of statfs(2).
+/// Maps the magic numbers of statfs(2).
 fn network_file_system_of(kind: u32) -> Option<&'static str> {
     Some(match kind {
         0x6969 => "NFS",
@@ -54,18 +54,18 @@ fn network_file_system_of(kind: u32) -> Option<&'static str> {
     })
 }
 
-/// Descriptors that this process may have open.
+/// Returns the process's limit on open descriptors.
 pub(crate) fn descriptors_max() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Those that it has open; `None` where the system does not say.
+/// Returns the number of open descriptors, or `None` if the system does not report it.
 pub(crate) fn descriptors_open() -> Option<u64> {
     u64::try_from(fs::read_dir("/proc/self/fd").ok()?.count()).ok()
 }
 
-/// Raises this process's own limit of descriptors as far as the system lets it: the usual soft limit
-/// of 1,024 is for programs that wait with `select`.
+/// Raises the soft descriptor limit toward the hard limit. The usual soft limit of 1,024 exists for
+/// programs that use `select`.
 pub(crate) fn raise_descriptors() {
     let limit = getrlimit(Resource::Nofile);
     let wanted = limit
@@ -111,11 +111,10 @@ fn limit_of(line: &str, root: &Path) -> Option<u64> {
         }
         _ => return None,
     };
-    // Inside a container the path may be the host's, which is not there: then the root of what is
-    // mounted counts.
+    // In a container the path may be the host's and not exist; the mount's root then applies.
     let own = root.join(path);
     let levels = own.ancestors().take_while(|level| level.starts_with(&root));
-    // `max` is no number, and is no limit.
+    // `max` does not parse, and means no limit.
     levels
         .filter_map(|level| {
             fs::read_to_string(level.join(file))

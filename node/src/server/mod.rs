@@ -1,11 +1,11 @@
-//! One node, put together: the composition root. Builds in order, stops in reverse.
+//! The composition root: builds one node in dependency order and stops it in reverse.
 //!
 //! ```text
-//! start   ports taken ─► storage, replicas ─► refresh, cache ─► ports open, served ─► replicas and refresh run
-//! stop    not ready ─► (`drain.endpoints_lag`) ─► leadership handed on ─► clients drained, refresh ended meanwhile ─► state flushed ─► peers closed
+//! start   bind ports ─► open storage, replicas ─► build refresh, cache ─► listen ─► run replicas, refresh
+//! stop    not ready ─► wait `drain.endpoints_lag` ─► transfer leadership ─► drain clients, stop refresh ─► flush state ─► close peers
 //! ```
-//! Promises that a wrong configuration is said before any port opens, and that a stop is bounded.
-//! Knows every part; no part knows it. Nothing here is of the process: many nodes share one.
+//! Configuration errors are reported before any port opens, and shutdown takes bounded time. There
+//! is no process-global state, so many nodes can share a process.
 
 mod raft_threads;
 mod reload;
@@ -34,26 +34,25 @@ use tracing::Span;
 
 pub use self::reload::ReloadError;
 use self::{
-    raft_threads::{Elsewhere, RaftThreads},
-    reload::Secured,
+    raft_threads::{OnRuntime, RaftThreads},
+    reload::SecurityTargets,
 };
 use crate::{
     api::{
         Door, Doors, Operated, OperationLayer,
-        admin::{Admin, DataPolicy, Guarded, Shown},
+        admin::{AdminService, DataPolicy, GuardedFrontEnd, Shown},
         diagnosis::Diagnosis,
         grpc,
         http::{Answers, Http, cachish::Items},
-        peer as peers, ready,
-        ready::Readiness,
+        peer,
+        ready::{self, Readiness},
         resp::Resp,
     },
-    cache,
-    cache::Cache,
-    config,
-    config::{Address, Config, ConfigError, Engine, Place, Role},
-    net as serve,
-    net::{Bound, ListenError, Listeners, Protocol, Serving, Windows, resources},
+    cache::{self, Cache},
+    config::{self, Address, Config, ConfigError, Engine, Place, Role},
+    net::{
+        self, BoundSocket, Http2Windows, ListenError, Listeners, Protocol, ServerHandle, resources,
+    },
     policy::rules::{CurrentRules, Rules},
     refresh::Refresher,
     request::{Limits, Operations},
@@ -61,39 +60,39 @@ use crate::{
     upstream::{Shared, Upstream, Upstreams},
 };
 
-/// A client's requests are small or one value.
-const CLIENT_WINDOWS: Windows = Windows {
+/// A client's request is small or carries one value.
+const CLIENT_WINDOWS: Http2Windows = Http2Windows {
     stream: 2 << 20,
     connection: 16 << 20,
-    // The least there is: anybody can begin one on each of thousands of connections.
+    // The HTTP/2 minimum, since anyone can start a frame on each of thousands of connections.
     frame: 16 << 10,
 };
-/// The product of a fast link and a far region's round trip.
-const PEER_WINDOWS: Windows = Windows {
+/// Sized for the bandwidth-delay product of a fast link to a distant region.
+const PEER_WINDOWS: Http2Windows = Http2Windows {
     stream: 16 << 20,
     connection: 32 << 20,
     frame: holdfast_proto::limits::FRAME_BYTES_MAX,
 };
-/// Of the file system, unless `storage.max_bytes` says otherwise.
+/// The default for `storage.max_bytes`, as a share of the file system.
 const DISK_SHARE_PERCENT: u64 = 80;
 
-/// Of the contract, the part that is for peers.
+/// The Protobuf package of the peer RPCs.
 const PEER_PACKAGE: &str = "holdfast.peer.v1";
-/// And the part that this node asks, and does not answer.
+/// The API that gRPC upstreams implement. The node only calls it.
 const LOADER_CONTRACT: &str = "holdfast/v1/loader.proto";
 
-/// How long each step of a stop may take; together, with what the process does afterwards, less
-/// than the 10 s that a stop is promised to take: 1.5 + 2 + 0.5 (connections closed) + 3 + 0.5 s
-/// here, 1.5 s there; who watches is sent away in no time.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Timeouts of the shutdown steps. They must total less than the documented 10 s: here 1.5 + 2 +
+/// 0.5 (closing connections) + 3 + 0.5 s, plus 1.5 s until the process exits. Closing watches takes
+/// negligible time.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
 const CLIENTS_TIMEOUT: Duration = Duration::from_millis(2000);
-/// So long into the clients' time fetches go on; then who waits for one is told that there is none,
-/// while it can be told.
-const FETCHES_GO_ON: Duration = Duration::from_millis(1000);
+/// How long fetches continue while clients drain. Requests that still wait for one then fail while
+/// their connections are open.
+const FETCH_GRACE: Duration = Duration::from_millis(1000);
 const WATCHES_TIMEOUT: Duration = Duration::from_millis(100);
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(3000);
-/// All of it, whatever a step does.
+/// Bounds the whole shutdown, even if a step hangs.
 const STOP_TIMEOUT: Duration = Duration::from_millis(8000);
 
 #[derive(Debug, thiserror::Error)]
@@ -120,11 +119,11 @@ pub struct Node {
     metrics: Arc<Metrics>,
     health: HealthReporter,
     rules: CurrentRules,
-    /// What its upstreams share.
+    /// Resources shared by the upstreams.
     shared: Shared,
-    /// As it holds now.
+    /// The configuration in effect.
     config: Mutex<Config>,
-    /// What the node does besides its parts.
+    /// The node's own background tasks.
     tasks: Tasks,
     listeners: Arc<Listeners>,
     operations: Arc<Operations>,
@@ -132,40 +131,39 @@ pub struct Node {
     cachish: Arc<Items>,
     admin_policy: Arc<ArcSwap<DataPolicy>>,
     peer_links: Arc<PeerLinks>,
-    client: Serving,
-    peer: Serving,
-    admin: Serving,
-    resp: Option<Serving>,
-    addresses: Addresses,
-    /// Last: everything else has ended when they do.
+    client: ServerHandle,
+    peer: ServerHandle,
+    admin: ServerHandle,
+    resp: Option<ServerHandle>,
+    addresses: ListenAddresses,
+    /// Declared last, so that it is dropped after everything else.
     _raft_threads: RaftThreads,
 }
 
-/// Where a node listens.
 #[derive(Debug, Clone, Copy)]
-struct Addresses {
+struct ListenAddresses {
     client: SocketAddr,
     peer: SocketAddr,
     admin: SocketAddr,
 }
 
-/// The ports of a node, taken and not yet open.
-struct Ports {
-    client: Bound,
-    peer: Bound,
-    admin: Bound,
-    resp: Option<Bound>,
+/// A node's ports, bound but not yet listening.
+struct BoundPorts {
+    client: BoundSocket,
+    peer: BoundSocket,
+    admin: BoundSocket,
+    resp: Option<BoundSocket>,
 }
 
-struct Opened {
+struct OpenListeners {
     client: TcpListener,
     peer: TcpListener,
     admin: TcpListener,
     resp: Option<TcpListener>,
 }
 
-/// The parts that answer, before anybody can ask.
-struct Parts {
+/// A node's components, before the listeners serve them.
+struct NodeComponents {
     replicas: Arc<Replicas>,
     refresher: Arc<Refresher>,
     cache: Arc<Cache>,
@@ -184,8 +182,8 @@ struct Parts {
 }
 
 impl Node {
-    /// Returns once its ports are open; then it looks for its cluster.
-    // Boxed, and `stop` as well: else every program that starts a node compiles the server once more.
+    /// Starts a node and returns once it is listening. Cluster discovery continues afterwards.
+    // Boxed, like `stop`, so that programs that start a node do not recompile the server.
     pub fn start(config: Config, clock: Clock) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::open(config, clock))
     }
@@ -199,14 +197,14 @@ impl Node {
         {
             config.check_data_dir()?;
         }
-        let ports = Ports::take(&config)?;
+        let ports = BoundPorts::bind(&config)?;
         let addresses = ports.addresses();
-        let Addresses {
+        let ListenAddresses {
             client,
             peer,
             admin,
         } = addresses;
-        let resp = ports.resp.as_ref().map(Bound::address);
+        let resp = ports.resp.as_ref().map(BoundSocket::address);
         shared
             .own_listeners()
             .set([client, peer, admin].into_iter().chain(resp));
@@ -227,7 +225,7 @@ impl Node {
         let raft_threads = RaftThreads::start().map_err(StartError::Threads)?;
         let opening = Replicas::open(options, stores, clock.clone(), metrics.clone());
         let opened = raft_threads.run(opening).await;
-        let replicas = opened.map_err(|error| not_opened(&config, error))?;
+        let replicas = opened.map_err(|error| open_error(&config, error))?;
 
         let rules = Rules::new(config.policies.clone(), upstreams).current();
         let refresher = Refresher::new(
@@ -251,14 +249,14 @@ impl Node {
         let readiness = Readiness::new(replicas.clone());
         let listeners = Listeners::new(&config.limits, &clock);
         let cachish = Arc::new(Items::default());
-        let everywhere = Secured {
+        let security = SecurityTargets {
             cachish: &cachish,
             listeners: &listeners,
             operations: &operations,
             peer_links: &peer_links,
             metrics: &metrics,
         };
-        everywhere.by(&config, rules.load_full());
+        security.apply(&config, rules.load_full());
         warn_of_risks(&config, engine);
         let shown = Arc::new(Shown {
             refresher: refresher.clone(),
@@ -268,7 +266,7 @@ impl Node {
             listeners: listeners.clone(),
             operations: operations.clone(),
         });
-        let parts = Parts {
+        let parts = NodeComponents {
             replicas,
             refresher,
             cache,
@@ -294,18 +292,18 @@ impl Node {
         }
     }
 
-    /// Bounded, whatever hangs.
+    /// Shuts down gracefully, within a bounded time even if a step hangs.
     pub fn stop(self) -> BoxFuture<'static, ()> {
         Box::pin(self.drain_and_end())
     }
 
     async fn drain_and_end(self) {
-        self.refuse_to_be_ready().await;
+        self.mark_not_ready().await;
         let lag = self.config.lock().drain.endpoints_lag;
         tokio::time::sleep(lag).await;
         let stop = async {
             within(
-                HAND_OVER_TIMEOUT,
+                LEADER_TRANSFER_TIMEOUT,
                 "transferring leadership",
                 self.replicas.hand_over(),
             )
@@ -315,21 +313,21 @@ impl Node {
         within(STOP_TIMEOUT, "shutdown", Box::pin(stop)).await;
     }
 
-    /// As the last of its cluster, or with all of it: there is nobody to hand leadership to.
-    pub(crate) async fn stop_with_its_cluster(self) {
-        self.refuse_to_be_ready().await;
+    /// Shuts down without transferring leadership, for when no other node will remain.
+    pub(crate) async fn stop_without_transfer(self) {
+        self.mark_not_ready().await;
         self.end().await;
     }
 
-    async fn refuse_to_be_ready(&self) {
+    async fn mark_not_ready(&self) {
         tracing::info!("stopping");
         self.readiness.stop();
         self.tasks.stop().await;
-        ready::tell(&self.health, false).await;
+        ready::set_health(&self.health, false).await;
     }
 
     async fn end(self) {
-        // They have no end of their own, and go on elsewhere.
+        // Watches never end by themselves; their clients resume on another node.
         within(WATCHES_TIMEOUT, "closing watches", self.cache.stop()).await;
         let resp = async {
             if let Some(resp) = self.resp {
@@ -343,12 +341,12 @@ impl Node {
             "stopping background refresh",
             self.refresher.stop(),
         );
-        match tokio::time::timeout(FETCHES_GO_ON, &mut clients).await {
+        match tokio::time::timeout(FETCH_GRACE, &mut clients).await {
             Ok(()) => refresh.await,
             Err(_) => _ = tokio::join!(clients, refresh),
         }
         within(CLOSE_TIMEOUT, "flushing the state", self.replicas.close()).await;
-        // Streams between peers have no end of their own.
+        // Peer streams never end by themselves.
         tokio::join!(
             self.peer.stop(Duration::ZERO),
             self.admin.stop(Duration::ZERO)
@@ -356,12 +354,12 @@ impl Node {
         tracing::info!("stopped");
     }
 
-    /// Resolves when an operator wants it to stop.
+    /// Waits until an operator asks this node to drain.
     pub async fn asked_to_drain(&self) {
         self.replicas.asked_to_drain().await;
     }
 
-    /// Why the node can go on no more; does not return while it can.
+    /// Waits for a fatal failure and returns its reason.
     pub async fn failed(&self) -> String {
         let mut membership = self.replicas.membership();
         let failed = membership.wait_for(|now| matches!(now, Membership::Failed(_)));
@@ -402,16 +400,20 @@ impl Node {
     }
 }
 
-impl Parts {
-    async fn serve(self, opened: Opened, addresses: Addresses) -> Result<Node, StartError> {
-        let Opened {
+impl NodeComponents {
+    async fn serve(
+        self,
+        opened: OpenListeners,
+        addresses: ListenAddresses,
+    ) -> Result<Node, StartError> {
+        let OpenListeners {
             client,
             peer,
             admin,
             resp,
         } = opened;
         let (health, health_service) = health_reporter();
-        ready::tell(&health, false).await;
+        ready::set_health(&health, false).await;
         let client = self.serve_clients(client, health_service)?;
         let peer = self.serve_peers(peer);
         let admin_policy = Arc::new(ArcSwap::from_pointee(DataPolicy::new(&self.config)));
@@ -476,7 +478,7 @@ impl Parts {
         &self,
         listener: TcpListener,
         health: HealthServer<H>,
-    ) -> Result<Serving, StartError> {
+    ) -> Result<ServerHandle, StartError> {
         let described = || {
             tonic_reflection::server::Builder::configure()
                 .register_file_descriptor_set(public_descriptors())
@@ -510,8 +512,8 @@ impl Parts {
             http: self.http_service(Http::new(self.cachish.clone())),
         };
         let known = self.listeners.client.clone();
-        Ok(Serving::start(self.metrics.clone(), |drain, close| {
-            serve::serve(
+        Ok(ServerHandle::start(self.metrics.clone(), |drain, close| {
+            net::serve(
                 listener,
                 Protocol::Either(CLIENT_WINDOWS),
                 known,
@@ -526,8 +528,8 @@ impl Parts {
         OperationLayer::new(door, self.operations.clone()).layer(answers)
     }
 
-    fn serve_peers(&self, listener: TcpListener) -> Serving {
-        let for_clients = peers::peer_service(
+    fn serve_peers(&self, listener: TcpListener) -> ServerHandle {
+        let for_clients = peer::peer_service(
             self.replicas.clone(),
             self.cache.clone(),
             self.refresher.clone(),
@@ -535,11 +537,11 @@ impl Parts {
         );
         let routes = Routes::new(self.replicas.replica_service())
             .add_service(self.replicas.membership_service())
-            .add_service(Elsewhere::here(for_clients));
+            .add_service(OnRuntime::current(for_clients));
         let service = grpc::TraceLayer.layer(routes.prepare());
         let known = self.listeners.peer.clone();
         let serve = |drain, close| {
-            serve::serve(
+            net::serve(
                 listener,
                 Protocol::Http2(PEER_WINDOWS),
                 known,
@@ -548,68 +550,68 @@ impl Parts {
             )
         };
         self.raft_threads
-            .enter(|| Serving::start(self.metrics.clone(), serve))
+            .enter(|| ServerHandle::start(self.metrics.clone(), serve))
     }
 
-    fn serve_resp(&self, listener: TcpListener) -> Serving {
+    fn serve_resp(&self, listener: TcpListener) -> ServerHandle {
         let (operations, cache) = (self.operations.clone(), self.cache.clone());
         let resp = Resp::new(operations, cache, self.shared.clock().clone());
         let known = self.listeners.resp.clone();
-        Serving::start(self.metrics.clone(), |drain, close| {
+        ServerHandle::start(self.metrics.clone(), |drain, close| {
             let speak = move |stream, caller, drain| resp.clone().speak(stream, caller, drain);
-            serve::accept(listener, known, speak, (drain, close))
+            net::accept(listener, known, speak, (drain, close))
         })
     }
 
-    fn serve_admin(&self, listener: TcpListener, policy: Arc<ArcSwap<DataPolicy>>) -> Serving {
-        let guarded = Guarded {
+    fn serve_admin(&self, listener: TcpListener, policy: Arc<ArcSwap<DataPolicy>>) -> ServerHandle {
+        let guarded = GuardedFrontEnd {
             inner: Http::new(self.cachish.clone()),
             policy,
             operations: self.operations.clone(),
         };
-        let service = Admin::new(self.shown.clone(), self.http_service(guarded));
+        let service = AdminService::new(self.shown.clone(), self.http_service(guarded));
         let known = self.listeners.admin.clone();
-        Serving::start(self.metrics.clone(), |drain, close| {
-            serve::serve(listener, Protocol::Http1, known, service, (drain, close))
+        ServerHandle::start(self.metrics.clone(), |drain, close| {
+            net::serve(listener, Protocol::Http1, known, service, (drain, close))
         })
     }
 }
 
-impl Ports {
-    fn take(config: &Config) -> Result<Self, ListenError> {
+impl BoundPorts {
+    fn bind(config: &Config) -> Result<Self, ListenError> {
         Ok(Self {
-            client: Bound::bind("clients", config.listen.client)?,
-            peer: Bound::bind("peers", config.listen.peer)?,
-            admin: Bound::bind("probes and metrics", config.listen.admin)?,
+            client: BoundSocket::bind("clients", config.listen.client)?,
+            peer: BoundSocket::bind("peers", config.listen.peer)?,
+            admin: BoundSocket::bind("probes and metrics", config.listen.admin)?,
             resp: (config.listen.resp)
-                .map(|resp| Bound::bind("Redis clients", resp))
+                .map(|resp| BoundSocket::bind("Redis clients", resp))
                 .transpose()?,
         })
     }
 
-    fn addresses(&self) -> Addresses {
-        Addresses {
+    fn addresses(&self) -> ListenAddresses {
+        ListenAddresses {
             client: self.client.address(),
             peer: self.peer.address(),
             admin: self.admin.address(),
         }
     }
 
-    /// Clients last: by then everything else answers.
-    fn open(self, raft_threads: &RaftThreads) -> Result<Opened, ListenError> {
+    /// Starts listening, on the client ports last so that the others are already open.
+    fn open(self, raft_threads: &RaftThreads) -> Result<OpenListeners, ListenError> {
         let admin = self.admin.open()?;
         let peer = raft_threads.enter(|| self.peer.open())?;
-        Ok(Opened {
+        Ok(OpenListeners {
             client: self.client.open()?,
             peer,
             admin,
-            resp: self.resp.map(Bound::open).transpose()?,
+            resp: self.resp.map(BoundSocket::open).transpose()?,
         })
     }
 }
 
-/// What clients may ask. What only nodes say to each other is nobody else's to know, and answered
-/// on another port; what loaders are asked is answered by them.
+/// Returns the descriptors for gRPC reflection, without the internal peer RPCs and the loader API.
+/// The client port serves neither.
 fn public_descriptors() -> FileDescriptorSet {
     let mut described = FileDescriptorSet::decode(holdfast_proto::DESCRIPTORS)
         .expect("the build wrote the descriptors");
@@ -619,7 +621,7 @@ fn public_descriptors() -> FileDescriptorSet {
     described
 }
 
-/// Builds every upstream: what is left of a configuration to be checked.
+/// Builds every upstream, which is the last step of validating a configuration.
 pub(crate) fn upstreams(config: &Config, shared: &Shared) -> Result<Upstreams, ConfigError> {
     let one = |upstream: &config::Upstream| {
         let config::Upstream {
@@ -634,7 +636,7 @@ pub(crate) fn upstreams(config: &Config, shared: &Shared) -> Result<Upstreams, C
     config.upstreams.iter().map(one).collect()
 }
 
-/// The engine that was asked for, if this build has it; where nobody asked, the best that it has.
+/// Returns the configured engine if this build has it, or by default the best available one.
 fn engine(config: &Config) -> Result<holdfast_raft::Engine, ConfigError> {
     match config.storage.engine {
         Engine::Memory => Ok(holdfast_raft::Engine::Memory),
@@ -652,7 +654,7 @@ fn engine(config: &Config) -> Result<holdfast_raft::Engine, ConfigError> {
 fn options(
     config: &Config,
     engine: holdfast_raft::Engine,
-    addresses: Addresses,
+    addresses: ListenAddresses,
     peer_links: &Arc<PeerLinks>,
 ) -> io::Result<Options> {
     let disk_bytes_max = match (config.storage.max_bytes, engine) {
@@ -690,13 +692,13 @@ fn options(
     })
 }
 
-/// Half of what there is: the other half is for the engine, for requests in flight and for the
-/// system's page cache.
+/// Returns half of the available memory. The rest is for the storage engine, requests in flight and
+/// the page cache.
 pub(crate) fn memory_bytes_default() -> u64 {
     resources::memory_bytes() / 2
 }
 
-/// An address made of a listen address that takes any port has the port that it took.
+/// Formats an advertised address, replacing port 0 with the bound port.
 fn advertised(address: &Address, bound: SocketAddr) -> String {
     let port = if address.port == 0 {
         bound.port()
@@ -710,8 +712,8 @@ fn advertised(address: &Address, bound: SocketAddr) -> String {
     .to_string()
 }
 
-/// A directory that is not this node's is a mistake of the configuration.
-fn not_opened(config: &Config, error: OpenError) -> StartError {
+/// Converts the error. Another node's data directory counts as a configuration error.
+fn open_error(config: &Config, error: OpenError) -> StartError {
     match error {
         OpenError::Identity(error @ IdentityError::OtherName { .. }) => {
             ConfigError::at(config.places.name.clone(), error.to_string()).into()
@@ -723,7 +725,6 @@ fn not_opened(config: &Config, error: OpenError) -> StartError {
     }
 }
 
-/// Says what an operator should know.
 fn warn_of_risks(config: &Config, engine: holdfast_raft::Engine) {
     if engine == holdfast_raft::Engine::Memory {
         let message = "storage.engine is memory: this node loses its data when it stops";

@@ -1,10 +1,8 @@
-//! The threads that Raft runs on, apart from those that answer clients: however much those have to
-//! encode, decode and copy, heartbeats, votes and appends leave and are answered in time.
+//! A dedicated runtime for Raft, so that client load cannot delay heartbeats, votes and appends.
 //!
-//! Must never run what a client asked for: `Elsewhere` takes that, where it comes by the peer
-//! listener, back to the threads that answer clients. Only its way stays here, since one listener
-//! has all connections of peers: the sending of such an answer, and the bytes of a write that one
-//! node forwards to another.
+//! Client work must not run on it. [`OnRuntime`] moves client requests that arrive on the peer
+//! listener back to the main runtime. Only their I/O stays here, because one listener has all peer
+//! connections: sending their responses, and carrying the bytes of forwarded writes.
 
 use std::{
     future::Future,
@@ -21,12 +19,12 @@ use tower::Service;
 
 use crate::telemetry::trace::Trace;
 
-/// What one hands to another has to wake it, which costs a lone write more than its work does. The largest
-/// append keeps a heartbeat waiting for a small part of a lease.
+/// One thread, because a cross-thread wakeup costs a single write more than its own work. Even the
+/// largest append delays a heartbeat by only a small part of a lease.
 const THREADS: usize = 1;
 
 pub(super) struct RaftThreads {
-    /// Taken when it ends.
+    /// `None` only during drop.
     runtime: Option<Runtime>,
 }
 
@@ -42,7 +40,7 @@ impl RaftThreads {
         })
     }
 
-    /// Runs it, and all that it spawns, on these threads.
+    /// Runs `work`, and every task that it spawns, on the Raft runtime.
     pub(super) async fn run<F>(&self, work: F) -> F::Output
     where
         F: Future<Output: Send + 'static> + Send + 'static,
@@ -54,7 +52,7 @@ impl RaftThreads {
         }
     }
 
-    /// What `start` spawns runs on these threads.
+    /// Calls `start` in the Raft runtime's context, so that its tasks are spawned there.
     pub(super) fn enter<T>(&self, start: impl FnOnce() -> T) -> T {
         let _entered = self.runtime.as_ref().map(Runtime::enter);
         start()
@@ -62,8 +60,8 @@ impl RaftThreads {
 }
 
 impl Drop for RaftThreads {
-    /// Waits for nobody: it may be called where waiting is not allowed, and what has to end in order
-    /// has ended by then.
+    /// Does not wait for tasks: blocking may be forbidden here, and the orderly shutdown has
+    /// already finished.
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -71,16 +69,16 @@ impl Drop for RaftThreads {
     }
 }
 
-/// A service whose calls run on other threads than its connections do.
+/// A service whose calls run on another runtime than its connections.
 #[derive(Debug, Clone)]
-pub(super) struct Elsewhere<S> {
+pub(super) struct OnRuntime<S> {
     inner: S,
     runtime: Handle,
 }
 
-impl<S> Elsewhere<S> {
-    /// Calls run on the threads that this is called on.
-    pub(super) fn here(inner: S) -> Self {
+impl<S> OnRuntime<S> {
+    /// Wraps `inner` so that its calls run on the current runtime.
+    pub(super) fn current(inner: S) -> Self {
         Self {
             inner,
             runtime: Handle::current(),
@@ -88,11 +86,11 @@ impl<S> Elsewhere<S> {
     }
 }
 
-impl<S: NamedService> NamedService for Elsewhere<S> {
+impl<S: NamedService> NamedService for OnRuntime<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S, R> Service<R> for Elsewhere<S>
+impl<S, R> Service<R> for OnRuntime<S>
 where
     S: Service<R, Response: Send + 'static, Error: Send + 'static, Future: Send + 'static>,
 {
@@ -110,7 +108,7 @@ where
         Box::pin(async move {
             match running.await {
                 Ok(answer) => answer,
-                // Where the runtime ends nobody is left to be answered.
+                // The runtime is shutting down, so no caller is left.
                 Err(error) if error.is_cancelled() => std::future::pending().await,
                 Err(error) => std::panic::resume_unwind(error.into_panic()),
             }

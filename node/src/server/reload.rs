@@ -1,9 +1,8 @@
-//! A configuration taken over while the node runs: policies, upstreams, secrets, certificates, who may
-//! ask what and how much, and what is logged, all or nothing.
+//! Applies a new configuration to a running node: policies, upstreams, secrets, certificates,
+//! access rules, limits and logging.
 //!
-//! Promises that a wrong one changes nothing and is said; that one which would change what only a
-//! start can is refused whole, and named; and that whoever is being answered is answered by the
-//! rules he came under. Must never know where a configuration comes from.
+//! A reload is all or nothing. An invalid configuration, or one that changes a setting that needs a
+//! restart, is rejected and logged. Requests in flight finish under the rules they started with.
 
 use std::sync::Arc;
 
@@ -19,7 +18,7 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// Why a configuration was not taken over; nothing has changed.
+/// Why a reload was rejected. The previous configuration stays in effect.
 #[derive(Debug, thiserror::Error)]
 pub enum ReloadError {
     #[error(transparent)]
@@ -29,9 +28,9 @@ pub enum ReloadError {
 }
 
 impl Node {
-    /// Takes over what needs no restart.
+    /// Applies a new configuration, unless it is invalid or needs a restart.
     pub fn reload(&self, new: Config) -> Result<(), ReloadError> {
-        let taken = self.take_over(new);
+        let taken = self.try_reload(new);
         self.metrics.config_reloaded(taken.is_ok());
         match &taken {
             Ok(()) => tracing::info!("configuration reloaded"),
@@ -42,13 +41,13 @@ impl Node {
         taken
     }
 
-    /// It could not even be read.
+    /// Logs and counts a configuration that failed to load.
     pub fn reload_failed(&self, error: &ConfigError) {
         self.metrics.config_reloaded(false);
         tracing::error!(%error, "configuration reload rejected; keeping the previous configuration");
     }
 
-    fn take_over(&self, mut new: Config) -> Result<(), ReloadError> {
+    fn try_reload(&self, mut new: Config) -> Result<(), ReloadError> {
         let mut config = self.config.lock();
         let fixed = config.needs_restart_for(&new);
         if !fixed.is_empty() {
@@ -57,27 +56,27 @@ impl Node {
         let upstreams = upstreams(&new, &self.shared.anew())?;
         new.access = Arc::new(new.access.after(&config.access));
         let names = new.upstreams.iter().map(|upstream| upstream.name.as_str());
-        self.metrics.begin_upstreams(names);
+        self.metrics.init_upstreams(names);
         self.rules
             .store(Rules::new(new.policies.clone(), upstreams).into());
         self.refresher.rules_changed();
-        let everywhere = Secured {
+        let security = SecurityTargets {
             cachish: &self.cachish,
             listeners: &self.listeners,
             operations: &self.operations,
             peer_links: &self.peer_links,
             metrics: &self.metrics,
         };
-        everywhere.by(&new, self.rules.load_full());
+        security.apply(&new, self.rules.load_full());
         self.admin_policy.store(DataPolicy::new(&new).into());
-        self.diagnosis.configured(&new);
+        self.diagnosis.set_config(&new);
         *config = new;
         Ok(())
     }
 }
 
-/// All that lets somebody in, or not.
-pub(super) struct Secured<'a> {
+/// The components that enforce TLS, limits and access rules.
+pub(super) struct SecurityTargets<'a> {
     pub(super) cachish: &'a Items,
     pub(super) listeners: &'a Listeners,
     pub(super) operations: &'a Operations,
@@ -85,9 +84,9 @@ pub(super) struct Secured<'a> {
     pub(super) metrics: &'a Metrics,
 }
 
-impl Secured<'_> {
-    /// From the next connection and request on.
-    pub(super) fn by(&self, config: &Config, rules: Arc<Rules>) {
+impl SecurityTargets<'_> {
+    /// Applies the configuration to new connections and requests.
+    pub(super) fn apply(&self, config: &Config, rules: Arc<Rules>) {
         self.cachish.set(config.cachish.clone());
         self.listeners.allow(&config.limits);
         self.operations.allow(config.limits);

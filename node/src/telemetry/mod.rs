@@ -1,8 +1,7 @@
-//! Logs and traces: where they go.
+//! Logs, metrics and traces. None of them may contain a value or a credential.
 //!
-//! Promises: logs as text on a terminal and JSON otherwise; spans leave the process only if
-//! an OTLP endpoint is set; flushing them is bounded. Initialised once by `main`,
-//! never by a node: many nodes share a test process. Must never know a value or a credential (P8).
+//! Logs are text on a terminal and JSON otherwise. Spans are exported only if an OTLP endpoint is
+//! set. `main` initializes both once; a node never does, because many nodes share a test process.
 
 mod exporter;
 mod http_client;
@@ -28,18 +27,18 @@ use tracing_subscriber::{
 };
 
 pub(crate) use self::recent::recent;
-use self::{exporter::Exporter, recent::Recent, sampling::Sampling};
+use self::{exporter::Exporter, recent::RecentLogWriter, sampling::Sampling};
 
 const SAMPLER: &str = "OTEL_TRACES_SAMPLER";
 const SAMPLER_ARGUMENT: &str = "OTEL_TRACES_SAMPLER_ARG";
 const SERVICE_NAME: &str = "holdfastd";
-/// Unless `RUST_LOG` says otherwise. openraft warns of each message that a dead peer does not take;
-/// what it comes to, the replica says itself. The spans of requests are for those who export them.
+/// The filter if `RUST_LOG` is unset. openraft warns about every message to a dead peer, and the
+/// replica logs the outcome anyway. Request spans are only for export.
 const LOG_DEFAULT: &str = "info,holdfast_node::telemetry=warn,holdfast_node::request::waits=warn,holdfast_raft::consensus::proposer::spans=warn,openraft=error,h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn";
-/// Whose spans are exported, by how their targets begin: those of the crates that export them would
-/// feed on themselves. Lines of the log under targets of their own say again what a span does.
+/// The target prefix of exported spans. Spans of the exporter's own crates would cause a feedback
+/// loop, and log lines with their own targets only repeat a span.
 const EXPORTED: &str = "holdfast";
-/// A collector that does not answer holds the stop up for so long, and no longer.
+/// The longest that an unresponsive collector can delay shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +51,7 @@ pub enum TelemetryError {
     Twice(#[from] tracing_subscriber::util::TryInitError),
 }
 
-/// What has to be flushed at the end.
+/// A handle to the span exporter, to be flushed before exit.
 #[derive(Debug)]
 #[must_use = "spans are lost unless it is flushed"]
 pub struct Telemetry {
@@ -60,13 +59,13 @@ pub struct Telemetry {
 }
 
 impl Telemetry {
-    /// Once per process, inside a runtime: the exporter needs one.
+    /// Installs the global subscriber. Call it once, inside a runtime, which the exporter needs.
     pub fn init() -> Result<Self, TelemetryError> {
         let filter = match std::env::var("RUST_LOG") {
             Ok(directives) if !directives.trim().is_empty() => EnvFilter::try_new(directives)?,
             _ => EnvFilter::try_new(LOG_DEFAULT)?,
         }
-        // Whatever else is said or not.
+        // Audit lines are logged regardless of the filter.
         .add_directive("audit=info".parse()?);
         let mut warnings = Vec::new();
         let spans = Exporter::from_env(&mut warnings)?.map(provider);
@@ -74,12 +73,12 @@ impl Telemetry {
             let wanted = Targets::new().with_target(EXPORTED, LevelFilter::INFO);
             tracing_opentelemetry::layer()
                 .with_tracer(provider.tracer(SERVICE_NAME))
-                // Where in the source, on which thread and how busily: for nobody who reads a trace.
+                // Source location, thread and busy time are noise in a trace.
                 .with_location(false)
                 .with_target(false)
                 .with_threads(false)
                 .with_tracked_inactivity(false)
-                // Spans are told by `tracing` alone which of them is under way.
+                // Only `tracing` tracks the current span.
                 .with_context_activation(false)
                 .with_filter(wanted)
         });
@@ -96,7 +95,7 @@ impl Telemetry {
         Ok(Self { spans })
     }
 
-    /// Sends what is left, within a bounded time.
+    /// Exports the remaining spans, within a bounded time.
     pub async fn flush(self) {
         let Some(spans) = self.spans else { return };
         let flushed =
@@ -112,7 +111,7 @@ impl Telemetry {
 }
 
 fn logs() -> Box<dyn Layer<Registry> + Send + Sync> {
-    let writer = std::io::stderr.and(|| Recent);
+    let writer = std::io::stderr.and(|| RecentLogWriter);
     let to_stderr = tracing_subscriber::fmt::layer().with_writer(writer);
     if std::io::stderr().is_terminal() {
         to_stderr.boxed()
@@ -129,13 +128,13 @@ fn logs() -> Box<dyn Layer<Registry> + Send + Sync> {
 fn provider(exporter: Exporter) -> SdkTracerProvider {
     SdkTracerProvider::builder()
         .with_batch_exporter(exporter)
-        // What is not to be recorded has no span.
+        // Sampling happens earlier: an unsampled request creates no span.
         .with_sampler(Sampler::AlwaysOn)
         .with_resource(resource())
         .build()
 }
 
-/// As every program takes it that sends traces: what cannot be understood ends none.
+/// Reads the standard sampler variables. An invalid value causes a warning, not a failure.
 fn sampling() -> Sampling {
     let Ok(sampler) = std::env::var(SAMPLER) else {
         return Sampling::default();
@@ -151,7 +150,7 @@ fn sampling() -> Sampling {
     })
 }
 
-/// `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` go first.
+/// Builds the resource. `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` override its name.
 fn resource() -> Resource {
     let attributes = std::env::var("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
     let is_named = std::env::var_os("OTEL_SERVICE_NAME").is_some_and(|name| !name.is_empty())

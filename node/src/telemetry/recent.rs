@@ -1,7 +1,6 @@
-//! The latest lines of this process's log, for whoever has to find out what went wrong.
+//! A bounded buffer of the most recent log lines, for debug bundles.
 //!
-//! Promises to keep no more than a bounded number of bytes, and nothing that the log does not show. Is of
-//! the process, as its log is: many nodes may share it.
+//! It holds only what was logged. Like the log, it is shared by all nodes in the process.
 
 use std::{collections::VecDeque, io};
 
@@ -15,14 +14,14 @@ static LINES: Mutex<Lines> = Mutex::new(Lines {
     bytes: 0,
 });
 
-/// The oldest first.
+/// Log lines, oldest first.
 struct Lines {
     lines: VecDeque<Box<[u8]>>,
     bytes: usize,
 }
 
-/// Takes a line with each write.
-pub(super) struct Recent;
+/// A writer that buffers each write as one log line.
+pub(super) struct RecentLogWriter;
 
 impl Lines {
     fn push(&mut self, line: &[u8]) {
@@ -36,7 +35,7 @@ impl Lines {
         }
     }
 
-    /// Without the colours that a terminal is given.
+    /// Concatenates the lines without ANSI colour codes.
     fn plain(&self) -> Vec<u8> {
         let mut is_colour = false;
         let plain = self.lines.iter().flatten().filter(|byte| {
@@ -52,12 +51,12 @@ impl Lines {
     }
 }
 
-/// As they were logged.
+/// Returns the buffered log lines, oldest first.
 pub(crate) fn recent() -> Vec<u8> {
     LINES.lock().plain()
 }
 
-impl io::Write for Recent {
+impl io::Write for RecentLogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         LINES.lock().push(line);
         Ok(line.len())

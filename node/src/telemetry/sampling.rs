@@ -1,24 +1,25 @@
-//! Which traces are recorded: decided when a request comes, so that nothing is made for the others.
+//! Head sampling: decides on arrival whether to trace a request, so that the others create no
+//! spans.
 //!
-//! Told as to every program that sends traces, by `OTEL_TRACES_SAMPLER` and its argument. The same
-//! trace is recorded by all who go by the same share of traces, as OpenTelemetry's own samplers do.
+//! `OTEL_TRACES_SAMPLER` and its argument configure it. As in OpenTelemetry's own samplers,
+//! services with the same ratio record the same traces.
 
 use std::ops::Range;
 
 use http::HeaderValue;
 
-/// Recorded are so many of 2⁶³ traces.
+/// A sampler that records `share` of every 2⁶³ traces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sampling {
     share: u64,
-    /// Who has a trace already says whether it is recorded.
+    /// Whether the sampled flag of an incoming trace decides.
     follows_caller: bool,
 }
 
-/// What a `traceparent` says of its trace: `00-<trace id>-<span id>-<flags>` (W3C Trace Context §3.2).
+/// Fields of a `traceparent`: `00-<trace id>-<span id>-<flags>` (W3C Trace Context §3.2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Said {
-    /// The half of the trace's id that is drawn by chance (§2.2.2 of level 2).
+    /// The random half of the trace ID (§2.2.2 of level 2).
     id_low: u64,
     pub(super) is_recorded: bool,
 }
@@ -35,7 +36,7 @@ impl Default for Sampling {
 }
 
 impl Sampling {
-    /// `None` for what is no sampler, or one that is not built.
+    /// Returns `None` for an invalid or unsupported sampler.
     pub(super) fn parse(sampler: &str, argument: Option<&str>) -> Option<Self> {
         let (follows_caller, sampler) = match sampler.strip_prefix("parentbased_") {
             Some(of_roots) => (true, of_roots),
@@ -67,7 +68,7 @@ impl Sampling {
 }
 
 impl Said {
-    /// Looks only at what is needed: whoever sends it on reads all of it.
+    /// Parses only the fields that sampling needs. Propagation parses the whole header.
     pub(super) fn of(traceparent: &HeaderValue) -> Option<Self> {
         let number = |digits: Range<usize>| {
             let digits = traceparent.as_bytes().get(digits)?;

@@ -31,13 +31,13 @@ pub(crate) struct DataPolicy {
 
 /// A front end that refuses requests which violate the [`DataPolicy`] before reading their bodies.
 #[derive(Clone)]
-pub(crate) struct Guarded<D> {
+pub(crate) struct GuardedFrontEnd<D> {
     pub(crate) inner: D,
     pub(crate) policy: Arc<ArcSwap<DataPolicy>>,
     pub(crate) operations: Arc<Operations>,
 }
 
-impl<D: Door> Door for Guarded<D> {
+impl<D: Door> Door for GuardedFrontEnd<D> {
     type Talk = D::Talk;
 
     fn take<B>(&self, request: &mut Request<B>) -> Result<(&'static Method, D::Talk), AtOnce> {

@@ -1,12 +1,12 @@
-//! The admin listener: probes, metrics, the version and a page for people, over plain HTTP.
+//! The admin listener: probes, metrics, the version and the web UI.
 //!
-//! Promises that `/livez` says only that the process turns: a node without leader or quorum must
-//! not be restarted for it. Must never know a key, a value or a credential: what the page asks for is
-//! answered by the same REST door as on the port for clients, behind [`guard`].
+//! `/livez` reports only that the process responds, because a node must not be restarted for
+//! lacking a leader or quorum. These routes expose no keys, values or credentials. The UI reads
+//! data through the same REST front end as on the client port, behind [`guard`].
 
 mod guard;
 mod page;
-pub(crate) mod scrape;
+mod scrape;
 
 use std::{
     convert::Infallible,
@@ -28,16 +28,16 @@ use holdfast_raft::Replicas;
 use hyper::body::Incoming;
 use tower::Service;
 
-pub(crate) use self::guard::{DataPolicy, Guarded};
+pub(crate) use self::guard::{DataPolicy, GuardedFrontEnd};
 use crate::{
     api::ready::{Checks, Readiness},
     net::Listeners,
     refresh::Refresher,
     request::Operations,
-    telemetry::{metrics, metrics::Metrics},
+    telemetry::metrics::{self, Metrics},
 };
 
-/// What the admin listener shows.
+/// The components that probes and metrics report on.
 pub(crate) struct Shown {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) replicas: Arc<Replicas>,
@@ -47,14 +47,14 @@ pub(crate) struct Shown {
     pub(crate) refresher: Arc<Refresher>,
 }
 
-/// The listener's own paths, and the door that has all under /v1/.
+/// Serves the admin routes, and passes requests under `/v1/` to the REST front end.
 #[derive(Clone)]
-pub(crate) struct Admin<D> {
+pub(crate) struct AdminService<D> {
     own: Router,
     door: D,
 }
 
-impl<D> Admin<D> {
+impl<D> AdminService<D> {
     pub(crate) fn new(shown: Arc<Shown>, door: D) -> Self {
         Self {
             own: router(shown),
@@ -63,7 +63,7 @@ impl<D> Admin<D> {
     }
 }
 
-impl<D, A> Service<Request<Incoming>> for Admin<D>
+impl<D, A> Service<Request<Incoming>> for AdminService<D>
 where
     D: Service<Request<Incoming>, Response = Response<A>, Error = Infallible>,
     D::Future: Send + 'static,
@@ -122,12 +122,12 @@ async fn scrape(State(shown): State<Arc<Shown>>) -> Response {
 }
 
 impl Shown {
-    /// The page of metrics.
+    /// Renders the `/metrics` response.
     pub(crate) async fn scrape(self: Arc<Self>) -> Option<String> {
         // Sizes are read from the disk.
         let scraped = holdfast_raft::task::blocking(move || {
             let is_ready = self.readiness.to_read().all_hold();
-            self.metrics.scrape(scrape::Seen {
+            self.metrics.scrape(scrape::ScrapeSources {
                 replicas: &self.replicas,
                 listeners: &self.listeners,
                 load: self.operations.load(),

@@ -1,6 +1,5 @@
-//! The page under /ui: files that are in the program, and headers that let a browser run nothing else.
-//!
-//! What it shows it asks by REST, on this same port, as whoever uses it. Must never know what it shows.
+//! Serves the web UI under `/ui` from embedded files, with a content security policy that allows no
+//! other code. The UI calls the REST API on the same port, with its user's credentials.
 
 use axum::{
     Router,
@@ -39,7 +38,7 @@ const FILES: [(&str, &str, &str); 10] = files![
     "vendor/uPlot.min.css" CSS,
 ];
 
-/// Nothing but these files, in no other site's frame.
+/// Allows only these files, and forbids framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 const HEADERS: [(HeaderName, &str); 4] = [
     (CONTENT_SECURITY_POLICY, POLICY),

@@ -1,5 +1,5 @@
-//! One answer of `/metrics`: what was counted, and how the replicas are at this moment. Gauges live
-//! for one scrape, so that a replica, a peer or a leader that is gone leaves nothing behind.
+//! Renders `/metrics`: the node's counters, and gauges of its current state. The gauges are rebuilt
+//! for each scrape, so a removed replica, peer or leader leaves no stale series.
 
 use std::{fmt, sync::atomic::AtomicU64};
 
@@ -24,9 +24,9 @@ use crate::{
     },
 };
 
-/// What a scrape shows beside what was counted.
+/// The components that a scrape reads its gauges from.
 #[derive(Clone, Copy)]
-pub(crate) struct Seen<'a> {
+pub(crate) struct ScrapeSources<'a> {
     pub(crate) replicas: &'a Replicas,
     pub(crate) listeners: &'a Listeners,
     pub(crate) load: &'a Load,
@@ -58,14 +58,14 @@ struct BarrierLabel {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StandingLabel {
+struct ShardUpstreamLabel {
     shard: ShardId,
     upstream: String,
 }
 
 /// The gauges of the replicas.
 #[derive(Default)]
-struct Gauges {
+struct ReplicaGauges {
     applied_revision: ByShard<i64, std::sync::atomic::AtomicI64>,
     applied_index: ByShard<i64, std::sync::atomic::AtomicI64>,
     lag: ByShard<f64, AtomicU64>,
@@ -79,8 +79,8 @@ struct Gauges {
     refresh_behind: ByShard<f64, AtomicU64>,
     feature_level: ByShard<i64, std::sync::atomic::AtomicI64>,
     barriers: Family<BarrierLabel, Gauge>,
-    breaker: Family<StandingLabel, Gauge>,
-    paused: Family<StandingLabel, Gauge>,
+    breaker: Family<ShardUpstreamLabel, Gauge>,
+    paused: Family<ShardUpstreamLabel, Gauge>,
     is_diverged: ByShard<i64, std::sync::atomic::AtomicI64>,
     is_split: ByShard<i64, std::sync::atomic::AtomicI64>,
     memory: ByShard<i64, std::sync::atomic::AtomicI64>,
@@ -92,25 +92,26 @@ struct Gauges {
 }
 
 impl Metrics {
-    /// Everything, in the text format. Reads sizes from the disk: not on a thread that anybody
-    /// waits for.
-    pub(crate) fn scrape(&self, seen: Seen<'_>) -> Result<String, fmt::Error> {
+    /// Encodes all metrics as text. Blocks to read sizes from the disk, so call it on a blocking
+    /// thread.
+    pub(crate) fn scrape(&self, sources: ScrapeSources<'_>) -> Result<String, fmt::Error> {
         let mut registry = Registry::with_prefix("holdfast");
-        register_node(&mut registry, seen);
-        register_connections(&mut registry, seen.listeners);
-        register_load(&mut registry, seen.load);
-        register_refresh(&mut registry, seen.refresher);
-        if let Some(peers) = seen.replicas.peers() {
+        register_node(&mut registry, sources);
+        register_connections(&mut registry, sources.listeners);
+        register_load(&mut registry, sources.load);
+        register_refresh(&mut registry, sources.refresher);
+        if let Some(peers) = sources.replicas.peers() {
             register_peers(
                 &mut registry,
                 &peers,
-                seen.replicas.options().disk_bytes_max,
+                sources.replicas.options().disk_bytes_max,
             );
         }
-        let gauges = Gauges::default();
-        seen.replicas
+        let gauges = ReplicaGauges::default();
+        sources
+            .replicas
             .replicas()
-            .for_each(|replica| gauges.read(replica, seen.refresher));
+            .for_each(|replica| gauges.read(replica, sources.refresher));
         gauges.register(&mut registry);
 
         let mut text = String::new();
@@ -121,13 +122,13 @@ impl Metrics {
     }
 }
 
-fn register_node(registry: &mut Registry, seen: Seen<'_>) {
+fn register_node(registry: &mut Registry, sources: ScrapeSources<'_>) {
     let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
     registry.register("build", "Build information", build);
     registry.register(
         "ready",
         "1 if the node is ready to serve reads",
-        gauge(i64::from(seen.is_ready)),
+        gauge(i64::from(sources.is_ready)),
     );
 }
 
@@ -135,7 +136,7 @@ fn register_connections(registry: &mut Registry, listeners: &Listeners) {
     let open = Family::<ListenerLabel, Gauge>::default();
     let accepted = Family::<ListenerLabel, Counter>::default();
     let refused = Family::<ListenerLabel, Counter>::default();
-    let strangers = Family::<ListenerLabel, Counter>::default();
+    let handshake_failures = Family::<ListenerLabel, Counter>::default();
     let expiry = Family::<ListenerLabel, Gauge>::default();
     for connections in [
         &listeners.client,
@@ -152,9 +153,9 @@ fn register_connections(registry: &mut Registry, listeners: &Listeners) {
             .get_or_create(&label)
             .inc_by(connections.accepted());
         refused.get_or_create(&label).inc_by(connections.refused());
-        strangers
+        handshake_failures
             .get_or_create(&label)
-            .inc_by(connections.strangers());
+            .inc_by(connections.handshake_failures());
         if let Some(at) = connections.certificate_expires_at() {
             expiry.get_or_create(&label).set(at);
         }
@@ -173,7 +174,7 @@ fn register_connections(registry: &mut Registry, listeners: &Listeners) {
     registry.register(
         "connections_unproven",
         "Connections that ended before their first request because of missing TLS or a rejected certificate",
-        strangers,
+        handshake_failures,
     );
     registry.register_with_unit(
         "tls_certificate_expiry_timestamp",
@@ -248,7 +249,7 @@ fn register_refresh(registry: &mut Registry, refresher: &Refresher) {
         set(&running, backlog.flights_running);
         set(&waiting, backlog.flights_waiting);
         set(&readers, backlog.readers_waiting);
-        // Where all can be refreshed, or are served for ever, there is nothing to count down.
+        // There is no runway if every value can be refreshed or is served forever.
         if let Some(end) = backlog.first_end.filter(|&end| end != FOREVER) {
             let left = end.saturating_sub(now) as f64 / 1000.0;
             runway.get_or_create(&label).set(left);
@@ -323,7 +324,7 @@ fn register_peers(registry: &mut Registry, peers: &Peers, disk_bytes_max: u64) {
     );
 }
 
-impl Gauges {
+impl ReplicaGauges {
     fn read(&self, replica: &Replica, refresher: &Refresher) {
         let shard = ShardLabel {
             shard: replica.shard(),
@@ -335,7 +336,7 @@ impl Gauges {
         self.applied_index
             .get_or_create(&shard)
             .set(signed(applied.index));
-        // Unknown is no number: a replica that hears no leader has no lag to show.
+        // A replica without contact to a leader has an unknown lag, so omit the series.
         if let Some(lag) = replica.lag() {
             self.lag.get_or_create(&shard).set(lag.as_secs_f64());
         }
@@ -356,7 +357,7 @@ impl Gauges {
         self.proposals_waiting
             .get_or_create(&shard)
             .set(signed(replica.proposals_waiting() as u64));
-        // Of what this node leads.
+        // Only for shards that this node leads.
         if let Some(backlog) = refresher.due_backlog(replica.shard()) {
             self.refresh_overdue
                 .get_or_create(&shard)
@@ -371,7 +372,7 @@ impl Gauges {
         for upstream in refresher.upstream_names() {
             let record = replica.upstream(&upstream);
             let shard = replica.shard();
-            let label = StandingLabel { shard, upstream };
+            let label = ShardUpstreamLabel { shard, upstream };
             let is_open = record
                 .as_ref()
                 .is_some_and(|record| record.probe_at_ms != 0);

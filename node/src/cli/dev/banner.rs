@@ -1,5 +1,5 @@
-//! What `dev` says once its cluster answers: what is indented are lines that work as pasted into
-//! another shell.
+//! The banner that `dev` prints once its cluster is ready. Its indented lines are commands that can
+//! be pasted into another shell.
 
 use std::{
     env, fmt,
@@ -12,7 +12,7 @@ use super::{Arguments, DEMO, ROUND_TRIP};
 use crate::server::Node;
 
 const CLIENT: &str = "holdfast";
-/// Where the client looks when nobody says where.
+/// The port of the CLI's default endpoint.
 const CLIENT_PORT_DEFAULT: u16 = 7400;
 
 pub(super) struct Banner {
@@ -93,7 +93,7 @@ impl fmt::Display for Banner {
     }
 }
 
-/// `holdfast` if the shell finds it, else the one beside this program.
+/// Returns `holdfast` if it is on `PATH`, else the path of the one beside this program.
 fn client(path: Option<&std::ffi::OsStr>, own: Option<&Path>) -> String {
     let on_path =
         path.is_some_and(|path| env::split_paths(path).any(|dir| is_executable(&dir.join(CLIENT))));
@@ -110,7 +110,7 @@ fn is_executable(file: &Path) -> bool {
         .is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
 }
 
-/// As a shell takes it for one word.
+/// Quotes a path as one shell word.
 fn quoted(path: PathBuf) -> String {
     let text = path.to_string_lossy().into_owned();
     let is_plain = text

@@ -1,5 +1,5 @@
-//! Regions far from each other, in one process: a proxy in front of each node delays what comes from
-//! other regions, in both directions and in order, without narrowing it.
+//! Simulates latency between regions. A proxy in front of each node delays traffic from other
+//! regions in both directions, preserving order and without limiting bandwidth.
 
 use std::{future, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -12,29 +12,29 @@ use tokio::{
     sync::mpsc,
 };
 
-use crate::net::Serving;
+use crate::net::ServerHandle;
 
-/// Chunks on their way.
-const ON_THE_WAY: usize = 4096;
+/// The maximum number of delayed chunks per direction.
+const CHUNKS_IN_FLIGHT: usize = 4096;
 const CHUNK_BYTES: usize = 64 << 10;
-/// After one that failed.
+/// The backoff after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The long way to one node.
-pub(super) struct Road {
+/// A TCP proxy that adds latency to connections to one node.
+pub(super) struct LatencyProxy {
     address: SocketAddr,
-    serving: Serving,
+    serving: ServerHandle,
 }
 
-impl Road {
-    pub(super) async fn to(
+impl LatencyProxy {
+    pub(super) async fn start(
         target: SocketAddr,
         round_trip: Duration,
         clock: Clock,
     ) -> io::Result<Self> {
         let listener = TcpListener::bind((target.ip(), 0)).await?;
         let address = listener.local_addr()?;
-        let serving = Serving::start(Arc::new(()), |drain, _| async move {
+        let serving = ServerHandle::start(Arc::new(()), |drain, _| async move {
             let mut connections = FuturesUnordered::new();
             loop {
                 tokio::select! {
@@ -44,7 +44,7 @@ impl Road {
                                 carry(from, to, round_trip / 2, &clock, || future::ready(())).await;
                             }
                         }),
-                        // As without descriptors: some may be given back.
+                        // For example, out of descriptors; some may be released.
                         Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
                     },
                     Some(()) = connections.next() => {}
@@ -55,7 +55,6 @@ impl Road {
         Ok(Self { address, serving })
     }
 
-    /// Where it begins.
     pub(super) fn address(&self) -> SocketAddr {
         self.address
     }
@@ -65,8 +64,8 @@ impl Road {
     }
 }
 
-/// Carries what both sides send until either ends, each byte so much later than it came; no further
-/// while `open` does not resolve.
+/// Forwards bytes both ways, delayed by `one_way`, until either side closes. Forwarding pauses
+/// while the future returned by `open` is pending.
 pub async fn carry<F: Future<Output = ()>>(
     from: TcpStream,
     to: TcpStream,
@@ -89,7 +88,7 @@ async fn delayed<F: Future<Output = ()>>(
     clock: &Clock,
     open: &impl Fn() -> F,
 ) {
-    let (sent, mut arriving) = mpsc::channel::<(Duration, Bytes)>(ON_THE_WAY);
+    let (sent, mut arriving) = mpsc::channel::<(Duration, Bytes)>(CHUNKS_IN_FLIGHT);
     let read = async {
         let mut chunk = vec![0; CHUNK_BYTES];
         while let Ok(size) = from.read(&mut chunk).await
@@ -130,14 +129,16 @@ mod tests {
             TcpListener::bind("127.0.0.1:0").await.unwrap(),
         );
         let target = node.local_addr().unwrap();
-        let road = Road::to(target, ROUND_TRIP, clock.clone()).await.unwrap();
+        let proxy = LatencyProxy::start(target, ROUND_TRIP, clock.clone())
+            .await
+            .unwrap();
         let echo = async {
             let (mut stream, _) = node.accept().await.unwrap();
             let (mut read, mut write) = stream.split();
             tokio::io::copy(&mut read, &mut write).await.unwrap();
         };
         let ask = async {
-            let mut stream = TcpStream::connect(road.address()).await.unwrap();
+            let mut stream = TcpStream::connect(proxy.address()).await.unwrap();
             let sent = clock.monotonic();
             stream.write_all(b"there and back").await.unwrap();
             let mut answer = [0; 14];
@@ -150,6 +151,6 @@ mod tests {
             () = echo => unreachable!("it goes on"),
         };
         assert!(took >= ROUND_TRIP, "{took:?}");
-        road.stop().await;
+        proxy.stop().await;
     }
 }

@@ -1,9 +1,9 @@
-//! `holdfastd dev`: a whole cluster in one process, with an upstream to try it on. For trying and
-//! developing, never for keeping anything.
+//! `holdfastd dev`: a whole cluster and a demo upstream in one process. For evaluation and
+//! development only.
 //!
 //! ```text
 //! node i: clients at port + 10·(i−1), peers at +1, admin at +2
-//! region 1: voters ──── 80 ms there and back ──── regions 2…: learners
+//! region 1: voters ──── 80 ms round trip ──── regions 2…: learners
 //! ```
 
 mod banner;
@@ -25,24 +25,24 @@ use serde_json::json;
 
 use self::{
     banner::Banner,
-    distance::Road,
-    upstream::{DEMO, Demo},
+    distance::LatencyProxy,
+    upstream::{DEMO, DemoUpstream},
 };
 use crate::{
-    cli::process::{Failure, Signals, load, path_parser},
+    cli::process::{CliError, Signals, load, path_parser},
     config::{Config, ConfigError, Overrides, Place},
-    net::{Bound, ListenError, resources},
+    net::{BoundSocket, ListenError, resources},
     server::{Node, StartError, memory_bytes_default},
 };
 
 const PORTS_PER_NODE: u16 = 10;
 const NODES_MAX: u16 = 9;
-/// Between two regions, there and back: as over an ocean.
+/// The round-trip time between two regions, typical of an ocean crossing.
 const ROUND_TRIP: Duration = Duration::from_millis(80);
 /// The share of the file system that the nodes may fill together.
 const DISK_SHARE_PERCENT: u64 = 80;
-/// How often it is looked whether the cluster has formed.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How often to check whether the cluster has bootstrapped.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -67,7 +67,7 @@ pub struct Arguments {
     upstream: Vec<UpstreamArgument>,
 }
 
-/// Why there is nothing to try.
+/// A failure to set up the development cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum DemoError {
     #[error("cannot start the demo upstream: {0}")]
@@ -84,60 +84,63 @@ struct UpstreamArgument {
     url: String,
 }
 
-/// The nodes' data: somebody's directory, or one of ours that goes when this does.
+/// The nodes' parent data directory: the user's, or a temporary one that is removed on drop.
 struct DataDir {
     path: PathBuf,
-    is_ours: bool,
+    is_temporary: bool,
 }
 
-impl From<DemoError> for Failure {
+impl From<DemoError> for CliError {
     fn from(error: DemoError) -> Self {
         Self::Ended(error.to_string())
     }
 }
 
-pub(crate) async fn run(arguments: Arguments) -> Result<(), Failure> {
+pub(crate) async fn run(arguments: Arguments) -> Result<(), CliError> {
     resources::raise_descriptors();
     let mut signals = Signals::new()?;
     arguments.check_regions().map_err(StartError::from)?;
     arguments.check_ports().map_err(StartError::from)?;
     let clock = Clock::system();
-    let demo = Demo::start(clock.clone())
+    let demo = DemoUpstream::start(clock.clone())
         .await
         .map_err(DemoError::Upstream)?;
     let data_dir = DataDir::open(arguments.data_dir.as_deref())?;
     let overrides = arguments.upstreams(demo.address());
-    let roads = arguments.roads(&clock).await.map_err(DemoError::Distance)?;
+    let proxies = arguments
+        .proxies(&clock)
+        .await
+        .map_err(DemoError::Distance)?;
     let configs: Result<Vec<Config>, ConfigError> = (1..=arguments.nodes)
         .map(|number| {
             let mut config = arguments.config_of(number, &data_dir.path, &overrides)?;
-            config.detours = arguments.detours(number, &roads);
+            config.detours = arguments.detours(number, &proxies);
             Ok(config)
         })
         .collect();
 
     let mut nodes = Vec::new();
     let outcome = tokio::select! {
-        outcome = live(configs.map_err(StartError::from)?, &clock, &mut nodes, &arguments) => outcome,
+        outcome = run_cluster(configs.map_err(StartError::from)?, &clock, &mut nodes, &arguments) => outcome,
         () = signals.received() => Ok(()),
     };
     tokio::select! {
-        _ = join_all(nodes.into_iter().map(Node::stop_with_its_cluster)) => {}
+        _ = join_all(nodes.into_iter().map(Node::stop_without_transfer)) => {}
         () = signals.received() => {}
     }
-    join_all(roads.into_iter().map(Road::stop)).await;
+    join_all(proxies.into_iter().map(LatencyProxy::stop)).await;
     demo.stop().await;
     outcome
 }
 
-/// Starts the nodes, says how to use them, and lets go those that are drained; ends with the last one,
-/// or when one cannot go on.
-async fn live(
+/// Starts the nodes, prints the banner and stops each node that is drained. Returns when no node is
+/// left or one fails.
+async fn run_cluster(
     configs: Vec<Config>,
     clock: &Clock,
     nodes: &mut Vec<Node>,
     arguments: &Arguments,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     for config in configs {
         nodes.push(Node::start(config, clock.clone()).await?);
     }
@@ -146,19 +149,19 @@ async fn live(
             .iter()
             .all(|node| node.readiness().to_write().all_hold())
         {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {
-        why = one_failed(nodes) => return Err(Failure::Ended(why)),
+        why = first_failure(nodes) => return Err(CliError::Ended(why)),
         () = formed => {}
     }
-    // Whoever read it may have gone: the cluster stays.
+    // A closed stdout must not stop the cluster.
     let _ = writeln!(io::stdout(), "{}", Banner::new(nodes, arguments));
     while !nodes.is_empty() {
         let drained = select_all(nodes.iter().map(|node| Box::pin(node.asked_to_drain())));
         let drained = tokio::select! {
-            why = one_failed(nodes) => return Err(Failure::Ended(why)),
+            why = first_failure(nodes) => return Err(CliError::Ended(why)),
             ((), drained, _) = drained => drained,
         };
         nodes.remove(drained).stop().await;
@@ -166,8 +169,8 @@ async fn live(
     Ok(())
 }
 
-/// Why, once one of them can go on no more.
-async fn one_failed(nodes: &[Node]) -> String {
+/// Waits for any node to fail and returns the reason.
+async fn first_failure(nodes: &[Node]) -> String {
     select_all(nodes.iter().map(|node| Box::pin(node.failed())))
         .await
         .0
@@ -186,8 +189,8 @@ impl Arguments {
         SocketAddr::new(client.ip(), client.port() + 1)
     }
 
-    /// Nodes of the first region: an odd number where there is a choice, and one at least for each of
-    /// the others.
+    /// Returns the number of nodes in the first region: odd if possible, and leaving at least one
+    /// node for each other region.
     fn voters(&self) -> u16 {
         let share = self.nodes.div_ceil(self.regions);
         (share | 1).min(self.nodes - (self.regions - 1))
@@ -211,27 +214,28 @@ impl Arguments {
         Err(ConfigError::at(Place::Flag("--regions".into()), reason))
     }
 
-    /// To each node, for those of other regions.
-    async fn roads(&self, clock: &Clock) -> io::Result<Vec<Road>> {
+    /// Starts a proxy in front of each node if there is more than one region.
+    async fn proxies(&self, clock: &Clock) -> io::Result<Vec<LatencyProxy>> {
         let numbers = (1..=self.nodes).filter(|_| self.regions > 1);
-        let roads = numbers.map(|number| Road::to(self.peer(number), ROUND_TRIP, clock.clone()));
-        try_join_all(roads).await
+        let proxies =
+            numbers.map(|number| LatencyProxy::start(self.peer(number), ROUND_TRIP, clock.clone()));
+        try_join_all(proxies).await
     }
 
-    /// How node `number` reaches the nodes of other regions.
-    fn detours(&self, number: u16, roads: &[Road]) -> HashMap<String, SocketAddr> {
-        let others = (1..=self.nodes).zip(roads);
+    /// Maps the peer addresses of nodes in other regions than node `number` to their proxies.
+    fn detours(&self, number: u16, proxies: &[LatencyProxy]) -> HashMap<String, SocketAddr> {
+        let others = (1..=self.nodes).zip(proxies);
         let far = others.filter(|&(other, _)| self.region(other) != self.region(number));
-        far.map(|(other, road)| (self.peer(other).to_string(), road.address()))
+        far.map(|(other, proxy)| (self.peer(other).to_string(), proxy.address()))
             .collect()
     }
 
-    /// A port in use is said before anything starts, whichever node's it is. Each node takes its
-    /// own again.
+    /// Reports a port in use before any node starts. The ports are released again for the nodes to
+    /// bind.
     fn check_ports(&self) -> Result<(), ListenError> {
         for client in (1..=self.nodes).map(|number| self.client(number)) {
             for (purpose, offset) in [("clients", 0), ("peers", 1), ("probes and metrics", 2)] {
-                Bound::bind(
+                BoundSocket::bind(
                     purpose,
                     SocketAddr::new(client.ip(), client.port() + offset),
                 )?;
@@ -285,7 +289,7 @@ impl Arguments {
         Ok(config)
     }
 
-    /// What one node would take of the machine, the nodes of this process take together.
+    /// Divides one node's default memory and disk limits among the nodes of this process.
     fn share(&self, config: &mut Config, data_dir: &Path) {
         let nodes = u64::from(self.nodes);
         config
@@ -299,8 +303,8 @@ impl Arguments {
         }
     }
 
-    /// The upstreams of the command line and the demo's, whose policies match before those of the
-    /// file.
+    /// Adds the `--upstream` upstreams and the demo upstream. Their policies match before those of
+    /// the configuration file.
     fn upstreams(&self, demo: SocketAddr) -> Overrides {
         let demo_url = format!("http://{demo}/{{1:path}}");
         let mut overrides = Overrides::default().yaml(
@@ -319,15 +323,15 @@ impl Arguments {
         if !policies.is_empty() {
             overrides = overrides.prepend("--upstream", "policies", json!(policies).to_string());
         }
-        // Prepended last, and so matched first: what the banner says of it holds.
+        // Prepended last, so it matches first and the banner's examples always work.
         let policy = json!([{ "match": format!("{DEMO}/*"), "upstream": DEMO, "ttl": "10s", "ttl_jitter": 0 }]);
         overrides.prepend("the demo", "policies", policy.to_string())
     }
 }
 
 impl DataDir {
-    fn open(named: Option<&Path>) -> Result<Self, Failure> {
-        let (path, is_ours) = match named {
+    fn open(named: Option<&Path>) -> Result<Self, CliError> {
+        let (path, is_temporary) = match named {
             Some(path) => (path.to_owned(), false),
             None => (
                 std::env::temp_dir().join(format!("holdfast-dev-{:016x}", rand::random::<u64>())),
@@ -335,12 +339,12 @@ impl DataDir {
             ),
         };
         let made = std::fs::DirBuilder::new()
-            .recursive(!is_ours)
+            .recursive(!is_temporary)
             .mode(0o700)
             .create(&path);
         match made {
-            Ok(()) => Ok(Self { path, is_ours }),
-            Err(error) if is_ours => Err(DemoError::Directory { dir: path, error }.into()),
+            Ok(()) => Ok(Self { path, is_temporary }),
+            Err(error) if is_temporary => Err(DemoError::Directory { dir: path, error }.into()),
             Err(error) => {
                 let reason = format!("cannot create data directory `{}`: {error}", path.display());
                 Err(
@@ -354,7 +358,7 @@ impl DataDir {
 
 impl Drop for DataDir {
     fn drop(&mut self) {
-        if self.is_ours
+        if self.is_temporary
             && let Err(error) = std::fs::remove_dir_all(&self.path)
         {
             tracing::warn!(%error, dir = %self.path.display(), "cannot remove the temporary directory");
@@ -362,7 +366,7 @@ impl Drop for DataDir {
     }
 }
 
-/// The URL begins at the first `=http`: both sides may have other equals signs.
+/// Splits at the first `=http`, because both sides may contain other equals signs.
 fn parse_upstream(text: &str) -> Result<UpstreamArgument, String> {
     let at = ["=http://", "=https://"]
         .into_iter()

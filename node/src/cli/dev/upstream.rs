@@ -1,5 +1,5 @@
-//! The demo upstream: any path has a JSON value that changes with each call, after a little while,
-//! as a real one would.
+//! The demo upstream. For any path it responds, after a short delay, with a JSON value that changes
+//! on each call.
 
 use std::{
     io,
@@ -21,36 +21,36 @@ use axum::{
 use holdfast_raft::Clock;
 use tokio::net::TcpListener;
 
-use crate::net::Serving;
+use crate::net::ServerHandle;
 
-/// Its name, and the first segment of its keys.
+/// The upstream's name and the first segment of its keys.
 pub(super) const DEMO: &str = "demo";
-/// Long enough that a reader who waited for it would notice.
+/// Long enough for a reader that waits on a fetch to notice.
 const DELAY: Duration = Duration::from_millis(150);
 
-pub(super) struct Demo {
+pub(super) struct DemoUpstream {
     address: SocketAddr,
-    serving: Serving,
+    serving: ServerHandle,
 }
 
-struct Calls {
+struct DemoState {
     clock: Clock,
     count: AtomicU64,
 }
 
-impl Demo {
-    /// On any free port of loopback.
+impl DemoUpstream {
+    /// Starts the server on a free loopback port.
     pub(super) async fn start(clock: Clock) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        let calls = Arc::new(Calls {
+        let calls = Arc::new(DemoState {
             clock,
             count: AtomicU64::new(0),
         });
         let router = Router::new()
             .route("/{*key}", get(answer))
             .with_state(calls);
-        let serving = Serving::start(Arc::new(()), |drain, _| async move {
+        let serving = ServerHandle::start(Arc::new(()), |drain, _| async move {
             if let Err(error) = axum::serve(listener, router)
                 .with_graceful_shutdown(drain.cancelled_owned())
                 .await
@@ -70,7 +70,7 @@ impl Demo {
     }
 }
 
-async fn answer(State(calls): State<Arc<Calls>>, Path(key): Path<String>) -> impl IntoResponse {
+async fn answer(State(calls): State<Arc<DemoState>>, Path(key): Path<String>) -> impl IntoResponse {
     let call = calls.count.fetch_add(1, Ordering::Relaxed) + 1;
     tokio::time::sleep(DELAY).await;
     let value =
@@ -100,7 +100,7 @@ mod tests {
 
     #[tokio::test]
     async fn its_values_change_with_each_call() {
-        let demo = Demo::start(Clock::system()).await.unwrap();
+        let demo = DemoUpstream::start(Clock::system()).await.unwrap();
         let (first, second) = (get(demo.address()).await, get(demo.address()).await);
         assert_eq!(
             (

@@ -1,4 +1,4 @@
-//! Settings that are fine alone and not together.
+//! Settings that are valid alone but conflict with each other.
 
 use holdfast_proto::Key;
 

@@ -1,4 +1,4 @@
-//! What is wrong with an upstream of the kind `grpc` is said with its line.
+//! Errors in `grpc` upstreams, and their line numbers.
 
 use super::refusals::refused;
 

@@ -1,4 +1,4 @@
-//! A configuration as its user meets it.
+//! Tests of configuration loading, from the user's point of view.
 
 mod contradictions;
 mod loaders;

@@ -1,4 +1,4 @@
-//! What can be known of a query, and of where it is asked, before anybody asks.
+//! Static checks of `postgres` upstreams: queries and connection settings.
 
 use super::Fixture;
 

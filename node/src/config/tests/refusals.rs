@@ -1,4 +1,4 @@
-//! Every mistake is reported by its file and line.
+//! Every error is reported with its file and line.
 
 use super::*;
 

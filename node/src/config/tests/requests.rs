@@ -1,4 +1,4 @@
-//! What an upstream of the kind `http`, or one that is that underneath, is asked with.
+//! Request settings of `http` upstreams and of the presets built on them.
 
 use http::Method;
 

@@ -1,4 +1,4 @@
-//! Certificates, tokens and globs, and what is said of wrong ones.
+//! Certificates, tokens and globs, and the errors for invalid ones.
 
 use super::*;
 

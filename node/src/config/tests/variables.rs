@@ -1,4 +1,4 @@
-//! Variables as people write them, and addresses as they are.
+//! Environment variable syntax and address parsing.
 
 use std::os::unix::ffi::OsStringExt;
 

@@ -1,5 +1,5 @@
-//! How an upstream is shown who asks: the section `auth` of the kind `http`, and credentials that are
-//! nothing but a secret.
+//! Parses upstream credentials: the `auth` section of `http`, and settings that must be exactly one
+//! secret reference.
 
 use std::fmt::Display;
 
@@ -7,7 +7,7 @@ use hawk::{SHA256, SHA384, SHA512};
 
 use crate::{
     config::{
-        fields::{Fields, Keys, Set},
+        fields::{Fields, Located, SectionKeys},
         secrets::DeclaredSecrets,
     },
     upstream::{
@@ -21,11 +21,11 @@ use crate::{
     },
 };
 
-pub(in crate::config) const AUTH: Keys = Keys {
+pub(in crate::config) const AUTH: SectionKeys = SectionKeys {
     built: &["oauth2", "hawk"],
     not_built: &[],
 };
-pub(in crate::config) const OAUTH2: Keys = Keys {
+pub(in crate::config) const OAUTH2: SectionKeys = SectionKeys {
     built: &[
         "token_url",
         "client_id",
@@ -37,12 +37,12 @@ pub(in crate::config) const OAUTH2: Keys = Keys {
     ],
     not_built: &[],
 };
-pub(in crate::config) const HAWK: Keys = Keys {
+pub(in crate::config) const HAWK: SectionKeys = SectionKeys {
     built: &["id", "key", "algorithm", "verify"],
     not_built: &[],
 };
 
-/// `None` if it is not there, or wrong.
+/// Returns `None` if the section is absent or invalid.
 pub(super) fn auth(
     http: &mut Fields<'_>,
     secrets: &DeclaredSecrets,
@@ -66,7 +66,7 @@ pub(super) fn auth(
     }
 }
 
-/// A secret and nothing around it, by its name.
+/// Reads a setting that must be exactly `${secret:name}`, and returns the name.
 pub(super) fn secret(
     fields: &mut Fields<'_>,
     key: &str,
@@ -76,7 +76,7 @@ pub(super) fn secret(
         let name = text
             .strip_prefix("${secret:")
             .and_then(|rest| rest.strip_suffix('}'));
-        // What it says is not repeated: it may be the credential itself.
+        // The error omits the text, which may be the credential itself.
         let name = name.ok_or("expected `${secret:name}`; declare the credential in `secrets` and refer to it by name")?;
         match secrets.get(name) {
             Some(_) => Ok(name.to_owned()),
@@ -86,7 +86,7 @@ pub(super) fn secret(
     needed(fields, key, named)
 }
 
-/// A text that has to be there.
+/// Reads a required string.
 pub(super) fn needed<T, E: Display>(
     fields: &mut Fields<'_>,
     key: &str,
@@ -125,7 +125,7 @@ fn oauth2(mut fields: Fields<'_>, secrets: &DeclaredSecrets, tls: &Tls) -> Optio
         token_url: token_url?,
         client_id: client_id?,
         client_secret: client_secret?,
-        secret_in: secret_in.map_or(SecretIn::Header, |set: Set<_>| set.value),
+        secret_in: secret_in.map_or(SecretIn::Header, |set: Located<_>| set.value),
         scope,
         audience,
     };
@@ -139,9 +139,10 @@ fn oauth2(mut fields: Fields<'_>, secrets: &DeclaredSecrets, tls: &Tls) -> Optio
 fn hawk(mut fields: Fields<'_>, secrets: &DeclaredSecrets) -> Option<Hawk> {
     let id = |text: &str| {
         let fits = |byte: u8| byte == b' ' || byte.is_ascii_graphic() && !b"\"\\".contains(&byte);
-        match !text.is_empty() && text.bytes().all(fits) {
-            true => Ok(text.to_owned()),
-            false => Err("must be printable ASCII without quotes or backslashes, and not empty"),
+        if !text.is_empty() && text.bytes().all(fits) {
+            Ok(text.to_owned())
+        } else {
+            Err("must be printable ASCII without quotes or backslashes, and not empty")
         }
     };
     let id = needed(&mut fields, "id", id);

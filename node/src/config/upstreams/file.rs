@@ -1,11 +1,11 @@
-//! The kind `file`.
+//! Parses `file` upstreams.
 
 use holdfast_proto::limits::CONTENT_TYPE_BYTES_MAX;
 use http::HeaderValue;
 
-use super::{Around, Kind};
+use super::{Kind, UpstreamContext};
 use crate::{
-    config::fields::{Fields, Keys},
+    config::fields::{Fields, SectionKeys},
     upstream::{Spec, file::FileSpec, template::PathTemplate},
 };
 
@@ -16,22 +16,22 @@ pub(super) const KIND: Kind = Kind {
     has_batches: false,
     read,
 };
-pub(in crate::config) const FILE: Keys = Keys {
+pub(in crate::config) const FILE: SectionKeys = SectionKeys {
     built: &["path", "content_type"],
     not_built: &[],
 };
 
-fn read(mut file: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
+fn read(mut file: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
     if !file.has("path") {
-        let reason = format!("upstream `{}` has no `path`", around.upstream);
-        file.problems.add(&around.place, reason);
+        let reason = format!("upstream `{}` has no `path`", context.upstream);
+        file.problems.add(&context.place, reason);
     }
     let path = file.parsed("path", PathTemplate::parse);
     let content_type = file.parsed("content_type", content_type);
     Some(Spec::File(FileSpec {
         path: path?.value,
         content_type: content_type.map(|set| set.value),
-        bounds: around.bounds,
+        bounds: context.bounds,
     }))
 }
 
@@ -39,10 +39,11 @@ fn content_type(text: &str) -> Result<String, String> {
     let is_one = text.contains('/')
         && text.len() <= CONTENT_TYPE_BYTES_MAX
         && HeaderValue::from_str(text).is_ok();
-    match is_one {
-        true => Ok(text.to_owned()),
-        false => Err(format!(
+    if is_one {
+        Ok(text.to_owned())
+    } else {
+        Err(format!(
             "`{text}` is not a content type; expected a value such as `application/json`"
-        )),
+        ))
     }
 }

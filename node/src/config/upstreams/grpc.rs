@@ -1,12 +1,12 @@
-//! The kind `grpc`.
+//! Parses `grpc` upstreams.
 
 use super::{
-    Around, Kind,
+    Kind, UpstreamContext,
     http::{headers, tls},
 };
 use crate::{
     config::{
-        fields::{Fields, Keys},
+        fields::{Fields, SectionKeys},
         tls,
     },
     upstream::{
@@ -22,22 +22,22 @@ pub(super) const KIND: Kind = Kind {
     has_batches: true,
     read,
 };
-pub(in crate::config) const GRPC: Keys = Keys {
+pub(in crate::config) const GRPC: SectionKeys = SectionKeys {
     built: &["url", "metadata", "tls"],
     not_built: &[],
 };
 
-fn read(mut grpc: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
+fn read(mut grpc: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
     let problems = grpc.problems;
     if !grpc.has("url") {
-        let reason = format!("upstream `{}` has no `url`", around.upstream);
-        problems.add(&around.place, reason);
+        let reason = format!("upstream `{}` has no `url`", context.upstream);
+        problems.add(&context.place, reason);
     }
     let url = grpc.parsed("url", LoaderUrl::parse);
     let metadata = headers(
         grpc.full("metadata"),
         grpc.take("metadata"),
-        around.secrets,
+        context.secrets,
         problems,
     );
     let (place, has_tls) = (grpc.place_of("tls"), grpc.has("tls"));
@@ -54,6 +54,6 @@ fn read(mut grpc: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         url,
         metadata,
         tls,
-        bounds: around.bounds,
+        bounds: context.bounds,
     })))
 }

@@ -1,11 +1,11 @@
-//! The kind `heroku`: configuration variables of an application there, as `http` reads them.
+//! Parses `heroku` upstreams, an `http` preset that reads a Heroku app's config vars.
 
 use super::{
-    Around, Kind,
+    Kind, UpstreamContext,
     auth::{needed, secret},
 };
 use crate::{
-    config::fields::{Fields, Keys},
+    config::fields::{Fields, SectionKeys},
     upstream::{
         Spec,
         http::HttpSpec,
@@ -20,25 +20,26 @@ pub(super) const KIND: Kind = Kind {
     has_batches: false,
     read,
 };
-pub(in crate::config) const HEROKU: Keys = Keys {
+pub(in crate::config) const HEROKU: SectionKeys = SectionKeys {
     built: &["app", "token", "config_vars", "api", "proxy"],
     not_built: &[],
 };
 const API: &str = "https://api.heroku.com";
-/// Heroku's version 3, which is asked for like this.
+/// Selects version 3 of Heroku's API.
 const ACCEPT: &str = "application/vnd.heroku+json; version=3";
 
-fn read(mut heroku: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
+fn read(mut heroku: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
     let app = |text: &str| {
         let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-{}".contains(&byte);
-        match !text.is_empty() && text.bytes().all(fits) {
-            true => Ok(text.to_owned()),
-            false => Err("expected the name or ID of an app, such as `my-app`, or `{1}`"),
+        if !text.is_empty() && text.bytes().all(fits) {
+            Ok(text.to_owned())
+        } else {
+            Err("expected the name or ID of an app, such as `my-app`, or `{1}`")
         }
     };
     let (app_place, app_name) = (heroku.value_place("app"), heroku.full("app"));
     let app = needed(&mut heroku, "app", app);
-    let token = secret(&mut heroku, "token", around.secrets);
+    let token = secret(&mut heroku, "token", context.secrets);
     let api = |text: &str| {
         let fits = UrlTemplate::parse(text).map_err(|error| error.to_string())?;
         match fits.fixed() {
@@ -46,11 +47,12 @@ fn read(mut heroku: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
             _ => Err("expected a URL without a query or placeholders".to_owned()),
         }
     };
-    let api = match heroku.has("api") {
-        true => heroku.parsed("api", api).map(|set| set.value),
-        false => Some(API.to_owned()),
+    let api = if heroku.has("api") {
+        heroku.parsed("api", api).map(|set| set.value)
+    } else {
+        Some(API.to_owned())
     };
-    let proxy = super::http::proxy(&mut heroku, around.secrets);
+    let proxy = super::http::proxy(&mut heroku, context.secrets);
     let had_vars = heroku.has("config_vars") && !heroku.is_empty_list("config_vars");
     let select = super::http::names(&mut heroku, "config_vars");
     if heroku.is_section && !had_vars {
@@ -77,7 +79,7 @@ fn read(mut heroku: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         kind: KIND.name,
         headers: headers.collect(),
         select,
-        bounds: around.bounds,
+        bounds: context.bounds,
         ..HttpSpec::new(url.ok()?)
     };
     Some(Spec::Http(Box::new(spec.with_proxy(proxy.as_ref()))))

@@ -1,4 +1,4 @@
-//! The kind `http`.
+//! Parses `http` upstreams.
 
 use std::{
     os::unix::net::SocketAddr,
@@ -9,13 +9,13 @@ use holdfast_proto::input::expand_home;
 use http::{HeaderName, StatusCode};
 use url::Host;
 
-use super::{Around, Kind, auth::auth};
+use super::{Kind, UpstreamContext, auth::auth};
 use crate::{
     config::{
         error::{Place, Problems},
-        fields::{Fields, Keys, Set, text},
+        fields::{Fields, Located, SectionKeys, text},
         secrets::DeclaredSecrets,
-        tls::{self, Files},
+        tls::{self, TlsFiles},
         tree::Tree,
     },
     upstream::{
@@ -32,7 +32,7 @@ pub(super) const KIND: Kind = Kind {
     has_batches: false,
     read,
 };
-pub(in crate::config) const HTTP: Keys = Keys {
+pub(in crate::config) const HTTP: SectionKeys = SectionKeys {
     built: &[
         "url",
         "endpoints",
@@ -51,24 +51,24 @@ pub(in crate::config) const HTTP: Keys = Keys {
     ],
     not_built: &[],
 };
-pub(in crate::config) const ENDPOINT: Keys = Keys {
+pub(in crate::config) const ENDPOINT: SectionKeys = SectionKeys {
     built: &["url", "region"],
     not_built: &[],
 };
 const HEADERS_MAX: usize = 64;
 
-fn read(mut http: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
+fn read(mut http: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
     let problems = http.problems;
-    let urls = urls(&mut http, around);
+    let urls = urls(&mut http, context);
     let socket = socket(&mut http, urls.as_ref().map_or(0, Vec::len));
     if socket.is_some() && http.has("proxy") {
         let reason = format!("`{}` cannot be combined with `unix`", http.full("proxy"));
         problems.add(&http.place_of("proxy"), reason);
     }
-    let proxy = proxy(&mut http, around.secrets);
+    let proxy = proxy(&mut http, context.secrets);
     let tls = tls(http.section("tls", &tls::UPSTREAM));
     let (name, headers_place) = (http.full("headers"), http.place_of("headers"));
-    let headers = headers(name, http.take("headers"), around.secrets, problems);
+    let headers = headers(name, http.take("headers"), context.secrets, problems);
     let host = headers
         .iter()
         .find(|(name, _)| name.eq_ignore_ascii_case("host"));
@@ -80,7 +80,7 @@ fn read(mut http: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         problems.add(&headers_place, reason);
     }
     let auth_place = http.place_of("auth");
-    let auth = auth(&mut http, around.secrets, &tls);
+    let auth = auth(&mut http, context.secrets, &tls);
     let has_header = |(name, _): &(String, _)| name.eq_ignore_ascii_case("authorization");
     if auth.is_some() && headers.iter().any(has_header) {
         let reason = format!(
@@ -89,7 +89,7 @@ fn read(mut http: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         );
         problems.add(&auth_place, reason);
     }
-    let verb = verb(&mut http, &headers, around.secrets);
+    let verb = verb(&mut http, &headers, context.secrets);
     let pointer = http.parsed("pointer", str::parse::<Pointer>);
     let (select, accept_status) = (names(&mut http, "select"), accept_status(&mut http));
     let unframed = http.choice(
@@ -110,13 +110,13 @@ fn read(mut http: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         redirects,
         socket,
         tls,
-        bounds: around.bounds,
+        bounds: context.bounds,
     };
     Some(Spec::Http(Box::new(spec.with_proxy(proxy.as_ref()))))
 }
 
 pub(super) fn proxy(fields: &mut Fields<'_>, secrets: &DeclaredSecrets) -> Option<ProxyUrl> {
-    let Set { value, place } = fields.parsed("proxy", ProxyUrl::parse)?;
+    let Located { value, place } = fields.parsed("proxy", ProxyUrl::parse)?;
     let named = value.password_secret.as_deref().into_iter();
     check_secrets(
         named,
@@ -128,7 +128,10 @@ pub(super) fn proxy(fields: &mut Fields<'_>, secrets: &DeclaredSecrets) -> Optio
     Some(value)
 }
 
-fn url_template(fields: &mut Fields<'_>, secrets: &DeclaredSecrets) -> Option<Set<UrlTemplate>> {
+fn url_template(
+    fields: &mut Fields<'_>,
+    secrets: &DeclaredSecrets,
+) -> Option<Located<UrlTemplate>> {
     let url = fields.parsed("url", UrlTemplate::parse)?;
     check_secrets(
         url.value.secrets(),
@@ -140,11 +143,11 @@ fn url_template(fields: &mut Fields<'_>, secrets: &DeclaredSecrets) -> Option<Se
     Some(url)
 }
 
-/// In the order that a node of `region` asks them: what is there first.
-fn urls(http: &mut Fields<'_>, around: &Around<'_>) -> Option<Vec<UrlTemplate>> {
-    let (place, upstream, region) = (&around.place, around.upstream, around.region);
+/// Returns the URLs in the order to try them, those in this node's region first.
+fn urls(http: &mut Fields<'_>, context: &UpstreamContext<'_>) -> Option<Vec<UrlTemplate>> {
+    let (place, upstream, region) = (&context.place, context.upstream, context.region);
     let (had_url, endpoints) = (http.has("url"), http.list("endpoints"));
-    let url = url_template(http, around.secrets);
+    let url = url_template(http, context.secrets);
     if had_url && !endpoints.is_empty() {
         let reason = format!(
             "upstream `{upstream}` has both `url` and `endpoints`; move the URL into `endpoints`"
@@ -169,7 +172,7 @@ fn urls(http: &mut Fields<'_>, around: &Around<'_>) -> Option<Vec<UrlTemplate>> 
         let is_here = endpoint
             .text("region")
             .is_some_and(|its| its.value == region);
-        let url = url_template(&mut endpoint, around.secrets);
+        let url = url_template(&mut endpoint, context.secrets);
         urls.extend(url.map(|url| (!is_here, url.value)));
     }
     urls.sort_by_key(|&(is_elsewhere, _)| is_elsewhere);
@@ -226,7 +229,7 @@ fn body(
     secrets: &DeclaredSecrets,
 ) -> Option<BodyTemplate> {
     let name = http.full("body");
-    let Set { value, place } = http.text("body")?;
+    let Located { value, place } = http.text("body")?;
     let mut named = headers.iter();
     let content_type = named.find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
     let Some(content_type) = content_type.and_then(|(_, template)| template.literal()) else {
@@ -300,11 +303,11 @@ fn check_secrets<'t>(
     }
 }
 
-/// Of fields of a JSON object, each once.
+/// Reads a list of distinct JSON field names.
 pub(super) fn names(section: &mut Fields<'_>, key: &str) -> Vec<String> {
     let name = section.full(key);
     let mut select = Vec::new();
-    for Set { value, place } in section.texts(key) {
+    for Located { value, place } in section.texts(key) {
         if select.contains(&value) {
             section
                 .problems
@@ -322,7 +325,7 @@ fn accept_status(http: &mut Fields<'_>) -> Vec<StatusCode> {
     }
     let place = http.place_of("accept_status");
     let mut accepted = Vec::new();
-    for Set { value, place } in http.integers("accept_status", 200..=299) {
+    for Located { value, place } in http.integers("accept_status", 200..=299) {
         let status = u16::try_from(value)
             .ok()
             .and_then(|status| StatusCode::from_u16(status).ok());
@@ -352,7 +355,7 @@ fn accept_status(http: &mut Fields<'_>) -> Vec<StatusCode> {
 fn redirects(http: &mut Fields<'_>) -> Vec<Host> {
     let name = http.full("redirects");
     let mut hosts = Vec::new();
-    for Set { value, place } in http.texts("redirects") {
+    for Located { value, place } in http.texts("redirects") {
         let host = Host::parse(&value).ok().filter(|host| {
             // What a url would have around it is told apart from a name.
             !matches!(host, Host::Domain(name) if name.is_empty() || name.contains('*'))
@@ -374,7 +377,7 @@ fn redirects(http: &mut Fields<'_>) -> Vec<Host> {
 }
 
 pub(super) fn tls(mut fields: Fields<'_>) -> Tls {
-    let Files {
+    let TlsFiles {
         roots,
         identity,
         paths: files,

@@ -1,5 +1,5 @@
-//! The section `upstreams`: where values come from. What holds for every kind is here, each kind has a
-//! file of its own.
+//! Parses the `upstreams` section. Settings common to all kinds are here, and each kind has its own
+//! module.
 
 mod auth;
 mod file;
@@ -26,14 +26,14 @@ pub(super) use self::{
 use super::{
     Upstream,
     error::{Place, Problems},
-    fields::{Fields, Keys, Set, check_name},
+    fields::{Fields, Located, SectionKeys, check_name},
     quantity::parse_rate,
     secrets::DeclaredSecrets,
     tree::{Key, Tree},
 };
 use crate::upstream::{Batch, Bounds, BreakerSettings, Limits, Rate, Spec};
 
-pub(super) const UPSTREAM: Keys = Keys {
+pub(super) const UPSTREAM: SectionKeys = SectionKeys {
     built: &[
         "http",
         "grpc",
@@ -53,23 +53,23 @@ pub(super) const UPSTREAM: Keys = Keys {
     ],
     not_built: &["mysql", "sql", "exec"],
 };
-pub(super) const BREAKER: Keys = Keys {
+pub(super) const BREAKER: SectionKeys = SectionKeys {
     built: &["share", "calls", "window", "open", "probes"],
     not_built: &[],
 };
 
-/// A kind of upstream, by its key.
+/// How to parse one kind of upstream.
 struct Kind {
     name: &'static str,
-    keys: &'static Keys,
-    /// What has to be there, as an example.
+    keys: &'static SectionKeys,
+    /// An example of the required settings.
     needs: &'static str,
-    /// Whether it can be asked for many keys at once.
+    /// Whether it can fetch many keys in one call.
     has_batches: bool,
-    read: fn(Fields<'_>, &Around<'_>) -> Option<Spec>,
+    read: fn(Fields<'_>, &UpstreamContext<'_>) -> Option<Spec>,
 }
 
-/// In the order in which they are named to who forgot one.
+/// In the order in which errors list them.
 const KINDS: &[Kind] = &[
     http::KIND,
     grpc::KIND,
@@ -79,14 +79,14 @@ const KINDS: &[Kind] = &[
     heroku::KIND,
 ];
 
-/// What a kind's own section is read with.
-struct Around<'a> {
+/// The context for parsing a kind's own section.
+struct UpstreamContext<'a> {
     upstream: &'a str,
-    /// Where the kind's key stands.
+    /// The location of the kind's key.
     place: Place,
     bounds: Bounds,
     batch: Batch,
-    /// Of this node.
+    /// This node's region.
     region: &'a str,
     secrets: &'a DeclaredSecrets,
 }
@@ -96,18 +96,18 @@ const MAX_BODY_BYTES_MAX: u64 = 64 << 20;
 const BREAKER_TIMES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3_600);
 /// Each is a connection and a body in memory.
 const CONCURRENT_MAX: u64 = 10_000;
-/// Each is a key and who waits for it.
+/// Each queued fetch holds a key and its waiters.
 const BACKLOG_MAX: u64 = 1_000_000;
 const BATCH_KEYS_MAX: u64 = 1_000;
 const BATCH_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The upstreams; one with a mistake in it is declared all the same.
+/// The declared upstreams, including invalid ones.
 #[derive(Default)]
-pub(super) struct DeclaredUpstreams(Vec<Declared>);
+pub(super) struct DeclaredUpstreams(Vec<DeclaredUpstream>);
 
-struct Declared {
-    name: Set<String>,
-    /// `None` if it has mistakes.
+struct DeclaredUpstream {
+    name: Located<String>,
+    /// `None` if it is invalid.
     spec: Option<Spec>,
     limits: Limits,
 }
@@ -119,7 +119,7 @@ impl DeclaredUpstreams {
         specs.flat_map(|spec| spec.kind().files())
     }
 
-    /// `None` if nobody declared it; `Some(None)` if it has mistakes of its own.
+    /// Returns `None` if it is not declared. The spec is `None` if it is invalid.
     pub(super) fn get(&self, name: &str) -> Option<(&Place, Option<&Spec>)> {
         self.0
             .iter()
@@ -134,7 +134,7 @@ impl DeclaredUpstreams {
     pub(super) fn into_upstreams(self) -> Vec<Upstream> {
         self.0
             .into_iter()
-            .filter_map(|Declared { name, spec, limits }| {
+            .filter_map(|DeclaredUpstream { name, spec, limits }| {
                 Some(Upstream {
                     name: name.value,
                     spec: spec?,
@@ -146,7 +146,7 @@ impl DeclaredUpstreams {
     }
 }
 
-/// For a node of `region`.
+/// Parses the upstreams for a node in `region`.
 pub(super) fn upstreams(
     tree: Option<Tree>,
     region: &str,
@@ -160,8 +160,8 @@ pub(super) fn upstreams(
             problems.add(&place, reason);
         }
         let (spec, limits) = upstream(&name, &place, tree, region, secrets, problems);
-        let name = Set { value: name, place };
-        declared.0.push(Declared { name, spec, limits });
+        let name = Located { value: name, place };
+        declared.0.push(DeclaredUpstream { name, spec, limits });
     }
     declared
 }
@@ -205,7 +205,7 @@ fn upstream(
         );
         problems.add(&batch_place, reason);
     }
-    let around = Around {
+    let context = UpstreamContext {
         upstream: name,
         place: fields.place_of(kind.name),
         bounds,
@@ -214,7 +214,7 @@ fn upstream(
         secrets,
     };
     (
-        (kind.read)(fields.section(kind.name, kind.keys), &around),
+        (kind.read)(fields.section(kind.name, kind.keys), &context),
         limits,
     )
 }
@@ -267,7 +267,7 @@ fn breaker(fields: &mut Fields<'_>) -> Option<BreakerSettings> {
     }
     let default = BreakerSettings::DEFAULT;
     let mut breaker = fields.section("breaker", &BREAKER);
-    let count = |set: Option<Set<u64>>| u32::try_from(set?.value).ok();
+    let count = |set: Option<Located<u64>>| u32::try_from(set?.value).ok();
     Some(BreakerSettings {
         share: breaker.number("share", 0.01..=1.0).unwrap_or(default.share),
         calls: count(breaker.integer("calls", 1..=1_000_000)).unwrap_or(default.calls),

@@ -1,11 +1,11 @@
-//! The kind `postgres`.
+//! Parses `postgres` upstreams.
 
-use super::{Around, Kind, http::tls};
+use super::{Kind, UpstreamContext, http::tls};
 use crate::{
     config::{
         error::Place,
-        fields::{Fields, Keys, Set},
-        tls as files,
+        fields::{Fields, Located, SectionKeys},
+        tls::UPSTREAM,
     },
     upstream::{
         Spec,
@@ -21,7 +21,7 @@ pub(super) const KIND: Kind = Kind {
     has_batches: true,
     read,
 };
-pub(in crate::config) const POSTGRES: Keys = Keys {
+pub(in crate::config) const POSTGRES: SectionKeys = SectionKeys {
     built: &[
         "url",
         "password",
@@ -35,20 +35,20 @@ pub(in crate::config) const POSTGRES: Keys = Keys {
     not_built: &[],
 };
 const PARAMETERS_MAX: usize = 32;
-/// PostgreSQL's own, beyond which it would cut the name.
+/// PostgreSQL's limit, beyond which it truncates a name.
 const NAME_BYTES_MAX: usize = 63;
 
-fn read(mut postgres: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
+fn read(mut postgres: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
     for key in ["url", "query"] {
         if postgres.is_section && !postgres.has(key) {
-            let reason = format!("upstream `{}` has no `{key}`", around.upstream);
-            postgres.problems.add(&around.place, reason);
+            let reason = format!("upstream `{}` has no `{key}`", context.upstream);
+            postgres.problems.add(&context.place, reason);
         }
     }
     let has_tls = postgres.has("tls");
     let server = postgres.parsed("url", |url| Server::parse(url, has_tls));
-    let password = password(&mut postgres, around);
-    let mut tls = tls(postgres.section("tls", &files::UPSTREAM));
+    let password = password(&mut postgres, context);
+    let mut tls = tls(postgres.section("tls", &UPSTREAM));
     if let Some(server) = &server {
         tls.files.extend_from_slice(server.value.files());
     }
@@ -70,7 +70,7 @@ fn read(mut postgres: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
     });
     let query = query?;
     let statements = [Some(&query), version_query.as_ref()];
-    let params = params(&mut postgres, statements.into_iter().flatten(), around)?;
+    let params = params(&mut postgres, statements.into_iter().flatten(), context)?;
     Some(Spec::Postgres(Box::new(PostgresSpec {
         server: server?.value,
         password,
@@ -80,14 +80,14 @@ fn read(mut postgres: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         result: result.map_or(Shape::Rows, |set| set.value),
         version_query: version_query.map(|set| set.value),
         listen: listen.map(|set| set.value),
-        bounds: around.bounds,
+        bounds: context.bounds,
     })))
 }
 
-/// Of secrets only, and no error shows what stands there instead.
-fn password(postgres: &mut Fields<'_>, around: &Around<'_>) -> Option<TextTemplate> {
+/// Reads the password, which must come from secrets. Errors never show the text.
+fn password(postgres: &mut Fields<'_>, context: &UpstreamContext<'_>) -> Option<TextTemplate> {
     let name = postgres.full("password");
-    let Set { value, place } = postgres.text("password")?;
+    let Located { value, place } = postgres.text("password")?;
     let template = TextTemplate::parse(&value).ok();
     let Some(template) = template.filter(TextTemplate::is_secret) else {
         let reason = format!(
@@ -96,7 +96,7 @@ fn password(postgres: &mut Fields<'_>, around: &Around<'_>) -> Option<TextTempla
         postgres.problems.add(&place, reason);
         return None;
     };
-    let declared = |secret: &&str| around.secrets.get(secret).is_some();
+    let declared = |secret: &&str| context.secrets.get(secret).is_some();
     for unknown in template.secrets().filter(|secret| !declared(secret)) {
         let reason = format!("`{name}`: secret `{unknown}` is not declared in `secrets`");
         postgres.problems.add(&place, reason);
@@ -104,17 +104,17 @@ fn password(postgres: &mut Fields<'_>, around: &Around<'_>) -> Option<TextTempla
     Some(template)
 }
 
-/// What `$1`, `$2` … are: without a word the captures, as many as the statements have.
+/// Reads the values of `$1`, `$2` …. By default they are as many captures as the statements use.
 fn params<'s>(
     postgres: &mut Fields<'_>,
-    statements: impl Iterator<Item = &'s Set<Statement>>,
-    around: &Around<'_>,
+    statements: impl Iterator<Item = &'s Located<Statement>>,
+    context: &UpstreamContext<'_>,
 ) -> Option<Vec<TextTemplate>> {
     let name = postgres.full("params");
     let (has_params, params_place) = (postgres.has("params"), postgres.value_place("params"));
     let texts = postgres.texts("params");
     let (given, mut params) = (texts.len(), Vec::new());
-    for Set { value, place } in texts {
+    for Located { value, place } in texts {
         match TextTemplate::parse(&value) {
             Ok(template) if template.secrets().next().is_some() => {
                 let reason = format!(
@@ -133,7 +133,7 @@ fn params<'s>(
         postgres.problems.add(place, reason);
         return None;
     }
-    check_batch(postgres, place, taken, around);
+    check_batch(postgres, place, taken, context);
     if !has_params {
         let capture = |number| TextTemplate::parse(&format!("{{{number}}}")).ok();
         return (1..=taken).map(capture).collect();
@@ -145,11 +145,11 @@ fn params<'s>(
     Some(params)
 }
 
-fn check_batch(postgres: &Fields<'_>, place: &Place, taken: usize, around: &Around<'_>) {
-    if around.batch.keys > 1 && taken != 1 {
+fn check_batch(postgres: &Fields<'_>, place: &Place, taken: usize, context: &UpstreamContext<'_>) {
+    if context.batch.keys > 1 && taken != 1 {
         let reason = format!(
             "upstream `{}` has a `batch_size`, so its query must take only `$1`, an array of the values to look up, as in `WHERE id = ANY($1)`",
-            around.upstream
+            context.upstream
         );
         postgres.problems.add(place, reason);
     }

@@ -1,11 +1,11 @@
-//! The kind `redis`.
+//! Parses `redis` upstreams.
 
-use super::{Around, Kind};
+use super::{Kind, UpstreamContext};
 use crate::{
     config::{
-        fields::{Fields, Keys, Set},
+        fields::{Fields, Located, SectionKeys},
         secrets::DeclaredSecrets,
-        tls::{self, Files},
+        tls::{self, TlsFiles},
     },
     upstream::{
         Spec,
@@ -22,23 +22,23 @@ pub(super) const KIND: Kind = Kind {
     has_batches: true,
     read,
 };
-pub(in crate::config) const REDIS: Keys = Keys {
+pub(in crate::config) const REDIS: SectionKeys = SectionKeys {
     built: &["url", "password", "tls", "key", "ttl"],
     not_built: &[],
 };
 
-fn read(mut redis: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
+fn read(mut redis: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
     let problems = redis.problems;
     let url_place = redis.value_place("url");
     if !redis.has("url") {
-        let reason = format!("upstream `{}` has no `url`", around.upstream);
-        problems.add(&around.place, reason);
+        let reason = format!("upstream `{}` has no `url`", context.upstream);
+        problems.add(&context.place, reason);
     }
     let address = redis.parsed("url", Address::parse).map(|url| url.value);
     let has_password = redis.has("password");
-    let password = password(&mut redis, around.secrets);
+    let password = password(&mut redis, context.secrets);
     let (has_tls, tls_place) = (redis.has("tls"), redis.place_of("tls"));
-    let Files {
+    let TlsFiles {
         roots,
         identity,
         paths: files,
@@ -68,15 +68,15 @@ fn read(mut redis: Fields<'_>, around: &Around<'_>) -> Option<Spec> {
         },
         key: key.unwrap_or(default.key),
         time_to_live: time_to_live.map_or(default.time_to_live, |set| set.value),
-        bounds: around.bounds,
+        bounds: context.bounds,
         ..default
     })))
 }
 
-/// The name of its secret. What else stands there is not shown: it may be the password.
+/// Returns the name of the password's secret. Errors omit the text, which may be the password.
 fn password(redis: &mut Fields<'_>, secrets: &DeclaredSecrets) -> Option<String> {
     let full = redis.full("password");
-    let Set { value, place } = redis.text("password")?;
+    let Located { value, place } = redis.text("password")?;
     let name = value
         .strip_prefix("${secret:")
         .and_then(|rest| rest.strip_suffix('}'));
@@ -91,7 +91,7 @@ fn password(redis: &mut Fields<'_>, secrets: &DeclaredSecrets) -> Option<String>
 
 fn key(redis: &mut Fields<'_>) -> Option<TextTemplate> {
     let full = redis.full("key");
-    let Set { value, place } = redis.parsed("key", TextTemplate::parse)?;
+    let Located { value, place } = redis.parsed("key", TextTemplate::parse)?;
     if value.secrets().next().is_some() {
         redis
             .problems

@@ -1,21 +1,20 @@
-//! What a certificate says of its holder: names and an end. rustls has proven by then that it is
-//! good; this only reads it.
+//! Extracts the names and expiry time of an X.509 certificate. Verification is left to rustls.
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
-/// One certificate.
+/// The parsed fields of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// Its subject alternative names: DNS names in small letters, addresses and URIs.
+    /// The subject alternative names: lowercase DNS names, IP addresses and URIs.
     pub(crate) names: Vec<String>,
-    /// Seconds since 1970.
+    /// Unix time in seconds.
     pub(crate) expires_at: i64,
 }
 
-/// Whose certificate will do: a name as it stands there, or `*.` and the end of a DNS name, where the
-/// star is for one label, as in certificates.
+/// A pattern for certificate names: an exact name, or `*.` and a domain, where `*` matches one
+/// label.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamePattern(String);
 
@@ -56,13 +55,13 @@ fn name(name: &GeneralName<'_>) -> Option<String> {
 }
 
 impl NamePattern {
-    /// It has no star.
+    /// Returns whether the pattern has no wildcard.
     pub(crate) fn is_exact(&self) -> bool {
         !self.0.starts_with('*')
     }
 
-    /// A certificate may itself be for `*.` something: then that is its name. What the star stands for
-    /// is a label and nothing else: a URI ends like a DNS name, too.
+    /// The wildcard matches one DNS label, or the literal `*` of a wildcard certificate. It must
+    /// match nothing else, because a URI can end like a DNS name.
     fn matches(&self, name: &str) -> bool {
         let Some(end) = self.0.strip_prefix('*') else {
             return self.0 == name;
@@ -84,10 +83,11 @@ impl FromStr for NamePattern {
                 "`{text}` is not a valid certificate name; expected a subject alternative name, or `*.` followed by a domain"
             ));
         }
-        // URIs keep their letters.
-        Ok(Self(match text.contains("://") {
-            true => text.to_owned(),
-            false => text.to_ascii_lowercase(),
+        // URIs keep their case.
+        Ok(Self(if text.contains("://") {
+            text.to_owned()
+        } else {
+            text.to_ascii_lowercase()
         }))
     }
 }

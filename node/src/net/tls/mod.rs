@@ -1,12 +1,11 @@
-//! TLS as this node speaks it to whoever connects, and to its peers: made of the files that the
-//! configuration names, all of it checked before it is used.
+//! Builds and validates the TLS configuration for the listeners and for connections to peers.
 //!
 //! ```text
-//! client, admin   our certificate; theirs, if `ca` says who vouches for them
-//! peer            both sides show one of `ca` with a name of `allowed_names`, whoever dials
+//! client, admin   server certificate; client certificates too if `ca` is set
+//! peer            mutual TLS: issued by `ca`, with a name in `allowed_names`
 //! ```
-//! Promises TLS 1.2 and 1.3 only, that no key is ever shown, and that nothing process-global is set.
-//! Must never know a socket, nor what is asked.
+//! Only TLS 1.2 and 1.3 are offered. Private keys never appear in output, and no process-global
+//! state is set.
 
 mod certificate;
 mod deferred;
@@ -29,46 +28,50 @@ pub use self::{
     pem::{Identity, read_identity, read_roots},
 };
 
-/// How one listener's connections are encrypted.
+/// The TLS configuration of one listener.
 #[derive(Debug, Clone)]
 pub struct Accepted {
     pub(crate) server: Arc<ServerConfig>,
-    /// Also in plain text: for a cluster on its way to TLS or back.
+    /// Whether plaintext is accepted too, for a cluster that is migrating to or from TLS.
     pub(crate) or_plain: bool,
-    /// When our certificate, or one that vouches for it, ends: seconds since 1970.
+    /// The Unix time at which our certificate or one of its issuers first expires.
     pub(crate) expires_at: i64,
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// Whose certificates a listener asks for.
+/// How a listener handles client certificates.
 #[derive(Debug, Clone)]
-pub(crate) enum Clients {
-    /// Nobody's.
-    Unasked,
-    /// Who shows one is known by it.
+pub(crate) enum ClientAuth {
+    /// Not requested.
+    NotRequested,
+    /// Identifies the client if it presents one.
     Optional(Arc<RootCertStore>),
     Required(Arc<RootCertStore>),
     /// Optional, and checked for each request by another listener's verifier.
     Deferred(Arc<dyn ClientCertVerifier>),
 }
 
-/// For clients, probes and scrapers; `protocols` as ALPN names them, the best first.
+/// Builds the configuration of a client or admin listener. `protocols` are ALPN IDs, best first.
 pub(crate) fn for_clients(
     identity: &Identity,
-    clients: Clients,
+    clients: ClientAuth,
     protocols: &[&[u8]],
     or_plain: bool,
 ) -> Result<Accepted, String> {
     let verifier: Arc<dyn ClientCertVerifier> = match clients {
-        Clients::Deferred(verifier) => Arc::new(DeferredVerifier(verifier)),
-        Clients::Unasked => WebPkiClientVerifier::no_client_auth(),
-        Clients::Optional(roots) => WebPkiClientVerifier::builder_with_provider(roots, provider())
-            .allow_unauthenticated()
-            .build()
-            .map_err(|error| error.to_string())?,
-        Clients::Required(roots) => WebPkiClientVerifier::builder_with_provider(roots, provider())
-            .build()
-            .map_err(|error| error.to_string())?,
+        ClientAuth::Deferred(verifier) => Arc::new(DeferredVerifier(verifier)),
+        ClientAuth::NotRequested => WebPkiClientVerifier::no_client_auth(),
+        ClientAuth::Optional(roots) => {
+            WebPkiClientVerifier::builder_with_provider(roots, provider())
+                .allow_unauthenticated()
+                .build()
+                .map_err(|error| error.to_string())?
+        }
+        ClientAuth::Required(roots) => {
+            WebPkiClientVerifier::builder_with_provider(roots, provider())
+                .build()
+                .map_err(|error| error.to_string())?
+        }
     };
     Accepted::new(identity, verifier, protocols, or_plain)
 }
@@ -91,11 +94,11 @@ impl Accepted {
     }
 
     /// Returns the setting that lets this listener's clients present their certificates elsewhere.
-    pub(crate) fn deferred_clients(&self) -> Clients {
+    pub(crate) fn deferred_clients(&self) -> ClientAuth {
         if self.verifier.offer_client_auth() {
-            Clients::Deferred(self.verifier.clone())
+            ClientAuth::Deferred(self.verifier.clone())
         } else {
-            Clients::Unasked
+            ClientAuth::NotRequested
         }
     }
 
@@ -123,7 +126,7 @@ impl Accepted {
     }
 }
 
-/// ring, here and everywhere: one provider, handed over and never installed.
+/// Returns the ring provider. It is always passed explicitly, never installed as the default.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

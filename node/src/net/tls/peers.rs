@@ -1,6 +1,5 @@
-//! Between peers both sides show a certificate, and what counts is who vouches for it and whether its
-//! name is one of `allowed_names`: not the address that was dialled, which is often only an IP, nor
-//! who dialled.
+//! Mutual TLS between nodes. In both directions, a peer's certificate must chain to the CA and have
+//! a name in `allowed_names`. The dialled address, often only an IP, is not checked.
 
 use std::{fmt, sync::Arc};
 
@@ -23,7 +22,7 @@ use super::{Accepted, Certificate, Identity, NamePattern, provider};
 
 const PROTOCOL: &[u8] = b"h2";
 
-/// Judges whoever is at the other end.
+/// Verifies a peer's certificate, whether it is the client or the server.
 #[derive(Debug)]
 struct PeerVerifier {
     as_client: Arc<dyn ClientCertVerifier>,
@@ -31,11 +30,11 @@ struct PeerVerifier {
     allowed: Vec<NamePattern>,
 }
 
-/// Somebody whom `ca` vouches for, and who is no peer.
+/// The error for a trusted certificate that has no allowed name.
 #[derive(Debug)]
-struct NoPeer(Vec<String>);
+struct NameNotAllowed(Vec<String>);
 
-/// How peers are listened to, and how they are dialled.
+/// Returns the TLS configurations for accepting and for dialling peers.
 pub(crate) fn between_peers(
     identity: &Identity,
     roots: Arc<RootCertStore>,
@@ -66,24 +65,26 @@ pub(crate) fn between_peers(
 }
 
 impl PeerVerifier {
-    /// Whoever is vouched for has to be a peer too.
+    /// Checks that the certificate has an allowed name.
     fn check_names(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         let parsed = Certificate::parse(certificate)
             .map_err(|_| Error::InvalidCertificate(CertificateError::BadEncoding))?;
         if parsed.has_any(&self.allowed) {
             return Ok(());
         }
-        let no_peer = OtherError(Arc::new(NoPeer(parsed.names)));
-        Err(Error::InvalidCertificate(CertificateError::Other(no_peer)))
+        let not_allowed = OtherError(Arc::new(NameNotAllowed(parsed.names)));
+        Err(Error::InvalidCertificate(CertificateError::Other(
+            not_allowed,
+        )))
     }
 
-    /// The others judge as this node does: what it would refuse itself must not take the place of what
-    /// works. One that has ended says so in time, and is no reason not to start.
+    /// Verifies our own certificate as peers would, so that a bad one cannot replace a working one.
+    /// Expiry is tolerated: it is reported in advance and must not prevent startup.
     fn check_own(&self, identity: &Identity) -> Result<(), String> {
         let (own, others) = identity.chain().split_first().ok_or("no certificate")?;
         let now = UnixTime::now();
         let as_client = self.verify_client_cert(own, others, now).map(|_| ());
-        let as_server = self.vouched_for(own, others, now);
+        let as_server = self.verify_server_chain(own, others, now);
         for judged in [as_client, as_server] {
             match judged {
                 Err(Error::InvalidCertificate(
@@ -100,8 +101,8 @@ impl PeerVerifier {
         Ok(())
     }
 
-    /// As a server, whatever its names are.
-    fn vouched_for(
+    /// Verifies a server's chain, ignoring its names.
+    fn verify_server_chain(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -170,7 +171,7 @@ impl ServerCertVerifier for PeerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.vouched_for(end_entity, intermediates, now)?;
+        self.verify_server_chain(end_entity, intermediates, now)?;
         self.check_names(end_entity)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -200,11 +201,12 @@ impl ServerCertVerifier for PeerVerifier {
     }
 }
 
-impl fmt::Display for NoPeer {
+impl fmt::Display for NameNotAllowed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names = match self.0.is_empty() {
-            true => "no name".to_owned(),
-            false => self.0.join(", "),
+        let names = if self.0.is_empty() {
+            "no name".to_owned()
+        } else {
+            self.0.join(", ")
         };
         write!(
             f,
@@ -213,4 +215,4 @@ impl fmt::Display for NoPeer {
     }
 }
 
-impl std::error::Error for NoPeer {}
+impl std::error::Error for NameNotAllowed {}

@@ -1,4 +1,4 @@
-//! Certificates and keys of PEM files. An error names the file and shows nothing of it.
+//! Reads certificates and keys from PEM files. Errors name the file but never show its contents.
 
 use std::{fs::File, io::Read, path::Path, sync::Arc};
 
@@ -12,7 +12,7 @@ use super::certificate::Certificate;
 
 const PEM_BYTES_MAX: u64 = 1 << 20;
 
-/// A certificate, those that vouch for it, and its key.
+/// A certificate chain and its private key.
 #[derive(Debug)]
 pub struct Identity {
     chain: Vec<CertificateDer<'static>>,
@@ -20,7 +20,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Its own certificate first.
+    /// Returns the chain, leaf first.
     pub(crate) fn chain(&self) -> &[CertificateDer<'static>] {
         &self.chain
     }
@@ -29,13 +29,13 @@ impl Identity {
         self.key.clone_key()
     }
 
-    /// Its own certificate, read.
+    /// Parses the leaf certificate.
     pub(crate) fn certificate(&self) -> Result<Certificate, String> {
         let own = self.chain.first().ok_or("there is no certificate")?;
         Certificate::parse(own)
     }
 
-    /// The first end in the chain, as seconds since 1970.
+    /// Returns the earliest expiry in the chain, as Unix time in seconds.
     pub(super) fn expires_at(&self) -> Result<i64, String> {
         let ends = self
             .chain
@@ -46,7 +46,7 @@ impl Identity {
     }
 }
 
-/// The certificates of a PEM file, each of which is trusted.
+/// Reads a PEM file of trusted root certificates.
 pub fn read_roots(path: &Path) -> Result<Arc<RootCertStore>, String> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(path)? {
@@ -57,7 +57,7 @@ pub fn read_roots(path: &Path) -> Result<Arc<RootCertStore>, String> {
     Ok(Arc::new(roots))
 }
 
-/// A certificate with its chain, and its key, of two PEM files. The error never shows any of them.
+/// Reads a certificate chain and its key from two PEM files. Errors never show their contents.
 pub fn read_identity(certificate: &Path, key: &Path) -> Result<Arc<Identity>, String> {
     let chain = certificates(certificate)?;
     let in_key = |error: PemError| format!("`{}`: {error}", key.display());
@@ -83,7 +83,7 @@ pub fn read_identity(certificate: &Path, key: &Path) -> Result<Arc<Identity>, St
     }
 }
 
-/// At least one.
+/// Reads the certificates of a PEM file, which must have at least one.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     pem_certificates(&read(path)?).map_err(|error| format!("`{}`: {error}", path.display()))
 }

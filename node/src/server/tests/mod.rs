@@ -22,7 +22,7 @@ use tonic_health::{
 };
 
 use super::*;
-use crate::config::Overrides;
+use crate::{config::Overrides, error::error_of};
 
 /// One that forms a cluster of its own on any ports.
 fn config(dir: &Path, overrides: Overrides) -> Config {
@@ -211,7 +211,7 @@ async fn probes_and_health_say_that_a_node_is_ready_and_that_it_stops() {
         until(async || health(&channel, service).await == ServingStatus::Serving).await;
     }
 
-    node.refuse_to_be_ready().await;
+    node.mark_not_ready().await;
     assert_eq!(health(&channel, "").await, ServingStatus::NotServing);
     assert_eq!(
         health(&channel, "holdfast.v1.CacheService").await,
@@ -279,7 +279,7 @@ async fn who_waits_for_a_fetch_is_answered_before_a_stop_ends_its_connection() {
     node.stop().await;
     let status = waits.await.unwrap();
     assert_eq!(
-        grpc::error_of(&status).unwrap().reason(),
+        error_of(&status).unwrap().reason(),
         holdfast_proto::reason::NO_LEADER,
         "{status}"
     );

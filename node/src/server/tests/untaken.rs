@@ -1,4 +1,4 @@
-//! Answers that their callers do not take: they are bounded in bytes, and do not stay for ever.
+//! Responses that clients do not read are bounded in bytes and in time.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use h2::client::SendRequest;

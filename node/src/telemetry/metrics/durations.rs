@@ -1,5 +1,5 @@
-//! A histogram of request durations. The library's takes a lock for each observation; this one takes none,
-//! and counts all requests that were answered together in one step.
+//! A lock-free histogram of request durations that can record a whole batch in one step. The
+//! histogram of `prometheus_client` takes a lock for each observation.
 
 use std::{
     fmt,
@@ -13,13 +13,13 @@ use prometheus_client::{
 };
 
 #[derive(Debug)]
-pub(super) struct Durations {
-    /// Upper bounds in seconds, ascending up to infinity, each with what fell between it and the one before.
+pub(super) struct DurationHistogram {
+    /// Upper bounds in seconds, ascending to infinity, each with its non-cumulative count.
     buckets: Box<[(f64, AtomicU64)]>,
     sum_seconds: Counter<f64, AtomicU64>,
 }
 
-impl Durations {
+impl DurationHistogram {
     pub(super) fn new(bounds_seconds: &[f64]) -> Self {
         let bounds = bounds_seconds.iter().chain(&[f64::INFINITY]);
         Self {
@@ -28,7 +28,7 @@ impl Durations {
         }
     }
 
-    /// `count` requests, each of which took so long.
+    /// Records `count` requests of the same duration.
     pub(super) fn observe(&self, took: Duration, count: u64) {
         let seconds = took.as_secs_f64();
         let bucket = self.buckets.partition_point(|(bound, _)| *bound < seconds);
@@ -37,11 +37,11 @@ impl Durations {
     }
 }
 
-impl TypedMetric for Durations {
+impl TypedMetric for DurationHistogram {
     const TYPE: MetricType = MetricType::Histogram;
 }
 
-impl EncodeMetric for Durations {
+impl EncodeMetric for DurationHistogram {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         let read = |(bound, count): &(f64, AtomicU64)| (*bound, count.load(Relaxed));
         let buckets: Vec<_> = self.buckets.iter().map(read).collect();
@@ -74,7 +74,7 @@ mod tests {
     #[test]
     fn many_at_once_are_scraped_as_the_librarys_histogram_has_them_one_by_one() {
         let bounds = [0.25, 1.0];
-        let (ours, theirs) = (Durations::new(&bounds), Histogram::new(bounds));
+        let (ours, theirs) = (DurationHistogram::new(&bounds), Histogram::new(bounds));
         for (ms, count) in [(0, 1), (250, 3), (500, 0), (750, 5), (2_000, 2)] {
             let took = Duration::from_millis(ms);
             ours.observe(took, count);

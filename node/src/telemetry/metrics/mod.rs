@@ -1,8 +1,8 @@
-//! What a node counts, for `/metrics`: a method per event, named after what happened.
+//! A node's counters and histograms for `/metrics`, with one method per event.
 //!
-//! Promises that every label has a bounded set of values, whatever clients send, and that counting
-//! never blocks for longer than another thread counts. One per node, with its own registry: many
-//! nodes share a test process. Must never know a key, a value or a credential (P8).
+//! Every label has a bounded set of values and never holds a key, a value or a credential.
+//! Recording waits at most for another thread's update. Each node has its own registry, because
+//! many nodes share a test process.
 
 mod durations;
 pub(crate) mod upstream;
@@ -22,21 +22,21 @@ use prometheus_client::{
 };
 
 pub(crate) use self::upstream::UpstreamMetrics;
-use self::{durations::Durations, upstream::Upstreams};
+use self::{durations::DurationHistogram, upstream::UpstreamFamilies};
 use crate::{
     error::Code,
     telemetry::methods::{METHODS, Method},
 };
 
-/// What a scrape answers with.
+/// The content type of a scrape response.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// What comes of a configuration that is read again.
+/// The outcomes of a configuration reload.
 const RELOADS: [&str; 2] = ["taken", "refused"];
 
-/// Of a Get that is answered, as long as nothing makes the others.
+/// The states of a successful Get whose series are created at startup.
 const SERVED_STATES: [&str; 4] = ["FRESH", "STALE", "STALE_ON_ERROR", "MISS"];
-/// What a read waits for beyond memory.
+/// What a read can wait for if memory alone cannot serve it.
 const WAITS: [&str; 6] = [
     "token",
     "read_index",
@@ -45,7 +45,7 @@ const WAITS: [&str; 6] = [
     "forwarded",
     "lease",
 ];
-/// What a flight's commit comes to.
+/// The outcomes of committing a fetched value.
 const COMMITS: [&str; 6] = [
     "stored",
     "revalidated",
@@ -55,28 +55,28 @@ const COMMITS: [&str; 6] = [
     "unstored",
 ];
 
-/// What becomes of leases, and of who finds one out.
+/// The outcomes of leases. `held` counts readers that found one already taken.
 const LEASES: [&str; 6] = ["won", "held", "completed", "lost", "abandoned", "failed"];
 
-/// From a look-up in memory to the longest deadline.
+/// Buckets from a memory lookup to the longest deadline.
 const REQUEST_SECONDS: [f64; 16] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 5.0,
 ];
-/// From a write cache that lies to a disk that makes the node leave its peers.
+/// Buckets from a volatile write cache to a stalled disk.
 const SYNC_SECONDS: [f64; 13] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.512, 2.0,
 ];
-/// From a neighbour to the longest fetch timeout.
+/// Buckets from a nearby upstream to the longest fetch timeout.
 const UPSTREAM_SECONDS: [f64; 13] = [
     0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 30.0, 300.0,
 ];
 
-/// From what is due just now to what was left for an hour.
+/// Buckets from just due to an hour overdue.
 const LATENESS_SECONDS: [f64; 11] = [
     0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0, 600.0, 3_600.0,
 ];
-/// From a moment to a month.
+/// Buckets from a second to a month.
 const RUNWAY_SECONDS: [f64; 10] = [
     1.0,
     10.0,
@@ -94,9 +94,9 @@ const RUNWAY_SECONDS: [f64; 10] = [
 pub struct Metrics {
     pub(crate) registry: Registry,
     requests: Family<RequestLabels, Counter>,
-    request_duration: Family<DurationLabels, Durations>,
+    request_duration: Family<DurationLabels, DurationHistogram>,
     reads_waited: Family<WhyLabel, Counter>,
-    upstreams: Upstreams,
+    upstreams: UpstreamFamilies,
     commits: Family<OutcomeLabel, Counter>,
     leases: Family<OutcomeLabel, Counter>,
     stale_served: Histogram,
@@ -154,10 +154,12 @@ impl Metrics {
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("holdfast");
         let mut metrics = Self {
-            upstreams: Upstreams::register(&mut registry),
+            upstreams: UpstreamFamilies::register(&mut registry),
             registry,
             requests: Family::default(),
-            request_duration: Family::new_with_constructor(|| Durations::new(&REQUEST_SECONDS)),
+            request_duration: Family::new_with_constructor(|| {
+                DurationHistogram::new(&REQUEST_SECONDS)
+            }),
             reads_waited: Family::default(),
             commits: Family::default(),
             leases: Family::default(),
@@ -178,8 +180,7 @@ impl Metrics {
         metrics
     }
 
-    /// What can be counted is there before it happens, at 0: the first of its kind is a rise too,
-    /// and an alert sees it.
+    /// Creates the known series at 0, so that alerts see the first event as an increase.
     pub(crate) fn begin<'a>(&self, shards: ShardId, upstreams: impl IntoIterator<Item = &'a str>) {
         for method in &METHODS {
             let method = method.name;
@@ -213,7 +214,7 @@ impl Metrics {
                 .get_or_create(&OutcomeLabel { outcome })
                 .inc_by(0);
         }
-        self.begin_upstreams(upstreams);
+        self.init_upstreams(upstreams);
         for shard in 0..shards {
             let snapshots = [
                 &self.snapshots_sent,
@@ -232,24 +233,24 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn begin_upstreams<'a>(&self, upstreams: impl IntoIterator<Item = &'a str>) {
+    pub(crate) fn init_upstreams<'a>(&self, upstreams: impl IntoIterator<Item = &'a str>) {
         upstreams
             .into_iter()
             .for_each(|upstream| drop(self.upstream(upstream)));
     }
 
-    /// To count what is done with one upstream.
+    /// Returns the series of one upstream.
     pub(crate) fn upstream(&self, upstream: &str) -> UpstreamMetrics {
         self.upstreams.of(upstream)
     }
 
-    /// Once per operation, when it has ended. `state` is that of the answer: empty where an answer
-    /// has none; an operation without an answer counts as `ERROR`.
+    /// Records a finished operation. `state` is the response's state, or empty if it has none. A
+    /// failed operation counts as `ERROR`.
     pub(crate) fn request(&self, method: &Method, state: &'static str, code: Code, took: Duration) {
         self.requests(method, state, code, took, 1);
     }
 
-    /// So many at once, each of which took so long.
+    /// Records `count` operations with the same outcome and duration.
     pub(crate) fn requests(
         &self,
         method: &Method,
@@ -274,39 +275,38 @@ impl Metrics {
         durations.observe(took, count);
     }
 
-    /// Whether a listener beyond loopback is open to anybody.
+    /// Records whether a non-loopback listener is open without TLS and authentication.
     pub(crate) fn insecure(&self, is_insecure: bool) {
         self.insecure.set(i64::from(is_insecure));
     }
 
-    /// `why` is one of `WAITS`.
+    /// Counts a read that waited. `why` is one of `WAITS`.
     pub fn read_waited(&self, why: &'static str) {
         self.reads_waited(why, 1);
     }
 
-    /// So many for the same thing.
     pub(crate) fn reads_waited(&self, why: &'static str, count: u64) {
         self.reads_waited
             .get_or_create(&WhyLabel { why })
             .inc_by(count);
     }
 
-    /// What a flight's commit came to: one of `COMMITS`.
+    /// Counts the commit of a fetched value. `outcome` is one of `COMMITS`.
     pub fn commit(&self, outcome: &'static str) {
         self.commits.get_or_create(&OutcomeLabel { outcome }).inc();
     }
 
-    /// One of `LEASES`.
+    /// Counts a lease event. `outcome` is one of `LEASES`.
     pub fn lease(&self, outcome: &'static str) {
         self.leases.get_or_create(&OutcomeLabel { outcome }).inc();
     }
 
-    /// A reader got a value so long after its fresh time.
+    /// Records how long after its TTL a stale value was served.
     pub fn served_stale(&self, past: Duration) {
         self.stale_served.observe(past.as_secs_f64());
     }
 
-    /// The configuration was read again.
+    /// Counts a reload, which was applied if `taken` is true.
     pub fn config_reloaded(&self, taken: bool) {
         let outcome = RELOADS[usize::from(!taken)];
         self.config_reloads
@@ -449,7 +449,7 @@ mod tests {
     use holdfast_proto::v1::FailureClass;
     use holdfast_raft::Events as _;
 
-    use super::{upstream::Called, *};
+    use super::{upstream::CallOutcome, *};
     use crate::upstream::FetchFailed;
 
     fn status(status: u32) -> FetchFailed {
@@ -535,9 +535,9 @@ mod tests {
         metrics.snapshot_sent(2, 4096);
         let profiles = metrics.upstream("profiles");
         let failed = [FailureClass::Connect.into(), status(503)];
-        profiles.called(Called::Value, Duration::from_millis(20));
+        profiles.called(CallOutcome::Value, Duration::from_millis(20));
         for failed in &failed {
-            profiles.called(Called::Failed(failed), Duration::from_millis(20));
+            profiles.called(CallOutcome::Failed(failed), Duration::from_millis(20));
         }
         let text = text(&metrics);
         assert!(

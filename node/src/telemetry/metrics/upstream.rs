@@ -1,5 +1,5 @@
-//! What is counted of one upstream: its series, looked up once, since a cluster may refresh tens of
-//! thousands of values a second.
+//! Per-upstream metrics. Each upstream's series are looked up once, because a cluster may refresh
+//! tens of thousands of values a second.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::upstream::{Content, FetchFailed, Fetched};
 
 /// The series of all upstreams.
 #[derive(Debug)]
-pub(super) struct Upstreams {
+pub(super) struct UpstreamFamilies {
     flights_started: Family<UpstreamLabel, Counter>,
     flights_joined: Family<UpstreamLabel, Counter>,
     flights_refused: Family<UpstreamLabel, Counter>,
@@ -24,7 +24,7 @@ pub(super) struct Upstreams {
     runway: Family<UpstreamLabel, Histogram, Buckets>,
 }
 
-/// Those of one.
+/// The series of one upstream.
 #[derive(Debug, Clone)]
 pub(crate) struct UpstreamMetrics {
     upstream: String,
@@ -41,7 +41,7 @@ pub(crate) struct UpstreamMetrics {
 
 /// How a call to an upstream ended.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Called<'a> {
+pub(crate) enum CallOutcome<'a> {
     Value,
     Unchanged,
     Failed(&'a FetchFailed),
@@ -59,7 +59,7 @@ struct CallLabels {
     code: String,
 }
 
-impl Upstreams {
+impl UpstreamFamilies {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let all = Self {
             flights_started: Family::default(),
@@ -112,7 +112,7 @@ impl Upstreams {
         all
     }
 
-    /// From here on they are there, at 0.
+    /// Returns an upstream's series, creating them at 0 if needed.
     pub(super) fn of(&self, upstream: &str) -> UpstreamMetrics {
         let label = UpstreamLabel::of(upstream);
         let calls = |code: &str| {
@@ -147,11 +147,11 @@ impl UpstreamMetrics {
         self.flights_refused.inc();
     }
 
-    pub(crate) fn called(&self, ended: Called<'_>, took: Duration) {
+    pub(crate) fn called(&self, ended: CallOutcome<'_>, took: Duration) {
         match ended {
-            Called::Value => _ = self.values.inc(),
-            Called::Unchanged => _ = self.unchanged.inc(),
-            Called::Failed(failed) => {
+            CallOutcome::Value => _ = self.values.inc(),
+            CallOutcome::Unchanged => _ = self.unchanged.inc(),
+            CallOutcome::Failed(failed) => {
                 let code = match failed.status {
                     0 => failed.to_string(),
                     status => status.to_string(),
@@ -163,8 +163,8 @@ impl UpstreamMetrics {
         self.call_duration.observe(took.as_secs_f64());
     }
 
-    /// A value was refreshed so long after it was due, and so long before it would have been served
-    /// no more; `None` if it would be served for ever.
+    /// Records a refresh that was `late` after its due time and `runway` before the value would
+    /// have stopped being served. `runway` is `None` for a value that is served forever.
     pub(crate) fn refreshed(&self, late: Duration, runway: Option<Duration>) {
         self.lateness.observe(late.as_secs_f64());
         if let Some(runway) = runway {
@@ -173,7 +173,7 @@ impl UpstreamMetrics {
     }
 }
 
-impl<'a> From<&'a Result<Fetched, FetchFailed>> for Called<'a> {
+impl<'a> From<&'a Result<Fetched, FetchFailed>> for CallOutcome<'a> {
     fn from(called: &'a Result<Fetched, FetchFailed>) -> Self {
         match called {
             Ok(Fetched {
@@ -187,7 +187,7 @@ impl<'a> From<&'a Result<Fetched, FetchFailed>> for Called<'a> {
 }
 
 impl UpstreamLabel {
-    pub(super) fn of(upstream: &str) -> Self {
+    pub(crate) fn of(upstream: &str) -> Self {
         Self {
             upstream: upstream.to_owned(),
         }
