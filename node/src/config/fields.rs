@@ -484,10 +484,12 @@ fn refusal(key: &str, section: &str, keys: &SectionKeys) -> String {
     if keys.not_built.contains(&key) {
         return format!("`{key}`{within} is not supported yet; remove it");
     }
+    // Bounds the cost for a huge key, which is not close to any known one.
+    let prefix: String = key.chars().take(64).collect();
     let closest = keys
         .built
         .iter()
-        .map(|known| (distance(key, known), known))
+        .map(|known| (strsim::levenshtein(&prefix, known), known))
         .min();
     match closest {
         Some((distance, known)) if distance <= 1 + known.len() / 4 => {
@@ -495,21 +497,6 @@ fn refusal(key: &str, section: &str, keys: &SectionKeys) -> String {
         }
         _ => format!("unknown key `{key}`{within}"),
     }
-}
-
-/// Letters to add, drop or change to turn one word into the other (Levenshtein).
-fn distance(from: &str, to: &str) -> usize {
-    let from: Vec<char> = from.chars().take(64).collect();
-    let mut row: Vec<usize> = (0..=from.len()).collect();
-    for (turn, wanted) in to.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], turn + 1);
-        for (at, letter) in from.iter().enumerate() {
-            let changed = diagonal + usize::from(*letter != wanted);
-            diagonal = row[at + 1];
-            row[at + 1] = changed.min(row[at] + 1).min(diagonal + 1);
-        }
-    }
-    row[from.len()]
 }
 
 #[cfg(test)]
@@ -535,19 +522,5 @@ mod tests {
             refusal("keep", "policy", &keys),
             "`keep` in `policy` is not supported yet; remove it"
         );
-    }
-
-    #[test]
-    fn distance_counts_letters() {
-        for (from, to, expected) in [
-            ("", "abc", 3),
-            ("abc", "", 3),
-            ("abc", "abc", 0),
-            ("abc", "abd", 1),
-            ("abc", "xabc", 1),
-            ("acb", "abc", 2),
-        ] {
-            assert_eq!(distance(from, to), expected, "{from} {to}");
-        }
     }
 }
