@@ -1,20 +1,20 @@
-//! Who has the right state: at indexes that all replicas hash theirs at, the majority of the voters.
+//! Finds the state hash that a majority of voters report, at the indexes where all replicas hash.
 //!
 //! ```text
-//! followers ─ hash ─► leader: counts over the voters ─ what the majority has ─► followers compare with their own
+//! followers ─ hash ─► leader tallies the voters ─ majority hash ─► followers compare with their own
 //! ```
-//! A hash alone accuses nobody: the odd one may be the leader. Only hashes of one version are
-//! compared. Without a majority nobody is right and nobody stops. Pure: knows no clock, no network.
+//! A single mismatch proves nothing, since the leader may be the one that diverged. Only hashes of
+//! the same version are compared. Without a majority, no replica stops. Does no I/O.
 
 use std::collections::BTreeMap;
 
 use arc_swap::ArcSwapOption;
 use holdfast_proto::peer::StateHash;
 
-/// Indexes of which reports are kept: voters reach them one after the other.
+/// The number of indexes with retained reports. Voters reach an index at different times.
 const INDEXES_KEPT: usize = 16;
 
-/// What a majority of the voters has, as this node's leader work found last; for its messages.
+/// The latest majority hash that this node found as leader, which it sends to followers.
 #[derive(Default)]
 pub(crate) struct Agreed(ArcSwapOption<StateHash>);
 
@@ -28,16 +28,16 @@ impl Agreed {
     }
 }
 
-/// What the voters' reports say.
+/// The result of comparing the voters' hashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// A majority of the voters has this.
+    /// A majority of the voters has this hash.
     Agreed(StateHash),
-    /// All voters reported, and no majority has the same.
+    /// All voters reported, and no hash has a majority.
     Split { index: u64 },
 }
 
-/// The reports of one leader's term.
+/// The hashes reported to a leader during one term.
 #[derive(Default)]
 pub(crate) struct Judge {
     reports: BTreeMap<u64, BTreeMap<u64, StateHash>>,
@@ -54,7 +54,7 @@ impl Judge {
         }
     }
 
-    /// At the newest index at which something is certain.
+    /// Returns the verdict at the newest index that has one.
     pub(crate) fn verdict(&self, voters: &[u64]) -> Option<Verdict> {
         self.reports
             .values()

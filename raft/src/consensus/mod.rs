@@ -1,6 +1,5 @@
-//! Agreement: openraft, and what stands around it. The log of all shards, the state machine, the
-//! proposer, the rounds that make a read linearizable, and the leader's clock. Nothing of
-//! openraft's leaves this crate.
+//! The openraft integration: log storage, state machine, network, proposer, elections, ReadIndex
+//! and snapshots. No openraft type leaves this crate.
 
 pub(crate) mod election;
 pub(crate) mod leadership;
@@ -21,42 +20,39 @@ use openraft::{Config, SnapshotPolicy};
 
 pub(crate) type RaftHandle = openraft::Raft<types::Types, state_machine::StateMachine>;
 
-/// openraft's own times cannot change while it runs. They are so long that they never decide: who
-/// leads, for how long, and who stands for leader follows the pace (`pace`, `lease`, `election`).
-/// What openraft would drop or refuse by them we do earlier ourselves.
+/// openraft's timeouts cannot change at runtime, so they are set too long to take effect. The
+/// adaptive ones in `election` and `leadership` always expire first.
 ///
-/// openraft drops the answer to a heartbeat after this; ours are left earlier, and count late.
-const HEARTBEAT_ANSWER: Duration = Duration::from_secs(2);
-/// openraft drops the answer to a vote after this.
-const VOTE_ANSWER: Duration = Duration::from_secs(20);
-/// openraft lets a leader propose for so long after an answer, and a follower refuse other
-/// candidates: our own lease is asked before openraft is, and votes carry its word that they may
-/// pass (`leadership_transfer`).
+/// openraft drops a heartbeat response after this. We stop waiting earlier, but count late ones.
+const OPENRAFT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
+/// openraft drops a vote response after this.
+const OPENRAFT_VOTE_TIMEOUT: Duration = Duration::from_secs(20);
+/// openraft's lease: how long a leader may propose after a response, and a follower refuses other
+/// candidates. Our lease is checked first, and votes bypass this one with `leadership_transfer`.
 const OPENRAFT_LEASE: Duration = Duration::from_secs(600);
 
 pub(crate) fn config(shard: u32) -> Result<Arc<Config>, openraft::ConfigError> {
     let config = Config {
         cluster_name: format!("shard-{shard}"),
-        heartbeat_interval: millis(HEARTBEAT_ANSWER),
-        election_timeout_min: millis(VOTE_ANSWER),
+        heartbeat_interval: millis(OPENRAFT_HEARTBEAT_TIMEOUT),
+        election_timeout_min: millis(OPENRAFT_VOTE_TIMEOUT),
         election_timeout_max: millis(OPENRAFT_LEASE),
-        // A restored leader may answer from a state that is not yet replayed: it shall be elected
-        // anew.
+        // A restored leader could serve a state that is not yet replayed, so require an election.
         enable_leader_restore: Some(false),
-        // A replica stands, and its leader sends heartbeats, at the pace (`replica/campaign.rs`).
+        // `election::campaign` drives elections and heartbeats.
         enable_elect: false,
         enable_heartbeat: false,
-        // A follower whose log lost its end is sent it again; without this it would be stuck for as
-        // long as the leader leads. What it acknowledged before stays committed, and it does not
-        // vote until it is level (`log_is_short`).
+        // Resend entries to a follower that lost the end of its log; otherwise it would be stuck
+        // for the rest of the term. What it acknowledged stays committed, and it does not vote
+        // until it has caught up (`log_is_short`).
         allow_log_reversion: Some(true),
         max_payload_entries: 1024,
-        // When to flush and purge is ours to say: by entries and bytes (`replica/purge.rs`).
+        // `replica::tasks::purge` decides when to flush and purge, by entries and bytes.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX / 4,
         purge_batch_size: 1024,
         install_snapshot_timeout: millis(Duration::from_secs(600)),
-        // Backpressure early: admission stands in front.
+        // Apply backpressure early; admission control sits in front.
         api_channel_size: Some(8192),
         ..Config::default()
     };

@@ -1,5 +1,5 @@
-//! The voters of a Raft group, and what a quorum of them is: more than half, and while the voters
-//! change more than half of the old and of the new ones.
+//! The voters of a Raft group and their quorum: a majority, or during joint consensus a majority of
+//! both the old and the new voters.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,16 +11,16 @@ use openraft::type_config::async_runtime::watch::WatchReceiver;
 use super::RaftHandle;
 use crate::transport::Peers;
 
-/// Two sets of voters while the group changes them, else one.
+/// One set of voters, or two during joint consensus.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Quorum {
     configs: Vec<BTreeSet<u64>>,
 }
 
-/// A group's voters as its membership has them now.
+/// The voters in a group's current membership.
 pub(crate) struct Voters {
     pub(crate) quorum: Quorum,
-    /// Where the roster has them; the group's own for one that the roster has forgotten already.
+    /// From the roster, or from the group's membership if the roster has dropped the node.
     pub(crate) addresses: BTreeMap<u64, String>,
 }
 
@@ -69,7 +69,7 @@ impl Quorum {
             .all(|config| config.intersection(agree).count() > config.len() / 2)
     }
 
-    /// The latest instant that a quorum has reached, when each voter has reached its own.
+    /// Returns the latest instant that a quorum has reached, given each voter's own.
     pub(crate) fn latest(&self, reached: impl Fn(u64) -> Option<Duration>) -> Option<Duration> {
         let of_config = |config: &BTreeSet<u64>| {
             let mut instants: Vec<_> = config.iter().map(|&voter| reached(voter)).collect();

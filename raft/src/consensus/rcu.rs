@@ -1,5 +1,5 @@
-//! A small value that every answer reads and agreement changes: read, copy, update. A reader never waits,
-//! not even for a writer that lost its core in the middle of a change.
+//! A read-copy-update cell for small values that every request reads. A reader never waits, even
+//! for a writer that is descheduled during an update.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ impl<T: Clone> Rcu<T> {
         self.0.store(Arc::new(value));
     }
 
-    /// `change` runs again if another writer came between; what it returned last is returned.
+    /// Applies `change`, retrying if another writer intervenes. Returns its last result.
     pub(super) fn update<R>(&self, change: impl Fn(&mut T) -> R) -> R {
         loop {
             let before = self.read();

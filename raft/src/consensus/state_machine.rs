@@ -1,8 +1,8 @@
-//! openraft's state machine on our [`State`]: a run of committed entries becomes one batch, then
-//! the callers are answered.
+//! Adapts [`State`] to openraft's state machine. Committed entries are applied in batches, and
+//! their callers are then answered.
 //!
-//! A snapshot is at first only a promise: for purging, a flush and its metadata are enough. Files
-//! are made when a follower needs them (`snapshot.rs`).
+//! Snapshots are lazy: purging needs only a flush and its metadata. Files are created when a
+//! follower needs them (see `snapshot`).
 
 use std::{io, sync::Arc};
 
@@ -20,8 +20,8 @@ use parking_lot::Mutex;
 use super::{
     log::ShardLog,
     types::{
-        LogId, Outcomes, SnapshotMeta, StoredMembership, Types, entry_bytes, entry_to, log_id_from,
-        membership_from, watched,
+        EntryOutcomes, LogId, SnapshotMeta, StoredMembership, Types, entry_bytes, entry_to,
+        log_id_from, membership_from, watched,
     },
 };
 use crate::{
@@ -30,16 +30,16 @@ use crate::{
     state::{Committed, Install, State},
 };
 
-/// A run ends with the entry that reaches either: enough to amortise a batch, few enough that
-/// readers see progress, and bounded memory, however far behind this replica is.
-const RUN_ENTRIES: usize = 512;
-const RUN_BYTES: usize = 4 << 20;
+/// A batch ends with the entry that reaches either limit. The limits amortise a write, let readers
+/// see progress, and bound memory however far behind the replica is.
+const BATCH_ENTRIES: usize = 512;
+const BATCH_BYTES: usize = 4 << 20;
 
-/// What a snapshot is made of.
+/// The contents of a snapshot.
 pub(crate) enum SnapshotData {
-    /// The state itself: files are made when they are sent.
+    /// The live state. Files are created when it is sent.
     Promise(Arc<State>),
-    /// Received files, complete, checked and synced. They go if they are not installed.
+    /// Received files, verified and synced. They are removed unless they are installed.
     Received { dir: Scratch, bytes: u64 },
 }
 
@@ -57,7 +57,7 @@ impl StateMachine {
         snapshots: Arc<snapshot::Sender>,
         events: Arc<dyn Events>,
     ) -> io::Result<Self> {
-        // Everything that was there at the start is on disk: that is a snapshot.
+        // The state at startup is entirely on disk, so it counts as a snapshot.
         let current = snapshot_meta(&state.applied_record())?;
         Ok(Self {
             state,
@@ -89,7 +89,7 @@ impl RaftStateMachine<Types> for StateMachine {
             Ok((entry, _)) => entry_bytes(entry),
             Err(_) => 0,
         };
-        while let Some(run) = next_run(&mut entries, size).await {
+        while let Some(run) = next_batch(&mut entries, size).await {
             let mut committed = Vec::with_capacity(run.len());
             let mut responders: Vec<Option<ApplyResponder<Types>>> = Vec::with_capacity(run.len());
             for item in run {
@@ -101,10 +101,10 @@ impl RaftStateMachine<Types> for StateMachine {
                 responders.push(responder);
             }
             self.state.may_apply().await;
-            let outcomes = apply_run(&self.state, committed).await?;
+            let outcomes = apply_batch(&self.state, committed).await?;
             for (responder, outcomes) in responders.into_iter().zip(outcomes) {
                 if let Some(responder) = responder {
-                    responder.send(Outcomes(outcomes));
+                    responder.send(EntryOutcomes(outcomes));
                 }
             }
         }
@@ -129,7 +129,7 @@ impl RaftStateMachine<Types> for StateMachine {
     ) -> io::Result<()> {
         let (dir, bytes) = match snapshot {
             SnapshotData::Received { dir, bytes } => (dir, bytes),
-            // Its own: already there.
+            // This replica's own state needs no install.
             SnapshotData::Promise(source) if Arc::ptr_eq(&source, &self.state) => return Ok(()),
             SnapshotData::Promise(source) => (self.snapshots.copy(source).await?, 0),
         };
@@ -169,14 +169,14 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         let is_level = self.state.is_level_with_log();
         let state = self.state.clone();
         let record = task::blocking(move || {
-            // The record first: what is flushed is at least that far.
+            // Read the record first, so that the flush covers at least that much.
             let record = state.applied_record();
             state.flush().map(|_| record)
         })
         .await
         .map_err(io::Error::other)??;
         let meta = snapshot_meta(&record)?.unwrap_or_default();
-        // openraft knows no state that is ahead of what it has applied, as a repaired one may be.
+        // A repaired state may be ahead of what openraft has applied, which it cannot represent.
         if !is_level && let Some(known) = self.current.lock().clone() {
             return Ok(Snapshot {
                 meta: known,
@@ -191,7 +191,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     }
 }
 
-/// A flush may end after a newer snapshot was installed: what openraft was told of stays.
+/// Records a snapshot unless a newer one is known: a flush may finish after a newer install.
 fn announce(current: &Mutex<Option<SnapshotMeta>>, meta: SnapshotMeta) {
     let mut current = current.lock();
     if current
@@ -202,16 +202,16 @@ fn announce(current: &Mutex<Option<SnapshotMeta>>, meta: SnapshotMeta) {
     }
 }
 
-/// What is ready of a stream, at least one item, until a run is full.
-async fn next_run<T>(
+/// Waits for one item, then takes those that are ready until the batch is full.
+async fn next_batch<T>(
     entries: &mut (impl Stream<Item = T> + Unpin),
     bytes: impl Fn(&T) -> usize,
 ) -> Option<Vec<T>> {
     let first = entries.next().await?;
     let mut held = bytes(&first);
     let mut run = vec![first];
-    while run.len() < RUN_ENTRIES
-        && held < RUN_BYTES
+    while run.len() < BATCH_ENTRIES
+        && held < BATCH_BYTES
         && let Some(Some(next)) = entries.next().now_or_never()
     {
         held += bytes(&next);
@@ -220,12 +220,12 @@ async fn next_run<T>(
     Some(run)
 }
 
-async fn apply_run(state: &Arc<State>, mut run: Vec<Committed>) -> io::Result<Vec<Vec<Outcome>>> {
-    // Another thread would have to wake up, and find nothing of the state in its core's caches.
+async fn apply_batch(state: &Arc<State>, mut run: Vec<Committed>) -> io::Result<Vec<Vec<Outcome>>> {
+    // Apply inline: another thread would have to wake up, and would have cold CPU caches.
     if state.is_light(&mut run) {
         return state.apply(&run).map_err(io::Error::other);
     }
-    // It may read what is evicted: a disk that hangs must not take the runtime's only worker with it.
+    // Applying may read evicted entries, and a hung disk must not block the runtime's only worker.
     let state = state.clone();
     task::blocking(move || state.apply(&run))
         .await
@@ -233,14 +233,14 @@ async fn apply_run(state: &Arc<State>, mut run: Vec<Committed>) -> io::Result<Ve
         .map_err(io::Error::other)
 }
 
-/// Brings a state up to what its log says is committed, before openraft looks at it: openraft would
-/// hold 64 entries at once, however large they are.
+/// Applies the committed log to the state before openraft starts. openraft's own replay would hold
+/// 64 entries at once, whatever their size.
 pub(crate) async fn replay(state: &Arc<State>, log: &mut ShardLog) -> io::Result<()> {
     let committed = log.read_committed().await?;
     let end = committed.map_or(0, |committed| committed.index + 1);
     loop {
         let next = state.applied().index + 1;
-        // The first entry of all has index 0.
+        // The log starts at index 0.
         let next = match state.applied_record().last_applied {
             Some(_) => next,
             None => 0,
@@ -253,7 +253,7 @@ pub(crate) async fn replay(state: &Arc<State>, log: &mut ShardLog) -> io::Result
         if run.is_empty() {
             return Ok(());
         }
-        apply_run(state, run).await?;
+        apply_batch(state, run).await?;
     }
 }
 
@@ -270,7 +270,7 @@ fn stored_membership(record: &AppliedRecord) -> io::Result<StoredMembership> {
     }
 }
 
-/// What a state that is as far as `record` is as a snapshot; nothing if it is empty.
+/// Returns the snapshot metadata for `record`, or `None` if nothing has been applied.
 pub(crate) fn snapshot_meta(record: &AppliedRecord) -> io::Result<Option<SnapshotMeta>> {
     let Some(last) = record.last_applied else {
         return Ok(None);
@@ -300,7 +300,7 @@ mod tests {
         async fn runs(sizes: Vec<usize>) -> Vec<(usize, usize)> {
             let mut entries = futures::stream::iter(sizes);
             let mut runs = Vec::new();
-            while let Some(run) = next_run(&mut entries, |size| *size).await {
+            while let Some(run) = next_batch(&mut entries, |size| *size).await {
                 runs.push((run.len(), run.iter().sum()));
             }
             runs
@@ -308,7 +308,7 @@ mod tests {
         assert_eq!(runs(vec![1; 1_000]).await, [(512, 512), (488, 488)]);
         let large = runs(vec![1 << 20; 64]).await;
         assert!(
-            large.iter().all(|&(_, bytes)| bytes <= RUN_BYTES),
+            large.iter().all(|&(_, bytes)| bytes <= BATCH_BYTES),
             "{large:?}"
         );
         // One that is larger than a run stands alone.

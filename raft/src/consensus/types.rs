@@ -1,5 +1,5 @@
-//! The types openraft is built with, and their shapes on the wire and on disk. Nothing of
-//! openraft's leaves this crate: what is sent and stored are the messages of `holdfast.peer.v1`.
+//! openraft's type configuration, and conversions to and from `holdfast.peer.v1`. Only those
+//! Protobuf messages are sent or stored, never openraft's own types.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use holdfast_proto::peer::{self, Member, Outcome};
 use openraft::{RaftTypeConfig, entry::RaftEntry, impls, vote::RaftLeaderId};
 
-use super::proposer::spans::Watched;
+use super::proposer::spans::SpanHandle;
 
 pub(crate) type NodeId = u64;
 
@@ -18,8 +18,8 @@ pub(crate) type NodeId = u64;
 pub(crate) struct Types;
 
 impl RaftTypeConfig for Types {
-    type D = Commands;
-    type R = Outcomes;
+    type D = EncodedCommands;
+    type R = EntryOutcomes;
     type NodeId = NodeId;
     type Node = Member;
     type Term = u64;
@@ -48,51 +48,50 @@ pub(crate) type CommittedLeaderId = openraft::type_config::alias::CommittedLeade
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Types>;
 pub(crate) type Membership = openraft::Membership<NodeId, Member>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
-pub(crate) type Payload = openraft::EntryPayload<Commands, NodeId, Member>;
+pub(crate) type Payload = openraft::EntryPayload<EncodedCommands, NodeId, Member>;
 
-/// A log entry's commands as the leader encoded them: every replica keeps and applies the same
-/// bytes.
+/// A log entry's commands as the leader encoded them. Every replica stores and applies these bytes.
 #[derive(Clone)]
-pub(crate) struct Commands {
+pub(crate) struct EncodedCommands {
     pub(crate) encoded: Bytes,
-    /// By whoever proposed them, on that node only.
-    pub(crate) watched: Watched,
+    /// The entry's tracing spans. Set only on the node that proposed it.
+    pub(crate) watched: SpanHandle,
 }
 
-impl From<Bytes> for Commands {
+impl From<Bytes> for EncodedCommands {
     fn from(encoded: Bytes) -> Self {
         Self {
             encoded,
-            watched: Watched::default(),
+            watched: SpanHandle::default(),
         }
     }
 }
 
-impl PartialEq for Commands {
+impl PartialEq for EncodedCommands {
     fn eq(&self, other: &Self) -> bool {
         self.encoded == other.encoded
     }
 }
 
-impl Eq for Commands {}
+impl Eq for EncodedCommands {}
 
-impl fmt::Debug for Commands {
+impl fmt::Debug for EncodedCommands {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-impl fmt::Display for Commands {
+impl fmt::Display for EncodedCommands {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes of commands", self.encoded.len())
     }
 }
 
-/// What the commands of one log entry came to, in their order.
+/// The outcomes of one log entry's commands, in order.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Outcomes(pub(crate) Vec<Outcome>);
+pub(crate) struct EntryOutcomes(pub(crate) Vec<Outcome>);
 
-/// A message that cannot be: a field is missing that its sender always sets.
+/// A peer message lacks a required field.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error("a peer message lacks its {0}")]
 pub(crate) struct Missing(pub(crate) &'static str);
@@ -187,15 +186,15 @@ pub(crate) fn entry_to(entry: &Entry) -> peer::Entry {
     }
 }
 
-/// The steps of an entry that somebody watches.
-pub(crate) fn watched(entry: &Entry) -> Option<&Watched> {
+/// Returns the spans of an entry, if it is traced.
+pub(crate) fn watched(entry: &Entry) -> Option<&SpanHandle> {
     match &entry.payload {
-        Payload::Normal(commands) => Some(&commands.watched).filter(|by| by.by_somebody()),
+        Payload::Normal(commands) => Some(&commands.watched).filter(|by| by.is_traced()),
         Payload::Membership(_) | Payload::Blank => None,
     }
 }
 
-/// Bytes an entry takes in a message, to a few.
+/// Returns the approximate encoded size of an entry.
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     const FRAME: usize = 32;
     match &entry.payload {

@@ -1,9 +1,9 @@
-//! What voters have acknowledged, remembered by the others: a voter whose disk went back in time
-//! cannot know by itself that entries are gone which it had promised to keep.
+//! Records what each voter has acknowledged, to detect a disk that was rolled back. The affected
+//! voter cannot detect the loss by itself.
 //!
-//! The leader knows it of everybody, says it with its heartbeats, and each node writes it down once
-//! a second. Only what was committed counts: such an entry is never taken back from a log, so
-//! a log that ends before it has lost it. What the same process acknowledged later is no loss.
+//! The leader sends the positions with its heartbeats, and each node persists them once a second.
+//! Only committed entries count: they are never truncated, so a log that ends before one has lost
+//! it. Positions acknowledged by the same process do not indicate a loss.
 
 use std::{collections::HashMap, io, path::Path};
 
@@ -28,7 +28,7 @@ struct Position {
 }
 
 impl Acknowledged {
-    /// As it was written down last.
+    /// Loads the persisted positions.
     pub(crate) fn read(&self, dir: &Path) -> io::Result<()> {
         match std::fs::read(dir.join(ACKNOWLEDGED)) {
             Ok(bytes) => {
@@ -63,7 +63,7 @@ impl Acknowledged {
         }
     }
 
-    /// Of one shard, for its followers to remember.
+    /// Returns one shard's positions, to send to its followers.
     pub(crate) fn of_shard(&self, shard: ShardId) -> Vec<peer::Acknowledged> {
         let mut all = self.record().acknowledged;
         all.retain(|acknowledged| acknowledged.shard == shard);
@@ -86,15 +86,15 @@ impl Acknowledged {
         AcknowledgedRecord { acknowledged }
     }
 
-    /// The last index that anybody has acknowledged, as far as this node heard.
+    /// Returns the highest index that any member is known to have acknowledged.
     pub(crate) fn furthest(&self, shard: ShardId) -> Option<u64> {
         let known = self.0.lock();
         let of_shard = known.iter().filter(|((known, _), _)| *known == shard);
         of_shard.map(|(_, position)| position.index).max()
     }
 
-    /// What a process of a member says of its logs, by shard: the shard and index that an earlier
-    /// process had acknowledged beyond it.
+    /// Checks a member's last log indexes, given by shard. Returns the first shard in which an
+    /// earlier process acknowledged more, and the acknowledged index.
     pub(crate) fn lost(&self, id: u64, session: u64, last_index: &[u64]) -> Option<(ShardId, u64)> {
         let known = self.0.lock();
         last_index.iter().zip(0..).find_map(|(&last, shard)| {
@@ -103,7 +103,7 @@ impl Acknowledged {
         })
     }
 
-    /// Who is no member any more acknowledges nothing.
+    /// Drops the positions of former members.
     pub(crate) fn keep_only(&self, is_member: impl Fn(u64) -> bool) {
         self.0.lock().retain(|&(_, id), _| is_member(id));
     }

@@ -1,17 +1,17 @@
-//! Asking another node: one way for every question that has one answer.
+//! Unary RPCs to peers.
 //!
-//! Promises that a question carries its sender's header and trace context, that what its answer
-//! says of the peer is taken in, that nobody waits past the deadline, and that `NeverSent` is
-//! certain: no byte of such a question has left or will leave this node. Certain, because its body
-//! is handed over once, either to the transport or back to its caller:
+//! A request to a member carries the sender's header and trace context, and the response header
+//! updates this node's view of the peer. No call outlives its deadline. `NeverSent` guarantees that
+//! no byte of the request body has left or will leave this node, because the body is claimed
+//! exactly once, by the transport or by the caller:
 //!
 //! ```text
-//!             ┌─ the transport takes the body ──► SENT: from here on nobody knows, only the peer
+//!             ┌─ the transport takes the body ──► SENT: only the peer knows the outcome
 //! WAITING ────┤
 //!             └─ the caller gives up ───────────► WITHDRAWN: the transport finds no body
 //! ```
-//! A dial that fails, a dial that is slow, a queue before the connection: all of them wait. Never
-//! told by the words of an error.
+//! A request stays WAITING through a failed dial, a slow dial or a queue for the connection. The
+//! state is never inferred from an error message.
 
 use std::{
     error::Error,
@@ -52,26 +52,26 @@ use super::{
 };
 use crate::runtime::clock::Deadline;
 
-/// Why a question has no answer.
+/// Why a call to a peer failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The peer does not have the question and never will.
+    /// The peer has not received the request and never will.
     #[error("cannot reach the peer: {0}")]
     NeverSent(String),
     #[error("the peer did not respond in time")]
     Timeout,
-    /// The caller did not wait any longer.
+    /// The caller stopped waiting.
     #[error("the request was abandoned before the response arrived")]
     GivenUp,
-    /// The peer's own word.
+    /// The peer responded with an error.
     #[error("the peer refused: {}", .0.message())]
     Refused(Status),
     #[error("the connection failed before a response arrived: {0}")]
     Lost(String),
 }
 
-/// A message that one node asks another, and how it gets there.
-pub trait Question: Sized + Send + 'static {
+/// A unary peer request, with its response type and channel.
+pub trait PeerRpc: Sized + Send + 'static {
     type Reply: Send;
     const PURPOSE: Purpose;
 
@@ -81,15 +81,15 @@ pub trait Question: Sized + Send + 'static {
     ) -> impl Future<Output = Result<Response<Self::Reply>, Status>> + Send;
 }
 
-/// A question between members of a cluster: it says who asks, its answer how the peer is.
-pub trait MemberQuestion: Question {
+/// An RPC between cluster members. Its headers identify the sender and report the peer's status.
+pub trait MemberRpc: PeerRpc {
     fn set_header(&mut self, header: Header);
     fn header_of(reply: &Self::Reply) -> Option<&ReplyHeader>;
 }
 
-macro_rules! questions {
-    ($($question:ident => $reply:ident by $client:ident::$method:ident over $purpose:ident;)*) => {$(
-        impl Question for $question {
+macro_rules! peer_rpcs {
+    ($($message:ident => $reply:ident by $client:ident::$method:ident over $purpose:ident;)*) => {$(
+        impl PeerRpc for $message {
             type Reply = $reply;
             const PURPOSE: Purpose = Purpose::$purpose;
 
@@ -108,8 +108,8 @@ macro_rules! questions {
 }
 
 macro_rules! between_members {
-    ($($question:ident)*) => {$(
-        impl MemberQuestion for $question {
+    ($($message:ident)*) => {$(
+        impl MemberRpc for $message {
             fn set_header(&mut self, header: Header) {
                 self.header = Some(header);
             }
@@ -121,7 +121,7 @@ macro_rules! between_members {
     )*};
 }
 
-questions! {
+peer_rpcs! {
     HelloRequest => HelloResponse by MembershipServiceClient::hello over Control;
     AcceptRequest => AcceptResponse by MembershipServiceClient::accept over Control;
     JoinRequest => JoinResponse by MembershipServiceClient::join over Control;
@@ -149,40 +149,40 @@ between_members! {
 }
 
 impl Peers {
-    /// Asks the member that the header is for.
-    pub async fn call<Q: MemberQuestion>(
+    /// Calls the member that `header` is addressed to.
+    pub async fn call<Q: MemberRpc>(
         &self,
         header: Header,
         deadline: &Deadline,
-        question: Q,
+        message: Q,
     ) -> Result<Q::Reply, CallError> {
-        self.call_until(header, deadline, question, std::future::pending())
+        self.call_until(header, deadline, message, std::future::pending())
             .await
     }
 
-    /// The same, and does not wait on once `given_up` resolves.
-    pub async fn call_until<Q: MemberQuestion>(
+    /// Like `call`, but stops waiting when `given_up` resolves.
+    pub async fn call_until<Q: MemberRpc>(
         &self,
         header: Header,
         deadline: &Deadline,
-        question: Q,
+        message: Q,
         given_up: impl Future<Output = ()> + Send,
     ) -> Result<Q::Reply, CallError> {
         let Some(member) = self.member(header.to) else {
             let unknown = format!("node {} is not a known member", header.to);
             return Err(CallError::NeverSent(unknown));
         };
-        self.exchange(&member.peer_address, header, deadline, question, given_up)
+        self.exchange(&member.peer_address, header, deadline, message, given_up)
             .await
     }
 
-    /// Opens a stream of questions to a member, the first of which carries the header, and of its
-    /// answers, for as long as both last. Whoever reads them takes in what they say of the peer.
+    /// Opens a bidirectional fetch stream to a member. The first request must carry the header, and
+    /// the caller is responsible for recording the response headers.
     pub async fn open_fetch(
         &self,
         to: u64,
         deadline: &Deadline,
-        questions: impl Stream<Item = FetchRequest> + Send + 'static,
+        requests: impl Stream<Item = FetchRequest> + Send + 'static,
     ) -> Result<Streaming<FetchResponse>, CallError> {
         let Some(member) = self.member(to) else {
             let unknown = format!("node {to} is not a known member");
@@ -192,7 +192,7 @@ impl Peers {
         let mut client = RefreshServiceClient::new(channel)
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
-        match deadline.limit(client.fetch(questions)).await {
+        match deadline.limit(client.fetch(requests)).await {
             Ok(Ok(answers)) => Ok(answers.into_inner()),
             Ok(Err(status)) => {
                 self.note_refusal(to, &member.peer_address, &status);
@@ -202,30 +202,30 @@ impl Peers {
         }
     }
 
-    /// Asks a member of a Raft group, whose address the group knows: the roster forgets it sooner.
-    pub(crate) async fn call_at<Q: MemberQuestion>(
+    /// Calls a member at the address that its Raft group has, since the roster drops members first.
+    pub(crate) async fn call_at<Q: MemberRpc>(
         &self,
         address: &str,
         header: Header,
         deadline: &Deadline,
-        question: Q,
+        message: Q,
     ) -> Result<Q::Reply, CallError> {
         let never = std::future::pending();
-        self.exchange(address, header, deadline, question, never)
+        self.exchange(address, header, deadline, message, never)
             .await
     }
 
-    async fn exchange<Q: MemberQuestion>(
+    async fn exchange<Q: MemberRpc>(
         &self,
         address: &str,
         header: Header,
         deadline: &Deadline,
-        mut question: Q,
+        mut message: Q,
         given_up: impl Future<Output = ()> + Send,
     ) -> Result<Q::Reply, CallError> {
         let (to, shard) = (header.to, header.shard);
-        question.set_header(header);
-        let mut request = Request::new(question);
+        message.set_header(header);
+        let mut request = Request::new(message);
         self.events.outgoing(request.metadata_mut());
         let channel = self.channels.to(address, Q::PURPOSE);
         let answer = exchange(channel, deadline, request, given_up).await;
@@ -238,57 +238,57 @@ impl Peers {
     }
 }
 
-/// Asks a node that need not be a member of anything, over a connection of its own.
-pub(crate) async fn ask_stranger<Q: Question>(
+/// Calls a node that need not be a member, over a new connection.
+pub(crate) async fn ask_stranger<Q: PeerRpc>(
     address: &str,
     links: &Arc<PeerLinks>,
     deadline: &Deadline,
-    question: Q,
+    message: Q,
 ) -> Result<Q::Reply, CallError> {
     let never = std::future::pending();
     exchange(
         PeerChannel::unpaced(dial(address, links)),
         deadline,
-        Request::new(question),
+        Request::new(message),
         never,
     )
     .await
 }
 
-async fn exchange<Q: Question>(
+async fn exchange<Q: PeerRpc>(
     channel: PeerChannel,
     deadline: &Deadline,
     mut request: Request<Q>,
     given_up: impl Future<Output = ()> + Send,
 ) -> Result<Q::Reply, CallError> {
     request.set_timeout(deadline.left());
-    let handover = Arc::new(Handover::default());
+    let send_state = Arc::new(SendState::default());
     let connection = Connection {
         channel,
-        handover: handover.clone(),
+        send_state: send_state.clone(),
     };
-    // The transport's future is large, and callers carry it.
+    // Boxed, because the transport's future is large and would inflate every caller's.
     let sent = Box::pin(Q::send(request, connection));
     let answer = tokio::select! {
         answer = deadline.limit(sent) => answer,
-        () = given_up => return Err(without_answer(CallError::GivenUp, &handover)),
+        () = given_up => return Err(classify_failure(CallError::GivenUp, &send_state)),
     };
     match answer {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(without_answer(status.into(), &handover)),
-        Err(_) => Err(without_answer(CallError::Timeout, &handover)),
+        Ok(Err(status)) => Err(classify_failure(status.into(), &send_state)),
+        Err(_) => Err(classify_failure(CallError::Timeout, &send_state)),
     }
 }
 
-pub(super) fn without_answer(error: CallError, handover: &Handover) -> CallError {
+pub(super) fn classify_failure(error: CallError, send_state: &SendState) -> CallError {
     match error {
         CallError::Refused(_) => error,
-        error if handover.withdraw() => CallError::NeverSent(error.to_string()),
+        error if send_state.withdraw() => CallError::NeverSent(error.to_string()),
         error => error,
     }
 }
 
-/// What a peer says has come over the wire; what has a source was made here.
+/// A status with a source was created locally. One without came from the peer.
 impl From<Status> for CallError {
     fn from(status: Status) -> Self {
         let Some(source) = status.source() else {
@@ -306,21 +306,21 @@ impl From<Status> for CallError {
     }
 }
 
-/// Who has a question's body.
+/// Records whether the transport or the caller has claimed a request's body.
 #[derive(Default)]
-pub(super) struct Handover(AtomicU8);
+pub(super) struct SendState(AtomicU8);
 
-impl Handover {
+impl SendState {
     const WAITING: u8 = 0;
     const SENT: u8 = 1;
     const WITHDRAWN: u8 = 2;
 
-    /// Whether the transport may have it.
+    /// Claims the body for the transport. Returns false if it was withdrawn.
     pub(super) fn send(&self) -> bool {
         self.take(Self::SENT)
     }
 
-    /// Whether the transport has not had it, and will not.
+    /// Claims the body for the caller. Returns false if it was sent.
     fn withdraw(&self) -> bool {
         self.take(Self::WITHDRAWN)
     }
@@ -333,11 +333,11 @@ impl Handover {
     }
 }
 
-/// A channel for one question, which knows whether it was sent.
+/// A channel for one request, which tracks whether the request was sent.
 #[derive(Clone)]
 pub struct Connection {
     channel: PeerChannel,
-    handover: Arc<Handover>,
+    send_state: Arc<SendState>,
 }
 
 impl Service<http::Request<Body>> for Connection {
@@ -350,19 +350,19 @@ impl Service<http::Request<Body>> for Connection {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let handover = self.handover.clone();
-        let request = request.map(|inner| Body::new(Handed { inner, handover }));
+        let send_state = self.send_state.clone();
+        let request = request.map(|inner| Body::new(GuardedBody { inner, send_state }));
         self.channel.call(request)
     }
 }
 
-/// The body of a question.
-struct Handed {
+/// A request body that fails instead of sending if it was withdrawn.
+struct GuardedBody {
     inner: Body,
-    handover: Arc<Handover>,
+    send_state: Arc<SendState>,
 }
 
-impl HttpBody for Handed {
+impl HttpBody for GuardedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -370,7 +370,7 @@ impl HttpBody for Handed {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if !self.handover.send() {
+        if !self.send_state.send() {
             let withdrawn = Status::cancelled("the request was cancelled");
             return Poll::Ready(Some(Err(withdrawn)));
         }
@@ -466,9 +466,9 @@ mod tests {
 
     #[test]
     fn a_body_is_handed_over_once() {
-        let sent = Handover::default();
+        let sent = SendState::default();
         assert!(sent.send() && !sent.withdraw() && sent.send());
-        let withdrawn = Handover::default();
+        let withdrawn = SendState::default();
         assert!(withdrawn.withdraw() && !withdrawn.send() && withdrawn.withdraw());
     }
 }

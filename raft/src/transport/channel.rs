@@ -1,4 +1,4 @@
-//! Channels to other nodes, kept by address and purpose.
+//! gRPC channels to peers, cached by address and purpose.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -14,24 +14,24 @@ use crate::runtime::clock::Clock;
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// HTTP/2 windows: the product of a fast link and a far region's round trip.
+/// The HTTP/2 window: the bandwidth-delay product of a fast link to a distant region.
 const WINDOW_BYTES: u32 = 16 << 20;
 
-/// What a channel is for: heartbeats and votes never queue behind appends, nor either behind a
-/// snapshot.
+/// Selects a channel, so that heartbeats and votes never queue behind appends, and neither queues
+/// behind a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Purpose {
     Append,
     /// Writes that a follower forwards to its leader.
     Forward,
     Control,
-    /// Reads and fetches that readers wait for: they may be many, slow and large.
+    /// Reads and fetches that clients wait for. They may be numerous, slow and large.
     Fetch,
     Bulk,
 }
 
 pub(super) struct Channels {
-    /// Where Raft runs: whoever uses its channels first, their bytes move there.
+    /// The Raft runtime. It drives the I/O of Raft's channels, whichever thread opens them.
     runtime: Handle,
     links: Arc<PeerLinks>,
     clock: Clock,
@@ -39,7 +39,7 @@ pub(super) struct Channels {
 }
 
 impl Channels {
-    /// To be called on the threads that Raft runs on.
+    /// Must be called on the Raft runtime.
     pub(super) fn new(links: Arc<PeerLinks>, clock: Clock) -> Self {
         Self {
             runtime: Handle::current(),
@@ -81,8 +81,8 @@ impl Channels {
     }
 }
 
-/// A channel that dials when it is used, and resolves its host name at each dial. A dial that fails
-/// fails its requests; the next one dials again.
+/// Creates a lazy channel that resolves its host name at each dial. A failed dial fails the waiting
+/// requests, and the next request dials again.
 pub(super) fn dial(address: &str, links: &Arc<PeerLinks>) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .unwrap_or_else(|_| Endpoint::from_static("http://address.invalid"));

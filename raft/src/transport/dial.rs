@@ -1,5 +1,5 @@
-//! Connections to peers: in plain text, or encrypted as this node is told, which may change while it
-//! runs. Must never know whose certificates are good: whoever made the settings says.
+//! Connects to peers in plain text or over TLS. The TLS settings can change at runtime, and their
+//! verifier alone decides which certificates to trust.
 
 use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -12,9 +12,9 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 use tower::{BoxError, ServiceExt as _};
 
-/// For TCP, over all addresses of a name; a dial that takes longer is given up.
+/// The TCP connect timeout, across all addresses of a name.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// And for TLS on top, which is one or two more round trips.
+/// The TLS handshake timeout, for one or two more round trips.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// How this node dials its peers.
@@ -24,19 +24,19 @@ pub struct PeerLinks {
     detours: HashMap<String, SocketAddr>,
 }
 
-/// How an encrypted connection is made.
+/// TLS settings for connections to peers.
 #[derive(Debug)]
 pub struct Encrypted {
     pub config: Arc<ClientConfig>,
-    /// A peer that speaks no TLS is talked to in plain text: for a cluster on its way to TLS or back.
+    /// Falls back to plain text if the peer does not speak TLS, for migrating to or from TLS.
     pub or_plain: bool,
 }
 
-type Wire = TokioIo<Either<TcpStream, TlsStream<TcpStream>>>;
+type PeerStream = TokioIo<Either<TcpStream, TlsStream<TcpStream>>>;
 
 impl PeerLinks {
-    /// Some peers are reached elsewhere than where they say, as behind a link that delays: by host and
-    /// port.
+    /// Creates links that dial other addresses for some peers, such as a proxy that adds latency.
+    /// The keys are advertised `host:port` addresses.
     pub fn with_detours(detours: HashMap<String, SocketAddr>) -> Self {
         Self {
             tls: ArcSwapOption::empty(),
@@ -44,7 +44,7 @@ impl PeerLinks {
         }
     }
 
-    /// From the next connection on; `None` in plain text.
+    /// Sets the TLS settings for new connections. `None` selects plain text.
     pub fn encrypt(&self, tls: Option<Arc<Encrypted>>) {
         self.tls.store(tls);
     }
@@ -68,12 +68,11 @@ impl PeerLinks {
     }
 }
 
-pub(super) async fn connect(to: Uri, links: Arc<PeerLinks>) -> Result<Wire, BoxError> {
+pub(super) async fn connect(to: Uri, links: Arc<PeerLinks>) -> Result<PeerStream, BoxError> {
     let Some(encrypted) = links.tls.load_full() else {
         return Ok(TokioIo::new(Either::Left(links.tcp(to).await?)));
     };
-    // Who may be there is the verifier's to say, by the certificate and not by the address: that is
-    // often only an IP.
+    // The verifier authorizes the peer by its certificate, since the address is often just an IP.
     let host = to.host().unwrap_or_default().trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_owned())?;
     let shakes =
@@ -87,8 +86,8 @@ pub(super) async fn connect(to: Uri, links: Arc<PeerLinks>) -> Result<Wire, BoxE
     }
 }
 
-/// What came back is no TLS, or nothing came. A certificate that is refused, here or there, is
-/// something else: it must never lead to plain text.
+/// Returns true if the peer sent something other than TLS, or closed the connection. A certificate
+/// rejected by either side must never cause a fallback to plain text.
 fn speaks_no_tls(error: &io::Error) -> bool {
     let of_tls = error
         .get_ref()

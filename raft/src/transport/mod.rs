@@ -1,16 +1,15 @@
-//! Talking to peers: who this node is to them, what it knows of them, and the channels to them.
-//! Both ends of the protocol are in this folder, side by side.
+//! Communication with peers: this node's identity, its view of each peer, and the channels to them.
 //!
-//! Every request carries who sends it, to whom, in which cluster, and what time it is there; every
-//! answer carries the time and how the answering replica is. What does not fit is refused on
-//! arrival and said on both sides.
+//! Every request header names the sender, the receiver and the cluster, and carries the sender's
+//! time. Every response header carries the time and the replica's status. A request that does not
+//! match is rejected on arrival, and both sides log the rejection.
 
 mod acknowledged;
-mod call;
+pub(crate) mod call;
 mod channel;
 mod dial;
-mod pacing;
-mod packed;
+pub(crate) mod pacing;
+pub(crate) mod packed;
 pub(crate) mod proposals;
 mod roster;
 mod round_trips;
@@ -44,7 +43,7 @@ pub(crate) use self::{
     acknowledged::{ACKNOWLEDGED, Acknowledged},
     roster::Roster,
 };
-use self::{roster::Stranger, round_trips::RoundTrips};
+use self::{roster::PeerRejection, round_trips::RoundTrips};
 use crate::{
     runtime::{clock::Clock, events::Events},
     state::{State, record::FEATURE_LEVEL},
@@ -53,54 +52,54 @@ use crate::{
 
 /// The version of the peer protocol.
 pub(crate) const PROTOCOL: u32 = 1;
-/// The same refusal is said again no sooner: whoever is refused tries on for ever.
-const SAY_EVERY: Duration = Duration::from_secs(10);
-/// Refusals remembered as said.
-const SAID_MAX: usize = 64;
-/// How a refusal on arrival begins, so that the other side knows it.
+/// The minimum interval between logs of the same rejection. A rejected peer retries forever.
+const LOG_EVERY: Duration = Duration::from_secs(10);
+/// The limit on remembered rejections.
+const LOGGED_MAX: usize = 64;
+/// The message prefix by which the sender recognizes a rejection.
 const REFUSED: &str = "peer refused: ";
-/// In the metadata of a refusal that a hello may end.
+/// The metadata key that marks a rejection which a new handshake may resolve.
 const STRANGER: &str = "holdfast-stranger";
 const WHY_CLOSED: &str =
     "peer traffic is suspended: this node's disk is stalled or the node is out of service";
 
-/// Who this node is, once it belongs to a cluster.
+/// This node's identity within its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     pub cluster_id: String,
     pub epoch: u64,
     pub node_id: u64,
     pub incarnation: u64,
-    /// This process of it.
+    /// Identifies this process of the node.
     pub session: u64,
 }
 
-/// What a node last heard of a peer, from its answers.
+/// A peer's status, from its latest response.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PeerView {
     /// Monotonic.
     pub heard_at: Duration,
-    /// The peer's wall clock minus our monotonic one, to about a round trip: a step of our own wall
-    /// clock changes nothing here.
+    /// The peer's wall clock minus our monotonic clock, accurate to about a round trip. Steps of
+    /// our own wall clock do not affect it.
     pub wall_ahead_of_monotonic_ms: i64,
-    /// Its instant of that answer, for it to count its lag from.
+    /// The peer's opaque timestamp of the response, from which it measures its lag.
     pub mark: Option<u64>,
-    /// What its slower syncs take.
+    /// The tail latency of the peer's log syncs.
     pub sync_time: Duration,
     pub disk_used_permille: u32,
     pub file_system_is_full: bool,
-    /// It lost log that it had acknowledged, and does not vote until it has it again.
+    /// The peer lost acknowledged log entries, and does not vote until it has them again.
     pub log_is_short: bool,
     pub feature_level: u32,
     pub applied_index: u64,
     pub revision: u64,
-    /// At the newest index that hashes are compared at.
+    /// The peer's hash at the newest index where hashes are compared.
     pub state_hash: Option<StateHash>,
-    /// Its state is not the majority's.
+    /// The peer's state differs from the majority's.
     pub diverged: bool,
 }
 
-/// One per node.
+/// A node's connections to its peers, and what it knows about them.
 pub struct Peers {
     clock: Clock,
     identity: Identity,
@@ -109,24 +108,24 @@ pub struct Peers {
     views: Mutex<HashMap<(ShardId, u64), PeerView>>,
     roster: Roster,
     acknowledged: Acknowledged,
-    /// Without what the peer did in between.
+    /// Excludes the peer's processing time.
     round_trips: RoundTrips,
     sync_ms: AtomicU32,
-    /// While set, this node neither sends to peers nor takes anything from them.
+    /// While set, this node neither sends to peers nor accepts their requests.
     closed: AtomicBool,
-    /// The same for good.
+    /// Like `closed`, but permanent.
     retired: AtomicBool,
     disk_used_bytes: AtomicU64,
     disk_used_permille: AtomicU32,
     file_system_is_full: AtomicBool,
-    /// Replicas whose log is short.
+    /// The number of replicas that have lost acknowledged log entries.
     short_logs: AtomicU32,
-    /// When each refusal was last said, as monotonic time.
-    said: Mutex<HashMap<String, Duration>>,
+    /// When each rejection was last logged, in monotonic time.
+    logged: Mutex<HashMap<String, Duration>>,
 }
 
 impl Peers {
-    /// To be called on the threads that Raft runs on.
+    /// Must be called on the Raft runtime.
     pub(crate) fn new(
         clock: Clock,
         identity: Identity,
@@ -149,7 +148,7 @@ impl Peers {
             disk_used_permille: AtomicU32::new(0),
             file_system_is_full: AtomicBool::new(false),
             short_logs: AtomicU32::new(0),
-            said: Mutex::default(),
+            logged: Mutex::default(),
         }
     }
 
@@ -161,7 +160,7 @@ impl Peers {
         &self.identity
     }
 
-    // ---- what is said ----
+    // ---- headers ----
 
     pub fn header(&self, to: u64, shard: ShardId) -> Header {
         Header {
@@ -199,7 +198,7 @@ impl Peers {
         }
     }
 
-    /// Whether a request is meant for this node, and its sender is who it says.
+    /// Checks that a request is addressed to this node and comes from a known member's process.
     pub fn check<'h>(&self, header: Option<&'h Header>) -> Result<&'h Header, Status> {
         if self.is_closed() {
             return Err(Status::unavailable(WHY_CLOSED));
@@ -241,32 +240,31 @@ impl Peers {
         let is_self = header.from == mine.node_id
             && header.from_incarnation == mine.incarnation
             && header.from_session == mine.session;
-        match is_self {
-            true => Ok(header),
-            false => self
-                .roster
-                .check(header)
-                .map(|()| header)
-                .map_err(|stranger| self.refused(header, stranger)),
+        if is_self {
+            return Ok(header);
         }
+        self.roster
+            .check(header)
+            .map(|()| header)
+            .map_err(|rejection| self.refused(header, rejection))
     }
 
-    /// As `check`, for what Raft says: its sender has also judged this node, and would know if its
-    /// log had lost what it acknowledged.
+    /// Like `check`, for Raft messages. The sender must also have verified this node, so it would
+    /// know if this node's log had lost acknowledged entries.
     pub(crate) fn check_raft<'h>(&self, header: Option<&'h Header>) -> Result<&'h Header, Status> {
         let header = self.check(header)?;
         if header.from != self.identity.node_id
-            && let Err(stranger) = self.roster.check_judge(header)
+            && let Err(rejection) = self.roster.check_verified(header)
         {
-            self.roster.forget_judge(header.from);
-            return Err(self.refused(header, stranger));
+            self.roster.reset_handshake(header.from);
+            return Err(self.refused(header, rejection));
         }
         Ok(header)
     }
 
-    fn refused(&self, header: &Header, stranger: Stranger) -> Status {
-        let refusal = format!("node {} {stranger}", header.from);
-        if stranger.is_worth_a_word() && self.is_news(&refusal) {
+    fn refused(&self, header: &Header, rejection: PeerRejection) -> Status {
+        let refusal = format!("node {} {rejection}", header.from);
+        if rejection.should_log() && self.is_news(&refusal) {
             tracing::warn!(from = header.from, %refusal, "a peer was refused");
         }
         let mut status = Status::failed_precondition(format!("{REFUSED}{refusal}"));
@@ -276,11 +274,12 @@ impl Peers {
         status
     }
 
-    /// Says that a peer refused this node: the other half of what `check` said there. If the peer
-    /// does not know this process, it is said hello to, and tells where this node stands.
+    /// Handles a peer's rejection of this node. Schedules a new handshake if the peer does not know
+    /// this process, which also reveals this node's membership status. Otherwise logs the
+    /// rejection.
     pub(crate) fn note_refusal(&self, by: u64, address: &str, status: &Status) {
         if status.metadata().contains_key(STRANGER) {
-            self.roster.forget_judge(by);
+            self.roster.reset_handshake(by);
             return;
         }
         if let Some(refusal) = status.message().strip_prefix(REFUSED)
@@ -290,21 +289,21 @@ impl Peers {
         }
     }
 
-    /// Whether a refusal was not said a moment ago.
+    /// Returns true if the rejection should be logged, because it has not been recently.
     pub(crate) fn is_news(&self, refusal: &str) -> bool {
         let now = self.clock.monotonic();
-        let mut said = self.said.lock();
-        said.retain(|_, at| now.saturating_sub(*at) < SAY_EVERY);
-        let is_news = !said.contains_key(refusal) && said.len() < SAID_MAX;
+        let mut logged = self.logged.lock();
+        logged.retain(|_, at| now.saturating_sub(*at) < LOG_EVERY);
+        let is_news = !logged.contains_key(refusal) && logged.len() < LOGGED_MAX;
         if is_news {
-            said.insert(refusal.to_owned(), now);
+            logged.insert(refusal.to_owned(), now);
         }
         is_news
     }
 
-    // ---- what is known ----
+    // ---- peer status ----
 
-    /// Takes in an answer from a peer's replica.
+    /// Records the response header from a peer's replica.
     pub fn heard(&self, shard: ShardId, from: u64, reply: Option<&ReplyHeader>) {
         let Some(reply) = reply else { return };
         let heard_at = self.clock.monotonic();
@@ -325,7 +324,7 @@ impl Peers {
         self.views.lock().insert((shard, from), view);
     }
 
-    /// A request was answered after `took`, of which the peer held it for a while.
+    /// Records a round trip: `took`, minus the time for which the peer held the request.
     pub(crate) fn measured(&self, peer: u64, took: Duration, reply: Option<&ReplyHeader>) {
         let Some(held_us) = reply.and_then(|reply| reply.held_us) else {
             return;
@@ -334,7 +333,7 @@ impl Peers {
         self.round_trips.add(peer, round_trip);
     }
 
-    /// How long a message takes to a peer and back; nothing if it was never measured.
+    /// Returns the round-trip time to a peer, or zero if it was never measured.
     pub(crate) fn round_trip(&self, peer: u64) -> Duration {
         self.round_trips.to(peer)
     }
@@ -343,7 +342,7 @@ impl Peers {
         self.views.lock().get(&(shard, peer)).copied()
     }
 
-    /// A peer's wall clock minus ours now.
+    /// Returns a peer's wall clock minus ours.
     pub fn clock_offset_ms(&self, view: &PeerView) -> i64 {
         view.wall_ahead_of_monotonic_ms
             .saturating_sub(ahead_ms(self.clock.wall_ms(), self.clock.monotonic()))
@@ -361,12 +360,12 @@ impl Peers {
         self.roster.members()
     }
 
-    /// With the addresses that it announced last.
+    /// Returns a member, with the addresses that it last announced.
     pub fn member(&self, id: u64) -> Option<Member> {
         self.roster.member(id)
     }
 
-    /// As far as both say where they are.
+    /// Returns true if both this node and the peer have a region, and the regions differ.
     pub(crate) fn is_in_another_region(&self, id: u64) -> bool {
         let region = |id| self.member(id).map(|member| member.region);
         let regions = region(self.identity.node_id).zip(region(id));
@@ -379,12 +378,12 @@ impl Peers {
         self.closed.store(closed, Ordering::Relaxed);
     }
 
-    /// Closed for good.
+    /// Suspends peer traffic permanently.
     pub(crate) fn retire(&self) {
         self.retired.store(true, Ordering::Relaxed);
     }
 
-    /// Closed until the disk takes writes again.
+    /// Returns true if peer traffic is suspended until the disk accepts writes again.
     pub(crate) fn is_stalled(&self) -> bool {
         self.closed.load(Ordering::Relaxed)
     }
@@ -393,15 +392,16 @@ impl Peers {
         self.is_stalled() || self.retired.load(Ordering::Relaxed)
     }
 
-    /// A replica's log lost what it had acknowledged, or has it again.
+    /// Records that a replica's log has lost acknowledged entries, or has recovered them.
     pub(crate) fn set_log_is_short(&self, is_short: bool) {
-        match is_short {
-            true => self.short_logs.fetch_add(1, Ordering::Relaxed),
-            false => self.short_logs.fetch_sub(1, Ordering::Relaxed),
-        };
+        if is_short {
+            self.short_logs.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.short_logs.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 
-    /// What the slower syncs of this node's log take.
+    /// Returns the tail latency of this node's log syncs.
     pub(crate) fn sync_time(&self) -> Duration {
         Duration::from_millis(self.sync_ms.load(Ordering::Relaxed).into())
     }
@@ -420,12 +420,12 @@ impl Peers {
             .store(fill.file_system_is_full, Ordering::Relaxed);
     }
 
-    /// What state and log files of this node take.
+    /// Returns the size of this node's state and log files.
     pub fn disk_used_bytes(&self) -> u64 {
         self.disk_used_bytes.load(Ordering::Relaxed)
     }
 
-    /// This node's file system has nothing left for values.
+    /// Returns true if this node's file system has no space left for values.
     pub fn file_system_is_full(&self) -> bool {
         self.file_system_is_full.load(Ordering::Relaxed)
     }
@@ -435,6 +435,11 @@ impl Peers {
     }
 
     // ---- channels ----
+
+    #[cfg(test)]
+    pub(crate) fn open_channels(&self) -> Vec<Purpose> {
+        self.channels.used_for()
+    }
 
     pub(crate) fn replica_client(
         &self,

@@ -1,5 +1,5 @@
-//! Log entries on their way between regions: packed where that makes them smaller. What a snapshot
-//! carries is packed already, as RocksDB keeps it.
+//! LZ4 compression of log entries sent between regions. Snapshots do not need it, because RocksDB's
+//! files are already compressed.
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -9,13 +9,13 @@ use holdfast_proto::{
 use prost::Message as _;
 use tonic::Status;
 
-/// Less is one packet, whatever becomes of it.
+/// Anything smaller fits in one packet anyway.
 const BYTES_MIN: usize = 1 << 10;
-/// The length that stands before an LZ4 block.
+/// The size of the length prefix of an LZ4 block.
 const LENGTH_BYTES: usize = 4;
 
-/// `None` if it saves less than a tenth.
-pub(super) fn pack(entries: &[Entry]) -> Option<Bytes> {
+/// Compresses entries. Returns `None` if they are small or it saves less than 10%.
+pub(crate) fn pack(entries: &[Entry]) -> Option<Bytes> {
     let bytes: usize = entries.iter().map(Entry::encoded_len).sum();
     if bytes < BYTES_MIN {
         return None;
@@ -27,7 +27,7 @@ pub(super) fn pack(entries: &[Entry]) -> Option<Bytes> {
     (packed.len() < bytes / 10 * 9).then(|| packed.into())
 }
 
-pub(super) fn unpack(packed: &[u8]) -> Result<Vec<Entry>, Status> {
+pub(crate) fn unpack(packed: &[u8]) -> Result<Vec<Entry>, Status> {
     let length = packed.first_chunk::<LENGTH_BYTES>();
     let length = length.map_or(0, |length| u32::from_le_bytes(*length)) as usize;
     if length > PEER_MESSAGE_BYTES_MAX {

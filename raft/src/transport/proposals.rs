@@ -1,8 +1,8 @@
-//! A follower's stream of commands to its leader: many messages under way, answered by id in any order.
+//! A follower's stream of proposals to its leader. Many messages are in flight, and responses are
+//! matched by ID in any order.
 //!
-//! Promises what a call does (`call.rs`): nobody waits past the deadline, and `NeverSent` is certain,
-//! because each message is handed over once, to the transport or back to its caller. Must never send
-//! anything again.
+//! As in `call`, no wait outlives its deadline and `NeverSent` is certain: each message is claimed
+//! once, by the transport or by its caller. Nothing is ever resent.
 
 use std::sync::{
     Arc,
@@ -23,42 +23,42 @@ use tonic::Status;
 
 use super::{
     CallError, Peers, Purpose,
-    call::{Handover, without_answer},
+    call::{SendState, classify_failure},
 };
 use crate::runtime::{clock::Deadline, task};
 
-/// Messages of one stream that are not answered yet: enough for the longest way between two nodes.
+/// The limit on a stream's messages in flight: enough for the longest round trip between nodes.
 pub(crate) const UNDER_WAY_MAX: usize = 64;
 
-/// The stream ends when this is dropped.
+/// A proposal stream, which ends when this is dropped.
 pub(crate) struct Proposals {
     shared: Arc<Shared>,
     queue: mpsc::Sender<Queued>,
     _reader: AbortOnDropHandle<()>,
 }
 
-/// Between callers, the transport and the task that reads the answers.
+/// State shared by the callers, the transport and the task that reads responses.
 struct Shared {
     peers: Arc<Peers>,
     shard: ShardId,
     leader: u64,
     is_accepted: AtomicBool,
     ended: CancellationToken,
-    /// By the ids of the messages that were sent. One that is never answered stays as long as the stream.
-    waiting: Mutex<HashMap<u64, Waiting>>,
+    /// Keyed by message ID. An unanswered message's entry stays until the stream ends.
+    waiting: Mutex<HashMap<u64, ResultSender>>,
 }
 
-type Waiting = oneshot::Sender<Vec<ProposeResponse>>;
+type ResultSender = oneshot::Sender<Vec<ProposeResponse>>;
 
 struct Queued {
     commands: Vec<Command>,
     deadline: Deadline,
-    handover: Arc<Handover>,
-    waiting: Waiting,
+    send_state: Arc<SendState>,
+    waiting: ResultSender,
 }
 
 impl Proposals {
-    /// Returns at once; [`Self::is_open`] tells when the leader has accepted it.
+    /// Opens the stream in the background. [`Self::is_open`] tells when the leader has accepted it.
     pub(crate) fn open(peers: Arc<Peers>, shard: ShardId, leader: u64) -> Self {
         let shared = Arc::new(Shared {
             peers,
@@ -81,7 +81,7 @@ impl Proposals {
         self.shared.is_accepted.load(Ordering::Relaxed) && !self.shared.ended.is_cancelled()
     }
 
-    /// Sends one message and returns the results in the order of its commands. Does not wait on once
+    /// Sends one message and returns the results in the order of its commands. Stops waiting when
     /// `given_up` resolves.
     pub(crate) async fn propose(
         &self,
@@ -89,13 +89,13 @@ impl Proposals {
         deadline: &Deadline,
         given_up: impl Future<Output = ()>,
     ) -> Result<Vec<ProposeResponse>, CallError> {
-        let handover = Arc::new(Handover::default());
+        let send_state = Arc::new(SendState::default());
         let (waiting, results) = oneshot::channel();
-        // One that finds no place is dropped with its sender, which `results` tells.
+        // If the queue is full, the message is dropped with its sender, and `results` fails.
         let _ = self.queue.try_send(Queued {
             commands,
             deadline: deadline.clone(),
-            handover: handover.clone(),
+            send_state: send_state.clone(),
             waiting,
         });
         let lost = || CallError::Lost("the stream to the leader ended".into());
@@ -109,7 +109,7 @@ impl Proposals {
             () = self.shared.ended.cancelled() => lost(),
             () = given_up => CallError::GivenUp,
         };
-        Err(without_answer(error, &handover))
+        Err(classify_failure(error, &send_state))
     }
 }
 
@@ -139,20 +139,20 @@ impl Shared {
             let header = answer.header.as_ref();
             self.peers.heard(self.shard, self.leader, header);
             if let Some(waiting) = self.waiting.lock().remove(&answer.id) {
-                // Whoever has gone needs no answer.
+                // The caller may have gone.
                 let _ = waiting.send(answer.results);
             }
         }
         Ok(())
     }
 
-    /// What the transport takes, without what was withdrawn.
+    /// Returns the outgoing messages, skipping those that were withdrawn.
     fn messages(
         self: Arc<Self>,
         queued: mpsc::Receiver<Queued>,
     ) -> impl Stream<Item = StreamProposeRequest> + Send + 'static {
         ReceiverStream::new(queued)
-            .filter(|queued| std::future::ready(queued.handover.send()))
+            .filter(|queued| std::future::ready(queued.send_state.send()))
             .zip(futures::stream::iter(0..))
             .map(move |(queued, id)| {
                 self.waiting.lock().insert(id, queued.waiting);

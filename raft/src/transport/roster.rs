@@ -1,17 +1,16 @@
-//! Who is a peer: the cluster's members as this node knows them, and which process of each it has
-//! met.
+//! The roster: the cluster's members as this node knows them, and the handshake state of each.
 //!
 //! ```text
-//! this node ── hello: my id, incarnation, session, addresses, last log ──► peer   judges it (membership/judge)
-//!           ◄── accepted, and the peer's own ──
+//! this node ── hello: ID, incarnation, session, addresses, last log ──► peer verifies it
+//!           ◄── accepted, with the peer's own details ──                (cluster::membership::contact)
 //! ```
-//! A member is its id and incarnation; a session is one process of it, drawn at its start. A message
-//! counts if its sender is a member and this node has met that session: so the copy of a live
-//! member, at another address, is nobody. Raft's messages are taken only from peers that have also
-//! judged this node: whoever knows that this node's log lost what it had acknowledged says so before
-//! this node votes for it.
+//! An ID and an incarnation identify a member. A session is one process of it, drawn at startup. A
+//! message is accepted only from a member whose session has completed the handshake, which shuts
+//! out a clone of a live member at another address. Raft messages also require that the sender has
+//! verified this node, so a peer that knows of a loss in this node's log reports it before this
+//! node votes for that peer.
 //!
-//! Ids come from a counter and are never used again: an id below it that no member has was removed.
+//! IDs come from a counter and are never reused: a lower ID without a member was removed.
 
 use std::{collections::HashMap, fmt};
 
@@ -19,70 +18,70 @@ use holdfast_proto::peer::{Header, Member, RosterRecord};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Why a message does not count.
+/// Why a peer's message is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Stranger {
-    /// It was a member once.
+pub(crate) enum PeerRejection {
+    /// The sender is a former member.
     Removed,
-    /// No member has its id, as far as this node knows: the roster may say more soon.
+    /// The sender's ID is not in this node's roster, which may be out of date.
     Unknown,
-    /// A member has its id and another incarnation.
+    /// The member with this ID has another incarnation.
     OtherIncarnation,
-    /// A member's process that this node has not met: it says hello and tries again.
-    NotMet,
-    /// It has not judged this node: it is said hello to, and tries again.
-    HasNotJudged,
+    /// The sender's process has not completed the handshake. It sends a hello and retries.
+    NoHandshake,
+    /// The sender has not verified this node. It retries after this node's hello.
+    NotVerified,
 }
 
-impl fmt::Display for Stranger {
+impl fmt::Display for PeerRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Removed => "was removed from the cluster",
             Self::Unknown => "is not in the member list",
             Self::OtherIncarnation => "uses a member's id with a different data directory",
-            Self::NotMet => "has not completed the peer handshake",
-            Self::HasNotJudged => "has not verified this node's log yet",
+            Self::NoHandshake => "has not completed the peer handshake",
+            Self::NotVerified => "has not verified this node's log yet",
         })
     }
 }
 
-impl Stranger {
-    /// The others are what happens at each start.
-    pub(crate) fn is_worth_a_word(&self) -> bool {
+impl PeerRejection {
+    /// Returns false for the rejections that are normal at every startup.
+    pub(crate) fn should_log(&self) -> bool {
         matches!(self, Self::Removed | Self::Unknown | Self::OtherIncarnation)
     }
 }
 
 #[derive(Default)]
 pub(crate) struct Roster {
-    known: Mutex<Known>,
+    known: Mutex<RosterState>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct Known {
+struct RosterState {
     members: HashMap<u64, Member>,
-    /// Of the roster the members are from; 0 before there was one.
+    /// The version of the roster that `members` came from, or 0 before the first.
     version: u64,
     next_id: u64,
-    /// Not in the roster, and members of a Raft group here: about to come, or to be let go.
+    /// Members of a local Raft group that are not in the roster: they are joining or leaving.
     in_groups: HashMap<u64, Member>,
-    met: HashMap<u64, Met>,
+    met: HashMap<u64, Handshake>,
 }
 
 #[derive(Default)]
-struct Met {
-    /// The member's process that this node talks to.
+struct Handshake {
+    /// The member's session that this node has accepted.
     session: Option<u64>,
-    /// The member's process that has judged this node and found it right.
-    has_judged: Option<u64>,
-    /// What it announced and the roster does not say yet.
+    /// The member's session that has verified this node.
+    verified_by: Option<u64>,
+    /// Details that the member announced and the roster does not have yet.
     announced: Option<Member>,
-    /// Why it must not take part, since it was met last.
+    /// Why the member has been refused since its last handshake.
     refused: Option<String>,
 }
 
-impl Known {
+impl RosterState {
     fn base(&self, id: u64) -> Option<&Member> {
         self.members.get(&id).or_else(|| self.in_groups.get(&id))
     }
@@ -97,10 +96,10 @@ impl Known {
         self.members.keys().chain(self.in_groups.keys()).copied()
     }
 
-    /// This node has not met it, or it has not judged this node.
-    fn is_strange(&self, id: u64) -> bool {
+    /// Returns true if the handshake is incomplete in either direction.
+    fn needs_handshake(&self, id: u64) -> bool {
         let met = self.met.get(&id);
-        met.is_none_or(|met| met.session.is_none() || met.session != met.has_judged)
+        met.is_none_or(|met| met.session.is_none() || met.session != met.verified_by)
     }
 
     fn is_removed(&self, id: u64) -> bool {
@@ -109,10 +108,10 @@ impl Known {
 }
 
 impl Roster {
-    /// Takes what shard 0 has applied. `groups` are the members of the Raft groups here.
+    /// Adopts the roster that shard 0 has applied. `groups` are the local Raft groups' members.
     pub(crate) fn set(&self, roster: &RosterRecord, groups: impl IntoIterator<Item = Member>) {
         let mut known = self.known.lock();
-        // One that was learned from others may be newer than what is applied here.
+        // A roster learned from a peer may be newer than the applied one.
         if roster.version >= known.version {
             known.take(roster);
         }
@@ -123,14 +122,14 @@ impl Roster {
             .collect();
     }
 
-    /// Members of a cluster whose roster this node does not have yet.
+    /// Sets the initial members, before this node has a roster.
     pub(crate) fn begin_with(&self, members: impl IntoIterator<Item = Member>) {
         let mut known = self.known.lock();
         let members = members.into_iter();
         known.members = members.map(|member| (member.id, member)).collect();
     }
 
-    /// Takes another member's roster if it is newer; whether it was.
+    /// Adopts another member's roster if it is newer. Returns whether it was.
     pub(crate) fn learn(&self, roster: &RosterRecord) -> bool {
         let mut known = self.known.lock();
         let is_news = roster.version > known.version && !roster.members.is_empty();
@@ -162,12 +161,12 @@ impl Roster {
         members
     }
 
-    /// With the addresses that it announced last.
+    /// Returns a member, with the addresses that it last announced.
     pub(crate) fn member(&self, id: u64) -> Option<Member> {
         self.known.lock().member(id).cloned()
     }
 
-    /// It was a member, and no Raft group needs it any more.
+    /// Returns true for a former member that no Raft group needs any more.
     pub(crate) fn is_removed(&self, id: u64) -> bool {
         let known = self.known.lock();
         known.is_removed(id)
@@ -181,32 +180,33 @@ impl Roster {
 
     // ---- sessions ----
 
-    /// Whether a message of `from` counts.
-    pub(crate) fn check(&self, header: &Header) -> Result<(), Stranger> {
+    /// Checks that the sender is a member whose session has completed the handshake.
+    pub(crate) fn check(&self, header: &Header) -> Result<(), PeerRejection> {
         let known = self.known.lock();
         let Some(member) = known.base(header.from) else {
-            return Err(match known.is_removed(header.from) {
-                true => Stranger::Removed,
-                false => Stranger::Unknown,
+            return Err(if known.is_removed(header.from) {
+                PeerRejection::Removed
+            } else {
+                PeerRejection::Unknown
             });
         };
         if member.incarnation != header.from_incarnation {
-            return Err(Stranger::OtherIncarnation);
+            return Err(PeerRejection::OtherIncarnation);
         }
         let met = known.met.get(&header.from);
         match met.and_then(|met| met.session) {
             Some(session) if session == header.from_session => Ok(()),
-            _ => Err(Stranger::NotMet),
+            _ => Err(PeerRejection::NoHandshake),
         }
     }
 
-    /// Whether the sender of a message that counts has judged this node.
-    pub(crate) fn check_judge(&self, header: &Header) -> Result<(), Stranger> {
+    /// Checks that the sender's session has verified this node.
+    pub(crate) fn check_verified(&self, header: &Header) -> Result<(), PeerRejection> {
         let known = self.known.lock();
         let met = known.met.get(&header.from);
-        match met.and_then(|met| met.has_judged) {
+        match met.and_then(|met| met.verified_by) {
             Some(session) if session == header.from_session => Ok(()),
-            _ => Err(Stranger::HasNotJudged),
+            _ => Err(PeerRejection::NotVerified),
         }
     }
 
@@ -214,7 +214,7 @@ impl Roster {
         self.known.lock().met.get(&id)?.session
     }
 
-    /// A member's process was found to be it, where it says it is.
+    /// Accepts a member's session, and records the details that it announced.
     pub(crate) fn meet(&self, member: &Member, session: u64) {
         let mut known = self.known.lock();
         let differs = known.base(member.id).is_some_and(|known| known != member);
@@ -226,7 +226,7 @@ impl Roster {
         }
     }
 
-    /// A member must not take part; why.
+    /// Bars a member from taking part, and records why.
     pub(crate) fn refuse(&self, id: u64, why: String) {
         let mut known = self.known.lock();
         let met = known.met.entry(id).or_default();
@@ -242,36 +242,38 @@ impl Roster {
             .collect()
     }
 
-    /// A member's process has judged this node and found it right.
+    /// Records that a member's session has verified this node.
     pub(crate) fn was_judged_by(&self, id: u64, session: u64) {
-        self.known.lock().met.entry(id).or_default().has_judged = Some(session);
+        self.known.lock().met.entry(id).or_default().verified_by = Some(session);
     }
 
-    /// Members to say hello to: this node has not met them, or they have not judged it.
+    /// Returns the members whose handshake is incomplete in either direction.
     pub(crate) fn to_greet(&self, me: u64) -> Vec<Member> {
         let known = self.known.lock();
-        let strange = known.ids().filter(|&id| id != me && known.is_strange(id));
+        let strange = known
+            .ids()
+            .filter(|&id| id != me && known.needs_handshake(id));
         strange.filter_map(|id| known.member(id).cloned()).collect()
     }
 
     pub(crate) fn is_to_greet(&self, id: u64) -> bool {
-        self.known.lock().is_strange(id)
+        self.known.lock().needs_handshake(id)
     }
 
-    /// A message between this node and a member did not count: both are to say hello again.
-    pub(crate) fn forget_judge(&self, id: u64) {
+    /// Schedules a new handshake with a member, after a message was rejected in either direction.
+    pub(crate) fn reset_handshake(&self, id: u64) {
         if let Some(met) = self.known.lock().met.get_mut(&id) {
-            met.has_judged = None;
+            met.verified_by = None;
         }
         self.changed.notify_one();
     }
 
-    /// Resolves when somebody is to be greeted at once.
+    /// Resolves when a handshake is due.
     pub(crate) async fn greeting_is_due(&self) {
         self.changed.notified().await;
     }
 
-    /// Members whose addresses, region or kind are other than the roster says.
+    /// Returns the members whose announced addresses, region or kind differ from the roster.
     pub(crate) fn announced(&self) -> Vec<Member> {
         let known = self.known.lock();
         let announced = known.met.values().filter_map(|met| met.announced.clone());
@@ -281,7 +283,7 @@ impl Roster {
     }
 }
 
-impl Known {
+impl RosterState {
     fn take(&mut self, roster: &RosterRecord) {
         self.version = roster.version;
         self.next_id = self.next_id.max(roster.next_id);
@@ -336,18 +338,22 @@ mod tests {
     fn only_a_member_that_was_met_counts() {
         let roster = Roster::default();
         roster.set(&record(1, 4, &[1, 2]), []);
-        assert_eq!(roster.check(&from(2, 7)), Err(Stranger::NotMet));
+        assert_eq!(roster.check(&from(2, 7)), Err(PeerRejection::NoHandshake));
         roster.meet(&member(2), 7);
         assert_eq!(roster.check(&from(2, 7)), Ok(()));
-        assert_eq!(roster.check(&from(2, 8)), Err(Stranger::NotMet), "a copy");
-        assert_eq!(roster.check(&from(3, 7)), Err(Stranger::Removed));
-        assert_eq!(roster.check(&from(4, 7)), Err(Stranger::Unknown));
+        assert_eq!(
+            roster.check(&from(2, 8)),
+            Err(PeerRejection::NoHandshake),
+            "a copy"
+        );
+        assert_eq!(roster.check(&from(3, 7)), Err(PeerRejection::Removed));
+        assert_eq!(roster.check(&from(4, 7)), Err(PeerRejection::Unknown));
         let other = Header {
             from_incarnation: 1,
             ..from(2, 7)
         };
-        assert_eq!(roster.check(&other), Err(Stranger::OtherIncarnation));
-        assert_eq!(roster.check(&from(0, 0)), Err(Stranger::Unknown));
+        assert_eq!(roster.check(&other), Err(PeerRejection::OtherIncarnation));
+        assert_eq!(roster.check(&from(0, 0)), Err(PeerRejection::Unknown));
     }
 
     #[test]
@@ -359,7 +365,7 @@ mod tests {
         assert_eq!(roster.check(&from(3, 7)), Ok(()));
         assert_eq!(roster.snapshot().members.len(), 2);
         roster.set(&record(2, 4, &[1, 2]), [1, 2].map(member));
-        assert_eq!(roster.check(&from(3, 7)), Err(Stranger::Removed));
+        assert_eq!(roster.check(&from(3, 7)), Err(PeerRejection::Removed));
     }
 
     #[test]
@@ -367,14 +373,20 @@ mod tests {
         let roster = Roster::default();
         roster.set(&record(1, 3, &[1, 2]), []);
         roster.meet(&member(2), 7);
-        assert_eq!(roster.check_judge(&from(2, 7)), Err(Stranger::HasNotJudged));
+        assert_eq!(
+            roster.check_verified(&from(2, 7)),
+            Err(PeerRejection::NotVerified)
+        );
         assert_eq!(roster.to_greet(1).len(), 1);
         roster.was_judged_by(2, 7);
-        assert_eq!(roster.check_judge(&from(2, 7)), Ok(()));
+        assert_eq!(roster.check_verified(&from(2, 7)), Ok(()));
         assert!(roster.to_greet(1).is_empty());
         // It started again, and knows nothing of this node.
         roster.meet(&member(2), 8);
-        assert_eq!(roster.check_judge(&from(2, 8)), Err(Stranger::HasNotJudged));
+        assert_eq!(
+            roster.check_verified(&from(2, 8)),
+            Err(PeerRejection::NotVerified)
+        );
         assert_eq!(roster.to_greet(1).len(), 1);
     }
 

@@ -1,7 +1,7 @@
-//! How long a message takes to each peer and back.
+//! Round-trip times to peers.
 //!
-//! What counts is the median of the latest answers: a dial, or a moment in which a machine is busy,
-//! makes single ones late and is no distance; machines that stay busy are far from each other.
+//! The estimate is the median of the latest samples. A dial or a brief load spike does not affect
+//! it, but sustained load counts as distance.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -10,7 +10,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// Answers of one peer: a way that became longer is known after so many heartbeats.
+/// Samples per peer. A longer route shows within this many heartbeats.
 const KEPT: usize = 8;
 
 #[derive(Default)]
@@ -26,13 +26,13 @@ impl RoundTrips {
         latest.push_back(round_trip);
     }
 
-    /// Nothing if it was never measured.
+    /// Returns zero if the peer was never measured.
     pub(super) fn to(&self, peer: u64) -> Duration {
         self.0.lock().get(&peer).map(median).unwrap_or_default()
     }
 }
 
-/// Of an even number the lesser of both in the middle.
+/// Returns the lower median.
 fn median(latest: &VecDeque<Duration>) -> Duration {
     let mut sorted: Vec<Duration> = latest.iter().copied().collect();
     sorted.sort_unstable();

@@ -1,10 +1,8 @@
-//! Standing for leader, voting, and staying one: a replica's part in elections, at the pace of the
-//! cluster.
+//! A replica's part in elections: campaigning, voting and sending heartbeats.
 //!
-//! openraft runs the election itself, terms, votes and all that safety rests on. What it leaves to
-//! its fixed timers is here: when to stand, whom to vote for while a leader counts, and when to send
-//! heartbeats. A candidate asks first whether a quorum would vote for it, so that one that cannot
-//! reach them raises no term.
+//! openraft handles terms, votes and everything that safety depends on. This module replaces its
+//! fixed timers with the cluster's adaptive timeouts. A candidate runs a pre-vote first, so one
+//! that cannot reach a quorum does not raise the term.
 
 use std::{
     collections::BTreeSet,
@@ -23,7 +21,7 @@ use holdfast_proto::{
 use openraft::{ServerState, raft::VoteRequest, type_config::async_runtime::watch::WatchReceiver};
 use parking_lot::Mutex;
 
-use super::{Candidate, Election, Situation, timeouts::Pace};
+use super::{Candidate, ElectionRole, ElectionTimer, timeouts::Pace};
 use crate::{
     consensus::{
         RaftHandle,
@@ -36,12 +34,12 @@ use crate::{
     transport::Peers,
 };
 
-/// How often a replica looks whether it is to stand, once its leader may soon count no more, …
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// … and before.
-const LOOK_SELDOM: Duration = Duration::from_millis(50);
-/// A look that comes so much later than the one before: this node did not run in between.
-const AWAY: Duration = Duration::from_millis(200);
+/// How often a replica checks whether to campaign once its leader's lease is about to expire.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// How often it checks otherwise.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// A gap this long between two checks means that the process was paused.
+const PAUSE_THRESHOLD: Duration = Duration::from_millis(200);
 
 pub(crate) struct Campaign {
     shard: ShardId,
@@ -49,14 +47,14 @@ pub(crate) struct Campaign {
     log: ShardLog,
     peers: Arc<Peers>,
     leader_clock: Arc<LeaderClock>,
-    /// Until then a replica that had a vote before it started grants none and stands for none: it
-    /// may have acknowledged a lease that it no longer knows of.
+    /// Until this time, a replica that restarted with a stored vote neither votes nor campaigns: it
+    /// may have acknowledged a lease that it has forgotten.
     quiet_until: Duration,
-    /// Its log lost what it had acknowledged: until it is level again its vote is worth nothing.
+    /// The log lost acknowledged entries, so the replica must not vote until it has caught up.
     log_is_short: Arc<AtomicBool>,
-    /// Its state is not the majority's: it votes, since its log is right, and does not stand.
+    /// The state differs from the majority's. The log is sound, so it votes but does not campaign.
     diverged: Arc<AtomicBool>,
-    election: Mutex<Election>,
+    election: Mutex<ElectionTimer>,
 }
 
 impl Campaign {
@@ -70,7 +68,7 @@ impl Campaign {
         diverged: Arc<AtomicBool>,
     ) -> Self {
         let quiet_until = if log.has_vote() {
-            // Twice, since clocks do not run equally fast.
+            // Two leases, to allow for clock drift.
             leader_clock.monotonic() + leader_clock.pace().lease() * 2
         } else {
             Duration::ZERO
@@ -88,15 +86,15 @@ impl Campaign {
         }
     }
 
-    /// It neither votes nor stands.
+    /// Returns true while this replica may neither vote nor campaign.
     pub(crate) fn is_quiet(&self) -> bool {
         self.log_is_short.load(Ordering::Relaxed)
             || self.leader_clock.monotonic() < self.quiet_until
     }
 
-    // ---- staying leader ----
+    // ---- heartbeats ----
 
-    /// Sends heartbeats while this replica leads, and at once when it begins to.
+    /// Sends heartbeats while this replica leads, the first as soon as it is elected.
     pub(crate) async fn send_heartbeats(&self) {
         let mut server = self.raft.server_metrics();
         loop {
@@ -110,40 +108,41 @@ impl Campaign {
         }
     }
 
-    // ---- standing ----
+    // ---- campaigning ----
 
-    /// Stands for leader whenever there is none for long enough.
+    /// Campaigns whenever the election timeout expires.
     pub(crate) async fn stand_when_due(&self) {
         let mut leader_counts_for = Duration::ZERO;
         loop {
             let looked_at = self.leader_clock.monotonic();
-            match leader_counts_for > 2 * LOOK_SELDOM {
-                true => task::until_next(LOOK_SELDOM).await,
-                // Of no common beat: nodes of one process are not to stand at the same moment.
-                false => tokio::time::sleep(LOOK_EVERY).await,
+            if leader_counts_for > 2 * IDLE_CHECK_INTERVAL {
+                task::until_next(IDLE_CHECK_INTERVAL).await;
+            } else {
+                // Unaligned, so that nodes in one process do not campaign at the same moment.
+                tokio::time::sleep(CHECK_INTERVAL).await;
             }
             let (now, pace) = (self.leader_clock.monotonic(), self.own_pace());
             let situation = self.situation();
             let is_due = {
                 let mut election = self.election.lock();
-                if now.saturating_sub(looked_at) >= AWAY {
-                    election.was_away(now, pace, rand::random());
+                if now.saturating_sub(looked_at) >= PAUSE_THRESHOLD {
+                    election.on_pause(now, pace, rand::random());
                 }
                 election.is_due(now, situation, pace, rand::random())
             };
-            if is_due && self.stand(pace).await.is_err() {
+            if is_due && self.campaign(pace).await.is_err() {
                 return;
             }
             leader_counts_for = match situation {
-                Situation::Leads | Situation::Bystander => Duration::MAX,
-                Situation::Follows { until } => until.saturating_sub(now),
-                Situation::Leaderless => Duration::ZERO,
+                ElectionRole::Leads | ElectionRole::Bystander => Duration::MAX,
+                ElectionRole::Follows { until } => until.saturating_sub(now),
+                ElectionRole::Leaderless => Duration::ZERO,
             };
         }
     }
 
-    /// The cluster's pace, or this node's own where that is slower: a cluster without a leader learns
-    /// of no slower one.
+    /// Returns the cluster's timeouts, or longer ones if local measurements call for them: a
+    /// cluster without a leader cannot update its timeouts.
     fn own_pace(&self) -> Pace {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -153,7 +152,7 @@ impl Campaign {
         self.leader_clock.pace().max(own)
     }
 
-    fn situation(&self) -> Situation {
+    fn situation(&self) -> ElectionRole {
         let me = self.peers.identity().node_id;
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -164,20 +163,19 @@ impl Campaign {
         .iter()
         .any(|membership| membership.voter_ids().any(|voter| voter == me));
         if metrics.state == ServerState::Leader {
-            return Situation::Leads;
+            return ElectionRole::Leads;
         }
         if !votes || self.is_quiet() || self.diverged.load(Ordering::Relaxed) {
-            return Situation::Bystander;
+            return ElectionRole::Bystander;
         }
         match self.leader_clock.leader_until(metrics.current_term) {
-            Some(until) => Situation::Follows { until },
-            None => Situation::Leaderless,
+            Some(until) => ElectionRole::Follows { until },
+            None => ElectionRole::Leaderless,
         }
     }
 
-    /// Asks the voters, and stands if a quorum would vote for this replica. Fails when the replica
-    /// has stopped.
-    async fn stand(&self, pace: Pace) -> Result<(), ()> {
+    /// Runs a pre-vote, and starts an election if it succeeds. Fails if the replica has stopped.
+    async fn campaign(&self, pace: Pace) -> Result<(), ()> {
         let me = Candidate {
             last_log_id: self.log.last_id(),
             id: self.peers.identity().node_id,
@@ -185,21 +183,21 @@ impl Campaign {
         let voters = Voters::of(&self.raft, &self.peers);
         self.election
             .lock()
-            .asks(self.leader_clock.monotonic(), me, pace);
+            .start_pre_vote(self.leader_clock.monotonic(), me, pace);
         let alone = voters.quorum.is_only(me.id);
         let (elected, newer) = if alone {
             (true, None)
         } else {
-            self.ask_voters(me, &voters, pace).await
+            self.pre_vote(me, &voters, pace).await
         };
         let (now, jitter) = (self.leader_clock.monotonic(), rand::random());
         let stands = {
             let mut election = self.election.lock();
-            let stands = elected && election.may_stand();
+            let stands = elected && election.may_campaign();
             if stands {
-                election.stands(now, me, pace, jitter);
+                election.start_election(now, me, pace, jitter);
             } else {
-                election.is_refused(now, pace, jitter);
+                election.on_refused(now, pace, jitter);
             }
             stands
         };
@@ -212,9 +210,9 @@ impl Campaign {
         }
     }
 
-    /// Whether a quorum would vote for this replica, and the newest vote that is newer than the one
-    /// it asks for.
-    async fn ask_voters(&self, me: Candidate, voters: &Voters, pace: Pace) -> (bool, Option<Vote>) {
+    /// Returns whether a quorum grants the pre-vote, and the newest vote that a refusing voter has
+    /// cast in the requested term or later.
+    async fn pre_vote(&self, me: Candidate, voters: &Voters, pace: Pace) -> (bool, Option<Vote>) {
         let term = self.raft.metrics().borrow_watched().current_term + 1;
         let vote = Vote {
             leader_id: LeaderId {
@@ -223,28 +221,30 @@ impl Campaign {
             },
             committed: false,
         };
-        let question = PreVoteRequest {
+        let request = PreVoteRequest {
             header: None,
             vote: Some(vote_to(&vote)),
             last_log_id: me.last_log_id.as_ref().map(log_id_to),
         };
         let others = voters.quorum.voters().into_iter().filter(|&id| id != me.id);
         let mut answers: FuturesUnordered<_> = others
-            .filter_map(|id| Some(self.ask(id, voters.addresses.get(&id)?, question.clone(), pace)))
+            .filter_map(|id| {
+                Some(self.request_pre_vote(id, voters.addresses.get(&id)?, request.clone(), pace))
+            })
             .collect();
         let (mut agree, mut newer) = (BTreeSet::from([me.id]), None);
-        let mut patience = pace.ask_timeout();
+        let mut timeout = pace.pre_vote_timeout();
         while !voters.quorum.is_reached(&agree)
-            && let Ok(Some(answer)) = tokio::time::timeout(patience, answers.next()).await
+            && let Ok(Some(answer)) = tokio::time::timeout(timeout, answers.next()).await
         {
             let Some((id, answer)) = answer else { continue };
             if answer.granted {
                 agree.insert(id);
                 continue;
             }
-            // One that was refused waits no longer for those that may be gone: meanwhile it keeps
-            // others waiting.
-            patience = pace.heartbeat();
+            // After a refusal, wait only briefly for voters that may be down: this pre-vote holds
+            // up other candidates.
+            timeout = pace.heartbeat();
             if let Ok(theirs) = vote_from(answer.vote)
                 && theirs.leader_id.term >= term
             {
@@ -258,19 +258,19 @@ impl Campaign {
         (voters.quorum.is_reached(&agree), newer)
     }
 
-    async fn ask(
+    async fn request_pre_vote(
         &self,
         voter: u64,
         address: &str,
-        question: PreVoteRequest,
+        request: PreVoteRequest,
         pace: Pace,
     ) -> Option<(u64, PreVoteResponse)> {
         let header = self.peers.header(voter, self.shard);
-        let deadline = self.leader_clock.deadline(pace.ask_timeout());
+        let deadline = self.leader_clock.deadline(pace.pre_vote_timeout());
         let asked_at = self.leader_clock.monotonic();
         let answer = self
             .peers
-            .call_at(address, header, &deadline, question)
+            .call_at(address, header, &deadline, request)
             .await
             .ok()?;
         let took = self.leader_clock.monotonic().saturating_sub(asked_at);
@@ -278,25 +278,27 @@ impl Campaign {
         Some((voter, answer))
     }
 
-    /// Whether that voter knows this leader, and would stand if the leader asked it to.
+    /// Returns true if `voter` knows this leader and would campaign on a leadership transfer.
     pub(crate) async fn could_lead(&self, voter: u64) -> bool {
         let voters = Voters::of(&self.raft, &self.peers);
         let Some(address) = voters.addresses.get(&voter) else {
             return false;
         };
         let vote = vote_to(&self.vote());
-        // Nobody is asked to vote: all have, for this leader. One that votes for nobody yet refuses.
-        let question = PreVoteRequest {
+        // Only a probe: the vote is the current one. A voter that may not vote yet refuses.
+        let request = PreVoteRequest {
             header: None,
             vote: Some(vote),
             last_log_id: self.log.last_id().as_ref().map(log_id_to),
         };
-        let answer = self.ask(voter, address, question, self.own_pace()).await;
+        let answer = self
+            .request_pre_vote(voter, address, request, self.own_pace())
+            .await;
         answer.is_some_and(|(_, answer)| answer.vote == Some(vote))
     }
 
-    /// Votes for whoever a newer vote went to, as openraft does when it loses an election to one:
-    /// the next question is for a term that nobody has voted in.
+    /// Adopts a newer vote, as openraft does when it loses an election, so that the next pre-vote
+    /// is for an unused term.
     async fn adopt(&self, vote: Vote) -> Result<(), ()> {
         let request = voting_past_leases(vote, self.log.last_id());
         self.raft.vote(request).await.map(|_| ()).map_err(|_| ())
@@ -312,8 +314,7 @@ impl Campaign {
         self.log.last_id()
     }
 
-    /// Whether this voter would vote for a candidate; if so it promises to, for as long as an
-    /// election takes.
+    /// Decides a pre-vote. Granting it promises this voter to the candidate for one election.
     pub(crate) fn would_vote(&self, candidate: &Vote, last: Option<LogId>) -> bool {
         candidate.leader_id > self.vote().leader_id
             && last >= self.log.last_id()
@@ -321,13 +322,13 @@ impl Campaign {
             && self.promise(candidate, last)
     }
 
-    /// Whether this voter may vote for a candidate: while a leader counts only for one to which
-    /// that leader hands over. What its log and its term have to be is for openraft to judge.
+    /// Returns true if no leader holds a lease here, or the leader is transferring leadership.
+    /// openraft checks the candidate's log and term.
     pub(crate) fn may_vote(&self, handed_over: bool) -> bool {
         handed_over || self.is_free()
     }
 
-    /// Lets a candidate that asks for a vote be elected before this voter stands itself.
+    /// Gives a candidate time to win before this voter campaigns itself.
     pub(crate) fn promise(&self, candidate: &Vote, last: Option<LogId>) -> bool {
         let candidate = Candidate {
             last_log_id: last,
@@ -337,7 +338,7 @@ impl Campaign {
         self.election.lock().promise(now, candidate, pace)
     }
 
-    /// No leader counts here.
+    /// Returns true if no leader holds a lease here.
     fn is_free(&self) -> bool {
         let now = self.leader_clock.monotonic();
         let (leads, term) = {
@@ -355,8 +356,8 @@ impl Campaign {
     }
 }
 
-/// A request for a vote that openraft does not judge by its own lease, which is far longer than
-/// ours: ours was asked before.
+/// Builds a vote request that bypasses openraft's lease, which is far longer than ours. The caller
+/// has already checked ours.
 pub(crate) fn voting_past_leases(vote: Vote, last: Option<LogId>) -> VoteRequest<Types> {
     let mut request = VoteRequest::new(vote, last);
     request.leadership_transfer = true;

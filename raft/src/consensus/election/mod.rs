@@ -1,15 +1,14 @@
-//! When a replica stands for leader. openraft's own timer is switched off, since its times are
-//! fixed: this one follows the pace, and asks first whether a quorum would vote for it.
+//! The election timer. It replaces openraft's, whose timeouts are fixed, and adds a pre-vote.
 //!
 //! ```text
-//! leader heard ─► lease over ─► random wait ─► "would you?" ─► quorum: yes ─► election
-//!                                   ▲              │ no            │ lost: twice the patience
-//!                                   └──────────────┴───────────────┘
+//! leader heard ─► lease expires ─► random wait ─► pre-vote ─► granted ─► election
+//!                                      ▲             │ refused              │ lost: double the wait
+//!                                      └─────────────┴──────────────────────┘
 //! ```
-//! A voter that said yes to one candidate says no to others, and does not stand itself, until that
-//! one had the time to be elected: slow disks do not make candidates collide. Of two that ask each
-//! other at the same time the one with the shorter log gives way, of equal logs the one with the
-//! lesser id, so that far voters do not collide either.
+//! A voter that grants a pre-vote refuses other candidates, and does not campaign, until that
+//! candidate has had time to win. This prevents split votes on slow disks. If two candidates send
+//! each other pre-votes at once, the one with the shorter log yields, or with equal logs the one
+//! with the lower ID. This prevents split votes between distant voters.
 
 pub(crate) mod campaign;
 pub(crate) mod timeouts;
@@ -19,27 +18,26 @@ use std::time::Duration;
 use self::timeouts::Pace;
 use super::types::LogId;
 
-/// Patience is doubled so often at most.
-const DOUBLED_MAX: u32 = 4;
-/// It grows no further than this, unless the pace itself asks for more: what a disk takes is
-/// measured, and a cluster that lost elections by chance must not wait for minutes.
-const PATIENCE_MAX: Duration = Duration::from_secs(5);
+/// The maximum number of times that the wait for an election doubles.
+const DOUBLINGS_MAX: u32 = 4;
+/// Caps the doubling, unless the base timeout is longer. Disk latency is already in the base, and a
+/// cluster that lost elections by chance must not wait for minutes.
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// How a replica stands to its leader.
+/// A replica's role, as the election timer sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Situation {
-    /// Not a voter, or one that has just started: it may not stand.
+pub(crate) enum ElectionRole {
+    /// May not campaign, for example because it is not a voter or has just started.
     Bystander,
     Leads,
-    /// A leader counts until then, as monotonic time; in the past if it counts no more.
+    /// The leader's lease lasts until this monotonic time, which may have passed.
     Follows {
         until: Duration,
     },
     Leaderless,
 }
 
-/// Who asks for votes. The greater one is preferred: it may win the lesser one's vote, and not the
-/// other way round.
+/// Ordered by preference: a greater candidate can win a lesser one's vote, but not the reverse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Candidate {
     pub(crate) last_log_id: Option<LogId>,
@@ -47,120 +45,120 @@ pub(crate) struct Candidate {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Promise {
+struct VotePromise {
     candidate: Candidate,
     until: Duration,
-    /// To itself, while it only asks: it may still give way.
-    asks: bool,
+    /// The promise is to this replica itself, during its pre-vote, so it may still yield.
+    in_pre_vote: bool,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Election {
-    /// When this replica next asks whether it would be elected; unset while a leader counts.
+pub(crate) struct ElectionTimer {
+    /// When the next pre-vote is due. `None` while a leader holds a lease.
     next: Option<Duration>,
-    /// Elections it stood in since there was a leader.
+    /// Elections started since there was last a leader.
     lost: u32,
-    promised: Option<Promise>,
-    /// Since there was a leader it has waited for it anew.
+    promised: Option<VotePromise>,
+    /// Whether a pause has already extended the timer since there was last a leader.
     has_waited_anew: bool,
 }
 
-impl Election {
-    /// Whether it is time to ask for votes. `jitter` is in [0, 1).
+impl ElectionTimer {
+    /// Returns true if a pre-vote is due. `jitter` is in [0, 1).
     pub(crate) fn is_due(
         &mut self,
         now: Duration,
-        situation: Situation,
+        situation: ElectionRole,
         pace: Pace,
         jitter: f64,
     ) -> bool {
         let from = match situation {
-            Situation::Bystander => {
+            ElectionRole::Bystander => {
                 self.next = None;
                 return false;
             }
-            Situation::Leads => {
+            ElectionRole::Leads => {
                 *self = Self::default();
                 return false;
             }
-            Situation::Follows { until } if until > now => {
+            ElectionRole::Follows { until } if until > now => {
                 *self = Self::default();
                 return false;
             }
-            Situation::Follows { until } => until,
-            Situation::Leaderless => now,
+            ElectionRole::Follows { until } => until,
+            ElectionRole::Leaderless => now,
         };
         let next = *self.next.get_or_insert(from + pace.election(jitter));
         now >= next && self.promised(now).is_none()
     }
 
-    /// This replica did not run for a while, and cannot say that its leader was silent: it waits once
-    /// more for what the leader may have sent meanwhile, or sends as soon as it runs again itself.
-    pub(crate) fn was_away(&mut self, now: Duration, pace: Pace, jitter: f64) {
+    /// Extends the timer once after a process pause. The leader may not have been silent: its
+    /// messages may be waiting, or it may have been paused too.
+    pub(crate) fn on_pause(&mut self, now: Duration, pace: Pace, jitter: f64) {
         if !std::mem::replace(&mut self.has_waited_anew, true) {
             self.next = Some(now + pace.heartbeat() + pace.election(jitter));
         }
     }
 
-    /// Whether this voter would vote for a candidate as far as others are concerned; if so it keeps
-    /// to that for as long as an election takes.
+    /// Promises this voter to `candidate` for one election. Returns false if it is already promised
+    /// to another.
     pub(crate) fn promise(&mut self, now: Duration, candidate: Candidate, pace: Pace) -> bool {
         let is_kept =
-            |kept: &Promise| kept.candidate.id != candidate.id && !kept.gives_way_to(candidate);
+            |kept: &VotePromise| kept.candidate.id != candidate.id && !kept.gives_way_to(candidate);
         if self.promised(now).as_ref().is_some_and(is_kept) {
             return false;
         }
-        self.keep(candidate, now + pace.vote_patience());
+        self.keep(candidate, now + pace.vote_timeout());
         true
     }
 
-    /// This replica asks others now: it promises itself nothing else meanwhile.
-    pub(crate) fn asks(&mut self, now: Duration, me: Candidate, pace: Pace) {
-        self.promised = Some(Promise {
+    /// Starts a pre-vote, during which this replica is promised to itself.
+    pub(crate) fn start_pre_vote(&mut self, now: Duration, me: Candidate, pace: Pace) {
+        self.promised = Some(VotePromise {
             candidate: me,
-            until: now + pace.ask_timeout() * 2,
-            asks: true,
+            until: now + pace.pre_vote_timeout() * 2,
+            in_pre_vote: true,
         });
     }
 
-    /// Whether it gave way to nobody since it asked.
-    pub(crate) fn may_stand(&self) -> bool {
-        self.promised.is_some_and(|promise| promise.asks)
+    /// Returns true if this replica has not yielded to another candidate since its pre-vote began.
+    pub(crate) fn may_campaign(&self) -> bool {
+        self.promised.is_some_and(|promise| promise.in_pre_vote)
     }
 
-    /// They would not vote for it.
-    pub(crate) fn is_refused(&mut self, now: Duration, pace: Pace, jitter: f64) {
-        if self.may_stand() {
+    /// Records a failed pre-vote.
+    pub(crate) fn on_refused(&mut self, now: Duration, pace: Pace, jitter: f64) {
+        if self.may_campaign() {
             self.promised = None;
         }
         self.next = Some(now + pace.election(jitter));
     }
 
-    /// It stands: the next time only after this election had its time.
-    pub(crate) fn stands(&mut self, now: Duration, me: Candidate, pace: Pace, jitter: f64) {
-        let least = pace.vote_patience();
-        let patience = (least * 2u32.pow(self.lost.min(DOUBLED_MAX))).min(least.max(PATIENCE_MAX));
+    /// Records the start of an election, and delays the next until this one has timed out.
+    pub(crate) fn start_election(&mut self, now: Duration, me: Candidate, pace: Pace, jitter: f64) {
+        let least = pace.vote_timeout();
+        let patience = (least * 2u32.pow(self.lost.min(DOUBLINGS_MAX))).min(least.max(BACKOFF_MAX));
         self.lost = self.lost.saturating_add(1);
         self.keep(me, now + patience);
         self.next = Some(now + patience + pace.election(jitter));
     }
 
     fn keep(&mut self, candidate: Candidate, until: Duration) {
-        self.promised = Some(Promise {
+        self.promised = Some(VotePromise {
             candidate,
             until,
-            asks: false,
+            in_pre_vote: false,
         });
     }
 
-    fn promised(&self, now: Duration) -> Option<Promise> {
+    fn promised(&self, now: Duration) -> Option<VotePromise> {
         self.promised.filter(|promise| promise.until > now)
     }
 }
 
-impl Promise {
+impl VotePromise {
     fn gives_way_to(&self, candidate: Candidate) -> bool {
-        self.asks && candidate > self.candidate
+        self.in_pre_vote && candidate > self.candidate
     }
 }
 
@@ -188,8 +186,8 @@ mod tests {
 
     #[test]
     fn a_replica_stands_only_after_its_leaders_lease_and_a_wait() {
-        let (mut election, pace) = (Election::default(), Pace::default());
-        let follows = |until| Situation::Follows { until: at(until) };
+        let (mut election, pace) = (ElectionTimer::default(), Pace::default());
+        let follows = |until| ElectionRole::Follows { until: at(until) };
         let mut due = |now, situation| election.is_due(at(now), situation, pace, 0.5);
         assert!(!due(0, follows(300)));
         assert!(!due(299, follows(300)));
@@ -203,47 +201,47 @@ mod tests {
 
     #[test]
     fn who_may_not_stand_or_leads_never_does() {
-        let (mut election, pace) = (Election::default(), Pace::default());
-        for situation in [Situation::Bystander, Situation::Leads] {
+        let (mut election, pace) = (ElectionTimer::default(), Pace::default());
+        for situation in [ElectionRole::Bystander, ElectionRole::Leads] {
             assert!(!election.is_due(at(0), situation, pace, 0.0));
             assert!(!election.is_due(at(100_000), situation, pace, 0.0));
         }
-        assert!(!election.is_due(at(100_000), Situation::Leaderless, pace, 0.0));
-        assert!(election.is_due(at(100_200), Situation::Leaderless, pace, 0.0));
+        assert!(!election.is_due(at(100_000), ElectionRole::Leaderless, pace, 0.0));
+        assert!(election.is_due(at(100_200), ElectionRole::Leaderless, pace, 0.0));
     }
 
     #[test]
     fn who_was_away_waits_once_more_for_its_leader() {
-        let (mut election, pace) = (Election::default(), Pace::default());
+        let (mut election, pace) = (ElectionTimer::default(), Pace::default());
         let until = at(300);
-        let follows = Situation::Follows { until };
+        let follows = ElectionRole::Follows { until };
         assert!(!election.is_due(at(100), follows, pace, 0.0));
-        election.was_away(at(60_000), pace, 0.0);
+        election.on_pause(at(60_000), pace, 0.0);
         assert!(!election.is_due(at(60_000), follows, pace, 0.0));
         assert!(!election.is_due(at(60_249), follows, pace, 0.0));
         // One that never runs for long enough stands all the same.
-        election.was_away(at(60_250), pace, 0.0);
+        election.on_pause(at(60_250), pace, 0.0);
         assert!(election.is_due(at(60_250), follows, pace, 0.0));
 
         let until = at(61_000);
-        assert!(!election.is_due(at(60_500), Situation::Follows { until }, pace, 0.0));
-        election.was_away(at(90_000), pace, 0.0);
-        assert!(!election.is_due(at(90_249), Situation::Follows { until }, pace, 0.0));
+        assert!(!election.is_due(at(60_500), ElectionRole::Follows { until }, pace, 0.0));
+        election.on_pause(at(90_000), pace, 0.0);
+        assert!(!election.is_due(at(90_249), ElectionRole::Follows { until }, pace, 0.0));
     }
 
     #[test]
     fn a_voter_promises_one_candidate_and_does_not_stand_meanwhile() {
-        let (mut election, pace) = (Election::default(), slow());
-        election.is_due(at(0), Situation::Leaderless, pace, 0.0);
+        let (mut election, pace) = (ElectionTimer::default(), slow());
+        election.is_due(at(0), ElectionRole::Leaderless, pace, 0.0);
         assert!(election.promise(at(100), candidate(2), pace));
         assert!(
             election.promise(at(110), candidate(2), pace),
             "again to the same"
         );
         assert!(!election.promise(at(120), candidate(3), pace));
-        assert!(!election.is_due(at(1000), Situation::Leaderless, pace, 0.0));
-        let over = at(110) + pace.vote_patience();
-        assert!(election.is_due(over, Situation::Leaderless, pace, 0.0));
+        assert!(!election.is_due(at(1000), ElectionRole::Leaderless, pace, 0.0));
+        let over = at(110) + pace.vote_timeout();
+        assert!(election.is_due(over, ElectionRole::Leaderless, pace, 0.0));
         assert!(
             election.promise(over, candidate(3), pace),
             "the other had its time"
@@ -252,36 +250,36 @@ mod tests {
 
     #[test]
     fn a_candidate_waits_twice_as_long_after_each_lost_election() {
-        let (mut election, pace) = (Election::default(), Pace::default());
+        let (mut election, pace) = (ElectionTimer::default(), Pace::default());
         let mut now = at(0);
         let mut waits = Vec::new();
         for _ in 0..6 {
-            election.asks(now, ME, pace);
-            election.stands(now, ME, pace, 0.0);
+            election.start_pre_vote(now, ME, pace);
+            election.start_election(now, ME, pace, 0.0);
             assert!(
                 !election.promise(now, candidate(2), pace),
                 "it stands itself"
             );
             let stood = now;
-            while !election.is_due(now, Situation::Leaderless, pace, 0.0) {
+            while !election.is_due(now, ElectionRole::Leaderless, pace, 0.0) {
                 now += at(20);
             }
-            waits.push((now - stood - at(200)).as_millis() / pace.vote_patience().as_millis());
+            waits.push((now - stood - at(200)).as_millis() / pace.vote_timeout().as_millis());
         }
         assert_eq!(waits, [1, 2, 4, 8, 16, 16]);
         // On slow disks too it waits for seconds and not for minutes.
-        let (mut election, now) = (Election::default(), at(0));
+        let (mut election, now) = (ElectionTimer::default(), at(0));
         for _ in 0..6 {
-            election.stands(now, ME, slow(), 0.0);
+            election.start_election(now, ME, slow(), 0.0);
         }
-        let longest = now + PATIENCE_MAX + at(400);
-        assert!(election.is_due(longest, Situation::Leaderless, slow(), 0.0));
-        let mut election = Election::default();
-        election.is_due(now, Situation::Leads, pace, 0.0);
-        election.stands(now, ME, pace, 0.0);
+        let longest = now + BACKOFF_MAX + at(400);
+        assert!(election.is_due(longest, ElectionRole::Leaderless, slow(), 0.0));
+        let mut election = ElectionTimer::default();
+        election.is_due(now, ElectionRole::Leads, pace, 0.0);
+        election.start_election(now, ME, pace, 0.0);
         assert!(election.is_due(
-            now + pace.vote_patience() + at(200),
-            Situation::Leaderless,
+            now + pace.vote_timeout() + at(200),
+            ElectionRole::Leaderless,
             pace,
             0.0
         ));
@@ -290,14 +288,14 @@ mod tests {
     #[test]
     fn of_two_that_ask_each_other_one_gives_way() {
         let pace = slow();
-        let (mut lesser, mut greater) = (Election::default(), Election::default());
-        lesser.asks(at(0), candidate(1), pace);
-        greater.asks(at(0), candidate(2), pace);
+        let (mut lesser, mut greater) = (ElectionTimer::default(), ElectionTimer::default());
+        lesser.start_pre_vote(at(0), candidate(1), pace);
+        greater.start_pre_vote(at(0), candidate(2), pace);
         assert!(!greater.promise(at(1), candidate(1), pace));
         assert!(lesser.promise(at(1), candidate(2), pace));
-        assert!(greater.may_stand());
-        assert!(!lesser.may_stand(), "though a third may have said yes");
-        lesser.is_refused(at(2), pace, 0.0);
+        assert!(greater.may_campaign());
+        assert!(!lesser.may_campaign(), "though a third may have said yes");
+        lesser.on_refused(at(2), pace, 0.0);
         assert!(!lesser.promise(at(3), candidate(3), pace), "it keeps to it");
     }
 
@@ -309,22 +307,22 @@ mod tests {
             id,
         };
         let (longer, shorter) = (with_log(1, 8), with_log(2, 7));
-        let (mut of_longer, mut of_shorter) = (Election::default(), Election::default());
-        of_longer.asks(at(0), longer, pace);
-        of_shorter.asks(at(0), shorter, pace);
+        let (mut of_longer, mut of_shorter) = (ElectionTimer::default(), ElectionTimer::default());
+        of_longer.start_pre_vote(at(0), longer, pace);
+        of_shorter.start_pre_vote(at(0), shorter, pace);
         assert!(!of_longer.promise(at(1), shorter, pace));
         assert!(of_shorter.promise(at(1), longer, pace));
-        assert!(of_longer.may_stand() && !of_shorter.may_stand());
+        assert!(of_longer.may_campaign() && !of_shorter.may_campaign());
     }
 
     #[test]
     fn who_is_refused_asks_again_soon_and_may_promise_another_at_once() {
-        let (mut election, pace) = (Election::default(), slow());
-        election.is_due(at(0), Situation::Leaderless, pace, 0.0);
-        election.asks(at(200), ME, pace);
-        election.is_refused(at(210), pace, 0.0);
-        assert!(!election.is_due(at(400), Situation::Leaderless, pace, 0.0));
-        assert!(election.is_due(at(410), Situation::Leaderless, pace, 0.0));
+        let (mut election, pace) = (ElectionTimer::default(), slow());
+        election.is_due(at(0), ElectionRole::Leaderless, pace, 0.0);
+        election.start_pre_vote(at(200), ME, pace);
+        election.on_refused(at(210), pace, 0.0);
+        assert!(!election.is_due(at(400), ElectionRole::Leaderless, pace, 0.0));
+        assert!(election.is_due(at(410), ElectionRole::Leaderless, pace, 0.0));
         assert!(election.promise(at(411), candidate(2), pace));
     }
 }

@@ -1,14 +1,13 @@
-//! The pace of the cluster: how often a leader is heard, how long it counts, and how long an
-//! election may take. It follows from two things that are measured, how long the voters' disks take
-//! to sync and how long a message takes to them and back, and is the same on every member: shard 0
-//! keeps what was measured, its leader proposes it anew when that changes.
+//! Adaptive Raft timeouts: the heartbeat interval, the leader lease and the election timeout.
+//!
+//! They derive from two measurements, the voters' sync latency and their round-trip time. All
+//! members use the same values: shard 0 stores them, and its leader proposes updates.
 //!
 //! ```text
-//! heard            lease over                  asks for votes           vote synced, and theirs
-//!   |--- lease ------|-- election (random) ------|--- vote_patience ---------------------------|
+//! heartbeat      lease expires                pre-vote                 votes synced
+//!   |--- lease ------|-- election (random) ------|--- vote_timeout ---------|
 //! ```
-//! openraft has a pace of its own, fixed when it starts. It is set so long that it never decides
-//! (see `agreement::config`).
+//! openraft's own timeouts are fixed, and set too long to take effect (see `consensus::config`).
 
 use std::{
     sync::atomic::{AtomicU32, Ordering},
@@ -17,21 +16,21 @@ use std::{
 
 use holdfast_proto::peer::SetPace;
 
-/// At best: on fast disks in one place.
+/// Lower bounds, which apply to fast disks in one location.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
 const LEASE_MIN: Duration = Duration::from_millis(300);
 const ELECTION_MIN: Duration = Duration::from_millis(200);
 const SPREAD_MIN: Duration = Duration::from_millis(100);
-/// A disk that takes longer is stalled, and its node leads no more.
+/// A slower sync counts as a stalled disk, and the node gives up leadership.
 const SYNC_MAX: Duration = Duration::from_secs(2);
-/// Farther voters are not for one cluster.
+/// More distant voters are not supported.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
-/// What is measured below this is noise of the machine.
+/// Shorter syncs are treated as noise.
 const SYNC_NOISE: Duration = Duration::from_millis(20);
-/// How long less must be measured before the pace is made faster.
-const SLOW_FOR: Duration = Duration::from_secs(30);
+/// How long measurements must stay low before the timeouts shrink.
+const SHRINK_AFTER: Duration = Duration::from_secs(30);
 
-/// What the timing follows from.
+/// The measurements from which all Raft timeouts derive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pace {
     pub sync: Duration,
@@ -53,7 +52,7 @@ impl Pace {
         }
     }
 
-    /// The slower of both.
+    /// Returns the larger of each measurement.
     pub(crate) fn max(self, other: Self) -> Self {
         Self {
             sync: self.sync.max(other.sync),
@@ -61,29 +60,29 @@ impl Pace {
         }
     }
 
-    /// Between two heartbeats.
+    /// Returns the heartbeat interval.
     pub fn heartbeat(self) -> Duration {
         self.round_trip.max(HEARTBEAT_MIN)
     }
 
-    /// How long a leader counts after it sent what a quorum acknowledged, and how long a voter that
-    /// heard it votes for nobody else. An answer waits for what its voter syncs, and for what it
-    /// syncs next.
+    /// Returns how long a leader holds its lease after sending a message that a quorum
+    /// acknowledged, and how long a voter refuses other candidates after hearing from it. Allows
+    /// for a response that waits for the voter's current sync and its next one.
     pub fn lease(self) -> Duration {
         (self.heartbeat() * 3).max(LEASE_MIN) + self.sync * 5 / 2
     }
 
-    /// How long a follower's word for who leads counts.
+    /// Returns how long a follower reports a leader after last hearing from it.
     pub fn heard_for(self) -> Duration {
         self.lease() * 2
     }
 
-    /// A leader that is heard and that no quorum acknowledges for so long keeps nobody from standing.
+    /// Returns how long a leader that is heard, but has no quorum, can hold off elections.
     pub(crate) fn abandoned_after(self) -> Duration {
-        self.heard_for() * 2 + self.vote_patience() + ROUND_TRIP_MAX
+        self.heard_for() * 2 + self.vote_timeout() + ROUND_TRIP_MAX
     }
 
-    /// Between the end of a lease and the first question for votes. `jitter` is in [0, 1).
+    /// Returns the delay between lease expiry and the first pre-vote. `jitter` is in [0, 1).
     pub(crate) fn election(self, jitter: f64) -> Duration {
         ELECTION_MIN + self.spread().mul_f64(jitter)
     }
@@ -92,19 +91,19 @@ impl Pace {
         SPREAD_MIN.max(self.round_trip) + self.sync / 4
     }
 
-    /// What a question that nothing is synced for may take; long enough for a cluster whose voters
-    /// are far from each other and do not know it yet.
-    pub(crate) fn ask_timeout(self) -> Duration {
+    /// Returns the timeout of a pre-vote, which needs no sync. It is long enough for distant voters
+    /// whose round trip has not been measured yet.
+    pub(crate) fn pre_vote_timeout(self) -> Duration {
         ROUND_TRIP_MAX + self.round_trip
     }
 
-    /// What an election may take: the candidate syncs its vote, the voters theirs, each maybe behind
-    /// a sync that is under way, and the leader its own.
-    pub(crate) fn vote_patience(self) -> Duration {
+    /// Returns how long an election may take: the candidate, the voters and then the new leader
+    /// each sync a vote, possibly behind a sync in flight.
+    pub(crate) fn vote_timeout(self) -> Duration {
         ELECTION_MIN + self.sync * 6 + self.round_trip * 3
     }
 
-    /// What an answer that waits for a disk may take beyond `least`.
+    /// Returns `least` plus an allowance for a response that waits for a disk.
     pub(crate) fn answer_timeout(self, least: Duration) -> Duration {
         least + self.sync * 4 + self.round_trip * 4
     }
@@ -128,7 +127,7 @@ impl From<Pace> for SetPace {
     }
 }
 
-/// The pace as all replicas of a node follow it; shard 0's says what it is.
+/// The timeouts that all replicas of a node share. Shard 0 sets them.
 #[derive(Debug, Default)]
 pub(crate) struct SharedPace {
     sync_ms: AtomicU32,
@@ -154,8 +153,8 @@ impl SharedPace {
     }
 }
 
-/// Decides when what is measured asks for another pace: slower at once, faster only after less was
-/// measured for long, so that it never goes to and fro.
+/// Decides when measurements call for new timeouts. They grow at once and shrink only after a long
+/// period of low measurements, so they do not oscillate.
 #[derive(Debug, Default)]
 pub(crate) struct Governor {
     sync_less_since: Option<Duration>,
@@ -163,7 +162,7 @@ pub(crate) struct Governor {
 }
 
 impl Governor {
-    /// The pace to propose, if it is another one.
+    /// Returns the timeouts to propose, if they should change.
     pub(crate) fn adjust(&mut self, now: Duration, pace: Pace, measured: Pace) -> Option<Pace> {
         let sync = if measured.sync < SYNC_NOISE {
             Duration::ZERO
@@ -188,8 +187,8 @@ impl Governor {
     }
 }
 
-/// A fifth more than is measured, in whole hundredths of a second.
-fn with_room(measured: Duration) -> Duration {
+/// Adds 20% and rounds up to a multiple of 10 ms.
+fn with_margin(measured: Duration) -> Duration {
     let hundredths = (measured.as_millis() * 12).div_ceil(100);
     Duration::from_millis(u64::try_from(hundredths).unwrap_or(u64::MAX) * 10)
 }
@@ -202,18 +201,18 @@ fn adjusted(
 ) -> Duration {
     if measured > current {
         *less_since = None;
-        return with_room(measured);
+        return with_margin(measured);
     }
     if measured * 2 >= current {
         *less_since = None;
         return current;
     }
     let since = *less_since.get_or_insert(now);
-    if now.saturating_sub(since) < SLOW_FOR {
+    if now.saturating_sub(since) < SHRINK_AFTER {
         return current;
     }
     *less_since = None;
-    with_room(measured)
+    with_margin(measured)
 }
 
 fn millis(duration: Duration) -> u32 {

@@ -1,23 +1,22 @@
-//! What somebody must look at when clocks are wrong: a leader's own, or log time itself, which was
-//! led ahead by clocks that have been put right since. Said once when it begins and once when it is
-//! over; the difference is there to be asked for all the time.
+//! Alarms for wrong clocks: the leader's own, or log time that wrong clocks have pushed ahead. Each
+//! alarm is logged once when it is raised and once when it clears.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
-/// A leader whose own clock is further than this from the voters' alarms.
+/// The tolerated difference between the leader's clock and the voters' clock.
 const SKEW_MS_MAX: i64 = 1000;
-/// Log time that is further ahead of the voters' clock than this alarms.
+/// How far log time may be ahead of the voters' clock.
 const AHEAD_MS_MAX: i64 = 10_000;
 
 #[derive(Default)]
-pub(crate) struct Alarms {
+pub(crate) struct ClockAlarms {
     is_skewed: AtomicBool,
     is_ahead: AtomicBool,
     log_time_ahead_ms: AtomicI64,
 }
 
-impl Alarms {
-    /// How far this node's clock, and log time, are ahead of the voters' clock.
+impl ClockAlarms {
+    /// Records how far this node's clock and log time are ahead of the voters' clock.
     pub(crate) fn note(&self, own_ahead_ms: i64, log_time_ahead_ms: i64) {
         self.log_time_ahead_ms
             .store(log_time_ahead_ms, Ordering::Relaxed);
@@ -60,7 +59,7 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_off_alarms_until_it_is_right() {
-        let alarms = Alarms::default();
+        let alarms = ClockAlarms::default();
         for (own, ahead, is_skewed) in [
             (1000, 0, false),
             (1001, 0, true),

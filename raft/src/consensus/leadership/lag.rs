@@ -1,17 +1,16 @@
-//! How far behind its leader a replica may be, never said to be less than it is, without clocks that
-//! agree.
+//! An upper bound on a replica's lag behind its leader that needs no synchronized clocks.
 //!
 //! ```text
-//! follower  answers at t0 ───────────────────────────────► told: t0 is confirmed, at index i ─► applied i: current at t0
-//! leader       heard at r ─► sent at q ≥ r, acknowledged by a quorum ─┘ has applied i
+//! follower  responds at t0 ──────────────────────────────► t0 confirmed at index i ─► applied i: current at t0
+//! leader    receives at r ─► sends at q ≥ r, a quorum acks ─┘ has applied i
 //! ```
-//! At q this node led, so whatever was acknowledged to anybody before t0 is in what it had applied
-//! after q. The follower counts from its own t0 by its own clock: ways, pauses and frozen processes
-//! only make the lag longer. A leader that was cut off or frozen has no newer quorum, and so confirms
+//! The leader still led at q, so what it had applied after q includes every write acknowledged
+//! before t0. The follower measures from t0 on its own clock, so network delay and process pauses
+//! can only overstate the lag. A partitioned or paused leader has no newer quorum, and so confirms
 //! nothing newer.
 //!
-//! The round of a linearizable read proves the same of the instant at which it began, and a leader
-//! knows it of q by itself. What was proven once stays true, whoever leads by now.
+//! A ReadIndex round proves the same for the instant at which it began, and the leader knows it for
+//! q directly. A proof stays valid across leader changes.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -22,29 +21,29 @@ use crate::consensus::rcu::Rcu;
 
 // ---- the replica's side ----
 
-/// When this replica was current.
-pub(crate) struct Currency {
-    /// Makes the marks of this process differ from those of one before it.
+/// Tracks the last instant at which this replica was known to be caught up.
+pub(crate) struct LagTracker {
+    /// A random offset that distinguishes this process's marks from an earlier process's.
     base: u64,
-    known: Rcu<Known>,
+    known: Rcu<LagState>,
 }
 
 #[derive(Clone, Default)]
-struct Known {
+struct LagState {
     current_at: Option<Duration>,
-    /// Confirmed and not yet applied so far; the first of them, and the newest.
-    waiting: Option<Claim>,
-    newest: Option<Claim>,
+    /// Confirmed claims that may not be applied yet: the oldest and the newest.
+    waiting: Option<LagClaim>,
+    newest: Option<LagClaim>,
 }
 
-/// Current at an instant, once so much is applied.
+/// The replica is current as of `at` once it has applied `index`.
 #[derive(Debug, Clone, Copy)]
-struct Claim {
+struct LagClaim {
     at: Duration,
     index: u64,
 }
 
-impl Currency {
+impl LagTracker {
     pub(crate) fn new() -> Self {
         Self {
             base: rand::random(),
@@ -52,25 +51,25 @@ impl Currency {
         }
     }
 
-    /// Stands for this instant in an answer to the leader.
+    /// Encodes `now` as an opaque mark for a response to the leader.
     pub(crate) fn mark(&self, now: Duration) -> u64 {
         self.base.wrapping_add(micros(now))
     }
 
-    /// The leader led after it got the mark, and had applied so much.
+    /// Records that the leader still led after receiving a mark, and what it had applied.
     pub(crate) fn confirmed(&self, now: Duration, confirmed: &Confirmed) {
         let since = confirmed.mark.wrapping_sub(self.base);
-        // Another process's.
+        // Ignore marks from another process.
         if since <= micros(now) {
             self.proven(Duration::from_micros(since), confirmed.applied_index);
         }
     }
 
-    /// Whatever was acknowledged to anybody until then is in the log up to this index.
+    /// Records that every write acknowledged before `at` is in the log up to `index`.
     pub(crate) fn proven(&self, at: Duration, index: u64) {
-        let claim = Claim { at, index };
+        let claim = LagClaim { at, index };
         self.known.update(|known| {
-            // Rounds and heartbeats overtake each other.
+            // ReadIndex rounds and heartbeats can complete out of order.
             if known.newest.is_none_or(|newest| newest.at <= at) {
                 known.newest = Some(claim);
             }
@@ -78,18 +77,18 @@ impl Currency {
         });
     }
 
-    /// The state was replaced by one that may be older.
+    /// Discards all proofs, after the state was replaced by one that may be older.
     pub(crate) fn forget(&self) {
-        self.known.set(Known::default());
+        self.known.set(LagState::default());
     }
 
-    /// When this replica, which has applied so much, was current; `None` if it never was. As a
-    /// leader it also was when it `led`.
+    /// Returns when this replica was last current, or `None` if never. `led` is the last instant at
+    /// which it is known to have been the leader.
     pub(crate) fn current_at(&self, applied_index: u64, led: Option<Duration>) -> Option<Duration> {
         self.known.read().current_at(applied_index).max(led)
     }
 
-    /// Keeps what `current_at` says now, which makes room for the next claim to wait.
+    /// Stores the result of `current_at`, which frees the slot for the next waiting claim.
     pub(crate) fn remember(&self, applied_index: u64, led: Option<Duration>) {
         self.known.update(|known| {
             known.current_at = known.current_at(applied_index).max(led);
@@ -99,8 +98,8 @@ impl Currency {
     }
 }
 
-impl Known {
-    fn claims(&self) -> impl Iterator<Item = Claim> + use<> {
+impl LagState {
+    fn claims(&self) -> impl Iterator<Item = LagClaim> + use<> {
         [self.waiting, self.newest].into_iter().flatten()
     }
 
@@ -112,22 +111,22 @@ impl Known {
 
 // ---- the leader's side ----
 
-/// What the leader of a term confirms to each follower.
+/// The marks that the leader has confirmed for each follower in its current term.
 #[derive(Default)]
-pub(crate) struct Confirmations {
-    of: Mutex<(u64, BTreeMap<u64, Confirming>)>,
+pub(crate) struct LagConfirmations {
+    of: Mutex<(u64, BTreeMap<u64, FollowerMark>)>,
 }
 
 #[derive(Default)]
-struct Confirming {
-    /// A mark and when it was heard.
+struct FollowerMark {
+    /// A mark and when it was received.
     waiting: Option<(u64, Duration)>,
     confirmed: Option<Confirmed>,
 }
 
-impl Confirmations {
-    /// The newest mark of a follower, when it was heard, when this leader of a term sent what a
-    /// quorum acknowledged, and what it has applied by now, all of earlier terms included.
+impl LagConfirmations {
+    /// Confirms a follower's waiting mark if it was received by `quorum_at`, the send time of a
+    /// message that a quorum acknowledged. `applied_index` must cover all earlier terms.
     pub(crate) fn step(
         &self,
         term: u64,
@@ -141,7 +140,7 @@ impl Confirmations {
             *of = (term, BTreeMap::new());
         }
         let confirming = of.1.entry(follower).or_default();
-        // Kept until it is confirmed: marks come faster than quorums do.
+        // Keep the old mark until it is confirmed: marks arrive faster than quorums.
         let (waiting, heard_at) = *confirming.waiting.get_or_insert(mark);
         if heard_at <= quorum_at {
             confirming.confirmed = Some(Confirmed {
@@ -152,7 +151,7 @@ impl Confirmations {
         }
     }
 
-    /// What to tell a follower.
+    /// Returns the confirmation to send to `follower`.
     pub(crate) fn of(&self, term: u64, follower: u64) -> Option<Confirmed> {
         let of = self.of.lock();
         (of.0 == term)
@@ -173,32 +172,32 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    fn confirmed(currency: &Currency, at_ms: u64, index: u64) -> Confirmed {
+    fn confirmed(lag: &LagTracker, at_ms: u64, index: u64) -> Confirmed {
         Confirmed {
-            mark: currency.mark(at(at_ms)),
+            mark: lag.mark(at(at_ms)),
             applied_index: index,
         }
     }
 
     #[test]
     fn a_replica_was_current_when_it_answered_once_it_has_applied_what_was_confirmed() {
-        let currency = Currency::new();
-        assert_eq!(currency.current_at(100, None), None);
-        currency.confirmed(at(50), &confirmed(&currency, 10, 7));
-        assert_eq!(currency.current_at(6, None), None);
-        assert_eq!(currency.current_at(7, None), Some(at(10)));
-        currency.confirmed(at(90), &confirmed(&currency, 60, 9));
-        assert_eq!(currency.current_at(7, None), Some(at(10)));
-        assert_eq!(currency.current_at(9, None), Some(at(60)));
+        let lag = LagTracker::new();
+        assert_eq!(lag.current_at(100, None), None);
+        lag.confirmed(at(50), &confirmed(&lag, 10, 7));
+        assert_eq!(lag.current_at(6, None), None);
+        assert_eq!(lag.current_at(7, None), Some(at(10)));
+        lag.confirmed(at(90), &confirmed(&lag, 60, 9));
+        assert_eq!(lag.current_at(7, None), Some(at(10)));
+        assert_eq!(lag.current_at(9, None), Some(at(60)));
     }
 
     #[test]
     fn it_is_current_under_load_too_though_newer_claims_come_all_the_time() {
-        let currency = Currency::new();
+        let lag = LagTracker::new();
         for n in 1..100u64 {
-            currency.remember(n.saturating_sub(4), None);
-            currency.confirmed(at(n * 10 + 5), &confirmed(&currency, n * 10, n));
-            let current_at = currency.current_at(n.saturating_sub(3), None);
+            lag.remember(n.saturating_sub(4), None);
+            lag.confirmed(at(n * 10 + 5), &confirmed(&lag, n * 10, n));
+            let current_at = lag.current_at(n.saturating_sub(3), None);
             if n > 8 {
                 let behind = at(n * 10) - current_at.expect("some claim was reached");
                 assert!(behind <= at(80), "{behind:?} at {n}");
@@ -208,31 +207,31 @@ mod tests {
 
     #[test]
     fn a_late_word_takes_nothing_back() {
-        let currency = Currency::new();
-        currency.proven(at(100), 9);
-        currency.proven(at(60), 8);
-        assert_eq!(currency.current_at(9, None), Some(at(100)));
-        currency.proven(at(80), 9);
-        assert_eq!(currency.current_at(9, None), Some(at(100)));
+        let lag = LagTracker::new();
+        lag.proven(at(100), 9);
+        lag.proven(at(60), 8);
+        assert_eq!(lag.current_at(9, None), Some(at(100)));
+        lag.proven(at(80), 9);
+        assert_eq!(lag.current_at(9, None), Some(at(100)));
     }
 
     #[test]
     fn a_leader_that_is_cut_off_was_current_when_it_last_led() {
-        let currency = Currency::new();
-        currency.proven(at(10), 1);
-        assert_eq!(currency.current_at(5, Some(at(500))), Some(at(500)));
-        currency.remember(5, Some(at(500)));
-        assert_eq!(currency.current_at(5, None), Some(at(500)));
-        currency.proven(at(600), 7);
-        assert_eq!(currency.current_at(6, None), Some(at(500)));
-        assert_eq!(currency.current_at(7, None), Some(at(600)));
-        currency.forget();
-        assert_eq!(currency.current_at(7, None), None);
+        let lag = LagTracker::new();
+        lag.proven(at(10), 1);
+        assert_eq!(lag.current_at(5, Some(at(500))), Some(at(500)));
+        lag.remember(5, Some(at(500)));
+        assert_eq!(lag.current_at(5, None), Some(at(500)));
+        lag.proven(at(600), 7);
+        assert_eq!(lag.current_at(6, None), Some(at(500)));
+        assert_eq!(lag.current_at(7, None), Some(at(600)));
+        lag.forget();
+        assert_eq!(lag.current_at(7, None), None);
     }
 
     #[test]
     fn a_mark_of_another_process_says_nothing() {
-        let (before, now) = (Currency::new(), Currency::new());
+        let (before, now) = (LagTracker::new(), LagTracker::new());
         now.confirmed(at(1000), &confirmed(&before, 900, 1));
         assert_eq!(now.current_at(1, None), None);
         now.confirmed(at(1000), &confirmed(&now, 1001, 1));
@@ -241,7 +240,7 @@ mod tests {
 
     #[test]
     fn a_leader_confirms_what_it_heard_before_it_led() {
-        let confirmations = Confirmations::default();
+        let confirmations = LagConfirmations::default();
         let step = |term, mark, heard, quorum| {
             confirmations.step(term, 2, (mark, at(heard)), at(quorum), mark);
             confirmations.of(term, 2).map(|confirmed| confirmed.mark)

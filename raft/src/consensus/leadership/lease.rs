@@ -1,19 +1,19 @@
-//! A leader's lease: when a quorum last acknowledged something that this node sent as leader of a
-//! term. It counts from the sending, so that whoever acknowledged it votes for nobody else for as
-//! long. Answers count whenever they come: a lease that was lost is earned back.
+//! The leader lease: when a quorum last acknowledged a message from this node as leader of a term.
+//! It counts from the send time, so each voter that acknowledged refuses other candidates for at
+//! least as long. Late responses still count, so an expired lease can be regained.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::consensus::{quorum::Quorum, rcu::Rcu};
 
-/// What was acknowledged, as monotonic instants of sending.
+/// The monotonic send times of acknowledged messages.
 #[derive(Default)]
 pub(crate) struct Lease {
-    acknowledged: Rcu<Acknowledged>,
+    acknowledged: Rcu<LeaseAcks>,
 }
 
 #[derive(Clone, Default)]
-struct Acknowledged {
+struct LeaseAcks {
     term: u64,
     by: BTreeMap<u64, Duration>,
     quorum: Quorum,
@@ -21,7 +21,7 @@ struct Acknowledged {
 }
 
 impl Lease {
-    /// The voters may have changed.
+    /// Updates the set of voters.
     pub(crate) fn know_quorum(&self, me: u64, quorum: Quorum) {
         if self.acknowledged.read().quorum != quorum {
             self.acknowledged.update(|acknowledged| {
@@ -31,7 +31,7 @@ impl Lease {
         }
     }
 
-    /// A voter acknowledged what this node sent then, as leader of that term.
+    /// Records that `voter` acknowledged a message sent at `sent_at` in `term`.
     pub(crate) fn acknowledge(&self, me: u64, voter: u64, term: u64, sent_at: Duration) {
         self.acknowledged.update(|acknowledged| {
             if term < acknowledged.term {
@@ -44,7 +44,7 @@ impl Lease {
         });
     }
 
-    /// Another node leads this term: nothing of earlier ones counts any more.
+    /// Discards acknowledgements from before `term`, which another node leads.
     pub(crate) fn superseded(&self, term: u64) {
         if self.acknowledged.read().term < term {
             self.acknowledged
@@ -52,8 +52,8 @@ impl Lease {
         }
     }
 
-    /// When this leader sent what a quorum has acknowledged in this term; `now` for a lone voter,
-    /// who is its own quorum.
+    /// Returns the latest send time that a quorum has acknowledged in `term`. A sole voter is its
+    /// own quorum, so it gets `now`.
     pub(crate) fn by_quorum(&self, me: u64, term: u64, now: Duration) -> Option<Duration> {
         let acknowledged = self.acknowledged.read();
         if acknowledged.quorum.is_only(me) && acknowledged.term <= term {
@@ -65,8 +65,8 @@ impl Lease {
     }
 }
 
-impl Acknowledged {
-    /// If that term is a later one.
+impl LeaseAcks {
+    /// Resets the acknowledgements if `term` is newer.
     fn begin(&mut self, term: u64) {
         if term > self.term {
             (self.term, self.by_quorum) = (term, None);

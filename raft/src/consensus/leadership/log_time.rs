@@ -1,28 +1,28 @@
-//! Log time: what stamps say, and what is fresh or expired follows. It goes on by one second per
-//! second, whatever wall clocks do, and never back.
+//! Log time: the clock that stamps log entries and decides freshness and expiry. It keeps advancing
+//! whatever the wall clocks do, and never goes backwards.
 //!
 //! ```text
-//! voters' clocks ahead of it    ─► it is where they are: a quorum's clocks have all passed that
-//! it is ahead of their clocks   ─► it goes on by monotonic time, a tenth slower, until they are level
-//! no quorum's clocks are known  ─► it goes on by monotonic time
+//! behind the voters' clock    ─► jumps to it: a quorum's clocks have passed that time
+//! ahead of the voters' clock  ─► follows monotonic time, 10% slower, until they match
+//! voters' clock unknown       ─► follows monotonic time
 //! ```
-//! The voters' clock is the latest instant that the clocks of a quorum have reached: the median, of
-//! an even number the lower middle. A clock that is wrong alone decides nothing, in whatever order
-//! nodes start, and a leader that knows too few clocks trusts none.
+//! The voters' clock is the latest instant that the clocks of a quorum have reached: the lower
+//! median. One wrong clock has no effect, in whatever order nodes start, and a leader that knows
+//! too few clocks trusts none.
 
 use std::time::Duration;
 
 use holdfast_proto::timeline::Millis;
 
-/// Of the time that passes, so much is left out while log time is ahead.
+/// While log time is ahead, it skips one part in this many of elapsed time.
 const SLEWED_SHARE: u32 = 10;
-/// What a voter's clock may hide.
+/// The resolution of a voter's clock.
 const CLOCK_STEP: Duration = Duration::from_millis(1);
 
-/// Log time at a monotonic instant, and how it goes on from there.
+/// Log time at a monotonic instant, and its rate from there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LogTime {
-    /// Since 1970, finer than a millisecond: a tenth of little time is not lost.
+    /// Time since the Unix epoch. Finer than a millisecond, so that slewing short intervals works.
     since_epoch: Duration,
     at: Duration,
     /// The most that slewing may leave out: how far it was ahead. A leader that loses its quorum takes no
@@ -39,20 +39,20 @@ impl LogTime {
         }
     }
 
-    /// Where it is at a later instant, by monotonic time alone.
+    /// Extrapolates to a later instant by monotonic time alone.
     pub(crate) fn at(&self, now: Duration) -> Millis {
         millis(self.continued(now))
     }
 
-    /// The leader's next step. `voters` is their clock, if a quorum's are known; `applied` is the
-    /// newest stamp.
+    /// Advances the leader's log time. `voters` is the voters' clock, if known, and `applied` is
+    /// the newest stamp.
     pub(crate) fn advance(&mut self, now: Duration, voters: Option<Millis>, applied: Millis) {
-        // Two that step at once may come in the other order: no time is counted twice.
+        // Concurrent callers may arrive out of order. Do not count any time twice.
         let now = now.max(self.at);
         let (going_on, voters) = (self.continued(now), voters.map(Duration::from_millis));
-        // Where it would be at its full pace: a clock within what was slewed is level with it.
+        // The time without slewing. A clock within the slewed amount counts as matching.
         let full = self.since_epoch + now.saturating_sub(self.at);
-        // Clocks are read in whole milliseconds: less than one is no difference.
+        // Clocks are read in whole milliseconds, so ignore smaller differences.
         let behind = voters.filter(|&voters| voters + CLOCK_STEP <= full);
         self.excess = behind.map_or(Duration::ZERO, |voters| full - voters);
         self.since_epoch = going_on
@@ -61,7 +61,7 @@ impl LogTime {
         self.at = now;
     }
 
-    /// How far it is ahead of the voters' clock; behind, if negative.
+    /// Returns how far log time is ahead of the voters' clock; negative if it is behind.
     pub(crate) fn ahead_ms(&self, now: Duration, voters: Millis) -> i64 {
         let ahead = i128::from(self.at(now)) - i128::from(voters);
         i64::try_from(ahead).unwrap_or(i64::MAX)

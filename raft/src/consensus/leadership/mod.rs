@@ -1,13 +1,13 @@
-//! Who leads, as far as this node can know, and what time it is there.
+//! A replica's view of its leader, its lag and log time.
 //!
-//! openraft's `current_leader` comes from the stored vote: it survives a restart and an isolation.
-//! So does nothing here: a node has a leader while it leads itself and a quorum acknowledged it
-//! within one lease, or while it heard that term's append or heartbeat within two.
+//! openraft's `current_leader` comes from the stored vote, so it survives restarts and partitions.
+//! This view does not: a node has a leader only if it leads and a quorum acknowledged it within one
+//! lease, or if it received an append or heartbeat of that term within two.
 
-pub(crate) mod alarms;
-pub(crate) mod lag;
-pub(crate) mod lease;
-pub(crate) mod log_time;
+mod alarms;
+mod lag;
+mod lease;
+mod log_time;
 mod replica_time;
 pub(crate) mod replication_monitor;
 
@@ -17,8 +17,8 @@ use holdfast_proto::{ShardId, peer, timeline::Millis};
 use parking_lot::Mutex;
 
 use self::{
-    alarms::Alarms,
-    lag::{Confirmations, Currency},
+    alarms::ClockAlarms,
+    lag::{LagConfirmations, LagTracker},
     lease::Lease,
     replica_time::ReplicaTime,
 };
@@ -33,40 +33,40 @@ use crate::{
     transport::Peers,
 };
 
-/// The clock of a voter that has not been heard for longer is not known.
-const CLOCK_COUNTS_FOR: Duration = Duration::from_secs(10);
+/// A voter's clock counts as unknown after this long without a response.
+const CLOCK_SAMPLE_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leader {
     pub id: u64,
     pub term: u64,
-    /// This node is it.
+    /// Whether this node is the leader.
     pub is_self: bool,
 }
 
-/// The last append or heartbeat of a leader. Instants are monotonic.
+/// The last append or heartbeat received from a leader. Instants are monotonic.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Heard {
+pub(crate) struct LeaderContact {
     pub(crate) leader: u64,
     pub(crate) term: u64,
     at: Duration,
-    /// Of this leader in this term.
+    /// The first contact with this leader in this term.
     first_at: Duration,
-    /// When it sent what a quorum acknowledged, as far as it has said so; never too early by more
-    /// than its message took.
+    /// When the leader last sent a message that a quorum acknowledged, as it reported. The error is
+    /// at most the report's transit time.
     quorum_at: Option<Duration>,
 }
 
-impl Heard {
-    /// Until when it keeps this replica from voting for others. One that no quorum acknowledges for
-    /// long, though it is heard here, keeps nobody.
+impl LeaderContact {
+    /// Returns until when this replica refuses other candidates. A leader that has long been
+    /// without a quorum stops blocking them, even if its messages arrive here.
     fn until(&self, pace: Pace) -> Duration {
         let kept_by = self.quorum_at.unwrap_or(self.first_at).max(self.first_at);
         (self.at + pace.lease()).min(kept_by + pace.abandoned_after())
     }
 }
 
-/// What a replica knows of its leader and its time.
+/// Tracks a replica's leader, lease, lag and log time.
 pub(crate) struct LeaderClock {
     shard: ShardId,
     clock: Clock,
@@ -74,12 +74,12 @@ pub(crate) struct LeaderClock {
     peers: Arc<Peers>,
     pace: Arc<SharedPace>,
     lease: Lease,
-    heard: Mutex<Option<Heard>>,
+    heard: Mutex<Option<LeaderContact>>,
     time: Rcu<ReplicaTime>,
     quorum: Mutex<Quorum>,
-    currency: Currency,
-    confirmations: Confirmations,
-    alarms: Alarms,
+    lag: LagTracker,
+    confirmations: LagConfirmations,
+    alarms: ClockAlarms,
 }
 
 impl LeaderClock {
@@ -101,13 +101,13 @@ impl LeaderClock {
             heard: Mutex::default(),
             time: Rcu::new(time),
             quorum: Mutex::default(),
-            currency: Currency::new(),
-            confirmations: Confirmations::default(),
-            alarms: Alarms::default(),
+            lag: LagTracker::new(),
+            confirmations: LagConfirmations::default(),
+            alarms: ClockAlarms::default(),
         }
     }
 
-    /// A leader's message came.
+    /// Records a message from a leader.
     pub(crate) fn hear(&self, vote: Option<&peer::Vote>, header: Option<&peer::Header>) {
         let (Some(vote), Some(header)) = (vote, header) else {
             return;
@@ -115,19 +115,19 @@ impl LeaderClock {
         let at = self.clock.monotonic();
         {
             let mut heard = self.heard.lock();
-            // A deposed leader does not know it yet: what it says is of the past.
+            // Ignore a deposed leader that does not know it yet.
             if heard.is_some_and(|heard| heard.term > vote.term) {
                 return;
             }
             let before =
                 heard.filter(|heard| heard.term == vote.term && heard.leader == header.from);
-            // Not every message says it; what the last one said still holds.
+            // Not every message carries a proof; the previous one still holds.
             let quorum_at = header
                 .proof
                 .as_ref()
                 .map(|proof| at.saturating_sub(Duration::from_millis(proof.ms_ago)))
                 .or(before.and_then(|before| before.quorum_at));
-            *heard = Some(Heard {
+            *heard = Some(LeaderContact {
                 leader: header.from,
                 term: vote.term,
                 at,
@@ -142,18 +142,18 @@ impl LeaderClock {
             .as_ref()
             .and_then(|proof| proof.confirmed.as_ref())
         {
-            self.currency.remember(self.state.applied().index, None);
-            self.currency.confirmed(at, confirmed);
+            self.lag.remember(self.state.applied().index, None);
+            self.lag.confirmed(at, confirmed);
         }
     }
 
-    // ---- at what pace ----
+    // ---- timeouts ----
 
     pub(crate) fn pace(&self) -> Pace {
         self.pace.get()
     }
 
-    /// Shard 0's state says what the cluster's pace is.
+    /// Publishes the timeouts in shard 0's state to all replicas of this node.
     pub(crate) fn follow_pace(&self) {
         if self.shard == 0 {
             self.pace.set(self.state.applied().pace.into());
@@ -168,16 +168,16 @@ impl LeaderClock {
         self.clock.deadline(timeout)
     }
 
-    // ---- who leads ----
+    // ---- leader ----
 
-    /// The leader that this replica hears, while a quorum acknowledges it.
-    pub(crate) fn heard(&self) -> Option<Heard> {
+    /// Returns the leader that this replica hears from, as long as a quorum acknowledges it.
+    pub(crate) fn heard(&self) -> Option<LeaderContact> {
         let (now, heard_for) = (self.clock.monotonic(), self.pace().heard_for());
         let counts = |at: Duration| now.saturating_sub(at) < heard_for;
         (*self.heard.lock()).filter(|heard| counts(heard.at) && heard.quorum_at.is_some_and(counts))
     }
 
-    /// For how long that leader has been silent beyond two heartbeats.
+    /// Returns how long the leader has been silent beyond two heartbeat intervals.
     pub(crate) fn overdue(&self) -> Duration {
         self.heard().map_or(Duration::ZERO, |heard| {
             let due = heard.at + self.pace().heartbeat() * 2;
@@ -185,7 +185,7 @@ impl LeaderClock {
         })
     }
 
-    /// Until when a leader of this term or a later one counts here; `None` if none was heard.
+    /// Returns when the lease of a leader of `term` or later expires here, if one was heard.
     pub(crate) fn leader_until(&self, term: u64) -> Option<Duration> {
         let pace = self.pace();
         (*self.heard.lock())
@@ -193,62 +193,62 @@ impl LeaderClock {
             .map(|heard| heard.until(pace))
     }
 
-    /// A member acknowledged what this replica sent it then, as leader of that term.
+    /// Records that `member` acknowledged a message sent at `sent_at` in `term`.
     pub(crate) fn acknowledged(&self, member: u64, term: u64, sent_at: Duration) {
         let me = self.peers.identity().node_id;
         self.lease.acknowledge(me, member, term, sent_at);
     }
 
-    /// How long ago this leader of a term sent what a quorum acknowledged; `None` if never.
+    /// Returns the age of the newest message that a quorum acknowledged in `term`, if any.
     pub(crate) fn quorum_acknowledged_ago(&self, term: u64, now: Duration) -> Option<Duration> {
         let me = self.peers.identity().node_id;
         let at = self.lease.by_quorum(me, term, now)?;
         Some(now.saturating_sub(at))
     }
 
-    /// Whether this replica, which leads a term, may count as its leader.
+    /// Returns true if this replica, as leader of `term`, holds the lease.
     pub(crate) fn has_lease(&self, term: u64, now: Duration) -> bool {
         self.quorum_acknowledged_ago(term, now)
             .is_some_and(|ago| ago < self.pace().lease())
     }
 
-    /// The voters of the group, whoever leads it: a new leader needs them with its first stamp.
+    /// Updates the voters, on followers too: a new leader needs them for its first stamp.
     pub(crate) fn know_voters(&self, quorum: Quorum) {
-        // Before the lease, which allows proposals.
+        // Update this before the lease, which allows proposals.
         self.quorum.lock().clone_from(&quorum);
         self.lease
             .know_quorum(self.peers.identity().node_id, quorum);
     }
 
-    // ---- how far behind it a replica may be ----
+    // ---- lag ----
 
-    /// When this replica had all that was acknowledged by then; `None` if it never had. `leads` is the
-    /// term that it leads, having applied what was before it.
+    /// Returns when this replica last had every acknowledged write, or `None` if never. `leads` is
+    /// the term that it leads, provided that it has applied all earlier terms.
     pub(crate) fn current_at(&self, leads: Option<u64>) -> Option<Duration> {
         let now = self.clock.monotonic();
         let ago = leads.and_then(|term| self.quorum_acknowledged_ago(term, now));
-        // Before what is applied is asked for: what it acknowledged itself until then is.
+        // Read the lease before the applied index, so that the index covers writes up to `led`.
         let led = ago.map(|ago| now.saturating_sub(ago));
-        self.currency.current_at(self.state.applied().index, led)
+        self.lag.current_at(self.state.applied().index, led)
     }
 
-    /// A round that began then has shown that nothing behind this index was acknowledged before.
+    /// Records that a ReadIndex round found no write after `index` acknowledged before `at`.
     pub(crate) fn proven(&self, at: Duration, index: u64) {
-        self.currency.remember(self.state.applied().index, None);
-        self.currency.proven(at, index);
+        self.lag.remember(self.state.applied().index, None);
+        self.lag.proven(at, index);
     }
 
-    /// Another state, which may be older, took the place of this replica's.
+    /// Discards the lag proofs, after the state was replaced by one that may be older.
     pub(crate) fn begin_anew(&self) {
-        self.currency.forget();
+        self.lag.forget();
     }
 
-    /// For each answer to the leader.
+    /// Returns the mark to include in a response to the leader.
     pub(crate) fn mark(&self) -> u64 {
-        self.currency.mark(self.clock.monotonic())
+        self.lag.mark(self.clock.monotonic())
     }
 
-    /// What a message of the leader of a term says of its leading.
+    /// Builds the proof of leadership for a message to `to` in `term`.
     pub(crate) fn proof(&self, term: u64, to: u64) -> Option<peer::LeaderProof> {
         let ago = self.quorum_acknowledged_ago(term, self.clock.monotonic())?;
         Some(peer::LeaderProof {
@@ -257,17 +257,17 @@ impl LeaderClock {
         })
     }
 
-    /// Confirms to followers that they are current, and remembers that this replica is: it may be cut
-    /// off a moment later. It leads the term and has applied what was before it.
+    /// Confirms the followers' marks, and records that this replica is current in case it is cut
+    /// off next. It must lead `term` and have applied all earlier terms.
     pub(crate) fn confirm(&self, term: u64, members: impl Iterator<Item = u64>) {
         let now = self.clock.monotonic();
         let Some(ago) = self.quorum_acknowledged_ago(term, now) else {
             return;
         };
-        // Applied after it: all that was acknowledged to a client until then is in it.
+        // Read after the lease, so that it covers every write acknowledged by `quorum_at`.
         let applied_index = self.state.applied().index;
         let quorum_at = now.saturating_sub(ago);
-        self.currency.remember(applied_index, Some(quorum_at));
+        self.lag.remember(applied_index, Some(quorum_at));
         for member in members {
             let view = self.peers.view(self.shard, member);
             if let Some((mark, heard_at)) = view.and_then(|view| Some((view.mark?, view.heard_at)))
@@ -278,10 +278,10 @@ impl LeaderClock {
         }
     }
 
-    // ---- what time it is ----
+    // ---- log time ----
 
-    /// What reads judge by: log time, as the leader had it and as it goes on without it; before any
-    /// contact the node's own wall clock.
+    /// Returns the time for reads: the leader's log time, extrapolated. Before any contact, this is
+    /// the node's wall clock.
     pub(crate) fn now(&self) -> Millis {
         let applied = self.state.applied().log_time;
         let (at, time) = (self.clock.monotonic(), self.time.read());
@@ -290,15 +290,15 @@ impl LeaderClock {
             .max(applied)
     }
 
-    /// What a leader tells its followers of its time: never later than its next stamp; 0 if unknown.
+    /// Returns the log time to send to followers, or 0 if unknown. It never exceeds the next stamp.
     pub(crate) fn log_time(&self) -> Millis {
-        // The instant first: log time may be slowed down right after it was read.
+        // Read the instant first: log time may be slowed down right after it is read.
         let at = self.clock.monotonic();
         self.time.read().for_followers(at)
     }
 
-    /// Takes in the leader's time from a read round, so that the read sees as expired whatever earlier
-    /// reads on other nodes did.
+    /// Adopts the leader's time from a ReadIndex round, so that the read sees as expired whatever
+    /// earlier reads on other nodes did.
     pub(crate) fn catch_up_to(&self, leader_time: Millis) {
         let at = self.clock.monotonic();
         if self.time.read().for_followers(at) < leader_time {
@@ -312,7 +312,7 @@ impl LeaderClock {
         self.time.read().is_known()
     }
 
-    /// The time of a log entry that this leader proposes; never before the one before.
+    /// Returns the timestamp for a new log entry. Stamps never decrease.
     pub(crate) fn stamp(&self) -> Millis {
         self.time.update(|time| {
             let now = self.clock.monotonic();
@@ -321,7 +321,7 @@ impl LeaderClock {
         })
     }
 
-    /// Keeps log time at the voters' clock while this replica leads, and says when a clock is wrong.
+    /// Keeps a leader's log time at the voters' clock, and updates the clock alarms.
     pub(crate) fn keep_time(&self) {
         self.stamp();
         let now = self.clock.monotonic();
@@ -332,17 +332,17 @@ impl LeaderClock {
         }
     }
 
-    /// How far log time is ahead of the voters' clock, as this leader last saw it.
+    /// Returns how far log time was ahead of the voters' clock at this leader's last check.
     pub(crate) fn log_time_ahead_ms(&self) -> i64 {
         self.alarms.log_time_ahead_ms()
     }
 
-    /// Whether this leader's own clock is off.
+    /// Returns true if this leader's clock differs widely from the voters'.
     pub(crate) fn is_skewed(&self) -> bool {
         self.alarms.is_skewed()
     }
 
-    /// The latest instant that the clocks of a quorum have reached; `None` if too few are known.
+    /// Returns the latest instant that a quorum's clocks have reached; `None` if too few are known.
     fn voters_clock(&self, now: Duration) -> Option<Millis> {
         let me = self.peers.identity().node_id;
         let clock_of = |voter| {
@@ -350,7 +350,7 @@ impl LeaderClock {
                 return Some(Duration::from_millis(self.clock.wall_ms()));
             }
             let view = self.peers.view(self.shard, voter)?;
-            let is_there = now.saturating_sub(view.heard_at) < CLOCK_COUNTS_FOR;
+            let is_there = now.saturating_sub(view.heard_at) < CLOCK_SAMPLE_TTL;
             let wall = millis(now).saturating_add_signed(view.wall_ahead_of_monotonic_ms);
             is_there.then(|| Duration::from_millis(wall))
         };

@@ -16,7 +16,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const SUSPECT_FOR: Duration = Duration::from_secs(300);
 
 #[derive(Default)]
-pub(crate) struct ReplicationMonitor(Mutex<Observed>);
+pub(crate) struct ReplicationMonitor(Mutex<MonitorState>);
 
 /// A leader's view of its followers.
 pub(crate) struct ReplicationSample {
@@ -32,7 +32,7 @@ pub(crate) struct ReplicationSample {
 
 /// Instants are monotonic.
 #[derive(Default)]
-struct Observed {
+struct MonitorState {
     term: u64,
     followers: HashMap<u64, FollowerProgress>,
     /// The time of the last sample, if that showed a stall.

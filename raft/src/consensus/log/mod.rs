@@ -1,15 +1,15 @@
-//! The log of all shards of a node: openraft's log storage on one [`LogStore`], one queue and one
-//! sync thread.
+//! openraft's log storage for all shards of a node, on one [`LogStore`] with one queue and one sync
+//! thread.
 //!
 //! ```text
 //! append ─► tail (readable at once) ─► queue ─► sync thread: take all ─► one write ─► ONE sync ─► callbacks ─► again
 //! vote   ────────────────────────────► queue ─┘ (the same queue: a vote is durable only after all that came before it)
 //! ```
 //!
-//! Promises: a callback comes only after its entries are synced; `append` never waits for the disk;
-//! a failed sync is the end of this node's log, for ever. The committed index rides along with the
-//! next sync, or reaches the file within 100 ms, so that a node that restarts alone shows what was
-//! committed. The thread groups whatever came while it was syncing: no timers.
+//! A callback fires only after its entries are synced, and `append` never waits for the disk. A
+//! failed sync is fatal. The commit index is written with the next sync or within 100 ms, so a node
+//! that restarts alone shows what was committed. Group commit uses no timer: a batch is whatever
+//! arrived during the previous sync.
 
 pub(crate) mod pins;
 mod shard;
@@ -42,11 +42,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use self::{
     sync_times::SyncTimes,
-    tail::{Tail, TailState, Weight},
+    tail::{LogSize, Tail, TailState},
     thread::{Syncer, Write},
 };
 use super::{
-    proposer::spans::Watched,
+    proposer::spans::SpanHandle,
     types::{Entry, LogId, Types, Vote, entry_from, log_id_from, vote_from, watched},
 };
 use crate::{
@@ -55,38 +55,38 @@ use crate::{
     storage::{LogMark, LogStore},
 };
 
-/// Operations that wait for the sync thread; beyond it openraft's core waits, and with it the
-/// proposers.
+/// The capacity of the sync thread's queue. When it is full, openraft's core and the proposers
+/// wait.
 const QUEUE: usize = 8192;
-/// Read at a time of what is to be applied.
+/// Bytes read at a time for applying.
 const READ_AHEAD_BYTES: usize = 2 << 20;
-/// A purge costs a flush: it is worth it for an eighth of what is kept.
+/// A purge costs a flush, so it waits until it can remove an eighth of the retained amount.
 const PURGE_SHARE: u64 = 8;
 
-/// How much log a replica keeps for followers that come back.
+/// How much log a replica retains for followers that need to catch up.
 #[derive(Debug, Clone, Copy)]
 pub struct LogKept {
     pub entries: u64,
     pub bytes: u64,
 }
 
-/// Whose log it is stands among the marks of the shard that every node has.
+/// The log's owner is recorded under the shard that every node has.
 const OWNER_SHARD: ShardId = 0;
 
-/// One per node. Cheap to clone.
+/// The Raft logs of all shards of a node. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct SharedLog {
     inner: Arc<Inner>,
 }
 
 struct Inner {
-    /// Gone once the log is closed.
+    /// `None` once the log is closed.
     store: RwLock<Option<Arc<dyn LogStore>>>,
     queue: mpsc::Sender<Write>,
-    /// The sync thread waits without a timeout.
+    /// Whether the sync thread is parked without a timeout.
     is_idle: AtomicBool,
     clock: Clock,
-    /// When the write that is under way began; 0 if none is. A watchdog looks at it.
+    /// When the write in flight began, or 0 if there is none. A watchdog reads it.
     writing_since_ms: AtomicU64,
     sync_times: SyncTimes,
     failed: watch::Sender<Option<String>>,
@@ -134,7 +134,7 @@ impl SharedLog {
         let vote = mark::<peer::Vote>(store.as_ref(), shard, LogMark::Vote)?
             .map(|vote| vote_from(Some(vote)).map_err(io::Error::other))
             .transpose()?;
-        let state = TailState::new(last, purged, vote, stored_weight(store.as_ref(), shard)?);
+        let state = TailState::new(last, purged, vote, stored_size(store.as_ref(), shard)?);
         let tail = Arc::new(Tail {
             state: RwLock::new(state),
         });
@@ -146,7 +146,7 @@ impl SharedLog {
         })
     }
 
-    /// How long the write that is under way has taken so far.
+    /// Returns how long the write in flight has taken so far.
     pub(crate) fn stalled_for(&self) -> Duration {
         match self.inner.writing_since_ms.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
@@ -154,14 +154,13 @@ impl SharedLog {
         }
     }
 
-    /// How long a sync takes here, of the slower ones; the one that is under way counts as soon as
-    /// it takes longer.
+    /// Returns the recent tail latency of syncs, or the age of the write in flight if that is more.
     pub(crate) fn sync_time(&self) -> Duration {
         self.inner.sync_times.slow().max(self.stalled_for())
     }
 
-    /// Syncs twice for nothing, so that a cluster without a leader knows how long that takes:
-    /// what an election may take depends on it.
+    /// Syncs twice to measure the disk, so that a cluster without a leader can size its election
+    /// timeouts.
     pub(crate) async fn measure(&self) -> io::Result<()> {
         for _ in 0..2 {
             let (done, synced) = oneshot::channel();
@@ -171,13 +170,13 @@ impl SharedLog {
         Ok(())
     }
 
-    /// Why the log can be written no more; `None` while it can.
+    /// Subscribes to the log's fatal error, which is `None` while the log is writable.
     pub(crate) fn failed(&self) -> watch::Receiver<Option<String>> {
         self.inner.failed.subscribe()
     }
 
-    /// Makes this the log of that node of that cluster, durably, before anything is written for it.
-    /// Refused if it is another's already.
+    /// Durably records the node and cluster that own this log, before anything else is written.
+    /// Fails if it has another owner.
     pub(crate) async fn claim(&self, cluster_id: &str, node_id: u64) -> io::Result<()> {
         if let Some(owner) = self.owner()? {
             return if (owner.cluster_id.as_str(), owner.node_id) == (cluster_id, node_id) {
@@ -210,12 +209,12 @@ impl SharedLog {
         Ok(vote.is_none() && self.owner()?.is_none())
     }
 
-    /// The cluster and node that the log belongs to; `None` while it is nobody's.
+    /// Returns the cluster and node that own the log, if any.
     pub(crate) fn owner(&self) -> io::Result<Option<peer::ClusterRecord>> {
         mark(self.inner.store()?.as_ref(), OWNER_SHARD, LogMark::Cluster)
     }
 
-    /// Makes durable what is noted of what was synced. Slow: off the async threads.
+    /// Makes the record of synced positions durable. Blocks, so keep it off the async threads.
     pub(crate) fn keep_note(&self) -> io::Result<()> {
         self.inner.store()?.keep_note()
     }
@@ -224,7 +223,7 @@ impl SharedLog {
         self.inner.store()?.disk_bytes()
     }
 
-    /// Gives the space of purged entries back. Slow: off the async threads.
+    /// Reclaims the space of purged entries. Blocks, so keep it off the async threads.
     pub(crate) fn compact(&self) -> io::Result<()> {
         self.inner.store()?.compact()
     }
@@ -279,7 +278,7 @@ impl RaftLogReader<Types> for ShardLog {
         Ok(self.tail.state.read().vote)
     }
 
-    /// A part at a time: what is read and not yet applied is bounded, however much there is.
+    /// Reads in parts, which bounds the memory held by entries that are not yet applied.
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: RB,
@@ -344,8 +343,8 @@ impl RaftLogStorage<Types> for ShardLog {
             .await
     }
 
-    /// Never past what the log holds: the mark may have reached the file before the entries it
-    /// speaks of were synced.
+    /// Clamped to the end of the log: the commit index may have reached the disk before its entries
+    /// were synced.
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         let committed = mark::<peer::LogId>(
             self.log.inner.store()?.as_ref(),
@@ -375,7 +374,7 @@ impl RaftLogStorage<Types> for ShardLog {
         entries
             .iter()
             .filter_map(watched)
-            .for_each(Watched::appended);
+            .for_each(SpanHandle::appended);
         {
             let mut state = self.tail.state.write();
             for entry in &entries {
@@ -421,10 +420,10 @@ impl RaftLogStorage<Types> for ShardLog {
     }
 }
 
-/// What a shard's log weighs that is there already: its share of the file's bytes.
-fn stored_weight(store: &dyn LogStore, shard: ShardId) -> io::Result<Weight> {
+/// Estimates the size of a shard's stored log as its share of all entries on disk.
+fn stored_size(store: &dyn LogStore, shard: ShardId) -> io::Result<LogSize> {
     let Some((first, last)) = store.bounds(shard)? else {
-        return Ok(Weight::default());
+        return Ok(LogSize::default());
     };
     let mut all = 0u64;
     // Shards are numbered from 0, and a shard whose log is empty has no share.
@@ -438,7 +437,7 @@ fn stored_weight(store: &dyn LogStore, shard: ShardId) -> io::Result<Weight> {
     let entries = last - first + 1;
     let share =
         u128::from(store.disk_bytes()?) * u128::from(entries) / u128::from(all.max(entries));
-    Ok(Weight::of_store(
+    Ok(LogSize::of_store(
         first,
         last + 1,
         u64::try_from(share).unwrap_or(u64::MAX),

@@ -1,11 +1,9 @@
-//! Which part of the log the followers of snapshots still need: what was committed after theirs was
-//! made. Were that purged before a follower has it, the follower would need the next snapshot, and
-//! under load never come level.
+//! Keeps the log entries that follow a snapshot from being purged while a follower needs them.
+//! Otherwise the follower would need another snapshot, and under load would never catch up.
 //!
-//! A follower's pin is set when its snapshot sets out, and goes forward with what the follower has.
-//! It falls if the snapshot does not arrive, once the follower is level with what is kept for
-//! everybody, or when it has not moved for a while: a follower that takes no snapshot, try after
-//! try, must not hold the log.
+//! A pin is set when the snapshot is sent, and advances with the follower's match index. It is
+//! released if the snapshot fails, when the follower reaches the normally retained log, or when it
+//! stops advancing: a follower that fails repeatedly must not hold the log.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -13,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::runtime::clock::Clock;
 
-/// How long a follower may stand still before its pin falls.
+/// How long a pin lasts without progress.
 const GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
@@ -23,16 +21,16 @@ pub(crate) struct LogPins {
 }
 
 struct Pin {
-    /// What the follower has, or will have with its snapshot.
+    /// The index that the follower has, or will have once its snapshot is installed.
     index: u64,
-    /// Snapshots to it that are on their way: two when a transfer is replaced by another.
+    /// Snapshots in flight to the follower: two when one transfer replaces another.
     sending: u32,
     /// Monotonic.
     moved_at: Duration,
 }
 
-/// A follower's pin, while its snapshot is on its way.
-pub(crate) struct Pinned {
+/// Holds a follower's pin while its snapshot is in flight.
+pub(crate) struct PinGuard {
     pins: LogPins,
     follower: u64,
     arrived: bool,
@@ -46,8 +44,8 @@ impl LogPins {
         }
     }
 
-    /// A snapshot that is as far as `index` sets out to a follower.
-    pub(crate) fn pin(&self, follower: u64, index: u64) -> Pinned {
+    /// Pins the log from `index` for a snapshot that is about to be sent.
+    pub(crate) fn pin(&self, follower: u64, index: u64) -> PinGuard {
         let moved_at = self.clock.monotonic();
         let mut pins = self.pins.lock();
         let pin = pins.entry(follower).or_insert(Pin {
@@ -55,7 +53,7 @@ impl LogPins {
             sending: 0,
             moved_at,
         });
-        // A pin without a transfer is that of an older snapshot, after which the follower fell
+        // A pin without a transfer is left from an older snapshot, after which the follower fell
         // behind again.
         pin.index = if pin.sending == 0 {
             index
@@ -64,14 +62,14 @@ impl LogPins {
         };
         pin.sending += 1;
         pin.moved_at = moved_at;
-        Pinned {
+        PinGuard {
             pins: self.clone(),
             follower,
             arrived: false,
         }
     }
 
-    /// A follower says that it has the log up to `index`.
+    /// Advances a follower's pin to its match index.
     pub(crate) fn moved(&self, follower: u64, index: u64) {
         if let Some(pin) = self.pins.lock().get_mut(&follower)
             && index > pin.index
@@ -88,7 +86,7 @@ impl LogPins {
         }
     }
 
-    /// The first index to keep, where `kept` is what is kept for everybody.
+    /// Returns the first index to retain. `kept` is that index without any pins.
     pub(crate) fn keep_from(&self, kept: u64) -> u64 {
         let now = self.clock.monotonic();
         let mut pins = self.pins.lock();
@@ -100,14 +98,14 @@ impl LogPins {
     }
 }
 
-impl Pinned {
-    /// The follower has the snapshot: it has time to read on from the log.
+impl PinGuard {
+    /// Marks the snapshot as delivered, so the pin stays while the follower catches up.
     pub(crate) fn arrived(mut self) {
         self.arrived = true;
     }
 }
 
-impl Drop for Pinned {
+impl Drop for PinGuard {
     fn drop(&mut self) {
         let now = self.pins.clock.monotonic();
         let mut pins = self.pins.pins.lock();

@@ -1,5 +1,5 @@
-//! What a replica asks of its shard's log beside what openraft does: how far it goes, what is worth
-//! purging, what it lost, and order after a crash.
+//! Operations on a shard's log beyond openraft's traits: bounds, retention, loss detection and
+//! crash repair.
 
 use std::io;
 
@@ -18,51 +18,52 @@ impl ShardLog {
         self.tail.state.read().last.as_ref().map_or(0, LogId::index)
     }
 
-    /// Of the newest entry, purged or not.
+    /// Returns the ID of the newest entry, even if it was purged.
     pub(crate) fn last_id(&self) -> Option<LogId> {
         let state = self.tail.state.read();
         state.last.or(state.purged)
     }
 
-    /// First index to keep: so many entries after it, or so many bytes, whichever are fewer.
+    /// Returns the first index to retain under the entry limit or the byte limit, whichever is
+    /// less.
     pub(crate) fn keep_from(&self, kept: LogKept) -> u64 {
         let state = self.tail.state.read();
         let next = state.last.as_ref().map_or(0, |last| last.index() + 1);
         next.saturating_sub(kept.entries)
-            .max(state.weight.keep_from(kept.bytes))
+            .max(state.size.keep_from(kept.bytes))
     }
 
-    /// First index that is not purged.
+    /// Returns the first index that is not purged.
     pub(crate) fn first_index(&self) -> u64 {
         self.tail.state.read().first_index()
     }
 
-    /// Whether enough goes if the log begins at this index.
+    /// Returns true if purging up to `keep_from` removes enough to justify a flush.
     pub(crate) fn is_worth_purging(&self, keep_from: u64, kept: LogKept) -> bool {
         let state = self.tail.state.read();
         let first = state.first_index();
         let (entries, bytes) = (
             keep_from.saturating_sub(first),
-            state.weight.between(first, keep_from),
+            state.size.between(first, keep_from),
         );
         entries > 0 && (entries >= kept.entries / PURGE_SHARE || bytes >= kept.bytes / PURGE_SHARE)
     }
 
-    /// For one purge at a time: two would undo each other's idea of what is to be kept.
+    /// Serializes purges, which would otherwise overwrite each other's retention bound.
     pub(crate) async fn purge_alone(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.purging.lock().await
     }
 
-    /// Brings a log in order that a crash left behind its state. The state is made of committed
-    /// entries, so an entry of another term in the place of the last applied one is not committed,
-    /// nor is any after it: openraft would refuse to start on them.
+    /// Repairs a log that a crash left behind its state. The state holds only committed entries, so
+    /// an entry of another term at the applied index is uncommitted, as are all after it. openraft
+    /// would refuse to start on them.
     pub(crate) async fn heal(&self, applied: Option<peer::LogId>) -> io::Result<()> {
         let Some(applied) = applied.map(log_id_from) else {
             return Ok(());
         };
         let index = applied.index();
         let in_its_place = self.entries(index, index + 1, 1).await?;
-        // Or all of it is before, and of a later term: left over from before a snapshot.
+        // A log that ends earlier but in a later term is left over from before a snapshot.
         let left_over = self
             .tail
             .state
@@ -106,18 +107,18 @@ impl ShardLog {
             .map_err(|_| io::Error::other("the log cannot be written"))
     }
 
-    /// What this log had acknowledged and does not hold any more: since it was opened, or since an
-    /// earlier start, until [`ShardLog::made_good`]. Its vote is not among it: that was given back.
+    /// Returns the acknowledged entries that this log has lost. The loss is reported across
+    /// restarts until [`ShardLog::made_good`]. It does not include the vote, which was restored.
     ///
-    /// Until then the replica must neither grant votes nor stand for one: a leader elected by its
-    /// vote may lack what was committed by its acknowledgement. It is made good once the replica
-    /// has applied all that a leader proved to be committed after this start (a read index): that
-    /// leader was elected without it, or before the loss, and so has all of it.
+    /// Until then the replica must neither vote nor campaign: a leader elected with its vote may
+    /// lack entries that its acknowledgement committed. The loss is repaired once the replica has
+    /// applied a read index obtained after this start. That leader was elected without this
+    /// replica, or before the loss, and so has every committed entry.
     pub(crate) fn lost_acknowledged(&self) -> io::Result<Option<Lost>> {
         Ok(self.log.inner.store()?.lost(self.shard))
     }
 
-    /// See [`ShardLog::lost_acknowledged`].
+    /// Clears the loss that [`ShardLog::lost_acknowledged`] reports.
     pub(crate) async fn made_good(&self) -> io::Result<()> {
         let (store, shard) = (self.log.inner.store()?, self.shard);
         crate::runtime::task::blocking(move || store.made_good(shard))
@@ -129,8 +130,8 @@ impl ShardLog {
         self.tail.state.read().vote.is_some()
     }
 
-    /// Entries of the range, until `max_bytes` are passed by the last of them; at least one if
-    /// there is any.
+    /// Reads a range, stopping after the entry that reaches `max_bytes`. Returns at least one entry
+    /// if the range has any.
     pub(super) async fn entries(
         &self,
         start: u64,
@@ -151,7 +152,7 @@ impl ShardLog {
         if start >= from_store_to {
             return Ok(newer);
         }
-        // Off the async threads: a device that hangs must not stop them.
+        // A hung disk must not block the async threads.
         let (store, shard) = (self.log.inner.store()?, self.shard);
         let read = crate::runtime::task::blocking(move || -> io::Result<Vec<Entry>> {
             let rows = store.read(shard, start..from_store_to, max_bytes)?;
@@ -170,7 +171,7 @@ impl ShardLog {
     }
 }
 
-/// Entries until so many bytes are passed: the last of them passes the bound.
+/// Takes entries up to and including the one that reaches `bytes`.
 fn up_to<'e>(
     bytes: usize,
     entries: impl Iterator<Item = &'e Entry>,

@@ -1,13 +1,13 @@
-//! How long syncs take on this disk: what the pace of the cluster follows from.
+//! Recent sync latencies of the log's disk, an input to the Raft timeouts.
 
 use std::{collections::VecDeque, time::Duration};
 
 use parking_lot::Mutex;
 
-/// So many of the last ones count: an idle leader syncs twice a second.
-const COUNTED: usize = 64;
-/// The slowest ones that do not count: a hiccup is not how a disk is.
-const HICCUPS: usize = 1;
+/// The number of samples. An idle leader syncs twice a second.
+const SAMPLES: usize = 64;
+/// How many of the slowest samples are ignored as outliers.
+const OUTLIERS: usize = 1;
 
 #[derive(Default)]
 pub(super) struct SyncTimes {
@@ -17,17 +17,17 @@ pub(super) struct SyncTimes {
 impl SyncTimes {
     pub(super) fn add(&self, took: Duration) {
         let mut last = self.last.lock();
-        if last.len() == COUNTED {
+        if last.len() == SAMPLES {
             last.pop_front();
         }
         last.push_back(took);
     }
 
-    /// Of the last ones the slowest but a hiccup; nothing before there was more than that.
+    /// Returns the slowest recent sync, ignoring outliers. Zero if there are too few samples.
     pub(super) fn slow(&self) -> Duration {
         let mut last: Vec<Duration> = self.last.lock().iter().copied().collect();
         last.sort_unstable();
-        last.iter().rev().nth(HICCUPS).copied().unwrap_or_default()
+        last.iter().rev().nth(OUTLIERS).copied().unwrap_or_default()
     }
 }
 
@@ -46,7 +46,7 @@ mod tests {
         assert_eq!(times.slow(), ms(2));
         times.add(ms(700));
         assert_eq!(times.slow(), ms(700));
-        for _ in 0..COUNTED {
+        for _ in 0..SAMPLES {
             times.add(ms(3));
         }
         assert_eq!(times.slow(), ms(3), "what was long ago is forgotten");

@@ -1,5 +1,5 @@
-//! The newest entries of a shard, in memory: everything not yet synced, and as much of the rest as
-//! fits. And what the log weighs, by index, so that it can be kept to so many bytes.
+//! The in-memory tail of a shard's log: all unsynced entries, and as many synced ones as fit. Also
+//! tracks the log's size by index, for retention by bytes.
 
 use std::collections::VecDeque;
 
@@ -25,7 +25,7 @@ pub(super) struct TailState {
     pub(super) last: Option<LogId>,
     pub(super) purged: Option<LogId>,
     pub(super) vote: Option<Vote>,
-    pub(super) weight: Weight,
+    pub(super) size: LogSize,
 }
 
 impl Tail {
@@ -37,12 +37,12 @@ impl Tail {
 }
 
 impl TailState {
-    /// Nothing in memory, everything in the store.
+    /// Creates an empty tail, with all entries in the store.
     pub(super) fn new(
         last: Option<LogId>,
         purged: Option<LogId>,
         vote: Option<Vote>,
-        weight: Weight,
+        size: LogSize,
     ) -> Self {
         let first = last
             .as_ref()
@@ -56,7 +56,7 @@ impl TailState {
             last,
             purged,
             vote,
-            weight,
+            size,
         }
     }
 
@@ -68,15 +68,15 @@ impl TailState {
         if self.entries.is_empty() {
             self.first = entry.log_id().index();
         }
-        self.weight
+        self.size
             .push(entry.log_id().index(), entry_bytes(&entry) as u64);
         self.bytes += entry_bytes(&entry);
         self.last = Some(entry.log_id());
         self.entries.push_back(entry);
     }
 
-    /// Everything up to `last` is in the store, unless the log was truncated meanwhile and another
-    /// entry took its place, or none: what is in the store then is what was taken back.
+    /// Marks entries up to `last` as stored. Does nothing if `last` has been truncated or replaced
+    /// since: the store then holds the discarded entries.
     fn synced(&mut self, last: LogId) {
         let position = last.index().checked_sub(self.first);
         let entry = position
@@ -88,7 +88,7 @@ impl TailState {
         }
     }
 
-    /// Gives up what is in the store, oldest first, while there is too much.
+    /// Evicts stored entries, oldest first, while the tail is over its limit.
     fn trim(&mut self) {
         while self.bytes > TAIL_BYTES && self.first < self.synced_to {
             self.pop_front();
@@ -110,10 +110,10 @@ impl TailState {
         {
             if let Some(entry) = self.entries.pop_back() {
                 self.bytes -= entry_bytes(&entry);
-                self.weight.pop(entry_bytes(&entry) as u64);
+                self.size.pop(entry_bytes(&entry) as u64);
             }
         }
-        self.weight.truncate_from(from);
+        self.size.truncate_from(from);
         self.first = self.first.min(from);
         self.synced_to = self.synced_to.min(from);
     }
@@ -136,30 +136,29 @@ impl TailState {
         {
             self.last = Some(to);
         }
-        self.weight.purge_to(to.index());
+        self.size.purge_to(to.index());
         self.purged = Some(to);
     }
 }
 
-/// How many bytes of entries there are before an index, known exactly at some: the marks.
+/// The cumulative size of the log, sampled at some indexes (the marks).
 #[derive(Default)]
-pub(super) struct Weight {
-    /// Of all entries pushed so far, purged ones too.
+pub(super) struct LogSize {
+    /// Bytes of all entries pushed so far, including purged ones.
     total: u64,
-    /// Index, and bytes of what is before it. The first is not after the log's first index, as far
-    /// as that was ever known.
+    /// Pairs of an index and the bytes before it. The first mark is at or before the log's first
+    /// index, as far as that is known.
     marks: VecDeque<(u64, u64)>,
 }
 
-/// Entries between two marks, and bytes, whichever comes first.
+/// A new mark is added after this many entries or bytes, whichever comes first.
 const MARK_ENTRIES: u64 = 256;
 const MARK_BYTES: u64 = 4 << 20;
-/// Marks for a log that was there at the start.
+/// The number of marks for a log that exists at startup.
 const MARKS_AT_START: u64 = 64;
 
-impl Weight {
-    /// Of a log that was there at the start, entries `first..end` with so many bytes in all: taken
-    /// as evenly spread.
+impl LogSize {
+    /// Estimates the marks of an existing log by spreading `bytes` evenly over `first..end`.
     pub(super) fn of_store(first: u64, end: u64, bytes: u64) -> Self {
         let entries = end - first;
         let steps = MARKS_AT_START.min(entries);
@@ -185,7 +184,7 @@ impl Weight {
         self.total += bytes;
     }
 
-    /// The last entry is taken back.
+    /// Subtracts the last entry.
     fn pop(&mut self, bytes: u64) {
         self.total = self.total.saturating_sub(bytes);
     }
@@ -194,20 +193,20 @@ impl Weight {
         while let Some(&(index, before)) = self.marks.back()
             && index >= from
         {
-            // What was taken back in the store alone, without `pop`, goes by the marks.
+            // Entries truncated only in the store had no `pop`, so use the marks.
             self.total = self.total.min(before);
             self.marks.pop_back();
         }
     }
 
-    /// Keeps the mark that tells how much there is before the first index left.
+    /// Drops purged marks, except the last one at or before the new first index.
     fn purge_to(&mut self, to: u64) {
         while self.marks.get(1).is_some_and(|&(index, _)| index <= to + 1) {
             self.marks.pop_front();
         }
     }
 
-    /// The first index to keep so that these bytes remain, and a mark's distance more at most.
+    /// Returns the first index to retain so that `bytes` remain, plus at most one mark interval.
     pub(super) fn keep_from(&self, bytes: u64) -> u64 {
         let surplus = self.total.saturating_sub(bytes);
         self.marks
@@ -217,7 +216,7 @@ impl Weight {
             .map_or(0, |&(index, _)| index)
     }
 
-    /// Bytes of the entries `from..to`, to a mark's distance.
+    /// Returns the size of the entries `from..to`, accurate to one mark interval.
     pub(super) fn between(&self, from: u64, to: u64) -> u64 {
         self.before(to).saturating_sub(self.before(from))
     }

@@ -1,4 +1,4 @@
-//! The log against stores that hang, fail and come back.
+//! Tests of the log with stores that hang, fail and recover.
 
 use std::ops::Range;
 

@@ -1,7 +1,7 @@
-//! The sync thread: takes all that is queued, writes it as one batch, syncs once, tells who waited.
+//! The sync thread: drains the queue, writes one batch, syncs once and notifies the waiters.
 //!
-//! A committed index that comes alone waits for the next batch, or [`COMMITTED_WITHIN`], or the
-//! end: it costs no write of its own, and while the log is busy no wake-up.
+//! A commit index on its own waits for the next batch, for [`COMMITTED_WITHIN`] or for shutdown.
+//! While the log is busy, it therefore costs neither a write nor a wake-up.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{Inner, OWNER_SHARD, QUEUE, tail::Tail};
 use crate::{
     consensus::{
-        proposer::spans::Watched,
+        proposer::spans::SpanHandle,
         types::{Entry, LogId, Types, Vote, entry_to, log_id_to, vote_to, watched},
     },
     runtime::events::Events,
@@ -28,7 +28,7 @@ use crate::{
     storage::{LogBatch, LogMark},
 };
 
-/// How long a committed index may stay in memory only.
+/// How long a commit index may stay in memory only.
 const COMMITTED_WITHIN: Duration = Duration::from_millis(100);
 
 pub(super) enum Write {
@@ -59,31 +59,31 @@ pub(super) enum Write {
         shard: ShardId,
         to: LogId,
     },
-    /// Answered after everything before it is durable.
+    /// Completes once everything before it is durable.
     Barrier {
         done: oneshot::Sender<()>,
     },
     Close,
 }
 
-/// The thread's side.
+/// The state of the sync thread.
 pub(super) struct Syncer {
     log: Arc<Inner>,
     events: Arc<dyn Events>,
-    committed: Committed,
-    /// Nothing in the queue has waited since before this monotonic time.
+    committed: PendingCommits,
+    /// Everything in the queue arrived after this monotonic time.
     looked_at: Duration,
 }
 
-/// Committed indexes that are not written yet, newest per shard.
+/// The newest unwritten commit index of each shard.
 #[derive(Default)]
-struct Committed {
+struct PendingCommits {
     of: BTreeMap<ShardId, Option<LogId>>,
-    /// Since when the oldest waits, as monotonic time.
+    /// When the oldest began to wait, in monotonic time.
     since: Duration,
 }
 
-impl Committed {
+impl PendingCommits {
     fn insert(&mut self, shard: ShardId, committed: Option<LogId>, now: Duration) {
         if self.of.is_empty() {
             self.since = now;
@@ -91,7 +91,7 @@ impl Committed {
         self.of.insert(shard, committed);
     }
 
-    /// How long they may still wait; `None` if there is nothing to write.
+    /// Returns how much longer they may wait, or `None` if there is nothing to write.
     fn may_wait(&self, now: Duration) -> Option<Duration> {
         (!self.of.is_empty())
             .then(|| COMMITTED_WITHIN.saturating_sub(now.saturating_sub(self.since)))
@@ -114,7 +114,7 @@ impl Syncer {
             looked_at: log.clock.monotonic(),
             log,
             events,
-            committed: Committed::default(),
+            committed: PendingCommits::default(),
         }
     }
 
@@ -138,13 +138,13 @@ impl Syncer {
         }
     }
 
-    /// Until there may be something to write. While the log is busy this thread looks again in time by
-    /// itself, so that a committed index need not wake it.
+    /// Parks until there may be work. While the log is busy the thread wakes on a timer, so that a
+    /// commit index need not wake it.
     fn wait(&mut self, writes: &mpsc::Receiver<Write>, busy_until: Duration) {
         let now = self.log.clock.monotonic();
         let timeout = self.committed.may_wait(now).or(busy_until.checked_sub(now));
         self.log.is_idle.store(timeout.is_none(), Ordering::Relaxed);
-        // With the one in `enqueue`: either it sees the flag, or this thread sees its write.
+        // Pairs with the fence in `enqueue`: it sees the flag, or this thread sees its write.
         fence(Ordering::SeqCst);
         match timeout {
             _ if !writes.is_empty() => {}
@@ -156,10 +156,10 @@ impl Syncer {
         }
     }
 
-    /// One group: one batch, one sync if anybody waits for it, then the callbacks.
+    /// Writes a group as one batch, syncs if any write needs it, and runs the callbacks.
     fn write(&mut self, group: Vec<Write>) {
         let mut batch = LogBatch::default();
-        let mut waiting = Waiting::default();
+        let mut waiting = BatchWaiters::default();
         for write in group {
             self.stage(write, &mut batch, &mut waiting);
         }
@@ -199,7 +199,7 @@ impl Syncer {
         }
     }
 
-    fn stage(&mut self, write: Write, batch: &mut LogBatch, waiting: &mut Waiting) {
+    fn stage(&mut self, write: Write, batch: &mut LogBatch, waiting: &mut BatchWaiters) {
         match write {
             Write::Append {
                 shard,
@@ -214,7 +214,7 @@ impl Syncer {
                         record::encode(&entry_to(entry)),
                     );
                 }
-                waiting.appends.push(Appended {
+                waiting.appends.push(PendingAppend {
                     shard,
                     watched: entries.iter().filter_map(watched).cloned().collect(),
                     last: entries.last().map(|entry| entry.log_id()),
@@ -237,7 +237,7 @@ impl Syncer {
                 batch.truncate_from(shard, from);
                 waiting.durable = true;
             }
-            // The mark says what is gone before it goes, in the same batch.
+            // The purge mark goes first, in the same batch as the deletion.
             Write::Purge { shard, to } => {
                 batch.set_mark(shard, LogMark::Purged, record::encode(&log_id_to(&to)));
                 batch.purge_to(shard, to.index());
@@ -248,26 +248,26 @@ impl Syncer {
     }
 }
 
-struct Appended {
+struct PendingAppend {
     shard: ShardId,
-    /// Those of its entries that somebody watches.
-    watched: Vec<Watched>,
+    /// The spans of the traced entries.
+    watched: Vec<SpanHandle>,
     last: Option<LogId>,
     tail: Arc<Tail>,
     flushed: IOFlushed<Types>,
 }
 
-/// Who hears about a group.
+/// The callbacks of one group.
 #[derive(Default)]
-struct Waiting {
-    appends: Vec<Appended>,
-    /// Of votes, and of whose log it is.
+struct BatchWaiters {
+    appends: Vec<PendingAppend>,
+    /// For vote and owner writes.
     marks: Vec<oneshot::Sender<io::Result<()>>>,
     barriers: Vec<oneshot::Sender<()>>,
     durable: bool,
 }
 
-impl Waiting {
+impl BatchWaiters {
     fn needs_sync(&self) -> bool {
         self.durable
             || !self.appends.is_empty()
@@ -275,12 +275,12 @@ impl Waiting {
             || !self.barriers.is_empty()
     }
 
-    /// openraft takes a completion as a watermark: of many only each shard's newest is told, which
-    /// saves it as many wake-ups.
+    /// openraft treats a completion as a watermark, so notifying only each shard's newest append
+    /// saves wake-ups.
     fn succeed(self) {
         let mut told: Vec<ShardId> = Vec::new();
         for appended in self.appends.into_iter().rev() {
-            appended.watched.iter().for_each(Watched::synced);
+            appended.watched.iter().for_each(SpanHandle::synced);
             appended.tail.synced(appended.last);
             let newest = !told.contains(&appended.shard);
             if newest || !matches!(appended.flushed, IOFlushed::Notify(_)) {

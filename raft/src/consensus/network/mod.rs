@@ -1,13 +1,12 @@
-//! The Raft protocol outwards: openraft's network, one client per peer, shard and purpose.
+//! openraft's outbound network, with one client per peer, shard and channel purpose.
 //!
-//! Appends go through one bidirectional stream, pipelined: requests are sent as they come, answers
-//! arrive in their order. The stream ends with an error when the follower needs entries that are to
-//! be purged, so that openraft purges them and sends a snapshot. A heartbeat is a call of its own,
-//! which once sent is never cancelled by us, so that it reaches a far learner; votes take its
-//! channel and wait behind no append.
+//! Appends are pipelined on one bidirectional stream, and responses arrive in order. The stream
+//! fails when the follower needs entries that are about to be purged, so that openraft purges them
+//! and sends a snapshot. A heartbeat is a unary call that outlives openraft's wait for it, so that
+//! it reaches a distant learner. Votes use the heartbeat channel and never queue behind appends.
 #![allow(clippy::result_large_err, reason = "openraft's own error types")]
 
-pub(crate) mod piggyback;
+mod piggyback;
 mod preflight;
 #[cfg(test)]
 mod tests;
@@ -57,7 +56,7 @@ use crate::{
     state::State,
     transport::{
         CallError, Peers, Purpose,
-        call::MemberQuestion,
+        call::MemberRpc,
         pacing::{PeerChannel, Upload},
         packed,
     },
@@ -68,16 +67,15 @@ const STREAM_STALLED: Duration = Duration::from_secs(2);
 /// How often an unanswered transfer is checked for progress.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// A snapshot attempt that lasts this long has outlived the keepalive, so its connection carries data.
-const SNAPSHOT_UNDER_WAY: Duration = Duration::from_secs(5);
-/// What a call may take that waits for nothing.
+const SNAPSHOT_PROGRESS_AFTER: Duration = Duration::from_secs(5);
+/// The base timeout of a call that the peer can answer at once.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// A vote counts for as long as its candidate stands: slow disks, whose pace nobody may know yet,
-/// only make it late.
+/// Generous, because a vote is useful for the whole campaign, and slow disks may not have been
+/// measured yet.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A heartbeat is given up after this: the farthest learner has it by then. Until then its answer
-/// counts, however late.
+/// Long enough to reach the most distant learner. Any response within this time counts.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Heartbeats on their way to one peer: as many as are sent until the first of them is given up.
+/// The limit on heartbeats in flight to one peer: enough to last until the first times out.
 const HEARTBEATS_MAX: usize = 64;
 const PACKED_SINCE_LEVEL: u32 = 6;
 /// A peer that does not answer a heartbeat within this is sent no snapshot.
@@ -85,13 +83,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Rpc<T> = Result<T, RPCError<Types>>;
 
-/// Makes clients for one shard.
+/// Creates the peer clients of one shard.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) peers: Arc<Peers>,
     pub(crate) state: Arc<State>,
     pub(crate) shard: ShardId,
-    /// The log below this index is about to go: followers that need it get a snapshot.
+    /// The log below this index is about to be purged. Followers that need it get a snapshot.
     pub(crate) keep_from: Arc<AtomicU64>,
     pub(crate) snapshots: Arc<super::snapshot::Sender>,
     pub(crate) leader_clock: Arc<LeaderClock>,
@@ -102,8 +100,8 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Followers judge by log time, not by their leader's raw clock. A leader's message names its
-    /// term.
+    /// Builds a header with log time in place of the wall clock. `leads` is the leader's term, for
+    /// messages that carry its proof and majority hash.
     fn header(&self, to: u64, leads: Option<u64>) -> wire::Header {
         let header = self.peers.header(to, self.shard);
         wire::Header {
@@ -114,7 +112,7 @@ impl Network {
         }
     }
 
-    /// Older members know of no packed entries.
+    /// Returns true if every member supports compressed entries.
     fn all_unpack(&self) -> bool {
         self.state.applied_record().feature_level >= PACKED_SINCE_LEVEL
     }
@@ -153,7 +151,7 @@ pub(crate) struct PeerClient {
     target: u64,
     address: String,
     purpose: Purpose,
-    /// One permit for each that may yet be sent.
+    /// Limits the heartbeats in flight.
     heartbeats: Arc<Semaphore>,
 }
 
@@ -164,13 +162,13 @@ impl PeerClient {
             .heard(self.network.shard, self.target, reply);
     }
 
-    async fn call<Q: MemberQuestion>(&self, question: Q, timeout: Duration) -> Rpc<Q::Reply> {
+    async fn call<Q: MemberRpc>(&self, request: Q, timeout: Duration) -> Rpc<Q::Reply> {
         self.open()?;
         let header = self.network.header(self.target, None);
         let deadline = self.network.leader_clock.deadline(timeout);
         self.network
             .peers
-            .call_at(&self.address(), header, &deadline, question)
+            .call_at(&self.address(), header, &deadline, request)
             .await
             .map_err(|error| failed(&error))
     }
@@ -191,7 +189,7 @@ impl PeerClient {
         self.network.peers.replica_client(&self.address(), purpose)
     }
 
-    /// Where it is now: members move.
+    /// Returns the peer's current address, which can change.
     fn address(&self) -> String {
         match self.network.peers.member(self.target) {
             Some(member) => member.peer_address,
@@ -199,7 +197,7 @@ impl PeerClient {
         }
     }
 
-    /// A stream, of messages or of files, was ended.
+    /// Converts the failure of an append or snapshot stream, and records a rejection.
     fn stream_failed(&self, status: Status) -> RPCError<Types> {
         let error = CallError::from(status);
         if let CallError::Refused(status) = &error {
@@ -217,8 +215,8 @@ impl PeerClient {
             .answer_timeout(CALL_TIMEOUT)
     }
 
-    /// One append as a call, in a task of its own: openraft drops its call when its time is up, and
-    /// a far learner still shall get it.
+    /// Sends one append as a unary call. It runs in its own task, because openraft drops the call
+    /// at its timeout and a distant learner should still receive it.
     async fn append(
         &self,
         rpc: &AppendEntriesRequest<Types>,
@@ -285,8 +283,8 @@ impl PeerClient {
         }
     }
 
-    /// Whether the peer is there and takes this leader for one: cheap, where a snapshot costs a
-    /// checkpoint. A higher vote if it knows of one.
+    /// Checks that the peer is reachable and accepts this leader, before paying for a checkpoint.
+    /// Returns the peer's vote if that is higher.
     async fn probe(&self, vote: &Vote) -> Rpc<Option<Vote>> {
         let heartbeat = AppendEntriesRequest {
             vote: *vote,
@@ -315,7 +313,7 @@ impl PeerClient {
             pins,
             ..
         } = &self.network;
-        // openraft goes on from the index it announced, however much newer the files are.
+        // openraft resumes from the index that it announced, even if the files are newer.
         let pinned = pins.pin(self.target, announced);
         let sent = snapshots
             .send(
@@ -337,9 +335,9 @@ impl PeerClient {
     }
 }
 
-/// The same with a pause before it is tried again: each try may cost a checkpoint, and openraft
-/// repeats ten at once without one.
-fn unhurried(error: RPCError<Types>) -> StreamingError<Types> {
+/// Makes openraft back off before retrying. Each attempt may cost a checkpoint, and openraft would
+/// otherwise retry ten times without a pause.
+fn with_backoff(error: RPCError<Types>) -> StreamingError<Types> {
     StreamingError::Unreachable(Unreachable::from_string(error))
 }
 
@@ -363,14 +361,14 @@ impl RaftNetworkV2<Types> for PeerClient {
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
         async move {
-            // openraft paces its retries inside this stream: asked before anything can fail, or what
-            // fails at once would be tried again without a pause.
+            // openraft's retry backoff is inside this stream. Poll it before anything can fail, or
+            // an immediate failure would be retried without a pause.
             let Some(mut first) = input.next().await else {
                 return Ok(futures::stream::empty().boxed());
             };
             self.open()?;
-            // openraft's heartbeat worker sends a stream of one, and the next when this one is
-            // done: it is not kept waiting longer than until the next is due.
+            // openraft's heartbeat worker sends one request per stream and waits for it, so return
+            // by the time the next heartbeat is due.
             if self.purpose == Purpose::Control {
                 let pace = self.network.leader_clock.pace();
                 let answer = self.append(&first, pace.answer_timeout(HEARTBEAT_TIMEOUT));
@@ -391,7 +389,10 @@ impl RaftNetworkV2<Types> for PeerClient {
                 return Ok(futures::stream::iter([Ok(answer)]).boxed());
             }
             let input = futures::stream::iter([first]).chain(input);
-            let (progress, upload) = (Arc::new(Progress::default()), Arc::new(Upload::default()));
+            let (progress, upload) = (
+                Arc::new(StreamProgress::default()),
+                Arc::new(Upload::default()),
+            );
             let requests = upload.request(self.outgoing(input, progress.clone()));
             let mut client = self.client(self.purpose);
             let responses = self
@@ -422,13 +423,13 @@ impl RaftNetworkV2<Types> for PeerClient {
         rpc: VoteRequest<Types>,
         _option: RPCOption,
     ) -> Rpc<VoteResponse<Types>> {
-        let question = wire::VoteRequest {
+        let request = wire::VoteRequest {
             header: None,
             vote: Some(vote_to(&rpc.vote)),
             last_log_id: rpc.last_log_id.as_ref().map(log_id_to),
             leadership_transfer: rpc.leadership_transfer,
         };
-        let response = self.call(question, VOTE_TIMEOUT).await?;
+        let response = self.call(request, VOTE_TIMEOUT).await?;
         Ok(VoteResponse::new(
             vote_of(response.vote)?,
             response.last_log_id.map(log_id_from),
@@ -455,8 +456,8 @@ impl RaftNetworkV2<Types> for PeerClient {
         loop {
             tokio::select! {
                 closed = &mut cancel => return Err(StreamingError::Closed(closed)),
-                sent = &mut sending => return sent.map_err(unhurried),
-                () = tokio::time::sleep(SNAPSHOT_UNDER_WAY) => self.note_transferring(),
+                sent = &mut sending => return sent.map_err(with_backoff),
+                () = tokio::time::sleep(SNAPSHOT_PROGRESS_AFTER) => self.note_transferring(),
             }
         }
     }
@@ -466,13 +467,13 @@ impl RaftNetworkV2<Types> for PeerClient {
         req: TransferLeaderRequest<Types>,
         _option: RPCOption,
     ) -> Rpc<openraft::raft::TransferLeaderResponse<Types>> {
-        let question = wire::TransferLeaderRequest {
+        let request = wire::TransferLeaderRequest {
             header: None,
             from_leader: Some(vote_to(req.from_leader())),
             to_node: *req.to_node_id(),
             last_log_id: req.last_log_id().map(log_id_to),
         };
-        let response = self.call(question, self.call_timeout()).await?;
+        let response = self.call(request, self.call_timeout()).await?;
         if !response.accepted {
             return Err(RPCError::Network(NetworkError::from_string(
                 "the peer cannot take over leadership now",
@@ -495,21 +496,21 @@ impl RaftNetworkV2<Types> for PeerClient {
     }
 }
 
-/// What both halves of an append stream know of each other.
+/// State shared by the request and response halves of an append stream.
 #[derive(Default)]
-struct Progress {
+struct StreamProgress {
     sent: AtomicU64,
     answered: AtomicU64,
     behind: AtomicBool,
 }
 
 impl PeerClient {
-    /// The requests as messages, until one needs what is about to be purged, or this node talks to
-    /// its peers no more.
+    /// Encodes the requests. Ends when one needs entries that are about to be purged, or when peer
+    /// traffic is suspended.
     fn outgoing<S>(
         &self,
         input: S,
-        progress: Arc<Progress>,
+        progress: Arc<StreamProgress>,
     ) -> impl Stream<Item = wire::StreamAppendRequest> + Send + 'static + use<S>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
@@ -522,7 +523,7 @@ impl PeerClient {
                 if network.peers.is_closed() {
                     return None;
                 }
-                // Without entries it only tells what is committed, or asks what the follower has.
+                // An empty append only carries the commit index or probes the follower's log.
                 if !rpc.entries.is_empty() && next < network.keep_from.load(Ordering::Relaxed) {
                     progress.behind.store(true, Ordering::Relaxed);
                     return None;
@@ -551,7 +552,7 @@ impl PeerClient {
     async fn unless_stalled<T>(
         &self,
         response: impl Future<Output = T>,
-        progress: &Progress,
+        progress: &StreamProgress,
         upload: &Upload,
     ) -> Rpc<T> {
         let mut response = pin!(response);
@@ -600,7 +601,7 @@ impl PeerClient {
     async fn next_answer(
         &self,
         responses: &mut tonic::Streaming<wire::StreamAppendResponse>,
-        progress: &Progress,
+        progress: &StreamProgress,
         upload: &Upload,
     ) -> Option<Rpc<StreamAppendResult<Types>>> {
         let response = match self
@@ -627,8 +628,8 @@ impl PeerClient {
     }
 }
 
-/// A peer that cannot be reached, or will not have us, is left alone for a while; anything else is
-/// tried again soon.
+/// Converts a call error. openraft backs off from a peer that is unreachable or rejects this node,
+/// and retries other failures soon.
 fn failed(error: &CallError) -> RPCError<Types> {
     let is_for_a_while = match error {
         CallError::NeverSent(_) | CallError::Lost(_) => true,
@@ -638,13 +639,14 @@ fn failed(error: &CallError) -> RPCError<Types> {
         ),
         CallError::Timeout | CallError::GivenUp => false,
     };
-    match is_for_a_while {
-        true => RPCError::Unreachable(Unreachable::from_string(error)),
-        false => RPCError::Network(NetworkError::from_string(error)),
+    if is_for_a_while {
+        RPCError::Unreachable(Unreachable::from_string(error))
+    } else {
+        RPCError::Network(NetworkError::from_string(error))
     }
 }
 
-/// Whoever answers so takes this leader for the leader of its term.
+/// Returns true if the response accepts the sender as the leader of its term.
 fn is_acknowledged(result: Option<&append_response::Result>) -> bool {
     match result {
         Some(

@@ -1,10 +1,10 @@
-//! Lets the commit index ride with the next entries. openraft sends an empty append to each follower for
-//! every commit; while writes follow each other closely that doubles the messages, and the append right
-//! behind it says the same.
+//! Piggybacks the commit index on the next entries. openraft sends each follower an empty append
+//! for every commit. Under steady writes that doubles the messages, although the next append
+//! carries the same index.
 //!
-//! Promises that entries are never delayed or dropped, and that an empty append is dropped only for a
-//! later one, which has its commit index. It is held back only in a steady stream of writes, and for
-//! [`HOLD`] at most: a follower learns of a lone write at once.
+//! Entries are never delayed or dropped, and an empty append is dropped only in favour of a later
+//! one. It is held back only during a steady stream of writes, and for at most [`HOLD`], so a
+//! follower learns of an isolated write at once.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use tokio::time::timeout;
 
 /// How long an empty append may wait for the next one, rounded up to the timer's next tick.
 const HOLD: Duration = Duration::from_millis(1);
-/// Empty appends in a row that were followed within [`HOLD`], before one is held back. Whoever writes and
-/// then waits to read that on a follower is delayed once in so many writes at most.
+/// How many empty appends in a row must be followed within [`HOLD`] before one is held back. A
+/// client that waits to read each write on a follower is delayed at most once in this many writes.
 const STEADY: u32 = 16;
 
 struct Piggyback<S: Stream> {

@@ -1,4 +1,4 @@
-//! What openraft asks of the network, against peers that hang, refuse or are not there.
+//! Tests of openraft's network with peers that hang, refuse or are unreachable.
 
 use std::sync::atomic::AtomicUsize;
 
@@ -390,7 +390,7 @@ async fn votes_never_wait_behind_appends() {
     let _ = client
         .transfer_leader(TransferLeaderRequest::new(vote(), 2, None), option)
         .await;
-    assert_eq!(pair.network.peers.channels.used_for(), [Purpose::Control]);
+    assert_eq!(pair.network.peers.open_channels(), [Purpose::Control]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,8 +1,7 @@
-//! Commands on their way into the log: one task per shard drains a queue, without lingering, into
-//! log entries of many commands, stamps them with the leader's clock, and hands each caller its own
-//! outcome.
+//! Batches commands into log entries. One task per shard drains a queue without lingering, stamps
+//! each entry with log time, and returns each caller's outcomes.
 //!
-//! Once a command left the queue, only openraft's answer `ForwardToLeader` makes certain that it was not
+//! Once a command has left the queue, only openraft's `ForwardToLeader` proves that it was not
 //! applied.
 
 pub(crate) mod queue;
@@ -23,22 +22,21 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use self::{
     queue::{Caller, Commands, MANY_COMMANDS, Outcomes, Pending, Taken, tell_all, tell_each},
-    spans::{Steps, Watched},
+    spans::{EntrySpans, SpanHandle},
 };
 use super::{RaftHandle, leadership::LeaderClock, types, types::Types};
 use crate::{error::WriteError, runtime::task::Tasks, state::record::FORMAT};
 
-/// Entries that are proposed and not yet applied share a window: each takes the larger share of two.
-/// By number, few at a time while the voters are near: what comes meanwhile fills the next one, and an
-/// entry costs more than its commands do. One at a time where many ask: a quarter more of them are
-/// served. Where voters are far, as many as fill in a round trip: nobody waits for an answer from there
-/// to set out.
+/// Entries in flight share a window. Each takes a share by count or by size, whichever is larger.
+/// With nearby voters few are in flight, so commands accumulate: an entry costs more than its
+/// commands. Under load only one is, which serves a quarter more requests. With distant voters
+/// there is one per `FILLS_FOR` of round trip, so no command waits a round trip to be sent.
 const ENTRIES_NEAR: u32 = 4;
 const ENTRIES_FAR: u32 = 256;
 const FILLS_FOR: Duration = Duration::from_millis(2);
-/// By size: what a fast link has on its way to a far region.
+/// The window in bytes: the bandwidth-delay product of a fast link to a distant region.
 const WINDOW_BYTES: usize = 16 << 20;
-/// What the window is counted in.
+/// The window in permits.
 const WINDOW: u32 = 1 << 12;
 
 #[derive(Clone)]
@@ -53,18 +51,18 @@ impl Proposer {
         Self(commands)
     }
 
-    /// Commands in the queue.
+    /// Returns the number of queued commands.
     pub(crate) fn waiting(&self) -> usize {
         self.0.waiting()
     }
 
-    /// Proposes here, in one log entry, and waits for the outcomes. Only a leader gets any.
+    /// Proposes the commands locally in one log entry and waits for the outcomes. Needs leadership.
     pub(crate) async fn propose(&self, commands: Vec<Command>, timeout: Duration) -> Outcomes {
         self.0.outcomes_of(commands, timeout).await
     }
 }
 
-/// Ends when every handle to the queue is gone.
+/// Runs until every handle to the queue is dropped.
 async fn propose_all(
     raft: RaftHandle,
     leader_clock: Arc<LeaderClock>,
@@ -81,7 +79,7 @@ async fn propose_all(
                 None => return,
             },
         };
-        // A share first: while we wait for it, more commands come and are in the same entry.
+        // Acquire a share first, so that commands arriving meanwhile join this entry.
         let share = share_of_one(leader_clock.pace().round_trip, last);
         let Ok(mut taken) = window.clone().acquire_many_owned(share).await else {
             return;
@@ -102,7 +100,7 @@ async fn propose_all(
     }
 }
 
-/// `last`: how many commands the entry before this one had.
+/// Returns an entry's share by count. `last` is the number of commands in the previous entry.
 fn share_of_one(round_trip: Duration, last: usize) -> u32 {
     let near = match last {
         MANY_COMMANDS.. => 1,
@@ -134,14 +132,14 @@ async fn propose(
         stamp_ms: leader_clock.stamp(),
         commands,
     };
-    let steps = Steps::begin(callers.iter().map(|caller| &caller.span));
-    let commands = types::Commands {
+    let steps = EntrySpans::begin(callers.iter().map(|caller| &caller.span));
+    let commands = types::EncodedCommands {
         encoded: codec::encoded(b"", &entry).into(),
-        watched: Watched::by(steps.as_ref()),
+        watched: SpanHandle::by(steps.as_ref()),
     };
     let (responder, applied) = OneshotResponder::<Types, _>::new_pair();
     let proposed = raft.client_write_ff(commands, Some(responder)).await;
-    // The core never took it.
+    // openraft's core never received it.
     if proposed.is_err() {
         tell_all(callers, &WriteError::Stopped);
         return;
@@ -151,7 +149,7 @@ async fn propose(
         drop((in_flight, steps));
         match result {
             Ok(Ok(response)) => {
-                // None for what came with a state that took the place of the one here.
+                // Entries that arrived as part of a replacement state have no outcomes.
                 let unknown = || WriteError::Unknown("this replica's state was replaced".into());
                 tell_each(callers, response.data.0.into_iter().map(Ok), unknown);
             }
@@ -168,13 +166,12 @@ async fn propose(
             ),
         }
     };
-    // It ends with openraft, which stops after the tasks.
+    // Detached: it ends with openraft, which stops after the tasks.
     answering.detach("answers", answer);
 }
 
-/// A leader that no quorum acknowledges proposes nothing for anybody: it would be of unknown outcome.
-/// It may go on with what only the cluster itself waits for. Who does not lead is told so by
-/// openraft.
+/// A leader without a lease rejects commands, because their outcome would be unknown. Ticks and
+/// timeout updates are exempt. On a non-leader, openraft rejects the proposal itself.
 fn may_propose(raft: &RaftHandle, leader_clock: &LeaderClock, commands: &[Command]) -> bool {
     let of_the_cluster =
         |command: &Command| matches!(command.op, Some(Op::Tick(_) | Op::SetPace(_)));

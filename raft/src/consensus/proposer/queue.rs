@@ -1,8 +1,8 @@
-//! Commands that wait to set out, here or to the leader: who takes them takes all that are there, up to
-//! what one log entry holds, and hands each caller its own outcome.
+//! The queue of commands waiting to be proposed or forwarded. The consumer takes as many as fit in
+//! one log entry, and returns each caller's outcomes.
 //!
-//! A caller whose time runs out takes its command back if it still waits: then it is certain that it was
-//! not applied.
+//! A caller that times out withdraws its commands if they are still queued. They are then certain
+//! not to be applied.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,48 +17,48 @@ use tracing::Span;
 
 use crate::{error::WriteError, runtime::task};
 
-/// Commands that wait; more are refused.
+/// The queue's capacity in commands. More are rejected.
 const QUEUE: usize = 16_384;
-/// Where so many set out together there is load, and fewer, larger messages serve it better.
+/// A batch this large indicates load, which fewer and larger messages serve better.
 pub(crate) const MANY_COMMANDS: usize = 16;
 
-/// Emptied by whoever takes the commands, or by their caller, who withdraws them: one of the two.
-type Place = Arc<Mutex<Vec<Command>>>;
+/// Emptied exactly once: by the consumer, or by the caller when it withdraws the commands.
+type CommandSlot = Arc<Mutex<Vec<Command>>>;
 
-/// What each of some commands came to, in their order.
+/// The result of each command in a batch, in order.
 pub type Outcomes = Vec<Result<Outcome, WriteError>>;
 
 #[derive(Clone)]
 pub(crate) struct Commands {
     queue: mpsc::Sender<Pending>,
-    /// For each command that waits, however many come together.
+    /// One permit per queued command.
     room: Arc<Semaphore>,
 }
 
-/// Of one caller, who asks for all of them together.
+/// One caller's queued commands, which stay together.
 pub(crate) struct Pending {
-    place: Place,
+    slot: CommandSlot,
     caller: Caller,
     room: OwnedSemaphorePermit,
 }
 
-/// Who waits for the outcomes of his commands.
+/// A caller waiting for the outcomes of its commands.
 pub(crate) struct Caller {
     done: oneshot::Sender<Outcomes>,
     commands: usize,
     timeout: Duration,
-    /// Of the request, if it is traced.
+    /// The request's span, if it is traced.
     pub(crate) span: Span,
 }
 
-/// Commands that set out together.
+/// The commands for one log entry or forwarded message.
 pub(crate) struct Taken {
     pub(crate) commands: Vec<Command>,
     pub(crate) callers: Vec<Caller>,
     pub(crate) bytes: usize,
-    /// How long the most patient caller waits.
+    /// The longest timeout among the callers.
     pub(crate) timeout: Duration,
-    /// The first ones that did not fit.
+    /// The first proposal that did not fit.
     pub(crate) next: Option<Pending>,
 }
 
@@ -73,8 +73,8 @@ impl Commands {
         QUEUE - self.room.available_permits()
     }
 
-    /// Waits for the outcomes. All of them set out in one log entry, so there should be no more than it
-    /// holds.
+    /// Queues the commands and waits for their outcomes. They go into one log entry, so they should
+    /// fit in one.
     pub(crate) async fn outcomes_of(&self, commands: Vec<Command>, timeout: Duration) -> Outcomes {
         let count = commands.len();
         let all = |error: WriteError| vec![Err(error); count];
@@ -82,10 +82,10 @@ impl Commands {
         let Ok(room) = self.room.clone().try_acquire_many_owned(wanted) else {
             return all(WriteError::Overloaded);
         };
-        let place = Arc::new(Mutex::new(commands));
+        let slot = Arc::new(Mutex::new(commands));
         let (done, outcomes) = oneshot::channel();
         let pending = Pending {
-            place: place.clone(),
+            slot: slot.clone(),
             caller: Caller {
                 done,
                 commands: count,
@@ -100,10 +100,10 @@ impl Commands {
                 mpsc::error::TrySendError::Closed(_) => WriteError::Stopped,
             });
         }
-        let withdrawn = || !std::mem::take(&mut *place.lock()).is_empty();
+        let withdrawn = || !std::mem::take(&mut *slot.lock()).is_empty();
         match tokio::time::timeout(timeout, outcomes).await {
             Ok(Ok(outcomes)) => outcomes,
-            // Whoever takes commands is gone, and left them there.
+            // The consumer stopped without taking the commands.
             Ok(Err(_)) if withdrawn() => all(WriteError::Stopped),
             Ok(Err(_)) => all(WriteError::Unknown("this node is stopping".into())),
             Err(_) if withdrawn() => all(WriteError::DeadlineBefore),
@@ -113,7 +113,7 @@ impl Commands {
 }
 
 impl Taken {
-    /// All that wait, up to the bounds. Empty if all were withdrawn.
+    /// Takes queued commands up to the limits of an entry. Empty if all were withdrawn.
     pub(crate) fn all(first: Pending, waiting: &mut mpsc::Receiver<Pending>) -> Self {
         let mut taken = Self {
             commands: Vec::new(),
@@ -124,23 +124,15 @@ impl Taken {
         };
         let mut next = Some(first);
         while let Some(pending) = next.take() {
-            let Pending {
-                place,
-                caller,
-                room,
-            } = pending;
-            let mut commands = place.lock();
+            let Pending { slot, caller, room } = pending;
+            let mut commands = slot.lock();
             let size: usize = commands.iter().map(Command::encoded_len).sum();
             let count = taken.commands.len();
             let is_full =
                 taken.bytes + size > ENTRY_BYTES_MAX || count + commands.len() > ENTRY_COMMANDS_MAX;
             if count > 0 && is_full {
                 drop(commands);
-                taken.next = Some(Pending {
-                    place,
-                    caller,
-                    room,
-                });
+                taken.next = Some(Pending { slot, caller, room });
                 break;
             }
             if !commands.is_empty() {
@@ -159,7 +151,7 @@ impl Taken {
     }
 }
 
-/// Hands each caller what his commands came to; `missing` is said of those that have no outcome.
+/// Sends each caller its outcomes. `missing` supplies the error for commands without one.
 pub(crate) fn tell_each(
     callers: Vec<Caller>,
     mut outcomes: impl Iterator<Item = Result<Outcome, WriteError>>,
@@ -168,7 +160,7 @@ pub(crate) fn tell_each(
     for caller in callers {
         let next = || outcomes.next().unwrap_or_else(|| Err(missing()));
         let own = std::iter::repeat_with(next).take(caller.commands).collect();
-        // Whoever has gone needs no answer.
+        // The caller may have gone.
         let _ = caller.done.send(own);
     }
 }

@@ -1,41 +1,39 @@
-//! The steps of a log entry on the leader that proposed it, as spans of the requests that wait for
-//! it.
+//! Tracing spans for the stages of a log entry, on the leader that proposed it.
 //!
 //! ```text
 //! a request ─► raft.propose ─┬─► raft.sync        until it is in this node's log
 //!                    ┊       ├─► raft.replicate   until a quorum has it
 //!      other requests (links)└─► raft.apply        until its commands have their outcomes
 //! ```
-//! One entry serves many requests: its steps are in the trace of the first, and linked with the spans
-//! of the others, both ways. Promises to make nothing where no request is traced, and that no span
-//! outlives the wait for its entry, however long the log keeps that. Must never know what is written.
+//! One entry serves many requests. Its spans belong to the first request's trace, and are linked
+//! both ways with the others. No span is created unless a request is traced, and none outlives the
+//! wait for its entry, however long the log retains that.
 
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use tracing::Span;
 
-/// Held by whoever hands on an entry's outcomes.
+/// The spans of one entry, owned by the task that delivers its outcomes.
 #[derive(Debug)]
-pub(crate) struct Steps {
+pub(crate) struct EntrySpans {
     propose: Span,
-    under_way: Mutex<UnderWay>,
+    open: Mutex<OpenSpans>,
 }
 
 #[derive(Debug, Default)]
-struct UnderWay {
+struct OpenSpans {
     sync: Option<Span>,
     replicate: Option<Span>,
     apply: Option<Span>,
 }
 
-/// What an entry carries through openraft. An entry from a peer or a disk has no steps.
+/// The handle that an entry carries through openraft. Empty for entries from a peer or from disk.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Watched(Weak<Steps>);
+pub(crate) struct SpanHandle(Weak<EntrySpans>);
 
-impl Steps {
-    /// Of an entry with a command of each of these requests; a span that is none is of a request that
-    /// is not traced.
+impl EntrySpans {
+    /// Starts the spans of an entry that serves `requests`. Returns `None` if none is traced.
     pub(crate) fn begin<'s>(
         requests: impl ExactSizeIterator<Item = &'s Span>,
     ) -> Option<Arc<Self>> {
@@ -50,46 +48,46 @@ impl Steps {
         }
         Some(Arc::new(Self {
             propose,
-            under_way: Mutex::default(),
+            open: Mutex::default(),
         }))
     }
 }
 
-impl Watched {
-    pub(crate) fn by(steps: Option<&Arc<Steps>>) -> Self {
+impl SpanHandle {
+    pub(crate) fn by(steps: Option<&Arc<EntrySpans>>) -> Self {
         Self(steps.map(Arc::downgrade).unwrap_or_default())
     }
 
-    pub(crate) fn by_somebody(&self) -> bool {
+    pub(crate) fn is_traced(&self) -> bool {
         self.0.strong_count() > 0
     }
 
-    /// It is on its way to this node's disk and to the others.
+    /// Starts the sync and replication spans.
     pub(crate) fn appended(&self) {
         if let Some(steps) = self.0.upgrade() {
             let sync = tracing::info_span!(parent: &steps.propose, "raft.sync");
             let replicate = tracing::info_span!(parent: &steps.propose, "raft.replicate");
-            let mut under_way = steps.under_way.lock();
-            under_way.sync = Some(sync);
-            under_way.replicate = Some(replicate);
+            let mut open = steps.open.lock();
+            open.sync = Some(sync);
+            open.replicate = Some(replicate);
         }
     }
 
     pub(crate) fn synced(&self) {
         if let Some(steps) = self.0.upgrade() {
-            let sync = steps.under_way.lock().sync.take();
+            let sync = steps.open.lock().sync.take();
             drop(sync);
         }
     }
 
-    /// A quorum has it: it is applied now.
+    /// Ends the replication span and starts the apply span.
     pub(crate) fn committed(&self) {
         if let Some(steps) = self.0.upgrade() {
             let apply = tracing::info_span!(parent: &steps.propose, "raft.apply");
-            let mut under_way = steps.under_way.lock();
-            under_way.apply = Some(apply);
-            let replicate = under_way.replicate.take();
-            drop(under_way);
+            let mut open = steps.open.lock();
+            open.apply = Some(apply);
+            let replicate = open.replicate.take();
+            drop(open);
             drop(replicate);
         }
     }

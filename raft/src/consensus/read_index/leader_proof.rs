@@ -1,20 +1,18 @@
-//! Proof that this node led when it was asked: after the question, a quorum says that it has voted
-//! for nobody newer.
+//! Confirms leadership for ReadIndex: after a read arrives, a quorum reports no newer vote.
 //!
-//! openraft has such a round and credits its followers too much: one answer to a request also
-//! counts for a later one that ends at the same log id, so that an answer from before the question
-//! can prove what happened after it. Here every voter is asked for itself, and only its own answer
-//! counts.
+//! openraft's own confirmation is not used. It credits one response to a later request that ends at
+//! the same log ID, so a response from before the read could confirm it. Here each voter gets its
+//! own request, and only the response to that request counts.
 //!
 //! ```text
-//! question ─► vote of mine ─► read index ─► ask every voter: anything newer than that vote? ─► quorum: no ─► read index
+//! read ─► own vote ─► read index ─► ask each voter for a newer vote ─► a quorum has none ─► confirmed
 //! ```
-//! Whoever was elected before the question had a quorum's votes by then, and one of them answers
-//! here and says so.
+//! Any leader elected before the read had a quorum's votes by then, and one of those voters
+//! responds here and reports it.
 //!
-//! A follower that asks for its own reads gives its word with the question: it has voted in no later
-//! term. That was after its reads came, so for them it counts as an answer, and of three voters
-//! nobody else needs to be asked.
+//! A follower's ReadIndex request states that it has voted in no later term. It is sent after the
+//! follower's reads arrived, so for those reads it counts as a response. With three voters, no
+//! other node needs to be asked.
 
 use std::{
     collections::BTreeSet,
@@ -44,10 +42,10 @@ use crate::{
     transport::Peers,
 };
 
-/// A round may take this long, and what a voter's disk and its distance add.
+/// The base timeout of a round, before the allowance for disk and network latency.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why a round proved nothing.
+/// Why a ReadIndex round failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unproven {
     #[error("the shard has no leader")]
@@ -64,25 +62,25 @@ pub(crate) struct LeaderProof {
     pub(crate) log_is_short: Arc<AtomicBool>,
 }
 
-/// What a voter says of itself when it asks.
+/// The acknowledgement that a voter includes in its own ReadIndex request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Word {
     pub(crate) voter: u64,
-    /// It has voted in no later term.
+    /// The voter has voted in no later term.
     pub(crate) voted_in: u64,
 }
 
-/// How far a round is.
-pub(crate) struct Agreed {
+/// The acknowledgements that a round has collected.
+pub(crate) struct RoundAcks {
     pub(crate) index: u64,
     term: u64,
     quorum: Quorum,
-    /// They know of no newer vote than this leader's.
+    /// The voters that know of no vote newer than this leader's.
     by: BTreeSet<u64>,
 }
 
-impl Agreed {
-    /// Whether they are a quorum, with whoever gave his word.
+impl RoundAcks {
+    /// Returns true if the acknowledgements, together with `word`, form a quorum.
     pub(crate) fn is_quorum(&self, word: Option<Word>) -> bool {
         match word.filter(|word| word.voted_in <= self.term && !self.by.contains(&word.voter)) {
             None => self.quorum.is_reached(&self.by),
@@ -104,22 +102,22 @@ impl LeaderProof {
         self.leader_clock.pace().answer_timeout(ROUND_TIMEOUT)
     }
 
-    /// What must be applied before a read that came before this call may be answered. Goes on asking
-    /// voters until it `is_enough`; it is asked after each of them.
+    /// Returns the index that must be applied before serving a read that arrived before this call.
+    /// Collects responses until `is_enough`, which is called after each one, returns true.
     pub(crate) async fn prove(
         &self,
-        is_enough: impl FnMut(&Agreed) -> bool,
+        is_enough: impl FnMut(&RoundAcks) -> bool,
     ) -> Result<u64, Unproven> {
         tokio::time::timeout(self.round_timeout(), self.ask_voters(is_enough))
             .await
             .unwrap_or(Err(Unproven::NoQuorum))
     }
 
-    /// The same from whoever leads, while this node does not.
+    /// Requests a read index from the leader, on a replica that does not lead.
     pub(crate) async fn ask_leader(&self) -> Result<u64, Unproven> {
         let began = self.leader_clock.monotonic();
         let heard = self.leader_clock.heard().ok_or(Unproven::NoLeader)?;
-        let question = ReadIndexRequest {
+        let request = ReadIndexRequest {
             header: None,
             voted_in: self.voted_in().await,
         };
@@ -127,8 +125,8 @@ impl LeaderProof {
         let within = self.round_timeout() + self.leader_clock.pace().round_trip;
         let deadline = self.peers.clock().deadline(within);
         let sent_at = self.leader_clock.monotonic();
-        let asked = self.peers.call(header, &deadline, question);
-        let response = asked.await.map_err(|_| Unproven::NoLeader)?;
+        let call = self.peers.call(header, &deadline, request);
+        let response = call.await.map_err(|_| Unproven::NoLeader)?;
         let took = self.leader_clock.monotonic().saturating_sub(sent_at);
         self.peers
             .measured(heard.leader, took, response.header.as_ref());
@@ -142,8 +140,8 @@ impl LeaderProof {
         }
     }
 
-    /// This node's own word, for its leader. From openraft's core: its metrics show a vote only after
-    /// it was given. Who lost what it had acknowledged may have forgotten a vote as well.
+    /// Returns the term of this node's vote. It comes from openraft's core, because the metrics lag
+    /// behind. `None` if the log lost acknowledged entries, since it may have lost a vote too.
     async fn voted_in(&self) -> Option<u64> {
         if self.log_is_short.load(Ordering::Relaxed) {
             return None;
@@ -157,18 +155,17 @@ impl LeaderProof {
 
     async fn ask_voters(
         &self,
-        mut is_enough: impl FnMut(&Agreed) -> bool,
+        mut is_enough: impl FnMut(&RoundAcks) -> bool,
     ) -> Result<u64, Unproven> {
         let began = self.leader_clock.monotonic();
         let me = self.peers.identity().node_id;
-        // Before the read index: a vote of an earlier term is refused by a quorum if this node
-        // leads a later one by then.
+        // Read the vote before the read index: if this node leads a later term by then, a quorum
+        // rejects the earlier vote.
         let vote = self.raft.metrics().borrow_watched().vote;
         if !vote.is_committed() || vote.leader_id.voted_for != me {
             return Err(Unproven::NoLeader);
         }
-        // Within a lease of the last acknowledgement openraft answers at once: here it only says
-        // what is committed.
+        // Within its lease openraft responds at once, so this only fetches the commit index.
         let option = LinearizerOption::new(None, true).with_wait_timeout(self.round_timeout());
         let linearizer = self
             .raft
@@ -181,12 +178,12 @@ impl LeaderProof {
             return Err(Unproven::NoQuorum);
         }
 
-        // After it: whoever was elected by other voters before the question, this node had made
-        // them voters before. Their addresses are the group's too: the roster forgets a voter
-        // before the group does.
+        // Read the voters after the read index: if other voters elected a leader before the read,
+        // this node had already made them voters. The group also supplies addresses, because the
+        // roster drops a voter first.
         let Voters { quorum, addresses } = Voters::of(&self.raft, &self.peers);
         let others = quorum.voters().into_iter().filter(|&voter| voter != me);
-        let mut agreed = Agreed {
+        let mut agreed = RoundAcks {
             index: linearizer.read_log_id().index(),
             term: vote.leader_id.term,
             by: BTreeSet::from([me]),
@@ -200,14 +197,14 @@ impl LeaderProof {
             let answer = answers.next().await.ok_or(Unproven::NoQuorum)?;
             agreed.by.extend(answer);
         }
-        // Those who asked gave their words before this round began: they prove nothing of it.
+        // The requesters' own acknowledgements predate this round, so they do not count here.
         if agreed.is_quorum(None) {
             self.leader_clock.proven(began, agreed.index);
         }
         Ok(agreed.index)
     }
 
-    /// The voter, if it answers that it knows of no newer vote.
+    /// Returns `voter` if it responds that it knows of no newer vote.
     async fn ask(
         &self,
         voter: u64,
@@ -219,14 +216,14 @@ impl LeaderProof {
             proof: self.leader_clock.proof(vote.term, voter),
             ..self.peers.header(voter, self.shard)
         };
-        // An append of nothing, after nothing: it can only be accepted or meet a higher vote.
-        let question = AppendRequest {
+        // An empty append with no previous log ID can only succeed or meet a higher vote.
+        let request = AppendRequest {
             vote: Some(vote),
             ..Default::default()
         };
         let deadline = self.peers.clock().deadline(self.round_timeout());
-        let asked = self.peers.call_at(address, header, &deadline, question);
-        let answer = asked.await.ok()?;
+        let call = self.peers.call_at(address, header, &deadline, request);
+        let answer = call.await.ok()?;
         match answer.result? {
             append_response::Result::HigherVote(_) => None,
             append_response::Result::Success(_)
@@ -240,8 +237,8 @@ impl LeaderProof {
 mod tests {
     use super::*;
 
-    fn agreed(voters: &[u64], by: &[u64]) -> Agreed {
-        Agreed {
+    fn agreed(voters: &[u64], by: &[u64]) -> RoundAcks {
+        RoundAcks {
             index: 9,
             term: 4,
             quorum: Quorum::new(vec![voters.iter().copied().collect()]),

@@ -1,13 +1,13 @@
-//! What makes a read linearizable: a round in which the leader proves that it still leads, after
-//! which a replica waits until it has applied all that was committed when the round began. Rounds
-//! are shared: a read joins only one that starts after it arrived, and none is ever used again.
+//! ReadIndex rounds for linearizable reads. The leader confirms that it still leads, and the
+//! replica then waits until it has applied everything committed when the round began. Reads share a
+//! round, but only one that starts after they arrive. A result is never reused.
 //!
 //! ```text
-//! follower   reads ─► round: own vote ─► question ──┐            ┌─► index ─► applied? ─► reads
+//! follower   reads ─► round: own vote ─► request ───┐            ┌─► index ─► applied? ─► reads
 //! leader                    reads ─► round ◄────────┴─► proof ───┘
 //! ```
-//! So a far read takes one way there and back, and what its leader needs beside the follower's own
-//! word (`leader_proof`). A round that takes long keeps nobody waiting: the next one begins beside it.
+//! A follower read costs one round trip, plus any acknowledgements that the leader needs besides
+//! the follower's own (`leader_proof`). Rounds overlap, so a slow one does not delay the next.
 
 pub(crate) mod leader_proof;
 
@@ -19,35 +19,35 @@ use tokio::sync::{mpsc, oneshot};
 use self::leader_proof::{LeaderProof, Unproven, Word};
 use crate::runtime::task::Tasks;
 
-/// Reads that wait for a round.
+/// The maximum number of reads waiting for a round.
 const QUEUE: usize = 16_384;
-/// Between the beginnings of two rounds, unless the first ends sooner: near nodes share more, and
-/// far ones do not wait for each other.
-const APART: Duration = Duration::from_millis(5);
-/// At the same time: enough for the longest way between two nodes.
+/// The interval between the starts of overlapping rounds. Nearby nodes batch more reads, and
+/// distant ones do not wait for the previous round.
+const ROUND_INTERVAL: Duration = Duration::from_millis(5);
+/// The limit on concurrent rounds: enough for the longest round trip between two nodes.
 const ROUNDS_MAX: usize = 64;
 
 #[derive(Clone)]
 pub(crate) struct ReadRounds {
-    queue: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<PendingRead>,
 }
 
-struct Waiting {
-    asked: Asked,
+struct PendingRead {
+    origin: ReadOrigin,
     done: oneshot::Sender<Result<u64, Unproven>>,
 }
 
-/// Who wants to know.
+/// Where a read came from.
 #[derive(Debug, Clone, Copy)]
-enum Asked {
-    Here,
-    /// A peer that takes this node for the leader, maybe with its own word.
-    ByPeer(Option<Word>),
+enum ReadOrigin {
+    Local,
+    /// A peer that considers this node the leader, possibly with its own acknowledgement.
+    Peer(Option<Word>),
 }
 
 impl ReadRounds {
     pub(crate) fn start(tasks: &Tasks, proof: Arc<LeaderProof>) -> Self {
-        let (queue, mut arrivals) = mpsc::channel::<Waiting>(QUEUE);
+        let (queue, mut arrivals) = mpsc::channel::<PendingRead>(QUEUE);
         tasks.essential("read rounds", async move {
             let mut rounds = FuturesUnordered::new();
             let mut apart = pin!(tokio::time::sleep(Duration::ZERO));
@@ -65,48 +65,48 @@ impl ReadRounds {
                         () = apart.as_mut(), if !apart.is_elapsed() => {}
                     }
                 }
-                // Everybody who is here now, and nobody who comes while the round is under way.
+                // Only reads that have already arrived may join this round.
                 let waiting: Vec<_> = std::iter::once(first)
                     .chain(std::iter::from_fn(|| arrivals.try_recv().ok()))
                     .collect();
-                apart.set(tokio::time::sleep(APART));
+                apart.set(tokio::time::sleep(ROUND_INTERVAL));
                 rounds.push(round(&proof, waiting));
             }
         });
         Self { queue }
     }
 
-    /// For a read on this replica. `None` if too many wait already, or this replica stops.
+    /// Joins a round for a local read. Returns `None` if the queue is full or the replica stops.
     pub(crate) async fn join(&self) -> Option<Result<u64, Unproven>> {
-        self.wait(Asked::Here).await
+        self.wait(ReadOrigin::Local).await
     }
 
-    /// For a peer, whose question goes no further if this node does not lead.
+    /// Joins a round for a peer. The request is not forwarded if this node does not lead.
     pub(crate) async fn join_for_peer(&self, word: Option<Word>) -> Option<Result<u64, Unproven>> {
-        self.wait(Asked::ByPeer(word)).await
+        self.wait(ReadOrigin::Peer(word)).await
     }
 
-    async fn wait(&self, asked: Asked) -> Option<Result<u64, Unproven>> {
+    async fn wait(&self, origin: ReadOrigin) -> Option<Result<u64, Unproven>> {
         let (done, result) = oneshot::channel();
-        self.queue.try_send(Waiting { asked, done }).ok()?;
+        self.queue.try_send(PendingRead { origin, done }).ok()?;
         result.await.ok()
     }
 }
 
-async fn round(proof: &LeaderProof, mut waiting: Vec<Waiting>) {
+async fn round(proof: &LeaderProof, mut waiting: Vec<PendingRead>) {
     let result = if proof.leads() {
         proof
             .prove(|agreed| {
-                let proven = waiting.extract_if(.., |one| match one.asked {
-                    Asked::Here => agreed.is_quorum(None),
-                    Asked::ByPeer(word) => agreed.is_quorum(word),
+                let proven = waiting.extract_if(.., |one| match one.origin {
+                    ReadOrigin::Local => agreed.is_quorum(None),
+                    ReadOrigin::Peer(word) => agreed.is_quorum(word),
                 });
                 proven.for_each(|one| one.tell(Ok(agreed.index)));
                 waiting.is_empty()
             })
             .await
     } else {
-        let by_peers = waiting.extract_if(.., |one| matches!(one.asked, Asked::ByPeer(_)));
+        let by_peers = waiting.extract_if(.., |one| matches!(one.origin, ReadOrigin::Peer(_)));
         by_peers.for_each(|one| one.tell(Err(Unproven::NoLeader)));
         if waiting.is_empty() {
             return;
@@ -116,8 +116,8 @@ async fn round(proof: &LeaderProof, mut waiting: Vec<Waiting>) {
     waiting.into_iter().for_each(|one| one.tell(result));
 }
 
-impl Waiting {
-    /// Whoever has gone needs no answer.
+impl PendingRead {
+    /// Sends the result, unless the caller has gone.
     fn tell(self, result: Result<u64, Unproven>) {
         let _ = self.done.send(result);
     }

@@ -1,14 +1,12 @@
-//! A state on its way to a follower that the log can no longer bring up: a header, then files in
-//! chunks.
+//! Snapshot transfer to a follower that is behind the retained log: a header, then files in chunks.
 //!
-//! The sender makes a checkpoint only when it sends, off the async threads, and removes it
-//! afterwards. The receiver writes into a directory of its own, checks sizes and checksums, syncs,
-//! and hands the directory to `State::install`, which swaps. How far the snapshot is and who its
-//! members are is read from the checkpoint itself: it may be newer than what was announced when the
-//! transfer was decided.
+//! The sender creates a checkpoint on demand, off the async threads, and removes it afterwards. The
+//! receiver writes to a temporary directory, verifies sizes and checksums, syncs, and passes the
+//! directory to `State::install`. The applied index and membership are read from the checkpoint,
+//! which may be newer than the snapshot that openraft announced.
 //!
-//! Bounded: two are sent and two received at a time, each for as long as a slow link may take and
-//! no longer, and none is received for which the disk has no room.
+//! At most two snapshots are sent and two received at a time, each with a timeout sized for a slow
+//! link. A snapshot that does not fit on the disk is rejected.
 
 mod receive;
 mod send;
@@ -36,25 +34,25 @@ use tonic::{Status, Streaming};
 pub(crate) use self::{receive::is_plain_name, send::read_chunk};
 use self::{
     receive::receive_files,
-    send::{Progress, chunks, list_files, stalled, sum_up},
+    send::{TransferProgress, chunks, fill_checksums, list_files, stalled},
 };
 use crate::{
     consensus::types::{Vote, vote_to},
     runtime::{events::Events, task},
     state::{State, owner, record},
-    storage::{Family, Stores, permissions as private, space::DiskSpace},
+    storage::{Family, Stores, permissions, space::DiskSpace},
     transport::pacing::PeerChannel,
 };
 
 const FORMAT: u32 = 1;
 /// Small enough to arrive well within [`STALLED`] at the lowest rate.
 const CHUNK_BYTES: usize = 256 << 10;
-/// A transfer on which nothing moves for this long has failed.
+/// A transfer fails after this long without progress.
 pub(crate) const STALLED: Duration = Duration::from_secs(30);
-/// Snapshots that are sent at a time, each with its checkpoint, and received.
+/// The limit on concurrent sends, each with its own checkpoint, and on concurrent receives.
 const AT_A_TIME: usize = 2;
-/// What a link must carry at least: a transfer that takes longer has failed. It is far below
-/// 1 Mbit/s because snapshots share such a link with each other and with the log.
+/// A slower transfer fails. This is far below 1 Mbit/s because snapshots share such a link with
+/// each other and with the log.
 const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -83,7 +81,7 @@ impl From<Status> for SnapshotError {
     }
 }
 
-/// Makes checkpoints and sends them.
+/// Creates checkpoints, and sends and receives snapshots.
 pub(crate) struct Sender {
     stores: Stores,
     scratch: PathBuf,
@@ -94,17 +92,16 @@ pub(crate) struct Sender {
     serial: AtomicU64,
 }
 
-/// A state as files, of one moment.
+/// A point-in-time copy of a state, as files.
 pub(crate) struct Checkpoint {
     pub(crate) dir: Scratch,
     pub(crate) applied: AppliedRecord,
-    /// Without their checksums.
+    /// The checksums are not filled in.
     pub(crate) files: Vec<SnapshotFile>,
 }
 
-/// A directory that is removed with its owner. Whoever works in it owns it: work off the async
-/// threads goes on when the call that began it is cancelled, and would leave behind what it makes
-/// after that.
+/// A directory that is removed on drop. Move it into any blocking task that writes to it: the task
+/// continues when its caller is cancelled, and would otherwise leave files behind.
 pub(crate) struct Scratch(PathBuf);
 
 impl Scratch {
@@ -116,7 +113,7 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         let dir = std::mem::take(&mut self.0);
-        // Gigabytes may go: not on a thread that others wait for.
+        // This may delete gigabytes, so keep it off the async threads.
         match tokio::runtime::Handle::try_current() {
             Ok(_) => drop(task::blocking(move || remove(&dir))),
             Err(_) => remove(&dir),
@@ -139,7 +136,7 @@ impl Drop for Sender {
 }
 
 impl Sender {
-    /// What an earlier process left in the scratch directory is removed.
+    /// Creates the scratch directory, removing anything that an earlier process left there.
     pub(crate) fn new(
         stores: Stores,
         scratch: PathBuf,
@@ -149,7 +146,7 @@ impl Sender {
         if scratch.exists() {
             std::fs::remove_dir_all(&scratch)?;
         }
-        private::create_directories(&scratch)?;
+        permissions::create_directories(&scratch)?;
         Ok(Self {
             stores,
             scratch,
@@ -168,7 +165,7 @@ impl Sender {
         )))
     }
 
-    /// The follower has so long to install what it was sent.
+    /// Sends a snapshot. The follower then has `install_timeout` to install it.
     pub(crate) async fn send(
         &self,
         state: &Arc<State>,
@@ -185,7 +182,7 @@ impl Sender {
         self.send_as(state, client, header, install_timeout).await
     }
 
-    /// As `send`, to a follower whose state has diverged.
+    /// Like `send`, but for a follower whose state has diverged.
     pub(crate) async fn repair(
         &self,
         state: &Arc<State>,
@@ -217,7 +214,7 @@ impl Sender {
             mut files,
         } = self.checkpoint(state).await?;
         let summed_up = task::blocking(move || {
-            let summed_up = sum_up(scratch.path(), &mut files);
+            let summed_up = fill_checksums(scratch.path(), &mut files);
             summed_up.map(|()| (scratch, files))
         });
         let (scratch, files) = summed_up.await.map_err(io::Error::other)??;
@@ -238,7 +235,7 @@ impl Sender {
             files: files.clone(),
             ..header
         };
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(TransferProgress::default());
         let parts = futures::stream::once(futures::future::ready(InstallSnapshotRequest {
             part: Some(Part::Header(announced)),
         }))
@@ -254,7 +251,7 @@ impl Sender {
         Ok(response)
     }
 
-    /// Keeps a copy of a state that is about to be replaced: one for each shard, the newest.
+    /// Keeps a copy of a state that is about to be replaced. Only each shard's newest copy is kept.
     pub(crate) async fn set_aside(&self, state: Arc<State>) -> io::Result<()> {
         let Some(data) = self.scratch.parent().filter(|_| self.stores.is_durable()) else {
             return Ok(());
@@ -262,14 +259,14 @@ impl Sender {
         let dir = data.join("diverged").join(state.shard().to_string());
         task::blocking(move || {
             remove(&dir);
-            private::create_directories(dir.parent().unwrap_or(&dir))?;
+            permissions::create_directories(dir.parent().unwrap_or(&dir))?;
             state.checkpoint(&dir)
         })
         .await
         .map_err(io::Error::other)?
     }
 
-    /// The state as files, to be read from here.
+    /// Creates a checkpoint of the state and lists its files.
     pub(crate) async fn checkpoint(&self, state: &Arc<State>) -> io::Result<Checkpoint> {
         let (dir, source, stores) = (self.scratch("send"), state.clone(), self.stores.clone());
         task::blocking(move || {
@@ -284,7 +281,7 @@ impl Sender {
         .map_err(io::Error::other)?
     }
 
-    /// The state as files, to be used up here.
+    /// Creates a checkpoint of the state for a local install.
     pub(crate) async fn copy(&self, state: Arc<State>) -> io::Result<Scratch> {
         let scratch = self.scratch("copy");
         task::blocking(move || state.checkpoint(scratch.path()).map(|()| scratch))
@@ -292,8 +289,7 @@ impl Sender {
             .map_err(io::Error::other)?
     }
 
-    /// Receives a snapshot into a directory. The header is what the caller has already taken from
-    /// the stream and checked.
+    /// Receives a snapshot into a directory. The caller has already read and checked `header`.
     pub(crate) async fn receive(
         &self,
         header: &SnapshotHeader,
@@ -316,8 +312,9 @@ impl Sender {
         let _turn = self.begin_receiving()?;
         let bytes = self.room_for(header).await?;
         let scratch = self.scratch("receive");
-        let made =
-            task::blocking(move || private::create_directories(scratch.path()).map(|()| scratch));
+        let made = task::blocking(move || {
+            permissions::create_directories(scratch.path()).map(|()| scratch)
+        });
         let scratch = made.await.map_err(io::Error::other)??;
         let received = receive_files(scratch.path(), header, parts);
         tokio::time::timeout(transfer_timeout(bytes), received)
@@ -349,7 +346,7 @@ impl Sender {
             .map_err(|_| SnapshotError::TooMany)
     }
 
-    /// How many bytes are announced, if the disk has room for them.
+    /// Returns the snapshot's announced size, or an error if the disk lacks the space.
     async fn room_for(&self, header: &SnapshotHeader) -> Result<u64, SnapshotError> {
         let bytes = header
             .files
@@ -366,7 +363,7 @@ impl Sender {
     }
 }
 
-/// What a transfer of so many bytes may take.
+/// Returns the time allowed for transferring `bytes`.
 fn transfer_timeout(bytes: u64) -> Duration {
     STALLED + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
 }
@@ -386,7 +383,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     std::fs::File::open(dir)?.sync_all()
 }
 
-/// Files of one engine can be read by other versions of it, never by the other engine.
+/// Returns the engine's name. Other versions of an engine can read its files; other engines cannot.
 pub(crate) fn engine_family(version: &str) -> &str {
     version.split_whitespace().next().unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! A snapshot on its way in: chunks become files, each checked before the next.
+//! Receives a snapshot: assembles chunks into files and verifies them.
 
 use std::path::Path;
 
@@ -11,10 +11,10 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{STALLED, SnapshotError};
 
-/// Files of one snapshot; a RocksDB checkpoint has a few hundred at most.
+/// The limit on files in a snapshot. A RocksDB checkpoint has a few hundred at most.
 const FILES_MAX: usize = 100_000;
 
-/// Writes each file as it comes and checks it before the next.
+/// Writes, verifies and syncs each file before starting the next.
 pub(super) async fn receive_files(
     dir: &Path,
     header: &SnapshotHeader,
@@ -76,7 +76,7 @@ fn safe_name(name: &str) -> Result<&str, SnapshotError> {
         .ok_or_else(|| SnapshotError::Unusable("it contains an invalid file name".into()))
 }
 
-/// Who sends files names files, not paths.
+/// Returns true if `name` is a file name and not a path.
 pub(crate) fn is_plain_name(name: &str) -> bool {
     !name.is_empty() && name != "." && name != ".." && !name.contains(['/', '\\', '\0'])
 }

@@ -1,4 +1,4 @@
-//! A snapshot on its way out: the files of a checkpoint in chunks, and a watch on whether they move.
+//! Sends a snapshot: streams a checkpoint's files in chunks and detects stalls.
 
 use std::{
     io,
@@ -21,17 +21,17 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{CHUNK_BYTES, SnapshotError};
 
-/// How far a transfer is.
+/// The progress of a transfer.
 #[derive(Default)]
-pub(super) struct Progress {
+pub(super) struct TransferProgress {
     pub(super) chunks: AtomicU64,
-    /// Everything was taken: what the receiver does from here on is the installation.
+    /// The transport has taken every chunk, so the remaining wait is for the installation.
     all_taken: AtomicBool,
 }
 
-/// Resolves once nothing has moved for too long, or the installation takes too long.
+/// Resolves when the transfer stalls or the installation times out.
 pub(super) async fn stalled(
-    progress: Arc<Progress>,
+    progress: Arc<TransferProgress>,
     stall: Duration,
     install_timeout: Duration,
 ) -> SnapshotError {
@@ -50,11 +50,11 @@ pub(super) async fn stalled(
     }
 }
 
-/// The files' bytes in order.
+/// Streams the files' contents in order.
 pub(super) fn chunks(
     dir: PathBuf,
     files: Vec<SnapshotFile>,
-    progress: Arc<Progress>,
+    progress: Arc<TransferProgress>,
 ) -> impl Stream<Item = InstallSnapshotRequest> + Send {
     let chunks =
         futures::stream::iter(files.into_iter().enumerate()).flat_map(move |(number, file)| {
@@ -98,7 +98,7 @@ fn read_chunks(
                     file,
                 ))
             }
-            // The receiver misses bytes and says so.
+            // The receiver reports the missing bytes.
             Err(error) => {
                 tracing::error!(%error, "cannot read a snapshot file");
                 None
@@ -107,19 +107,19 @@ fn read_chunks(
     })
 }
 
-/// What comes next of a file; nothing at its end.
+/// Reads the next part of a file. Returns an empty buffer at the end.
 pub(crate) async fn read_chunk(file: &mut tokio::fs::File) -> io::Result<Vec<u8>> {
     read_up_to(file, holdfast_proto::image::PART_BYTES).await
 }
 
 async fn read_up_to(file: &mut tokio::fs::File, bytes: usize) -> io::Result<Vec<u8>> {
-    // With room for a checksum behind it.
+    // Leave space to append a checksum.
     let mut data = Vec::with_capacity(bytes + size_of::<u64>());
     file.take(bytes as u64).read_to_end(&mut data).await?;
     Ok(data)
 }
 
-/// What there is to send, with its sizes.
+/// Lists a checkpoint's files and their sizes.
 pub(super) fn list_files(dir: &Path) -> io::Result<Vec<SnapshotFile>> {
     let mut files = Vec::new();
     for item in std::fs::read_dir(dir)? {
@@ -141,8 +141,8 @@ pub(super) fn list_files(dir: &Path) -> io::Result<Vec<SnapshotFile>> {
     Ok(files)
 }
 
-/// Computes the files' checksums. Reads everything: off the async threads.
-pub(super) fn sum_up(dir: &Path, files: &mut [SnapshotFile]) -> io::Result<()> {
+/// Computes the files' checksums. Reads every byte, so keep it off the async threads.
+pub(super) fn fill_checksums(dir: &Path, files: &mut [SnapshotFile]) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
     for file in files {
         let mut open = std::fs::File::open(dir.join(&file.name))?;

@@ -1,4 +1,4 @@
-//! Snapshots on their way: what is left behind, what is refused, and when a transfer has failed.
+//! Tests of snapshot transfer: cleanup, rejection and timeouts.
 
 use futures::FutureExt;
 use holdfast_proto::peer::SnapshotFile;
@@ -121,7 +121,7 @@ async fn a_received_snapshot_that_is_not_installed_goes() {
 #[tokio::test]
 async fn an_installation_is_not_taken_for_a_stalled_transfer() {
     const STALL: Duration = Duration::from_millis(10);
-    let still = Arc::new(Progress::default());
+    let still = Arc::new(TransferProgress::default());
     assert!(matches!(
         stalled(still, STALL, PATIENCE).await,
         SnapshotError::Stalled
@@ -129,7 +129,7 @@ async fn an_installation_is_not_taken_for_a_stalled_transfer() {
 
     let home = tempfile::tempdir().expect("a directory");
     std::fs::write(home.path().join("file"), vec![7; CHUNK_BYTES + 1]).expect("written");
-    let progress = Arc::new(Progress::default());
+    let progress = Arc::new(TransferProgress::default());
     let files = list_files(home.path()).expect("listed");
     let sent: Vec<_> = chunks(home.path().to_owned(), files, progress.clone())
         .collect()

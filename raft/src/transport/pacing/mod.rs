@@ -44,7 +44,7 @@ pub(crate) struct PeerChannel {
 
 /// Observes the upload of one request body. Dropping it aborts a message that is being throttled.
 #[derive(Default)]
-pub(super) struct Upload(Arc<AtomicBool>);
+pub(crate) struct Upload(Arc<AtomicBool>);
 
 /// The request extension that connects a body to its [`Upload`].
 #[derive(Clone)]
@@ -118,7 +118,7 @@ impl Service<http::Request<Body>> for PeerChannel {
 
 impl Upload {
     /// Wraps `message` in a request whose body reports here.
-    pub(super) fn request<T>(&self, message: T) -> tonic::Request<T> {
+    pub(crate) fn request<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         let handle = UploadHandle(Arc::downgrade(&self.0));
         request.extensions_mut().insert(handle);
@@ -126,7 +126,7 @@ impl Upload {
     }
 
     /// Returns whether the link has taken more of a throttled message since the last call.
-    pub(super) fn has_advanced(&self) -> bool {
+    pub(crate) fn has_advanced(&self) -> bool {
         self.0.swap(false, Ordering::Relaxed)
     }
 }
