@@ -1,31 +1,30 @@
-//! Which of the values that an upstream brought are wanted: what a policy accepts, and what never
-//! takes the place of a good value.
+//! Decides whether a fetched value is acceptable, by its content type and whether it is empty.
 //!
-//! Promises that a login page, an error page or nothing at all, sent with a status that says all is
-//! well, does not replace what was good before it (P3). Must never know how a value was fetched.
+//! This keeps a login page, an error page or an empty body that is sent with a success status from
+//! replacing a good value.
 
 use holdfast_proto::v1::{FailureClass, Origin};
 
 use crate::upstream::Value;
 
-/// What a policy says of the values it stores.
+/// A policy's conditions for storing a fetched value.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Wanted {
     pub accept: Accept,
     pub on_empty: OnEmpty,
 }
 
-/// Content types that are values. None named: all, but HTML only where HTML was before.
+/// The accepted content types. If empty, all are accepted, but HTML may only replace HTML.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Accept(Vec<MediaRange>);
 
-/// What becomes of an empty body.
+/// How to treat an empty body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum OnEmpty {
-    /// It is a value as any other.
+    /// Store it like any other value.
     #[default]
     Store,
-    /// A failure over a stored value that is not empty, else a value.
+    /// Fail the fetch if the stored value is not empty; otherwise store it.
     KeepOld,
     /// Always a failure.
     Error,
@@ -38,7 +37,7 @@ pub struct MediaRange {
     sub: String,
 }
 
-/// What is stored and could still be served.
+/// The stored, still servable value that a fetched one would replace.
 #[derive(Debug, Clone, Copy)]
 pub struct Before<'a> {
     pub content_type: &'a str,
@@ -82,7 +81,7 @@ impl FromIterator<MediaRange> for Accept {
 }
 
 impl MediaRange {
-    /// Without parameters: what a value is does not depend on them.
+    /// Parses a media range. Parameters are not allowed, since matching ignores them.
     pub fn parse(text: &str) -> Result<Self, String> {
         let wrong = || {
             format!(
@@ -107,7 +106,7 @@ impl MediaRange {
     }
 }
 
-/// A client's Set need not say what it holds; what an upstream brought without a word was no HTML.
+/// A client's Set may omit the content type. A fetched value without one is taken not to be HTML.
 fn may_become_html(before: Before<'_>) -> bool {
     let is_unsaid = before.content_type.is_empty() && before.origin != Origin::Fetched;
     is_unsaid || is_html(&essence(before.content_type))
@@ -117,7 +116,7 @@ fn is_html(essence: &str) -> bool {
     matches!(essence, "text/html" | "application/xhtml+xml")
 }
 
-/// What stands before the parameters.
+/// Returns the media type without its parameters, in lower case.
 fn essence(content_type: &str) -> String {
     let essence = content_type.split(';').next().unwrap_or_default();
     essence.trim().to_ascii_lowercase()

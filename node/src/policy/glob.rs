@@ -1,26 +1,25 @@
-//! The patterns of policies, over bytes, as keys are.
+//! Glob patterns that match keys byte by byte.
 //!
 //! ```text
-//! *       any bytes, `/` too, none too; captured, leftmost and shortest
+//! *       any bytes, including `/`, or none; captured, leftmost and shortest
 //! ?       one byte
 //! [a-z_]  one byte of these; [!a-z_] one byte of all others
 //! \x      the byte x itself
 //! ```
 //!
-//! Promises a match in time `key × pattern` at worst, whatever the pattern: between two stars
-//! everything has a fixed length, and if the pieces fit anywhere they fit at their leftmost places,
-//! so nothing is ever tried again. Must never know what a pattern is for.
+//! Matching takes `key × pattern` time at worst. The pieces between stars have fixed lengths, and if
+//! they fit anywhere they fit at their leftmost positions, so there is no backtracking.
 
 use std::fmt;
 
-/// Longest pattern: a key cannot be longer, though a pattern with sets could.
+/// The maximum pattern length. No key is longer, though a pattern with character classes could be.
 pub const PATTERN_BYTES_MAX: usize = 1024;
 
 /// A parsed pattern.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Glob {
     text: String,
-    /// What lies between the stars: one piece more than there are stars.
+    /// The fixed-length pieces between stars: one more than there are stars.
     pieces: Vec<Vec<Unit>>,
 }
 
@@ -34,11 +33,11 @@ impl Default for Glob {
     }
 }
 
-/// What the stars of a pattern stood for in one key.
+/// The parts of a key that a pattern's stars matched.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Captures<'k>(Vec<&'k [u8]>);
 
-/// Why a pattern is none.
+/// Why a pattern is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GlobError {
     #[error("the pattern is empty")]
@@ -68,11 +67,11 @@ enum Unit {
     },
 }
 
-/// A part of a pattern, as patterns are compared.
+/// An element of a pattern, in the form used to compare patterns.
 #[derive(Clone, PartialEq, Eq)]
 enum Atom {
     Star,
-    /// One byte of these, a bit each.
+    /// One byte out of a set, as a bitmap.
     Bytes([u128; 2]),
 }
 
@@ -103,7 +102,7 @@ impl Glob {
         })
     }
 
-    /// All that begins with these bytes.
+    /// Returns a pattern that matches every key with this prefix.
     pub fn beginning_with(prefix: &[u8]) -> Self {
         Self {
             text: format!("{}*", prefix.escape_ascii()),
@@ -111,7 +110,7 @@ impl Glob {
         }
     }
 
-    /// What all that it matches begins with.
+    /// Returns the literal prefix that all matching keys share.
     pub fn literal_prefix(&self) -> Vec<u8> {
         let first = self.pieces.first().into_iter().flatten();
         let literal = first.map_while(|unit| match unit {
@@ -121,18 +120,18 @@ impl Glob {
         literal.collect()
     }
 
-    /// What it captures, counted.
+    /// Returns the number of captures.
     pub fn stars(&self) -> usize {
         self.pieces.len() - 1
     }
 
-    /// As it was written.
+    /// Returns the pattern's source text.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// Whether it matches all that `other` does, as far as can be seen: a yes is sure, and a no that
-    /// is none takes patterns that nobody writes.
+    /// Returns whether this pattern matches every key that `other` does. There are no false
+    /// positives, and false negatives only for contrived patterns.
     pub fn covers(&self, other: &Self) -> bool {
         let (own, others) = (self.atoms(), other.atoms());
         let mut pieces: Vec<&[Atom]> = own.split(|atom| *atom == Atom::Star).collect();
@@ -158,7 +157,7 @@ impl Glob {
         end.is_some_and(|end| end >= at && starts_covered(&others[end..], last))
     }
 
-    /// In one order where several mean the same: `?` before `*`, and one `*` for many.
+    /// Returns the pattern in normal form: `?` before `*`, and consecutive stars merged.
     fn atoms(&self) -> Vec<Atom> {
         let mut atoms: Vec<Atom> = Vec::new();
         for (index, piece) in self.pieces.iter().enumerate() {
@@ -184,12 +183,12 @@ impl Glob {
         Some(Captures(captured))
     }
 
-    /// As `captures`, for who asks nothing more: keeps nothing.
+    /// Like `captures`, but does not allocate.
     pub fn matches(&self, key: &[u8]) -> bool {
         self.walk(key, |_| {}).is_some()
     }
 
-    /// What each star stands for, in order; meaningless if there is no match in the end.
+    /// Calls `capture` for each star in order. The captures are meaningless if the match fails.
     fn walk<'k>(&self, key: &'k [u8], mut capture: impl FnMut(&'k [u8])) -> Option<()> {
         let (first, others) = self.pieces.split_first()?;
         if !starts_with(key, first) {
@@ -227,19 +226,19 @@ impl fmt::Display for Glob {
 }
 
 impl<'k> Captures<'k> {
-    /// Counted from 1, as templates do.
+    /// Returns a capture, numbered from 1 as in templates.
     pub fn get(&self, number: usize) -> Option<&'k [u8]> {
         self.0.get(number.checked_sub(1)?).copied()
     }
 
-    /// In order, the first at 0.
+    /// Returns all captures in order.
     pub fn as_slice(&self) -> &[&'k [u8]] {
         &self.0
     }
 }
 
 impl Unit {
-    /// Those that it matches.
+    /// Returns the bitmap of the bytes that it matches.
     fn bytes(&self) -> [u128; 2] {
         let mut bits = [0; 2];
         for byte in (0..=u8::MAX).filter(|byte| self.matches(*byte)) {
@@ -262,7 +261,7 @@ impl Unit {
     }
 }
 
-/// Whether whatever these stand for, it begins as `piece`, which has no star, wants it.
+/// Returns whether every match of `atoms` starts with a match of `piece`, which has no star.
 fn starts_covered(atoms: &[Atom], piece: &[Atom]) -> bool {
     let is_covered = |(atom, wanted): (&Atom, &Atom)| match (atom, wanted) {
         (Atom::Bytes(some), Atom::Bytes(wanted)) => some
@@ -286,7 +285,7 @@ fn push_literal(piece: &mut Vec<Unit>, char: char) {
     piece.extend(char.encode_utf8(&mut [0; 4]).bytes().map(Unit::Byte));
 }
 
-/// What follows a `[`, through its `]`.
+/// Parses a character class from after its `[` through its `]`.
 fn parse_set(chars: &mut std::str::Chars<'_>) -> Result<Unit, GlobError> {
     let negated = chars.as_str().starts_with('!');
     if negated {

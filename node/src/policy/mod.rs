@@ -1,14 +1,12 @@
-//! What holds for the keys that match a pattern, and the arithmetic of a fetched value's life and
-//! of retries.
+//! Per-key caching policies, and the arithmetic of value lifetimes and retry delays.
 //!
-//! Promises that the first policy that matches decides alone, and that the arithmetic is pure:
-//! chance and what is known of the upstream come in as arguments. Must never know a clock, a random
-//! source or how values are fetched.
+//! The first policy whose pattern matches a key applies alone. The arithmetic is pure: randomness
+//! and upstream latency are passed in as arguments.
 
 pub mod accept;
 pub(crate) mod directives;
 pub mod glob;
-pub(crate) mod prefix_index;
+mod prefix_index;
 pub mod rules;
 
 use std::{sync::Arc, time::Duration};
@@ -26,27 +24,27 @@ use crate::{
     policy::{
         accept::Wanted,
         glob::{Captures, Glob},
-        prefix_index::Beginnings,
+        prefix_index::PrefixIndex,
     },
     upstream::{Said, secret::Secrets, template::TextTemplate},
 };
 
-/// How many usual fetch times before a value goes stale its refresh begins at the latest: room for
-/// one slow fetch and one that has to be repeated. Never more than half its life, or an upstream
-/// would be called the more often the slower it is.
+/// A refresh starts at least this many average fetch latencies before the value goes stale, to
+/// allow for a slow fetch and a retry. The lead is capped at half the lifetime, or a slower
+/// upstream would be called more often.
 const FETCH_TIMES_AHEAD: u32 = 4;
-/// Where in its life the first refresh of a value that a miss brought falls, so that keys loaded
-/// together do not come due together.
+/// The range of its lifetime in which a value loaded by a miss is first refreshed, so that keys
+/// loaded together do not come due together.
 const FIRST_REFRESH: std::ops::Range<f64> = 0.3..0.8;
 
-/// In the order of the configuration.
+/// The configured policies, in matching order.
 #[derive(Debug, Clone)]
 pub struct Policies {
     declared: Arc<[Policy]>,
     /// One for each declared policy.
     explicit: Arc<[ExplicitSettings]>,
-    beginnings: Arc<Beginnings>,
-    /// For values of keys that none of them matches, made under a lease.
+    prefix_index: Arc<PrefixIndex>,
+    /// Applies to values made under a lease whose key matches no policy.
     others: Arc<Policy>,
 }
 
@@ -54,15 +52,14 @@ pub struct Policies {
 #[derive(Debug, Clone)]
 pub struct Policy {
     pub pattern: Glob,
-    /// The upstream's name, which the configuration declares. Empty: the values are made by
-    /// applications, under leases.
+    /// The name of a configured upstream. Empty if applications produce the values under leases.
     pub upstream: Arc<str>,
-    /// How long a value is fresh whose origin does not say.
+    /// The freshness lifetime, unless the origin gives one.
     pub ttl: Duration,
     /// Bounds on the freshness that remains when a value arrives, after its `Age` is subtracted.
     pub min_ttl: Duration,
     pub max_ttl: Duration,
-    /// Whether the origin's own words on how long its values are good count.
+    /// Whether the origin's cache directives apply.
     pub origin: OriginHeaders,
     /// Share of a lifetime by which it may be shorter, 0 to 1.
     pub ttl_jitter: f64,
@@ -70,40 +67,39 @@ pub struct Policy {
     pub eager_refresh_threshold: f64,
     pub min_refresh_interval: Duration,
     pub refresh: Refresh,
-    /// What goes first where an upstream has more to do than it can.
+    /// The queue priority when the upstream is saturated.
     pub priority: Priority,
-    /// Keys that are fetched without a reader when the cluster has none of them, and match.
+    /// Matching keys that are fetched without a reader if they are missing.
     pub warm: Vec<Key>,
     pub read: Read,
     pub fetch_on_miss: FetchOnMiss,
-    /// What a reader is given while the first fetch runs and nobody waits for it.
+    /// The value served while the first fetch runs in the background.
     pub placeholder: Option<Bytes>,
     pub stale_while_revalidate: Window,
     pub stale_if_error: Window,
-    /// How long what is served no more is kept in case that the origin says it is still the same.
+    /// How long an expired value is kept for revalidation.
     pub keep: Window,
-    /// How long a reader waits for a fetch before it gets the old value; 0 never.
+    /// How long a reader waits for a fetch before it gets the old value. With 0 it never waits.
     pub soft_timeout: Duration,
     /// How long a reader without any value waits.
     pub hard_timeout: Duration,
-    /// How long it is remembered that the origin has no such thing, and once more so long it is told
-    /// while that is asked anew.
+    /// How long a "not found" is cached. It is served for as long again while it is revalidated.
     pub negative_ttl: Duration,
     pub on_not_found: OnNotFound,
     /// How long a failed miss is remembered.
     pub error_ttl: Duration,
-    /// `None`: a twentieth of the `ttl`, a second at least.
+    /// Defaults to a twentieth of `ttl`, and at least a second.
     pub retry_base: Option<Duration>,
     /// At least 1.
     pub retry_multiplier: f64,
     pub retry_cap: Duration,
-    /// Which fetched values are values at all.
+    /// Which fetched values are accepted.
     pub wanted: Wanted,
     /// A larger fetched value goes to its waiters and is not stored.
     pub max_value_bytes: u64,
     /// Logs show a hash of each key instead of the key.
     pub redact_keys: bool,
-    /// No secrets in them, and no captures that the pattern does not have.
+    /// Tag templates. They use no secrets, and only captures that the pattern has.
     pub tags: Vec<TextTemplate>,
 }
 
@@ -112,9 +108,9 @@ pub struct Policy {
 pub enum Refresh {
     /// Those that were read since their last refresh.
     OnAccess,
-    /// All.
+    /// All values.
     Always,
-    /// None: only a reader who finds one stale has it refreshed.
+    /// None. A value is refreshed only when a reader finds it stale.
     Never,
 }
 
@@ -125,12 +121,12 @@ pub enum Priority {
     High,
 }
 
-/// When readers get what is stored.
+/// When readers get the stored value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Read {
     /// As long as it may be served; it is refreshed ahead.
     RefreshAhead,
-    /// Only if the upstream, which each read asks, does not answer.
+    /// Only if the upstream, which is called for every read, fails to respond.
     NetworkFirst,
 }
 
@@ -141,16 +137,16 @@ pub enum FetchOnMiss {
     Async,
 }
 
-/// What becomes of a value of which the origin says that there is no such thing.
+/// What happens to a stored value when the origin responds with "not found".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnNotFound {
-    /// It stays, and the fetch has failed.
+    /// The value stays, and the fetch counts as failed.
     KeepOld,
-    /// That there is none takes its place.
+    /// A negative entry replaces the value.
     Negative,
 }
 
-/// `Cache-Control` and the like.
+/// Whether to honour `Cache-Control` and related headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OriginHeaders {
     Honour,
@@ -164,7 +160,7 @@ pub enum Window {
     Forever,
 }
 
-/// The policy of a key, and what its pattern captured of it.
+/// A key's policy, with the captures of its pattern.
 #[derive(Debug, Clone)]
 pub struct Matched<'a> {
     pub policy: &'a Policy,
@@ -172,7 +168,7 @@ pub struct Matched<'a> {
 }
 
 impl Matched<'_> {
-    /// What a value of this key is tagged with; `None` if one of the tags is empty or too long.
+    /// Renders the policy's tags for `key`. Returns `None` if one is empty or too long.
     pub(crate) fn tags(&self, key: &Key) -> Option<Vec<String>> {
         let fill = |template: &TextTemplate| {
             let filled = template.fill(key, self.captures.as_slice(), &Secrets::default());
@@ -187,7 +183,7 @@ pub(crate) fn is_tag(text: &str) -> bool {
 }
 
 impl Policies {
-    /// With the upstream behind the key; `None` if there is none.
+    /// Returns the key's policy and captures, or `None` if the key has no upstream.
     pub fn find<'a>(&'a self, key: &'a [u8]) -> Option<Matched<'a>> {
         let policy = self.of(key)?;
         Some(Matched {
@@ -196,17 +192,17 @@ impl Policies {
         })
     }
 
-    /// As `find`, for every read: without captures, which have to be collected.
+    /// Like `find`, but skips the captures, which allocate. Used on every read.
     pub fn of(&self, key: &[u8]) -> Option<&Policy> {
         self.first(key).filter(|policy| policy.has_upstream())
     }
 
-    /// What holds for a value that is made under a lease.
+    /// Returns the policy for a value that is made under a lease.
     pub fn leased(&self, key: &[u8]) -> &Policy {
         self.first(key).unwrap_or(&self.others)
     }
 
-    /// With or without an upstream.
+    /// Returns the first matching policy, with or without an upstream.
     pub fn first(&self, key: &[u8]) -> Option<&Policy> {
         self.declared.get(self.position(key)?)
     }
@@ -221,7 +217,7 @@ impl Policies {
 
     fn position(&self, key: &[u8]) -> Option<usize> {
         let matches = |place: usize| self.declared[place].pattern.matches(key);
-        self.beginnings.first(key, matches)
+        self.prefix_index.first(key, matches)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Policy> {
@@ -235,7 +231,7 @@ impl Policies {
         let (declared, explicit): (Vec<_>, Vec<_>) = declared.unzip();
         let patterns = declared.iter().map(|policy| &policy.pattern);
         Self {
-            beginnings: Arc::new(Beginnings::of(patterns)),
+            prefix_index: Arc::new(PrefixIndex::of(patterns)),
             declared: declared.into(),
             explicit: explicit.into(),
             others: Arc::new(others),
@@ -272,7 +268,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 const MAX_TTL: Duration = Duration::from_secs(31_557_600);
 
 impl Policy {
-    /// With every default.
+    /// Creates a policy with default settings.
     pub fn new(pattern: Glob, upstream: impl Into<Arc<str>>) -> Self {
         Self {
             pattern,
@@ -312,17 +308,18 @@ impl Policy {
         !self.upstream.is_empty()
     }
 
-    /// A key as logs may show it.
+    /// Formats a key for logs, as a hash if keys are redacted.
     pub(crate) fn shown(&self, key: &Key) -> String {
-        match self.redact_keys {
-            true => format!("xxh3:{:016x}", content_hash(key)),
-            false => key.to_string(),
+        if self.redact_keys {
+            format!("xxh3:{:016x}", content_hash(key))
+        } else {
+            key.to_string()
         }
     }
 
-    /// The life of a value fetched just now, of which its origin `said` so much. `random` is uniform
-    /// in 0 to 1; `usual_fetch` what a fetch from this upstream usually takes; `after_miss` whether
-    /// nothing was stored before.
+    /// Computes the lifetime of a value that was just fetched, given the origin's directives.
+    /// `random` is uniform in 0 to 1, `usual_fetch` is the upstream's average latency, and
+    /// `after_miss` means that nothing was stored before.
     pub fn lifetime(
         &self,
         said: &Said,
@@ -373,7 +370,7 @@ impl Policy {
         }
     }
 
-    /// How long it is told that the origin has no such thing.
+    /// Computes the lifetime of a cached "not found".
     pub fn negative_lifetime(&self, random: f64, usual_fetch: Duration) -> Lifetime {
         let fresh_ms = scaled(self.negative_ttl, 1.0 - self.ttl_jitter * random);
         Lifetime {
@@ -397,27 +394,28 @@ impl Policy {
         }
     }
 
-    /// When what a client stored while its node had no such policy is to be refreshed: as what is
-    /// fetched would be.
+    /// Returns the age at which a value is refreshed that a client set through a node without this
+    /// policy. It mirrors that of a fetched value.
     pub fn refresh_after_plain(&self) -> Millis {
-        let share = match self.is_refreshed_ahead() {
-            true => self.eager_refresh_threshold,
-            false => 1.0,
+        let share = if self.is_refreshed_ahead() {
+            self.eager_refresh_threshold
+        } else {
+            1.0
         };
         scaled(self.ttl, share).max(millis(self.min_refresh_interval))
     }
 
-    /// The delay after a first failure, at most.
+    /// Returns the maximum delay after a first failure.
     pub fn retry_base(&self) -> Duration {
         let default = || default_retry_base(self.ttl).min(self.retry_cap);
         self.retry_base.unwrap_or_else(default)
     }
 
-    /// How long to leave the upstream alone after failure number `count` in a row, counted from 1.
+    /// Returns the jittered backoff after `count` consecutive failures, counted from 1.
     pub fn retry_delay(&self, count: u32, random: f64) -> Duration {
         let earlier = i32::try_from(count.saturating_sub(1)).unwrap_or(i32::MAX);
         let grown = self.retry_base().as_secs_f64() * self.retry_multiplier.powi(earlier);
-        // Grown may be infinite, never NaN: the base is not 0 and the multiplier at least 1.
+        // `grown` may be infinite, never NaN: the base is not 0 and the multiplier at least 1.
         let delay = grown.min(self.retry_cap.as_secs_f64());
         Duration::from_secs_f64(delay * (0.5 + 0.5 * random.clamp(0.0, 1.0)))
     }
@@ -456,12 +454,11 @@ impl Window {
     }
 }
 
-/// What the first retry waits where nobody chose.
 pub(crate) fn default_retry_base(ttl: Duration) -> Duration {
     SECOND.max(ttl / 20)
 }
 
-/// A share of a duration, never more than all of it.
+/// Returns a fraction of a duration, at most all of it.
 fn scaled(duration: Duration, share: f64) -> Millis {
     let all = millis(duration);
     // A cast from a float saturates, and is exact enough: a millisecond in 285,000 years.

@@ -1,47 +1,47 @@
-//! Many patterns in an order, of which the first that matches a key is wanted: found by what all that a
-//! pattern matches begins with, so that a thousand cost hardly more than one.
+//! Indexes globs by literal prefix, to find the first that matches a key without trying all of
+//! them.
 
 use crate::policy::glob::Glob;
 
-/// By the length of the beginning, shortest first.
+/// Prefixes grouped by length, shortest first.
 #[derive(Debug)]
-pub(crate) struct Beginnings(Vec<OfLength>);
+pub(crate) struct PrefixIndex(Vec<PrefixGroup>);
 
 #[derive(Debug)]
-struct OfLength {
+struct PrefixGroup {
     length: usize,
-    /// Sorted, with the places of the patterns that begin so.
+    /// Sorted prefixes, each with the positions of the patterns that start with it.
     places: Vec<(Vec<u8>, Vec<usize>)>,
 }
 
-impl Beginnings {
+impl PrefixIndex {
     pub(crate) fn of<'g>(patterns: impl Iterator<Item = &'g Glob>) -> Self {
-        let mut all: Vec<OfLength> = Vec::new();
+        let mut all: Vec<PrefixGroup> = Vec::new();
         for (place, pattern) in patterns.enumerate() {
-            let beginning = pattern.literal_prefix();
-            let length = beginning.len();
+            let prefix = pattern.literal_prefix();
+            let length = prefix.len();
             let at = all.partition_point(|of| of.length < length);
             if all.get(at).is_none_or(|of| of.length != length) {
                 let places = Vec::new();
-                all.insert(at, OfLength { length, places });
+                all.insert(at, PrefixGroup { length, places });
             }
             let known = &mut all[at].places;
-            match known.binary_search_by(|(known, _)| known.cmp(&beginning)) {
+            match known.binary_search_by(|(known, _)| known.cmp(&prefix)) {
                 Ok(at) => known[at].1.push(place),
-                Err(at) => known.insert(at, (beginning, vec![place])),
+                Err(at) => known.insert(at, (prefix, vec![place])),
             }
         }
         Self(all)
     }
 
-    /// The first place whose pattern `matches`, which is asked only where that may be.
+    /// Returns the first position that `matches`. Only patterns whose prefix fits the key are tried.
     pub(crate) fn first(&self, key: &[u8], matches: impl Fn(usize) -> bool) -> Option<usize> {
         let mut first = None;
-        for OfLength { length, places } in &self.0 {
-            let Some(beginning) = key.get(..*length) else {
+        for PrefixGroup { length, places } in &self.0 {
+            let Some(prefix) = key.get(..*length) else {
                 break;
             };
-            let known = places.binary_search_by(|(known, _)| known.as_slice().cmp(beginning));
+            let known = places.binary_search_by(|(known, _)| known.as_slice().cmp(prefix));
             let Ok(at) = known else { continue };
             let (_, places) = &places[at];
             let before = |place: &usize| first.is_none_or(|first| *place < first);
@@ -68,7 +68,7 @@ mod tests {
             "*",
         ];
         let patterns = patterns.map(|pattern| Glob::parse(pattern).unwrap());
-        let beginnings = Beginnings::of(patterns.iter());
+        let prefix_index = PrefixIndex::of(patterns.iter());
         for key in [
             "user/7/profile",
             "user/7",
@@ -81,7 +81,7 @@ mod tests {
         ] {
             let matches = |place: usize| patterns[place].matches(key.as_bytes());
             let wanted = (0..patterns.len()).find(|&place| matches(place));
-            let found = beginnings.first(key.as_bytes(), matches);
+            let found = prefix_index.first(key.as_bytes(), matches);
             assert_eq!(found, wanted, "{key}");
         }
     }
@@ -91,9 +91,9 @@ mod tests {
         let patterns: Vec<Glob> = (0..1_000)
             .map(|n| Glob::parse(&format!("k{n}/*")).unwrap())
             .collect();
-        let beginnings = Beginnings::of(patterns.iter());
+        let prefix_index = PrefixIndex::of(patterns.iter());
         let looks = std::cell::Cell::new(0);
-        let found = beginnings.first(b"k500/7", |place| {
+        let found = prefix_index.first(b"k500/7", |place| {
             looks.set(looks.get() + 1);
             patterns[place].matches(b"k500/7")
         });

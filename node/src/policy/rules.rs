@@ -1,8 +1,7 @@
-//! What this node is configured to do with keys: the policies and the upstreams that they name.
+//! The node's policies and the upstreams that they name, as one reloadable snapshot.
 //!
-//! Promises that all of a set belongs together: a request takes the current set once and is judged
-//! by it to its end, so that the set can be replaced while requests run. Must never know who takes
-//! it.
+//! A request loads the snapshot once and uses it to the end, so a reload never mixes two
+//! configurations.
 
 use std::sync::Arc;
 
@@ -14,7 +13,7 @@ use crate::{
     upstream::{Upstream, Upstreams},
 };
 
-/// One set of rules, never changed.
+/// An immutable set of policies and upstreams.
 #[derive(Debug, Default)]
 pub struct Rules {
     policies: Policies,
@@ -22,7 +21,7 @@ pub struct Rules {
     hash: u64,
 }
 
-/// The set that holds now. `load_full` it once per request, or per batch of background work.
+/// The current rules. Call `load_full` once per request, or per batch of background work.
 pub type CurrentRules = Arc<ArcSwap<Rules>>;
 
 impl Rules {
@@ -35,7 +34,7 @@ impl Rules {
         }
     }
 
-    /// Of the policies: nodes of one configuration and one version have the same.
+    /// Returns the hash of the policies. It is equal on nodes with the same configuration and version.
     pub fn hash(&self) -> u64 {
         self.hash
     }
@@ -49,7 +48,7 @@ impl Rules {
         self.policies.of(key)
     }
 
-    /// What holds for a value of this key that is made under a lease.
+    /// Returns the policy for a value that is made under a lease.
     pub fn leased(&self, key: &[u8]) -> &Policy {
         self.policies.leased(key)
     }
@@ -61,7 +60,7 @@ impl Rules {
             .is_some_and(|policy| policy.redact_keys)
     }
 
-    /// As `policy`, with what its pattern captured.
+    /// Like `policy`, but with the pattern's captures.
     pub fn matched<'a>(&'a self, key: &'a [u8]) -> Option<Matched<'a>> {
         self.policies.find(key)
     }

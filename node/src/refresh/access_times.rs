@@ -1,10 +1,9 @@
-//! When keys were read last: what the leader compares with their last refresh, and what every node
-//! tells the next leader; and on a follower what it reports.
+//! Last-read times of keys. The leader compares them with each key's last refresh, followers report
+//! them, and every node sends them to a new leader.
 //!
-//! Promises a hot path that takes no lock twice in a tick for the same key, never waits for one,
-//! and never allocates for a key that is already marked; and bounded memory. A mark may be lost,
-//! when a lock is contended or memory is full: then the key is refreshed when its next reader finds
-//! it due, and not before. Must never know shards, policies or a clock.
+//! The read path locks at most once per key and tick, never blocks, and does not allocate for a
+//! known key. Memory is bounded. A read may be dropped under lock contention or when memory is
+//! full; the key is then not refreshed until a reader finds it due.
 
 use std::{
     collections::HashMap,
@@ -17,29 +16,29 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 const STRIPES: usize = 64;
-/// Marked keys a stripe holds before it forgets those that were not read since the last time: together
-/// a million keys at least, in 80 MiB at most.
+/// Keys per stripe and generation. A full generation evicts the previous one. In total this holds
+/// at least a million keys in at most 80 MiB.
 const MARKED_MAX: usize = 16 * 1024;
-/// Keys of each kind that a stripe holds for the next report.
+/// Maximum keys of each kind (read, due) that a stripe holds for the next report.
 const REPORTED_MAX: usize = 1024;
-/// Keys read just now are known in so many places.
+/// Size of the lock-free table that deduplicates reads within a tick.
 const RECENT: usize = 4096;
-/// Bits of a recent word that tell the tick and the kind; the others are the key's.
+/// Bits of a `recent` word that hold the tick and the due flag. The rest come from the key's hash.
 const RECENT_LOW_BITS: u64 = 0xffff;
 
-/// A key by its hash: two keys that share one share a mark, which costs a refresh at most.
+/// A key's hash. Colliding keys share an access time, which costs at most an extra refresh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Hashed(pub(crate) u64);
+pub(crate) struct KeyHash(pub(crate) u64);
 
-pub(crate) struct Marks {
+pub(crate) struct AccessTimes {
     tick: AtomicU64,
-    /// One word a place: the last key read there, in which tick, and whether it was due.
+    /// Each word holds the last key read in that slot, the tick, and whether the key was due.
     recent: Box<[AtomicU64]>,
     stripes: Box<[Mutex<Stripe>]>,
     dropped: AtomicU64,
 }
 
-/// What a follower tells its leader: keys, and when each was read.
+/// The keys that a follower reports to its leader, with their read times.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
     pub(crate) read: Vec<(Key, Millis)>,
@@ -54,24 +53,24 @@ impl Report {
 
 #[derive(Default)]
 struct Stripe {
-    /// When read, by the key's hash.
+    /// Last read time by key hash.
     marked: HashMap<u64, Millis>,
-    /// Marked longer ago; forgotten when `marked` is full.
+    /// The previous generation, dropped when `marked` is full.
     marked_before: HashMap<u64, Millis>,
-    read: Reported,
-    due: Reported,
+    read: PendingReads,
+    due: PendingReads,
 }
 
-/// Keys for the next report, so many and no more, and when each was read last.
+/// A bounded set of keys for the next report, with their last read times.
 #[derive(Default)]
-struct Reported(HashMap<Key, Millis>);
+struct PendingReads(HashMap<Key, Millis>);
 
-impl Hashed {
+impl KeyHash {
     pub(crate) fn of(key: &[u8]) -> Self {
         Self(xxh3_64(key))
     }
 
-    /// A number of the key's own below `bound`, another for each `seed`.
+    /// Returns a number below `bound` that depends only on `key` and `seed`.
     pub(crate) fn spread(key: &[u8], seed: u64, bound: u64) -> u64 {
         xxhash_rust::xxh3::xxh3_64_with_seed(key, seed) % bound.max(1)
     }
@@ -81,7 +80,7 @@ impl Hashed {
     }
 }
 
-impl Default for Marks {
+impl Default for AccessTimes {
     fn default() -> Self {
         Self {
             tick: AtomicU64::new(1),
@@ -92,19 +91,18 @@ impl Default for Marks {
     }
 }
 
-impl Marks {
-    /// From here on keys count as read again.
+impl AccessTimes {
+    /// Starts a new deduplication interval.
     pub(crate) fn tick(&self) {
         self.tick.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Whether the same was noted in this tick; notes it.
-    pub(crate) fn is_repeated(&self, key: Hashed, due: bool) -> bool {
+    /// Records a read and returns whether the same read was already seen in this tick.
+    pub(crate) fn is_repeated(&self, key: KeyHash, due: bool) -> bool {
         let tick = self.tick.load(Ordering::Relaxed);
         let word = (key.0 & !RECENT_LOW_BITS) | ((tick << 1 | u64::from(due)) & RECENT_LOW_BITS);
         let place = &self.recent[key.0 as usize % RECENT];
-        // Compared before it is written: readers of one hot key share the cache line and do not
-        // fight for it.
+        // Load before storing, so that readers of a hot key do not contend for the cache line.
         if place.load(Ordering::Relaxed) == word {
             return true;
         }
@@ -112,21 +110,21 @@ impl Marks {
         false
     }
 
-    /// Read at `at`. Never waits.
-    pub(crate) fn try_mark(&self, key: Hashed, at: Millis) {
+    /// Records a local read. Never blocks.
+    pub(crate) fn try_mark(&self, key: KeyHash, at: Millis) {
         match self.stripes[key.stripe()].try_lock() {
             Some(mut stripe) => stripe.mark(key, at),
             None => self.drop_one(),
         }
     }
 
-    /// The same of another node's readers.
-    pub(crate) fn mark(&self, key: Hashed, at: Millis) {
+    /// Records a read on another node. May block.
+    pub(crate) fn mark(&self, key: KeyHash, at: Millis) {
         self.stripes[key.stripe()].lock().mark(key, at);
     }
 
-    /// Marked here, and told to the leader with the next report. Never waits.
-    pub(crate) fn try_report(&self, hashed: Hashed, key: &[u8], due: bool, at: Millis) {
+    /// Records a local read and queues it for the next report to the leader. Never blocks.
+    pub(crate) fn try_report(&self, hashed: KeyHash, key: &[u8], due: bool, at: Millis) {
         let is_kept = self.stripes[hashed.stripe()]
             .try_lock()
             .is_some_and(|mut stripe| stripe.report(hashed, key, due, at));
@@ -135,7 +133,7 @@ impl Marks {
         }
     }
 
-    /// Nothing follows from one read.
+    /// Counts a read that could not be recorded.
     pub(crate) fn drop_one(&self) {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
@@ -144,10 +142,10 @@ impl Marks {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// As a reader would who finds it due, but never lost to another's lock: what was invalidated
-    /// has to be refreshed though nobody reads it.
+    /// Queues a due key for the next report, waiting for the lock: an invalidated key must be
+    /// refreshed even if nobody reads it.
     pub(crate) fn report_due(&self, key: &[u8], at: Millis) {
-        let hashed = Hashed::of(key);
+        let hashed = KeyHash::of(key);
         let is_kept = self.stripes[hashed.stripe()]
             .lock()
             .report(hashed, key, true, at);
@@ -156,27 +154,27 @@ impl Marks {
         }
     }
 
-    /// A report that reached nobody goes with the next one, as far as there is room.
+    /// Requeues an undelivered report, as far as capacity allows.
     pub(crate) fn put_back(&self, report: Report) {
         for (key, at) in report.due {
-            let mut stripe = self.stripes[Hashed::of(&key).stripe()].lock();
+            let mut stripe = self.stripes[KeyHash::of(&key).stripe()].lock();
             stripe.due.insert_if_room(key, at);
         }
         for (key, at) in report.read {
-            let mut stripe = self.stripes[Hashed::of(&key).stripe()].lock();
+            let mut stripe = self.stripes[KeyHash::of(&key).stripe()].lock();
             stripe.read.insert_if_room(key, at);
         }
     }
 
-    /// When the key was read last, as far as it is known.
-    pub(crate) fn read_at(&self, key: Hashed) -> Option<Millis> {
+    /// Returns the key's last known read time.
+    pub(crate) fn read_at(&self, key: KeyHash) -> Option<Millis> {
         let stripe = self.stripes[key.stripe()].lock();
         let known = stripe.marked.get(&key.0);
         known.or_else(|| stripe.marked_before.get(&key.0)).copied()
     }
 
-    /// All marks, in as many parts as there are stripes: no lock is held for long.
-    pub(crate) fn all(&self) -> impl Iterator<Item = Vec<(Hashed, Millis)>> {
+    /// Returns all access times, one stripe at a time so that no lock is held for long.
+    pub(crate) fn all(&self) -> impl Iterator<Item = Vec<(KeyHash, Millis)>> {
         self.stripes.iter().map(|stripe| {
             let stripe = stripe.lock();
             let older = stripe
@@ -184,11 +182,11 @@ impl Marks {
                 .iter()
                 .filter(|(key, _)| !stripe.marked.contains_key(key));
             let all = stripe.marked.iter().chain(older);
-            all.map(|(&key, &at)| (Hashed(key), at)).collect()
+            all.map(|(&key, &at)| (KeyHash(key), at)).collect()
         })
     }
 
-    /// What was noted since the last one: what is due, and if `all` what was read.
+    /// Drains the due keys and, if `all` is set, the read keys too.
     pub(crate) fn take_report(&self, all: bool) -> Report {
         let mut report = Report::default();
         for stripe in &self.stripes {
@@ -203,7 +201,7 @@ impl Marks {
 }
 
 impl Stripe {
-    fn mark(&mut self, key: Hashed, at: Millis) {
+    fn mark(&mut self, key: KeyHash, at: Millis) {
         if self.marked.len() >= MARKED_MAX && !self.marked.contains_key(&key.0) {
             self.marked_before = std::mem::take(&mut self.marked);
         }
@@ -211,8 +209,8 @@ impl Stripe {
         *known = at.max(*known);
     }
 
-    /// False if there is no room for it.
-    fn report(&mut self, hashed: Hashed, key: &[u8], due: bool, at: Millis) -> bool {
+    /// Returns false if the key does not fit in the next report.
+    fn report(&mut self, hashed: KeyHash, key: &[u8], due: bool, at: Millis) -> bool {
         self.mark(hashed, at);
         let keys = if due { &mut self.due } else { &mut self.read };
         if let Some(known) = keys.0.get_mut(key) {
@@ -223,7 +221,7 @@ impl Stripe {
     }
 }
 
-impl Reported {
+impl PendingReads {
     fn insert_if_room(&mut self, key: Key, at: Millis) -> bool {
         let has_room = self.0.len() < REPORTED_MAX;
         if has_room {
@@ -234,7 +232,7 @@ impl Reported {
     }
 }
 
-/// A reader's key may be a slice of a whole message, which must not live as long as the mark.
+/// Copies a key. A request's key may be a slice of the whole message, which must not be kept alive.
 pub(super) fn own_key(key: &[u8]) -> Option<Key> {
     Key::new(Bytes::copy_from_slice(key)).ok()
 }
@@ -243,13 +241,13 @@ pub(super) fn own_key(key: &[u8]) -> Option<Key> {
 mod tests {
     use super::*;
 
-    fn hashed(n: usize) -> Hashed {
-        Hashed::of(&n.to_be_bytes())
+    fn hashed(n: usize) -> KeyHash {
+        KeyHash::of(&n.to_be_bytes())
     }
 
     #[test]
     fn a_read_counts_once_a_tick_and_a_due_one_beside_it() {
-        let marks = Marks::default();
+        let marks = AccessTimes::default();
         assert!(!marks.is_repeated(hashed(1), false));
         assert!(marks.is_repeated(hashed(1), false));
         assert!(!marks.is_repeated(hashed(1), true));
@@ -260,7 +258,7 @@ mod tests {
 
     #[test]
     fn the_last_read_counts_in_whatever_order_reads_are_told() {
-        let marks = Marks::default();
+        let marks = AccessTimes::default();
         assert_eq!(marks.read_at(hashed(1)), None);
         marks.try_mark(hashed(1), 2_000);
         marks.mark(hashed(1), 1_000);
@@ -273,7 +271,7 @@ mod tests {
 
     #[test]
     fn what_is_invalidated_is_reported_though_its_read_was_just_now() {
-        let marks = Marks::default();
+        let marks = AccessTimes::default();
         let key = 1usize.to_be_bytes();
         assert!(!marks.is_repeated(hashed(1), true));
         marks.try_report(hashed(1), &key, true, 1);
@@ -285,7 +283,7 @@ mod tests {
 
     #[test]
     fn marks_are_bounded_and_the_newest_stay() {
-        let marks = Marks::default();
+        let marks = AccessTimes::default();
         let many = 4 * STRIPES * MARKED_MAX;
         (0..many).for_each(|n| marks.mark(hashed(n), 1));
         let kept: usize = marks
@@ -303,11 +301,11 @@ mod tests {
 
     #[test]
     fn reports_are_bounded_deduplicated_and_due_ones_come_sooner() {
-        let marks = Marks::default();
+        let marks = AccessTimes::default();
         for n in 0..3 * STRIPES * REPORTED_MAX {
             let key = n.to_be_bytes();
-            marks.try_report(Hashed::of(&key), &key, false, 1);
-            marks.try_report(Hashed::of(&key), &key, n % 2 == 0, 1);
+            marks.try_report(KeyHash::of(&key), &key, false, 1);
+            marks.try_report(KeyHash::of(&key), &key, n % 2 == 0, 1);
         }
         assert!(marks.dropped() > 0);
         let soon = marks.take_report(false);

@@ -1,4 +1,4 @@
-//! What waits in the refresh engine at one moment, for whoever watches the node.
+//! Point-in-time statistics of the refresh engine, for metrics and the admin API.
 
 use std::sync::Arc;
 
@@ -12,26 +12,26 @@ use holdfast_raft::Replica;
 use super::{
     Refresher,
     breaker::Standing,
-    fetch::queue::{Queue, UpstreamBacklog},
+    fetch::queue::{FetchQueue, UpstreamBacklog},
 };
 
-/// Of one shard this node leads.
+/// The scheduler's backlog in a shard that this node leads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct DueBacklog {
-    /// Keys that were overdue when it began to lead and wait for their turn.
+    /// Overdue keys that are scheduled but not yet requested.
     pub(crate) overdue: usize,
-    /// How far the look at what comes due is behind.
+    /// How far the scan of the due index lags.
     pub(crate) behind_ms: Millis,
 }
 
 impl Refresher {
-    /// What this node judges by.
+    /// Returns the current time according to this node's first replica.
     pub(crate) fn now(&self) -> Millis {
         let first = self.replicas.replicas().next();
         first.map_or(0, |replica| replica.now())
     }
 
-    /// What this node has to do with each upstream, as operators see it.
+    /// Returns this node's status of each upstream, for operators.
     pub(crate) fn upstreams_here(&self) -> Vec<v1::UpstreamAtNode> {
         let now = self.now();
         let node = self.replicas.options().name.clone();
@@ -68,14 +68,14 @@ impl Refresher {
             .collect()
     }
 
-    /// How the breaker of an upstream stands in a shard.
+    /// Returns the state of an upstream's breaker in a shard.
     pub(crate) fn breaker(&self, upstream: &str, replica: &Replica) -> Standing {
         let record = replica.upstream(upstream);
         let gate = &self.queue(upstream).gate;
-        gate.breaker_standing(record.as_ref(), replica.now())
+        gate.breaker_state(record.as_ref(), replica.now())
     }
 
-    /// As the rules name them.
+    /// Returns the names of the configured upstreams.
     pub(crate) fn upstream_names(&self) -> Vec<String> {
         let rules = self.rules.load();
         let names = rules.upstreams().map(|upstream| upstream.name().to_owned());
@@ -83,12 +83,12 @@ impl Refresher {
     }
 
     pub(crate) fn upstream_backlogs(&self) -> Vec<UpstreamBacklog> {
-        // Who leads nothing knows of failures that may be over by now.
+        // On a node that leads no shard, the recorded failures may be out of date.
         let leads = self
             .replicas
             .replicas()
             .any(|replica| replica.leads().is_some());
-        let of = |queue: &Arc<Queue>| {
+        let of = |queue: &Arc<FetchQueue>| {
             let backlog = queue.backlog();
             UpstreamBacklog {
                 first_end: backlog.first_end.filter(|_| leads),
@@ -102,7 +102,7 @@ impl Refresher {
         self.due_backlogs.lock().get(&shard).copied()
     }
 
-    /// `None` if another node leads.
+    /// Sets the shard's backlog, or clears it when this node does not lead.
     pub(super) fn set_due_backlog(&self, shard: ShardId, backlog: Option<DueBacklog>) {
         let mut backlogs = self.due_backlogs.lock();
         match backlog {
@@ -111,8 +111,7 @@ impl Refresher {
         };
     }
 
-    /// Reads that were not marked, so that no refresh follows from them: a lock was held or there
-    /// was no room.
+    /// Returns the number of reads dropped because of lock contention or a full buffer.
     pub(crate) fn marks_dropped(&self) -> u64 {
         self.marks.dropped()
     }

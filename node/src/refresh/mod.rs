@@ -1,22 +1,20 @@
-//! Fetching values from upstreams: one flight per key in the cluster, on the leader of the key's
-//! shard, for readers that wait and ahead of readers that need not.
+//! The refresh engine: fetches values from upstreams, on a miss and ahead of expiry. It has four parts:
 //!
-//! ```text
-//! reader ─ fetch ──────► join ─► ask ─► (leader's) answer ─► queue: slots ─► flight ─► upstream, commit
-//! reader ─ note_read ─► marks ─► reports ─► (leader's) marks, asks ──┘      ▲
-//!                                          due index ─► due ─► marked? ─────┤
-//!                       upstream ─► changes ─► (its leader) invalidates ─────┘
-//! ```
-//! Promises: at most one fetch of a key per term (P5); a fetch that fails, or that anything newer
-//! overtook, changes nothing (P3, P4); all of it bounded (P10). Must never know how reads are
-//! answered or who may read.
+//! - `scheduler` decides which keys the leader refreshes, and when.
+//! - `fetch` queues and runs *flights*, one shared fetch per key, and commits their results.
+//! - `breaker` holds back calls to failing upstreams and keys.
+//! - `remote` carries followers' fetch requests and read reports to the leader.
+//!
+//! Only the leader of a key's shard calls the upstream, with at most one flight per key and term. A
+//! fetch that fails, or that a newer change overtakes, leaves the stored value unchanged. All queues
+//! and waits are bounded.
 
 mod access_times;
 mod backlog;
 mod breaker;
-pub(crate) mod fetch;
-pub(crate) mod remote;
-pub(crate) mod scheduler;
+mod fetch;
+mod remote;
+mod scheduler;
 mod status_map;
 #[cfg(test)]
 mod test_support;
@@ -49,10 +47,10 @@ pub(crate) use self::{
     access_times::Report, breaker::Standing, fetch::queue::SoftWait, remote::server::Answers,
 };
 use self::{
-    access_times::{Hashed, Marks, own_key},
+    access_times::{AccessTimes, KeyHash, own_key},
     backlog::DueBacklog,
-    fetch::queue::{Cause, Queue, Rank},
-    remote::client::Links,
+    fetch::queue::{FetchCause, FetchQueue, FetchRank},
+    remote::client::LeaderLinks,
 };
 pub use self::{
     breaker::failures::Failure,
@@ -66,44 +64,44 @@ use crate::{
     telemetry::{metrics::Metrics, trace::Trace},
 };
 
-/// Due keys of this node's own readers on their way to a flight; more are dropped, and asked for
-/// again by the next reader.
+/// Capacity of the channel of keys that local readers found due. Excess keys are dropped, and the
+/// next reader requests them again.
 const HINTS: usize = 16_384;
-/// Two instants that are rounded down may differ by so much more than they do.
+/// The error that rounding down can add to the difference of two instants.
 const ROUNDING_MS: Millis = 2;
 
-/// Refreshes of many keys that an operator asked for and does not wait for.
-const BEHIND_MAX: usize = 4;
-/// How often flights that wait for their upstream's rate are looked at.
+/// Maximum concurrent bulk refreshes that run in the background for an operator.
+const BACKGROUND_REFRESHES_MAX: usize = 4;
+/// How often flights that wait for their upstream's rate limit are polled.
 const PACE_EVERY: Duration = Duration::from_millis(20);
 
-/// How often there is a look where no upstream is configured, and nothing ever due: only who leads, and by
-/// which policies, may change. As often as readiness is looked at, so that an idle node wakes once for both.
+/// The polling interval without upstreams, when only the leader and its policies can change. It
+/// equals the readiness interval, so that an idle node wakes once for both.
 const WITHOUT_UPSTREAMS_EVERY: Duration = Duration::from_millis(100);
 
-/// How long a node that stops takes to tell the leader what was read.
+/// How long a stopping node spends sending its access times to the leader.
 const LAST_REPORT: Duration = Duration::from_millis(300);
 
 /// The refresh engine of one node.
 pub struct Refresher {
     replicas: Arc<Replicas>,
     rules: CurrentRules,
-    /// They were replaced by others.
+    /// Signals a reload of the rules.
     other_rules: Notify,
-    /// By upstream, from the first use on.
-    queues: ArcSwap<HashMap<String, Arc<Queue>>>,
+    /// By upstream name, created on first use.
+    queues: ArcSwap<HashMap<String, Arc<FetchQueue>>>,
     flight_joined: Notify,
     metrics: Arc<Metrics>,
     clock: Clock,
-    marks: Marks,
-    links: Links,
+    marks: AccessTimes,
+    links: LeaderLinks,
     hints: mpsc::Sender<Key>,
     hinted: Mutex<mpsc::Receiver<Key>>,
-    /// Whom all that was read before was told to, by shard.
+    /// By shard, the leader that has received all of this node's access times.
     reported: ArcSwap<HashMap<ShardId, LastReport>>,
-    /// Shards of which another node has told what was read before this one led.
+    /// Shards for which another node has sent access times from before this node led.
     heard_of: parking_lot::Mutex<HashSet<ShardId>>,
-    /// By shard this node leads.
+    /// One for each shard that this node leads.
     due_backlogs: parking_lot::Mutex<HashMap<ShardId, DueBacklog>>,
     /// When the last gap in change notifications ended, by upstream and shard.
     gaps: parking_lot::Mutex<HashMap<(String, ShardId), Millis>>,
@@ -112,17 +110,17 @@ pub struct Refresher {
     tasks: Tasks,
 }
 
-/// Whom this node told all that was read, and what it heard then.
+/// The leader that last received all access times, and its response.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct LastReport {
     leader: Leader,
-    /// Of the leader's policies.
+    /// The hash of the leader's policies.
     policy_hash: u64,
 }
 
-/// Whether a value is past its refresh point by the policy that holds for its key. What a client
-/// stored through a node that had no policy for the key is plain and would never be refreshed; as
-/// the key has an upstream, it is due when a fetched one would be.
+/// Returns whether a value is past its refresh point under `policy`. A value set through a node
+/// that had no policy for the key is plain and has no refresh point, so it is due when a fetched
+/// one would be.
 pub(crate) fn is_due(view: &View, policy: &Policy, now: Millis) -> bool {
     let set_at = view.timeline().fetched_at;
     let is_plain = view.origin() == Origin::Plain;
@@ -130,9 +128,8 @@ pub(crate) fn is_due(view: &View, policy: &Policy, now: Millis) -> bool {
 }
 
 impl Policy {
-    /// What goes before what.
-    fn rank(&self, cause: Cause) -> Rank {
-        Rank {
+    fn rank(&self, cause: FetchCause) -> FetchRank {
+        FetchRank {
             cause,
             priority: self.priority,
         }
@@ -157,22 +154,21 @@ impl Refresher {
             flight_joined: Notify::new(),
             metrics,
             clock,
-            marks: Marks::default(),
-            links: Links::default(),
+            marks: AccessTimes::default(),
+            links: LeaderLinks::default(),
             hints,
             hinted: Mutex::new(hinted),
             reported: Default::default(),
             heard_of: Default::default(),
             due_backlogs: Default::default(),
             gaps: Default::default(),
-            behind: Arc::new(Semaphore::new(BEHIND_MAX)),
+            behind: Arc::new(Semaphore::new(BACKGROUND_REFRESHES_MAX)),
             stop: tasks.stopping().clone(),
             tasks,
         })
     }
 
-    /// Refreshes what is due and tells the leader what is read, as soon as this node belongs to a
-    /// cluster.
+    /// Starts the background tasks. The per-shard tasks wait until this node is a cluster member.
     pub fn start(self: &Arc<Self>) {
         self.duty("refresh.hints", Self::follow_hints);
         self.duty("refresh.report", Self::report_reads);
@@ -200,10 +196,10 @@ impl Refresher {
         });
     }
 
-    /// Ends every flight; whoever waits is told that nobody leads here. What was read is told to
-    /// whoever leads now, who may be new: nobody else knows it.
+    /// Ends all flights with `NotLeading`. First sends the access times to any leader that lacks
+    /// them, since no other node may know them.
     pub async fn stop(&self) {
-        let reported = self.tell_leaders_what_was_read();
+        let reported = self.sync_access_times();
         if tokio::time::timeout(LAST_REPORT, reported).await.is_err() {
             tracing::debug!("cannot report key accesses to the leader");
         }
@@ -236,10 +232,10 @@ impl Refresher {
         }
     }
 
-    /// As `fetch` of a key without a value, for which nobody waits. Whether it is under way: not while
-    /// the key or its upstream is known to fail, nor before somebody leads.
+    /// Starts a background `fetch` of a key without a value. Returns whether it is in flight: false
+    /// while the key or its upstream is known to fail, or there is no leader.
     pub fn fetch_behind(self: &Arc<Self>, key: &Key, policy: &Policy) -> bool {
-        // There may be two at once: they join the same flight.
+        // Two callers may race past this check; they then join the same flight.
         if self.is_refreshing(key, policy) {
             return true;
         }
@@ -260,8 +256,8 @@ impl Refresher {
         replica.leader().is_some()
     }
 
-    /// Runs something for nobody in particular, for as long as this node does; false if enough of
-    /// the kind runs already.
+    /// Runs `work` in the background until the node stops. Returns false if too many such tasks are
+    /// running.
     pub fn run_behind(&self, work: impl Future<Output = ()> + Send + 'static) -> bool {
         let Ok(place) = self.behind.clone().try_acquire_owned() else {
             return false;
@@ -273,21 +269,22 @@ impl Refresher {
         true
     }
 
-    /// A reader used this key, which has an upstream; `due`: it is past its refresh point. Never
-    /// blocks, bounded, deduplicated.
+    /// Records a read of a key that has an upstream. `due` means that it is past its refresh point.
+    /// Never blocks, and is bounded and deduplicated.
     pub fn note_read(&self, key: &Key, due: bool) {
-        let hashed = Hashed::of(key);
+        let hashed = KeyHash::of(key);
         if self.marks.is_repeated(hashed, due) {
             return;
         }
         let Some(replica) = self.replicas.of_key(key) else {
             return;
         };
-        // A reader who finds it due came before the refresh that it asks for, also where both round
-        // to the same millisecond.
-        let at = match due {
-            true => replica.now().saturating_sub(ROUNDING_MS),
-            false => replica.now(),
+        // A read that finds the key due must precede the refresh that it triggers, even if both
+        // round to the same millisecond.
+        let at = if due {
+            replica.now().saturating_sub(ROUNDING_MS)
+        } else {
+            replica.now()
         };
         if replica.leads().is_none() {
             self.marks.try_report(hashed, key, due, at);
@@ -302,17 +299,19 @@ impl Refresher {
         }
     }
 
-    /// A key that has an upstream was invalidated: it is refreshed though nobody reads it, or its
-    /// next reader would be given the old value.
+    /// Refreshes an invalidated key even if it has no readers, or its next reader would get the old
+    /// value.
     pub fn refresh_invalidated(self: &Arc<Self>, key: &Key) {
         match self.replicas.of_key(key) {
-            Some(replica) if replica.leads().is_some() => self.ask(key, Cause::Asked),
+            Some(replica) if replica.leads().is_some() => {
+                self.request_refresh(key, FetchCause::Requested)
+            }
             Some(replica) => self.marks.report_due(key, replica.now()),
             None => {}
         }
     }
 
-    /// The rules were replaced by others.
+    /// Applies reloaded rules.
     pub(crate) fn rules_changed(&self) {
         let rules = self.rules.load();
         self.replicas.set_policy_hash(rules.hash());
@@ -324,28 +323,28 @@ impl Refresher {
         }
     }
 
-    /// The leader of a shard, if it is another node and its policies are known not to be `rules`'
-    /// own: what they say of a key is for it to judge.
+    /// Returns the shard's leader if it is another node whose policies are known to differ from
+    /// `rules`. Its policies then decide for the key.
     pub fn judged_by(&self, replica: &Replica, rules: &Rules) -> Option<Leader> {
         let LastReport {
             leader,
             policy_hash,
         } = *self.reported.load().get(&replica.shard())?;
-        // Who leads is asked last: that takes a lock, and each miss comes by here.
+        // Check the leader last: that takes a lock, and every miss gets here.
         (policy_hash != rules.hash() && replica.leader() == Some(leader)).then_some(leader)
     }
 
-    /// When the key was read last, as far as this node knows.
+    /// Returns the key's last read time known to this node.
     pub(crate) fn read_at(&self, key: &Key) -> Option<Millis> {
-        self.marks.read_at(Hashed::of(key))
+        self.marks.read_at(KeyHash::of(key))
     }
 
-    /// As far as this node knows.
+    /// Returns whether this node knows of a fetch of the key that is in flight.
     pub fn is_refreshing(&self, key: &Key, policy: &Policy) -> bool {
         self.in_flight_since(key, policy).is_some()
     }
 
-    /// Why the key's upstream is not asked at all, or only to find out whether it answers again.
+    /// Returns a failure if the key's upstream is paused, or its breaker is open or half open.
     pub(crate) fn left_alone(&self, key: &Key, policy: &Policy) -> Option<Failure> {
         let replica = self.replicas.of_key(key)?;
         let record = replica.upstream(&policy.upstream)?;
@@ -354,8 +353,8 @@ impl Refresher {
             .left_alone(&record, replica.now())
     }
 
-    /// Why a key has no value, as far as this node knows: its last fetch brought none, or its upstream
-    /// is left alone; whichever lasts longer.
+    /// Returns why a key has no value, as far as this node knows: its last fetch failed, or its
+    /// upstream is suspended, whichever lasts longer.
     pub(crate) fn why_absent(&self, key: &Key, policy: &Policy) -> Option<Failure> {
         let now = self.replicas.of_key(key)?.now();
         let queues = self.queues.load();
@@ -378,9 +377,9 @@ impl Refresher {
         queue.gate.closed_by(key, view, record, now).is_some() || !queue.gate.has_probe(record, now)
     }
 
-    /// Leave for a reader whose value is past stale-while-revalidate to wait a moment. `None` if it
-    /// must not: nobody leads, the key or its upstream is known to fail, the key's fetch is older
-    /// than a reader waits, or the upstream kept others waiting for nothing.
+    /// Lets a reader whose value is past stale-while-revalidate wait briefly for a refresh. Returns
+    /// `None` if there is no leader, the key or its upstream is known to fail, the key's fetch is
+    /// already older than the soft timeout, or the upstream is slow.
     pub(crate) fn soft_wait(&self, key: &Key, view: &View, policy: &Policy) -> Option<SoftWait> {
         let replica = self.replicas.of_key(key)?;
         if policy.soft_timeout.is_zero() {
@@ -394,21 +393,21 @@ impl Refresher {
             return None;
         }
         let leave = self.queue(&policy.upstream).soft_wait()?;
-        // Last, since it takes Raft's lock: a reader who gets here waits anyway, or nobody writes.
+        // Last, because it takes Raft's lock. A reader that gets here waits anyway, or there are no writes.
         replica.leader().map(|_| leave)
     }
 
-    /// Here, or at the leader as far as this node asked for it.
+    /// Returns when the key's fetch began, here or on the leader at this node's request.
     fn in_flight_since(&self, key: &Key, policy: &Policy) -> Option<Duration> {
         let queues = self.queues.load();
-        queues.get(&*policy.upstream)?.under_way.read(key)
+        queues.get(&*policy.upstream)?.in_flight.read(key)
     }
 
-    fn queue(&self, upstream: &str) -> Arc<Queue> {
+    fn queue(&self, upstream: &str) -> Arc<FetchQueue> {
         if let Some(queue) = self.queues.load().get(upstream) {
             return queue.clone();
         }
-        let new = Queue::new(
+        let new = FetchQueue::new(
             upstream,
             self.metrics.upstream(upstream),
             self.clock.clone(),
@@ -423,7 +422,7 @@ impl Refresher {
                 .or_insert_with(|| new.clone());
             queues
         });
-        // Again: the rules may have been replaced before it could be found there.
+        // Set the limits again: a reload may have run before the queue was in the map.
         let queue = self.queues.load().get(upstream).cloned().unwrap_or(new);
         if let Some(upstream) = self.rules.load().upstream(upstream) {
             queue.set_limits(upstream.limits());
@@ -437,7 +436,7 @@ impl Refresher {
         }
     }
 
-    /// Runs until the refresher stops, which awaits it.
+    /// Spawns a background task that runs until `stop`, which awaits it.
     fn duty<F>(self: &Arc<Self>, name: &'static str, run: impl Fn(Arc<Self>) -> F + Send + 'static)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -447,21 +446,22 @@ impl Refresher {
         self.tasks.duty(name, span, move || run(this.clone()));
     }
 
-    /// Until there may be something to refresh again.
+    /// Waits for the next tick, at a slower rate if no upstream is configured.
     async fn tick(&self, every: &mut Interval) {
         let has_upstreams = self.rules.load().upstreams().next().is_some();
-        match has_upstreams {
-            true => _ = every.tick().await,
-            false => task::until_next(WITHOUT_UPSTREAMS_EVERY).await,
+        if has_upstreams {
+            every.tick().await;
+        } else {
+            task::until_next(WITHOUT_UPSTREAMS_EVERY).await;
         }
     }
 
-    /// Where an upstream is called at a rate, time alone brings the next call.
+    /// Starts queued flights as rate limits allow, since no other event would start them.
     async fn pace(self: Arc<Self>) {
         let mut every = task::every(PACE_EVERY);
         loop {
             let queues = self.queues.load_full();
-            // Nobody's turn comes while there are no flights.
+            // Do not poll while there are no flights.
             if queues.values().all(|queue| queue.is_idle()) {
                 self.flight_joined.notified().await;
                 continue;
@@ -478,16 +478,16 @@ impl Refresher {
         while let Some(key) = hinted.recv().await {
             match self.replicas.of_key(&key) {
                 Some(replica) if replica.leads().is_none() => {
-                    // For whoever leads next, or for this node in a moment.
+                    // The report goes to the next leader, which may be this node again.
                     self.marks.report_due(&key, replica.now());
                 }
-                _ => self.ask(&key, Cause::Asked),
+                _ => self.request_refresh(&key, FetchCause::Requested),
             }
         }
     }
 
-    /// A flight keeps its claim for as long as this node may lead in its term, not a moment longer:
-    /// in another term, or under another leader, somebody else may fetch.
+    /// Ends a shard's flights as soon as the term or the leader changes, because another fetch of
+    /// their keys may then start.
     async fn end_lost_claims(self: Arc<Self>, replica: Arc<Replica>) {
         let mut leader = replica.watch_leader();
         loop {

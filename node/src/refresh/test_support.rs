@@ -1,5 +1,4 @@
-//! What the tests of this folder share: an upstream under their command, and nodes with real
-//! replicas in memory.
+//! Test fixtures: a scriptable upstream, and nodes with real in-memory replicas.
 
 use std::{
     collections::HashMap,

@@ -1,4 +1,4 @@
-//! The engine with real replicas, in memory, and a real upstream.
+//! Tests of the refresh engine with real in-memory replicas and a real upstream.
 
 use std::time::Duration;
 
@@ -15,9 +15,9 @@ use tokio::task::JoinHandle;
 
 use super::{
     FetchOutcome, Need,
-    access_times::Hashed,
-    breaker::Verdict,
-    fetch::queue::Cause,
+    access_times::KeyHash,
+    breaker::BreakerVerdict,
+    fetch::queue::FetchCause,
     test_support::{Node, Origin, PATIENCE, key, leading, limited, policy, upstream},
 };
 use crate::{
@@ -132,11 +132,13 @@ async fn a_deleted_key_that_nobody_reads_is_not_fetched_again() {
     node.write(set("a", "old")).await;
     node.advance(&clock, Duration::from_secs(50)).await;
     origin.lets_through(0);
-    node.refresher.ask(&key("a"), Cause::Asked);
+    node.refresher
+        .request_refresh(&key("a"), FetchCause::Requested);
     origin.called(1).await;
     node.write(delete("a")).await;
     // A report that was on its way.
-    node.refresher.ask(&key("b"), Cause::Asked);
+    node.refresher
+        .request_refresh(&key("b"), FetchCause::Requested);
     assert!(!node.is_refreshing(&key("b")));
     origin.lets_through(usize::MAX);
     let landed = async {
@@ -462,7 +464,7 @@ async fn what_came_due_while_a_breaker_was_open_of_which_nobody_heard_is_made_up
             now,
         )
     };
-    assert!((0..100).any(|n| opens(n) == Some(Verdict::Opens)));
+    assert!((0..100).any(|n| opens(n) == Some(BreakerVerdict::Opens)));
     node.write(invalidate("k")).await;
     node.applied(|node| node.value(&key("k")).as_deref() == Some("k#2"))
         .await;
@@ -806,7 +808,7 @@ async fn a_node_that_stops_leading_tells_the_next_leader_what_was_read() {
         .expect("another voter");
     leader.stop().await;
     let next = &nodes[leading(&nodes).await];
-    let known = |key: &Key| next.refresher.marks.read_at(Hashed::of(key)).is_some();
+    let known = |key: &Key| next.refresher.marks.read_at(KeyHash::of(key)).is_some();
     assert_eq!(read.filter(known).count(), 200);
     join_all(nodes.into_iter().map(Node::stop)).await;
 }
@@ -832,7 +834,8 @@ async fn what_a_node_without_the_policy_stored_is_refreshed_all_the_same() {
     let clock = Clock::system();
     let node = Node::alone(&origin, policy(), clock.clone()).await;
     node.write(plain("a", "set")).await;
-    node.refresher.ask(&key("a"), Cause::Asked);
+    node.refresher
+        .request_refresh(&key("a"), FetchCause::Requested);
     assert!(!node.is_refreshing(&key("a")), "not before its time");
     node.advance(&clock, Duration::from_secs(50)).await;
     node.refresher.note_read(&key("a"), true);

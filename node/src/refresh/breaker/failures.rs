@@ -1,13 +1,12 @@
-//! What the leader remembers of fetches that failed, between and beyond what it logs; the others
-//! remember what it told them of keys without a value.
+//! Per-key fetch failures and backoff. The leader tracks every failure and replicates some; followers
+//! track those that it reports for keys without a value.
 //!
 //! ```text
 //! with an entry:     1 ─ logged   2 ─ logged   3   4 ─ logged   5 6 7   8 ─ logged …   and at each change of class
 //! without:           here only, for `error_ttl`
 //! ```
-//! Promises that nothing is asked for again before its next attempt, and bounded memory: when full,
-//! what may be tried again soonest is forgotten first. Classes and statuses only, never text. Must
-//! never know an upstream or a clock.
+//! Memory is bounded: when full, the failure with the earliest next attempt is evicted. Only failure
+//! classes and statuses are stored, never text.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -27,71 +26,71 @@ use crate::{
     policy::Policy,
     refresh::{
         access_times::own_key,
-        status_map::{Board, Notice},
+        status_map::{StatusGuard, StatusMap},
     },
     upstream::FetchFailed,
 };
 
-/// Keys whose failures are remembered.
+/// Maximum number of keys with a tracked failure.
 const KEYS_MAX: usize = 100_000;
-/// A `Retry-After` counts up to so many times `retry_cap`.
+/// `Retry-After` is capped at this multiple of `retry_cap`.
 const RETRY_AFTER_CAPS: u32 = 10;
-/// How long after its next attempt was due the failure of a key without a value is told: a later
+/// How long past its next attempt the failure of a key without a value is still reported. A later
 /// leader may have fetched the key since, and lost it again.
-const ABSENT_TOLD_FOR_MS: Millis = 600_000;
+const ABSENT_REPORTED_FOR_MS: Millis = 600_000;
 
-/// Fetches of one key that failed, in a row.
+/// Consecutive failed fetches of one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Failure {
-    /// Of the last one.
+    /// The class of the last failure.
     pub class: FailureClass,
     pub status: u32,
     pub count: u32,
-    /// In the leader's time, as all instants here.
+    /// In the leader's time, like all instants here.
     pub at_ms: Millis,
     pub next_attempt_ms: Millis,
 }
 
-/// One more failure.
+/// The result of recording a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Noted {
+pub(crate) struct RecordedFailure {
     pub(crate) failure: Failure,
-    /// Every replica shall know it.
+    /// Whether to replicate it through the Raft log.
     pub(crate) is_logged: bool,
 }
 
-pub(crate) struct Failures {
+pub(crate) struct FailureTracker {
     keys_max: usize,
-    known: Mutex<Known>,
-    /// The same, for readers.
-    board: Arc<Board<Held>>,
+    known: Mutex<FailureIndex>,
+    /// A lock-free copy for readers.
+    published: Arc<StatusMap<FailureEntry>>,
 }
 
 #[derive(Default)]
-struct Known {
-    failures: HashMap<Key, (Held, Notice<Held>)>,
+struct FailureIndex {
+    failures: HashMap<Key, (FailureEntry, StatusGuard<FailureEntry>)>,
     by_next_attempt: BTreeSet<(Millis, Key)>,
-    /// Of these, those with a value, as long as nobody was told that they may be tried again.
-    untold: BTreeSet<(Millis, Key)>,
+    /// Keys with a value that `retries` has not returned yet.
+    pending_retries: BTreeSet<(Millis, Key)>,
 }
 
 #[derive(Clone, Copy)]
-struct Held {
+struct FailureEntry {
     failure: Failure,
-    of: Option<Fetched>,
-    /// Until when the value is served all the same; `None` without one.
+    of: Option<ValueIdentity>,
+    /// When the stored value stops being served; `None` without a value.
     expires_at: Option<Millis>,
 }
 
-/// The value that could not be refreshed, by its version and when it was fetched or found to be the
-/// same: a failure says nothing about another value's refresh, nor about the next one of the same.
+/// Identifies the value that could not be refreshed, by version and last fetch or revalidation. A
+/// failure applies neither to another value nor to a later refresh of the same one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Fetched {
+struct ValueIdentity {
     version: Revision,
     at: Millis,
 }
 
-impl From<&View> for Fetched {
+impl From<&View> for ValueIdentity {
     fn from(view: &View) -> Self {
         Self {
             version: view.version(),
@@ -100,24 +99,23 @@ impl From<&View> for Fetched {
     }
 }
 
-impl Default for Failures {
+impl Default for FailureTracker {
     fn default() -> Self {
         Self {
             keys_max: KEYS_MAX,
             known: Mutex::default(),
-            board: Arc::default(),
+            published: Arc::default(),
         }
     }
 }
 
-impl Failures {
-    /// Failures of the key in a row so far: what is remembered here or what the log says of the
-    /// entry, whichever is later. The log knows less of the failures of one term, and more once
-    /// another node has led.
+impl FailureTracker {
+    /// Returns the key's last failure: the local one or the replicated one, whichever is later. The
+    /// log omits some failures within a term, but is ahead once another node has led.
     pub(crate) fn last(&self, key: &Key, view: Option<&View>) -> Option<Failure> {
-        let of = view.map(Fetched::from);
+        let of = view.map(ValueIdentity::from);
         let known = self
-            .board
+            .published
             .read(key)
             .filter(|held| held.of == of)
             .map(|held| held.failure);
@@ -128,22 +126,22 @@ impl Failures {
             .max_by_key(|failure| failure.at_ms)
     }
 
-    /// The failure because of which the key is left alone at `now`.
+    /// Returns the failure that keeps the key in backoff at `now`.
     pub(crate) fn backoff(&self, key: &Key, view: Option<&View>, now: Millis) -> Option<Failure> {
         self.last(key, view)
             .filter(|failure| now < failure.next_attempt_ms)
     }
 
-    /// The last failure of a key without a value, also once it may be tried again.
+    /// Returns the last failure of a key without a value, even after its backoff has ended.
     pub(crate) fn absent(&self, key: &Key, now: Millis) -> Option<Failure> {
         let is_recent =
-            |failure: &Failure| now < after(failure.next_attempt_ms, ABSENT_TOLD_FOR_MS);
+            |failure: &Failure| now < after(failure.next_attempt_ms, ABSENT_REPORTED_FOR_MS);
         self.last(key, None).filter(is_recent)
     }
 
-    /// A failure of a key without a value.
+    /// Records a failure of a key without a value.
     pub(crate) fn remember(&self, key: &Key, failure: Failure) {
-        let held = Held {
+        let held = FailureEntry {
             failure,
             of: None,
             expires_at: None,
@@ -153,8 +151,8 @@ impl Failures {
         }
     }
 
-    /// Counts a first value that came and is not stored. It keeps nobody from asking again: each
-    /// reader gets the value of its own call.
+    /// Records that a key's first value was fetched but not stored. This causes no backoff: each
+    /// reader gets the value from its own fetch.
     pub(crate) fn note_unstored(&self, key: &Key, class: FailureClass, now: Millis) -> Failure {
         let before = self.last(key, None);
         let count = before.map_or(0, |before| before.count).saturating_add(1);
@@ -163,10 +161,9 @@ impl Failures {
         failure
     }
 
-    /// Counts one more. The next attempt comes after the policy's delay (without an entry after
-    /// `error_ttl`) and not before the upstream's `Retry-After`, which counts up to ten times
-    /// `retry_cap`: the upstream knows better than we guess, but how long a key may go without being
-    /// tried is the operator's word.
+    /// Records a failure. The next attempt waits for the policy's delay (`error_ttl` without an
+    /// entry) and for the upstream's `Retry-After`. The latter is capped at ten times `retry_cap`,
+    /// so that the operator still controls how long a key can go untried.
     pub(crate) fn note(
         &self,
         key: &Key,
@@ -175,7 +172,7 @@ impl Failures {
         failed: &FetchFailed,
         now: Millis,
         random: f64,
-    ) -> Noted {
+    ) -> RecordedFailure {
         let before = self.last(key, view);
         let count = before.map_or(0, |before| before.count).saturating_add(1);
         let delay = if view.is_some() {
@@ -198,35 +195,34 @@ impl Failures {
         };
         self.hold(
             key,
-            Held {
+            FailureEntry {
                 failure,
-                of: view.map(Fetched::from),
+                of: view.map(ValueIdentity::from),
                 expires_at: view.map(|view| view.timeline().expires_at()),
             },
         );
         let is_news =
             count.is_power_of_two() || before.is_none_or(|before| before.class != failed.class);
-        Noted {
+        RecordedFailure {
             failure,
             is_logged: view.is_some() && is_news,
         }
     }
 
-    /// Keys with a value whose next attempt has come, some of them. Each is told once.
+    /// Returns up to `limit` keys with a value whose backoff has ended, each only once.
     pub(crate) fn retries(&self, now: Millis, limit: usize) -> Vec<Key> {
         let mut known = self.known.lock();
         let mut keys = Vec::new();
         while keys.len() < limit
-            && let Some((at, _)) = known.untold.first()
+            && let Some((at, _)) = known.pending_retries.first()
             && *at <= now
         {
-            keys.extend(known.untold.pop_first().map(|(_, key)| key));
+            keys.extend(known.pending_retries.pop_first().map(|(_, key)| key));
         }
         keys
     }
 
-    /// When the first of the values that cannot be refreshed is served no more; `None` if there are
-    /// none.
+    /// Returns the earliest expiry among the values that cannot be refreshed.
     pub(crate) fn first_end(&self) -> Option<Millis> {
         let known = self.known.lock();
         let ends = known
@@ -236,14 +232,14 @@ impl Failures {
         ends.min()
     }
 
-    /// Records the new expiry of a value that cannot be refreshed. Readers of the board do not use it.
+    /// Records the new expiry of a value that cannot be refreshed. The lock-free copy does not need it.
     pub(crate) fn extended(&self, key: &Key, expires_at: Millis) {
         if let Some((held, _)) = self.known.lock().failures.get_mut(key) {
             held.expires_at = held.expires_at.and(Some(expires_at));
         }
     }
 
-    /// A fetch succeeded.
+    /// Clears the key's failure after a successful fetch.
     pub(crate) fn forget(&self, key: &Key) {
         self.known.lock().remove(key);
     }
@@ -253,15 +249,15 @@ impl Failures {
         self.known.lock()
     }
 
-    fn hold(&self, key: &Key, held: Held) {
+    fn hold(&self, key: &Key, held: FailureEntry) {
         let mut known = self.known.lock();
-        // Posted before the old notice goes, so that readers find one of the two.
-        known.insert(key, held, self.board.post(key, held), self.keys_max);
+        // Publish before the old guard is dropped, so that readers always find one of the two.
+        known.insert(key, held, self.published.post(key, held), self.keys_max);
     }
 }
 
 impl Failure {
-    /// A value came and is not stored, which keeps nobody from asking again.
+    /// Describes a value that was fetched but not stored. It causes no backoff.
     pub(crate) fn unstored(class: FailureClass, count: u32, now: Millis) -> Self {
         Self {
             class,
@@ -285,29 +281,35 @@ impl From<FailureRecord> for Failure {
     }
 }
 
-impl Known {
-    fn insert(&mut self, key: &Key, held: Held, notice: Notice<Held>, keys_max: usize) {
+impl FailureIndex {
+    fn insert(
+        &mut self,
+        key: &Key,
+        held: FailureEntry,
+        guard: StatusGuard<FailureEntry>,
+        keys_max: usize,
+    ) {
         self.remove(key);
         if self.failures.len() >= keys_max
             && let Some((_, soonest)) = self.by_next_attempt.pop_first()
             && let Some((forgotten, _)) = self.failures.remove(&soonest)
         {
             let attempt = (forgotten.failure.next_attempt_ms, soonest);
-            self.untold.remove(&attempt);
+            self.pending_retries.remove(&attempt);
         }
         let attempt = (held.failure.next_attempt_ms, key.clone());
         if held.of.is_some() {
-            self.untold.insert(attempt.clone());
+            self.pending_retries.insert(attempt.clone());
         }
         self.by_next_attempt.insert(attempt);
-        self.failures.insert(key.clone(), (held, notice));
+        self.failures.insert(key.clone(), (held, guard));
     }
 
     fn remove(&mut self, key: &Key) {
         if let Some((held, _)) = self.failures.remove(key) {
             let attempt = (held.failure.next_attempt_ms, key.clone());
             self.by_next_attempt.remove(&attempt);
-            self.untold.remove(&attempt);
+            self.pending_retries.remove(&attempt);
         }
     }
 }
@@ -348,7 +350,7 @@ mod tests {
 
     #[test]
     fn a_failure_is_logged_on_the_first_on_each_doubling_and_on_a_change_of_class() {
-        let (failures, policy, record) = (Failures::default(), policy(), value(7));
+        let (failures, policy, record) = (FailureTracker::default(), policy(), value(7));
         let logged = |failed: &FetchFailed| {
             let noted = failures.note(&key(0), Some(&record), &policy, failed, 0, 1.0);
             noted.is_logged.then_some(noted.failure.count)
@@ -373,7 +375,7 @@ mod tests {
             failure: Some(failure),
             ..Default::default()
         });
-        let failures = Failures::default();
+        let failures = FailureTracker::default();
         assert!(failures.backoff(&key(0), Some(&record), 8_999).is_some());
         assert!(failures.backoff(&key(0), Some(&record), 9_000).is_none());
         let noted = failures.note(&key(0), Some(&record), &policy(), &REFUSED, 9_000, 1.0);
@@ -396,7 +398,7 @@ mod tests {
                 ..Default::default()
             })
         };
-        let failures = Failures::default();
+        let failures = FailureTracker::default();
         failures.note(
             &key(0),
             Some(&logged(1_000, 2)),
@@ -428,7 +430,7 @@ mod tests {
 
     #[test]
     fn retry_after_is_the_least_and_ten_times_retry_cap_the_most_of_it() {
-        let (failures, policy, record) = (Failures::default(), policy(), value(7));
+        let (failures, policy, record) = (FailureTracker::default(), policy(), value(7));
         let next = |retry_after| {
             failures
                 .note(
@@ -450,7 +452,7 @@ mod tests {
 
     #[test]
     fn without_an_entry_a_failure_is_never_logged_and_holds_for_error_ttl() {
-        let (failures, policy) = (Failures::default(), policy());
+        let (failures, policy) = (FailureTracker::default(), policy());
         let noted = failures.note(&key(0), None, &policy, &REFUSED, 5_000, 1.0);
         assert_eq!(
             (noted.failure.next_attempt_ms, noted.is_logged),
@@ -464,14 +466,14 @@ mod tests {
 
     #[test]
     fn a_first_value_that_is_not_stored_is_known_and_keeps_nobody_from_asking() {
-        let failures = Failures::default();
+        let failures = FailureTracker::default();
         let note = || failures.note_unstored(&key(0), FailureClass::TooLarge, 5_000);
         assert_eq!([note().count, note().count], [1, 2]);
         assert_eq!(failures.backoff(&key(0), None, 5_000), None);
         let told = |now| failures.absent(&key(0), now).map(|failure| failure.class);
         assert_eq!(told(5_000), Some(FailureClass::TooLarge));
         assert_eq!(
-            told(5_000 + ABSENT_TOLD_FOR_MS),
+            told(5_000 + ABSENT_REPORTED_FOR_MS),
             None,
             "it may be different"
         );
@@ -481,7 +483,7 @@ mod tests {
 
     #[test]
     fn a_success_that_another_node_had_resets_the_count_here_too() {
-        let (failures, policy) = (Failures::default(), policy());
+        let (failures, policy) = (FailureTracker::default(), policy());
         let fetched = |fetched_at_ms| {
             View::from(EntryRecord {
                 version: 7,
@@ -503,7 +505,7 @@ mod tests {
 
     #[test]
     fn an_invalidate_does_not_let_a_key_be_asked_for_before_its_next_attempt() {
-        let (failures, policy) = (Failures::default(), policy());
+        let (failures, policy) = (FailureTracker::default(), policy());
         let stale_from = |fresh_until_ms| {
             View::from(EntryRecord {
                 version: 7,
@@ -518,7 +520,7 @@ mod tests {
 
     #[test]
     fn it_is_known_how_long_the_first_value_lasts_that_cannot_be_refreshed() {
-        let (failures, policy) = (Failures::default(), policy());
+        let (failures, policy) = (FailureTracker::default(), policy());
         assert_eq!(failures.first_end(), None);
         failures.note(&key(0), None, &policy, &REFUSED, 0, 1.0);
         assert_eq!(failures.first_end(), None, "it has no value");
@@ -540,7 +542,7 @@ mod tests {
 
     #[test]
     fn success_resets_the_count() {
-        let (failures, policy, record) = (Failures::default(), policy(), value(7));
+        let (failures, policy, record) = (FailureTracker::default(), policy(), value(7));
         (0..5).for_each(|_| _ = failures.note(&key(0), Some(&record), &policy, &REFUSED, 0, 1.0));
         failures.forget(&key(0));
         assert_eq!(
@@ -555,7 +557,7 @@ mod tests {
     #[test]
     fn memory_of_failures_is_bounded() {
         let (failures, policy) = (
-            Failures {
+            FailureTracker {
                 keys_max: 10,
                 ..Default::default()
             },

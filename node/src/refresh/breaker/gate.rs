@@ -1,5 +1,5 @@
-//! Whether a key of one upstream may be fetched now: asked before a flight starts, by readers who
-//! wonder whether to wait, and by what refreshes ahead.
+//! Decides whether a key of one upstream may be fetched now. Flights, the scheduler and readers that
+//! might wait for a fetch all check here.
 //!
 //! Only an explicit refresh fetches a key before its backoff ends, and nothing is fetched while the
 //! upstream is paused or its breaker is open. Failures are logged at a bounded rate.
@@ -12,38 +12,37 @@ use holdfast_raft::View;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    Attempt, Breaker, Probes, Standing, Verdict,
-    failures::{Failure, Failures, Noted},
-    is_trouble,
-    window::Calls,
+    AdmittedCall, Breaker, BreakerVerdict, ProbeCounter, Standing,
+    failures::{Failure, FailureTracker, RecordedFailure},
+    indicates_outage,
+    window::CallStats,
 };
 use crate::{
     policy::Policy,
     refresh::{
-        access_times::Hashed,
+        access_times::KeyHash,
         fetch::outcome::{FetchOutcome, Need},
     },
     upstream::{BreakerSettings, FetchFailed, cause::Causes},
 };
 
-/// Failures of one upstream that are written down in a second, in the cluster's log and in the
-/// node's own. Of the others the leader alone knows, and the next one to lead tries them once too
-/// often.
+/// Failures per upstream and second that are written to the Raft log, and to the node's own log.
+/// Only the leader knows of the rest, so its successor retries those keys once too early.
 const LOGGED_PER_SECOND: u32 = 100;
-/// When who finds an upstream paused may look again.
-const LOOK_AGAIN_MS: Millis = 1_000;
+/// The retry delay reported while an upstream is paused.
+const PAUSED_RETRY_MS: Millis = 1_000;
 
-/// The gate of one upstream.
+/// Combines one upstream's pause state, circuit breaker and per-key backoff.
 #[derive(Default)]
-pub(crate) struct Gate {
-    failures: Failures,
-    logged: Mutex<Logged>,
-    /// And in this node's own log.
-    told: Mutex<Logged>,
+pub(crate) struct UpstreamGate {
+    failures: FailureTracker,
+    logged: Mutex<LogRateLimiter>,
+    /// Limits lines in the node's own log; `logged` limits Raft log entries.
+    warned: Mutex<LogRateLimiter>,
     breaker: Mutex<Breaker>,
-    probes: Probes,
-    calls: Mutex<Calls>,
-    /// Shards whose leader took back what is known of a breaker that there is no more.
+    probes: ProbeCounter,
+    calls: Mutex<CallStats>,
+    /// Shards in which the record of a no longer configured breaker has been cleared.
     forgotten: Mutex<HashSet<ShardId>>,
     /// `None` if it has no breaker.
     settings: ArcSwapOption<BreakerSettings>,
@@ -51,9 +50,9 @@ pub(crate) struct Gate {
 
 /// Permission to call the upstream once.
 pub(crate) struct BreakerPermit<'g> {
-    gate: &'g Gate,
+    gate: &'g UpstreamGate,
     /// `None` if the upstream has no breaker.
-    attempt: Option<Attempt>,
+    attempt: Option<AdmittedCall>,
 }
 
 impl Drop for BreakerPermit<'_> {
@@ -71,28 +70,27 @@ impl BreakerPermit<'_> {
         failed: Option<&FetchFailed>,
         causes: &Causes,
         now: Millis,
-    ) -> Option<Verdict> {
+    ) -> Option<BreakerVerdict> {
         // No request was sent.
         if failed.is_some_and(|failed| failed.class == FailureClass::Refused) {
             return None;
         }
         self.gate.calls.lock().add(failed, causes, now);
         let settings = self.gate.breaker()?;
-        let failed = failed.is_some_and(is_trouble);
+        let failed = failed.is_some_and(indicates_outage);
         let mut breaker = self.gate.breaker.lock();
         breaker.called(self.attempt?, failed, &settings, now)
     }
 }
 
-/// What was logged in one second.
+/// Counts the failures logged in the current second.
 #[derive(Default)]
-struct Logged {
+struct LogRateLimiter {
     second: u64,
     count: u32,
 }
 
-impl Gate {
-    /// From now on.
+impl UpstreamGate {
     pub(crate) fn set_breaker(&self, settings: Option<BreakerSettings>) {
         self.settings.store(settings.map(Arc::new));
         self.forgotten.lock().clear();
@@ -102,8 +100,8 @@ impl Gate {
         self.settings.load().as_deref().copied()
     }
 
-    /// The failure because of which the key is left alone at `now`: its own, or its upstream's of
-    /// which the cluster has this `record`.
+    /// Returns the failure that blocks a fetch of the key at `now`: the upstream's, according to
+    /// its replicated `record`, or the key's own.
     pub(crate) fn closed_by(
         &self,
         key: &Key,
@@ -121,60 +119,56 @@ impl Gate {
         record: Option<&UpstreamRecord>,
         now: Millis,
     ) -> Option<Failure> {
-        let next_attempt_ms = match self.standing(record, now) {
+        let next_attempt_ms = match self.state(record, now) {
             Standing::Closed | Standing::HalfOpen => return None,
             Standing::Open { until } => until,
-            Standing::Paused => now + LOOK_AGAIN_MS,
+            Standing::Paused => now + PAUSED_RETRY_MS,
         };
         Some(refused(record, now, next_attempt_ms))
     }
 
-    /// The last failure of a key without a value, also once it may be tried again.
+    /// Returns the last failure of a key without a value, even after its backoff has ended.
     pub(crate) fn absent(&self, key: &Key, now: Millis) -> Option<Failure> {
         self.failures.absent(key, now)
     }
 
-    /// The same of the upstream alone, also while only a few calls may find out about it.
+    /// Like `suspended`, but also returns a failure while the breaker is half open.
     pub(crate) fn left_alone(&self, record: &UpstreamRecord, now: Millis) -> Option<Failure> {
-        let next_attempt_ms = match self.standing(Some(record), now) {
+        let next_attempt_ms = match self.state(Some(record), now) {
             Standing::Closed => return None,
             Standing::Open { until } => until,
             Standing::HalfOpen => now,
-            Standing::Paused => now + LOOK_AGAIN_MS,
+            Standing::Paused => now + PAUSED_RETRY_MS,
         };
         Some(refused(Some(record), now, next_attempt_ms))
     }
 
-    /// How the cluster stands to the upstream, as far as this node's rules want a breaker.
-    pub(crate) fn standing(&self, record: Option<&UpstreamRecord>, now: Millis) -> Standing {
-        standing(record, self.breaker().is_some(), now)
+    /// Returns the replicated state. The breaker counts only if this node is configured with one.
+    pub(crate) fn state(&self, record: Option<&UpstreamRecord>, now: Millis) -> Standing {
+        state(record, self.breaker().is_some(), now)
     }
 
-    /// The same of its breaker alone, paused or not.
-    pub(crate) fn breaker_standing(
-        &self,
-        record: Option<&UpstreamRecord>,
-        now: Millis,
-    ) -> Standing {
-        breaker_standing(record, self.breaker().is_some(), now)
+    /// Like `state`, but ignores a pause.
+    pub(crate) fn breaker_state(&self, record: Option<&UpstreamRecord>, now: Millis) -> Standing {
+        breaker_state(record, self.breaker().is_some(), now)
     }
 
-    /// The same for who leads: what its own calls have just come to holds as well, be it that the cluster
-    /// hears of it a moment later or, where the leadership was lost in that moment, never.
-    pub(crate) fn standing_here(&self, record: Option<&UpstreamRecord>, now: Millis) -> Standing {
-        match (self.standing(record, now), self.open_until(record, now)) {
+    /// Like `state`, but includes the leader's own last verdict, which is replicated a moment
+    /// later, or never if leadership is lost first.
+    pub(crate) fn local_state(&self, record: Option<&UpstreamRecord>, now: Millis) -> Standing {
+        match (self.state(record, now), self.open_until(record, now)) {
             (Standing::Closed | Standing::HalfOpen, Some(until)) => Standing::Open { until },
-            (standing, _) => standing,
+            (state, _) => state,
         }
     }
 
-    /// Until when nobody asks, whatever the cluster knows.
+    /// Returns until when the local breaker forbids calls, whatever has been replicated.
     fn open_until(&self, record: Option<&UpstreamRecord>, now: Millis) -> Option<Millis> {
         let settings = self.breaker()?;
         self.breaker.lock().open_until(record, &settings, now)
     }
 
-    /// Whether a shard's record of a breaker that there is no more is to be taken back: once.
+    /// Returns true once per shard if no breaker is configured, so that a leftover record is cleared.
     pub(crate) fn may_forget_breaker(&self, shard: ShardId) -> bool {
         self.breaker().is_none() && self.forgotten.lock().insert(shard)
     }
@@ -182,7 +176,7 @@ impl Gate {
     /// Whether a probe may still be sent to an upstream that failed and may work again.
     pub(crate) fn has_probe(&self, record: Option<&UpstreamRecord>, now: Millis) -> bool {
         let settings = self.breaker();
-        match (standing(record, settings.is_some(), now), settings) {
+        match (state(record, settings.is_some(), now), settings) {
             (Standing::HalfOpen, Some(settings)) => self.probes.may_begin(&settings),
             _ => true,
         }
@@ -199,7 +193,7 @@ impl Gate {
         if let Some(failure) = self.suspended(record, now) {
             return Err(failure);
         }
-        let (key, is_forced) = (Hashed::of(key), need == Need::Newest);
+        let (key, is_forced) = (KeyHash::of(key), need == Need::Newest);
         // Admission holds the lock, so no call can take the slot of a probe that has just failed.
         let admitted = self.breaker().map(|settings| {
             let breaker = self.breaker.lock();
@@ -214,12 +208,12 @@ impl Gate {
         })
     }
 
-    /// What became of the last calls.
-    pub(crate) fn calls(&self) -> MutexGuard<'_, Calls> {
+    /// Returns the statistics of recent calls.
+    pub(crate) fn calls(&self) -> MutexGuard<'_, CallStats> {
         self.calls.lock()
     }
 
-    /// Keys with a value whose next attempt has come, some of them. Each is told once.
+    /// Returns up to `limit` keys with a value whose backoff has ended, each only once.
     pub(crate) fn retries(&self, now: Millis, limit: usize) -> Vec<Key> {
         self.failures.retries(now, limit)
     }
@@ -232,33 +226,33 @@ impl Gate {
         failed: &FetchFailed,
         now: Millis,
         random: f64,
-    ) -> Noted {
-        let settings = self.breaker().filter(|_| is_trouble(failed));
+    ) -> RecordedFailure {
+        let settings = self.breaker().filter(|_| indicates_outage(failed));
         let backoff = settings.and_then(|settings| self.breaker.lock().key_backoff(&settings, now));
         let failed = FetchFailed {
             retry_after: failed.retry_after.max(backoff),
             ..*failed
         };
         let noted = self.failures.note(key, view, policy, &failed, now, random);
-        Noted {
+        RecordedFailure {
             is_logged: noted.is_logged && self.logged.lock().may_log(now),
             ..noted
         }
     }
 
-    /// A key's first value came and is not stored, for this reason.
+    /// Records that a key's first value was fetched but not stored.
     pub(crate) fn unstored(&self, key: &Key, class: FailureClass, now: Millis) -> Failure {
         self.failures.note_unstored(key, class, now)
     }
 
-    /// What the leader says of a key without a value.
+    /// Records, on a follower, the leader's outcome for a key without a value.
     pub(crate) fn heard(&self, key: &Key, outcome: &FetchOutcome, now: Millis) {
         match outcome {
-            // Told to each who waited for the one fetch: how many there were, the leader knows.
+            // Every waiter of one fetch gets this outcome, so only the leader knows the real count.
             FetchOutcome::Unstored { class, .. } if *class != FailureClass::Unspecified => self
                 .failures
                 .remember(key, Failure::unstored(*class, 1, now)),
-            // Else it is its upstream's.
+            // A count of 0 means that the failure is the upstream's, not the key's.
             FetchOutcome::Failed(failure) if failure.count > 0 => {
                 self.failures.remember(key, *failure)
             }
@@ -269,17 +263,14 @@ impl Gate {
         }
     }
 
-    /// Whether a failure gets a line in this node's log, and how many before it got none.
-    pub(crate) fn may_tell(&self, now: Millis) -> Option<u32> {
-        let mut told = self.told.lock();
-        let untold = told.over();
-        match told.may_log(now) {
-            true => Some(untold),
-            false => None,
-        }
+    /// If a failure may be written to the node's log, returns how many were suppressed before it.
+    pub(crate) fn may_warn(&self, now: Millis) -> Option<u32> {
+        let mut warned = self.warned.lock();
+        let suppressed = warned.over();
+        warned.may_log(now).then_some(suppressed)
     }
 
-    /// When the first of the values that cannot be refreshed is served no more.
+    /// Returns the earliest expiry among the values that cannot be refreshed.
     pub(crate) fn first_end(&self) -> Option<Millis> {
         self.failures.first_end()
     }
@@ -299,26 +290,29 @@ impl Gate {
     }
 }
 
-fn standing(record: Option<&UpstreamRecord>, has_breaker: bool, now: Millis) -> Standing {
-    match record.is_some_and(|record| record.paused) {
-        true => Standing::Paused,
-        false => breaker_standing(record, has_breaker, now),
+fn state(record: Option<&UpstreamRecord>, has_breaker: bool, now: Millis) -> Standing {
+    if record.is_some_and(|record| record.paused) {
+        Standing::Paused
+    } else {
+        breaker_state(record, has_breaker, now)
     }
 }
 
-fn breaker_standing(record: Option<&UpstreamRecord>, has_breaker: bool, now: Millis) -> Standing {
-    match has_breaker {
-        true => Standing::of_breaker(record, now),
-        false => Standing::Closed,
+fn breaker_state(record: Option<&UpstreamRecord>, has_breaker: bool, now: Millis) -> Standing {
+    if has_breaker {
+        Standing::of_breaker(record, now)
+    } else {
+        Standing::Closed
     }
 }
 
 fn refused(record: Option<&UpstreamRecord>, now: Millis, next_attempt_ms: Millis) -> Failure {
     let is_paused = record.is_some_and(|record| record.paused);
     Failure {
-        class: match is_paused {
-            true => FailureClass::Paused,
-            false => FailureClass::Breaker,
+        class: if is_paused {
+            FailureClass::Paused
+        } else {
+            FailureClass::Breaker
         },
         status: 0,
         count: 0,
@@ -327,8 +321,8 @@ fn refused(record: Option<&UpstreamRecord>, now: Millis, next_attempt_ms: Millis
     }
 }
 
-impl Logged {
-    /// What was too much in its second.
+impl LogRateLimiter {
+    /// Returns how many failures exceeded the limit in the counted second.
     fn over(&self) -> u32 {
         self.count.saturating_sub(LOGGED_PER_SECOND)
     }
@@ -352,32 +346,32 @@ mod tests {
 
     #[test]
     fn a_pause_holds_without_a_breaker_and_what_is_known_of_one_does_not() {
-        let gate = Gate::default();
+        let gate = UpstreamGate::default();
         let record = |paused| UpstreamRecord {
             name: "u".into(),
             paused,
             probe_at_ms: 9_000,
             failing_since_ms: 0,
         };
-        let standing = |paused| gate.standing(Some(&record(paused)), 1_000);
-        assert_eq!(standing(false), Standing::Closed);
-        assert_eq!(standing(true), Standing::Paused);
+        let state = |paused| gate.state(Some(&record(paused)), 1_000);
+        assert_eq!(state(false), Standing::Closed);
+        assert_eq!(state(true), Standing::Paused);
         gate.set_breaker(Some(BreakerSettings::DEFAULT));
         let open = Standing::Open { until: 9_000 };
-        assert_eq!(standing(false), open);
-        assert_eq!(standing(true), Standing::Paused);
+        assert_eq!(state(false), open);
+        assert_eq!(state(true), Standing::Paused);
         // An operator sees both.
-        assert_eq!(gate.breaker_standing(Some(&record(true)), 1_000), open);
+        assert_eq!(gate.breaker_state(Some(&record(true)), 1_000), open);
         gate.set_breaker(None);
         assert_eq!(
-            gate.breaker_standing(Some(&record(true)), 1_000),
+            gate.breaker_state(Some(&record(true)), 1_000),
             Standing::Closed
         );
     }
 
     #[test]
     fn one_fetch_that_many_readers_waited_for_failed_once_and_keeps_none_of_their_messages() {
-        let gate = Gate::default();
+        let gate = UpstreamGate::default();
         let message = bytes::Bytes::from(vec![b'k'; 9_000]);
         let key = Key::new(message.slice(..10)).unwrap();
         let unstored = FetchOutcome::Unstored {
@@ -388,15 +382,15 @@ mod tests {
             class: FailureClass::TooLarge,
         };
         (0..100).for_each(|_| gate.heard(&key, &unstored, 5_000));
-        let told = gate.absent(&key, 5_000).unwrap();
-        assert_eq!((told.class, told.count), (FailureClass::TooLarge, 1));
+        let warned = gate.absent(&key, 5_000).unwrap();
+        assert_eq!((warned.class, warned.count), (FailureClass::TooLarge, 1));
         drop(key);
         assert!(message.is_unique());
     }
 
     #[test]
     fn failures_of_many_keys_are_logged_at_a_bounded_rate_and_all_of_them_are_remembered() {
-        let (gate, policy) = (Gate::default(), policy());
+        let (gate, policy) = (UpstreamGate::default(), policy());
         let view = View::from(EntryRecord {
             version: 7,
             ..Default::default()

@@ -29,11 +29,11 @@ use holdfast_proto::{
     v1::FailureClass,
 };
 
-use self::window::Tally;
-use super::access_times::Hashed;
+use self::window::SlidingWindow;
+use super::access_times::KeyHash;
 use crate::upstream::{BreakerSettings, FetchFailed};
 
-/// How an upstream stands, as the cluster knows it.
+/// The replicated state of an upstream: paused, or the state of its circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Standing {
     Closed,
@@ -42,29 +42,29 @@ pub(crate) enum Standing {
     HalfOpen,
 }
 
-/// What the calls of one upstream come to.
+/// A state change that the breaker decides on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum BreakerVerdict {
     Opens,
     Closes,
 }
 
-/// How long it is left alone at least, if it may be so long.
+/// The minimum open time, unless the configured maximum is shorter.
 const OPEN_MIN: Duration = Duration::from_secs(1);
-/// And so many times shorter than it has failed.
+/// The breaker stays open for the outage so far divided by this.
 const OPEN_SHARE: u32 = 4;
 /// Bounds the linear search for suspects when `calls` is set very high.
 const SUSPECTS_MAX: u32 = 1_000;
 
-/// For how long an upstream is left alone that has failed for so long.
+/// Returns how long the breaker stays open after an outage of `failing_for`.
 pub(crate) fn open_for(settings: &BreakerSettings, failing_for: Duration) -> Duration {
     (failing_for / OPEN_SHARE).max(OPEN_MIN).min(settings.open)
 }
 
 /// A call that the breaker admitted.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Attempt {
-    key: Hashed,
+pub(crate) struct AdmittedCall {
+    key: KeyHash,
     /// The number of verdicts when the call began. A later verdict makes its result obsolete.
     verdicts: u64,
     /// For a probe, when the outage began.
@@ -76,12 +76,12 @@ pub(crate) struct Breaker {
     verdicts: u64,
     /// When it last opened. The replicated record follows only after a commit.
     opened_at: Option<Millis>,
-    tally: Tally,
+    tally: SlidingWindow,
     failing_keys: FailingKeys,
     /// Since when every call has failed, for too few keys to open or reopen the breaker.
     all_failing_since: Option<Millis>,
     /// The last keys that failed as probes, oldest first. They may be broken themselves.
-    suspects: VecDeque<Hashed>,
+    suspects: VecDeque<KeyHash>,
     probes_answered: u32,
 }
 
@@ -93,12 +93,12 @@ struct FailingKeys {
     pruned_at_second: u64,
 }
 
-/// Calls under way to an upstream that failed. Apart from the breaker, since readers ask without its lock.
+/// Counts probes in flight. Separate from the breaker, because readers check it without the lock.
 #[derive(Debug, Default)]
-pub(crate) struct Probes(AtomicU32);
+pub(crate) struct ProbeCounter(AtomicU32);
 
 impl Standing {
-    /// The breaker alone, paused or not.
+    /// Returns the breaker's state, ignoring a pause.
     pub(crate) fn of_breaker(record: Option<&UpstreamRecord>, now: Millis) -> Self {
         match record.map_or(0, |record| record.probe_at_ms) {
             0 => Self::Closed,
@@ -108,8 +108,8 @@ impl Standing {
     }
 }
 
-impl Probes {
-    /// One begins, if there may be another.
+impl ProbeCounter {
+    /// Takes a probe slot if fewer than `limit` are in use.
     fn try_begin(&self, limit: u32) -> bool {
         let another = |running| (running < limit).then(|| running + 1);
         self.0
@@ -121,14 +121,14 @@ impl Probes {
         self.0.load(Ordering::Acquire) < settings.probes
     }
 
-    /// One has ended, however.
+    /// Releases a probe slot, whatever the result.
     pub(crate) fn ended(&self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-impl Attempt {
-    /// Returns whether the call holds one of the [`Probes`].
+impl AdmittedCall {
+    /// Returns whether the call holds one of the [`ProbeCounter`].
     pub(crate) fn is_probe(&self) -> bool {
         self.probing_since.is_some()
     }
@@ -152,13 +152,13 @@ impl Breaker {
     /// Admits a call for `key`, or returns when to try again. `is_forced` marks an explicit refresh.
     pub(crate) fn admit(
         &self,
-        key: Hashed,
+        key: KeyHash,
         is_forced: bool,
         record: Option<&UpstreamRecord>,
-        probes: &Probes,
+        probes: &ProbeCounter,
         settings: &BreakerSettings,
         now: Millis,
-    ) -> Result<Attempt, Millis> {
+    ) -> Result<AdmittedCall, Millis> {
         if let Some(until) = self.open_until(record, settings, now) {
             return Err(until);
         }
@@ -181,7 +181,7 @@ impl Breaker {
                 return Err(later(now, moment));
             }
         }
-        Ok(Attempt {
+        Ok(AdmittedCall {
             key,
             verdicts: self.verdicts,
             probing_since: outage.map(|record| record.failing_since_ms),
@@ -191,11 +191,11 @@ impl Breaker {
     /// Records the result of a call and returns the verdict that it leads to.
     pub(crate) fn called(
         &mut self,
-        attempt: Attempt,
+        attempt: AdmittedCall,
         failed: bool,
         settings: &BreakerSettings,
         now: Millis,
-    ) -> Option<Verdict> {
+    ) -> Option<BreakerVerdict> {
         let was_suspect = attempt.is_probe() && self.update_suspects(attempt.key, failed, settings);
         if attempt.verdicts != self.verdicts {
             return None;
@@ -209,13 +209,13 @@ impl Breaker {
                 self.all_failing_since = Some(since);
                 None
             }
-            Some(_) if failed => Some(Verdict::Opens),
+            Some(_) if failed => Some(BreakerVerdict::Opens),
             Some(_) => {
                 self.probes_answered += 1;
-                (self.probes_answered >= settings.probes).then_some(Verdict::Closes)
+                (self.probes_answered >= settings.probes).then_some(BreakerVerdict::Closes)
             }
         }?;
-        let opens = verdict == Verdict::Opens;
+        let opens = verdict == BreakerVerdict::Opens;
         let mut suspects = std::mem::take(&mut self.suspects);
         if !attempt.is_probe() {
             // A new outage begins.
@@ -238,11 +238,11 @@ impl Breaker {
     /// Counts a call made while the breaker was closed.
     fn count(
         &mut self,
-        key: Hashed,
+        key: KeyHash,
         failed: bool,
         settings: &BreakerSettings,
         now: Millis,
-    ) -> Option<Verdict> {
+    ) -> Option<BreakerVerdict> {
         let window = settings.window.as_secs().max(1);
         self.tally.add(failed, window, now);
         if !failed {
@@ -257,11 +257,11 @@ impl Breaker {
             .failing_keys
             .add(key, settings.calls as usize, window, now);
         let enough_calls = total.failed as f64 >= settings.share * total.calls as f64;
-        (enough_keys && enough_calls).then_some(Verdict::Opens)
+        (enough_keys && enough_calls).then_some(BreakerVerdict::Opens)
     }
 
     /// Records the result of a probe and returns whether its key was already a suspect.
-    fn update_suspects(&mut self, key: Hashed, failed: bool, settings: &BreakerSettings) -> bool {
+    fn update_suspects(&mut self, key: KeyHash, failed: bool, settings: &BreakerSettings) -> bool {
         let was_suspect = self.suspects.contains(&key);
         self.suspects.retain(|suspect| *suspect != key);
         if failed {
@@ -277,7 +277,7 @@ impl Breaker {
 
 impl FailingKeys {
     /// Records a failure and returns whether `enough` keys have failed in the last `window` seconds.
-    fn add(&mut self, key: Hashed, enough: usize, window: u64, now: Millis) -> bool {
+    fn add(&mut self, key: KeyHash, enough: usize, window: u64, now: Millis) -> bool {
         let second = now / 1_000;
         if std::mem::replace(&mut self.pruned_at_second, second) != second {
             self.seconds
@@ -301,8 +301,8 @@ fn later(instant: Millis, by: Duration) -> Millis {
     )
 }
 
-/// Whether a failed call says that the upstream fails, and not that this key is odd.
-pub(crate) fn is_trouble(failed: &FetchFailed) -> bool {
+/// Returns whether a failure points to an outage of the upstream rather than a problem with one key.
+pub(crate) fn indicates_outage(failed: &FetchFailed) -> bool {
     match failed.class {
         FailureClass::Connect | FailureClass::Timeout | FailureClass::Incomplete => true,
         FailureClass::Status => failed.status >= 500 || failed.status == 429,
@@ -319,8 +319,15 @@ mod tests {
     /// An outage that began at 1 s and may be probed from this instant on.
     const PROBE_AT: Millis = 60_000;
 
-    fn call(breaker: &mut Breaker, key: u64, failed: bool, now: Millis) -> Option<Verdict> {
-        let attempt = breaker.admit(Hashed(key), false, None, &Probes::default(), &SETTINGS, now);
+    fn call(breaker: &mut Breaker, key: u64, failed: bool, now: Millis) -> Option<BreakerVerdict> {
+        let attempt = breaker.admit(
+            KeyHash(key),
+            false,
+            None,
+            &ProbeCounter::default(),
+            &SETTINGS,
+            now,
+        );
         breaker.called(attempt.unwrap(), failed, &SETTINGS, now)
     }
 
@@ -332,9 +339,14 @@ mod tests {
         }
     }
 
-    fn admit(breaker: &Breaker, key: u64, probes: &Probes, now: Millis) -> Result<Attempt, Millis> {
+    fn admit(
+        breaker: &Breaker,
+        key: u64,
+        probes: &ProbeCounter,
+        now: Millis,
+    ) -> Result<AdmittedCall, Millis> {
         breaker.admit(
-            Hashed(key),
+            KeyHash(key),
             false,
             Some(&outage(PROBE_AT)),
             probes,
@@ -343,8 +355,8 @@ mod tests {
         )
     }
 
-    fn probe(breaker: &mut Breaker, key: u64, failed: bool, now: Millis) -> Option<Verdict> {
-        let attempt = admit(breaker, key, &Probes::default(), now).unwrap();
+    fn probe(breaker: &mut Breaker, key: u64, failed: bool, now: Millis) -> Option<BreakerVerdict> {
+        let attempt = admit(breaker, key, &ProbeCounter::default(), now).unwrap();
         breaker.called(attempt, failed, &SETTINGS, now)
     }
 
@@ -354,7 +366,10 @@ mod tests {
         for n in 0..39 {
             assert_eq!(call(&mut breaker, n, n % 2 == 1, 1_000 + n), None);
         }
-        assert_eq!(call(&mut breaker, 39, true, 3_000), Some(Verdict::Opens));
+        assert_eq!(
+            call(&mut breaker, 39, true, 3_000),
+            Some(BreakerVerdict::Opens)
+        );
         assert_eq!(breaker.open_until(None, &SETTINGS, 3_999), Some(4_000));
         assert_eq!(call(&mut breaker, 40, true, 4_000), None);
     }
@@ -386,26 +401,32 @@ mod tests {
 
     #[test]
     fn failed_probe_reopens_it_without_waiting_for_the_commit() {
-        let (mut breaker, probes) = (Breaker::default(), Probes::default());
+        let (mut breaker, probes) = (Breaker::default(), ProbeCounter::default());
         assert_eq!(probe(&mut breaker, 0, false, PROBE_AT), None);
-        assert_eq!(probe(&mut breaker, 1, true, PROBE_AT), Some(Verdict::Opens));
+        assert_eq!(
+            probe(&mut breaker, 1, true, PROBE_AT),
+            Some(BreakerVerdict::Opens)
+        );
         assert_eq!(admit(&breaker, 2, &probes, 69_999).err(), Some(70_000));
         // `upstream resume` removes the record.
         assert_eq!(breaker.open_until(None, &SETTINGS, 61_000), None);
         let verdicts = [2, 3, 4].map(|key| probe(&mut breaker, key, false, 70_000));
-        assert_eq!(verdicts, [None, None, Some(Verdict::Closes)]);
+        assert_eq!(verdicts, [None, None, Some(BreakerVerdict::Closes)]);
     }
 
     #[test]
     fn broken_key_reopens_it_only_once() {
         let mut breaker = Breaker::default();
-        assert_eq!(probe(&mut breaker, 0, true, PROBE_AT), Some(Verdict::Opens));
+        assert_eq!(
+            probe(&mut breaker, 0, true, PROBE_AT),
+            Some(BreakerVerdict::Opens)
+        );
         let verdicts = [1, 2, 3].map(|key| {
             assert_eq!(probe(&mut breaker, 0, true, 70_000), None);
             assert_eq!(breaker.key_backoff(&SETTINGS, 70_000), Some(SETTINGS.open));
             probe(&mut breaker, key, false, 70_000)
         });
-        assert_eq!(verdicts, [None, None, Some(Verdict::Closes)]);
+        assert_eq!(verdicts, [None, None, Some(BreakerVerdict::Closes)]);
     }
 
     #[test]
@@ -413,20 +434,27 @@ mod tests {
         let mut breaker = Breaker::default();
         for n in 0..100 {
             let verdict = probe(&mut breaker, n % 20, true, PROBE_AT + n * 10_000);
-            assert_eq!(verdict, Some(Verdict::Opens));
+            assert_eq!(verdict, Some(BreakerVerdict::Opens));
         }
     }
 
     #[test]
     fn suspects_probe_last_and_leave_a_slot() {
-        let (mut breaker, probes) = (Breaker::default(), Probes::default());
-        breaker.suspects.extend([0, 1, 2].map(Hashed));
+        let (mut breaker, probes) = (Breaker::default(), ProbeCounter::default());
+        breaker.suspects.extend([0, 1, 2].map(KeyHash));
         assert_eq!(admit(&breaker, 0, &probes, PROBE_AT).err(), Some(61_000));
         let admitted = [0, 1, 2, 3, 4].map(|key| admit(&breaker, key, &probes, 61_000).is_ok());
         assert_eq!(admitted, [true, true, false, true, false]);
         probes.ended();
         let record = outage(PROBE_AT);
-        let forced = breaker.admit(Hashed(2), true, Some(&record), &probes, &SETTINGS, PROBE_AT);
+        let forced = breaker.admit(
+            KeyHash(2),
+            true,
+            Some(&record),
+            &probes,
+            &SETTINGS,
+            PROBE_AT,
+        );
         assert!(forced.is_ok());
     }
 
@@ -447,10 +475,10 @@ mod tests {
     #[test]
     fn a_probe_that_hangs_does_not_open_it_again_once_others_have_closed_it() {
         let mut breaker = Breaker::default();
-        let begun = admit(&breaker, 0, &Probes::default(), PROBE_AT).unwrap();
+        let begun = admit(&breaker, 0, &ProbeCounter::default(), PROBE_AT).unwrap();
         let mut ended = |failed| breaker.called(begun, failed, &SETTINGS, 1_000);
         let answered = [ended(false), ended(false), ended(false)];
-        assert_eq!(answered, [None, None, Some(Verdict::Closes)]);
+        assert_eq!(answered, [None, None, Some(BreakerVerdict::Closes)]);
         assert_eq!(ended(true), None);
     }
 
@@ -488,7 +516,11 @@ mod tests {
             (FailureClass::TooLarge, 0, false),
             (FailureClass::Refused, 0, false),
         ] {
-            assert_eq!(is_trouble(&failed(class, status)), is, "{class:?} {status}");
+            assert_eq!(
+                indicates_outage(&failed(class, status)),
+                is,
+                "{class:?} {status}"
+            );
         }
     }
 }

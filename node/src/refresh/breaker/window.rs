@@ -1,4 +1,4 @@
-//! Calls of one upstream, second by second, and the last of them.
+//! Call statistics of one upstream over a sliding window.
 
 use std::collections::VecDeque;
 
@@ -6,39 +6,39 @@ use holdfast_proto::timeline::Millis;
 
 use crate::upstream::{FetchFailed, cause::Causes};
 
-/// What operators are shown.
-pub(crate) const SHOWN_SECONDS: u64 = 10;
+/// The length of the window shown to operators.
+pub(crate) const STATS_WINDOW_SECONDS: u64 = 10;
 
-/// Calls and how many of them failed, of the last seconds.
+/// Counts calls and failures in one-second buckets.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
-    seconds: VecDeque<Second>,
+pub(crate) struct SlidingWindow {
+    seconds: VecDeque<SecondBucket>,
 }
 
 #[derive(Debug)]
-struct Second {
+struct SecondBucket {
     number: u64,
     calls: u64,
     failed: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Total {
+pub(crate) struct CallCounts {
     pub(crate) calls: u64,
     pub(crate) failed: u64,
 }
 
-/// All calls, also those that only say that a key is odd.
+/// Statistics of all calls, including failures that the breaker ignores.
 #[derive(Debug, Default)]
-pub(crate) struct Calls {
-    tally: Tally,
+pub(crate) struct CallStats {
+    tally: SlidingWindow,
     pub(crate) last_success: Option<Millis>,
     pub(crate) last_failure: Option<(FetchFailed, Millis)>,
     pub(crate) last_failure_cause: Option<String>,
 }
 
-impl Tally {
-    /// `window` in seconds: what is older is forgotten.
+impl SlidingWindow {
+    /// Counts a call, and drops buckets older than `window` seconds.
     pub(crate) fn add(&mut self, failed: bool, window: u64, now: Millis) {
         let number = now / 1_000;
         self.forget(window, number);
@@ -47,7 +47,7 @@ impl Tally {
                 last.calls += 1;
                 last.failed += u64::from(failed);
             }
-            _ => self.seconds.push_back(Second {
+            _ => self.seconds.push_back(SecondBucket {
                 number,
                 calls: 1,
                 failed: failed.into(),
@@ -55,25 +55,25 @@ impl Tally {
         }
     }
 
-    pub(crate) fn total(&mut self, window: u64, now: Millis) -> Total {
+    pub(crate) fn total(&mut self, window: u64, now: Millis) -> CallCounts {
         self.forget(window, now / 1_000);
-        let add = |sum: Total, second: &Second| Total {
+        let add = |sum: CallCounts, second: &SecondBucket| CallCounts {
             calls: sum.calls + second.calls,
             failed: sum.failed + second.failed,
         };
-        self.seconds.iter().fold(Total::default(), add)
+        self.seconds.iter().fold(CallCounts::default(), add)
     }
 
-    /// Also what is ahead: the clock was set back.
+    /// Drops old buckets, and future ones in case the clock was set back.
     fn forget(&mut self, window: u64, now: u64) {
         self.seconds
             .retain(|second| second.number <= now && second.number + window > now);
     }
 }
 
-impl Calls {
+impl CallStats {
     pub(crate) fn add(&mut self, failed: Option<&FetchFailed>, causes: &Causes, now: Millis) {
-        self.tally.add(failed.is_some(), SHOWN_SECONDS, now);
+        self.tally.add(failed.is_some(), STATS_WINDOW_SECONDS, now);
         match failed {
             None => self.last_success = Some(now),
             Some(failed) => {
@@ -83,8 +83,8 @@ impl Calls {
         }
     }
 
-    pub(crate) fn total(&mut self, now: Millis) -> Total {
-        self.tally.total(SHOWN_SECONDS, now)
+    pub(crate) fn total(&mut self, now: Millis) -> CallCounts {
+        self.tally.total(STATS_WINDOW_SECONDS, now)
     }
 }
 
@@ -94,10 +94,10 @@ mod tests {
 
     #[test]
     fn it_knows_the_last_seconds_and_no_more() {
-        let mut tally = Tally::default();
+        let mut tally = SlidingWindow::default();
         (0..30).for_each(|n| tally.add(n % 3 == 0, 10, 1_000 + n * 500));
         // From 6 s on, two a second.
-        let total = |calls, failed| Total { calls, failed };
+        let total = |calls, failed| CallCounts { calls, failed };
         assert_eq!(tally.total(10, 15_900), total(20, 6));
         assert_eq!(tally.total(10, 24_900), total(2, 0));
         assert_eq!(tally.total(10, 25_900), total(0, 0));

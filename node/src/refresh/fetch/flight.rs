@@ -1,14 +1,13 @@
-//! How a flight begins, and what it does once it has a slot: it fetches a key's value and commits it.
+//! Starts and runs flights. A flight is the one fetch of a key that all its waiters share.
 //!
 //! ```text
-//! note the revision ─► still needed? ─► upstream ─► commit ─┬─► stored or revalidated: everybody is told its revision
-//!        ▲                                                  ├─► not stored, or late: everybody is given the value itself
+//! note the revision ─► still needed? ─► upstream ─► commit ─┬─► stored or revalidated: waiters get its revision
+//!        ▲                                                  ├─► not stored, or slow: waiters get the value itself
 //!        └──────────────── the key changed meanwhile ◄──────┘   (fenced)
 //! ```
-//! Promises that no answer holds what was fetched before a Delete or Invalidate that the asker
-//! could know of; that a failed fetch changes nothing stored (P3); and an end, whatever happens.
-//! Once it runs, a flight goes on when all who waited are gone. Must never know who
-//! waits.
+//! No response contains a value fetched before a Delete or Invalidate that the client could know of.
+//! A failed fetch leaves the stored value unchanged. A flight always ends, and once running it
+//! continues even if all its waiters leave.
 
 use std::{
     io,
@@ -34,9 +33,9 @@ use tracing::Instrument as _;
 
 use super::{
     outcome::{CommitOutcome, FetchOutcome, Need},
-    queue::{Cause, Flight, Held, Queue, Ready, Wish},
+    queue::{FetchCause, FetchQueue, Flight, FlightRequest, HeldSlot, ReadyFlight},
     tags,
-    waiter::Waiter,
+    waiter::FetchWaiter,
 };
 use crate::{
     policy::{
@@ -45,45 +44,44 @@ use crate::{
     },
     refresh::{
         Refresher,
-        breaker::{Verdict, open_for},
+        breaker::{BreakerVerdict, open_for},
         is_due,
     },
     telemetry::trace,
     upstream::{Content, FetchFailed, Question, Said, Upstream, Value, cause},
 };
 
-/// A key that changes during each of so many fetches changes faster than it can be fetched.
-const ROUNDS_MAX: usize = 3;
-/// How long a commit may take before its fate is nobody's concern.
+/// A flight gives up on a key that changes during each of this many attempts.
+const ATTEMPTS_MAX: usize = 3;
+/// How long a flight waits for a commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// What waiters give a commit at least before they get the value unstored, though the policy says
-/// they never wait for a fetch: the value is here, and a commit takes a few milliseconds.
-const COMMIT_PATIENCE_MIN: Duration = Duration::from_millis(20);
+/// The minimum wait for a commit before waiters get the value unstored, even if `soft_timeout` is
+/// 0: the value has arrived, and a commit takes only a few milliseconds.
+const COMMIT_WAIT_MIN: Duration = Duration::from_millis(20);
 /// The feature level that has `Directives` and `Withdrawn`.
 const DIRECTIVES_SINCE_LEVEL: u32 = 8;
 
-/// A flight on its way: gives the slot back and ends the claim on the key, however it ends.
-struct Running<'a> {
+/// Releases a running flight's slot and its claim on the key, however the flight ends.
+struct FlightGuard<'a> {
     refresher: &'a Arc<Refresher>,
-    queue: &'a Arc<Queue>,
+    queue: &'a Arc<FetchQueue>,
     flight: &'a Arc<Flight>,
-    cause: Cause,
-    /// Until the upstream has answered.
+    cause: FetchCause,
+    /// True until the upstream has responded.
     has_slot: AtomicBool,
-    /// The upstream was asked with it.
+    /// Whether the upstream was called.
     has_asked: AtomicBool,
 }
 
-/// How a flight ended.
-struct Ended {
+struct FlightResult {
     outcome: FetchOutcome,
-    /// For all replicas to know.
+    /// A failure to replicate.
     to_log: Option<CommitFetch>,
 }
 
-impl Drop for Running<'_> {
+impl Drop for FlightGuard<'_> {
     fn drop(&mut self) {
-        let holds = self.has_slot.load(Ordering::Relaxed).then(|| Held {
+        let holds = self.has_slot.load(Ordering::Relaxed).then(|| HeldSlot {
             cause: self.cause,
             asked: self.has_asked.load(Ordering::Relaxed),
         });
@@ -92,21 +90,22 @@ impl Drop for Running<'_> {
         if left.is_notified {
             self.refresher.refetch_changed(&self.flight.key);
         } else if left.is_wanted_again {
-            self.refresher.ask(&self.flight.key, Cause::Asked);
+            self.refresher
+                .request_refresh(&self.flight.key, FetchCause::Requested);
         }
     }
 }
 
-impl Running<'_> {
-    /// The upstream is asked: for the first time with the slot that the flight has from the start.
+impl FlightGuard<'_> {
+    /// Marks the start of an upstream call. The first uses the flight's initial slot; a retry takes one.
     fn asks(&self) {
         self.has_asked.store(true, Ordering::Relaxed);
         if !self.has_slot.swap(true, Ordering::Relaxed) {
-            self.queue.asks_again(self.cause);
+            self.queue.retake_slot(self.cause);
         }
     }
 
-    /// What it answered need only be committed, which takes none of its time.
+    /// Releases the slot: the commit that follows puts no load on the upstream.
     fn answered(&self) {
         if self.has_slot.swap(false, Ordering::Relaxed) {
             let ready = self.queue.answered(self.cause);
@@ -116,11 +115,11 @@ impl Running<'_> {
 }
 
 impl Refresher {
-    /// A refresh that nobody waits for, if this node leads and it is needed.
-    pub(crate) fn ask(self: &Arc<Self>, key: &Key, cause: Cause) {
+    /// Requests a background refresh, if this node leads and the key needs one.
+    pub(crate) fn request_refresh(self: &Arc<Self>, key: &Key, cause: FetchCause) {
         let rules = self.rules.load();
         if let (Some(policy), Some(replica)) = (rules.policy(key), self.replicas.of_key(key)) {
-            self.ask_by(policy, replica, key, cause, Need::IfDue);
+            self.request_refresh_with(policy, replica, key, cause, Need::IfDue);
         }
     }
 
@@ -129,45 +128,54 @@ impl Refresher {
     pub(crate) fn refetch_changed(self: &Arc<Self>, key: &Key) {
         let rules = self.rules.load();
         if let (Some(policy), Some(replica)) = (rules.policy(key), self.replicas.of_key(key)) {
-            self.ask_by(policy, replica, key, Cause::Asked, Need::Newest);
+            self.request_refresh_with(policy, replica, key, FetchCause::Requested, Need::Newest);
         }
     }
 
-    /// As `ask`, where the policy and the replica are known.
-    pub(crate) fn ask_by(
+    /// Like `request_refresh`, for a caller that has the policy and the replica.
+    pub(crate) fn request_refresh_with(
         self: &Arc<Self>,
         policy: &Policy,
         replica: &Arc<Replica>,
         key: &Key,
-        cause: Cause,
+        cause: FetchCause,
         need: Need,
     ) {
         let queue = self.queue(&policy.upstream);
         let now = replica.now();
         let due_since = match replica.in_memory(key) {
             InMemory::Found(view) => {
-                let may_be_fetched = view.is_live(now) || cause == Cause::Always;
+                let may_be_fetched = view.is_live(now) || cause == FetchCause::Always;
                 let record = replica.upstream(&policy.upstream);
-                let skipped =
-                    || needless(&queue, key, policy, Some(&view), record.as_ref(), now, need);
+                let skipped = || {
+                    outcome_without_fetch(
+                        &queue,
+                        key,
+                        policy,
+                        Some(&view),
+                        record.as_ref(),
+                        now,
+                        need,
+                    )
+                };
                 if !may_be_fetched || !is_due(&view, policy, now) || skipped().is_some() {
                     return;
                 }
                 view.timeline().due_at()
             }
-            // Deleted since: whoever wants it reads it, and waits.
+            // The key was deleted. Its next reader fetches it.
             InMemory::Absent => return,
-            // The flight looks at what is on disk.
+            // The flight checks the entry on disk.
             InMemory::Unknown => 0,
         };
-        // Who leads no more for a moment has passed it in the due index all the same.
+        // Leadership may have lapsed only briefly, and the due cursor has already passed the key.
         let Some(term) = replica.leads() else {
             return queue.pass_over(replica.shard(), due_since);
         };
-        // Without a place now it is found again there.
+        // If the queue is full, the key is found again in the due index.
         drop(self.join_queue(
             &queue,
-            Wish {
+            FlightRequest {
                 key,
                 replica,
                 term,
@@ -178,13 +186,13 @@ impl Refresher {
         ));
     }
 
-    /// For who wants to wait; `None` if nobody does, or too much waits already.
+    /// Joins or queues the key's flight. Returns `None` for a background refresh or if the queue is full.
     pub(crate) fn join_queue(
         self: &Arc<Self>,
-        queue: &Arc<Queue>,
-        wish: Wish<'_>,
-    ) -> Option<Waiter> {
-        let joined = queue.join(wish);
+        queue: &Arc<FetchQueue>,
+        request: FlightRequest<'_>,
+    ) -> Option<FetchWaiter> {
+        let joined = queue.join(request);
         self.flight_joined.notify_one();
         self.run_flights(queue, joined.ready);
         if joined.is_joined {
@@ -197,22 +205,22 @@ impl Refresher {
     }
 
     /// Starts flights that have a slot.
-    pub(crate) fn run_flights(self: &Arc<Self>, queue: &Arc<Queue>, ready: Vec<Ready>) {
-        for Ready { flight, cause } in ready {
-            // A flight may end while its runtime does.
+    pub(crate) fn run_flights(self: &Arc<Self>, queue: &Arc<FetchQueue>, ready: Vec<ReadyFlight>) {
+        for ReadyFlight { flight, cause } in ready {
+            // This can be reached while the runtime shuts down.
             if self.stop.is_cancelled() || tokio::runtime::Handle::try_current().is_err() {
                 flight.end(FetchOutcome::NotLeading);
                 continue;
             }
             let trace = flight.trace.clone();
             let run = Box::pin(self.clone().run(queue.clone(), flight, cause));
-            // Whose slot it got has nothing to do with it.
+            // Detach it from the caller, which may be an unrelated flight that just freed the slot.
             self.tasks.spawn_apart("flight", trace.within(run));
         }
     }
 
-    async fn run(self: Arc<Self>, queue: Arc<Queue>, flight: Arc<Flight>, cause: Cause) {
-        let running = Running {
+    async fn run(self: Arc<Self>, queue: Arc<FetchQueue>, flight: Arc<Flight>, cause: FetchCause) {
+        let running = FlightGuard {
             refresher: &self,
             queue: &queue,
             flight: &flight,
@@ -224,44 +232,49 @@ impl Refresher {
         let fetched = async {
             let ended = Box::pin(self.rounds(&running)).await;
             flight.report(ended.outcome);
-            // Before the slot is given back: an upstream that fails at once must not fill the
+            // Hold the slot meanwhile, so that an upstream that fails fast cannot fill the
             // proposer's queue.
             if let Some(commit) = ended.to_log {
                 self.log_failure(&flight, commit).await;
             }
         };
-        // Also when this node stops: then all flights are ended.
+        // Shutdown also ends all flights this way.
         tokio::select! {
             () = flight.ended() => {}
             () = fetched => {}
         }
     }
 
-    /// What the calls of all shards that this node leads came to holds for all of them.
-    fn tell_breakers(&self, queue: &Queue, verdict: Verdict) {
+    /// Replicates a verdict to every shard that this node leads, since they share one breaker.
+    fn replicate_verdict(&self, queue: &FetchQueue, verdict: BreakerVerdict) {
         let upstream = &**queue.upstream();
         match verdict {
-            Verdict::Opens => {
+            BreakerVerdict::Opens => {
                 tracing::warn!(upstream, "circuit breaker opened: the upstream is failing")
             }
-            Verdict::Closes => tracing::info!(
+            BreakerVerdict::Closes => tracing::info!(
                 upstream,
                 "circuit breaker closed: the upstream has recovered"
             ),
         }
         for replica in self.replicas.replicas() {
             if replica.leads().is_some() {
-                self.tell_breaker(queue, replica, verdict);
+                self.replicate_verdict_in(queue, replica, verdict);
             }
         }
     }
 
-    /// All nodes shall know, and the next leader.
-    pub(crate) fn tell_breaker(&self, queue: &Queue, replica: &Arc<Replica>, verdict: Verdict) {
+    /// Replicates a verdict in one shard, for the followers and the next leader.
+    pub(crate) fn replicate_verdict_in(
+        &self,
+        queue: &FetchQueue,
+        replica: &Arc<Replica>,
+        verdict: BreakerVerdict,
+    ) {
         let open_ms = match (verdict, queue.gate.breaker()) {
             _ if !replica.has_barriers() => return,
-            (Verdict::Opens, None) => return,
-            (Verdict::Opens, Some(settings)) => {
+            (BreakerVerdict::Opens, None) => return,
+            (BreakerVerdict::Opens, Some(settings)) => {
                 let record = replica.upstream(queue.upstream());
                 let since = record.map_or(0, |record| record.failing_since_ms);
                 let failing_for = match since {
@@ -270,7 +283,7 @@ impl Refresher {
                 };
                 millis(open_for(&settings, failing_for))
             }
-            (Verdict::Closes, _) => 0,
+            (BreakerVerdict::Closes, _) => 0,
         };
         let upstream = queue.upstream().to_string();
         let op = Op::SetBreaker(SetBreaker { upstream, open_ms });
@@ -284,27 +297,27 @@ impl Refresher {
 
     async fn log_failure(&self, flight: &Flight, commit: CommitFetch) {
         let op = Op::CommitFetch(commit);
-        // Without it the next leader tries once too often; not worth more than one try.
+        // No retry: if this is lost, the next leader merely fetches once too early.
         let deadline = self.clock.deadline(COMMIT_TIMEOUT);
         if let Err(error) = flight.replica.write(op, None, &deadline).await {
             tracing::debug!(%error, "cannot replicate a fetch failure");
         }
     }
 
-    async fn rounds(&self, running: &Running<'_>) -> Ended {
+    async fn rounds(&self, running: &FlightGuard<'_>) -> FlightResult {
         let (queue, flight) = (&**running.queue, &**running.flight);
         let rules = self.rules.load_full();
         let Some((matched, upstream)) = source(&rules, queue, &flight.key) else {
             return FetchOutcome::NoPolicy.into();
         };
-        for _ in 0..ROUNDS_MAX {
-            flight.round_begins();
-            // Before anything is looked at: whatever happens to the key from here on wins over what
-            // is fetched.
+        for _ in 0..ATTEMPTS_MAX {
+            flight.begin_attempt();
+            // Taken before reading the entry: any later change to the key wins over the fetched
+            // value.
             let started = flight.replica.applied().revision;
             let stored = match flight.replica.peek(&flight.key).await {
                 Ok(stored) if flight.replica.leads() == Some(flight.term) => stored,
-                // Perhaps for a moment only, and then nobody else asks for it.
+                // Leadership may have lapsed only briefly, and nothing else would request the key again.
                 Ok(_) => {
                     queue.give_back(flight);
                     return FetchOutcome::NotLeading.into();
@@ -316,17 +329,17 @@ impl Refresher {
             };
             let now = flight.replica.now();
             let live = stored.clone().filter(|stored| stored.is_live(now));
-            // A refresh of what is gone by now. A reader who misses it just now is told, and asks
-            // again.
+            // The entry to refresh is gone. A reader that has just missed it gets this outcome and
+            // retries.
             if live.is_none() && !flight.may_be_absent(stored.is_some()) {
                 return FetchOutcome::NotLeading.into();
             }
             if let Some(view) = &live
-                && running.cause == Cause::Due
+                && running.cause == FetchCause::Due
                 && !flight.has_waiters()
                 && !self.was_read_since(&flight.key, view)
             {
-                // Memory knew that somebody had read the key, and not when this value came.
+                // The entry was not in memory, so the scheduler knew of a read but not of the fetch time.
                 return FetchOutcome::Committed {
                     revision: view.changed(),
                 }
@@ -335,14 +348,16 @@ impl Refresher {
             let (key, policy, need) = (&flight.key, matched.policy, flight.need());
             let record = flight.replica.upstream(&policy.upstream);
             let record = record.as_ref();
-            if let Some(outcome) = needless(queue, key, policy, live.as_ref(), record, now, need) {
+            if let Some(outcome) =
+                outcome_without_fetch(queue, key, policy, live.as_ref(), record, now, need)
+            {
                 return outcome.into();
             }
             let permit = match queue.gate.permit(key, need, record, now) {
                 Ok(permit) => permit,
                 Err(refused) => return FetchOutcome::Failed(refused).into(),
             };
-            let round = Round {
+            let round = FetchAttempt {
                 flight,
                 queue,
                 policy: matched.policy,
@@ -360,15 +375,15 @@ impl Refresher {
             if let Some(verdict) =
                 permit.finish(called.as_ref().err(), &causes, flight.replica.now())
             {
-                self.tell_breakers(queue, verdict);
+                self.replicate_verdict(queue, verdict);
             }
             let came = match called {
                 Ok(came) => came,
                 Err(failed) => return round.failed(failed, &causes.of(&failed)),
             };
-            // Before the slot is another's: an upstream that answers faster than a quorum writes
-            // must not fill the memory.
-            let _room = queue.room_to_commit(came.bytes()).await;
+            // Reserve before releasing the slot, so that an upstream that responds faster than a
+            // quorum commits cannot fill the memory.
+            let _room = queue.reserve_commit_budget(came.bytes()).await;
             running.answered();
             match self.store(&round, &came).await {
                 CommitOutcome::Stored(revision) => {
@@ -388,15 +403,15 @@ impl Refresher {
                         .changed_since(&flight.key, &came.tags, started)
                         .await =>
                 {
-                    // With an entry it must not be tried again at once; without one the next reader
-                    // may.
+                    // Back off only if there is an entry. Without one, the next reader may fetch
+                    // again.
                     let held_back = live
                         .as_ref()
                         .map(|_| round.failed(class.into(), &cause::describe(&class.into())));
                     if held_back.is_none() {
                         round.first_is_unstored(class, came.bytes());
                     }
-                    return Ended {
+                    return FlightResult {
                         outcome: round
                             .unstored(&came, class)
                             .await
@@ -419,15 +434,15 @@ impl Refresher {
     async fn call(
         &self,
         upstream: &Upstream,
-        round: &Round<'_>,
+        round: &FetchAttempt<'_>,
         matched: &Matched<'_>,
-    ) -> Result<Came, FetchFailed> {
+    ) -> Result<CallResult, FetchFailed> {
         let key = &round.flight.key;
-        // A key whose tags do not fit is refused before any call, as one that makes no URL is.
+        // A key with invalid tags is refused without a call, like one that yields no valid URL.
         let of_policy = matched.tags(key).ok_or(FailureClass::Refused)?;
         let span = trace::part(|| upstream.span());
         let headers = span.in_scope(trace::headers);
-        // What is still the same keeps its tags.
+        // A 304 keeps the stored tags, so revalidate only if they still match the policy's.
         let stored = round.stored;
         let known = stored
             .filter(|stored| stored.tags().to_vec().starts_with(&of_policy))
@@ -449,13 +464,13 @@ impl Refresher {
         let called = called.map(|(fetched, _)| fetched);
         let took = self.clock.monotonic().saturating_sub(began);
         round.queue.metrics.called((&called).into(), took);
-        // Log time may pass more slowly. By its clock the fetch began no earlier than it did, or who
-        // had it refreshed would count as a reader of what it brought.
+        // Log time may run slow. The fetch must not appear to begin earlier than it did, or the
+        // read that triggered it would count as a read of the new value.
         let passed = round.flight.replica.now().saturating_sub(asked_at);
         let took_in_log_time = took.min(Duration::from_millis(passed));
         let mut fetched = match called {
             Err(failed) if self.accepts_not_found(upstream, round, &failed) => {
-                return Ok(Came::nothing(of_policy, took_in_log_time));
+                return Ok(CallResult::nothing(of_policy, took_in_log_time));
             }
             called => called?,
         };
@@ -477,12 +492,12 @@ impl Refresher {
         if !can_revalidate {
             said.age = Duration::ZERO;
         }
-        let (brought, tags) = match fetched.content {
+        let (body, tags) = match fetched.content {
             Content::Unchanged => {
-                // Without a question it is the answer to none.
+                // "Not modified" is valid only in response to a conditional request.
                 let stored = stored.filter(|_| known.is_some());
                 let stored = stored.ok_or(FailureClass::Malformed)?;
-                (Brought::Same(stored.clone()), stored.tags().to_vec())
+                (FetchedBody::Same(stored.clone()), stored.tags().to_vec())
             }
             Content::Value(value) => {
                 let before = round.live.filter(|live| !live.is_negative()).map(before);
@@ -491,14 +506,14 @@ impl Refresher {
                 let is_known =
                     |stored: &&View| stored.tags().to_vec() == tags && is_same(stored, &value);
                 match stored.filter(|stored| can_revalidate && is_known(stored)) {
-                    Some(stored) => (Brought::Same(stored.clone()), tags),
-                    None => (Brought::New(value), tags),
+                    Some(stored) => (FetchedBody::Same(stored.clone()), tags),
+                    None => (FetchedBody::New(value), tags),
                 }
             }
         };
         round.queue.fetch_took(took);
-        Ok(Came {
-            brought,
+        Ok(CallResult {
+            body,
             said,
             directives: round.has_directives().then(|| Box::new(directives)),
             validators: validators.filter(|_| can_revalidate),
@@ -511,7 +526,7 @@ impl Refresher {
     fn accepts_not_found(
         &self,
         upstream: &Upstream,
-        round: &Round<'_>,
+        round: &FetchAttempt<'_>,
         failed: &FetchFailed,
     ) -> bool {
         let (flight, policy) = (round.flight, round.policy);
@@ -534,7 +549,12 @@ impl Refresher {
 
     /// Deletes the entry that an unstored response supersedes. Returns `None` if the key changed
     /// during the fetch.
-    async fn withdraw(&self, round: &Round<'_>, came: &Came, class: FailureClass) -> Option<Ended> {
+    async fn withdraw(
+        &self,
+        round: &FetchAttempt<'_>,
+        came: &CallResult,
+        class: FailureClass,
+    ) -> Option<FlightResult> {
         // After a 304 the waiters' value is the stored one, so read it before it is deleted.
         let mut response = round.unstored(came, class).await;
         let withdrawn = peer::Withdrawn {
@@ -555,8 +575,8 @@ impl Refresher {
             }
         };
         round.queue.gate.succeeded(&round.flight.key);
-        if matches!(came.brought, Brought::Nothing) {
-            let emptied = Round {
+        if matches!(came.body, FetchedBody::Nothing) {
+            let emptied = FetchAttempt {
                 stored: None,
                 live: None,
                 ..*round
@@ -571,18 +591,20 @@ impl Refresher {
         if let Some(FetchOutcome::Unstored { started, .. }) = &mut response {
             *started = revision;
         }
-        response.map(Ended::from)
+        response.map(FlightResult::from)
     }
 
-    /// Commits, and gives those who wait the value itself if that takes longer than they should
-    /// wait.
-    async fn store(&self, round: &Round<'_>, came: &Came) -> CommitOutcome {
+    /// Commits the result. If that takes longer than the soft timeout, waiters get the value
+    /// unstored in the meantime.
+    async fn store(&self, round: &FetchAttempt<'_>, came: &CallResult) -> CommitOutcome {
         let (flight, policy) = (round.flight, round.policy);
         let bytes_max = policy.max_value_bytes.min(VALUE_BYTES_MAX as u64);
-        let refused = match &came.brought {
+        let refused = match &came.body {
             _ if came.said.no_store => Some(FailureClass::NoStore),
-            Brought::Nothing if policy.negative_ttl.is_zero() => Some(FailureClass::Unspecified),
-            Brought::New(value) if value.body.len() as u64 > bytes_max => {
+            FetchedBody::Nothing if policy.negative_ttl.is_zero() => {
+                Some(FailureClass::Unspecified)
+            }
+            FetchedBody::New(value) if value.body.len() as u64 > bytes_max => {
                 Some(FailureClass::TooLarge)
             }
             _ => None,
@@ -595,7 +617,7 @@ impl Refresher {
         let commit = Op::CommitFetch(round.commit(result));
         let deadline = self.clock.deadline(COMMIT_TIMEOUT);
         let mut write = Box::pin(flight.replica.write(commit, None, &deadline));
-        let patience = policy.soft_timeout.max(COMMIT_PATIENCE_MIN);
+        let patience = policy.soft_timeout.max(COMMIT_WAIT_MIN);
         let written = match tokio::time::timeout(patience, &mut write).await {
             Ok(written) => written,
             Err(_) => {
@@ -630,9 +652,9 @@ impl Refresher {
     }
 }
 
-/// What a call brought, as far as the policy heeds it.
-struct Came {
-    brought: Brought,
+/// The result of an upstream call, after applying the policy.
+struct CallResult {
+    body: FetchedBody,
     said: Said,
     /// `None` if the cluster cannot store them yet.
     directives: Option<Box<Directives>>,
@@ -641,26 +663,25 @@ struct Came {
     took: Duration,
 }
 
-enum Brought {
+enum FetchedBody {
     New(Value),
-    /// What is stored, by the upstream's word or because it is equal.
+    /// The stored value: the upstream confirmed it, or sent an identical one.
     Same(View),
-    /// There is no such thing.
     Nothing,
 }
 
-impl Came {
-    /// What waits for its commit.
+impl CallResult {
+    /// Returns the size of the body that is held until the commit.
     fn bytes(&self) -> usize {
-        match &self.brought {
-            Brought::New(value) => value.body.len(),
-            Brought::Same(_) | Brought::Nothing => 0,
+        match &self.body {
+            FetchedBody::New(value) => value.body.len(),
+            FetchedBody::Same(_) | FetchedBody::Nothing => 0,
         }
     }
 
     fn nothing(tags: Vec<String>, took: Duration) -> Self {
         Self {
-            brought: Brought::Nothing,
+            body: FetchedBody::Nothing,
             said: Said::default(),
             directives: None,
             validators: None,
@@ -670,20 +691,20 @@ impl Came {
     }
 }
 
-/// One try of a flight.
-struct Round<'a> {
+/// One attempt of a flight.
+struct FetchAttempt<'a> {
     flight: &'a Flight,
-    queue: &'a Queue,
+    queue: &'a FetchQueue,
     policy: &'a Policy,
     explicit: ExplicitSettings,
     started: Revision,
-    /// Also what is kept only to be asked about.
+    /// The stored entry, even if it is kept only for revalidation.
     stored: Option<&'a View>,
-    /// What may be served.
+    /// The stored entry, if it may be served.
     live: Option<&'a View>,
 }
 
-impl Round<'_> {
+impl FetchAttempt<'_> {
     fn has_directives(&self) -> bool {
         self.flight.replica.feature_level() >= DIRECTIVES_SINCE_LEVEL
     }
@@ -694,33 +715,33 @@ impl Round<'_> {
     }
 
     /// Returns whether the stored entry must go although `came` is not stored in its place.
-    fn is_withdrawn_by(&self, came: &Came) -> bool {
-        let is_superseded = |stored: &View| match came.brought {
-            Brought::Nothing => !stored.is_negative(),
-            Brought::New(_) | Brought::Same(_) => came.said.no_store,
+    fn is_withdrawn_by(&self, came: &CallResult) -> bool {
+        let is_superseded = |stored: &View| match came.body {
+            FetchedBody::Nothing => !stored.is_negative(),
+            FetchedBody::New(_) | FetchedBody::Same(_) => came.said.no_store,
         };
         self.stored.is_some_and(is_superseded) && self.has_directives()
     }
 
-    /// What a call brought, as a commit says it: of a value that is there already only the times.
-    /// Also how the commit is counted.
-    fn result(&self, came: &Came) -> (commit_fetch::Result, &'static str) {
+    /// Builds the commit's payload and its metric label. An unchanged value only gets a new
+    /// lifetime.
+    fn result(&self, came: &CallResult) -> (commit_fetch::Result, &'static str) {
         let usual = self.queue.usual_fetch();
         let mut lifetime =
             self.policy
                 .lifetime(&came.said, rand::random(), usual, self.live.is_none());
-        let known = match &came.brought {
-            Brought::Same(stored) => stored.validators(),
-            Brought::New(_) | Brought::Nothing => None,
+        let known = match &came.body {
+            FetchedBody::Same(stored) => stored.validators(),
+            FetchedBody::New(_) | FetchedBody::Nothing => None,
         };
-        // What cannot be asked about is not kept for it.
+        // Without validators there is no point in keeping the value for revalidation.
         if came.validators.is_none() && known.is_none() {
             lifetime.keep_ms = 0;
         }
         let took_ms = millis(came.took);
         let age_ms = millis(came.said.age);
-        match &came.brought {
-            Brought::Same(stored) => {
+        match &came.body {
+            FetchedBody::Same(stored) => {
                 let new = came
                     .validators
                     .as_ref()
@@ -736,7 +757,7 @@ impl Round<'_> {
                 let result = commit_fetch::Result::Revalidated(revalidated);
                 (result, "revalidated")
             }
-            Brought::New(value) => {
+            FetchedBody::New(value) => {
                 let fetched = peer::Fetched {
                     value: value.body.clone(),
                     content_type: value.content_type.clone(),
@@ -749,11 +770,12 @@ impl Round<'_> {
                 };
                 (commit_fetch::Result::Fetched(fetched), "stored")
             }
-            Brought::Nothing => {
+            FetchedBody::Nothing => {
                 let lifetime = self.policy.negative_lifetime(rand::random(), usual);
-                let tags = match self.flight.replica.has_barriers() {
-                    true => came.tags.clone(),
-                    false => Vec::new(),
+                let tags = if self.flight.replica.has_barriers() {
+                    came.tags.clone()
+                } else {
+                    Vec::new()
                 };
                 let not_found = peer::NotFound {
                     lifetime: Some(lifetime),
@@ -765,12 +787,12 @@ impl Round<'_> {
         }
     }
 
-    /// What those who wait are given if it is not stored, or not in time.
-    async fn unstored(&self, came: &Came, class: FailureClass) -> Option<FetchOutcome> {
-        let (value, content_type) = match &came.brought {
-            Brought::Nothing => return None,
-            Brought::New(value) => (value.body.clone(), value.content_type.clone()),
-            Brought::Same(_) => {
+    /// Returns the outcome for waiters when the value is not stored, or not in time.
+    async fn unstored(&self, came: &CallResult, class: FailureClass) -> Option<FetchOutcome> {
+        let (value, content_type) = match &came.body {
+            FetchedBody::Nothing => return None,
+            FetchedBody::New(value) => (value.body.clone(), value.content_type.clone()),
+            FetchedBody::Same(_) => {
                 let read = self.flight.replica.read(&self.flight.key).await;
                 let stored = read.ok().flatten();
                 let stored = stored.as_ref()?;
@@ -786,18 +808,18 @@ impl Round<'_> {
         })
     }
 
-    /// Nobody misses a value that was never there, but each reader costs a call.
+    /// Records that a key's first value was not stored. No value is lost, but every read costs a call.
     fn first_is_unstored(&self, class: FailureClass, bytes: usize) {
-        // Our own trouble with storing is said where it is found.
+        // A failed commit is logged where it happens.
         if class == FailureClass::Unspecified {
             return;
         }
         let (key, now) = (&self.flight.key, self.flight.replica.now());
         let failure = self.queue.gate.unstored(key, class, now);
-        // That it must not be stored is the upstream's own word, and as it should be.
+        // `no-store` is the upstream's choice and deserves no warning.
         if class == FailureClass::TooLarge
             && failure.count.is_power_of_two()
-            && let Some(not_told) = self.queue.gate.may_tell(now)
+            && let Some(not_told) = self.queue.gate.may_warn(now)
         {
             tracing::warn!(
                 upstream = &**self.queue.upstream(),
@@ -811,7 +833,7 @@ impl Round<'_> {
         }
     }
 
-    fn failed(&self, failed: FetchFailed, cause: &str) -> Ended {
+    fn failed(&self, failed: FetchFailed, cause: &str) -> FlightResult {
         let now = self.flight.replica.now();
         let noted = self.queue.gate.failed(
             &self.flight.key,
@@ -822,7 +844,7 @@ impl Round<'_> {
             rand::random(),
         );
         let failure = noted.failure;
-        if let Some(not_told) = self.queue.gate.may_tell(now) {
+        if let Some(not_told) = self.queue.gate.may_warn(now) {
             let wait_ms = failure.next_attempt_ms.saturating_sub(now);
             tracing::warn!(
                 upstream = &**self.queue.upstream(),
@@ -836,7 +858,7 @@ impl Round<'_> {
                 "a fetch failed"
             );
         }
-        // What has no class is our own trouble with storing, which the log would not take either.
+        // An unspecified class means that a commit failed, so replicating the failure would fail too.
         let is_logged = noted.is_logged && failure.class != FailureClass::Unspecified;
         let to_log = is_logged.then(|| {
             self.commit(commit_fetch::Result::Failed(peer::FetchFailed {
@@ -846,20 +868,20 @@ impl Round<'_> {
                 retry_after_ms: failure.next_attempt_ms.saturating_sub(now),
             }))
         });
-        Ended {
+        FlightResult {
             outcome: FetchOutcome::Failed(failure),
             to_log,
         }
     }
 
-    /// How well in time it was.
+    /// Records how late the refresh was, and how long the old value had left.
     fn measure(&self) {
         let Some(live) = self.live.filter(|live| live.origin() != Origin::Plain) else {
             return;
         };
         let (timeline, now) = (live.timeline(), self.flight.replica.now());
         let past = |instant: Millis| Duration::from_millis(now.saturating_sub(instant));
-        // One that was asked for before it was due is not early.
+        // A refresh that was requested before the key was due is not measured.
         if now >= timeline.due_at() {
             let runway = timeline.expires_in(now).map(Duration::from_millis);
             self.queue
@@ -879,7 +901,7 @@ impl Round<'_> {
     }
 }
 
-impl From<FetchOutcome> for Ended {
+impl From<FetchOutcome> for FlightResult {
     fn from(outcome: FetchOutcome) -> Self {
         Self {
             outcome,
@@ -888,10 +910,10 @@ impl From<FetchOutcome> for Ended {
     }
 }
 
-/// `None` if the rules changed since the key was queued for this upstream.
+/// Returns the key's policy and upstream, or `None` if a reload has moved it off this queue's upstream.
 fn source<'a>(
     rules: &'a Rules,
-    queue: &Queue,
+    queue: &FetchQueue,
     key: &'a Key,
 ) -> Option<(Matched<'a>, &'a Arc<Upstream>)> {
     let matched = rules.matched(key)?;
@@ -899,9 +921,9 @@ fn source<'a>(
     (matched.policy.upstream == *queue.upstream()).then_some((matched, upstream))
 }
 
-/// The outcome that needs no fetch: the entry is not due, or the key is to be left alone.
-pub(crate) fn needless(
-    queue: &Queue,
+/// Returns the outcome if there is nothing to fetch: the entry is not due, or the gate blocks the key.
+pub(crate) fn outcome_without_fetch(
+    queue: &FetchQueue,
     key: &Key,
     policy: &Policy,
     live: Option<&View>,
@@ -924,14 +946,14 @@ pub(crate) fn needless(
     }
 }
 
-/// What is stored and may still be served.
+/// Reads the stored entry, if it may still be served.
 async fn live(flight: &Flight) -> io::Result<Option<View>> {
     let view = flight.replica.peek(&flight.key).await?;
     let now = flight.replica.now();
     Ok(view.filter(|view| view.is_live(now)))
 }
 
-/// Whether a value is what is stored, so that only its times are new.
+/// Returns whether `value` equals the stored one, so that only its lifetime needs updating.
 fn is_same(stored: &View, value: &Value) -> bool {
     !stored.is_negative()
         && stored.size_bytes() == value.body.len() as u64

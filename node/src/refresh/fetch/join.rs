@@ -1,9 +1,8 @@
-//! Waiting for the cluster's flight of a key: here if this node leads the key's shard, else at the
-//! leader, and at the next one if that is lost meanwhile.
+//! Waits for a key's flight: locally if this node leads the shard, otherwise on the leader,
+//! retrying after a leader change.
 //!
-//! Promises that nobody waits longer than asked, that an answer is never older than what was
-//! acknowledged before the question, and that an upstream that was not called is not blamed. Must
-//! never know how a value is fetched.
+//! No caller waits past its deadline. An outcome is never older than a write acknowledged before
+//! the request, and a timeout is attributed to the upstream only if it was called.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,20 +11,20 @@ use holdfast_raft::{Deadline, Leader, Replica, Seen};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    flight::needless,
+    flight::outcome_without_fetch,
     outcome::{FetchOutcome, Need},
-    queue::{Cause, Wish},
-    waiter::Waiter,
+    queue::{FetchCause, FlightRequest},
+    waiter::FetchWaiter,
 };
 use crate::{policy::Policy, refresh::Refresher};
 
-/// How long one who waits gives an election, at most.
-const ELECTION: Duration = Duration::from_secs(2);
-/// How long a leader tries to prove that it is one.
-const PROOF: Duration = Duration::from_secs(1);
+/// The longest that a caller waits for an election.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long a leader tries to confirm its leadership with a quorum.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Refresher {
-    /// Until there is an outcome, or nobody led until the deadline.
+    /// Retries until there is an outcome, or no leader is available in time.
     pub(crate) async fn fetch_from_leader(
         self: &Arc<Self>,
         key: &Key,
@@ -40,14 +39,17 @@ impl Refresher {
         loop {
             let leader = match replica.leader() {
                 Some(leader) => leader,
-                None => match replica.some_leader(deadline.left().min(ELECTION)).await {
+                None => match replica
+                    .some_leader(deadline.left().min(ELECTION_WAIT_MAX))
+                    .await
+                {
                     Some(leader) => leader,
                     None => return FetchOutcome::NotLeading,
                 },
             };
             let outcome = match replica.leads() {
                 Some(term) if leader.is_self => {
-                    let question = Question {
+                    let question = JoinRequest {
                         key,
                         replica,
                         term,
@@ -58,7 +60,7 @@ impl Refresher {
                 None if leader.is_self => FetchOutcome::NotLeading,
                 _ => {
                     let upstream = &policy.upstream;
-                    self.ask_leader(key, need, upstream, replica, leader, deadline)
+                    self.forward_fetch(key, need, upstream, replica, leader, deadline)
                         .await
                 }
             };
@@ -73,19 +75,19 @@ impl Refresher {
     /// once the upstream is called for it.
     pub(crate) async fn join(
         self: &Arc<Self>,
-        question: Question<'_>,
+        question: JoinRequest<'_>,
         policy: &Policy,
         deadline: &Deadline,
         called: &CancellationToken,
     ) -> FetchOutcome {
-        let Question {
+        let JoinRequest {
             key, replica, need, ..
         } = question;
         let queue = self.queue(&policy.upstream);
-        // One that was there before the question may have been called before it.
+        // A flight that already exists may have called the upstream before this request.
         let mut is_first = true;
         loop {
-            // Whatever was acknowledged before this question is in here.
+            // This revision includes every write acknowledged before the request.
             let asked_at = replica.applied().revision;
             let now = replica.now();
             let found = match replica.peek(key).await {
@@ -97,16 +99,17 @@ impl Refresher {
             };
             let live = found.as_ref().filter(|view| view.is_live(now));
             let record = replica.upstream(&policy.upstream);
-            if let Some(outcome) = needless(&queue, key, policy, live, record.as_ref(), now, need)
-                && let Some(outcome) = question.holding(outcome, asked_at).await
+            if let Some(outcome) =
+                outcome_without_fetch(&queue, key, policy, live, record.as_ref(), now, need)
+                && let Some(outcome) = question.validate(outcome, asked_at).await
             {
                 return outcome;
             }
             let cause = match live {
-                Some(_) => Cause::Asked,
-                None => Cause::Miss,
+                Some(_) => FetchCause::Requested,
+                None => FetchCause::Miss,
             };
-            let wish = Wish {
+            let request = FlightRequest {
                 key,
                 replica,
                 term: question.term,
@@ -114,7 +117,7 @@ impl Refresher {
                 need,
                 due_since: None,
             };
-            let joined = self.join_queue(&queue, wish);
+            let joined = self.join_queue(&queue, request);
             let Some(mut waiter) = joined else {
                 return FetchOutcome::Overloaded;
             };
@@ -127,7 +130,7 @@ impl Refresher {
                 .await
             {
                 Ok(Some(outcome)) => return outcome,
-                // The flight ended with nothing that holds for this question.
+                // The flight ended without an outcome that is valid for this request.
                 Ok(None) => {}
                 Err(_) if waiter.is_called() => return FetchOutcome::TimedOut,
                 Err(_) => return FetchOutcome::Overloaded,
@@ -136,21 +139,21 @@ impl Refresher {
     }
 }
 
-/// What one who waits wants to know, of whom.
+/// A caller's request to wait for a key's flight on the leader.
 #[derive(Clone, Copy)]
-pub(crate) struct Question<'a> {
+pub(crate) struct JoinRequest<'a> {
     pub(crate) key: &'a Key,
     pub(crate) replica: &'a Arc<Replica>,
-    /// In which this node leads.
+    /// The term in which this node leads.
     pub(crate) term: u64,
     pub(crate) need: Need,
 }
 
-impl Question<'_> {
-    /// `None` if the flight ended and what it reported does not hold for who asked at `asked_at`.
+impl JoinRequest<'_> {
+    /// Returns `None` if the flight ends without an outcome that is valid at revision `asked_at`.
     async fn wait(
         &self,
-        waiter: &mut Waiter,
+        waiter: &mut FetchWaiter,
         asked_at: Revision,
         called: &CancellationToken,
     ) -> Option<FetchOutcome> {
@@ -162,7 +165,7 @@ impl Question<'_> {
             let is_called = waiter.is_called();
             if let Some(outcome) = waiter.reported()
                 && self.need.is_met_by(&outcome, is_called)
-                && let Some(outcome) = self.holding(outcome, asked_at).await
+                && let Some(outcome) = self.validate(outcome, asked_at).await
             {
                 return Some(outcome);
             }
@@ -175,20 +178,20 @@ impl Question<'_> {
         }
     }
 
-    /// The outcome as far as it holds for who asked at `asked_at`; `None` if the key changed since:
-    /// something better comes, or the flight ends and another is due.
-    async fn holding(&self, outcome: FetchOutcome, asked_at: Revision) -> Option<FetchOutcome> {
+    /// Checks an outcome for a request made at revision `asked_at`. Returns `None` if the key has
+    /// changed: a newer outcome follows, or the flight ends and another must run.
+    async fn validate(&self, outcome: FetchOutcome, asked_at: Revision) -> Option<FetchOutcome> {
         match outcome {
-            // Asked after the commit, and the key changed between the two: it may be gone.
+            // The key changed between the commit and the request, and may be gone.
             FetchOutcome::Committed { revision }
                 if asked_at > revision
                     && self.replica.entry_changed_since(self.key, revision).await =>
             {
                 None
             }
-            // Its only proof is this replica's state, which is the newest only if this node still
-            // leads: a quorum says so.
-            FetchOutcome::Unstored { .. } if !self.leads_still().await => {
+            // An unstored value is checked only against this replica's state, which is current only
+            // if a quorum confirms that this node still leads.
+            FetchOutcome::Unstored { .. } if !self.confirm_leadership().await => {
                 Some(FetchOutcome::NotLeading)
             }
             FetchOutcome::Unstored {
@@ -198,12 +201,16 @@ impl Question<'_> {
         }
     }
 
-    /// Proven by a round that begins after the question. What was acknowledged before it is applied
-    /// here then.
-    async fn leads_still(&self) -> bool {
+    /// Confirms leadership with a ReadIndex round that starts after the request. Every write
+    /// acknowledged before the request is then applied here.
+    async fn confirm_leadership(&self) -> bool {
         let proven = self
             .replica
-            .wait_until_seen(&Seen::Everything, PROOF, &self.replica.deadline(PROOF))
+            .wait_until_seen(
+                &Seen::Everything,
+                CONFIRM_TIMEOUT,
+                &self.replica.deadline(CONFIRM_TIMEOUT),
+            )
             .await;
         let leads = |leader: Leader| leader.is_self && leader.term == self.term;
         proven.is_ok() && self.replica.leader().is_some_and(leads)

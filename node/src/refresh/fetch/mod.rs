@@ -1,8 +1,8 @@
 //! Runs at most one fetch per key on the leader, and commits its result.
 
-pub(crate) mod flight;
+mod flight;
 pub(crate) mod join;
 pub(crate) mod outcome;
 pub(crate) mod queue;
-pub(crate) mod tags;
+mod tags;
 pub(crate) mod waiter;

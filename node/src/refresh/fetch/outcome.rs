@@ -1,4 +1,4 @@
-//! How a fetch ends: for those who wait for it, and for what it brought.
+//! The outcomes of a fetch and of its commit, and their wire form.
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -9,41 +9,41 @@ use holdfast_proto::{
 
 use crate::refresh::breaker::failures::Failure;
 
-/// What one who waits for a fetch is told.
+/// The outcome that a fetch reports to its waiters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FetchOutcome {
-    /// The key is as it should be at this revision of its shard: wait for it, then read.
+    /// The key is up to date at this revision of its shard. Wait for the revision, then read.
     Committed { revision: Revision },
-    /// Fetched, and not stored or not stored in time.
+    /// The value was fetched but not stored, or not in time.
     Unstored {
         value: Bytes,
         content_type: String,
-        /// What it would be tagged with.
+        /// The tags that it would be stored with.
         tags: Vec<String>,
-        /// Worth nothing if the key, or anything with these tags, changed after it.
+        /// The value is obsolete if the key, or one of these tags, changed after this revision.
         started: Revision,
-        /// Why it is not stored; unspecified if that only takes longer, or is our own trouble.
+        /// Why it is not stored. Unspecified if the commit is slow or has failed.
         class: FailureClass,
     },
-    /// The upstream failed, now or a short time ago.
+    /// The upstream failed, now or recently.
     Failed(Failure),
     /// The upstream was not called: too many fetches run or wait, or the key changes faster than
     /// it can be fetched.
     Overloaded,
-    /// Time ran out while the upstream was being called; the fetch goes on.
+    /// The deadline passed during the upstream call. The fetch continues.
     TimedOut,
     /// The leader's policies name no upstream for this key.
     NoPolicy,
-    /// Nobody leads the key's shard, or whom this was asked leads no more.
+    /// The key's shard has no leader, or the node that got the request no longer leads.
     NotLeading,
 }
 
-/// What one wants who asks for a fetch.
+/// How fresh a result the caller of a fetch requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Need {
-    /// A value that is not due; if there is one, the upstream is not asked.
+    /// Accepts a stored value that is not due, without calling the upstream.
     IfDue,
-    /// What the upstream says; a call that is under way counts.
+    /// Requires a response from the upstream. A call that is already in flight counts.
     Anew,
     /// Requires a fetch that starts after this request, for an explicit refresh or a change
     /// notification. Ignores the key's backoff, but not a pause or an open breaker.
@@ -66,16 +66,16 @@ impl Need {
     }
 }
 
-/// What became of a fetched value.
+/// The outcome of committing a fetched value.
 pub(crate) enum CommitOutcome {
     Stored(Revision),
-    /// Something newer was there.
+    /// The key changed during the fetch.
     Fenced,
-    /// It cannot be stored: waiters get it, and the next refresh is held back for this reason.
+    /// The value cannot be stored. Waiters still get it, and the next refresh backs off with this class.
     Unstored(FailureClass),
 }
 
-/// As the leader tells a follower.
+/// Encodes an outcome for a follower.
 impl From<FetchOutcome> for fetch_response::Result {
     fn from(outcome: FetchOutcome) -> Self {
         Self::Refused(match outcome {
@@ -122,7 +122,7 @@ impl From<FetchOutcome> for fetch_response::Result {
     }
 }
 
-/// As a follower hears it from the leader, which has judged by its own state.
+/// Decodes an outcome that the leader has already checked against its own state.
 impl From<fetch_response::Result> for FetchOutcome {
     fn from(result: fetch_response::Result) -> Self {
         match result {

@@ -1,16 +1,16 @@
-//! What a fetched value is tagged with: what its policy says, then what its upstream does.
+//! The tags of a fetched value: the policy's, followed by the upstream's.
 //!
-//! Promises that a value is stored anew for its tags only if they are others, and that validators say
-//! nothing once the policy's tags have changed. Must never know who looks for a tag.
+//! The order is canonical, so a value is rewritten for its tags only if they really differ. Stored
+//! validators stop matching when the policy's tags change.
 
 use holdfast_proto::{limits::TAGS_MAX, peer::Validators};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::policy::is_tag;
 
-/// `None` if one of the upstream's is none, or there are too many.
+/// Merges both lists. Returns `None` if an upstream tag is invalid or there are too many tags.
 pub(crate) fn joined(of_policy: Vec<String>, mut own: Vec<String>) -> Option<Vec<String>> {
-    // The upstream may say them in any order, and what the policy says too.
+    // The upstream may send tags in any order, and may repeat the policy's.
     own.retain(|tag| !of_policy.contains(tag));
     own.sort_unstable();
     own.dedup();
@@ -18,8 +18,8 @@ pub(crate) fn joined(of_policy: Vec<String>, mut own: Vec<String>) -> Option<Vec
     is_sound.then(|| [of_policy, own].concat())
 }
 
-/// What the validators of a value are stored as, and again what they were: the policy's tags count
-/// among what the value was asked for with.
+/// Mixes the policy's tags into the validators' `source` hash. Applying it again restores the
+/// original.
 pub(crate) fn marked(validators: &Validators, of_policy: &[String]) -> Validators {
     let mark = of_policy
         .iter()

@@ -1,4 +1,4 @@
-//! How those who wait for a fetch learn how it goes, wherever it runs.
+//! Delivers the progress of a fetch to its waiters, whether it runs here or on the leader.
 
 use std::sync::OnceLock;
 
@@ -7,64 +7,63 @@ use tokio::sync::watch;
 
 use super::outcome::FetchOutcome;
 
-/// Tells all who wait for one fetch. Nobody waits for most: who is the first to makes the channel.
+/// The sending side. Most fetches have no waiter, so the first waiter creates the channel.
 #[derive(Default)]
-pub(crate) struct Reporter {
-    progress: Mutex<Progress>,
-    channel: OnceLock<watch::Sender<Progress>>,
+pub(crate) struct ProgressReporter {
+    progress: Mutex<FetchProgress>,
+    channel: OnceLock<watch::Sender<FetchProgress>>,
 }
 
-/// One who waits for a fetch.
-pub(crate) struct Waiter {
-    /// `None` only while it is dropped.
-    progress: Option<watch::Receiver<Progress>>,
-    /// How much of it this one knows.
+/// The receiving side, one per waiting caller.
+pub(crate) struct FetchWaiter {
+    /// `None` only during `drop`.
+    progress: Option<watch::Receiver<FetchProgress>>,
+    /// The number of updates that this waiter has seen.
     known: u32,
-    /// Runs when this one has left.
+    /// Runs when this waiter is dropped.
     then: Option<Box<dyn FnOnce() + Send + Sync>>,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Progress {
-    /// Counts what was told.
-    told: u32,
+struct FetchProgress {
+    /// The number of updates so far.
+    updates: u32,
     is_called: bool,
     outcome: Option<FetchOutcome>,
-    /// Nothing more comes.
+    /// No more updates follow.
     has_ended: bool,
 }
 
-impl Reporter {
-    /// The upstream is being called.
+impl ProgressReporter {
+    /// Signals that the upstream call has started.
     pub(crate) fn called(&self) {
-        self.tell(|progress| {
-            progress.told += 1;
+        self.publish(|progress| {
+            progress.updates += 1;
             progress.is_called = true;
         });
     }
 
-    /// More than once perhaps, each later outcome better.
+    /// Publishes an outcome, which supersedes any earlier one.
     pub(crate) fn report(&self, outcome: FetchOutcome) {
-        self.tell(|progress| {
-            progress.told += 1;
+        self.publish(|progress| {
+            progress.updates += 1;
             progress.outcome = Some(outcome);
         });
     }
 
-    /// Nothing more comes: whoever has no use for what was reported asks anew.
+    /// Signals the end of the fetch. Waiters that cannot use its outcome must request another.
     pub(crate) fn ended(&self) {
-        self.tell(|progress| progress.has_ended = true);
+        self.publish(|progress| progress.has_ended = true);
     }
 
-    /// `then` runs when this waiter has left.
-    pub(crate) fn waiter(&self, then: impl FnOnce() + Send + Sync + 'static) -> Waiter {
-        // Under the lock: what is told meanwhile is in the channel from the start, or comes through
-        // it.
+    /// Creates a waiter. `then` runs when it is dropped.
+    pub(crate) fn waiter(&self, then: impl FnOnce() + Send + Sync + 'static) -> FetchWaiter {
+        // Hold the lock, so that a concurrent update is either in the initial value or sent later.
         let progress = self.progress.lock();
         let channel = self
             .channel
             .get_or_init(|| watch::Sender::new(progress.clone()));
-        Waiter {
+        FetchWaiter {
             progress: Some(channel.subscribe()),
             known: 0,
             then: Some(Box::new(then)),
@@ -80,7 +79,7 @@ impl Reporter {
         channel.is_some_and(|channel| channel.receiver_count() > 0)
     }
 
-    fn tell(&self, change: impl FnOnce(&mut Progress)) {
+    fn publish(&self, change: impl FnOnce(&mut FetchProgress)) {
         let mut progress = self.progress.lock();
         change(&mut progress);
         if let Some(channel) = self.channel.get() {
@@ -89,26 +88,26 @@ impl Reporter {
     }
 }
 
-impl Waiter {
-    /// The best outcome reported so far, each once.
+impl FetchWaiter {
+    /// Returns the latest outcome and marks it as seen.
     pub(crate) fn reported(&mut self) -> Option<FetchOutcome> {
         let progress = self.progress.as_mut()?.borrow_and_update();
-        self.known = progress.told;
+        self.known = progress.updates;
         progress.outcome.clone()
     }
 
-    /// Resolves when there is something new; false if there will be nothing.
+    /// Waits for an unseen update. Returns false if none will come.
     pub(crate) async fn another(&mut self) -> bool {
         let Some(progress) = &mut self.progress else {
             return false;
         };
         let known = self.known;
-        // Who waits may keep the other side alive, so that its end alone tells nothing.
-        let news = progress.wait_for(|progress| progress.told != known || progress.has_ended);
-        news.await.is_ok_and(|progress| progress.told != known)
+        // A waiter may keep the sender alive, so it cannot rely on the channel closing.
+        let news = progress.wait_for(|progress| progress.updates != known || progress.has_ended);
+        news.await.is_ok_and(|progress| progress.updates != known)
     }
 
-    /// Resolves when nothing more comes.
+    /// Waits for the end of the fetch.
     pub(crate) async fn ended(&mut self) {
         if let Some(progress) = &mut self.progress {
             let _ = progress.wait_for(|progress| progress.has_ended).await;
@@ -123,7 +122,7 @@ impl Waiter {
     }
 }
 
-impl Drop for Waiter {
+impl Drop for FetchWaiter {
     fn drop(&mut self) {
         self.progress = None;
         if let Some(then) = self.then.take() {
@@ -138,7 +137,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_was_told_before_the_end_is_heard_and_then_the_end() {
-        let reporter = Reporter::default();
+        let reporter = ProgressReporter::default();
         let mut waiter = reporter.waiter(|| {});
         reporter.called();
         assert!(waiter.another().await && waiter.is_called());
@@ -152,7 +151,7 @@ mod tests {
 
     #[tokio::test]
     async fn who_comes_late_hears_what_was_told_before() {
-        let reporter = Reporter::default();
+        let reporter = ProgressReporter::default();
         reporter.called();
         reporter.report(FetchOutcome::Overloaded);
         assert!(!reporter.has_waiters());

@@ -1,13 +1,12 @@
-//! A follower's questions for the leader's flights: one per key however many readers wait, all
-//! about one upstream on one stream.
+//! Forwards a follower's fetch requests to the leader: one request per key however many readers wait,
+//! and one stream per shard and upstream.
 //!
 //! ```text
-//! readers of a key ─► question ─┐                          ┌─► called, outcome ─► all its readers
-//! readers of a key ─► question ─┴─► stream to the leader ──┘      (by id, in any order)
+//! readers of a key ─► request ─┐                          ┌─► called, outcome ─► all its readers
+//! readers of a key ─► request ─┴─► stream to the leader ──┘      (by id, in any order)
 //! ```
-//! Promises that an upstream that hangs fills its own stream and no other's; that a question ends
-//! with its last reader unless it is a refresh, and with its leader. Must never know how the leader
-//! comes to an answer.
+//! An upstream that hangs fills only its own stream. A request ends when the leader changes or, unless
+//! it is a refresh, when its last reader leaves.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -37,68 +36,67 @@ use crate::{
         access_times::own_key,
         fetch::{
             outcome::{FetchOutcome, Need},
-            waiter::{Reporter, Waiter},
+            waiter::{FetchWaiter, ProgressReporter},
         },
-        status_map::{Board, Notice},
+        status_map::{StatusGuard, StatusMap},
     },
     telemetry::trace,
 };
 
-/// Questions of one upstream: as many as a leader has flights for.
-pub(crate) const QUESTIONS_MAX: usize = 10_024;
-/// Questions of one message.
-const QUESTIONS_A_MESSAGE: usize = 500;
+/// Maximum pending requests per stream, about as many as a leader has flights for one upstream.
+pub(crate) const PENDING_REQUESTS_MAX: usize = 10_024;
+const REQUESTS_PER_MESSAGE: usize = 500;
 /// How long a leader may take to open a stream.
 const OPENED_WITHIN: Duration = Duration::from_secs(2);
-/// How long a refresh that nobody waits for any more is remembered, so that not every reader of a
-/// slow upstream waits anew. By then the leader has logged the failure, or is gone.
+/// How long a refresh without waiters stays pending, so that not every reader of a slow upstream
+/// waits again. By then the leader has replicated the failure, or is gone.
 const REFRESH_KEPT: Duration = Duration::from_secs(10);
-/// Between two looks at what is over.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A stream without questions for so many looks is closed.
-const IDLE_LOOKS: u32 = 30;
+/// How often abandoned requests are removed.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// A stream is closed after this many sweeps without a pending request.
+const IDLE_SWEEPS: u32 = 30;
 
 /// The streams of this node, by shard and upstream.
-pub(crate) type Links = Mutex<HashMap<(ShardId, String), Arc<Link>>>;
+pub(crate) type LeaderLinks = Mutex<HashMap<(ShardId, String), Arc<LeaderLink>>>;
 
-/// What this node asks one leader about one upstream.
-pub(crate) struct Link {
+/// A stream of fetch requests to one leader for one upstream.
+pub(crate) struct LeaderLink {
     leader: Leader,
-    /// The leader takes questions: who is told nothing in time waits for a fetch, not for it.
+    /// The leader has accepted the stream, so a timeout is due to the fetch and not to the leader.
     is_open: AtomicBool,
-    asked: Mutex<Asked>,
-    /// The upstream's.
-    under_way: Arc<Board<Duration>>,
+    asked: Mutex<PendingRequests>,
+    /// Shared with the upstream's queue.
+    in_flight: Arc<StatusMap<Duration>>,
     wake: Notify,
 }
 
 #[derive(Default)]
-struct Asked {
-    by_key: HashMap<Want, Arc<Question>>,
-    by_id: BTreeMap<u64, (Want, Notice<Duration>)>,
+struct PendingRequests {
+    by_key: HashMap<RequestKey, Arc<PendingRequest>>,
+    by_id: BTreeMap<u64, (RequestKey, StatusGuard<Duration>)>,
     last_id: u64,
     unsent: Vec<FetchQuestion>,
     withdrawn: Vec<u64>,
     is_closed: bool,
 }
 
-/// Who wants to know what the upstream says is not helped by an answer to who does not.
-type Want = (Key, Need);
+/// Requests are coalesced only if their `Need` is equal, since a weaker one cannot serve a stronger one.
+type RequestKey = (Key, Need);
 
-struct Question {
+struct PendingRequest {
     id: u64,
     /// On the monotonic clock.
     since: Duration,
-    /// What this replica had applied: an answer may be from before a change after it.
+    /// The applied revision at the time of the request. The response may predate later changes.
     asked_at: Revision,
-    /// Some reader has no value: nobody misses the answer when all have left.
+    /// A reader has no value, so the request is withdrawn when all readers have left.
     is_missed: AtomicBool,
-    reporter: Reporter,
+    reporter: ProgressReporter,
 }
 
 impl Refresher {
-    /// Asks the leader, with all others here who want this key.
-    pub(crate) async fn ask_leader(
+    /// Requests a fetch from the leader, coalesced with other local requests for the key.
+    pub(crate) async fn forward_fetch(
         self: &Arc<Self>,
         key: &Key,
         need: Need,
@@ -113,7 +111,7 @@ impl Refresher {
         let is_missed = !stored.is_some_and(|view| view.is_live(now));
         let asked_at = replica.applied().revision;
         let since = self.clock.monotonic();
-        let (mut waiter, asked_at) = match link.ask(key, need, is_missed, asked_at, since) {
+        let (mut waiter, asked_at) = match link.request(key, need, is_missed, asked_at, since) {
             Ok(asked) => asked,
             Err(refused) => {
                 self.queue(upstream).metrics.flight_refused();
@@ -131,7 +129,7 @@ impl Refresher {
             }
         };
         let outcome = match deadline.limit(reported).await {
-            // For an earlier reader of this question it may have been the newest.
+            // The key changed after the shared request was sent, so the value may be too old for this reader.
             Ok(FetchOutcome::Unstored { ref tags, .. })
                 if replica.changed_since(key, tags, asked_at).await =>
             {
@@ -142,7 +140,7 @@ impl Refresher {
             Err(_) if link.is_open.load(Ordering::Relaxed) => FetchOutcome::Overloaded,
             Err(_) => FetchOutcome::NotLeading,
         };
-        // Of a stored value the log says it.
+        // Failures of stored values arrive through the Raft log instead.
         if is_missed {
             let gate = &self.queue(upstream).gate;
             gate.heard(key, &outcome, replica.now());
@@ -150,23 +148,28 @@ impl Refresher {
         outcome
     }
 
-    fn link(self: &Arc<Self>, upstream: &str, replica: &Arc<Replica>, leader: Leader) -> Arc<Link> {
+    fn link(
+        self: &Arc<Self>,
+        upstream: &str,
+        replica: &Arc<Replica>,
+        leader: Leader,
+    ) -> Arc<LeaderLink> {
         let place = (replica.shard(), upstream.to_owned());
         let mut links = self.links.lock();
         if let Some(link) = links.get(&place).filter(|link| link.leader == leader) {
             return link.clone();
         }
-        let link = Arc::new(Link {
+        let link = Arc::new(LeaderLink {
             leader,
             is_open: AtomicBool::new(false),
             asked: Mutex::default(),
-            under_way: self.queue(upstream).under_way.clone(),
+            in_flight: self.queue(upstream).in_flight.clone(),
             wake: Notify::new(),
         });
         links.insert(place.clone(), link.clone());
         drop(links);
         let run = self.clone().run_link(place, replica.clone(), link.clone());
-        // For everybody who asks, and longer than who asked first waits.
+        // The stream is shared and outlives the first request, so it gets its own span.
         let span = tracing::info_span!(target: DUTY, parent: None, "refresh.ask");
         self.tasks.spawn_apart("ask leader", run.instrument(span));
         link
@@ -176,11 +179,11 @@ impl Refresher {
         self: Arc<Self>,
         place: (ShardId, String),
         replica: Arc<Replica>,
-        link: Arc<Link>,
+        link: Arc<LeaderLink>,
     ) {
         tokio::select! {
-            _ = self.converse(&replica, &link) => {}
-            // A leader that hangs is left as soon as there is another.
+            _ = self.run_stream(&replica, &link) => {}
+            // Abandon a hung leader as soon as there is another.
             () = replica.another_leader(link.leader) => {}
             () = self.stop.cancelled() => {}
         }
@@ -195,8 +198,8 @@ impl Refresher {
         link.close();
     }
 
-    /// Until the stream ends, for whatever reason, or is not needed.
-    async fn converse(&self, replica: &Replica, link: &Link) -> Option<()> {
+    /// Sends requests and receives responses until the stream ends or is idle.
+    async fn run_stream(&self, replica: &Replica, link: &LeaderLink) -> Option<()> {
         let peers = self.replicas.peers()?;
         let (questions, stream) = mpsc::channel(4);
         let first = FetchRequest {
@@ -214,9 +217,9 @@ impl Refresher {
             }
         };
         link.is_open.store(true, Ordering::Relaxed);
-        let mut every = task::every(LOOK_EVERY);
+        let mut every = task::every(SWEEP_INTERVAL);
         let mut idle = 0;
-        while idle < IDLE_LOOKS {
+        while idle < IDLE_SWEEPS {
             let has_unsent = link.has_unsent();
             tokio::select! {
                 answer = answers.message() => {
@@ -235,31 +238,33 @@ impl Refresher {
     }
 }
 
-impl Link {
-    /// Joins the question for a key, or asks it; says what was applied here when it was asked.
-    fn ask(
+impl LeaderLink {
+    /// Joins or creates the key's request. Also returns the applied revision at its creation.
+    fn request(
         self: &Arc<Self>,
         key: &Key,
         need: Need,
         is_missed: bool,
         asked_at: Revision,
         now: Duration,
-    ) -> Result<(Waiter, Revision), FetchOutcome> {
+    ) -> Result<(FetchWaiter, Revision), FetchOutcome> {
         let mut asked = self.asked.lock();
         if asked.is_closed {
             return Err(FetchOutcome::NotLeading);
         }
-        // A slice of a whole message must not live as long as the question.
+        // Copy the key, so that the request does not keep the whole message alive.
         let want = (own_key(key).unwrap_or_else(|| key.clone()), need);
         let question = match asked.by_key.get(&want) {
-            // Its call began before: the next question may be asked once it has ended.
+            // Its upstream call began too early. A new request can be sent once it has ended.
             Some(question) if need == Need::Newest && question.reporter.is_called() => {
                 return Err(FetchOutcome::NotLeading);
             }
             Some(question) => question.clone(),
-            None if asked.by_key.len() >= QUESTIONS_MAX => return Err(FetchOutcome::Overloaded),
+            None if asked.by_key.len() >= PENDING_REQUESTS_MAX => {
+                return Err(FetchOutcome::Overloaded);
+            }
             None => {
-                let question = asked.add(want, asked_at, now, self.under_way.post(key, now));
+                let question = asked.add(want, asked_at, now, self.in_flight.post(key, now));
                 self.wake.notify_one();
                 question
             }
@@ -272,13 +277,13 @@ impl Link {
         Ok((waiter, question.asked_at))
     }
 
-    /// One who waited is gone.
-    fn left(&self, question: &Arc<Question>) {
+    /// Withdraws a request for a miss when its last waiter leaves.
+    fn left(&self, question: &Arc<PendingRequest>) {
         if !question.is_missed.load(Ordering::Relaxed) || question.reporter.has_waiters() {
             return;
         }
         let mut asked = self.asked.lock();
-        // Looked at again: another may have come before the lock was taken.
+        // Check again: another waiter may have joined before the lock was taken.
         if !question.reporter.has_waiters() && asked.withdraw(question.id) {
             self.wake.notify_one();
         }
@@ -313,22 +318,23 @@ impl Link {
 
     fn unsent(&self) -> FetchRequest {
         let mut asked = self.asked.lock();
-        let count = asked.unsent.len().min(QUESTIONS_A_MESSAGE);
+        let count = asked.unsent.len().min(REQUESTS_PER_MESSAGE);
         FetchRequest {
             header: None,
             questions: asked.unsent.drain(..count).collect(),
-            // What is asked in a later message is withdrawn there.
-            withdrawn: match asked.unsent.is_empty() {
-                true => std::mem::take(&mut asked.withdrawn),
-                false => Vec::new(),
+            // A withdrawal must not overtake a request that is still unsent.
+            withdrawn: if asked.unsent.is_empty() {
+                std::mem::take(&mut asked.withdrawn)
+            } else {
+                Vec::new()
             },
         }
     }
 
-    /// Forgets refreshes that take too long. False if there are no questions at all.
+    /// Withdraws old refreshes without waiters. Returns whether any request is still pending.
     fn forget_old(&self, now: Duration) -> bool {
         let mut asked = self.asked.lock();
-        let is_old = |question: &&Arc<Question>| {
+        let is_old = |question: &&Arc<PendingRequest>| {
             !question.reporter.has_waiters() && now.saturating_sub(question.since) >= REFRESH_KEPT
         };
         let old: Vec<u64> = asked
@@ -343,7 +349,7 @@ impl Link {
         !asked.by_key.is_empty()
     }
 
-    /// Whoever waits asks the next leader.
+    /// Ends all requests with `NotLeading`, so that their waiters retry on the next leader.
     fn close(&self) {
         let mut asked = self.asked.lock();
         asked.is_closed = true;
@@ -354,22 +360,22 @@ impl Link {
     }
 }
 
-impl Asked {
-    /// In the caller's trace.
+impl PendingRequests {
+    /// Adds a request in the caller's trace.
     fn add(
         &mut self,
-        want: Want,
+        want: RequestKey,
         asked_at: Revision,
         since: Duration,
-        notice: Notice<Duration>,
-    ) -> Arc<Question> {
+        guard: StatusGuard<Duration>,
+    ) -> Arc<PendingRequest> {
         self.last_id += 1;
-        let question = Arc::new(Question {
+        let question = Arc::new(PendingRequest {
             id: self.last_id,
             since,
             asked_at,
             is_missed: AtomicBool::new(false),
-            reporter: Reporter::default(),
+            reporter: ProgressReporter::default(),
         });
         self.unsent.push(FetchQuestion {
             id: question.id,
@@ -378,7 +384,7 @@ impl Asked {
             anew: want.1 != Need::IfDue,
             newest: want.1 == Need::Newest,
         });
-        self.by_id.insert(question.id, (want.clone(), notice));
+        self.by_id.insert(question.id, (want.clone(), guard));
         self.by_key.insert(want, question.clone());
         question
     }

@@ -1,5 +1,5 @@
 //! Carries fetch requests and read reports from followers to the leader.
 
 pub(crate) mod client;
-pub(crate) mod reports;
+mod reports;
 pub(crate) mod server;

@@ -1,9 +1,9 @@
-//! What a follower tells the leader of what is read here: once a second, and sooner what is past
-//! its refresh point; and to a new leader everything it knows of what was read before. Outside the
-//! log: a report that is lost with its leader's node costs a refresh that the next reader asks for.
+//! Sends a follower's reads to the leader: due keys promptly, the rest once a second, and all known
+//! access times to a new leader. This bypasses the Raft log; if a report is lost with its leader,
+//! the key's next reader requests the refresh.
 //!
-//! Promises bounded messages and one on its way per shard; and that a key which was read on any
-//! node stays refreshed when another node leads, for as long as one lives that knows of the read.
+//! Messages are bounded, with one in flight per shard. A key that was read on any node stays
+//! refreshed across leader changes, as long as a node that knows of the read is alive.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -14,19 +14,19 @@ use crate::{
     policy::Refresh,
     refresh::{
         LastReport, Refresher,
-        access_times::{Hashed, Report},
-        fetch::queue::Cause,
+        access_times::{KeyHash, Report},
+        fetch::queue::FetchCause,
     },
 };
 
-/// How long a due key waits for others to go with it.
+/// The batching interval for due keys.
 const DUE_EVERY: Duration = Duration::from_millis(50);
-/// What was read goes with every so many of these: about once a second.
+/// Read keys are included once in this many intervals: about once a second.
 const READ_EVERY: u32 = 20;
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// Marks of one message: some 800 KiB.
+/// Access times per message: about 800 KiB.
 const MARKS_MAX: usize = 50_000;
-/// Keys of one message: even of the longest a few MiB.
+/// Keys per message: a few MiB even with the longest keys.
 const KEYS_MAX: usize = 4_000;
 
 impl Refresher {
@@ -36,7 +36,7 @@ impl Refresher {
         loop {
             self.tick(&mut every).await;
             self.marks.tick();
-            self.tell_leaders_what_was_read().await;
+            self.sync_access_times().await;
             round = round.wrapping_add(1);
             let report = self.marks.take_report(round.is_multiple_of(READ_EVERY));
             let by_shard = self.by_shard(report);
@@ -49,15 +49,15 @@ impl Refresher {
         }
     }
 
-    /// What a follower's readers used, and of that what is due; no more of it than one report has.
+    /// Handles a follower's report, truncated to the size limit of one message.
     pub(crate) fn reads_reported(self: &Arc<Self>, mut report: Report) {
         report.read.truncate(KEYS_MAX);
         report.due.truncate(KEYS_MAX);
-        self.hear_report(report);
+        self.apply_report(report);
     }
 
-    /// Takes in what readers of another node used.
-    pub(crate) fn hear_report(self: &Arc<Self>, report: Report) {
+    /// Records reported reads, and refreshes the keys that are due.
+    pub(crate) fn apply_report(self: &Arc<Self>, report: Report) {
         let rules = self.rules.load();
         let hear = |(key, read_at): &(Key, Millis), due: bool| {
             let (Some(replica), Some(policy)) = (self.replicas.of_key(key), rules.policy(key))
@@ -66,20 +66,20 @@ impl Refresher {
             };
             // A report may be late, and the key refreshed since.
             let read_at = replica.now().min(*read_at);
-            self.marks.mark(Hashed::of(key), read_at);
-            // Also what was read before its refresh point and came to be due on the way here.
+            self.marks.mark(KeyHash::of(key), read_at);
+            // A key that was not due when it was read may have become due in transit.
             if due || policy.refresh != Refresh::Never {
-                self.ask(key, Cause::Asked);
+                self.request_refresh(key, FetchCause::Requested);
             }
         };
         report.read.iter().for_each(|read| hear(read, false));
         report.due.iter().for_each(|read| hear(read, true));
     }
 
-    /// What was read of a shard on other nodes before this one led.
+    /// Records another node's access times from before this node led the shard.
     pub(crate) fn hear_marks(&self, shard: ShardId, hashes: &[u64], read_at: &[Millis]) {
         let marks = hashes.iter().zip(read_at).take(MARKS_MAX);
-        marks.for_each(|(&hash, &at)| self.marks.mark(Hashed(hash), at));
+        marks.for_each(|(&hash, &at)| self.marks.mark(KeyHash(hash), at));
         if !hashes.is_empty() {
             self.heard_of.lock().insert(shard);
         }
@@ -89,28 +89,28 @@ impl Refresher {
         self.rules.load().hash()
     }
 
-    /// To each shard's leader once, if it is another node: what was read here, and elsewhere as far
-    /// as this node was told while it led.
-    pub(crate) async fn tell_leaders_what_was_read(&self) {
+    /// Sends all known access times once to each shard's leader, if that is another node. They
+    /// include the reads reported to this node while it led.
+    pub(crate) async fn sync_access_times(&self) {
         for replica in self.replicas.replicas() {
             let leader = replica.leader().filter(|leader| !leader.is_self);
             let Some(leader) = leader else { continue };
             let known = self.reported.load().get(&replica.shard()).copied();
             if known.is_none_or(|reported| reported.leader != leader) {
-                self.tell_what_was_read(replica, leader).await;
+                self.send_access_times(replica, leader).await;
             }
         }
     }
 
-    async fn tell_what_was_read(&self, replica: &Replica, leader: Leader) {
-        let mut marks: Vec<(Hashed, Millis)> = Vec::new();
+    async fn send_access_times(&self, replica: &Replica, leader: Leader) {
+        let mut marks: Vec<(KeyHash, Millis)> = Vec::new();
         for part in self.marks.all() {
-            let own = |(key, _): &(Hashed, Millis)| {
+            let own = |(key, _): &(KeyHash, Millis)| {
                 self.replicas.shard_of_hash(key.0) == Some(replica.shard())
             };
             marks.extend(part.into_iter().filter(own));
         }
-        // One at least: its answer says by which policies the leader judges.
+        // Send at least one message, because the response carries the leader's policy hash.
         let parts = marks.len().div_ceil(MARKS_MAX).max(1);
         let mut heard = None;
         for part in 0..parts {
@@ -161,12 +161,14 @@ impl Refresher {
             return;
         };
         match replica.leader() {
-            Some(leader) if leader.is_self && replica.leads().is_some() => self.hear_report(report),
+            Some(leader) if leader.is_self && replica.leads().is_some() => {
+                self.apply_report(report)
+            }
             Some(leader) if !leader.is_self => {
                 let mut is_heard = true;
                 for message in messages(report) {
-                    // Who did not hear one would hold up the others: they wait for the next round,
-                    // or for the next leader.
+                    // After one failure, further attempts would only add delay. The remaining
+                    // messages wait for the next round or the next leader.
                     is_heard = is_heard
                         && self
                             .tell(&replica, leader, message.request())
@@ -177,12 +179,12 @@ impl Refresher {
                     }
                 }
             }
-            // For the next leader.
+            // Keep it for the next leader.
             _ => self.marks.put_back(report),
         }
     }
 
-    /// The hash of the leader's policies, if it heard.
+    /// Sends one message. Returns the leader's policy hash, or `None` on failure.
     async fn tell(
         &self,
         replica: &Replica,
@@ -227,7 +229,7 @@ impl Report {
     }
 }
 
-/// Cut so that each is bounded; what is due first.
+/// Splits a report into bounded messages, due keys first.
 fn messages(report: Report) -> impl Iterator<Item = Report> {
     let cut = |read: Vec<(Key, Millis)>| {
         let parts = read.chunks(KEYS_MAX).map(<[_]>::to_vec);

@@ -1,8 +1,8 @@
-//! The leader's end of a follower's questions.
+//! Serves followers' fetch requests on the leader.
 //!
-//! Promises to judge each by this node's policies and to say when the upstream is called for it;
-//! bounded work for each follower and upstream; and that a question which is withdrawn, or whose
-//! follower is gone, waits for nothing any more. Must never ask another node.
+//! Each request is evaluated under this node's policies and is never forwarded again. The follower
+//! is notified when the upstream call starts. Work per stream is bounded, and a request stops
+//! waiting once it is withdrawn or its follower disconnects.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -20,44 +20,43 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::client::QUESTIONS_MAX;
+use super::client::PENDING_REQUESTS_MAX;
 use crate::{
     refresh::{
         Refresher,
         fetch::{
-            join::Question,
+            join::JoinRequest,
             outcome::{FetchOutcome, Need},
         },
     },
     telemetry::trace,
 };
 
-/// Answers on their way; each may carry a value.
-const ANSWERS: usize = 16;
+/// Buffered responses per stream. Each may carry a value.
+const RESPONSE_BUFFER: usize = 16;
 
 pub(crate) type Answers = ReceiverStream<Result<FetchResponse, Status>>;
 
-/// The questions of one stream.
-struct Asker {
+/// The leader's end of one follower's stream.
+struct FollowerStream {
     refresher: Arc<Refresher>,
     replica: Arc<Replica>,
     answers: mpsc::Sender<Result<FetchResponse, Status>>,
-    /// Each ends with its question's id.
+    /// Each task returns its request's ID.
     running: JoinSet<u64>,
     by_id: HashMap<u64, AbortHandle>,
 }
 
 impl Refresher {
-    /// Answers a follower's questions about keys of this replica's shard until it closes its
-    /// stream.
+    /// Serves a follower's fetch requests for this replica's shard until it closes the stream.
     pub(crate) fn answer_peer(
         self: &Arc<Self>,
         replica: Arc<Replica>,
         first: FetchRequest,
         questions: Streaming<FetchRequest>,
     ) -> Answers {
-        let (answers, stream) = mpsc::channel(ANSWERS);
-        let asker = Asker {
+        let (answers, stream) = mpsc::channel(RESPONSE_BUFFER);
+        let follower = FollowerStream {
             refresher: self.clone(),
             replica,
             answers,
@@ -67,14 +66,14 @@ impl Refresher {
         let stop = self.stop.clone();
         self.tasks.spawn("answer peers", async move {
             tokio::select! {
-                () = asker.answer(first, questions) => {}
+                () = follower.answer(first, questions) => {}
                 () = stop.cancelled() => {}
             }
         });
         ReceiverStream::new(stream)
     }
 
-    async fn answer_question(
+    async fn serve_request(
         self: &Arc<Self>,
         key: &Key,
         need: Need,
@@ -88,9 +87,9 @@ impl Refresher {
         let Some(policy) = rules.policy(key) else {
             return FetchOutcome::NoPolicy;
         };
-        // The follower says when nobody waits any more.
+        // The follower withdraws the request when its readers stop waiting.
         let deadline = self.clock.deadline(FETCH_TIMEOUT_MAX);
-        let question = Question {
+        let question = JoinRequest {
             key,
             replica,
             term,
@@ -100,7 +99,7 @@ impl Refresher {
     }
 }
 
-impl Asker {
+impl FollowerStream {
     async fn answer(mut self, first: FetchRequest, mut questions: Streaming<FetchRequest>) {
         self.take(first);
         loop {
@@ -110,7 +109,7 @@ impl Asker {
                     Ok(None) | Err(_) => return,
                 },
                 Some(answered) = self.running.join_next() => {
-                    // One that was aborted is not known any more.
+                    // An aborted request has already been removed.
                     if let Ok(id) = answered {
                         self.by_id.remove(&id);
                     }
@@ -123,7 +122,7 @@ impl Asker {
     fn take(&mut self, message: FetchRequest) {
         for question in message.questions {
             let id = question.id;
-            let is_refused = self.by_id.len() >= QUESTIONS_MAX;
+            let is_refused = self.by_id.len() >= PENDING_REQUESTS_MAX;
             let trace = trace::of_question(&question.traceparent);
             let answered = self.answered(question, is_refused);
             let handle = self.running.spawn(trace.within(answered));
@@ -146,10 +145,12 @@ impl Asker {
         let owner = refresher.replicas.of_key(&question.key);
         let is_ours = owner.is_some_and(|owner| owner.shard() == replica.shard());
         let key = Key::new(question.key).ok().filter(|_| is_ours);
-        let need = match question.anew {
-            true if question.newest => Need::Newest,
-            true => Need::Anew,
-            false => Need::IfDue,
+        let need = if !question.anew {
+            Need::IfDue
+        } else if question.newest {
+            Need::Newest
+        } else {
+            Need::Anew
         };
         async move {
             let answer = |result: Option<fetch_response::Result>| {
@@ -164,7 +165,7 @@ impl Asker {
                 Some(_) if is_refused => FetchOutcome::Overloaded,
                 None => FetchOutcome::NotLeading,
                 Some(key) => {
-                    let fetch = refresher.answer_question(key, need, &replica, &called);
+                    let fetch = refresher.serve_request(key, need, &replica, &called);
                     let mut fetch = Box::pin(fetch);
                     tokio::select! {
                         outcome = &mut fetch => outcome,

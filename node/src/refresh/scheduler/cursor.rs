@@ -1,27 +1,24 @@
-//! A place in the due index, from which it is read on in order of time and key.
-//!
-//! Promises that each row is seen once, however many share an instant. Must never know what a row is
-//! for.
+//! A cursor over the due index, in order of time and key. It returns each row once, however many
+//! rows share a timestamp.
 
 use std::io;
 
 use holdfast_proto::{Key, timeline::Millis};
 use holdfast_raft::Replica;
 
-/// A place in the index, in order of time and key: what is before it was read.
+/// The position of the next unread row.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Cursor {
+pub(crate) struct DueCursor {
     from: Millis,
-    /// Of that instant, the last key that was read.
+    /// The last key read at time `from`.
     after: Option<Key>,
 }
 
-impl Cursor {
+impl DueCursor {
     pub(crate) fn at(from: Millis) -> Self {
         Self { from, after: None }
     }
 
-    /// How far it is behind.
     pub(crate) fn behind_ms(&self, now: Millis) -> Millis {
         now.saturating_sub(self.from)
     }
@@ -41,7 +38,7 @@ impl Cursor {
             .await
     }
 
-    /// Goes on behind what was read up to `until`, of `limit` rows. True if there is more up to there.
+    /// Moves past `found`, the result of `rows` with the same bounds. Returns whether more rows may remain.
     pub(crate) fn advance(
         &mut self,
         until: Millis,
@@ -70,7 +67,7 @@ mod tests {
 
     /// Reads an index as the scan does and counts how often each key is seen.
     fn walk(
-        cursor: &mut Cursor,
+        cursor: &mut DueCursor,
         index: &[(Millis, Key)],
         until: Millis,
         seen: &mut BTreeMap<Key, usize>,
@@ -98,10 +95,10 @@ mod tests {
     #[test]
     fn every_row_is_looked_at_once_and_the_cursor_goes_on_behind_it() {
         let index: Vec<_> = (0..10_000).map(|n| (n, key(n))).collect();
-        let (mut cursor, mut seen) = (Cursor::at(0), BTreeMap::new());
+        let (mut cursor, mut seen) = (DueCursor::at(0), BTreeMap::new());
         for until in (999..10_000).step_by(500) {
             walk(&mut cursor, &index, until, &mut seen);
-            assert_eq!(cursor, Cursor::at(until + 1));
+            assert_eq!(cursor, DueCursor::at(until + 1));
         }
         assert_eq!(seen.len(), 10_000);
         assert!(seen.values().all(|&looks| looks == 1));
@@ -113,10 +110,10 @@ mod tests {
             .map(|n| (7, key(n)))
             .chain([(8, key(300_000))])
             .collect();
-        let (mut cursor, mut seen) = (Cursor::at(0), BTreeMap::new());
+        let (mut cursor, mut seen) = (DueCursor::at(0), BTreeMap::new());
         walk(&mut cursor, &index[..5_000], 7, &mut seen);
-        assert_eq!((seen.len(), cursor), (5_000, Cursor::at(8)));
-        let mut cursor = Cursor::at(7);
+        assert_eq!((seen.len(), cursor), (5_000, DueCursor::at(8)));
+        let mut cursor = DueCursor::at(7);
         let found = index[..LIMIT].to_vec();
         assert!(cursor.advance(10, LIMIT, found));
         assert_eq!(

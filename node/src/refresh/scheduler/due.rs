@@ -1,15 +1,14 @@
-//! Refreshing ahead: the due index of each shard this node leads, read as time passes.
+//! Refresh-ahead: polls the due index of each shard that this node leads.
 //!
 //! ```text
 //! index:   overdue when this node began to lead │ due since
-//! read:    over 10 s (`overdue.rs`)             │ as their instant comes, each once
+//! read:    over 10 s (`overdue.rs`)             │ at their due time, each once
 //! ```
-//! Promises that a key that was read since its last refresh, or that its policy always wants
-//! refreshed, is refreshed at its refresh point, and any other one costs one look; that a look is
-//! bounded, however much is overdue. Rows that are written behind the cursor are an Invalidate's: of
-//! one key, the node that took it asks for the refresh; of many, the replica says from when on there
-//! are some, and they count as overdue, as does all that was passed over because its upstream was not
-//! to be asked or had too much to do. Must never know how a key is fetched.
+//! A key is refreshed at its refresh point if it was read since its last refresh or its policy says
+//! `always`; any other key costs one check. The work per poll is bounded. Only invalidations write rows
+//! behind the cursor. For a single key, the node that handled the request triggers the refresh. For a
+//! bulk invalidation, the replica reports the earliest such row and the keys count as overdue, as do
+//! keys that were skipped because their upstream was suspended or overloaded.
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
@@ -17,59 +16,58 @@ use holdfast_proto::{Key, peer::UpstreamRecord, timeline::Millis};
 use holdfast_raft::{InMemory, Replica, View, task};
 
 use super::{
-    cursor::Cursor,
-    overdue::{Overdue, REPORTS_MS, TURNS_A_LOOK, Walk},
+    cursor::DueCursor,
+    overdue::{IndexScan, OverdueQueue, RELEASED_PER_POLL, REPORTS_MS},
 };
 use crate::{
     policy::{Policy, Refresh, rules::Rules},
     refresh::{
         Refresher,
         backlog::DueBacklog,
-        breaker::{Standing, Verdict},
+        breaker::{BreakerVerdict, Standing},
         fetch::{
             outcome::Need,
-            queue::{Cause, Queue},
+            queue::{FetchCause, FetchQueue},
         },
     },
 };
 
 const SCAN_EVERY: Duration = Duration::from_millis(50);
-/// Rows of one read, and of what is due of one look.
+/// Rows per read of the due index.
 const ROWS: usize = 1_000;
-const ROWS_A_LOOK: usize = 64_000;
-/// Rows of what was overdue of one look.
-const OVERDUE_A_LOOK: usize = 10_000;
-/// Where keys are refreshed that nobody reads, nobody but this asks again for one of more failures
-/// than are remembered.
-const ALL_AGAIN_MS: Millis = 600_000;
-/// Keys that failed and are tried again while their upstream may fail still.
-const PROBES_A_LOOK: usize = 3;
-/// How soon others are looked for that may be its probes, …
+const ROWS_PER_POLL: usize = 64_000;
+/// Overdue rows read per poll.
+const OVERDUE_PER_POLL: usize = 10_000;
+/// The interval of full rescans under `refresh: always`. Nothing else retries an unread key whose
+/// failure was evicted from the tracker.
+const FULL_RESCAN_MS: Millis = 600_000;
+/// Failed keys retried per poll while the breaker is half open.
+const PROBES_PER_POLL: usize = 3;
+/// The initial delay between rescans for keys to probe a half-open upstream with.
 const PROBES_AGAIN_MS: Millis = 2_000;
-/// … twice as long each time that all were looked through, up to this: it may have no keys at all.
+/// The delay doubles with each rescan up to this limit, because the upstream may have no keys at all.
 const PROBES_AGAIN_MAX_MS: Millis = 120_000;
 
-/// What a leader knows of one term.
-struct Watch {
+/// The scheduler's state for one shard and term.
+struct SchedulerState {
     term: u64,
     began: Millis,
-    due: Cursor,
-    overdue: Overdue,
-    /// Upstreams that are not asked as usual: what comes due meanwhile is passed over.
-    held: HashMap<Arc<str>, Held>,
-    /// Of the rules by which keys were passed over.
+    due: DueCursor,
+    overdue: OverdueQueue,
+    /// Upstreams that are paused or whose breaker is not closed. Keys that come due meanwhile are skipped.
+    held: HashMap<Arc<str>, SuspendedUpstream>,
+    /// The hash of the policies under which keys were skipped.
     policy_hash: u64,
     all_again_at: Millis,
 }
 
-/// An upstream that is not asked as usual.
-struct Held {
-    /// When overdue keys are next looked for to probe it, once it may be probed.
+struct SuspendedUpstream {
+    /// When to rescan for overdue keys to probe with, once the breaker is half open.
     probes_again_at: Millis,
     rest_ms: Millis,
 }
 
-impl Held {
+impl SuspendedUpstream {
     fn since(now: Millis) -> Self {
         Self {
             probes_again_at: now,
@@ -77,7 +75,7 @@ impl Held {
         }
     }
 
-    /// Whether it is time to look for its probes.
+    /// Returns whether a rescan for probes is due, and if so schedules the next.
     fn takes_turn(&mut self, now: Millis) -> bool {
         let is_due = now >= self.probes_again_at;
         if is_due {
@@ -88,16 +86,16 @@ impl Held {
     }
 }
 
-impl Watch {
+impl SchedulerState {
     fn new(term: u64, now: Millis, policy_hash: u64) -> Self {
         Self {
             term,
             began: now,
-            due: Cursor::at(now),
-            overdue: Overdue::new(term, now),
+            due: DueCursor::at(now),
+            overdue: OverdueQueue::new(term, now),
             held: HashMap::new(),
             policy_hash,
-            all_again_at: now + ALL_AGAIN_MS,
+            all_again_at: now + FULL_RESCAN_MS,
         }
     }
 
@@ -112,67 +110,73 @@ impl Watch {
 impl Refresher {
     pub(crate) async fn refresh_due(self: Arc<Self>, replica: Arc<Replica>) {
         let mut every = task::every(SCAN_EVERY);
-        let mut watch: Option<Watch> = None;
+        let mut watch: Option<SchedulerState> = None;
         loop {
             self.tick(&mut every).await;
             let Some(term) = replica.leads() else {
-                // A leader that is not sure of its lease for a moment goes on in the same term:
-                // nobody else has led, then.
+                // Keep the state: a leader whose lease lapses briefly resumes in the same term, and
+                // no other node has led meanwhile.
                 self.set_due_backlog(replica.shard(), None);
                 continue;
             };
             let now = replica.now();
             if watch.as_ref().is_none_or(|watch| watch.term != term) {
-                watch = Some(Watch::new(term, now, self.policy_hash()));
+                watch = Some(SchedulerState::new(term, now, self.policy_hash()));
             }
             let Some(watch) = &mut watch else { continue };
-            if let Err(error) = self.look(&replica, watch, now).await {
+            if let Err(error) = self.poll_due(&replica, watch, now).await {
                 tracing::warn!(%error, shard = replica.shard(), "cannot read the refresh index");
             }
             self.set_due_backlog(replica.shard(), Some(watch.backlog(now)));
         }
     }
 
-    async fn look(
+    async fn poll_due(
         self: &Arc<Self>,
         replica: &Arc<Replica>,
-        watch: &mut Watch,
+        watch: &mut SchedulerState,
         now: Millis,
     ) -> io::Result<()> {
         let has_heard = self.heard_of.lock().remove(&replica.shard());
         if now < watch.began + REPORTS_MS {
             return Ok(());
         }
-        // Too late for the look at what was overdue: it knew of no reader.
+        // These access times came too late for the overdue scan, which saw their keys as unread.
         if has_heard {
-            watch.overdue.look_again(0, now);
+            watch.overdue.rescan(0, now);
         }
         let rules = self.rules.load_full();
-        // A clock that was set back: what comes due again is looked at again.
+        // The clock was set back. Rewind, so that rows that come due again are read again.
         if !watch.due.is_before(now.saturating_add(2)) {
-            watch.due = Cursor::at(now.saturating_add(1));
+            watch.due = DueCursor::at(now.saturating_add(1));
         }
         let (mut more, mut looked_at) = (watch.due.is_before(now.saturating_add(1)), 0);
-        while more && looked_at < ROWS_A_LOOK {
+        while more && looked_at < ROWS_PER_POLL {
             let due = watch.due.rows(replica, now, ROWS).await?;
             looked_at += due.len();
             due.iter()
-                .for_each(|(_, key)| self.ask_if_due(&rules, replica, key));
+                .for_each(|(_, key)| self.refresh_if_due(&rules, replica, key));
             more = watch.due.advance(now, ROWS, due);
         }
-        self.look_behind(&rules, replica, watch, now);
-        self.look_at_upstreams(&rules, replica, watch, now);
-        self.look_at_overdue(&rules, replica, watch, now).await?;
+        self.schedule_rescans(&rules, replica, watch, now);
+        self.poll_upstreams(&rules, replica, watch, now);
+        self.scan_overdue(&rules, replica, watch, now).await?;
         for key in watch.overdue.next_turns(now) {
-            self.ask_if_due(&rules, replica, &key);
+            self.refresh_if_due(&rules, replica, &key);
         }
         Ok(())
     }
 
-    /// Whether there may be something that was passed over.
-    fn look_behind(&self, rules: &Rules, replica: &Replica, watch: &mut Watch, now: Millis) {
+    /// Schedules a rescan if keys behind the cursor may need a refresh.
+    fn schedule_rescans(
+        &self,
+        rules: &Rules,
+        replica: &Replica,
+        watch: &mut SchedulerState,
+        now: Millis,
+    ) {
         if let Some(from) = replica.take_due_behind() {
-            watch.overdue.look_again(from, now);
+            watch.overdue.rescan(from, now);
         }
         let refreshes_always = || {
             let mut policies = rules.policies();
@@ -180,141 +184,146 @@ impl Refresher {
         };
         let again = now >= watch.all_again_at && watch.overdue.is_done() && refreshes_always();
         if again || rules.hash() != watch.policy_hash {
-            watch.overdue.look_again(0, now);
-            watch.all_again_at = now + ALL_AGAIN_MS;
+            watch.overdue.rescan(0, now);
+            watch.all_again_at = now + FULL_RESCAN_MS;
             watch.policy_hash = rules.hash();
         }
     }
 
-    /// Of an upstream that may be asked: what failed and may be tried again; of one that was not to
-    /// be asked for a while, or had too much to do, all that came due meanwhile and was passed over.
-    fn look_at_upstreams(
+    /// For each upstream that may be called, retries keys whose backoff has ended. After a
+    /// suspension or an overload, also rescans for the keys that were skipped.
+    fn poll_upstreams(
         self: &Arc<Self>,
         rules: &Rules,
         replica: &Arc<Replica>,
-        watch: &mut Watch,
+        watch: &mut SchedulerState,
         now: Millis,
     ) {
         for upstream in rules.upstreams() {
             let queue = self.queue(upstream.name());
             let name = queue.upstream();
             let record = replica.upstream(name);
-            let retries = match queue.gate.standing_here(record.as_ref(), now) {
+            let retries = match queue.gate.local_state(record.as_ref(), now) {
                 Standing::Paused | Standing::Open { .. } => {
-                    watch.held.insert(name.clone(), Held::since(now));
+                    watch
+                        .held
+                        .insert(name.clone(), SuspendedUpstream::since(now));
                     continue;
                 }
                 Standing::HalfOpen => {
                     let held = watch.held.entry(name.clone());
-                    let held = held.or_insert_with(|| Held::since(now));
+                    let held = held.or_insert_with(|| SuspendedUpstream::since(now));
                     if watch.overdue.is_done() && held.takes_turn(now) {
-                        watch.overdue.look_again(0, now);
+                        watch.overdue.rescan(0, now);
                     }
-                    PROBES_A_LOOK
+                    PROBES_PER_POLL
                 }
                 Standing::Closed => {
                     if watch.held.remove(name).is_some() {
-                        watch.overdue.look_again(0, now);
+                        watch.overdue.rescan(0, now);
                     }
                     if let Some(since) = queue.take_passed_over(replica.shard()) {
-                        watch.overdue.look_again(since, now);
+                        watch.overdue.rescan(since, now);
                     }
                     self.forget_breaker(replica, &queue, record.as_ref());
-                    TURNS_A_LOOK
+                    RELEASED_PER_POLL
                 }
             };
             for key in queue.gate.retries(now, retries) {
                 if let Some(own) = self.replicas.of_key(&key) {
-                    self.ask_if_due(rules, own, &key);
+                    self.refresh_if_due(rules, own, &key);
                 }
             }
         }
     }
 
-    /// The upstream has no breaker any more.
+    /// Clears the replicated record of a breaker that is no longer configured.
     fn forget_breaker(
         &self,
         replica: &Arc<Replica>,
-        queue: &Queue,
+        queue: &FetchQueue,
         record: Option<&UpstreamRecord>,
     ) {
         let is_known = record.is_some_and(|record| record.probe_at_ms != 0);
         if is_known && queue.gate.may_forget_breaker(replica.shard()) {
-            self.tell_breaker(queue, replica, Verdict::Closes);
+            self.replicate_verdict_in(queue, replica, BreakerVerdict::Closes);
         }
     }
 
-    /// One part of what was overdue a look, so that what comes due meanwhile is not late.
-    async fn look_at_overdue(
+    /// Reads one page of overdue rows per poll, so that newly due keys are not delayed.
+    async fn scan_overdue(
         &self,
         rules: &Rules,
         replica: &Arc<Replica>,
-        watch: &mut Watch,
+        watch: &mut SchedulerState,
         now: Millis,
     ) -> io::Result<()> {
-        let Some((Walk { mut cursor, until }, limit)) = watch.overdue.to_read(OVERDUE_A_LOOK)
+        let Some((IndexScan { mut cursor, until }, limit)) =
+            watch.overdue.to_read(OVERDUE_PER_POLL)
         else {
             return Ok(());
         };
         let found = cursor.rows(replica, until, limit).await?;
         for (_, key) in &found {
-            // What cannot be asked for now is looked for again once it can, and must not take the
-            // turns of others.
+            // Keys of a suspended upstream are rescanned when it resumes, and must not delay
+            // others.
             if let Some((policy, _)) = self.why_due(rules, replica, key)
-                && !self.is_held(policy, replica, now)
+                && !self.is_suspended(policy, replica, now)
             {
                 watch.overdue.found(key.clone(), now);
             }
         }
         let more = cursor.advance(until, limit, found);
-        watch.overdue.has_read(Walk { cursor, until }, more, now);
+        watch
+            .overdue
+            .has_read(IndexScan { cursor, until }, more, now);
         Ok(())
     }
 
-    /// Whether the policy's upstream is paused or left alone for a while.
-    fn is_held(&self, policy: &Policy, replica: &Replica, now: Millis) -> bool {
+    /// Returns whether the policy's upstream is paused or its breaker is open.
+    fn is_suspended(&self, policy: &Policy, replica: &Replica, now: Millis) -> bool {
         let record = replica.upstream(&policy.upstream);
         let queue = self.queue(&policy.upstream);
-        let standing = queue.gate.standing_here(record.as_ref(), now);
-        matches!(standing, Standing::Paused | Standing::Open { .. })
+        let state = queue.gate.local_state(record.as_ref(), now);
+        matches!(state, Standing::Paused | Standing::Open { .. })
     }
 
-    fn ask_if_due(self: &Arc<Self>, rules: &Rules, replica: &Arc<Replica>, key: &Key) {
+    fn refresh_if_due(self: &Arc<Self>, rules: &Rules, replica: &Arc<Replica>, key: &Key) {
         if let Some((policy, cause)) = self.why_due(rules, replica, key) {
-            self.ask_by(policy, replica, key, cause, Need::IfDue);
+            self.request_refresh_with(policy, replica, key, cause, Need::IfDue);
         }
     }
 
-    /// Why a key that is due is refreshed; `None` if it is not.
+    /// Returns the policy and the cause for refreshing a due key, or `None` to skip it.
     fn why_due<'r>(
         &self,
         rules: &'r Rules,
         replica: &Replica,
         key: &Key,
-    ) -> Option<(&'r Policy, Cause)> {
+    ) -> Option<(&'r Policy, FetchCause)> {
         let policy = rules.policy(key)?;
         let cause = match policy.refresh {
-            Refresh::Always => Some(Cause::Always),
-            Refresh::OnAccess => self.is_read(replica, key).then_some(Cause::Due),
+            Refresh::Always => Some(FetchCause::Always),
+            Refresh::OnAccess => self.is_read(replica, key).then_some(FetchCause::Due),
             Refresh::Never => None,
         };
         Some((policy, cause?))
     }
 
-    /// Whether the key was read since its last refresh, as far as memory knows.
+    /// Returns whether the key was read since its last refresh, using only in-memory state.
     fn is_read(&self, replica: &Replica, key: &Key) -> bool {
         match replica.in_memory(key) {
             InMemory::Found(view) => self.was_read_since(key, &view),
             InMemory::Absent => false,
-            // The flight looks at what is on disk.
+            // The flight checks the entry on disk.
             InMemory::Unknown => self.read_at(key).is_some(),
         }
     }
 
-    /// Whether somebody read this value, and not only what was there before it.
+    /// Returns whether the key was read since this value was fetched.
     pub(crate) fn was_read_since(&self, key: &Key, view: &View) -> bool {
-        // A read in the millisecond of the fetch counts: lost, it would cost its readers a stale
-        // answer; one more refresh costs little.
+        // Count a read in the same millisecond as the fetch: missing it would cause a stale
+        // response, while an extra refresh is cheap.
         self.read_at(key)
             .is_some_and(|read_at| read_at >= view.timeline().fetched_at)
     }

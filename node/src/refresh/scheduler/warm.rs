@@ -1,9 +1,7 @@
-//! Keys that a policy wants there from the start: the leader of each fetches it once, without a
-//! reader, where the cluster has none.
+//! Cache warm-up: the leader fetches the missing keys of a policy's `warm` list without a reader.
 //!
-//! Promises that each is asked for until it is there for the first time in a term, no sooner than a
-//! failure allows; and that one that is deleted later stays so. Must never know how a key is
-//! fetched.
+//! Each key is retried, subject to backoff, until it has been present once in the term. A key that
+//! is deleted after that stays deleted.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -15,35 +13,34 @@ use crate::refresh::{
     Refresher,
     fetch::{
         outcome::{FetchOutcome, Need},
-        queue::{Cause, Wish},
+        queue::{FetchCause, FlightRequest},
     },
 };
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Keys that are asked for in one look.
-const KEYS_A_LOOK: usize = 1_000;
-/// Between two rounds through what is missing: so long at first, …
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Keys requested per poll.
+const KEYS_PER_POLL: usize = 1_000;
+/// The initial delay between rounds over the missing keys.
 const ROUND_AFTER: Duration = Duration::from_secs(1);
-/// … longer by so much each time, …
+/// The factor by which the delay grows with each round.
 const ROUND_GROWTH: f64 = 1.5;
-/// … and so long at most.
 const ROUND_AFTER_MAX: Duration = Duration::from_secs(60);
 
-/// What is still missing, of one term and one set of policies.
-struct Missing {
+/// The keys that are still missing, for one term and one set of policies.
+struct WarmUpState {
     term: u64,
     policy_hash: u64,
     keys: Vec<Key>,
-    /// Those that are not asked for yet in this round.
+    /// Keys not yet requested in this round.
     round: Vec<Key>,
     rounds: i32,
     /// On the monotonic clock.
     next_round: Duration,
-    /// Those that were fetched: whoever removes one means it.
+    /// Keys that were fetched. If one is missing later, it was deleted on purpose.
     fetched: Arc<Mutex<HashSet<Key>>>,
 }
 
-impl Missing {
+impl WarmUpState {
     fn is_of(&self, term: u64, policy_hash: u64) -> bool {
         (self.term, self.policy_hash) == (term, policy_hash)
     }
@@ -58,8 +55,8 @@ impl Missing {
 
 impl Refresher {
     pub(crate) async fn warm_up(self: Arc<Self>, replica: Arc<Replica>) {
-        let mut every = task::every(LOOK_EVERY);
-        let mut known: Option<Missing> = None;
+        let mut every = task::every(POLL_INTERVAL);
+        let mut known: Option<WarmUpState> = None;
         loop {
             every.tick().await;
             let Some(term) = replica.leads() else {
@@ -69,7 +66,7 @@ impl Refresher {
             let policy_hash = self.rules.load().hash();
             let missing = match known.take() {
                 Some(missing) if missing.is_of(term, policy_hash) => missing,
-                _ => Missing {
+                _ => WarmUpState {
                     term,
                     policy_hash,
                     keys: self.warm_keys(&replica),
@@ -87,14 +84,14 @@ impl Refresher {
                 missing.keys = still_missing(&replica, &missing.keys).await;
                 missing.begin_round(now);
             }
-            let rest = missing.round.len().saturating_sub(KEYS_A_LOOK);
+            let rest = missing.round.len().saturating_sub(KEYS_PER_POLL);
             for key in missing.round.split_off(rest) {
-                self.ask_for_warm(&key, &replica, term, &missing.fetched);
+                self.request_warm(&key, &replica, term, &missing.fetched);
             }
         }
     }
 
-    /// Of this replica's shard, and of the policy that holds for each.
+    /// Returns the shard's warm keys, except those that an earlier policy matches.
     fn warm_keys(&self, replica: &Replica) -> Vec<Key> {
         let rules = self.rules.load();
         let named = rules
@@ -113,7 +110,7 @@ impl Refresher {
             .collect()
     }
 
-    fn ask_for_warm(
+    fn request_warm(
         self: &Arc<Self>,
         key: &Key,
         replica: &Arc<Replica>,
@@ -129,16 +126,16 @@ impl Refresher {
         let failing = queue
             .gate
             .closed_by(key, None, record.as_ref(), replica.now());
-        if failing.is_none() && queue.under_way.read(key).is_none() {
-            let wish = Wish {
+        if failing.is_none() && queue.in_flight.read(key).is_none() {
+            let request = FlightRequest {
                 key,
                 replica,
                 term,
-                rank: policy.rank(Cause::Warm),
+                rank: policy.rank(FetchCause::Warm),
                 need: Need::IfDue,
                 due_since: None,
             };
-            let Some(mut waiter) = self.join_queue(&queue, wish) else {
+            let Some(mut waiter) = self.join_queue(&queue, request) else {
                 return;
             };
             let (key, fetched) = (key.clone(), fetched.clone());

@@ -1,10 +1,9 @@
-//! The flights of one upstream on this node: at most one per key and term, each with a slot or
+//! The flights of one upstream on this node: at most one per key and term, each holding a slot or
 //! waiting for one.
 //!
-//! Promises that who joins a key's flight and who starts it agree on which it is; that a flight
-//! which ends makes room for the next; that one without a slot ends with the last reader that needs
-//! it; and that it is known since when refreshes are due that found no place. Must never know what a
-//! flight does.
+//! A flight that ends frees its slot for the next. A queued flight for a miss is cancelled when its
+//! last waiter leaves. When a refresh is refused or dropped, the queue records its due time so that
+//! the scheduler can find it again.
 
 mod slots;
 
@@ -22,62 +21,62 @@ use holdfast_raft::{Clock, Replica};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
-pub(crate) use self::slots::{Cause, Rank};
-use self::slots::{Entered, Slots};
+pub(crate) use self::slots::{FetchCause, FetchRank};
+use self::slots::{SlotAdmission, Slots};
 use super::{
     outcome::{FetchOutcome, Need},
-    waiter::{Reporter, Waiter},
+    waiter::{FetchWaiter, ProgressReporter},
 };
 use crate::{
     refresh::{
         access_times::own_key,
-        breaker::gate::Gate,
-        status_map::{Board, Notice},
+        breaker::gate::UpstreamGate,
+        status_map::{StatusGuard, StatusMap},
     },
     telemetry::{metrics::UpstreamMetrics, trace::Trace},
     upstream::Limits,
 };
 
-/// Readers of this node that wait for one upstream: with all slots of all nodes taken there are
-/// some 10,000 flights to wait for.
+/// Maximum readers on this node that wait for one upstream, which has about 10,000 flights when it
+/// is saturated.
 const READERS_MAX: usize = 12_000;
-/// What is fetched and waits for its commit, of one upstream, in units of …
+/// Budget per upstream for fetched values awaiting their commit, in units of `COMMIT_UNIT_BYTES`.
 const COMMITS_MAX: u32 = 1_024;
-/// … so many bytes: together 64 MiB. Where it is full, answers wait in their slots.
+/// The budget totals 64 MiB. When it is used up, flights keep their slots until there is capacity.
 const COMMIT_UNIT_BYTES: usize = 64 << 10;
-/// An upstream that kept so many readers in a row waiting for nothing is slow for all its keys: …
+/// After this many consecutive soft timeouts, an upstream counts as slow for all its keys.
 const SLOW_AFTER: u32 = 3;
-/// … only one reader in so much time waits for it, on each node.
+/// While an upstream is slow, only one reader per node and interval waits for it, as a probe.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
-/// And so many times as long as each waits, so that one who reads key after key hardly does.
+/// Probes are also at least this many soft timeouts apart, so a sequential reader rarely waits.
 const PROBE_RESTS: u32 = 10;
-/// How much one fetch moves what is usual.
-const USUAL_WEIGHT: u64 = 8;
+/// Each fetch contributes one part in this many to the moving average of the latency.
+const LATENCY_SMOOTHING: u64 = 8;
 
-/// What this node has to do with one upstream; it lives as long as the node, whatever the rules.
-pub(crate) struct Queue {
+/// This node's fetch state for one upstream. It lives as long as the node, across reloads.
+pub(crate) struct FetchQueue {
     upstream: Arc<str>,
-    pub(crate) gate: Gate,
+    pub(crate) gate: UpstreamGate,
     pub(crate) metrics: UpstreamMetrics,
-    /// Since when keys are being fetched, here or by the leader for this node, on the monotonic clock.
-    pub(crate) under_way: Arc<Board<Duration>>,
+    /// When each key's fetch began, on the monotonic clock. Includes fetches forwarded to the leader.
+    pub(in crate::refresh) in_flight: Arc<StatusMap<Duration>>,
     /// One permit for each reader of this node that waits for this upstream.
     readers: Semaphore,
-    /// Room for what is fetched and not yet committed.
+    /// The budget for values that are fetched but not yet committed.
     commits: Semaphore,
     clock: Clock,
-    /// Readers in a row that waited a moment for it, in vain.
-    waited_for_nothing: AtomicU32,
-    /// When the next one waits though it is slow, on the monotonic clock.
+    /// Consecutive soft waits that timed out.
+    soft_timeouts: AtomicU32,
+    /// When the next reader may probe a slow upstream, on the monotonic clock.
     next_probe_ms: AtomicU64,
-    /// What a fetch usually takes, in microseconds; 0 before the first.
+    /// Moving average of the fetch latency in microseconds; 0 before the first fetch.
     usual_fetch_us: AtomicU64,
-    /// Flights, for who only wants to know that there are none.
+    /// The number of flights, for a lock-free idle check.
     count: AtomicU64,
-    flights: Mutex<Flights>,
+    flights: Mutex<FlightTable>,
 }
 
-/// Of one upstream.
+/// A snapshot of one upstream's queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UpstreamBacklog {
     pub(crate) upstream: String,
@@ -85,132 +84,129 @@ pub(crate) struct UpstreamBacklog {
     pub(crate) flights_waiting: usize,
     /// Requests that wait for a flight.
     pub(crate) readers_waiting: usize,
-    /// When the first of the values that cannot be refreshed is served no more.
+    /// The earliest expiry among the values that cannot be refreshed.
     pub(crate) first_end: Option<Millis>,
 }
 
-/// One reader's short wait. It takes nothing from others until it begins.
-pub(crate) struct SoftWait(Arc<Queue>);
+/// Permission for a reader to wait up to the soft timeout. It uses up no probe until it begins.
+pub(crate) struct SoftWait(Arc<FetchQueue>);
 
 impl SoftWait {
-    /// False if the upstream is slow and another reader has just begun to find out whether it still is.
+    /// Returns false if the upstream is slow and another reader has just taken the probe.
     pub(crate) fn begin(&self, soft_timeout: Duration) -> bool {
         !self.0.is_slow() || self.0.takes_probe(soft_timeout)
     }
 
-    /// Whether the upstream answered within it.
+    /// Records whether the upstream responded within the soft timeout.
     pub(crate) fn ended(self, answered: bool) {
-        let in_vain = &self.0.waited_for_nothing;
-        match answered {
-            true => in_vain.store(0, Ordering::Relaxed),
-            // At most as many more as wait at once: it cannot go round.
-            false if in_vain.load(Ordering::Relaxed) < SLOW_AFTER => {
-                in_vain.fetch_add(1, Ordering::Relaxed);
-            }
-            false => {}
+        let timeouts = &self.0.soft_timeouts;
+        if answered {
+            timeouts.store(0, Ordering::Relaxed);
+        } else if timeouts.load(Ordering::Relaxed) < SLOW_AFTER {
+            // Concurrent waiters can overshoot only by their number, so this cannot overflow.
+            timeouts.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-/// What somebody wants fetched.
+/// A request to join or start a key's flight.
 #[derive(Clone, Copy)]
-pub(crate) struct Wish<'a> {
+pub(crate) struct FlightRequest<'a> {
     pub(crate) key: &'a Key,
     pub(crate) replica: &'a Arc<Replica>,
-    /// In which this node leads.
+    /// The term in which this node leads.
     pub(crate) term: u64,
-    pub(crate) rank: Rank,
+    pub(crate) rank: FetchRank,
     pub(crate) need: Need,
-    /// From where on the due index has it; `None` if somebody waits, and asks again.
+    /// The key's time in the due index; `None` if the caller waits and retries by itself.
     pub(crate) due_since: Option<Millis>,
 }
 
-/// One fetch, for everybody who waits for the key.
+/// One fetch of a key, shared by all its waiters.
 pub(crate) struct Flight {
     pub(crate) key: Key,
     pub(crate) replica: Arc<Replica>,
     pub(crate) term: u64,
     pub(crate) trace: Trace,
     due_since: Option<Millis>,
-    /// Some reader has no value: it is fetched though nothing is stored.
+    /// A reader missed the key, so it is fetched even if nothing is stored.
     is_missed: AtomicBool,
-    /// It is to be there though nobody reads it.
+    /// The key is being warmed, so it is fetched even without a reader.
     is_warm: AtomicBool,
-    /// It is to be refreshed though nobody reads it, also once it is kept for that alone.
+    /// The key is refreshed without readers, even once its entry is kept only for revalidation.
     is_kept_up: AtomicBool,
-    /// Some reader wants to know what the upstream says, whatever is stored.
+    /// A caller requires a response from the upstream, whatever is stored.
     is_wanted_anew: AtomicBool,
     /// An explicit refresh joined it, so the key's backoff does not apply.
     is_forced: AtomicBool,
-    /// It was wanted again since its round began.
+    /// Another request joined since the current attempt began.
     is_wanted_again: AtomicBool,
-    /// The upstream reported a change since its round began.
+    /// The upstream reported a change since the current attempt began.
     is_notified: AtomicBool,
-    reporter: Reporter,
-    /// For the one task that runs it.
+    reporter: ProgressReporter,
+    /// Cancels the task that runs the flight.
     stop: Notify,
 }
 
-/// What came of wanting a key fetched.
-pub(crate) struct Joined {
-    /// `None` if nobody wants to wait, or nobody can.
-    pub(crate) waiter: Option<Waiter>,
-    /// There was such a flight already.
+pub(crate) struct JoinResult {
+    /// `None` for a background refresh or a refused request.
+    pub(crate) waiter: Option<FetchWaiter>,
+    /// The flight already existed.
     pub(crate) is_joined: bool,
-    /// Too much waits already.
+    /// The queue is full.
     pub(crate) is_refused: bool,
-    /// For the caller to start.
-    pub(crate) ready: Vec<Ready>,
+    /// Flights that the caller must start.
+    pub(crate) ready: Vec<ReadyFlight>,
 }
 
-/// What follows when a flight has left.
-pub(crate) struct Left {
-    /// For the caller to start.
-    pub(crate) ready: Vec<Ready>,
-    /// Somebody joined it since its last round began: the key may have changed after that.
+/// The work that remains after a flight has left the queue.
+pub(crate) struct LeaveResult {
+    /// Flights that the caller must start.
+    pub(crate) ready: Vec<ReadyFlight>,
+    /// A request joined after its last attempt began, so the key may have changed since.
     pub(crate) is_wanted_again: bool,
-    /// The upstream reported a change since its last round began.
+    /// The upstream reported a change since its last attempt began.
     pub(crate) is_notified: bool,
 }
 
-/// A slot that a flight has at its end.
-pub(crate) struct Held {
-    pub(crate) cause: Cause,
-    /// The upstream was asked with it.
+/// A slot that a flight still holds when it ends.
+pub(crate) struct HeldSlot {
+    pub(crate) cause: FetchCause,
+    /// Whether the upstream was called.
     pub(crate) asked: bool,
 }
 
 /// A flight that has a slot.
-pub(crate) struct Ready {
+pub(crate) struct ReadyFlight {
     pub(crate) flight: Arc<Flight>,
-    pub(crate) cause: Cause,
+    pub(crate) cause: FetchCause,
 }
 
 #[derive(Default)]
-struct Flights {
-    by_key: HashMap<Key, Claim>,
+struct FlightTable {
+    by_key: HashMap<Key, KeyClaim>,
     slots: Slots,
-    /// Since when refreshes are due that found no place, or lost it.
+    /// Per shard, the earliest due time of a refresh that was refused or dropped.
     passed_over: HashMap<ShardId, Millis>,
 }
 
-/// The flight that a key has.
-struct Claim {
+/// A key's current flight.
+struct KeyClaim {
     flight: Arc<Flight>,
-    _under_way: Notice<Duration>,
+    _in_flight: StatusGuard<Duration>,
 }
 
-impl Queue {
+impl FetchQueue {
     pub(crate) fn new(upstream: &str, metrics: UpstreamMetrics, clock: Clock) -> Arc<Self> {
         Arc::new(Self {
             upstream: upstream.into(),
-            gate: Gate::default(),
+            gate: UpstreamGate::default(),
             metrics,
-            under_way: Arc::default(),
+            in_flight: Arc::default(),
             readers: Semaphore::new(READERS_MAX),
             commits: Semaphore::new(COMMITS_MAX as usize),
             clock,
-            waited_for_nothing: AtomicU32::new(0),
+            soft_timeouts: AtomicU32::new(0),
             next_probe_ms: AtomicU64::new(0),
             usual_fetch_us: AtomicU64::new(0),
             count: AtomicU64::new(0),
@@ -222,7 +218,7 @@ impl Queue {
         &self.upstream
     }
 
-    /// A place to wait in; `None` if too many readers wait for this upstream.
+    /// Takes a permit to wait for this upstream. Returns `None` if too many readers are waiting.
     pub(crate) fn place(&self) -> Option<SemaphorePermit<'_>> {
         self.readers.try_acquire().ok()
     }
@@ -231,27 +227,25 @@ impl Queue {
         Duration::from_micros(self.usual_fetch_us.load(Ordering::Relaxed))
     }
 
-    /// A moving average. Two at once may lose one: it is an estimate.
+    /// Updates the moving average. Concurrent updates may lose a sample, which an estimate can afford.
     pub(crate) fn fetch_took(&self, took: Duration) {
         let took = u64::try_from(took.as_micros())
-            .unwrap_or(u64::MAX / USUAL_WEIGHT)
-            .min(u64::MAX / USUAL_WEIGHT);
+            .unwrap_or(u64::MAX / LATENCY_SMOOTHING)
+            .min(u64::MAX / LATENCY_SMOOTHING);
         let usual = match self.usual_fetch_us.load(Ordering::Relaxed) {
             0 => took,
-            usual => (usual * (USUAL_WEIGHT - 1) + took) / USUAL_WEIGHT,
+            usual => (usual * (LATENCY_SMOOTHING - 1) + took) / LATENCY_SMOOTHING,
         };
         self.usual_fetch_us.store(usual, Ordering::Relaxed);
     }
 
-    /// From now on.
     pub(crate) fn set_limits(&self, limits: Limits) {
         self.gate.set_breaker(limits.breaker);
         self.flights.lock().slots.set_limits(limits);
     }
 
-    /// Leave for a reader to wait a moment for a better value than it has; `None` if the upstream
-    /// kept too many in a row waiting for nothing: then one now and then finds out whether it answers
-    /// again.
+    /// Lets a reader wait briefly for a fresher value than it has. Returns `None` while the
+    /// upstream is slow, except for an occasional probe.
     pub(crate) fn soft_wait(self: &Arc<Self>) -> Option<SoftWait> {
         let is_probe_due =
             || self.next_probe_ms.load(Ordering::Relaxed) <= self.clock.monotonic_ms();
@@ -259,7 +253,7 @@ impl Queue {
     }
 
     fn is_slow(&self) -> bool {
-        self.waited_for_nothing.load(Ordering::Relaxed) >= SLOW_AFTER
+        self.soft_timeouts.load(Ordering::Relaxed) >= SLOW_AFTER
     }
 
     fn takes_probe(&self, soft_timeout: Duration) -> bool {
@@ -273,30 +267,30 @@ impl Queue {
         taken.is_ok()
     }
 
-    /// Room to commit a value of so many bytes, once there is some.
-    pub(crate) async fn room_to_commit(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+    /// Waits for the budget to commit a value of `bytes` bytes.
+    pub(crate) async fn reserve_commit_budget(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
         let units = u32::try_from(bytes.div_ceil(COMMIT_UNIT_BYTES)).unwrap_or(COMMITS_MAX);
         let units = units.clamp(1, COMMITS_MAX);
         self.commits.acquire_many(units).await.ok()
     }
 
-    /// Joins the flight of a key in this term, or starts it. One of an earlier term has lost its
-    /// claim, and who comes with an earlier term has none.
-    pub(crate) fn join(self: &Arc<Self>, wish: Wish<'_>) -> Joined {
-        let Wish {
+    /// Joins or starts the key's flight in the request's term. A flight of an earlier term is
+    /// ended, and a request of an earlier term is rejected.
+    pub(crate) fn join(self: &Arc<Self>, request: FlightRequest<'_>) -> JoinResult {
+        let FlightRequest {
             key,
             term,
             rank,
             need,
             ..
-        } = wish;
-        let waits = wish.due_since.is_none();
+        } = request;
+        let waits = request.due_since.is_none();
         let now = self.clock.monotonic();
         let mut flights = self.flights.lock();
         let known = flights.of(key).filter(|flight| flight.term >= term);
         if let Some(flight) = known.cloned() {
             if flight.term > term {
-                return self.too_late(wish);
+                return self.too_late(request);
             }
             flight.is_wanted_as(rank.cause, need);
             flight.is_wanted_again.store(true, Ordering::Relaxed);
@@ -305,7 +299,7 @@ impl Queue {
                 flight.is_notified.store(true, Ordering::Relaxed);
             }
             flights.slots.promote(key, rank, now);
-            return Joined {
+            return JoinResult {
                 waiter: waits.then(|| self.waiter(&flight)),
                 is_joined: true,
                 is_refused: false,
@@ -313,11 +307,11 @@ impl Queue {
             };
         }
         flights.end(key, &FetchOutcome::NotLeading);
-        let flight = Arc::new(Flight::new(wish, &self.upstream));
+        let flight = Arc::new(Flight::new(request, &self.upstream));
         flight.is_wanted_as(rank.cause, need);
-        let started = flights.start(flight.clone(), rank, now, &self.under_way);
+        let started = flights.start(flight.clone(), rank, now, &self.in_flight);
         self.count(&flights);
-        Joined {
+        JoinResult {
             waiter: (waits && started.is_some()).then(|| self.waiter(&flight)),
             is_joined: false,
             is_refused: started.is_none(),
@@ -325,11 +319,11 @@ impl Queue {
         }
     }
 
-    /// Another term has begun: who waits is told so.
-    fn too_late(self: &Arc<Self>, wish: Wish<'_>) -> Joined {
-        let flight = Arc::new(Flight::new(wish, &self.upstream));
+    /// Rejects a request of an earlier term with `NotLeading`.
+    fn too_late(self: &Arc<Self>, request: FlightRequest<'_>) -> JoinResult {
+        let flight = Arc::new(Flight::new(request, &self.upstream));
         flight.end(FetchOutcome::NotLeading);
-        Joined {
+        JoinResult {
             waiter: Some(self.waiter(&flight)),
             is_joined: false,
             is_refused: false,
@@ -337,25 +331,25 @@ impl Queue {
         }
     }
 
-    /// Something of a shard that is due since then was not refreshed: it is to be looked for again.
+    /// Records a skipped refresh, so that the scheduler rescans the shard from `due_since`.
     pub(crate) fn pass_over(&self, shard: ShardId, due_since: Millis) {
         self.flights.lock().pass_over(shard, due_since);
     }
 
-    /// A flight came to nothing: what it was for is passed over, if nobody waits for it.
+    /// Records an aborted flight as skipped, if it is a background refresh.
     pub(crate) fn give_back(&self, flight: &Flight) {
         self.flights.lock().give_back(flight);
     }
 
-    /// Since when refreshes of a shard are due that found no place, told once there is room again.
+    /// Takes the earliest due time of the shard's skipped refreshes, once the backlog is at most half full.
     pub(crate) fn take_passed_over(&self, shard: ShardId) -> Option<Millis> {
         let mut flights = self.flights.lock();
         let has_room = 2 * flights.slots.waiting() <= flights.slots.limits().max_backlog;
         has_room.then(|| flights.passed_over.remove(&shard))?
     }
 
-    /// The upstream has answered: its slot is another's. Says which can run now.
-    pub(crate) fn answered(&self, cause: Cause) -> Vec<Ready> {
+    /// Releases a slot after the upstream has responded, and returns the flights that can start.
+    pub(crate) fn answered(&self, cause: FetchCause) -> Vec<ReadyFlight> {
         let now = self.clock.monotonic();
         let mut flights = self.flights.lock();
         flights.slots.leave(cause);
@@ -364,14 +358,14 @@ impl Queue {
         ready
     }
 
-    /// The upstream is asked again for one that has answered.
-    pub(crate) fn asks_again(&self, cause: Cause) {
+    /// Takes a slot for a flight's next attempt.
+    pub(crate) fn retake_slot(&self, cause: FetchCause) {
         let now = self.clock.monotonic();
         self.flights.lock().slots.enter_again(cause, now);
     }
 
-    /// Whose turn it is by now, where time alone brings turns.
-    pub(crate) fn turns(&self) -> Vec<Ready> {
+    /// Returns the flights that the rate limit now allows to start.
+    pub(crate) fn turns(&self) -> Vec<ReadyFlight> {
         if self.is_idle() {
             return Vec::new();
         }
@@ -382,29 +376,29 @@ impl Queue {
         ready
     }
 
-    /// A flight that ran has ended; `holds` its slot still, if it does.
-    pub(crate) fn leave(&self, flight: &Arc<Flight>, holds: Option<Held>) -> Left {
+    /// Removes a finished flight, and releases the slot that it still `holds`, if any.
+    pub(crate) fn leave(&self, flight: &Arc<Flight>, holds: Option<HeldSlot>) -> LeaveResult {
         let now = self.clock.monotonic();
         let mut flights = self.flights.lock();
         if flights.has(flight) {
             flights.by_key.remove(&flight.key);
         }
         match holds {
-            Some(Held { cause, asked: true }) => flights.slots.leave(cause),
-            Some(Held { cause, .. }) => flights.slots.leave_unasked(cause),
+            Some(HeldSlot { cause, asked: true }) => flights.slots.leave(cause),
+            Some(HeldSlot { cause, .. }) => flights.slots.leave_unasked(cause),
             None => {}
         }
         flight.reporter.ended();
         let ready = flights.ready(now);
         self.count(&flights);
-        Left {
+        LeaveResult {
             ready,
             is_wanted_again: flight.is_wanted_again.load(Ordering::Relaxed),
             is_notified: flight.is_notified.load(Ordering::Relaxed),
         }
     }
 
-    /// Ends a shard's flights of all terms but one.
+    /// Ends a shard's flights, except those of `term`.
     pub(crate) fn end_all_but(&self, shard: ShardId, term: Option<u64>) {
         if self.is_idle() {
             return;
@@ -439,7 +433,7 @@ impl Queue {
     }
 
     pub(crate) fn backlog(&self) -> UpstreamBacklog {
-        // Looks through all failures: not while flights wait for the lock.
+        // This scans all failures, so do it before taking the lock.
         let first_end = self.gate.first_end();
         let flights = self.flights.lock();
         UpstreamBacklog {
@@ -455,19 +449,18 @@ impl Queue {
         self.count.load(Ordering::Relaxed) == 0
     }
 
-    /// All locks of this upstream.
+    /// Takes all locks of this upstream.
     #[cfg(test)]
     pub(crate) fn locked(&self) -> impl Sized {
         (self.flights.lock(), self.gate.locked())
     }
 
-    fn waiter(self: &Arc<Self>, flight: &Arc<Flight>) -> Waiter {
+    fn waiter(self: &Arc<Self>, flight: &Arc<Flight>) -> FetchWaiter {
         let (queue, waited_for) = (self.clone(), flight.clone());
         flight.reporter.waiter(move || queue.left(&waited_for))
     }
 
-    /// One who waited is gone: if it was the last who needed a flight, and that has no slot, nobody
-    /// misses it. A refresh needs no reader.
+    /// Cancels a queued flight for a miss when its last waiter leaves. A refresh needs no waiter.
     fn left(&self, flight: &Arc<Flight>) {
         if !flight.is_missed() || flight.is_warm() || flight.reporter.has_waiters() {
             return;
@@ -483,60 +476,60 @@ impl Queue {
         self.count(&flights);
     }
 
-    fn count(&self, flights: &Flights) {
+    fn count(&self, flights: &FlightTable) {
         self.count
             .store(flights.by_key.len() as u64, Ordering::Relaxed);
     }
 }
 
-impl Flights {
+impl FlightTable {
     fn of(&self, key: &Key) -> Option<&Arc<Flight>> {
         self.by_key.get(key).map(|claim| &claim.flight)
     }
 
-    /// Whether it is still its key's.
+    /// Returns whether `flight` is still its key's current flight.
     fn has(&self, flight: &Arc<Flight>) -> bool {
         self.of(&flight.key)
             .is_some_and(|known| Arc::ptr_eq(known, flight))
     }
 
-    /// Says which can run now; `None` if too much waits already.
+    /// Adds a flight and returns those that can start, or `None` if the queue is full.
     fn start(
         &mut self,
         flight: Arc<Flight>,
-        rank: Rank,
+        rank: FetchRank,
         now: Duration,
-        under_way: &Arc<Board<Duration>>,
-    ) -> Option<Vec<Ready>> {
+        in_flight: &Arc<StatusMap<Duration>>,
+    ) -> Option<Vec<ReadyFlight>> {
         let mut ready = Vec::new();
         match self.slots.enter(&flight.key, rank, now) {
-            Entered::Refused => {
+            SlotAdmission::Refused => {
                 self.give_back(&flight);
                 return None;
             }
-            Entered::Runs => ready.push(Ready {
+            SlotAdmission::Running => ready.push(ReadyFlight {
                 flight: flight.clone(),
                 cause: rank.cause,
             }),
-            Entered::Waits { instead_of } => {
-                // One that was dropped only waited: nobody has heard of it yet.
+            SlotAdmission::Queued { instead_of } => {
+                // The displaced flight was only queued, so there is no call to cancel.
                 if let Some(dropped) = instead_of.and_then(|key| self.by_key.remove(&key)) {
                     self.give_back(&dropped.flight);
                     dropped.flight.end(FetchOutcome::Overloaded);
                 }
             }
         }
-        let claim = Claim {
-            _under_way: under_way.post(&flight.key, now),
+        let claim = KeyClaim {
+            _in_flight: in_flight.post(&flight.key, now),
             flight,
         };
         self.by_key.insert(claim.flight.key.clone(), claim);
         Some(ready)
     }
 
-    /// One that runs gives its slot back when it has ended.
+    /// Ends the key's flight. A running flight releases its slot itself.
     fn end(&mut self, key: &Key, outcome: &FetchOutcome) {
-        if let Some(Claim { flight, .. }) = self.by_key.remove(key) {
+        if let Some(KeyClaim { flight, .. }) = self.by_key.remove(key) {
             self.slots.withdraw(key);
             flight.end(outcome.clone());
         }
@@ -553,7 +546,7 @@ impl Flights {
         }
     }
 
-    fn ready(&mut self, now: Duration) -> Vec<Ready> {
+    fn ready(&mut self, now: Duration) -> Vec<ReadyFlight> {
         while let Some(key) = self.slots.expired(now) {
             if let Some(flight) = self.of(&key).cloned() {
                 self.give_back(&flight);
@@ -561,9 +554,9 @@ impl Flights {
             self.end(&key, &FetchOutcome::Overloaded);
         }
         let mut ready = Vec::new();
-        while let Some((key, Rank { cause, .. })) = self.slots.next(now) {
+        while let Some((key, FetchRank { cause, .. })) = self.slots.next(now) {
             match self.of(&key) {
-                Some(flight) => ready.push(Ready {
+                Some(flight) => ready.push(ReadyFlight {
                     flight: flight.clone(),
                     cause,
                 }),
@@ -575,17 +568,17 @@ impl Flights {
 }
 
 impl Flight {
-    /// In the caller's trace: what is fetched for a request shows there. What nobody waits for is in
-    /// none, and there is much of it.
-    fn new(wish: Wish<'_>, upstream: &str) -> Self {
-        let Wish { key, replica, .. } = wish;
+    /// Creates a flight in the caller's trace. Background refreshes are numerous and are not
+    /// traced.
+    fn new(request: FlightRequest<'_>, upstream: &str) -> Self {
+        let FlightRequest { key, replica, .. } = request;
         Self {
-            // A reader's key is a slice of its whole message, which must not live as long as the
-            // flight.
+            // A request's key is a slice of the whole message, which the flight must not keep
+            // alive.
             key: own_key(key).unwrap_or_else(|| key.clone()),
             replica: replica.clone(),
-            term: wish.term,
-            trace: match wish.due_since {
+            term: request.term,
+            trace: match request.due_since {
                 Some(_) => Trace::Outside,
                 None => Trace::of_part(|| {
                     tracing::info_span!(
@@ -595,7 +588,7 @@ impl Flight {
                     )
                 }),
             },
-            due_since: wish.due_since,
+            due_since: request.due_since,
             is_missed: AtomicBool::new(false),
             is_warm: AtomicBool::new(false),
             is_kept_up: AtomicBool::new(false),
@@ -603,24 +596,24 @@ impl Flight {
             is_forced: AtomicBool::new(false),
             is_wanted_again: AtomicBool::new(false),
             is_notified: AtomicBool::new(false),
-            reporter: Reporter::default(),
+            reporter: ProgressReporter::default(),
             stop: Notify::new(),
         }
     }
 
-    /// It may report more than once, each later outcome better.
+    /// Reports an outcome to the waiters. A later outcome supersedes an earlier one.
     pub(crate) fn report(&self, outcome: FetchOutcome) {
         self.reporter.report(outcome);
     }
 
-    /// From outside: it must not go on.
+    /// Cancels the flight with `outcome`.
     pub(crate) fn end(&self, outcome: FetchOutcome) {
         self.report(outcome);
         self.reporter.ended();
         self.stop.notify_one();
     }
 
-    /// Resolves when it was ended from outside, also before this was asked; once.
+    /// Resolves once `end` has been called, even if that was earlier. Resolves only once.
     pub(crate) async fn ended(&self) {
         self.stop.notified().await;
     }
@@ -633,8 +626,8 @@ impl Flight {
         self.is_warm.load(Ordering::Relaxed)
     }
 
-    /// Whether it is fetched though nothing is stored that may be served; `is_kept`: something is
-    /// that may not.
+    /// Returns whether to fetch although no servable entry exists. `is_kept` means that an entry is
+    /// kept for revalidation.
     pub(crate) fn may_be_absent(&self, is_kept: bool) -> bool {
         self.is_missed() || self.is_warm() || is_kept && self.is_kept_up.load(Ordering::Relaxed)
     }
@@ -647,9 +640,9 @@ impl Flight {
         self.reporter.called();
     }
 
-    /// A round begins: whoever wanted the key so far is served by it.
-    pub(crate) fn round_begins(&self) {
-        // Before the round looks at the state, which an exchange makes sure of.
+    /// Starts an attempt, which serves every request so far.
+    pub(crate) fn begin_attempt(&self) {
+        // A swap, unlike a store, is ordered before the attempt's read of the state.
         self.is_wanted_again.swap(false, Ordering::AcqRel);
         self.is_notified.swap(false, Ordering::AcqRel);
     }
@@ -664,12 +657,12 @@ impl Flight {
         }
     }
 
-    fn is_wanted_as(&self, cause: Cause, need: Need) {
+    fn is_wanted_as(&self, cause: FetchCause, need: Need) {
         match cause {
-            Cause::Miss => self.is_missed.store(true, Ordering::Relaxed),
-            Cause::Warm => self.is_warm.store(true, Ordering::Relaxed),
-            Cause::Always => self.is_kept_up.store(true, Ordering::Relaxed),
-            Cause::Due | Cause::Asked => {}
+            FetchCause::Miss => self.is_missed.store(true, Ordering::Relaxed),
+            FetchCause::Warm => self.is_warm.store(true, Ordering::Relaxed),
+            FetchCause::Always => self.is_kept_up.store(true, Ordering::Relaxed),
+            FetchCause::Due | FetchCause::Requested => {}
         }
         match need {
             Need::IfDue => {}

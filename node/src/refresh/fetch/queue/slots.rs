@@ -1,13 +1,12 @@
-//! Who may call an upstream now, and who waits.
+//! Concurrency and rate limits for calls to one upstream, with a priority queue of waiting flights.
 //!
 //! ```text
 //! 32 slots:  [ only a MISS: 8 ][ any: 16, a MISS first ][ only a refresh: 8 ]        waiting: at most 10,000
 //! ```
-//! A slot is held for as long as the upstream takes to answer. Promises that neither misses nor
-//! refreshes can take all the slots; that no more calls begin than the upstream's rate allows; that
-//! a MISS is never dropped for a refresh; that of many waiting misses the newest goes first, because
-//! its reader is the one who still waits (adaptive LIFO, as in "Fail at Scale", ACM Queue 2015); and
-//! that what is full says so at once. Must never know what a flight does, or a clock.
+//! A slot is held until the upstream responds. Neither misses nor refreshes can take all slots, a miss
+//! is never dropped for a refresh, and a full queue refuses at once. When many misses are queued, the
+//! newest goes first, because its reader is the most likely to be still waiting (adaptive LIFO, as in
+//! "Fail at Scale", ACM Queue 2015).
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -18,44 +17,44 @@ use holdfast_proto::Key;
 
 use crate::{policy::Priority, upstream::Limits};
 
-/// A refresh that waited so long is dropped: whoever reads the key asks again.
+/// A refresh that has been queued this long is dropped. The key's next reader requests it again.
 const REFRESH_WAITS_MAX: Duration = Duration::from_secs(30);
-/// Calls that may begin at once where a rate is set: what it allows in so much time, one at least.
+/// Under a rate limit, a burst may hold this much time's worth of calls, and at least one.
 const BURST: Duration = Duration::from_millis(100);
-/// Of so many calls one is a refresh's, if one waits: where a rate is set, or there are too few slots
-/// to keep some.
+/// One call in this many goes to a queued refresh, under a rate limit or when there are too few
+/// slots to reserve any.
 const SHARE: u32 = 4;
 
-/// Why a key is to be fetched; the greater goes first.
+/// Why a key is fetched, in ascending order of priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Cause {
-    /// Its policy wants it there from the start.
+pub(crate) enum FetchCause {
+    /// Its policy lists it for warm-up.
     Warm,
-    /// The due index says so, though nobody reads it.
+    /// It is due, and is refreshed even without readers.
     Always,
-    /// The due index says so.
+    /// It is due, and was read since its last refresh.
     Due,
     /// A reader used it past its refresh point.
-    Asked,
+    Requested,
     /// A reader has no value.
     Miss,
 }
 
-/// What goes before what: by its cause, of one cause by what its policy says.
+/// A flight's queue priority: by cause, then by the policy's priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Rank {
-    pub(crate) cause: Cause,
+pub(crate) struct FetchRank {
+    pub(crate) cause: FetchCause,
     pub(crate) priority: Priority,
 }
 
-/// What became of a flight that wants a slot.
+/// The result of requesting a slot.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Entered {
-    /// It has a slot: it runs, and leaves later.
-    Runs,
-    /// It waits, perhaps in the place of one that was worth less and is dropped.
-    Waits { instead_of: Option<Key> },
-    /// Too many wait already.
+pub(crate) enum SlotAdmission {
+    /// The flight has a slot, which it must release later.
+    Running,
+    /// The flight is queued, possibly displacing one of lower rank.
+    Queued { instead_of: Option<Key> },
+    /// The queue is full.
     Refused,
 }
 
@@ -64,31 +63,31 @@ pub(crate) enum Entered {
 pub(crate) struct Slots {
     limits: Limits,
     pacer: Pacer,
-    /// Misses that went before refreshes that waited.
+    /// Consecutive misses that overtook a queued refresh.
     misses_in_a_row: u32,
     running_misses: usize,
     running_refreshes: usize,
-    /// By rank, each in the order of arrival; none is empty.
-    waiting: BTreeMap<Rank, BTreeMap<u64, Waiting>>,
-    places: HashMap<Key, (Rank, u64)>,
+    /// By rank, then in order of arrival. No inner map is empty.
+    waiting: BTreeMap<FetchRank, BTreeMap<u64, QueuedFlight>>,
+    places: HashMap<Key, (FetchRank, u64)>,
     arrived: u64,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct QueuedFlight {
     key: Key,
     since: Duration,
 }
 
-/// When calls may begin.
+/// Enforces the upstream's rate limit.
 #[derive(Debug, Default)]
 struct Pacer {
-    /// When the next call would begin if they began evenly.
+    /// When the next call would start if calls were evenly spaced.
     next: Duration,
 }
 
 impl Slots {
-    /// From now on; what runs or waits already stays.
+    /// Applies new limits. Running and queued flights are not affected.
     pub(crate) fn set_limits(&mut self, limits: Limits) {
         if self.limits.rate != limits.rate {
             self.pacer = Pacer::default();
@@ -100,28 +99,29 @@ impl Slots {
         self.limits
     }
 
-    /// `now` is of a monotonic clock, as everywhere here.
-    pub(crate) fn enter(&mut self, key: &Key, rank: Rank, now: Duration) -> Entered {
-        // Nobody passes those who wait for the rate.
+    /// Takes a slot or queues the key. `now` is monotonic time, as everywhere in this module.
+    pub(crate) fn enter(&mut self, key: &Key, rank: FetchRank, now: Duration) -> SlotAdmission {
+        // Under a rate limit, do not overtake queued flights of the same or a higher rank.
         let is_first = self.limits.rate.is_none() || !self.waits_before(rank);
         if is_first && self.is_free_for(rank.cause) && self.pacer.may_begin(&self.limits, now) {
             self.take(rank.cause, now);
-            return Entered::Runs;
+            return SlotAdmission::Running;
         }
-        let instead_of = match self.waiting() < self.limits.max_backlog {
-            true => None,
-            false => match self.drop_below(rank) {
+        let instead_of = if self.waiting() < self.limits.max_backlog {
+            None
+        } else {
+            match self.drop_below(rank) {
                 Some(dropped) => Some(dropped),
-                None => return Entered::Refused,
-            },
+                None => return SlotAdmission::Refused,
+            }
         };
         self.wait(key.clone(), rank, now);
-        Entered::Waits { instead_of }
+        SlotAdmission::Queued { instead_of }
     }
 
-    /// A waiting flight matters more now than when it came. Look for the `next` afterwards: it may
-    /// be this one.
-    pub(crate) fn promote(&mut self, key: &Key, rank: Rank, now: Duration) {
+    /// Raises a queued flight's rank. Call `next` afterwards, since the flight may now be able to
+    /// start.
+    pub(crate) fn promote(&mut self, key: &Key, rank: FetchRank, now: Duration) {
         if self
             .places
             .get(key)
@@ -132,15 +132,15 @@ impl Slots {
         }
     }
 
-    /// The next to run, which has its slot then.
-    pub(crate) fn next(&mut self, now: Duration) -> Option<(Key, Rank)> {
+    /// Dequeues the next flight that can start, and gives it a slot.
+    pub(crate) fn next(&mut self, now: Duration) -> Option<(Key, FetchRank)> {
         if self.places.is_empty() || !self.pacer.may_begin(&self.limits, now) {
             return None;
         }
-        let may_run = |(rank, _): &(&Rank, _)| self.is_free_for(rank.cause);
-        let is_refresh = |(rank, _): &(&Rank, _)| rank.cause != Cause::Miss;
+        let may_run = |(rank, _): &(&FetchRank, _)| self.is_free_for(rank.cause);
+        let is_refresh = |(rank, _): &(&FetchRank, _)| rank.cause != FetchCause::Miss;
         let by_rank = || self.waiting.iter().rev().filter(may_run);
-        // Where the rate is what is short, it is shared as the slots are.
+        // When the rate is the bottleneck, refreshes get the same share of it as of the slots.
         let refresh = by_rank().find(is_refresh);
         let takes_turns = self.limits.rate.is_some() || self.reserved() == 0;
         let has_its_turn = takes_turns && self.misses_in_a_row >= SHARE - 1;
@@ -148,59 +148,62 @@ impl Slots {
             Some(refresh) if has_its_turn => refresh,
             _ => by_rank().next()?,
         };
-        let passed_over = refresh.is_some() && rank.cause == Cause::Miss;
-        // More misses than can run at once are more than the upstream serves soon.
-        let newest_first = rank.cause == Cause::Miss && waiting.len() > self.limits.max_concurrent;
-        let number = *match newest_first {
-            true => waiting.last_key_value()?.0,
-            false => waiting.first_key_value()?.0,
+        let passed_over = refresh.is_some() && rank.cause == FetchCause::Miss;
+        // With more queued misses than slots, the upstream cannot serve them all soon.
+        let newest_first =
+            rank.cause == FetchCause::Miss && waiting.len() > self.limits.max_concurrent;
+        let number = if newest_first {
+            *waiting.last_key_value()?.0
+        } else {
+            *waiting.first_key_value()?.0
         };
-        self.misses_in_a_row = match passed_over {
-            true => self.misses_in_a_row + 1,
-            false => 0,
+        self.misses_in_a_row = if passed_over {
+            self.misses_in_a_row + 1
+        } else {
+            0
         };
-        let Waiting { key, .. } = self.take_out(rank, number)?;
+        let QueuedFlight { key, .. } = self.take_out(rank, number)?;
         self.places.remove(&key);
         self.take(rank.cause, now);
         Some((key, rank))
     }
 
-    /// A refresh that has waited too long, and waits no more.
+    /// Removes and returns a refresh that has been queued too long.
     pub(crate) fn expired(&mut self, now: Duration) -> Option<Key> {
         let (rank, number) = self
             .waiting
             .iter()
-            .filter(|(rank, _)| rank.cause != Cause::Miss)
+            .filter(|(rank, _)| rank.cause != FetchCause::Miss)
             .find_map(|(&rank, waiting)| {
                 let (&number, first) = waiting.first_key_value()?;
                 let waited = now.saturating_sub(first.since);
                 (waited >= REFRESH_WAITS_MAX).then_some((rank, number))
             })?;
-        let Waiting { key, .. } = self.take_out(rank, number)?;
+        let QueuedFlight { key, .. } = self.take_out(rank, number)?;
         self.places.remove(&key);
         Some(key)
     }
 
-    /// The upstream has answered what was asked for this cause, or will not be asked.
-    pub(crate) fn leave(&mut self, cause: Cause) {
+    /// Releases a slot that was taken for `cause`.
+    pub(crate) fn leave(&mut self, cause: FetchCause) {
         match cause {
-            Cause::Miss => self.running_misses -= 1,
+            FetchCause::Miss => self.running_misses -= 1,
             _ => self.running_refreshes -= 1,
         }
     }
 
-    /// As `leave`, of one for which the upstream was not asked: another may be in its place.
-    pub(crate) fn leave_unasked(&mut self, cause: Cause) {
+    /// Like `leave`, but also refunds the rate-limit token, because the upstream was not called.
+    pub(crate) fn leave_unasked(&mut self, cause: FetchCause) {
         self.pacer.takes_back(&self.limits);
         self.leave(cause);
     }
 
-    /// One whose answer was not to be used asks again, whoever waits: it had its turn.
-    pub(crate) fn enter_again(&mut self, cause: Cause, now: Duration) {
+    /// Takes a slot for a retry, bypassing the limits: the flight has already been admitted.
+    pub(crate) fn enter_again(&mut self, cause: FetchCause, now: Duration) {
         self.take(cause, now);
     }
 
-    /// Waits no more; false if it did not.
+    /// Dequeues the key. Returns false if it was not queued.
     pub(crate) fn withdraw(&mut self, key: &Key) -> bool {
         match self.places.remove(key) {
             Some((rank, number)) => self.take_out(rank, number).is_some(),
@@ -216,42 +219,42 @@ impl Slots {
         self.places.len()
     }
 
-    fn waits_before(&self, rank: Rank) -> bool {
+    fn waits_before(&self, rank: FetchRank) -> bool {
         let highest = self.waiting.last_key_value();
         highest.is_some_and(|(&waits_as, _)| waits_as >= rank)
     }
 
-    fn is_free_for(&self, cause: Cause) -> bool {
+    fn is_free_for(&self, cause: FetchCause) -> bool {
         let alike = match cause {
-            Cause::Miss => self.running_misses,
+            FetchCause::Miss => self.running_misses,
             _ => self.running_refreshes,
         };
         let all = self.limits.max_concurrent;
         self.running() < all && alike < all - self.reserved()
     }
 
-    /// So many are kept for misses, whose readers have nothing else, and as many for refreshes,
-    /// whose readers would be told STALE of a healthy upstream.
+    /// Returns the number of slots reserved for misses, whose readers have no value. As many are
+    /// reserved for refreshes, or readers would get STALE from a healthy upstream.
     fn reserved(&self) -> usize {
         self.limits.max_concurrent / 4
     }
 
-    fn take(&mut self, cause: Cause, now: Duration) {
+    fn take(&mut self, cause: FetchCause, now: Duration) {
         self.pacer.begins(&self.limits, now);
         match cause {
-            Cause::Miss => self.running_misses += 1,
+            FetchCause::Miss => self.running_misses += 1,
             _ => self.running_refreshes += 1,
         }
     }
 
-    fn wait(&mut self, key: Key, rank: Rank, since: Duration) {
+    fn wait(&mut self, key: Key, rank: FetchRank, since: Duration) {
         self.arrived += 1;
         self.places.insert(key.clone(), (rank, self.arrived));
         let waiting = self.waiting.entry(rank).or_default();
-        waiting.insert(self.arrived, Waiting { key, since });
+        waiting.insert(self.arrived, QueuedFlight { key, since });
     }
 
-    fn take_out(&mut self, rank: Rank, number: u64) -> Option<Waiting> {
+    fn take_out(&mut self, rank: FetchRank, number: u64) -> Option<QueuedFlight> {
         let waiting = self.waiting.get_mut(&rank)?;
         let taken = waiting.remove(&number);
         if waiting.is_empty() {
@@ -260,15 +263,15 @@ impl Slots {
         taken
     }
 
-    /// Drops the least useful one that is worth less than `rank`: the last to come of the lowest. A
-    /// MISS goes for none.
-    fn drop_below(&mut self, rank: Rank) -> Option<Key> {
+    /// Drops the newest flight of the lowest rank, if that is below `rank`. A miss is never
+    /// dropped.
+    fn drop_below(&mut self, rank: FetchRank) -> Option<Key> {
         let (&lowest, waiting) = self.waiting.first_key_value()?;
-        if lowest >= rank || lowest.cause == Cause::Miss {
+        if lowest >= rank || lowest.cause == FetchCause::Miss {
             return None;
         }
         let (&number, _) = waiting.last_key_value()?;
-        let Waiting { key, .. } = self.take_out(lowest, number)?;
+        let QueuedFlight { key, .. } = self.take_out(lowest, number)?;
         self.places.remove(&key);
         Some(key)
     }
@@ -301,12 +304,12 @@ mod tests {
     use crate::upstream::Rate;
 
     const NOW: Duration = Duration::from_secs(100);
-    const MISS: Rank = normal(Cause::Miss);
-    const ASKED: Rank = normal(Cause::Asked);
-    const DUE: Rank = normal(Cause::Due);
+    const MISS: FetchRank = normal(FetchCause::Miss);
+    const ASKED: FetchRank = normal(FetchCause::Requested);
+    const DUE: FetchRank = normal(FetchCause::Due);
 
-    const fn normal(cause: Cause) -> Rank {
-        Rank {
+    const fn normal(cause: FetchCause) -> FetchRank {
+        FetchRank {
             cause,
             priority: Priority::Normal,
         }
@@ -316,14 +319,14 @@ mod tests {
         Key::new(format!("k{n}")).unwrap()
     }
 
-    fn runs(slots: &mut Slots, n: usize, rank: Rank) {
-        assert_eq!(slots.enter(&key(n), rank, NOW), Entered::Runs);
+    fn runs(slots: &mut Slots, n: usize, rank: FetchRank) {
+        assert_eq!(slots.enter(&key(n), rank, NOW), SlotAdmission::Running);
     }
 
-    fn waits(slots: &mut Slots, n: usize, rank: Rank) {
+    fn waits(slots: &mut Slots, n: usize, rank: FetchRank) {
         assert_eq!(
             slots.enter(&key(n), rank, NOW),
-            Entered::Waits { instead_of: None }
+            SlotAdmission::Queued { instead_of: None }
         );
     }
 
@@ -343,7 +346,7 @@ mod tests {
         waits(&mut slots, 102, MISS);
         waits(&mut slots, 103, MISS);
         assert_eq!(slots.next(NOW), None);
-        (0..4).for_each(|_| slots.leave(Cause::Miss));
+        (0..4).for_each(|_| slots.leave(FetchCause::Miss));
         let order: Vec<_> = std::iter::from_fn(|| slots.next(NOW)).collect();
         assert_eq!(
             order,
@@ -380,10 +383,10 @@ mod tests {
         waits(&mut slots, 9_000, DUE);
         // Misses end and others follow, for as long as the flood lasts.
         for _ in 0..100 {
-            slots.leave(Cause::Miss);
+            slots.leave(FetchCause::Miss);
             assert_eq!(slots.next(NOW).map(|(_, rank)| rank), Some(MISS));
         }
-        slots.leave(Cause::Asked);
+        slots.leave(FetchCause::Requested);
         assert_eq!(slots.next(NOW), Some((key(9_000), DUE)));
     }
 
@@ -393,7 +396,7 @@ mod tests {
         (100..200).for_each(|n| waits(&mut slots, n, MISS));
         let order: Vec<_> = (0..100)
             .map(|_| {
-                slots.leave(Cause::Miss);
+                slots.leave(FetchCause::Miss);
                 slots.next(NOW).unwrap().0
             })
             .collect();
@@ -407,16 +410,16 @@ mod tests {
         (0..10_000 - 2).for_each(|n| waits(&mut slots, 1_000 + n, MISS));
         waits(&mut slots, 100, ASKED);
         waits(&mut slots, 101, DUE);
-        let instead_of = |n| Entered::Waits {
+        let instead_of = |n| SlotAdmission::Queued {
             instead_of: Some(key(n)),
         };
         let mut enter = |n, rank| slots.enter(&key(n), rank, NOW);
-        assert_eq!(enter(102, DUE), Entered::Refused);
+        assert_eq!(enter(102, DUE), SlotAdmission::Refused);
         assert_eq!(enter(103, ASKED), instead_of(101));
-        assert_eq!(enter(104, ASKED), Entered::Refused);
+        assert_eq!(enter(104, ASKED), SlotAdmission::Refused);
         assert_eq!(enter(105, MISS), instead_of(103));
         assert_eq!(enter(106, MISS), instead_of(100));
-        assert_eq!(enter(107, MISS), Entered::Refused);
+        assert_eq!(enter(107, MISS), SlotAdmission::Refused);
     }
 
     #[test]
@@ -448,21 +451,21 @@ mod tests {
         waits(&mut slots, 100, MISS);
         assert!(slots.withdraw(&key(100)));
         assert!(!slots.withdraw(&key(100)));
-        slots.leave(Cause::Miss);
+        slots.leave(FetchCause::Miss);
         assert_eq!(slots.next(NOW), None);
     }
 
     #[test]
     fn of_one_cause_what_its_policy_holds_higher_goes_first_and_is_dropped_last() {
-        let rank = |cause, priority| Rank { cause, priority };
+        let rank = |cause, priority| FetchRank { cause, priority };
         let mut slots = full();
         let ranks = [
-            rank(Cause::Due, Priority::Low),
-            rank(Cause::Always, Priority::High),
-            rank(Cause::Due, Priority::High),
-            rank(Cause::Warm, Priority::High),
-            rank(Cause::Asked, Priority::Low),
-            rank(Cause::Due, Priority::Normal),
+            rank(FetchCause::Due, Priority::Low),
+            rank(FetchCause::Always, Priority::High),
+            rank(FetchCause::Due, Priority::High),
+            rank(FetchCause::Warm, Priority::High),
+            rank(FetchCause::Requested, Priority::Low),
+            rank(FetchCause::Due, Priority::Normal),
         ];
         for (n, rank) in ranks.into_iter().enumerate() {
             waits(&mut slots, 100 + n, rank);
@@ -473,8 +476,8 @@ mod tests {
         });
         let entered = slots.enter(&key(200), MISS, NOW);
         let instead_of = Some(key(103));
-        assert_eq!(entered, Entered::Waits { instead_of });
-        (0..7).for_each(|_| slots.leave(Cause::Miss));
+        assert_eq!(entered, SlotAdmission::Queued { instead_of });
+        (0..7).for_each(|_| slots.leave(FetchCause::Miss));
         let order: Vec<_> = std::iter::from_fn(|| slots.next(NOW)).collect();
         let keys: Vec<_> = order.into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys, [200, 104, 102, 105, 100, 101].map(key));
@@ -491,8 +494,8 @@ mod tests {
         runs(&mut slots, 1, MISS);
         runs(&mut slots, 2, DUE);
         (3..6).for_each(|n| waits(&mut slots, n, MISS));
-        assert_eq!(slots.enter(&key(6), MISS, NOW), Entered::Refused);
-        slots.leave(Cause::Due);
+        assert_eq!(slots.enter(&key(6), MISS, NOW), SlotAdmission::Refused);
+        slots.leave(FetchCause::Due);
         assert!(slots.next(NOW).is_some());
         assert_eq!(slots.next(NOW), None);
     }
@@ -508,7 +511,7 @@ mod tests {
         (2..100).for_each(|n| waits(&mut slots, n, MISS));
         waits(&mut slots, 100, DUE);
         let mut next = || {
-            slots.leave(Cause::Miss);
+            slots.leave(FetchCause::Miss);
             slots.next(NOW).unwrap().1
         };
         assert_eq!([next(), next(), next(), next()], [MISS, MISS, MISS, DUE]);
@@ -533,7 +536,10 @@ mod tests {
                 causes.push(rank.cause);
             }
         }
-        let refreshes = causes.iter().filter(|cause| **cause == Cause::Due).count();
+        let refreshes = causes
+            .iter()
+            .filter(|cause| **cause == FetchCause::Due)
+            .count();
         assert!((38..=41).contains(&causes.len()), "{}", causes.len());
         assert!((9..=11).contains(&refreshes), "{refreshes}");
 
@@ -544,7 +550,7 @@ mod tests {
             ..Limits::default()
         });
         runs(&mut slots, 0, DUE);
-        slots.leave_unasked(Cause::Due);
+        slots.leave_unasked(FetchCause::Due);
         runs(&mut slots, 1, DUE);
         waits(&mut slots, 2, DUE);
         slots.set_limits(Limits {
@@ -570,7 +576,7 @@ mod tests {
         // Who comes just now does not pass who has waited.
         assert_eq!(
             slots.enter(&key(7), DUE, later),
-            Entered::Waits { instead_of: None }
+            SlotAdmission::Queued { instead_of: None }
         );
         assert_eq!(slots.next(later), Some((key(6), MISS)));
         assert_eq!(slots.next(later), None);

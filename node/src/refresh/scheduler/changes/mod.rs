@@ -24,12 +24,12 @@ use crate::{
     upstream::{ChangeEvent, Upstream},
 };
 
-/// Keys that are invalidated at once: they share their commits.
-const AT_ONCE: usize = 256;
+/// Maximum concurrent invalidations, which are batched into shared commits.
+const CONCURRENT_INVALIDATIONS: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Refresher {
-    /// Listens to the upstreams that there are, and anew when there are others.
+    /// Listens to the configured upstreams, and starts over after a reload.
     pub(crate) async fn follow_changes(self: Arc<Self>) {
         let mut membership = self.replicas.membership();
         if membership
@@ -84,7 +84,9 @@ impl Refresher {
                 recovery.report_gap();
             }
         };
-        let applied = events.for_each_concurrent(AT_ONCE, apply).boxed();
+        let applied = events
+            .for_each_concurrent(CONCURRENT_INVALIDATIONS, apply)
+            .boxed();
         let recovered = join_all(recoveries.values().map(GapRecovery::run));
         join(applied, recovered).await;
     }
@@ -106,7 +108,7 @@ impl Refresher {
         else {
             return false;
         };
-        // In this order: what is being fetched may be the value from before.
+        // Check the flight first: it may be about to store the old value.
         if !self.is_refreshing(key, policy) && matches!(replica.peek(key).await, Ok(None)) {
             return true;
         }

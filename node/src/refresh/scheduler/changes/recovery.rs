@@ -18,12 +18,12 @@ use holdfast_proto::{
 use holdfast_raft::{Replica, Shown, View};
 use tokio::sync::Notify;
 
-use super::AT_ONCE;
+use super::CONCURRENT_INVALIDATIONS;
 use crate::{
     policy::{Policy, rules::Rules},
     refresh::{
         Failure, FetchOutcome, Need, Refresher, Standing,
-        fetch::queue::{Cause, Queue, Wish},
+        fetch::queue::{FetchCause, FetchQueue, FlightRequest},
     },
 };
 
@@ -36,7 +36,7 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 pub(super) struct GapRecovery {
     refresher: Arc<Refresher>,
     rules: Arc<Rules>,
-    queue: Arc<Queue>,
+    queue: Arc<FetchQueue>,
     replica: Arc<Replica>,
     gap: Notify,
 }
@@ -142,11 +142,14 @@ impl GapRecovery {
             .lock()
             .insert((upstream.to_string(), shard), time);
         // These fetches may have read the old value, and would store it behind the scan.
-        let fenced = stream::iter(in_flight).for_each_concurrent(AT_ONCE, |key| async move {
-            if !self.refresher.apply_change(upstream, &key).await {
-                self.report_gap();
-            }
-        });
+        let fenced = stream::iter(in_flight).for_each_concurrent(
+            CONCURRENT_INVALIDATIONS,
+            |key| async move {
+                if !self.refresher.apply_change(upstream, &key).await {
+                    self.report_gap();
+                }
+            },
+        );
         fenced.await;
         let need = Need::Newest;
         GapEnd { term, time, need }
@@ -243,11 +246,11 @@ impl GapRecovery {
 
     /// Returns the final outcome of a fetch, or `None` if the upstream was not called.
     async fn fetch(&self, end: GapEnd, key: &Key, policy: &Policy) -> Option<FetchOutcome> {
-        let request = Wish {
+        let request = FlightRequest {
             key,
             replica: &self.replica,
             term: end.term,
-            rank: policy.rank(Cause::Always),
+            rank: policy.rank(FetchCause::Always),
             need: end.need,
             due_since: None,
         };
@@ -262,12 +265,12 @@ impl GapRecovery {
 
     fn is_blocked(&self, end: GapEnd) -> bool {
         let record = self.replica.upstream(self.queue.upstream());
-        let standing = self
+        let state = self
             .queue
             .gate
-            .standing_here(record.as_ref(), self.replica.now());
+            .local_state(record.as_ref(), self.replica.now());
         self.replica.leads() != Some(end.term)
-            || matches!(standing, Standing::Paused | Standing::Open { .. })
+            || matches!(state, Standing::Paused | Standing::Open { .. })
     }
 
     /// Returns disjoint prefixes that cover all keys of the upstream.
