@@ -1,13 +1,12 @@
-//! Keys that are wanted together are asked for in one call.
+//! Coalesces concurrent fetches into batched upstream calls.
 //!
 //! ```text
-//! fetch ─► line ─┬ the first has waited `wait`, or there are enough ─► a call is free, and its turn has come
-//! fetch ─►       ┘                                                       └─► fetch_batch ─► to each its own answer
+//! fetch ─► queue ─┬ batch full, or `wait` elapsed ─► concurrency permit, then rate limit
+//! fetch ─►        ┘                                    └─► fetch_batch ─► one result per fetch
 //! ```
-//! A batch takes whoever has come by the time that it leaves: under a rate limit, and while all calls
-//! are taken, it grows. A fetch that nobody waits for has more patience. Promises that an answer reaches exactly the key that it is for, and that a call
-//! nobody waits for any more is ended. Must never ask twice for what is asked for: that a key has one
-//! fetch is the refresh's to see to.
+//! A batch is formed when it is sent, so it grows while waiting for a permit or the rate limit.
+//! Each result goes only to its own key, and a call is cancelled once all its fetches are dropped.
+//! Keys are not deduplicated here: `refresh` runs at most one fetch per key.
 
 use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 
@@ -23,26 +22,25 @@ use super::{
     Bounds, ChangeEvent, Content, FetchFailed, Fetched, Limits, Parts, Question, Source, cause,
 };
 
-/// So many times as long as said waits for others whoever is waited for by nobody: a value that is refreshed
-/// ahead has the time, and batches are fuller.
-const PATIENCE: u32 = 5;
+/// Multiplies the batch wait for background refreshes, which can afford to wait for a fuller batch.
+const BACKGROUND_WAIT_FACTOR: u32 = 5;
 
-/// Where values come from, many keys at a time.
+/// A source that fetches many keys in one call.
 pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
-    /// An answer for each, in their order; an error is one for all of them. `headers` are the
-    /// caller's own, such as the trace context. Dropping the future ends the call.
+    /// Returns one result per key, in order. An outer error fails all keys. `headers` come from the
+    /// caller, such as the trace context. Dropping the future cancels the call.
     fn fetch_batch<'a>(
         &'a self,
         wanted: &'a [Wanted],
         headers: &'a HeaderMap,
     ) -> BoxFuture<'a, Result<Vec<Result<Fetched, FetchFailed>>, FetchFailed>>;
 
-    /// As `Source::changes`.
+    /// See [`Source::changes`].
     fn changes(&self) -> Option<BoxStream<'static, Key>> {
         None
     }
 
-    /// As `Source::change_events`.
+    /// See [`Source::change_events`].
     fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
         Some(self.changes()?.map(ChangeEvent::Changed).boxed())
     }
@@ -52,45 +50,45 @@ pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
 #[derive(Debug, Clone)]
 pub struct Wanted {
     pub key: Key,
-    /// What the policy's pattern captured of it.
+    /// The parts of the key that the policy's pattern captured.
     pub captures: Vec<Bytes>,
-    /// Of a value that is there: the answer may be that it is still the same.
+    /// Validators of the cached value, for a conditional fetch.
     pub known: Option<Validators>,
 }
 
-/// A source that is asked for up to so many keys at once.
+/// Adapts a [`BatchSource`] to [`Source`] by batching its fetches.
 #[derive(Debug)]
-pub struct Batches<S>(Arc<Line<S>>);
+pub struct Batches<S>(Arc<BatchQueue<S>>);
 
 #[derive(Debug)]
-struct Line<S> {
+struct BatchQueue<S> {
     source: S,
     bounds: Bounds,
     limits: Limits,
     clock: Clock,
     calls: Arc<Semaphore>,
-    waiting: Mutex<Waiting>,
-    /// There are enough for a batch, or somebody has less patience.
-    is_sooner: Notify,
+    state: Mutex<QueueState>,
+    /// Wakes the dispatcher when a batch is full or the flush time moves earlier.
+    wake: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
-    line: VecDeque<Seat>,
-    /// When the first of them has waited long enough. On the monotonic clock.
-    leaves_at: Option<Duration>,
-    /// A task sees to it that those who wait leave.
-    is_served: bool,
+struct QueueState {
+    queue: VecDeque<QueuedFetch>,
+    /// The earliest flush time in the queue, on the monotonic clock.
+    flush_at: Option<Duration>,
+    /// Whether a dispatcher task is running.
+    has_dispatcher: bool,
     /// On the monotonic clock.
     next_call_at: Duration,
 }
 
 #[derive(Debug)]
-struct Seat {
+struct QueuedFetch {
     wanted: Wanted,
     headers: HeaderMap,
-    /// When it has waited long enough.
-    leaves_at: Duration,
+    /// When this fetch stops waiting for the batch to fill.
+    flush_at: Duration,
     answer: oneshot::Sender<KeyResult>,
 }
 
@@ -110,34 +108,38 @@ impl Wanted {
 
 impl<S: BatchSource> Batches<S> {
     pub fn new(source: S, bounds: Bounds, parts: Parts<'_>) -> Self {
-        Self(Arc::new(Line {
+        Self(Arc::new(BatchQueue {
             source,
             bounds,
             limits: parts.limits,
             clock: parts.shared.clock.clone(),
             calls: Arc::new(Semaphore::new(parts.limits.max_concurrent)),
-            waiting: Mutex::default(),
-            is_sooner: Notify::new(),
+            state: Mutex::default(),
+            wake: Notify::new(),
         }))
     }
 }
 
 impl<S: BatchSource> Source for Batches<S> {
     fn fetch<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
-        let line = &self.0;
+        let queue = &self.0;
         Box::pin(async move {
             let wanted = Wanted::of(question);
-            if line.limits.batch.keys == 1 {
-                // Its time begins when its turn has come. Never closed.
-                let _call = line.calls.acquire().await.ok();
-                let answers = line.ask(&[wanted], question.headers).await?;
+            if queue.limits.batch.keys == 1 {
+                // The fetch timeout starts once the permit is held. The semaphore is never closed.
+                let _call = queue.calls.acquire().await.ok();
+                let answers = queue.ask(&[wanted], question.headers).await?;
                 return answers.into_iter().next().unwrap_or_else(gone);
             }
-            let patience = match question.is_waited_for {
-                true => 1,
-                false => PATIENCE,
+            let wait_factor = if question.is_waited_for {
+                1
+            } else {
+                BACKGROUND_WAIT_FACTOR
             };
-            match line.join(wanted, question.headers.clone(), patience).await {
+            match queue
+                .join(wanted, question.headers.clone(), wait_factor)
+                .await
+            {
                 Ok(result) => result.map_err(|(failed, cause)| failed.because(cause)),
                 Err(_) => gone(),
             }
@@ -153,44 +155,44 @@ impl<S: BatchSource> Source for Batches<S> {
     }
 }
 
-impl<S: BatchSource> Line<S> {
-    /// The answer, once a batch has brought it.
+impl<S: BatchSource> BatchQueue<S> {
+    /// Queues a fetch and returns the receiver for its result.
     fn join(
         self: &Arc<Self>,
         wanted: Wanted,
         headers: HeaderMap,
-        patience: u32,
+        wait_factor: u32,
     ) -> oneshot::Receiver<KeyResult> {
         let (answer, answered) = oneshot::channel();
-        let mut waiting = self.waiting.lock();
-        let leaves_at = self.clock.monotonic() + self.limits.batch.wait * patience;
-        let is_first = waiting.leaves_at.is_none_or(|first| leaves_at < first);
+        let mut state = self.state.lock();
+        let flush_at = self.clock.monotonic() + self.limits.batch.wait * wait_factor;
+        let is_first = state.flush_at.is_none_or(|first| flush_at < first);
         if is_first {
-            waiting.leaves_at = Some(leaves_at);
+            state.flush_at = Some(flush_at);
         }
-        waiting.line.push_back(Seat {
+        state.queue.push_back(QueuedFetch {
             wanted,
             headers,
-            leaves_at,
+            flush_at,
             answer,
         });
-        if is_first || waiting.line.len() >= self.limits.batch.keys {
-            self.is_sooner.notify_one();
+        if is_first || state.queue.len() >= self.limits.batch.keys {
+            self.wake.notify_one();
         }
-        if !std::mem::replace(&mut waiting.is_served, true) {
-            task::spawn(self.clone().serve());
+        if !std::mem::replace(&mut state.has_dispatcher, true) {
+            task::spawn(self.clone().dispatch());
         }
         answered
     }
 
-    /// Sends batches until nobody waits.
-    async fn serve(self: Arc<Self>) {
-        while self.somebody_waits() {
+    /// Sends batches until the queue is empty.
+    async fn dispatch(self: Arc<Self>) {
+        while self.has_queued() {
             self.gather().await;
             let Ok(call) = self.calls.clone().acquire_owned().await else {
                 return;
             };
-            self.turn().await;
+            self.wait_for_rate_limit().await;
             let batch = self.take();
             if !batch.is_empty() {
                 task::spawn(self.clone().call(batch, call));
@@ -198,70 +200,70 @@ impl<S: BatchSource> Line<S> {
         }
     }
 
-    /// If not, who comes next is served anew.
-    fn somebody_waits(&self) -> bool {
-        let mut waiting = self.waiting.lock();
-        waiting.is_served = !waiting.line.is_empty();
-        waiting.is_served
+    /// Returns whether fetches are queued. If not, the next fetch starts a new dispatcher.
+    fn has_queued(&self) -> bool {
+        let mut state = self.state.lock();
+        state.has_dispatcher = !state.queue.is_empty();
+        state.has_dispatcher
     }
 
-    /// Until there are enough, or somebody has waited long enough.
+    /// Waits until a batch is full or the earliest flush time has passed.
     async fn gather(&self) {
         loop {
             let left = {
-                let waiting = self.waiting.lock();
-                let leaves_at = waiting.leaves_at.unwrap_or_default();
-                let left = leaves_at.saturating_sub(self.clock.monotonic());
-                if waiting.line.len() >= self.limits.batch.keys || left.is_zero() {
+                let state = self.state.lock();
+                let flush_at = state.flush_at.unwrap_or_default();
+                let left = flush_at.saturating_sub(self.clock.monotonic());
+                if state.queue.len() >= self.limits.batch.keys || left.is_zero() {
                     return;
                 }
                 left
             };
-            let _ = tokio::time::timeout(left, self.is_sooner.notified()).await;
+            let _ = tokio::time::timeout(left, self.wake.notified()).await;
         }
     }
 
-    /// Waits until the upstream may be called again.
-    async fn turn(&self) {
+    /// Waits until the rate limit allows another call.
+    async fn wait_for_rate_limit(&self) {
         let Some(rate) = self.limits.rate else { return };
         let now = self.clock.monotonic();
         let turn = {
-            let mut waiting = self.waiting.lock();
-            let turn = waiting.next_call_at.max(now);
-            waiting.next_call_at = turn + rate.interval();
+            let mut state = self.state.lock();
+            let turn = state.next_call_at.max(now);
+            state.next_call_at = turn + rate.interval();
             turn
         };
         tokio::time::sleep(turn - now).await;
     }
 
-    /// The first in the line, without those who left it.
-    fn take(&self) -> Vec<Seat> {
-        let mut waiting = self.waiting.lock();
-        waiting.line.retain(|seat| !seat.answer.is_closed());
-        let keys = waiting.line.len().min(self.limits.batch.keys);
-        let taken = waiting.line.drain(..keys).collect();
-        waiting.leaves_at = waiting.line.iter().map(|seat| seat.leaves_at).min();
+    /// Takes a batch from the front of the queue, skipping cancelled fetches.
+    fn take(&self) -> Vec<QueuedFetch> {
+        let mut state = self.state.lock();
+        state.queue.retain(|queued| !queued.answer.is_closed());
+        let keys = state.queue.len().min(self.limits.batch.keys);
+        let taken = state.queue.drain(..keys).collect();
+        state.flush_at = state.queue.iter().map(|queued| queued.flush_at).min();
         taken
     }
 
-    async fn call(self: Arc<Self>, seats: Vec<Seat>, _call: OwnedSemaphorePermit) {
-        let headers = seats.first().map(|seat| seat.headers.clone());
+    async fn call(self: Arc<Self>, batch: Vec<QueuedFetch>, _call: OwnedSemaphorePermit) {
+        let headers = batch.first().map(|queued| queued.headers.clone());
         let headers = headers.unwrap_or_default();
-        let (wanted, mut askers): (Vec<_>, Vec<_>) = seats
+        let (wanted, mut senders): (Vec<_>, Vec<_>) = batch
             .into_iter()
-            .map(|seat| (seat.wanted, seat.answer))
+            .map(|queued| (queued.wanted, queued.answer))
             .unzip();
         let (fetched, causes) = tokio::select! {
             captured = cause::capture(self.ask(&wanted, &headers)) => captured,
-            () = all_gone(&mut askers) => return,
+            () = all_closed(&mut senders) => return,
         };
-        let answers = fetched.unwrap_or_else(|failed| vec![Err(failed); askers.len()]);
-        for (asker, answer) in askers.into_iter().zip(answers) {
-            let _ = asker.send(answer.map_err(|failed| (failed, causes.of(&failed))));
+        let answers = fetched.unwrap_or_else(|failed| vec![Err(failed); senders.len()]);
+        for (sender, answer) in senders.into_iter().zip(answers) {
+            let _ = sender.send(answer.map_err(|failed| (failed, causes.of(&failed))));
         }
     }
 
-    /// As many answers as keys, each within its bound.
+    /// Calls the source, enforcing the timeout, the size limit and one result per key.
     async fn ask(
         &self,
         wanted: &[Wanted],
@@ -289,13 +291,13 @@ impl<S: BatchSource> Line<S> {
     }
 }
 
-async fn all_gone<T>(askers: &mut [oneshot::Sender<T>]) {
-    for asker in askers {
-        asker.closed().await;
+async fn all_closed<T>(senders: &mut [oneshot::Sender<T>]) {
+    for sender in senders {
+        sender.closed().await;
     }
 }
 
-/// The call ended without an answer: its task is gone.
+/// The result for a fetch whose call task ended without sending one.
 fn gone() -> Result<Fetched, FetchFailed> {
     Err(FailureClass::Incomplete.into())
 }

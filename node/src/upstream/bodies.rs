@@ -1,36 +1,35 @@
-//! The work that bodies make: room for them in memory, and threads to decode and parse them on.
+//! Memory budgets for large bodies, and the threads that decode and parse them.
 //!
-//! Promises that the threads that send heartbeats never unpack or parse a large body, that the
-//! machine works on few at a time, and that what one upstream's fetches hold is bounded. Must never
-//! know what is in a body.
+//! Large bodies are never processed on the async threads, which also send Raft heartbeats. Only a
+//! few are processed at a time, and the memory held by one upstream's fetches is bounded.
 
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A body up to this is quicker parsed than handed to another thread.
+/// Up to this size, parsing a body is faster than handing it to another thread.
 const SMALL_BYTES: u64 = 64 << 10;
-/// What any fetch may hold without asking for room: there are few fetches of one upstream.
-pub(super) const ROOM_FREE_BYTES: u64 = 1 << 20;
-/// What the larger bodies of one upstream may hold together: two of the largest that may be
-/// configured, or one of those and all that it unpacks to.
-const ROOM_BYTES: u64 = 128 << 20;
+/// Bytes that a fetch may hold without a reservation. An upstream runs few fetches at once.
+pub(super) const UNBUDGETED_BYTES: u64 = 1 << 20;
+/// The total for one upstream's larger bodies: two of the largest configurable size, or one such
+/// body and its decompressed form.
+const BUDGET_BYTES: u64 = 128 << 20;
 const KIB: u64 = 1 << 10;
 
-/// Who may work on a large body, of all upstreams of a node: half of its processors.
+/// Limits work on large bodies to half of the node's processors, across all upstreams.
 #[derive(Debug, Clone)]
-pub(super) struct Workers(Arc<Semaphore>);
+pub(super) struct BodyWorkers(Arc<Semaphore>);
 
-/// What the bodies of one upstream may hold.
+/// The memory budget for one upstream's bodies.
 #[derive(Debug)]
-pub(super) struct Room(Arc<Semaphore>);
+pub(super) struct BodyBudget(Arc<Semaphore>);
 
-/// Room taken; given back when dropped.
+/// A reservation in a [`BodyBudget`], released on drop.
 #[derive(Debug)]
-pub(super) struct Held(#[expect(dead_code, reason = "held, not read")] OwnedSemaphorePermit);
+pub(super) struct BodyPermit(#[expect(dead_code, reason = "held, not read")] OwnedSemaphorePermit);
 
-impl Workers {
-    /// `bytes` is what there is to work on. An error says that the work panicked.
+impl BodyWorkers {
+    /// Runs `work` on a body of `bytes` bytes, inline if it is small. Fails if the work panics.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         bytes: u64,
@@ -39,7 +38,7 @@ impl Workers {
         if bytes <= SMALL_BYTES {
             return Ok(work());
         }
-        // Never closed. Held by the thread, which goes on when nobody waits for it any more.
+        // Never closed. The thread holds the permit because it outlives a cancelled fetch.
         let place = self.0.clone().acquire_owned().await.ok();
         holdfast_raft::task::blocking(move || {
             let _place = place;
@@ -49,26 +48,31 @@ impl Workers {
     }
 }
 
-impl Default for Workers {
+impl Default for BodyWorkers {
     fn default() -> Self {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         Self(Arc::new(Semaphore::new((processors / 2).max(1))))
     }
 }
 
-impl Room {
-    /// Waits until there is room for so many bytes, at most all there is: a fetch asks once, so
-    /// that none waits for room while it holds some.
-    pub(super) async fn hold(&self, bytes: u64) -> Option<Held> {
-        let kib = bytes.min(ROOM_BYTES).div_ceil(KIB);
+impl BodyBudget {
+    /// Waits to reserve `bytes`, capped at the whole budget. A fetch must reserve only once, so
+    /// that it never waits while holding a reservation.
+    pub(super) async fn reserve(&self, bytes: u64) -> Option<BodyPermit> {
+        let kib = bytes.min(BUDGET_BYTES).div_ceil(KIB);
         let kib = u32::try_from(kib).unwrap_or(u32::MAX);
-        self.0.clone().acquire_many_owned(kib).await.ok().map(Held)
+        self.0
+            .clone()
+            .acquire_many_owned(kib)
+            .await
+            .ok()
+            .map(BodyPermit)
     }
 }
 
-impl Default for Room {
+impl Default for BodyBudget {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new((ROOM_BYTES / KIB) as usize)))
+        Self(Arc::new(Semaphore::new((BUDGET_BYTES / KIB) as usize)))
     }
 }
 
@@ -80,7 +84,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_body_is_worked_on_by_another_thread_and_few_at_a_time() {
-        let workers = Workers(Arc::new(Semaphore::new(1)));
+        let workers = BodyWorkers(Arc::new(Semaphore::new(1)));
         let own = thread::current().id();
         let by = |bytes| workers.run(bytes, || thread::current().id());
         assert_eq!(by(SMALL_BYTES).await.unwrap(), own);
@@ -106,12 +110,12 @@ mod tests {
 
     #[tokio::test]
     async fn room_is_bounded_and_comes_back() {
-        let room = Room::default();
-        let all = room.hold(u64::MAX).await.unwrap();
-        let more = tokio::time::timeout(Duration::from_millis(50), room.hold(1)).await;
+        let budget = BodyBudget::default();
+        let all = budget.reserve(u64::MAX).await.unwrap();
+        let more = tokio::time::timeout(Duration::from_millis(50), budget.reserve(1)).await;
         assert!(more.is_err());
         drop(all);
-        let _half = room.hold(ROOM_BYTES / 2).await.unwrap();
-        let _other = room.hold(ROOM_BYTES / 2).await.unwrap();
+        let _half = budget.reserve(BUDGET_BYTES / 2).await.unwrap();
+        let _other = budget.reserve(BUDGET_BYTES / 2).await.unwrap();
     }
 }

@@ -1,9 +1,8 @@
-//! What becomes of a whole body: checked as JSON where it says it is, cut down to the value that a
-//! pointer leads to and to the selected fields, where there are such.
+//! Turns a complete body into a value: validates JSON and applies `pointer` and `select`.
 //!
-//! Promises that what is not cut down goes byte for byte but for a byte order mark, that a selected field keeps its exact
-//! text (a number is never rounded), and that no body, however deep, overflows the stack: nothing
-//! here recurses into values. Must never know where a body came from.
+//! Other bodies are kept byte for byte, except for a JSON byte order mark. Selected fields keep
+//! their exact text, so numbers are never rounded. Nothing recurses into values, so deep nesting
+//! cannot overflow the stack.
 
 use std::fmt;
 
@@ -17,18 +16,14 @@ use serde_json::value::RawValue;
 
 use super::{Pointer, Value};
 
-/// What to store of a body. `select` names top-level fields; empty means all of it.
+/// Returns the value to store. `select` names the top-level fields to keep; empty keeps all.
 pub(super) fn value(
     body: Bytes,
     content_type: String,
     select: &[String],
 ) -> Result<Value, FailureClass> {
     let is_to_be_json = !select.is_empty() || is_json(&content_type);
-    let body = if is_to_be_json {
-        without_mark(body)
-    } else {
-        body
-    };
+    let body = if is_to_be_json { strip_bom(body) } else { body };
     if !select.is_empty() {
         return Ok(Value {
             body: selected(&body, select)?,
@@ -41,20 +36,20 @@ pub(super) fn value(
     Ok(Value { body, content_type })
 }
 
-/// What to store of a JSON body: what the pointer leads to, or the fields `select` of that. A text is
-/// given as itself, without quotes: who points at one wants to use it.
+/// Returns the JSON value at `pointer`, or its fields in `select`. A string is returned unquoted,
+/// as plain text.
 pub(super) fn value_at(
     pointer: &Pointer,
     body: Bytes,
     select: &[String],
 ) -> Result<Value, FailureClass> {
-    let body = without_mark(body);
+    let body = strip_bom(body);
     let found = pointer.find(text(&body)?)?;
     if !select.is_empty() {
         return value(body.slice_ref(found.as_bytes()), String::new(), select);
     }
     if found.starts_with('"') {
-        // Half of a surrogate pair is no text, though it is JSON.
+        // A lone surrogate is valid JSON but not valid text.
         let text: String = serde_json::from_str(found).map_err(|_| FailureClass::Malformed)?;
         return Ok(Value {
             body: text.into(),
@@ -78,9 +73,9 @@ pub(super) fn is_truncated_json(body: &[u8]) -> bool {
         })
 }
 
-/// Without the byte order mark that some put before JSON though none may (RFC 8259 §8.1): those who
-/// read the value would stumble over it.
-pub(super) fn without_mark(body: Bytes) -> Bytes {
+/// Strips a byte order mark. RFC 8259 §8.1 forbids it, but some servers send one, and it would
+/// break the clients' parsers.
+pub(super) fn strip_bom(body: Bytes) -> Bytes {
     if body.starts_with(b"\xef\xbb\xbf") {
         body.slice(3..)
     } else {
@@ -88,7 +83,7 @@ pub(super) fn without_mark(body: Bytes) -> Bytes {
     }
 }
 
-/// `application/json` or any `+json`, whatever its parameters.
+/// Returns whether the type is `application/json` or ends in `+json`, ignoring parameters.
 pub(super) fn is_json(content_type: &str) -> bool {
     let essence = content_type
         .split(';')
@@ -99,12 +94,12 @@ pub(super) fn is_json(content_type: &str) -> bool {
     essence == "application/json" || essence.ends_with("+json")
 }
 
-/// Asked first, because skipping over JSON does not look into its strings.
+/// Validates UTF-8 up front, because skipping over JSON does not check its strings.
 fn text(body: &[u8]) -> Result<&str, FailureClass> {
     std::str::from_utf8(body).map_err(|_| FailureClass::Malformed)
 }
 
-/// An object of just those fields, in the order of `select`.
+/// Builds an object with only the selected fields, in the order of `select`.
 fn selected(body: &[u8], select: &[String]) -> Result<Bytes, FailureClass> {
     let values = fields(text(body)?, select)?;
     let mut object = String::from("{");
@@ -120,7 +115,7 @@ fn selected(body: &[u8], select: &[String]) -> Result<Bytes, FailureClass> {
     Ok(object.into())
 }
 
-/// The raw values of the named fields of an object, `None` for each that it does not have.
+/// Returns the raw values of the named fields of an object, with `None` for missing ones.
 pub(super) fn fields<'j>(
     object: &'j str,
     names: &[String],
@@ -133,8 +128,7 @@ pub(super) fn fields<'j>(
     Ok(values)
 }
 
-/// Finds the raw values of the named fields of an object; of a repeated field, the last, as most
-/// parsers do.
+/// Finds the raw values of the named fields. The last duplicate wins, as in most parsers.
 struct Fields<'a>(&'a [String]);
 
 impl<'de> DeserializeSeed<'de> for Fields<'_> {

@@ -1,7 +1,6 @@
-//! Content codings: gzip and zstd undone, whether or not they were asked for.
+//! Decodes gzip and zstd bodies, whether or not the request accepted them.
 //!
-//! Promises that decoding ends at the bound: a few kilobytes that unfold to gigabytes (a
-//! decompression bomb) cost the bound and no more. Must never know where a body came from.
+//! Decoding stops at the size limit, so a decompression bomb costs no more than that.
 
 use std::io::Read;
 
@@ -14,11 +13,10 @@ use ruzstd::decoding::{
     errors::{FrameDecoderError, ReadFrameHeaderError},
 };
 
-/// What a zstd frame may make its decoder hold, unless the whole body may be more: what every
-/// decoder of HTTP grants (RFC 9659).
+/// The zstd window that every HTTP decoder must allow (RFC 9659). A larger body limit raises it.
 const ZSTD_WINDOW_BYTES_MIN: u64 = 8 << 20;
 
-/// How a body is coded.
+/// The content coding of a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Coding {
     Identity,
@@ -27,7 +25,7 @@ pub(super) enum Coding {
 }
 
 impl Coding {
-    /// `None` for what cannot be decoded, such as two codings over one another.
+    /// Returns `None` for an unsupported coding or for stacked codings.
     pub(super) fn of(headers: &HeaderMap) -> Option<Self> {
         let mut codings = headers.get_all(header::CONTENT_ENCODING).iter();
         let coding = codings.next().map_or("identity", |coding| {
@@ -36,7 +34,7 @@ impl Coding {
         Self::named(coding).filter(|_| codings.next().is_none())
     }
 
-    /// As `Content-Encoding` and `Accept-Encoding` name it (RFC 9110 §8.4.1, RFC 8878 §7.2).
+    /// Parses a name in `Content-Encoding` or `Accept-Encoding` (RFC 9110 §8.4.1, RFC 8878 §7.2).
     pub(super) fn named(name: &str) -> Option<Self> {
         match name.to_ascii_lowercase().as_str() {
             "" | "identity" => Some(Self::Identity),
@@ -46,7 +44,7 @@ impl Coding {
         }
     }
 
-    /// A body without a byte stays one: some servers name a coding all the same.
+    /// Decodes `body`. An empty body stays empty, since some servers declare a coding for it too.
     pub(super) fn decode(self, body: Bytes, bytes_max: u64) -> Result<Bytes, FailureClass> {
         if body.is_empty() {
             return Ok(body);
@@ -63,7 +61,7 @@ impl Coding {
     }
 }
 
-/// All that there is, after what is decoded already; too much is an error.
+/// Appends all of the decoder's output to `decoded`. Fails if the total exceeds `bytes_max`.
 fn read(decoder: impl Read, decoded: &mut Vec<u8>, bytes_max: u64) -> Result<(), FailureClass> {
     let left = bytes_max.saturating_sub(decoded.len() as u64);
     decoder
@@ -76,7 +74,7 @@ fn read(decoder: impl Read, decoded: &mut Vec<u8>, bytes_max: u64) -> Result<(),
     Ok(())
 }
 
-/// Frame after frame; skippable ones carry nothing (RFC 8878 §3.1.2).
+/// Decodes all frames, ignoring skippable ones (RFC 8878 §3.1.2).
 fn decode_zstd(mut body: &[u8], bytes_max: u64) -> Result<Bytes, FailureClass> {
     let mut decoded = Vec::new();
     let mut decoder = FrameDecoder::new();

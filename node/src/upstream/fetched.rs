@@ -1,61 +1,61 @@
-//! What one fetch gives: a whole value, the news that it is still the same, or why there is none.
+//! The result of a fetch: a complete value, "not modified", or a failure.
 
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{peer::Validators, v1::FailureClass};
 
-/// What a fetch brought, whole and checked.
+/// The complete, validated result of a successful fetch.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Fetched {
     pub content: Content,
     pub said: Said,
-    /// For a later fetch to ask with; `None` if there are none.
+    /// Validators for a later conditional fetch.
     pub validators: Option<Validators>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {
     Value(Value),
-    /// What it was asked about is still the same.
+    /// The cached value is still current.
     Unchanged,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
     pub body: Bytes,
-    /// At most `CONTENT_TYPE_BYTES_MAX` bytes; empty if the upstream did not say.
+    /// At most `CONTENT_TYPE_BYTES_MAX` bytes; empty if the upstream sent none.
     pub content_type: String,
 }
 
-/// What an upstream says of its value, and how long that is good. Nothing, by default.
+/// Caching instructions that an upstream returns with a value. The default has none.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Said {
     pub lifetime: Option<Duration>,
-    /// How old the value was when it was sent.
+    /// The value's age when it was sent.
     pub age: Duration,
     pub stale_while_revalidate: Option<Duration>,
     pub stale_if_error: Option<Duration>,
-    /// There is no such thing any more after so long: then it is served no more either, not even stale.
+    /// Time until the value expires at the upstream. After that it is not served, even stale.
     pub ends_in: Option<Duration>,
-    /// Nobody but those who wait for it may have it.
+    /// The value goes only to readers already waiting for it, and is not stored.
     pub no_store: bool,
-    /// Beside those of the policy. A value that is still the same keeps what it has.
+    /// Tags in addition to the policy's. An unchanged value keeps its existing tags.
     pub tags: Vec<String>,
 }
 
-/// Why a fetch brought nothing. All of it may be stored, logged and shown.
+/// A failed fetch. Every field is safe to store, log and show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FetchFailed {
     pub class: FailureClass,
-    /// The upstream's status, for class STATUS; else 0.
+    /// The upstream's status for class `Status`, otherwise 0.
     pub status: u32,
-    /// How long the upstream asks to be left alone, with status 429 or 503.
+    /// The delay that the upstream requested with status 429 or 503.
     pub retry_after: Option<Duration>,
 }
 
 impl FetchFailed {
-    /// The upstream answered that there is no such thing, as HTTP says it.
+    /// The key does not exist at the upstream. Every kind reports this as HTTP 404.
     pub const NOT_FOUND: Self = Self {
         class: FailureClass::Status,
         status: 404,
@@ -64,7 +64,7 @@ impl FetchFailed {
 }
 
 impl Fetched {
-    /// `None` if it is what it was asked about.
+    /// Returns the value, or `None` if it is unchanged.
     pub fn into_value(self) -> Option<Value> {
         match self.content {
             Content::Value(value) => Some(value),

@@ -1,26 +1,26 @@
-//! How much of an upstream one node asks, and how long one fetch may take.
+//! Limits on the load that a node puts on an upstream, and on a single fetch.
 
 use std::time::Duration;
 
-/// How much of an upstream one node asks, for all that it leads.
+/// Load limits for one upstream, shared by all shards that this node leads.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Limits {
-    /// Calls at once.
+    /// Maximum number of concurrent calls.
     pub max_concurrent: usize,
-    /// Fetches that wait for their turn.
+    /// Maximum number of queued fetches.
     pub max_backlog: usize,
-    /// Calls that begin in a while; `None` for as many as may be.
+    /// Maximum rate of calls. `None` is unlimited.
     pub rate: Option<Rate>,
-    /// When it counts as failing altogether; `None` for never.
+    /// Circuit breaker settings. `None` disables the breaker.
     pub breaker: Option<BreakerSettings>,
-    /// Keys that one call asks for.
+    /// How keys are batched into calls.
     pub batch: Batch,
 }
 
-/// Under a rate limit: one on its way, and one that fills.
+/// Batches admitted under a rate limit: one in flight and one filling.
 const BATCHES_AHEAD: usize = 2;
 
-/// How many keys are asked for in one call, and how long the first waits for the others.
+/// The maximum number of keys in one call, and how long a key waits for the batch to fill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Batch {
     /// At least 1.
@@ -29,7 +29,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// A call for each key.
+    /// No batching: one call per key.
     pub const NONE: Self = Self {
         keys: 1,
         wait: Duration::ZERO,
@@ -38,14 +38,14 @@ impl Batch {
 }
 
 impl Limits {
-    /// As the refresh counts, whose fetches are of one key each: as many as all calls together ask
-    /// for. When a call may begin is its batch's to wait for.
-    pub(super) fn of_keys(self) -> Self {
+    /// Converts limits on calls into limits on keys, which is what `refresh` counts. With batching,
+    /// `Batches` enforces the rate limit instead.
+    pub(super) fn in_keys(self) -> Self {
         match self.batch.keys {
             1 => self,
             keys => Self {
                 max_concurrent: keys.saturating_mul(match self.rate {
-                    // Those that wait for their turn are better off where misses go first.
+                    // Leave the rest in the refresh queue, where misses have priority.
                     Some(_) => self.max_concurrent.min(BATCHES_AHEAD),
                     None => self.max_concurrent,
                 }),
@@ -56,17 +56,17 @@ impl Limits {
     }
 }
 
-/// When an upstream counts as failing altogether, and how it is asked then.
+/// When an upstream's circuit breaker opens, and how it closes again.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct BreakerSettings {
-    /// Of its calls within the window, above 0 and at most 1.
+    /// The fraction of failed calls in the window that opens the breaker, in (0, 1].
     pub share: f64,
-    /// Which are so many at least.
+    /// Minimum number of calls in the window before the breaker can open.
     pub calls: u32,
     pub window: Duration,
-    /// Nobody asks it for so long, at most.
+    /// Maximum time for which the breaker stays open.
     pub open: Duration,
-    /// Calls at once after that, and how many have to be answered.
+    /// The number of concurrent probes when half-open, and of successes needed to close.
     pub probes: u32,
 }
 
@@ -80,7 +80,7 @@ impl BreakerSettings {
     };
 }
 
-/// So many in a while.
+/// A call rate.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Rate {
     interval: Duration,
@@ -99,26 +99,26 @@ impl Default for Limits {
 }
 
 impl Rate {
-    /// `rate` is above 0.
+    /// `rate` must be positive.
     pub fn per_second(rate: f64) -> Self {
         let interval = Duration::try_from_secs_f64(rate.recip()).unwrap_or(Duration::MAX);
         Self { interval }
     }
 
-    /// Between two of them, if they come evenly.
+    /// Returns the interval between evenly spaced calls.
     pub fn interval(self) -> Duration {
         self.interval
     }
 }
 
-/// What bounds one fetch, whatever the kind of upstream.
+/// Limits on one fetch, for every kind of upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// Over everything, from the first look for a name to the last byte.
+    /// Covers the whole fetch, from the DNS lookup to the last byte.
     pub fetch_timeout: Duration,
-    /// Over resolving, connecting and TLS.
+    /// Covers DNS, connecting and the TLS handshake.
     pub connect_timeout: Duration,
-    /// Beyond it the fetch fails, decoded or not.
+    /// Maximum body size, both before and after decoding.
     pub max_body_bytes: u64,
 }
 

@@ -1,16 +1,15 @@
-//! Upstreams: the named places where values come from, and what one fetch from them gives.
+//! Upstreams: the named data sources that the cache fetches values from.
 //!
 //! ```text
 //! config ─► Spec ─ Kind::build ─► Source ◄── fetch(Question) ── Upstream ◄── refresh
-//!                                   └─ a kind that answers many keys at once is behind Batches
+//!                                   └─ or Batches, around a BatchSource
 //! ```
-//! Promises a whole value or a failure, nothing between, within the upstream's own timeout; and
-//! that a failure never carries a response body, the URL or a credential (`cause` explains it to
-//! operators). Must never know who waits for a fetch, when to fetch again, or where values are kept:
-//! that is the refresh.
+//! A fetch returns a complete value or a failure within the upstream's timeout. A failure never
+//! contains a response body, URL or credential; `cause` explains it to operators. Scheduling,
+//! coalescing and storing fetches are the job of `refresh`.
 //!
-//! A further kind is a file here that implements `Kind` and `Source` (or `BatchSource`), a variant of
-//! `Spec`, and its section in `config::upstreams`.
+//! To add a kind, implement `Kind` and `Source` (or `BatchSource`) in a module here, add variants
+//! to `Spec` and `InvalidUpstream`, and parse its section in `config::upstreams`.
 
 pub mod batches;
 pub(crate) mod cause;
@@ -52,7 +51,7 @@ use holdfast_raft::Clock;
 use tracing::Span;
 
 use self::{
-    bodies::Workers,
+    bodies::BodyWorkers,
     file::{FileSpec, InvalidFile},
     grpc::{GrpcSpec, InvalidGrpc},
     http::{HttpSpec, InvalidHttp, OwnListeners},
@@ -67,7 +66,7 @@ pub use self::{
 };
 use crate::upstream::secret::Secrets;
 
-/// What the configuration says of an upstream: one kind of place.
+/// The configuration of an upstream, by kind.
 #[derive(Debug, Clone)]
 pub enum Spec {
     Http(Box<HttpSpec>),
@@ -75,46 +74,46 @@ pub enum Spec {
     File(FileSpec),
     Redis(Box<RedisSpec>),
     Postgres(Box<PostgresSpec>),
-    /// No configuration can name it: a program that starts nodes itself puts it into their `Config`,
-    /// as the benchmark of refreshing does.
+    /// Not available in configuration files. A program that embeds a node, such as the refresh
+    /// benchmark, puts it into the `Config`.
     Embedded(Embedded),
 }
 
-/// A part of the program that runs the node, called without a network.
+/// An in-process source, provided by the program that embeds the node.
 #[derive(Debug, Clone)]
 pub struct Embedded(pub Arc<dyn Source>);
 
-/// One kind of upstream, as it is configured.
+/// A configured kind of upstream, which builds its [`Source`].
 pub trait Kind {
-    /// As the configuration calls it.
+    /// Returns the kind's name in the configuration.
     fn name(&self) -> &'static str;
 
     fn bounds(&self) -> Bounds;
 
-    /// What was read for it beside the configuration.
+    /// Returns the files that the configuration refers to, such as certificates.
     fn files(&self) -> &[PathBuf] {
         &[]
     }
 
-    /// What it takes from a key: how that is called, and the highest capture in it.
+    /// Returns a label for each template, and the highest capture number that it uses.
     fn captures(&self) -> Vec<(String, usize)>;
 
     fn build(&self, parts: Parts<'_>) -> Result<Arc<dyn Source>, InvalidUpstream>;
 }
 
-/// What a kind is built with.
+/// The inputs to [`Kind::build`].
 #[derive(Debug, Clone, Copy)]
 pub struct Parts<'p> {
-    /// Of the upstream.
+    /// The upstream's name.
     pub name: &'p str,
     pub limits: Limits,
     pub secrets: &'p Arc<Secrets>,
     pub shared: &'p Shared,
 }
 
-/// Where values come from, one key at a time.
+/// Fetches values, one key at a time.
 pub trait Source: fmt::Debug + Send + Sync {
-    /// Ends within the bounds of its kind. Dropping the future ends the call.
+    /// Fetches one key within the kind's [`Bounds`]. Dropping the future cancels the call.
     fn fetch<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>>;
 
     /// Fetches like [`Self::fetch`], and also returns the response's HTTP cache directives, which are
@@ -123,8 +122,8 @@ pub trait Source: fmt::Debug + Send + Sync {
         Box::pin(async move { Ok((self.fetch(question).await?, None)) })
     }
 
-    /// Keys whose values have changed there, as it tells them, for as long as somebody listens; `None`
-    /// if it cannot. It sees to its connection by itself.
+    /// Streams the keys that change at the upstream, or returns `None` if it has no notifications.
+    /// The stream manages its own connection.
     fn changes(&self) -> Option<BoxStream<'static, Key>> {
         None
     }
@@ -137,7 +136,7 @@ pub trait Source: fmt::Debug + Send + Sync {
     /// Lets the next fetch retry a dependency that is in backoff, such as a token issuer.
     fn cut_backoff_short(&self) {}
 
-    /// Around one fetch from the upstream of that name, for a request that is traced.
+    /// Creates the span for one fetch of a traced request.
     fn span(&self, upstream: &str) -> Span {
         tracing::info_span!("upstream.fetch", holdfast.upstream = upstream)
     }
@@ -155,28 +154,28 @@ pub enum ChangeEvent {
 /// The result of a fetch, with the cache directives of an HTTP response.
 pub type FetchResult = Result<(Fetched, Option<Directives>), FetchFailed>;
 
-/// What one fetch asks for.
+/// The parameters of one fetch.
 #[derive(Debug, Clone, Copy)]
 pub struct Question<'q> {
     pub key: &'q Key,
-    /// What the policy's pattern captured of it.
+    /// The parts of the key that the policy's pattern captured.
     pub captures: &'q [&'q [u8]],
-    /// The caller's own, such as the trace context.
+    /// Headers from the caller, such as the trace context.
     pub headers: &'q HeaderMap,
-    /// Of a value that is there: the answer may be that it is still the same. They say nothing unless
-    /// `source` is what this question has.
+    /// Validators of the cached value, for a conditional fetch. They are ignored unless their
+    /// `source` hash matches this fetch.
     pub known: Option<&'q Validators>,
-    /// Else it has time: the value is refreshed ahead.
+    /// False for a background refresh, which no reader is waiting for.
     pub is_waited_for: bool,
 }
 
-/// What all upstreams of one node share.
+/// State shared by all upstreams of a node.
 #[derive(Debug, Clone)]
 pub struct Shared {
     clock: Clock,
     own_listeners: OwnListeners,
     system_roots: SystemRoots,
-    workers: Workers,
+    workers: BodyWorkers,
 }
 
 /// Why an upstream cannot be built.
@@ -194,7 +193,7 @@ pub enum InvalidUpstream {
     Postgres(#[from] InvalidPostgres),
 }
 
-/// One place where values come from.
+/// A named upstream, ready to fetch from.
 #[derive(Debug)]
 pub struct Upstream {
     name: String,
@@ -266,11 +265,11 @@ impl Shared {
             clock,
             own_listeners: OwnListeners::default(),
             system_roots: SystemRoots::default(),
-            workers: Workers::default(),
+            workers: BodyWorkers::default(),
         }
     }
 
-    /// For other upstreams: what the system trusts may have changed.
+    /// Returns a copy for a configuration reload, which reads the system's root certificates again.
     pub(crate) fn anew(&self) -> Self {
         Self {
             system_roots: SystemRoots::default(),
@@ -282,7 +281,7 @@ impl Shared {
         &self.clock
     }
 
-    /// Where this node listens, once it does: nothing an upstream says leads there.
+    /// Returns this node's listening addresses, which redirects must never reach.
     pub fn own_listeners(&self) -> &OwnListeners {
         &self.own_listeners
     }
@@ -307,17 +306,17 @@ impl Upstream {
             source: kind.build(parts)?,
             has_notifications: AtomicBool::new(false),
             kind: kind.name(),
-            limits: limits.of_keys(),
+            limits: limits.in_keys(),
             name,
         })
     }
 
-    /// As the configuration calls it.
+    /// Returns the kind's name in the configuration.
     pub fn kind(&self) -> &'static str {
         self.kind
     }
 
-    /// Of keys, whichever way they are asked for.
+    /// Returns the limits, counted in keys rather than in batched calls.
     pub fn limits(&self) -> Limits {
         self.limits
     }
@@ -326,7 +325,7 @@ impl Upstream {
         &self.name
     }
 
-    /// Around one fetch, for a request that is traced.
+    /// See [`Source::span`].
     pub(crate) fn span(&self) -> Span {
         self.source.span(&self.name)
     }
@@ -353,7 +352,7 @@ impl Upstream {
         self.source.fetch_with_directives(question).await
     }
 
-    /// Dropping the future ends the call.
+    /// See [`Source::fetch`].
     pub async fn fetch(&self, question: Question<'_>) -> Result<Fetched, FetchFailed> {
         self.source.fetch(question).await
     }
@@ -364,13 +363,13 @@ impl Upstreams {
         self.0.get(name)
     }
 
-    /// In the order of their names.
+    /// Iterates in name order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Upstream>> {
         self.0.values()
     }
 }
 
-/// Of two with one name the later counts.
+/// If two upstreams have the same name, the later one wins.
 impl FromIterator<Upstream> for Upstreams {
     fn from_iter<I: IntoIterator<Item = Upstream>>(upstreams: I) -> Self {
         Self(

@@ -1,7 +1,7 @@
-//! JSON pointers (RFC 6901): where in a document a value is.
+//! JSON pointers (RFC 6901).
 //!
-//! Promises that what is found keeps its exact text, and that no document, however deep, overflows the
-//! stack: each step reads the text of what the last one found. Must never know where it came from.
+//! The value found keeps its exact text. Each step parses the raw text found by the previous one,
+//! so deep nesting cannot overflow the stack.
 
 use std::{fmt, str::FromStr};
 
@@ -14,14 +14,14 @@ use serde_json::value::RawValue;
 
 use super::body;
 
-/// Each may have to read all that is below it.
+/// Bounds the cost of a lookup, since each step may scan its whole subtree.
 const STEPS_MAX: usize = 64;
 
-/// The names and indexes that lead there, unescaped.
+/// A parsed JSON pointer: its unescaped names and indexes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pointer(Vec<String>);
 
-/// Why a pointer is none.
+/// Why a JSON pointer cannot be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidPointer {
     #[error("a JSON pointer must start with `/`, as in `/data/0/name`")]
@@ -49,7 +49,7 @@ impl FromStr for Pointer {
 }
 
 impl Pointer {
-    /// The text of the value there.
+    /// Returns the raw text of the value that the pointer refers to.
     pub(super) fn find<'j>(&self, json: &'j str) -> Result<&'j str, FailureClass> {
         let whole: &RawValue = serde_json::from_str(json).map_err(|_| FailureClass::Malformed)?;
         self.0.iter().try_fold(whole.get(), |found, step| {
@@ -79,7 +79,7 @@ fn unescaped(step: &str) -> Result<String, InvalidPointer> {
     Ok(name)
 }
 
-/// `None` if there is none of that index, as of `-`, which is the one after the last.
+/// Returns an array element, or `None` if there is none, as for `-` (one past the end).
 fn item<'j>(array: &'j str, index: &str) -> Result<Option<&'j RawValue>, FailureClass> {
     let is_index = index == "0" || !index.starts_with(['0', '+']);
     let Some(index) = index.parse().ok().filter(|_| is_index) else {

@@ -1,7 +1,7 @@
-//! Credentials of upstreams: read once at start, kept in this node's memory, never printed.
+//! Upstream credentials, held only in this node's memory.
 //!
-//! Promises that no formatting shows one: only `expose` does, and only what builds a request calls
-//! it. Must never know the log, a reply, an error, a trace or a metric.
+//! `Debug` and `Display` redact them. Only code that builds a request may call `expose`: a secret
+//! must never reach a log, response, error, trace or metric.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -14,7 +14,7 @@ impl Secret {
         Self(text.into())
     }
 
-    /// The text itself, for the request that carries it and nothing else.
+    /// Returns the plaintext. Use it only for the request that carries the credential.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -37,7 +37,7 @@ impl fmt::Display for Secret {
 pub struct Secrets(BTreeMap<String, Secret>);
 
 impl Secrets {
-    /// The one that had the name before, if any.
+    /// Adds a secret and returns the one it replaces, if any.
     pub fn insert(&mut self, name: impl Into<String>, secret: Secret) -> Option<Secret> {
         self.0.insert(name.into(), secret)
     }

@@ -1,8 +1,6 @@
-//! How upstreams are trusted and how they know us: the system's roots or a CA of their own, and a
-//! certificate for those that ask for one.
+//! TLS settings for upstreams: the system's roots or a custom CA, and an optional client certificate.
 //!
-//! Promises that no certificate goes unverified and that nothing process-global is set. Must never
-//! know an upstream.
+//! The client configuration always verifies the server's certificate, and sets no process-wide state.
 
 use std::{
     path::PathBuf,
@@ -14,24 +12,23 @@ use rustls::{ClientConfig, RootCertStore};
 
 use crate::net::tls::{Identity, provider};
 
-/// What the system trusts, read when it is first asked for: once for all upstreams.
+/// The system's root certificates, loaded on first use and shared by all upstreams.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SystemRoots(Arc<OnceLock<Arc<RootCertStore>>>);
 
-/// What the configuration says of one upstream's TLS.
+/// The TLS configuration of one upstream.
 #[derive(Debug, Clone, Default)]
 pub struct Tls {
-    /// Instead of the system's.
+    /// Replaces the system's roots.
     pub roots: Option<Arc<RootCertStore>>,
     pub identity: Option<Arc<Identity>>,
-    /// What these were read from.
+    /// The files that the roots and identity were read from.
     pub files: Vec<PathBuf>,
 }
 
 impl SystemRoots {
-    /// `SSL_CERT_FILE` and `SSL_CERT_DIR` count as the system's. Without any root every https fetch
-    /// fails; that is no reason for the node not to start, for what it has stored is still to be
-    /// served.
+    /// Returns the roots, honouring `SSL_CERT_FILE` and `SSL_CERT_DIR`. If there are none, every
+    /// https fetch fails, but the node still starts so that it can serve stored values.
     pub(crate) fn get(&self) -> Arc<RootCertStore> {
         let read = || {
             let mut roots = RootCertStore::empty();
@@ -60,7 +57,7 @@ impl Tls {
         }
     }
 
-    /// The same without our certificate.
+    /// Returns a copy without the client certificate.
     pub(super) fn anonymous(&self) -> Self {
         Self {
             identity: None,

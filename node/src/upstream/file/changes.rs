@@ -1,12 +1,11 @@
-//! Which files have changed since they were asked for.
+//! Detects changes to files that have been fetched.
 //!
 //! ```text
-//! inotify, or half a minute ─► look at all that were asked for ─► the keys of those that are others now
+//! inotify event, or every 30 s ─► stat all tracked files ─► keys of the changed ones
 //! ```
-//! inotify only says when to look: by a rename, or by a link that is swapped, as Kubernetes does it, all
-//! files below change without a word of theirs. Where it says nothing, as on network file systems, the
-//! regular look finds what has changed, unless a lifetime ends sooner. Promises that what is remembered
-//! and watched is bounded. Must never know what becomes of a key that is told.
+//! inotify only triggers a scan, because a rename or a symlink swap, as in Kubernetes, changes all
+//! files below it without events of their own. The periodic scan covers file systems without
+//! events, such as network mounts. The numbers of tracked keys and watched directories are bounded.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -25,68 +24,68 @@ use notify::{Config, EventKindMask, RecommendedWatcher, RecursiveMode, Watcher a
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{Stamp, open_below};
+use super::{FileStamp, open_below};
 use crate::upstream::FetchFailed;
 
-/// Files come and go together: so long after the first sign the others have changed too.
-const SETTLED_AFTER: Duration = Duration::from_millis(20);
-const LOOK_EVERY: Duration = Duration::from_secs(30);
-/// Keys that are remembered at least: those asked for last. Twice as many at most.
+/// Delay between an event and the scan, since related files change together.
+const DEBOUNCE: Duration = Duration::from_millis(20);
+const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+/// The number of most recently fetched keys that are always tracked. At most twice as many are.
 const KEYS: usize = 10_000;
-/// That are watched; files in others are found by the regular look.
+/// Maximum number of watched directories. The periodic scan covers the rest.
 const DIRECTORIES_MAX: usize = 1_000;
 
-/// What was asked for.
+/// The files that an upstream has fetched.
 #[derive(Debug, Default)]
-pub(super) struct Asked {
-    files: Mutex<Remembered>,
-    /// Something has changed, or there is another directory to watch.
+pub(super) struct TrackedFiles {
+    files: Mutex<FileGenerations>,
+    /// Signals a file system event, or a new directory to watch.
     hint: Arc<Notify>,
 }
 
-/// Two generations, of which the older one is forgotten when the newer one is full.
+/// Two generations of tracked files. The older is dropped when the newer is full.
 #[derive(Debug, Default)]
-struct Remembered {
-    newer: HashMap<Key, Seen>,
-    older: HashMap<Key, Seen>,
+struct FileGenerations {
+    newer: HashMap<Key, TrackedFile>,
+    older: HashMap<Key, TrackedFile>,
     directories: HashSet<PathBuf>,
 }
 
-/// A file as it was when it was asked for.
+/// A file's state when it was last fetched.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Seen {
+struct TrackedFile {
     path: PathBuf,
-    /// `None` if it was not there.
-    stamp: Option<Stamp>,
+    /// `None` if the file did not exist.
+    stamp: Option<FileStamp>,
 }
 
-/// Who listens.
-struct Looks {
+/// The state of one change stream.
+struct ChangeScanner {
     directory: PathBuf,
-    asked: Arc<Asked>,
-    /// `None` if the system has no more of them.
+    tracked: Arc<TrackedFiles>,
+    /// `None` if the system could not provide a watcher.
     watcher: Option<RecommendedWatcher>,
     watched: HashSet<PathBuf>,
 }
 
-/// The keys of files that have changed, once each until they are asked for again.
-pub(super) fn of(directory: PathBuf, asked: Arc<Asked>) -> BoxStream<'static, Key> {
-    // The first look is due at once.
-    asked.hint.notify_one();
-    let looks = Looks {
+/// Streams the keys of changed files. A key is reported once until it is fetched again.
+pub(super) fn of(directory: PathBuf, tracked: Arc<TrackedFiles>) -> BoxStream<'static, Key> {
+    // Run the first scan immediately.
+    tracked.hint.notify_one();
+    let scanner = ChangeScanner {
         directory,
-        watcher: watcher(&asked.hint),
-        asked,
+        watcher: watcher(&tracked.hint),
+        tracked,
         watched: HashSet::new(),
     };
-    let told = stream::unfold(looks, async |looks| {
+    let told = stream::unfold(scanner, async |scanner| {
         tokio::select! {
-            () = looks.asked.hint.notified() => tokio::time::sleep(SETTLED_AFTER).await,
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = scanner.tracked.hint.notified() => tokio::time::sleep(DEBOUNCE).await,
+            () = tokio::time::sleep(SCAN_INTERVAL) => {}
         }
-        // It ends with a panic only, which says why.
-        let (changed, looks) = task::blocking(move || looks.look()).await.ok()?;
-        Some((stream::iter(changed), looks))
+        // Fails only on a panic, which reports itself.
+        let (changed, scanner) = task::blocking(move || scanner.scan()).await.ok()?;
+        Some((stream::iter(changed), scanner))
     });
     told.flatten().boxed()
 }
@@ -95,7 +94,7 @@ fn watcher(hint: &Arc<Notify>) -> Option<RecommendedWatcher> {
     let kinds = EventKindMask::CREATE
         | EventKindMask::REMOVE
         | EventKindMask::MODIFY_NAME
-        // Who writes in place is done.
+        // The end of an in-place write.
         | EventKindMask::ACCESS_CLOSE;
     let hint = hint.clone();
     let told = move |_: notify::Result<notify::Event>| hint.notify_one();
@@ -106,13 +105,13 @@ fn watcher(hint: &Arc<Notify>) -> Option<RecommendedWatcher> {
         .ok()
 }
 
-impl Asked {
-    /// Nothing is known of a file that could not be looked at.
+impl TrackedFiles {
+    /// Tracks a fetched file, unless opening it failed for a reason other than its absence.
     pub(super) fn remember<F>(
         &self,
         key: &Key,
         path: PathBuf,
-        opened: &Result<(F, Stamp), FetchFailed>,
+        opened: &Result<(F, FileStamp), FetchFailed>,
     ) {
         let Ok(stamp) = as_seen(
             opened
@@ -127,24 +126,24 @@ impl Asked {
             self.hint.notify_one();
         }
         files.older.remove(key);
-        files.newer.insert(key.clone(), Seen { path, stamp });
+        files.newer.insert(key.clone(), TrackedFile { path, stamp });
         if files.newer.len() >= KEYS {
             files.older = std::mem::take(&mut files.newer);
             files.directories.clear();
         }
     }
 
-    fn all(&self) -> (Vec<(Key, Seen)>, HashSet<PathBuf>) {
+    fn all(&self) -> (Vec<(Key, TrackedFile)>, HashSet<PathBuf>) {
         let files = self.files.lock();
         let all = files.newer.iter().chain(&files.older);
         let all = all.map(|(key, seen)| (key.clone(), seen.clone()));
         (all.collect(), files.directories.clone())
     }
 
-    /// Unless it was asked for meanwhile.
-    fn forget(&self, key: &Key, seen: &Seen) -> bool {
+    /// Stops tracking `key` and returns true, unless a newer fetch has changed its entry.
+    fn forget(&self, key: &Key, seen: &TrackedFile) -> bool {
         let mut files = self.files.lock();
-        let Remembered { newer, older, .. } = &mut *files;
+        let FileGenerations { newer, older, .. } = &mut *files;
         [newer, older].into_iter().any(|files| {
             let is_same = files.get(key) == Some(seen);
             is_same && files.remove(key).is_some()
@@ -152,8 +151,8 @@ impl Asked {
     }
 }
 
-impl Remembered {
-    /// Whether a directory on the way to a file is another than those known.
+impl FileGenerations {
+    /// Records the directories leading to `path`. Returns whether any is new.
     fn watch(&mut self, path: &Path) -> bool {
         let mut is_new = false;
         for directory in path.ancestors().skip(1) {
@@ -165,11 +164,11 @@ impl Remembered {
     }
 }
 
-impl Looks {
-    fn look(mut self) -> (Vec<Key>, Self) {
-        let (files, directories) = self.asked.all();
+impl ChangeScanner {
+    fn scan(mut self) -> (Vec<Key>, Self) {
+        let (files, directories) = self.tracked.all();
         self.watch(directories);
-        let mut now: HashMap<&Path, Result<Option<Stamp>, FetchFailed>> = HashMap::new();
+        let mut now: HashMap<&Path, Result<Option<FileStamp>, FetchFailed>> = HashMap::new();
         let mut changed = Vec::new();
         for (key, seen) in &files {
             let stamp = now.entry(&seen.path).or_insert_with(|| {
@@ -177,14 +176,14 @@ impl Looks {
                 as_seen(opened.map(|(_, stamp)| stamp))
             });
             let is_another = stamp.is_ok_and(|stamp| stamp != seen.stamp);
-            if is_another && self.asked.forget(key, seen) {
+            if is_another && self.tracked.forget(key, seen) {
                 changed.push(key.clone());
             }
         }
         (changed, self)
     }
 
-    /// Anew each time: by now a name may lead to another directory.
+    /// Registers all watches again, because a path may now lead to a different directory.
     fn watch(&mut self, directories: HashSet<PathBuf>) {
         let Some(watcher) = &mut self.watcher else {
             return;
@@ -202,8 +201,8 @@ impl Looks {
     }
 }
 
-/// That there is no such file is known too.
-fn as_seen(stamp: Result<Stamp, FetchFailed>) -> Result<Option<Stamp>, FetchFailed> {
+/// Maps "not found" to `None`, since absence is also a state to track.
+fn as_seen(stamp: Result<FileStamp, FetchFailed>) -> Result<Option<FileStamp>, FetchFailed> {
     match stamp {
         Ok(stamp) => Ok(Some(stamp)),
         Err(FetchFailed::NOT_FOUND) => Ok(None),

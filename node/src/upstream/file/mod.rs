@@ -1,15 +1,14 @@
-//! The upstream `file`: values that are mounted files, as those of a ConfigMap or of a feed that a
-//! sidecar writes.
+//! The `file` upstream: serves mounted files, such as a ConfigMap or a feed written by a sidecar.
 //!
-//! Promises that no key and no link leads out of the template's directory; that only regular files
-//! are read, whole and off the async threads; and that a file which changes meanwhile is not taken:
+//! No key or symlink can lead out of the template's directory. Only regular files are read, in full
+//! and off the async threads. A file that changes during the read is rejected:
 //!
 //! ```text
-//! open ─► how it is ─► read ─► is it still so? ─► a value     (size and time of change, of the same inode)
+//! open ─► stat ─► read ─► stat again ─► value     (same inode, size and timestamps)
 //! ```
-//! A file that is renamed into its place is read as it was before or as it is after. One that is
-//! written in place may pause half-way and look whole: it is taken so until it is closed, which
-//! `changes` tells. Must never know who mounts what.
+//! A file replaced by rename is read in either its old or its new version. A file written in place
+//! can look complete while its writer pauses. That partial content is served until the writer
+//! closes the file and `changes` reports it.
 
 mod beneath;
 mod changes;
@@ -26,16 +25,16 @@ use rustix::io::Errno;
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::changes::Asked;
+use self::changes::TrackedFiles;
 use super::{
     Bounds, ChangeEvent, Content, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Question,
     Said, Source,
-    bodies::{ROOM_FREE_BYTES, Room, Workers},
+    bodies::{BodyBudget, BodyWorkers, UNBUDGETED_BYTES},
     body,
 };
 use crate::upstream::template::PathTemplate;
 
-/// What a file holds whose name ends so, where nothing else is said.
+/// Default content types by file extension.
 const CONTENT_TYPES: [(&str, &str); 7] = [
     ("csv", "text/csv"),
     ("html", "text/html"),
@@ -45,15 +44,15 @@ const CONTENT_TYPES: [(&str, &str); 7] = [
     ("yaml", "application/yaml"),
     ("yml", "application/yaml"),
 ];
-/// A file may change twice within the same tick of its file system's clock, and look the same. So
-/// young a one is read again the next time, whatever it looks like.
-const YOUNG_MS: u64 = 2_000;
+/// A file can change twice within one tick of the file system's clock and keep its stamp. A file
+/// younger than this therefore gets no validators, so the next fetch reads it again.
+const RECENT_MS: u64 = 2_000;
 
-/// What the configuration says of a file upstream.
+/// The configuration of a file upstream.
 #[derive(Debug, Clone)]
 pub struct FileSpec {
     pub path: PathTemplate,
-    /// Else by the ending of the name.
+    /// Defaults to a type derived from the file extension.
     pub content_type: Option<String>,
     pub bounds: Bounds,
 }
@@ -67,25 +66,25 @@ pub enum InvalidFile {
     NoOpenat2(Errno),
 }
 
-/// Files below one directory.
+/// Reads files below one directory.
 #[derive(Debug)]
-struct Files {
+struct FileSource {
     spec: FileSpec,
-    asked: Arc<Asked>,
-    /// Threads that work for this upstream: one that hangs, as a network file system may, is not given up.
+    tracked: Arc<TrackedFiles>,
+    /// Bounds this upstream's blocking threads. One that hangs, as on a network mount, keeps its permit.
     threads: Arc<Semaphore>,
-    room: Room,
-    workers: Workers,
+    budget: BodyBudget,
+    workers: BodyWorkers,
     clock: Clock,
 }
 
-/// What changes with a file's content.
+/// File metadata that changes with the content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Stamp {
+struct FileStamp {
     inode: u64,
     bytes: u64,
     modified_ns: i128,
-    /// Also set by who sets the time above.
+    /// The ctime, which changes even if a writer sets the mtime back.
     changed_ns: i128,
 }
 
@@ -104,18 +103,18 @@ impl Kind for FileSpec {
 
     fn build(&self, parts: Parts<'_>) -> Result<Arc<dyn Source>, InvalidUpstream> {
         beneath::check_support().map_err(InvalidFile::NoOpenat2)?;
-        Ok(Arc::new(Files {
+        Ok(Arc::new(FileSource {
             spec: self.clone(),
-            asked: Arc::default(),
+            tracked: Arc::default(),
             threads: Arc::new(Semaphore::new(parts.limits.max_concurrent)),
-            room: Room::default(),
+            budget: BodyBudget::default(),
             workers: parts.shared.workers.clone(),
             clock: parts.shared.clock.clone(),
         }))
     }
 }
 
-impl Files {
+impl FileSource {
     async fn read(&self, question: &Question<'_>) -> Result<Fetched, FetchFailed> {
         let filled = self.spec.path.fill(question.key, question.captures);
         let path = filled.map_err(|reason| {
@@ -129,7 +128,7 @@ impl Files {
             let path = path.clone();
             self.off_thread(move || open_below(&directory, &path)).await
         };
-        self.asked.remember(question.key, path, &opened);
+        self.tracked.remember(question.key, path, &opened);
         let (file, stamp) = opened?;
         let validators = Validators {
             etag: stamp.to_text(),
@@ -143,22 +142,23 @@ impl Files {
         Ok(Fetched {
             content,
             said: Said::default(),
-            validators: (!self.is_young(&stamp)).then_some(validators),
+            validators: (!self.is_recent(&stamp)).then_some(validators),
         })
     }
 
     async fn value(
         &self,
         file: fs::File,
-        stamp: Stamp,
+        stamp: FileStamp,
         content_type: String,
     ) -> Result<Content, FetchFailed> {
         if stamp.bytes > self.spec.bounds.max_body_bytes {
             return Err(FailureClass::TooLarge.into());
         }
-        let held = match stamp.bytes > ROOM_FREE_BYTES {
-            true => self.room.hold(stamp.bytes).await,
-            false => None,
+        let held = if stamp.bytes > UNBUDGETED_BYTES {
+            self.budget.reserve(stamp.bytes).await
+        } else {
+            None
         };
         let body = self.off_thread(move || read_whole(file, stamp)).await?;
         let work = move || {
@@ -182,16 +182,16 @@ impl Files {
         known.map_or_else(String::new, |(_, content_type)| (*content_type).to_owned())
     }
 
-    fn is_young(&self, stamp: &Stamp) -> bool {
+    fn is_recent(&self, stamp: &FileStamp) -> bool {
         let modified_ms = u64::try_from(stamp.modified_ns / 1_000_000).unwrap_or(0);
-        self.clock.wall_ms() < modified_ms.saturating_add(YOUNG_MS)
+        self.clock.wall_ms() < modified_ms.saturating_add(RECENT_MS)
     }
 
     async fn off_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, FetchFailed> + Send + 'static,
     ) -> Result<T, FetchFailed> {
-        // Never closed. Held by the thread, which goes on when nobody waits for it any more.
+        // Never closed. The thread holds the permit because it outlives a cancelled fetch.
         let place = self.threads.clone().acquire_owned().await.ok();
         let worked = task::blocking(move || {
             let _place = place;
@@ -202,7 +202,7 @@ impl Files {
     }
 }
 
-impl Source for Files {
+impl Source for FileSource {
     fn fetch<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
         Box::pin(async move {
             let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
@@ -213,10 +213,10 @@ impl Source for Files {
 
     fn changes(&self) -> Option<BoxStream<'static, Key>> {
         let directory = self.spec.path.directory().to_owned();
-        let asked = self.asked.clone();
+        let tracked = self.tracked.clone();
         // The watcher starts when the stream is first polled.
         Some(
-            stream::once(async move { changes::of(directory, asked) })
+            stream::once(async move { changes::of(directory, tracked) })
                 .flatten()
                 .boxed(),
         )
@@ -233,7 +233,7 @@ impl Source for Files {
     }
 }
 
-impl Stamp {
+impl FileStamp {
     fn of(file: &fs::File) -> Result<Self, FetchFailed> {
         let is = file.metadata().map_err(|_| FailureClass::Incomplete)?;
         if !is.is_file() {
@@ -255,29 +255,30 @@ impl Stamp {
     }
 }
 
-/// Links are followed as long as they stay below the directory, as those of a Kubernetes volume do; the
-/// kernel sees to it at each step, so that nobody can swap one in between. Never waits: not for who
-/// writes into a pipe.
-fn open_below(directory: &Path, path: &Path) -> Result<(fs::File, Stamp), FetchFailed> {
-    // Without it there is no saying which files there are.
+/// Opens `path`, following symlinks only while they stay below `directory`, as in a Kubernetes
+/// volume. The kernel checks every step, so swapping a link cannot race the check. Never blocks,
+/// even on a pipe.
+fn open_below(directory: &Path, path: &Path) -> Result<(fs::File, FileStamp), FetchFailed> {
+    // A missing directory is an unreachable upstream, not a missing key.
     let directory = beneath::open_directory(directory).map_err(|_| FailureClass::Connect)?;
     let opened = beneath::open_file(&directory, path);
     let file = fs::File::from(opened.map_err(failed)?);
-    let stamp = Stamp::of(&file)?;
+    let stamp = FileStamp::of(&file)?;
     Ok((file, stamp))
 }
 
-fn read_whole(file: fs::File, stamp: Stamp) -> Result<Vec<u8>, FetchFailed> {
+fn read_whole(file: fs::File, stamp: FileStamp) -> Result<Vec<u8>, FetchFailed> {
     let mut body = Vec::with_capacity(usize::try_from(stamp.bytes).unwrap_or(0));
     let read = (&file).take(stamp.bytes + 1).read_to_end(&mut body);
     let is_whole = read.is_ok_and(|bytes| bytes as u64 == stamp.bytes);
-    match is_whole && Stamp::of(&file)? == stamp {
-        true => Ok(body),
-        false => Err(FailureClass::Incomplete.into()),
+    if is_whole && FileStamp::of(&file)? == stamp {
+        Ok(body)
+    } else {
+        Err(FailureClass::Incomplete.into())
     }
 }
 
-/// As HTTP would say it.
+/// Maps an OS error to its closest HTTP equivalent.
 fn failed(error: Errno) -> FetchFailed {
     match error {
         Errno::NOENT | Errno::NOTDIR | Errno::NAMETOOLONG => FetchFailed::NOT_FOUND,
@@ -286,7 +287,7 @@ fn failed(error: Errno) -> FetchFailed {
             status: 403,
             retry_after: None,
         },
-        // A link that leads out, or round and round.
+        // A symlink that escapes or loops.
         Errno::XDEV | Errno::LOOP => FailureClass::Redirect.into(),
         // A socket.
         Errno::NXIO => FailureClass::Malformed.into(),

@@ -1,12 +1,12 @@
-//! The way to a loader: one connection for all calls, made when the first one needs it.
+//! The HTTP/2 connection to a loader, dialled on first use and shared by all calls.
 //!
 //! ```text
-//! call ─► lend ─┬─► the connection that is there, or is being made
-//!               └─► a new one: there is none, it ended, or it is a minute old
+//! call ─► checkout ─┬─► the current connection, established or still dialling
+//!                   └─► a new one, if there is none, it has closed, or it is a minute old
 //! ```
-//! Promises that a name that moved is followed, that those who need a connection while it is made wait
-//! for the same one, and that one which left a call without an answer is lent to nobody else. No pings:
-//! gRPC servers take those for an attack and hang up. Must never know what is asked for.
+//! The age limit picks up DNS changes. Concurrent calls share one dial, and a connection that left
+//! a call without a response is not reused. No keepalive pings are sent, because gRPC servers treat
+//! them as abuse and disconnect.
 
 use std::{
     fmt,
@@ -38,17 +38,17 @@ use tower::{BoxError, Service, ServiceExt as _};
 
 use crate::upstream::cause;
 
-/// How long after it was dialled a connection may take another call.
+/// Maximum age at which a connection takes new calls.
 const AGE_MAX: Duration = Duration::from_secs(60);
-/// What one stream and all of them may send before it is read.
+/// HTTP/2 flow control windows.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Response headers, as HTTP/2 counts them.
+/// Maximum size of response headers, as HTTP/2 counts it.
 const HEADER_LIST_BYTES_MAX: u32 = 64 << 10;
 
-pub(super) struct Link {
+pub(super) struct LoaderLink {
     dialer: Arc<Dialer>,
-    dialled: Mutex<Option<Dialled>>,
+    dialled: Mutex<Option<SharedDial>>,
     clock: Clock,
 }
 
@@ -59,29 +59,29 @@ struct Dialer {
 }
 
 #[derive(Clone)]
-struct Dialled {
-    /// On the monotonic clock: no two have the same.
+struct SharedDial {
+    /// On the monotonic clock. Also identifies the connection.
     at: Duration,
     connection: Shared<BoxFuture<'static, Result<Connection, String>>>,
 }
 
-/// HTTP/2, with as many calls as there are. It closes with its last holder.
+/// A multiplexed HTTP/2 connection. It closes when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub(super) struct Connection {
     sender: SendRequest<Body>,
     _driver: Arc<AbortOnDropHandle<()>>,
 }
 
-/// A connection for one call.
-pub(super) struct Lent<'l> {
-    link: &'l Link,
+/// One call's use of the shared connection.
+pub(super) struct ConnectionLease<'l> {
+    link: &'l LoaderLink,
     connection: Connection,
     pub(super) dialled_at: Duration,
-    /// Until it has brought an answer: a call that is given up may be the only sign of it.
+    /// Set until a response arrives: a cancelled call may be the only sign of a dead connection.
     pub(super) is_dead: bool,
 }
 
-impl Link {
+impl LoaderLink {
     pub(super) fn new(
         url: Uri,
         tls: Option<ClientConfig>,
@@ -104,10 +104,10 @@ impl Link {
     }
 
     /// Returns the shared connection, or the reason why it could not be established.
-    pub(super) async fn lend(&self) -> Result<Lent<'_>, String> {
-        let Dialled { at, connection } = self.dialled();
+    pub(super) async fn checkout(&self) -> Result<ConnectionLease<'_>, String> {
+        let SharedDial { at, connection } = self.dialled();
         let connection = connection.await;
-        Ok(Lent {
+        Ok(ConnectionLease {
             link: self,
             connection: connection?,
             dialled_at: at,
@@ -115,17 +115,17 @@ impl Link {
         })
     }
 
-    fn dialled(&self) -> Dialled {
+    fn dialled(&self) -> SharedDial {
         let now = self.clock.monotonic();
         let mut dialled = self.dialled.lock();
         match &*dialled {
             Some(usable) if usable.is_usable(now) => usable.clone(),
             _ => {
-                // It is made also if who needed it is gone.
+                // Spawned, so that the dial completes even if this call is cancelled.
                 let dials = task::spawn(self.dialer.clone().dial());
                 let connection =
                     dials.map(|dialled| dialled.unwrap_or_else(|error| Err(error.to_string())));
-                let new = Dialled {
+                let new = SharedDial {
                     at: now,
                     connection: connection.boxed().shared(),
                 };
@@ -135,13 +135,13 @@ impl Link {
     }
 }
 
-impl fmt::Debug for Link {
+impl fmt::Debug for LoaderLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Link")
     }
 }
 
-impl Dialled {
+impl SharedDial {
     fn is_usable(&self, now: Duration) -> bool {
         let is_open = |made: &Result<Connection, String>| {
             let sender = made.as_ref().map(|connection| &connection.sender);
@@ -159,7 +159,7 @@ impl Dialer {
         }
     }
 
-    /// Every address of the name is tried.
+    /// Connects, trying every address of the host.
     async fn connect(&self) -> Result<Connection, BoxError> {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
@@ -201,7 +201,7 @@ impl Service<Request<Body>> for Connection {
     type Error = hyper::Error;
     type Future = BoxFuture<'static, hyper::Result<Response<Incoming>>>;
 
-    /// Always: what is wrong with it is to be the call's own failure.
+    /// Always ready, so that a connection error surfaces as the call's own failure.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<hyper::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -216,13 +216,13 @@ impl Service<Request<Body>> for Connection {
     }
 }
 
-impl Lent<'_> {
+impl ConnectionLease<'_> {
     pub(super) fn connection(&self) -> Connection {
         self.connection.clone()
     }
 }
 
-impl Drop for Lent<'_> {
+impl Drop for ConnectionLease<'_> {
     fn drop(&mut self) {
         if self.is_dead {
             let mut dialled = self.link.dialled.lock();

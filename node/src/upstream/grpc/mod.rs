@@ -1,13 +1,12 @@
-//! The upstream `grpc`: `holdfast.v1.LoaderService`, which a team serves in the language of its own.
+//! The `grpc` upstream: a client for a user-provided `holdfast.v1.LoaderService`.
 //!
 //! ```text
 //! Batches ─► Load        one key
-//!         └► LoadBatch ─┬► to each key its own result
-//!                       └► the loader has none, or the answer is too large: halves, down to one key
+//!         └► LoadBatch ─┬► one result per key
+//!                       └► unimplemented, or response too large: split in half, down to one key
 //! ```
-//! Promises that what is wrong with one key fails that key alone, that no more calls run at once than
-//! there may be, and that a failure is known by its code: what a loader says beside it reaches nobody.
-//! Must never know what a fetch is for.
+//! A failure of one key does not fail the others, and split batches still respect `max_concurrent`.
+//! Failures are reported by status code only; the loader's message is never passed on.
 
 mod link;
 mod request;
@@ -42,8 +41,8 @@ use url::{Position, Url};
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
-    link::{Connection, Link},
-    request::Question,
+    link::{Connection, LoaderLink},
+    request::KeyRequest,
 };
 use super::{
     Bounds, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Source,
@@ -58,12 +57,12 @@ use crate::upstream::{
 
 const USER_AGENT: HeaderValue =
     HeaderValue::from_static(concat!("holdfast/", env!("CARGO_PKG_VERSION")));
-/// What an answer may need beside its values: keys, tags, etags.
+/// Allowance for the keys, tags and etags in a response.
 const OVERHEAD_BYTES: u64 = 256 << 10;
-/// A loader that had no LoadBatch is asked key by key for so long: the next version may have it.
+/// How long to load keys singly after LoadBatch was unimplemented. An upgrade may add it.
 const WITHOUT_BATCHES_FOR_MS: Millis = 60_000;
 
-/// What the configuration says of a loader.
+/// The configuration of a gRPC upstream.
 #[derive(Debug, Clone)]
 pub struct GrpcSpec {
     pub url: LoaderUrl,
@@ -73,18 +72,18 @@ pub struct GrpcSpec {
     pub bounds: Bounds,
 }
 
-/// Scheme, host and port: where a loader listens.
+/// A loader's scheme, host and port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoaderUrl(Uri);
 
-/// Its text may hold a password, and is in no error.
+/// An invalid loader URL. The error omits the URL, which may contain a password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid loader address: expected http:// or https:// with a host and port, such as https://loader.example.com:50051"
 )]
 pub struct InvalidUrl;
 
-/// Why a loader cannot be an upstream.
+/// Why a gRPC upstream cannot be built.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidGrpc {
     #[error("metadata `{0}` is reserved and cannot be configured")]
@@ -105,18 +104,18 @@ struct Loader {
     url: LoaderUrl,
     bounds: Bounds,
     metadata: HeaderMap,
-    /// Of all that is asked with, beside the key and its captures.
-    asked_with: u64,
-    link: Link,
-    /// Those that may run at once: a batch may become several.
+    /// Hash of the URL and metadata templates. It is stored, so their `Debug` output must not change.
+    config_hash: u64,
+    link: LoaderLink,
+    /// Limits concurrent calls, since one batch may split into several.
     calls: Semaphore,
-    /// Until when it has no LoadBatch, by the monotonic clock in ms.
+    /// LoadBatch is skipped until this time, in ms on the monotonic clock.
     without_batches_until: AtomicU64,
     clock: Clock,
 }
 
-/// What all calls for one batch are made with.
-struct Asked {
+/// The headers and deadline shared by all calls for one batch.
+struct CallContext {
     headers: HeaderMap,
     deadline: Deadline,
 }
@@ -132,14 +131,14 @@ impl From<CallError> for FetchFailed {
     fn from(error: CallError) -> Self {
         match error {
             CallError::Transport(cause) => Self::from(FailureClass::Connect).because(cause),
-            CallError::Status(status) => request::failed_by(&status),
+            CallError::Status(status) => request::status_failure(&status),
         }
     }
 }
 
 type Client = LoaderServiceClient<Connection>;
 type Method<Q, A> = fn(Client, Request<Q>) -> BoxFuture<'static, Result<Response<A>, Status>>;
-type Answer = Result<Fetched, FetchFailed>;
+type KeyResult = Result<Fetched, FetchFailed>;
 
 impl LoaderUrl {
     pub fn parse(text: &str) -> Result<Self, InvalidUrl> {
@@ -176,7 +175,7 @@ impl Kind for GrpcSpec {
         &self.tls.files
     }
 
-    /// A loader is told all of them, however many there are.
+    /// Empty, because a loader receives all captures, however many there are.
     fn captures(&self) -> Vec<(String, usize)> {
         Vec::new()
     }
@@ -190,16 +189,17 @@ impl Kind for GrpcSpec {
 impl Loader {
     fn new(spec: &GrpcSpec, parts: Parts<'_>) -> Result<Self, InvalidGrpc> {
         let clock = parts.shared.clock.clone();
-        let tls = match spec.url.is_encrypted() {
-            true => Some(spec.tls.client(&parts.shared.system_roots)?),
-            false => None,
+        let tls = if spec.url.is_encrypted() {
+            Some(spec.tls.client(&parts.shared.system_roots)?)
+        } else {
+            None
         };
         let connect_timeout = spec.bounds.connect_timeout;
         Ok(Self {
             name: parts.name.to_owned(),
             metadata: metadata(&spec.metadata, parts.secrets)?,
-            asked_with: xxh3_64(format!("{} {:?}", spec.url, spec.metadata).as_bytes()),
-            link: Link::new(spec.url.0.clone(), tls, connect_timeout, clock.clone()),
+            config_hash: xxh3_64(format!("{} {:?}", spec.url, spec.metadata).as_bytes()),
+            link: LoaderLink::new(spec.url.0.clone(), tls, connect_timeout, clock.clone()),
             url: spec.url.clone(),
             bounds: spec.bounds,
             calls: Semaphore::new(parts.limits.max_concurrent),
@@ -208,54 +208,56 @@ impl Loader {
         })
     }
 
-    /// An answer for each, in their order.
+    /// Returns one result per key, in order.
     fn load_all<'a>(
         &'a self,
         wanted: &'a [Wanted],
-        asked: &'a Asked,
-    ) -> BoxFuture<'a, Vec<Answer>> {
+        context: &'a CallContext,
+    ) -> BoxFuture<'a, Vec<KeyResult>> {
         let load = async move {
             if let [one] = wanted {
-                return vec![self.load(one, asked).await];
+                return vec![self.load(one, context).await];
             }
-            if let Some(answers) = self.load_batch(wanted, asked).await {
+            if let Some(answers) = self.load_batch(wanted, context).await {
                 return answers;
             }
             let (some, others) = wanted.split_at(wanted.len() / 2);
-            let (some, others) = (self.load_all(some, asked), self.load_all(others, asked));
+            let (some, others) = (self.load_all(some, context), self.load_all(others, context));
             let (some, others) = join(some, others).await;
             [some, others].concat()
         };
         load.boxed()
     }
 
-    async fn load(&self, wanted: &Wanted, asked: &Asked) -> Answer {
-        let question = Question::of(wanted, self.asked_with);
-        let loaded = self.call(question.request.clone(), asked, |mut client, request| {
+    async fn load(&self, wanted: &Wanted, context: &CallContext) -> KeyResult {
+        let question = KeyRequest::of(wanted, self.config_hash);
+        let loaded = self.call(question.request.clone(), context, |mut client, request| {
             async move { client.load(request).await }.boxed()
         });
-        // One that hangs is given up while there is time for the answers of the others.
-        let loaded = asked.deadline.limit(loaded).await;
+        // Time out a hanging key early enough to return the other keys' results.
+        let loaded = context.deadline.limit(loaded).await;
         match loaded.map_err(|_| FailureClass::Timeout)? {
-            Ok(response) => question.answered(response),
+            Ok(response) => question.parse_response(response),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// `None` if fewer have to be asked for at once.
-    async fn load_batch(&self, wanted: &[Wanted], asked: &Asked) -> Option<Vec<Answer>> {
+    /// Calls LoadBatch. Returns `None` if the batch must be split.
+    async fn load_batch(&self, wanted: &[Wanted], context: &CallContext) -> Option<Vec<KeyResult>> {
         if self.clock.monotonic_ms() < self.without_batches_until.load(Ordering::Relaxed) {
             return None;
         }
-        let questions = wanted.iter().map(|one| Question::of(one, self.asked_with));
-        let questions: Vec<Question> = questions.collect();
+        let questions = wanted
+            .iter()
+            .map(|one| KeyRequest::of(one, self.config_hash));
+        let questions: Vec<KeyRequest> = questions.collect();
         let requests = questions.iter().map(|one| one.request.clone()).collect();
         let batch = LoadBatchRequest { requests };
-        let loaded = self.call(batch, asked, |mut client, request| {
+        let loaded = self.call(batch, context, |mut client, request| {
             async move { client.load_batch(request).await }.boxed()
         });
         match loaded.await {
-            Ok(response) => Some(request::all_answered(&questions, response)),
+            Ok(response) => Some(request::parse_batch(&questions, response)),
             Err(CallError::Status(status)) if status.code() == Code::Unimplemented => {
                 let until = self.clock.monotonic_ms() + WITHOUT_BATCHES_FOR_MS;
                 if self.without_batches_until.swap(until, Ordering::Relaxed) == 0 {
@@ -267,7 +269,7 @@ impl Loader {
                 }
                 None
             }
-            // Together they are too large; or one of them is not there, and it says so of all.
+            // The response is too large, or the loader failed the whole batch for one missing key.
             Err(CallError::Status(status))
                 if matches!(status.code(), Code::OutOfRange | Code::NotFound) =>
             {
@@ -277,24 +279,24 @@ impl Loader {
         }
     }
 
-    /// One call. What was asked over a used connection that ended without an answer is asked once
-    /// more over a new one: loaders restart, and loading changes nothing.
+    /// Makes one call. If a reused connection closes without a response, retries on a new one:
+    /// loaders restart, and loading has no side effects.
     async fn call<Q: Clone, A>(
         &self,
         question: Q,
-        asked: &Asked,
+        context: &CallContext,
         method: Method<Q, A>,
     ) -> Result<A, CallError> {
         // Never closed.
         let _call = self.calls.acquire().await.ok();
         let began_at = self.clock.monotonic();
         loop {
-            let mut lent = self.link.lend().await.map_err(CallError::Transport)?;
-            let client = LoaderServiceClient::with_origin(lent.connection(), self.url.0.clone())
+            let mut lease = self.link.checkout().await.map_err(CallError::Transport)?;
+            let client = LoaderServiceClient::with_origin(lease.connection(), self.url.0.clone())
                 .max_decoding_message_size(self.message_bytes_max());
-            let answered = method(client, asked.request(question.clone())).await;
+            let answered = method(client, context.request(question.clone())).await;
             match answered {
-                // With a source it is no word of the loader's.
+                // A status with a source comes from the transport, not from the loader.
                 Err(status) if status.source().is_some() => {
                     let cause = status.source().map(cause::chain).unwrap_or_default();
                     tracing::debug!(
@@ -302,12 +304,12 @@ impl Loader {
                         cause,
                         "a call ended without a response"
                     );
-                    if lent.dialled_at >= began_at {
+                    if lease.dialled_at >= began_at {
                         return Err(CallError::Transport(cause));
                     }
                 }
                 answered => {
-                    lent.is_dead = false;
+                    lease.is_dead = false;
                     if let Err(status) = &answered {
                         tracing::debug!(upstream = self.name, code = ?status.code(), "a call failed");
                     }
@@ -319,7 +321,7 @@ impl Loader {
         }
     }
 
-    /// Of one value or of a batch.
+    /// Returns the size limit for a response, single or batched.
     fn message_bytes_max(&self) -> usize {
         usize::try_from(self.bounds.max_body_bytes + OVERHEAD_BYTES).unwrap_or(usize::MAX)
     }
@@ -330,18 +332,18 @@ impl BatchSource for Loader {
         &'a self,
         wanted: &'a [Wanted],
         headers: &'a HeaderMap,
-    ) -> BoxFuture<'a, Result<Vec<Answer>, FetchFailed>> {
-        let mut asked = Asked {
+    ) -> BoxFuture<'a, Result<Vec<KeyResult>, FetchFailed>> {
+        let mut context = CallContext {
             headers: HeaderMap::from_iter([(header::USER_AGENT, USER_AGENT)]),
             deadline: self.clock.deadline(self.bounds.fetch_timeout * 9 / 10),
         };
-        asked.headers.extend(headers.clone());
-        asked.headers.extend(self.metadata.clone());
-        async move { Ok(self.load_all(wanted, &asked).await) }.boxed()
+        context.headers.extend(headers.clone());
+        context.headers.extend(self.metadata.clone());
+        async move { Ok(self.load_all(wanted, &context).await) }.boxed()
     }
 }
 
-impl Asked {
+impl CallContext {
     fn request<Q>(&self, question: Q) -> Request<Q> {
         let metadata = MetadataMap::from_headers(self.headers.clone());
         let mut request = Request::from_parts(metadata, Extensions::new(), question);
@@ -350,7 +352,7 @@ impl Asked {
     }
 }
 
-/// Each counts as a secret wherever it is logged.
+/// Builds the configured metadata. All values are marked sensitive, to keep them out of logs.
 fn metadata(
     configured: &[(String, TextTemplate)],
     secrets: &Secrets,
@@ -375,7 +377,7 @@ fn metadata(
     Ok(metadata)
 }
 
-/// What HTTP/2 and gRPC say themselves, and what would have to be bytes in base64.
+/// Returns whether HTTP/2 or gRPC sets this header, or it is binary metadata that needs base64.
 fn is_reserved(name: &HeaderName) -> bool {
     const OURS: [HeaderName; 7] = [
         header::HOST,

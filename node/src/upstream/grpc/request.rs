@@ -1,7 +1,6 @@
-//! What a loader is asked for one key, and what its answer is worth.
+//! Builds loader requests and converts the responses into fetch results.
 //!
-//! Promises that an answer holds for its own key only, and that one which makes no sense is none.
-//! Must never know how it came.
+//! A result applies only to its own key, and an inconsistent response is a failure.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -10,7 +9,7 @@ use holdfast_proto::{
     peer::Validators,
     v1::{
         FailureClass, LoadBatchResponse, LoadError, LoadRequest, LoadResponse,
-        load_batch_result::Result as OfKey, load_response::Result as Loaded,
+        load_batch_result::Result as BatchEntry, load_response::Result as Loaded,
     },
 };
 use http::HeaderValue;
@@ -18,24 +17,24 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::Answer;
+use super::KeyResult;
 use crate::upstream::{Content, FetchFailed, Fetched, Said, Value, batches::Wanted};
 
-/// A longer one is none: it would be stored with each entry.
+/// Longer etags are ignored, because one is stored with each entry.
 const ETAG_BYTES_MAX: usize = 256;
 
-/// One key as a loader is asked for it.
-pub(super) struct Question {
+/// The loader request for one key.
+pub(super) struct KeyRequest {
     pub(super) request: LoadRequest,
-    /// Of all that decides what its value is: etags of another question say nothing.
+    /// Hash of the configuration and captures. An etag obtained under another hash is not sent.
     source: u64,
 }
 
-impl Question {
-    /// `asked_with` is the same for all keys of a loader.
-    pub(super) fn of(wanted: &Wanted, asked_with: u64) -> Self {
+impl KeyRequest {
+    /// `config_hash` is the same for all keys of a loader.
+    pub(super) fn of(wanted: &Wanted, config_hash: u64) -> Self {
         let captures = wanted.captures.iter();
-        let source = captures.fold(asked_with, |seed, part| xxh3_64_with_seed(part, seed));
+        let source = captures.fold(config_hash, |seed, part| xxh3_64_with_seed(part, seed));
         let known = wanted.known.as_ref();
         let known = known.filter(|known| known.source == source);
         Self {
@@ -48,7 +47,7 @@ impl Question {
         }
     }
 
-    pub(super) fn answered(&self, response: LoadResponse) -> Answer {
+    pub(super) fn parse_response(&self, response: LoadResponse) -> KeyResult {
         let is_conditional = !self.request.etag.is_empty();
         let content = match response.result {
             Some(Loaded::Value(body)) if is_content_type(&response.content_type) => {
@@ -84,13 +83,13 @@ impl Question {
     }
 }
 
-/// To each its own, in their order. Of two results for one key the last counts.
-pub(super) fn all_answered(questions: &[Question], response: LoadBatchResponse) -> Vec<Answer> {
+/// Returns one result per request, in order. If a key has several results, the last wins.
+pub(super) fn parse_batch(questions: &[KeyRequest], response: LoadBatchResponse) -> Vec<KeyResult> {
     let results = response.results.into_iter();
     let mut results: HashMap<_, _> = results.map(|result| (result.key, result.result)).collect();
-    let answer = |question: &Question| match results.remove(&question.request.key).flatten() {
-        Some(OfKey::Response(response)) => question.answered(response),
-        Some(OfKey::Error(LoadError { code, retry_after })) => {
+    let answer = |question: &KeyRequest| match results.remove(&question.request.key).flatten() {
+        Some(BatchEntry::Response(response)) => question.parse_response(response),
+        Some(BatchEntry::Error(LoadError { code, retry_after })) => {
             Err(failed(Code::from_i32(code), retry_after.map(duration)))
         }
         None => Err(malformed("a batch without a result for the key")),
@@ -98,7 +97,7 @@ pub(super) fn all_answered(questions: &[Question], response: LoadBatchResponse) 
     questions.iter().map(answer).collect()
 }
 
-pub(super) fn failed_by(status: &Status) -> FetchFailed {
+pub(super) fn status_failure(status: &Status) -> FetchFailed {
     let retry = status.get_details_retry_info();
     failed(status.code(), retry.and_then(|retry| retry.retry_delay))
 }
@@ -119,7 +118,7 @@ fn failed(code: Code, retry_after: Option<Duration>) -> FetchFailed {
     ))
 }
 
-/// Codes have the HTTP statuses that google.rpc.Code gives them.
+/// Maps a gRPC code to a failure, using the HTTP statuses from `google.rpc.Code`.
 fn classify(code: Code, retry_after: Option<Duration>) -> FetchFailed {
     let status = match code {
         Code::Unavailable => {
@@ -130,9 +129,9 @@ fn classify(code: Code, retry_after: Option<Duration>) -> FetchFailed {
         }
         Code::DeadlineExceeded => return FailureClass::Timeout.into(),
         Code::Cancelled => return FailureClass::Incomplete.into(),
-        // As our own reader says it of what is beyond its bound.
+        // tonic uses this code for a message over the size limit.
         Code::OutOfRange => return FailureClass::TooLarge.into(),
-        // It says that nothing went wrong, where it had to say what.
+        // An error result must not have the code OK.
         Code::Ok => return FailureClass::Malformed.into(),
         Code::NotFound => return FetchFailed::NOT_FOUND,
         Code::InvalidArgument | Code::FailedPrecondition => 400,
@@ -150,12 +149,12 @@ fn classify(code: Code, retry_after: Option<Duration>) -> FetchFailed {
     }
 }
 
-/// Below nothing is nothing.
+/// Converts a duration, clamping negative values to zero.
 fn duration(said: prost_types::Duration) -> Duration {
     said.try_into().unwrap_or_default()
 }
 
-/// It goes into headers, on other doors.
+/// Checks a content type, which the HTTP APIs later send as a header.
 fn is_content_type(text: &str) -> bool {
     text.len() <= CONTENT_TYPE_BYTES_MAX && HeaderValue::from_str(text).is_ok()
 }
@@ -167,14 +166,14 @@ mod tests {
 
     use super::*;
 
-    fn question(captures: &[&'static str], known: Option<&Validators>) -> Question {
+    fn question(captures: &[&'static str], known: Option<&Validators>) -> KeyRequest {
         let captures = captures.iter().map(|&part| part.into()).collect();
         let wanted = Wanted {
             key: Key::new("user/7").unwrap(),
             captures,
             known: known.cloned(),
         };
-        Question::of(&wanted, 1)
+        KeyRequest::of(&wanted, 1)
     }
 
     fn value(body: &'static str) -> LoadResponse {
@@ -184,7 +183,7 @@ mod tests {
         }
     }
 
-    fn class(answer: Answer) -> FailureClass {
+    fn class(answer: KeyResult) -> FailureClass {
         answer.unwrap_err().class
     }
 
@@ -196,7 +195,7 @@ mod tests {
             etag: "e".into(),
             ..value("v")
         };
-        let known = first.answered(response).unwrap().validators.unwrap();
+        let known = first.parse_response(response).unwrap().validators.unwrap();
         assert_eq!(question(&["7"], Some(&known)).request.etag, "e");
         // The policy's pattern is another one since.
         assert_eq!(question(&["user", "7"], Some(&known)).request.etag, "");
@@ -204,7 +203,7 @@ mod tests {
             etag: "e".repeat(ETAG_BYTES_MAX + 1),
             ..value("v")
         };
-        assert_eq!(first.answered(response).unwrap().validators, None);
+        assert_eq!(first.parse_response(response).unwrap().validators, None);
     }
 
     #[test]
@@ -220,7 +219,7 @@ mod tests {
             Some(Loaded::NotModified(false)),
             Some(Loaded::NotFound(false)),
         ] {
-            let answered = first.answered(says(result.clone()));
+            let answered = first.parse_response(says(result.clone()));
             assert_eq!(class(answered), FailureClass::Malformed, "{result:?}");
         }
         for content_type in ["a\nb".to_owned(), "t".repeat(CONTENT_TYPE_BYTES_MAX + 1)] {
@@ -228,9 +227,12 @@ mod tests {
                 content_type,
                 ..value("v")
             };
-            assert_eq!(class(first.answered(response)), FailureClass::Malformed);
+            assert_eq!(
+                class(first.parse_response(response)),
+                FailureClass::Malformed
+            );
         }
-        let none = first.answered(says(Some(Loaded::NotFound(true))));
+        let none = first.parse_response(says(Some(Loaded::NotFound(true))));
         assert_eq!(none, Err(FetchFailed::NOT_FOUND));
     }
 
@@ -255,7 +257,7 @@ mod tests {
                 class,
                 status,
                 retry_after,
-            } = failed_by(&status);
+            } = status_failure(&status);
             (class, status, retry_after)
         };
         assert_eq!(of(Code::Unavailable), (FailureClass::Connect, 0, delay));
@@ -272,24 +274,24 @@ mod tests {
 
     #[test]
     fn in_a_batch_each_key_has_its_own_result_and_those_of_others_are_nobodys() {
-        let asked = |key: &str| Question::of(&wanted(key), 1);
+        let asked = |key: &str| KeyRequest::of(&wanted(key), 1);
         let questions = ["a", "b", "c"].map(asked);
         let result = |key: &'static str, result| LoadBatchResult {
             key: key.into(),
             result,
         };
         let results = vec![
-            result("x", Some(OfKey::Response(value("of nobody")))),
-            result("c", Some(OfKey::Response(value("of c")))),
+            result("x", Some(BatchEntry::Response(value("of nobody")))),
+            result("c", Some(BatchEntry::Response(value("of c")))),
             result(
                 "a",
-                Some(OfKey::Error(LoadError {
+                Some(BatchEntry::Error(LoadError {
                     code: 16,
                     retry_after: None,
                 })),
             ),
         ];
-        let answers = all_answered(&questions, LoadBatchResponse { results });
+        let answers = parse_batch(&questions, LoadBatchResponse { results });
         let [a, b, c] = answers.try_into().unwrap();
         assert_eq!(a.unwrap_err().status, 401);
         assert_eq!(class(b), FailureClass::Malformed);

@@ -1,7 +1,7 @@
-//! Requests to origins over connections that are used again, and their answers read whole.
+//! Sends requests over pooled connections and reads response bodies.
 //!
-//! Promises that a request is sent twice only over a used connection that ended without an answer, and
-//! that a body is bounded while it streams. Must never know what an answer is for.
+//! A request is retried only if a reused connection closed without a response. The body size limit
+//! is enforced while streaming.
 
 use std::{error::Error as _, io, time::Duration};
 
@@ -20,36 +20,36 @@ use super::{
     origin::Origin,
     pool::Pool,
     proxy::ProxyError,
-    redirect::Reach,
-    request::Asked,
+    redirect::AddressPolicy,
+    request::OriginRequest,
 };
 use crate::upstream::{
     FetchFailed,
-    bodies::{Held, ROOM_FREE_BYTES, Room},
+    bodies::{BodyBudget, BodyPermit, UNBUDGETED_BYTES},
     cause,
 };
 
-/// An answer that is not wanted is read so far and so long, to keep its connection.
+/// Limits for draining an unwanted body so that its connection can be reused.
 const DRAIN_BYTES_MAX: u64 = 16 << 10;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The connections of one upstream.
+/// The HTTP client of one upstream.
 #[derive(Debug)]
 pub(super) struct Client {
-    /// Of the upstream.
+    /// The upstream's name.
     name: String,
     dialer: Dialer,
     pool: Pool,
-    pub(super) room: Room,
+    pub(super) budget: BodyBudget,
     clock: Clock,
 }
 
-/// The head of an answer, and the connection that its body comes over.
-pub(super) type Answered = (Response<Incoming>, Connection);
+/// A response whose body is unread, and the connection that carries it.
+pub(super) type OpenResponse = (Response<Incoming>, Connection);
 
-/// Why there is no answer.
+/// Why a request got no complete response.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NoAnswer {
+pub(super) enum RequestError {
     #[error(transparent)]
     Dial(#[from] DialError),
     #[error("no valid response: {0}")]
@@ -61,61 +61,77 @@ pub(super) enum NoAnswer {
 }
 
 impl Client {
-    /// Keeps so many connections that are idle.
+    /// Creates a client that keeps up to `idle_max` idle connections.
     pub(super) fn new(name: &str, dialer: Dialer, idle_max: usize, clock: &Clock) -> Self {
         Self {
             name: name.to_owned(),
             dialer,
-            pool: Pool::keeping(idle_max),
-            room: Room::default(),
+            pool: Pool::with_idle_max(idle_max),
+            budget: BodyBudget::default(),
             clock: clock.clone(),
         }
     }
 
-    /// One request and the head of its answer. An origin closes idle connections when it likes,
-    /// perhaps just now: what was sent over a used one that ended without an answer is sent once more
-    /// over a new one. So may be any GET (RFC 9110 §9.2.2), and any other method that an upstream is
-    /// asked with: that is a read too, which each refresh sends again.
-    pub(super) async fn send(&self, asked: &Asked, reach: &Reach) -> Result<Answered, FetchFailed> {
-        let answered = Box::pin(self.try_to_send(asked, reach)).await;
+    /// Sends a request and returns the response head. An origin may close an idle connection at any
+    /// time, so a request on a reused connection that closes without a response is retried once on
+    /// a new one. This is safe for GET (RFC 9110 §9.2.2) and for the other configured methods,
+    /// which are also reads that every refresh repeats.
+    pub(super) async fn send(
+        &self,
+        request: &OriginRequest,
+        policy: &AddressPolicy,
+    ) -> Result<OpenResponse, FetchFailed> {
+        let answered = Box::pin(self.try_to_send(request, policy)).await;
         let (response, connection) = answered.map_err(|error| self.failed(&error))?;
         let status = response.status();
         if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED
             && self.dialer.forwarding_proxy(&connection.origin).is_some()
         {
-            return Err(self.failed(&NoAnswer::Dial(ProxyError::Refused(status).into())));
+            return Err(self.failed(&RequestError::Dial(ProxyError::Refused(status).into())));
         }
         Ok((response, connection))
     }
 
-    async fn try_to_send(&self, asked: &Asked, reach: &Reach) -> Result<Answered, NoAnswer> {
-        let origin = Origin::of(&asked.url).ok_or(NoAnswer::Url)?;
+    async fn try_to_send(
+        &self,
+        request: &OriginRequest,
+        policy: &AddressPolicy,
+    ) -> Result<OpenResponse, RequestError> {
+        let origin = Origin::of(&request.url).ok_or(RequestError::Url)?;
         let proxy = self.dialer.forwarding_proxy(&origin);
         let now = self.clock.monotonic();
-        if let Some(mut used) = self.pool.take(&origin, reach, now).await {
+        if let Some(mut used) = self.pool.take(&origin, policy, now).await {
             match used
-                .send(asked.to_send(used.is_http2(), proxy).ok_or(NoAnswer::Url)?)
+                .send(
+                    request
+                        .to_send(used.is_http2(), proxy)
+                        .ok_or(RequestError::Url)?,
+                )
                 .await
             {
-                Ok(answer) => return Ok((answer, used)),
-                Err(error) if !ended_unanswered(&error) => return Err(error.into()),
+                Ok(response) => return Ok((response, used)),
+                Err(error) if !closed_without_response(&error) => return Err(error.into()),
                 Err(error) => {
                     let upstream = self.name.as_str();
                     tracing::debug!(upstream, %error, "a reused connection closed; retrying on a new one");
                 }
             }
         }
-        let mut new = self.dialer.dial(&origin, reach).await?;
+        let mut new = self.dialer.dial(&origin, policy).await?;
         if let Some(shared) = new.share() {
             self.keep(shared);
         }
-        let answer = new
-            .send(asked.to_send(new.is_http2(), proxy).ok_or(NoAnswer::Url)?)
+        let response = new
+            .send(
+                request
+                    .to_send(new.is_http2(), proxy)
+                    .ok_or(RequestError::Url)?,
+            )
             .await?;
-        Ok((answer, new))
+        Ok((response, new))
     }
 
-    /// All of a body, as it comes. Beyond what any may hold it first waits for room, once.
+    /// Reads a whole body. Reserves `reserve_bytes` once it grows past `UNBUDGETED_BYTES`.
     ///
     /// Many servers close TLS without `close_notify`, which looks like truncation (RFC 9112 §9.8).
     /// Set `allows_abrupt_end` for a close-delimited body whose format proves that it is complete.
@@ -123,18 +139,18 @@ impl Client {
         &self,
         mut body: Incoming,
         bytes_max: u64,
-        room_bytes: u64,
+        reserve_bytes: u64,
         allows_abrupt_end: bool,
-    ) -> Result<(Bytes, Option<Held>), FetchFailed> {
+    ) -> Result<(Bytes, Option<BodyPermit>), FetchFailed> {
         let mut held = None;
         let mut read = BytesMut::new();
         while let Some(frame) = body.frame().await {
             let frame = match frame {
                 Ok(frame) => frame,
                 Err(error) if allows_abrupt_end && is_unexpected_eof(&error) => break,
-                Err(error) => return Err(self.failed(&NoAnswer::Body(error))),
+                Err(error) => return Err(self.failed(&RequestError::Body(error))),
             };
-            // What is no data are trailers, which nobody asked for.
+            // Ignore trailers.
             let Ok(data) = frame.into_data() else {
                 continue;
             };
@@ -142,23 +158,22 @@ impl Client {
             if bytes > bytes_max {
                 return Err(FailureClass::TooLarge.into());
             }
-            if bytes > ROOM_FREE_BYTES && held.is_none() {
-                held = self.room.hold(room_bytes).await;
+            if bytes > UNBUDGETED_BYTES && held.is_none() {
+                held = self.budget.reserve(reserve_bytes).await;
             }
             read.extend_from_slice(&data);
         }
         Ok((read.freeze(), held))
     }
 
-    /// For another request: its last answer was read to the end.
+    /// Returns a connection to the pool. Its last response must have been read to the end.
     pub(super) fn keep(&self, connection: Connection) {
         self.pool.put(connection, self.clock.monotonic());
     }
 
-    /// Reads what nobody wants, if it is little and comes at once: then its connection can be used
-    /// again.
-    pub(super) async fn drain(&self, (answer, connection): Answered) {
-        let mut body = answer.into_body();
+    /// Discards a body if it is small and arrives quickly, so that its connection can be reused.
+    pub(super) async fn drain(&self, (response, connection): OpenResponse) {
+        let mut body = response.into_body();
         if body
             .size_hint()
             .exact()
@@ -177,15 +192,15 @@ impl Client {
         }
     }
 
-    /// The cause goes to the log; no URL is in it, for a key would be in that.
-    fn failed(&self, error: &NoAnswer) -> FetchFailed {
+    /// Logs the error and converts it. The cause omits the URL, which would contain the key.
+    fn failed(&self, error: &RequestError) -> FetchFailed {
         let cause = cause::chain(error);
         tracing::debug!(upstream = self.name, cause, "fetch failed");
         FetchFailed::from(error.class()).because(cause)
     }
 }
 
-impl NoAnswer {
+impl RequestError {
     fn class(&self) -> FailureClass {
         match self {
             Self::Dial(error) => error.class(),
@@ -202,9 +217,9 @@ fn is_unexpected_eof(error: &hyper::Error) -> bool {
     source.is_some_and(|source| source.kind() == io::ErrorKind::UnexpectedEof)
 }
 
-/// Whether the connection ended with no answer on it. What an origin did answer, if only by ending
-/// the one stream, it is not asked again.
-fn ended_unanswered(error: &hyper::Error) -> bool {
+/// Returns whether the connection closed without a response. A stream reset other than
+/// `REFUSED_STREAM` counts as a response and is not retried.
+fn closed_without_response(error: &hyper::Error) -> bool {
     let cause = error.source().and_then(|cause| cause.downcast_ref());
     let was_answered = cause
         .is_some_and(|h2: &h2::Error| h2.is_reset() && h2.reason() != Some(Reason::REFUSED_STREAM));

@@ -1,7 +1,6 @@
-//! One connection to an origin: HTTP/1.1 with a request at a time, or HTTP/2 shared by many.
+//! A connection to an origin: HTTP/1.1 with one request at a time, or multiplexed HTTP/2.
 //!
-//! Promises that the socket closes with the last holder: a fetch that is given up gives up its
-//! connection. Must never know what is asked for, or who else waits.
+//! The socket closes when its last handle is dropped, so a cancelled fetch releases its connection.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -18,25 +17,25 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::origin::Origin;
 
-/// A request with all of its body.
-pub(super) type Sent = Request<Full<Bytes>>;
+/// A request with a buffered body, ready to send.
+pub(super) type WireRequest = Request<Full<Bytes>>;
 
-/// A connection over which nothing comes for so long is asked whether it lives …
+/// An HTTP/2 connection that is silent for this long is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
-/// … and is closed without an answer after so long.
+/// The connection is closed if a ping gets no reply within this time.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// What one stream and all of them may send before it is read.
+/// HTTP/2 flow control windows.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Response headers, as HTTP/2 counts them.
+/// Maximum size of response headers, as HTTP/2 counts it.
 const HEADER_LIST_BYTES_MAX: u32 = 64 << 10;
-/// An HTTP/1.1 connection is idle a moment after its last body ended, when its task has run.
+/// After a body ends, an HTTP/1.1 connection becomes ready only once its task has run.
 const READY_TIMEOUT: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) origin: Origin,
-    /// What was dialled: names may lead elsewhere by now. `None` for a Unix socket, or a name that a
+    /// The dialled address; DNS may have changed since. `None` for a Unix socket, or a name that a
     /// proxy resolved.
     pub(super) address: Option<SocketAddr>,
     /// On the monotonic clock.
@@ -88,7 +87,7 @@ impl Connection {
         })
     }
 
-    /// Another holder of the same connection, if it can have many.
+    /// Returns another handle to an HTTP/2 connection, or `None` for HTTP/1.1.
     pub(super) fn share(&self) -> Option<Self> {
         let Sender::Http2(sender) = &self.sender else {
             return None;
@@ -112,7 +111,7 @@ impl Connection {
         }
     }
 
-    /// Whether it takes another request.
+    /// Returns whether the connection can take another request.
     pub(super) async fn is_ready(&mut self) -> bool {
         let ready = async {
             match &mut self.sender {
@@ -123,8 +122,8 @@ impl Connection {
         matches!(tokio::time::timeout(READY_TIMEOUT, ready).await, Ok(Ok(())))
     }
 
-    /// Returns with the head of the answer; this must live until its body is read.
-    pub(super) async fn send(&mut self, request: Sent) -> hyper::Result<Response<Incoming>> {
+    /// Returns the response head. `self` must stay alive until the body has been read.
+    pub(super) async fn send(&mut self, request: WireRequest) -> hyper::Result<Response<Incoming>> {
         match &mut self.sender {
             Sender::Http1(sender) => sender.send_request(request).await,
             Sender::Http2(sender) => sender.send_request(request).await,

@@ -1,10 +1,8 @@
-//! A new connection: the name resolved, every address of it tried, TLS where it is asked for.
+//! Opens connections: DNS, Happy Eyeballs (RFC 8305), proxies and TLS, within the connect timeout.
 //!
-//! Promises an end within the connect timeout, that one dead address of several costs a quarter of
-//! a second (RFC 8305), and that no address is dialled that the request may not reach: it is the
-//! address that is judged, not the name. Where the configuration names a Unix socket, everything goes
-//! there and nothing to the network. A proxy resolves names itself, so behind one only literal addresses
-//! are judged. Must never know what is asked for.
+//! The request's `AddressPolicy` is checked against resolved addresses, not names. A proxy resolves
+//! names itself, so behind one only literal addresses are checked. If a Unix socket is configured,
+//! all connections go there and none to the network.
 
 use std::{
     fmt, io,
@@ -30,30 +28,30 @@ use super::{
     connection::Connection,
     origin::Origin,
     proxy::{Proxy, ProxyError},
-    redirect::Reach,
+    redirect::AddressPolicy,
 };
 
-/// How long an address may be tried alone (RFC 8305 §5).
+/// The head start of each address over the next (RFC 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// Addresses of one name that are tried.
+/// Maximum number of addresses tried for one name.
 pub(in crate::upstream) const ADDRESSES_MAX: usize = 16;
-/// Look-ups of one upstream at a time. They take threads that disk reads need too, and one that
-/// hangs keeps its thread though nobody waits for it.
+/// Maximum concurrent DNS lookups per upstream. They share threads with disk reads, and a hung
+/// lookup keeps its thread even after its fetch is cancelled.
 const LOOK_UPS_MAX: usize = 4;
 
 pub(super) struct Dialer {
-    /// Instead of every host.
+    /// A Unix socket that replaces every host.
     socket: Option<PathBuf>,
     proxy: Option<Proxy>,
     tls: TlsConnector,
-    /// Where a redirect leads away from who may know our certificate.
-    tls_elsewhere: TlsConnector,
+    /// Has no client certificate. Used after a redirect away from the configured origin.
+    anonymous_tls: TlsConnector,
     connect_timeout: Duration,
     look_ups: Arc<Semaphore>,
     clock: Clock,
 }
 
-/// Why there is no connection.
+/// Why a connection could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DialError {
     #[error("no connection within connect_timeout")]
@@ -82,7 +80,7 @@ impl Dialer {
         Self {
             socket: None,
             proxy: None,
-            tls_elsewhere: tls.clone(),
+            anonymous_tls: tls.clone(),
             tls,
             connect_timeout,
             look_ups: Arc::new(Semaphore::new(LOOK_UPS_MAX)),
@@ -90,14 +88,14 @@ impl Dialer {
         }
     }
 
-    pub(super) fn anonymous_elsewhere(self, tls: ClientConfig) -> Self {
+    pub(super) fn with_anonymous_tls(self, tls: ClientConfig) -> Self {
         Self {
-            tls_elsewhere: TlsConnector::from(Arc::new(tls)),
+            anonymous_tls: TlsConnector::from(Arc::new(tls)),
             ..self
         }
     }
 
-    pub(super) fn through(self, socket: Option<PathBuf>) -> Self {
+    pub(super) fn with_socket(self, socket: Option<PathBuf>) -> Self {
         Self { socket, ..self }
     }
 
@@ -115,23 +113,29 @@ impl Dialer {
     pub(super) async fn dial(
         &self,
         origin: &Origin,
-        reach: &Reach,
+        policy: &AddressPolicy,
     ) -> Result<Connection, DialError> {
-        tokio::time::timeout(self.connect_timeout, Box::pin(self.connect(origin, reach)))
+        tokio::time::timeout(self.connect_timeout, Box::pin(self.connect(origin, policy)))
             .await
             .unwrap_or(Err(DialError::Timeout))
     }
 
-    async fn connect(&self, origin: &Origin, reach: &Reach) -> Result<Connection, DialError> {
+    async fn connect(
+        &self,
+        origin: &Origin,
+        policy: &AddressPolicy,
+    ) -> Result<Connection, DialError> {
         let dialled_at = self.clock.monotonic();
         if let Some(socket) = &self.socket {
             let stream = UnixStream::connect(socket).await;
             let stream = stream.map_err(DialError::Connect)?;
-            return self.speak(stream, origin, reach, None, dialled_at).await;
+            return self
+                .handshake(stream, origin, policy, None, dialled_at)
+                .await;
         }
         if let Some(proxy) = &self.proxy {
             let address = origin.literal_address();
-            if address.is_some_and(|address| !reach.permits(address)) {
+            if address.is_some_and(|address| !policy.permits(address)) {
                 return Err(DialError::Forbidden);
             }
             let stream = self
@@ -139,38 +143,42 @@ impl Dialer {
                 .await
                 .map_err(ProxyError::Connect)?;
             if proxy.forwards_to(origin) {
-                return self.speak(stream, origin, reach, address, dialled_at).await;
+                return self
+                    .handshake(stream, origin, policy, address, dialled_at)
+                    .await;
             }
             let tunnel = proxy.tunnel(stream, origin).await?;
-            return self.speak(tunnel, origin, reach, address, dialled_at).await;
+            return self
+                .handshake(tunnel, origin, policy, address, dialled_at)
+                .await;
         }
         let mut addresses = self.resolve(origin).await.map_err(DialError::Resolve)?;
-        addresses.retain(|address| reach.permits(*address));
+        addresses.retain(|address| policy.permits(*address));
         if addresses.is_empty() {
             return Err(DialError::Forbidden);
         }
-        let stream = first_to_answer(interleaved(addresses))
+        let stream = connect_first(interleaved(addresses))
             .await
             .map_err(DialError::Connect)?;
         let address = stream.peer_addr().map_err(DialError::Connect)?;
         stream.set_nodelay(true).map_err(DialError::Connect)?;
-        self.speak(stream, origin, reach, Some(address), dialled_at)
+        self.handshake(stream, origin, policy, Some(address), dialled_at)
             .await
     }
 
     async fn connect_to_proxy(&self, proxy: &Proxy) -> io::Result<TcpStream> {
         let addresses = self.resolve(&proxy.address).await?;
-        let stream = first_to_answer(interleaved(addresses)).await?;
+        let stream = connect_first(interleaved(addresses)).await?;
         stream.set_nodelay(true)?;
         Ok(stream)
     }
 
-    /// TLS where the url asks for it, and HTTP.
-    async fn speak(
+    /// Performs the TLS handshake, if the origin uses TLS, and then the HTTP handshake.
+    async fn handshake(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         origin: &Origin,
-        reach: &Reach,
+        policy: &AddressPolicy,
         address: Option<SocketAddr>,
         dialled_at: Duration,
     ) -> Result<Connection, DialError> {
@@ -178,9 +186,10 @@ impl Dialer {
         if !origin.is_tls {
             return Ok(Connection::open(stream, false, own, address, dialled_at).await?);
         }
-        let tls = match reach.is_home(origin) {
-            true => &self.tls,
-            false => &self.tls_elsewhere,
+        let tls = if policy.is_home(origin) {
+            &self.tls
+        } else {
+            &self.anonymous_tls
         };
         let stream = tls
             .connect(server_name(&origin.host)?, stream)
@@ -190,7 +199,7 @@ impl Dialer {
         Ok(Connection::open(stream, is_http2, own, address, dialled_at).await?)
     }
 
-    /// At least one address.
+    /// Resolves the origin to at least one address.
     async fn resolve(&self, origin: &Origin) -> io::Result<Vec<SocketAddr>> {
         let port = origin.port;
         let name = match &origin.host {
@@ -254,8 +263,8 @@ fn server_name(host: &Host) -> Result<ServerName<'static>, DialError> {
     }
 }
 
-/// The families in turn, the system's first choice first: of a host whose IPv6 is dead the second
-/// address tried is IPv4 (RFC 8305 §4).
+/// Alternates address families, starting with the system's first choice, so that a host with broken
+/// IPv6 gets IPv4 on the second attempt (RFC 8305 §4).
 pub(in crate::upstream) fn interleaved(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let first_is_ipv6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let (preferred, others): (Vec<_>, Vec<_>) = addresses
@@ -271,8 +280,8 @@ pub(in crate::upstream) fn interleaved(addresses: Vec<SocketAddr>) -> Vec<Socket
     in_turn
 }
 
-/// Each is given a head start over the next; one that fails gives way at once.
-pub(in crate::upstream) async fn first_to_answer(
+/// Races connection attempts with staggered starts. A failed attempt starts the next at once.
+pub(in crate::upstream) async fn connect_first(
     addresses: Vec<SocketAddr>,
 ) -> io::Result<TcpStream> {
     let mut ahead = addresses.into_iter().peekable();
@@ -331,11 +340,11 @@ mod tests {
         {
             waiting.push(stream);
         }
-        let reached = first_to_answer(vec![refused, full, good]);
+        let reached = connect_first(vec![refused, full, good]);
         let reached = tokio::time::timeout(Duration::from_secs(20), reached).await;
         let reached = reached.expect("the silent one is overtaken").unwrap();
         assert_eq!(reached.peer_addr().unwrap(), good);
-        assert!(first_to_answer(vec![refused, refused]).await.is_err());
-        assert!(first_to_answer(Vec::new()).await.is_err());
+        assert!(connect_first(vec![refused, refused]).await.is_err());
+        assert!(connect_first(Vec::new()).await.is_err());
     }
 }

@@ -1,10 +1,7 @@
-//! What the head of an answer says of how long its value is good: `Cache-Control`, `Age`, `Expires`
-//! and the validators of RFC 9111 and RFC 5861, as a cache that all of an application shares reads
-//! them.
+//! Parses `Cache-Control`, `Age`, `Expires` and validators as a shared cache (RFC 9111, RFC 5861).
 //!
-//! Promises that what makes no sense never makes a value live longer: a lifetime that cannot be read
-//! is none (RFC 9111 §4.2.1). `private` says nothing here: the application asked for the value, and
-//! it is the application that is given it.
+//! Invalid input never extends a lifetime: an unparsable lifetime is zero (RFC 9111 §4.2.1).
+//! `private` is ignored, because the value goes only to the application that requested it.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -16,13 +13,13 @@ use crate::upstream::{
     directives::{ExplicitSettings, interpret, millis},
 };
 
-/// RFC 9111 §1.2.2: a number of seconds that is too large counts as this.
+/// Larger numbers of seconds are clamped to this (RFC 9111 §1.2.2).
 const SECONDS_MAX: u64 = 1 << 31;
-/// A longer validator is none: it would be stored with each entry.
+/// Longer validators are ignored, because they are stored with each entry.
 const VALIDATOR_BYTES_MAX: usize = 256;
 
-/// The answer's own words, whatever the policy makes of them.
-pub(super) fn said(headers: &HeaderMap) -> Said {
+/// Returns the response's caching instructions, before any policy is applied.
+pub(super) fn parse(headers: &HeaderMap) -> Said {
     Said {
         age: age(headers),
         no_store: CacheControl::of(headers).no_store,
@@ -58,8 +55,7 @@ pub(super) fn cache_directives(headers: &HeaderMap) -> Directives {
     }
 }
 
-/// What a later request may ask with whether the value is still the same. `source` is of what this
-/// one was asked for with.
+/// Returns the validators for a later conditional request. `source` identifies this request.
 pub(super) fn validators(headers: &HeaderMap, source: u64) -> Option<Validators> {
     let text = |name: HeaderName| {
         let text = headers.get(name)?.to_str().ok()?.trim();
@@ -70,15 +66,15 @@ pub(super) fn validators(headers: &HeaderMap, source: u64) -> Option<Validators>
     let (etag, last_modified) = (text(header::ETAG), text(header::LAST_MODIFIED));
     (etag.is_some() || last_modified.is_some()).then(|| Validators {
         etag: etag.unwrap_or_default(),
-        // Sent back as it came, so that its form is the origin's own.
+        // Kept verbatim, so that the origin gets its own format back.
         last_modified: last_modified.unwrap_or_default(),
         source,
     })
 }
 
-/// Asks whether the value that these are of is still the same (RFC 9110 §13.1). Who knows the first
-/// header ignores the second.
-pub(super) fn ask_whether(known: &Validators, headers: &mut HeaderMap) {
+/// Adds conditional headers (RFC 9110 §13.1). A server that supports `If-None-Match` ignores
+/// `If-Modified-Since`.
+pub(super) fn make_conditional(known: &Validators, headers: &mut HeaderMap) {
     let both = [
         (header::IF_NONE_MATCH, &known.etag),
         (header::IF_MODIFIED_SINCE, &known.last_modified),
@@ -94,7 +90,7 @@ pub(super) fn is_conditional(headers: &HeaderMap) -> bool {
     headers.contains_key(header::IF_NONE_MATCH) || headers.contains_key(header::IF_MODIFIED_SINCE)
 }
 
-/// The directives that matter here. Of one that is repeated the first counts (RFC 9111 §4.2.1).
+/// The supported directives. If one is repeated, the first wins (RFC 9111 §4.2.1).
 #[derive(Debug, Default)]
 struct CacheControl {
     max_age: Option<Duration>,
@@ -110,7 +106,7 @@ impl CacheControl {
     fn of(headers: &HeaderMap) -> Self {
         let mut control = Self::default();
         for line in headers.get_all(header::CACHE_CONTROL) {
-            // Bytes that are no ASCII are in no directive that matters.
+            // No supported directive contains non-ASCII bytes.
             let line = String::from_utf8_lossy(line.as_bytes());
             for (name, argument) in directives(&line) {
                 control.take(&name, argument.as_deref());
@@ -129,7 +125,7 @@ impl CacheControl {
             "stale-while-revalidate" => seconds(&mut self.stale_while_revalidate),
             "stale-if-error" => seconds(&mut self.stale_if_error),
             "no-store" => self.no_store = true,
-            // With an argument it names header fields only, of which none is kept.
+            // With an argument it applies only to header fields, which are not stored.
             "no-cache" => self.no_cache |= argument.is_none(),
             "must-revalidate" | "proxy-revalidate" => self.must_revalidate = true,
             _ => {}
@@ -137,7 +133,7 @@ impl CacheControl {
     }
 }
 
-/// The directives of one line, their names in lower case, each with its argument, quoted or not.
+/// Splits a header line into lowercase directive names and their unquoted arguments.
 pub(super) fn directives(line: &str) -> Vec<(String, Option<String>)> {
     let mut directives = Vec::new();
     let mut rest = line;
@@ -151,7 +147,7 @@ pub(super) fn directives(line: &str) -> Vec<(String, Option<String>)> {
             argument = Some(read);
             rest = left;
         }
-        // Whatever stands behind a quoted argument belongs to nothing.
+        // Skip anything between a quoted argument and the next comma.
         rest = rest.find(',').map_or("", |comma| &rest[comma + 1..]);
         if !name.is_empty() {
             directives.push((name, argument));
@@ -160,7 +156,7 @@ pub(super) fn directives(line: &str) -> Vec<(String, Option<String>)> {
     directives
 }
 
-/// A token or a quoted string (RFC 9110 §5.6), and what follows it.
+/// Parses a token or a quoted string (RFC 9110 §5.6) and returns it with the remaining text.
 fn argument_of(text: &str) -> (String, &str) {
     let text = text.trim_start();
     let Some(quoted) = text.strip_prefix('"') else {
@@ -180,17 +176,18 @@ fn argument_of(text: &str) -> (String, &str) {
             _ => argument.push(character),
         }
     }
-    // It never ends: nothing in it can be trusted, and nothing follows.
+    // An unterminated string is discarded with the rest of the line.
     (String::new(), "")
 }
 
-/// What is no number is no time at all.
+/// Parses a number of seconds. Invalid input is zero.
 fn delta_seconds(text: &str) -> Duration {
     let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let seconds = match is_number {
-        // More digits than a u64 holds are beyond the bound too.
-        true => text.parse().unwrap_or(SECONDS_MAX).min(SECONDS_MAX),
-        false => 0,
+    let seconds = if is_number {
+        // A number that overflows `u64` is clamped too.
+        text.parse().unwrap_or(SECONDS_MAX).min(SECONDS_MAX)
+    } else {
+        0
     };
     Duration::from_secs(seconds)
 }
@@ -222,7 +219,7 @@ mod tests {
     }
 
     fn said(pairs: &[(&str, &str)]) -> Said {
-        super::said(&headers(pairs))
+        super::parse(&headers(pairs))
     }
 
     fn control(line: &str) -> Said {
@@ -337,13 +334,13 @@ mod tests {
         let found = validators(&headers(&pairs), 7).unwrap();
         assert_eq!(found.source, 7);
         let mut asked = HeaderMap::new();
-        ask_whether(&found, &mut asked);
+        make_conditional(&found, &mut asked);
         let wanted = [("if-none-match", "W/\"v 1\""), ("if-modified-since", date)];
         assert_eq!(asked, headers(&wanted));
 
         let only_date = validators(&headers(&[("etag", &long), pairs[1]]), 7).unwrap();
         let mut asked = HeaderMap::new();
-        ask_whether(&only_date, &mut asked);
+        make_conditional(&only_date, &mut asked);
         assert_eq!(asked, headers(&wanted[1..]));
         assert_eq!(validators(&headers(&[("etag", &long)]), 7), None);
         assert_eq!(validators(&headers(&[("etag", "")]), 7), None);

@@ -1,8 +1,7 @@
-//! The headers that the configuration adds to each request.
+//! Validates and fills the configured request headers.
 //!
-//! Promises that none of them changes how a message is framed, where it goes or which part of a
-//! value it asks for, that only codings are asked for that can be undone, and that each counts as a
-//! secret wherever it is logged.
+//! They cannot change a message's framing or destination, request part of a value, or accept a
+//! coding that cannot be decoded. All are marked sensitive, to keep them out of logs.
 
 use std::{collections::HashSet, hash::Hash};
 
@@ -20,8 +19,7 @@ use crate::upstream::{
 pub(super) const USER_AGENT: HeaderValue =
     HeaderValue::from_static(concat!("holdfast/", env!("CARGO_PKG_VERSION")));
 
-/// Headers that say how a message is framed, where it goes, or which part of a value is asked for
-/// and when: ours to set.
+/// Headers that cannot be configured: they control the connection, framing, ranges or conditions.
 const RESERVED: [HeaderName; 12] = [
     header::CONNECTION,
     header::CONTENT_LENGTH,
@@ -37,11 +35,11 @@ const RESERVED: [HeaderName; 12] = [
     header::IF_UNMODIFIED_SINCE,
 ];
 
-/// Checked, in the order of the configuration.
+/// Validated header templates, in configuration order.
 #[derive(Debug)]
-pub(super) struct Headers(Vec<(HeaderName, TextTemplate)>);
+pub(super) struct HeaderTemplates(Vec<(HeaderName, TextTemplate)>);
 
-impl Headers {
+impl HeaderTemplates {
     pub(super) fn check(
         headers: &[(String, TextTemplate)],
         secrets: &Secrets,
@@ -71,7 +69,7 @@ impl Headers {
         }
     }
 
-    /// Ours, the caller's over them, and the configuration's over both.
+    /// Builds a request's headers. Configured ones override `extra`, which overrides the defaults.
     pub(super) fn fill(
         &self,
         key: &Key,
@@ -101,7 +99,7 @@ pub(crate) fn is_valid_host(value: &TextTemplate) -> bool {
     })
 }
 
-/// What every request says, also one to a host that may not know the others.
+/// Returns the default headers, which are safe to send to any host.
 pub(super) fn plain() -> HeaderMap {
     HeaderMap::from_iter([
         (header::ACCEPT, HeaderValue::from_static("*/*")),
@@ -118,7 +116,7 @@ pub(super) fn repeated<T: Eq + Hash + Copy>(mut items: impl Iterator<Item = T>) 
     items.find(|item| !seen.insert(*item))
 }
 
-/// `gzip, zstd;q=0.5` and the like: what is asked for must be understood.
+/// Checks that an `Accept-Encoding` such as `gzip, zstd;q=0.5` lists only supported codings.
 fn check_codings(template: &TextTemplate) -> Result<(), InvalidHttp> {
     let text = template.literal().unwrap_or_default();
     let is_known = |item: &str| {
@@ -141,7 +139,7 @@ mod tests {
     fn each_configured_header_counts_as_a_secret() {
         let template = TextTemplate::parse("{key} of hunter2").unwrap();
         let configured = [("x-user".to_owned(), template)];
-        let headers = Headers::check(&configured, &Secrets::default()).unwrap();
+        let headers = HeaderTemplates::check(&configured, &Secrets::default()).unwrap();
         let key = Key::new("k").unwrap();
         let filled = headers
             .fill(&key, &[], &HeaderMap::new(), &Secrets::default())

@@ -1,14 +1,14 @@
-//! The upstream `http`: one request, followed through redirects, its answer read whole or not at all.
+//! The `http` upstream: sends a request, follows redirects and reads the complete response.
 //!
 //! ```text
-//! fetch ─► headers, body ─► client ─┬─► pool ─► connection      answer ─► read ─► coding ─► body
+//! fetch ─► headers, body ─► client ─┬─► pool ─► connection    response ─► read ─► coding ─► body
 //!                             ▲     └─► dial ─► connection         │
 //!                   ▲         └─────────── redirect ◄──────────────┘
 //!                 auth
 //! ```
-//! Promises one total timeout over everything; a body bounded while it streams; nothing taken from
-//! the environment (no proxy, no netrc, no cookies); and that no header of the configuration ever
-//! reaches another scheme, host or port than the templates'. Must never know what a fetch is for.
+//! One timeout covers the whole fetch, and the body size limit is enforced while streaming. Nothing
+//! is taken from the environment: no proxy, netrc or cookies. Configured headers never reach a
+//! scheme, host or port other than the template's.
 
 pub mod auth;
 mod response;
@@ -44,15 +44,15 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub(crate) use self::headers::is_valid_host;
 use self::{
-    auth::{Auth, Proof},
-    client::{Answered, Client},
+    auth::{Auth, Credentials},
+    client::{Client, OpenResponse},
     dial::Dialer,
-    headers::Headers,
+    headers::HeaderTemplates,
     origin::Origin,
     proxy::Proxy,
-    redirect::{Network, Reach},
-    request::Asked,
-    response::Wanted,
+    redirect::{AddressClass, AddressPolicy},
+    request::OriginRequest,
+    response::BodyInfo,
 };
 pub use self::{
     redirect::OwnListeners,
@@ -60,7 +60,7 @@ pub use self::{
 };
 pub use super::tls::Tls;
 use super::{
-    Content, FetchFailed, FetchResult, Fetched, Parts, Question, Source, bodies::Workers, body,
+    Content, FetchFailed, FetchResult, Fetched, Parts, Question, Source, bodies::BodyWorkers, body,
     coding::Coding,
 };
 use crate::upstream::{
@@ -68,27 +68,27 @@ use crate::upstream::{
     template::{BodyTemplate, Refused, UrlTemplate},
 };
 
-/// Redirects followed by one fetch.
+/// Maximum number of redirects that one fetch follows.
 const REDIRECTS_MAX: usize = 5;
-/// A url that was down is asked last for so long.
+/// How long a failed URL is tried last.
 const DOWN_FOR_MS: u64 = 10_000;
 const REDIRECT_NOT_ALLOWED: &str = "Location is invalid, leaves https, or changes the host or scheme without an entry in `redirects`";
 const BAD_SIGNATURE: &str = "the response's Hawk signature is missing or wrong";
 
-/// One http upstream, with its own connections.
+/// An HTTP upstream with its own connection pool.
 #[derive(Debug)]
 pub struct Http {
     name: String,
     spec: Arc<HttpSpec>,
-    headers: Headers,
+    headers: HeaderTemplates,
     auth: Option<Auth>,
-    /// Of what each request asks with, beside its url.
-    asked_with: u64,
+    /// Hash of the settings other than the URL. It is stored, so their `Debug` output must not change.
+    config_hash: u64,
     secrets: Arc<Secrets>,
     client: Client,
-    workers: Workers,
+    workers: BodyWorkers,
     own_listeners: OwnListeners,
-    /// Until when each url counts as down, by the monotonic clock in ms.
+    /// When each URL stops counting as down, in ms on the monotonic clock.
     down_until: Box<[AtomicU64]>,
     clock: Clock,
 }
@@ -118,11 +118,11 @@ pub enum InvalidHttp {
     Tls(#[from] rustls::Error),
 }
 
-/// One answer that has begun.
-struct Begun {
-    answered: Answered,
-    /// What it was asked with, where that has to be proven.
-    proof: Option<Proof>,
+/// The response at the end of a redirect chain, with its body unread.
+struct FinalResponse {
+    answered: OpenResponse,
+    /// The credentials that the request was sent with.
+    proof: Option<Credentials>,
     is_conditional: bool,
 }
 
@@ -134,7 +134,7 @@ impl Http {
             secrets,
             shared,
         } = parts;
-        let headers = Headers::check(&spec.headers, secrets)?;
+        let headers = HeaderTemplates::check(&spec.headers, secrets)?;
         if let Some(unknown) = spec.verb.body().and_then(|body| undeclared(body, secrets)) {
             return Err(InvalidHttp::NoSuchSecret(unknown.to_owned()));
         }
@@ -148,8 +148,8 @@ impl Http {
         let tls = spec.tls.client(&shared.system_roots)?;
         let anonymous = spec.tls.anonymous().client(&shared.system_roots)?;
         let dialer = Dialer::new(tls, bounds.connect_timeout, clock.clone());
-        let dialer = dialer.anonymous_elsewhere(anonymous);
-        let dialer = dialer.through(spec.socket.clone());
+        let dialer = dialer.with_anonymous_tls(anonymous);
+        let dialer = dialer.with_socket(spec.socket.clone());
         let dialer = dialer.with_proxy(Proxy::of(&spec, secrets)?);
         let HttpSpec {
             headers: sent,
@@ -158,12 +158,12 @@ impl Http {
             select,
             ..
         } = &spec;
-        let asked_with = format!("{sent:?} {auth:?} {select:?} {pointer:?}");
+        let settings = format!("{sent:?} {auth:?} {select:?} {pointer:?}");
         let auth = auth.as_ref().map(|auth| Auth::new(auth, &spec, parts));
         Ok(Self {
             name: name.to_owned(),
             auth: auth.transpose()?,
-            asked_with: xxh3_64(asked_with.as_bytes()),
+            config_hash: xxh3_64(settings.as_bytes()),
             headers,
             secrets: secrets.clone(),
             // One connection for each call that may run at once.
@@ -176,12 +176,12 @@ impl Http {
         })
     }
 
-    /// One url after the other until one answers, those that were down lately last. Each has its share of
-    /// the time that is left.
-    async fn ask_in_order(&self, question: &Question<'_>) -> FetchResult {
+    /// Tries the URLs in order, those that failed recently last. Each gets an equal share of the
+    /// remaining time.
+    async fn fetch_with_failover(&self, question: &Question<'_>) -> FetchResult {
         let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
         if let Some(auth) = &self.auth {
-            // Before any url is asked, so that none counts as down because an issuer is.
+            // Get credentials first, so that an issuer's outage does not mark a URL as down.
             let ready = tokio::time::timeout(deadline.left(), Box::pin(auth.ready())).await;
             ready.map_err(|_| {
                 failure(
@@ -194,14 +194,14 @@ impl Http {
         let is_down = |place: &usize| self.down_until[*place].load(Ordering::Relaxed) > now;
         let mut places: Vec<usize> = (0..self.spec.urls.len()).collect();
         places.sort_by_key(is_down);
-        let mut answer = Err(FailureClass::Refused.into());
-        for (asked, &place) in places.iter().enumerate() {
-            let share = deadline.left() / u32::try_from(places.len() - asked).unwrap_or(u32::MAX);
-            let fetch = Box::pin(self.ask_at(&self.spec.urls[place], question));
+        let mut result = Err(FailureClass::Refused.into());
+        for (tried, &place) in places.iter().enumerate() {
+            let share = deadline.left() / u32::try_from(places.len() - tried).unwrap_or(u32::MAX);
+            let fetch = Box::pin(self.fetch_url(&self.spec.urls[place], question));
             let fetched = tokio::time::timeout(share, fetch).await;
-            answer = fetched.unwrap_or(Err(FailureClass::Timeout.into()));
-            match &answer {
-                Err(failed) if may_be_had_elsewhere(*failed) => {
+            result = fetched.unwrap_or(Err(FailureClass::Timeout.into()));
+            match &result {
+                Err(failed) if should_fail_over(*failed) => {
                     let until = self.clock.monotonic_ms() + DOWN_FOR_MS;
                     self.down_until[place].store(until, Ordering::Relaxed);
                     tracing::debug!(upstream = self.name, place, %failed, "an upstream URL is unavailable");
@@ -209,10 +209,10 @@ impl Http {
                 _ => break,
             }
         }
-        answer
+        result
     }
 
-    async fn ask_at(&self, template: &UrlTemplate, question: &Question<'_>) -> FetchResult {
+    async fn fetch_url(&self, template: &UrlTemplate, question: &Question<'_>) -> FetchResult {
         let &Question {
             key,
             captures,
@@ -233,11 +233,11 @@ impl Http {
             None => Bytes::new(),
         };
         let method = self.spec.verb.method();
-        // Only of what a GET brings can be asked whether it is the same: to another method an origin
-        // answers then that it refuses (RFC 9110 §13.2.2).
+        // Only GET can be revalidated. For other methods, a matching validator gives 412 instead of
+        // 304 (RFC 9110 §13.2.2).
         let source = (method == Method::GET).then(|| self.source(&url));
         if let Some(known) = known.filter(|known| Some(known.source) == source) {
-            freshness::ask_whether(known, &mut headers);
+            freshness::make_conditional(known, &mut headers);
         }
         // The source hash is stored, so secrets go into the URL only after it is computed.
         if template.secrets().next().is_some() {
@@ -245,118 +245,122 @@ impl Http {
                 .fill_with(key, captures, Some(&self.secrets))
                 .map_err(refused)?;
         }
-        let asked = Asked {
+        let request = OriginRequest {
             method,
             url,
             headers,
             body,
         };
-        self.follow(asked, source).await
+        self.follow(request, source).await
     }
 
-    /// Of all that decides what a value is: validators of one that was asked for otherwise say
-    /// nothing. Headers count by their templates, so that no secret is in it.
+    /// Hashes everything that determines the value. Validators obtained under another hash are not
+    /// used. Headers contribute their templates, so the hash covers no secret.
     fn source(&self, url: &Url) -> u64 {
-        xxh3_64_with_seed(url.as_str().as_bytes(), self.asked_with)
+        xxh3_64_with_seed(url.as_str().as_bytes(), self.config_hash)
     }
 
-    /// Follows redirects. The headers stay with the template's own origin, and a chain that left it
-    /// gets them never again: who sends us back chooses the path, and must not choose it for a
-    /// request with our credentials.
-    async fn follow(&self, mut asked: Asked, source: Option<u64>) -> FetchResult {
-        let configured = asked.url.clone();
-        let (mut reach, mut is_at_home) = (Reach::Configured, true);
+    /// Sends the request and follows redirects. Once a chain leaves the configured origin, it never
+    /// gets the configured headers back: a third party must not choose the path of a request that
+    /// carries the upstream's credentials.
+    async fn follow(&self, mut request: OriginRequest, source: Option<u64>) -> FetchResult {
+        let configured = request.url.clone();
+        let (mut policy, mut is_at_home) = (AddressPolicy::Configured, true);
         for _ in 0..=REDIRECTS_MAX {
             let auth = self.auth.as_ref().filter(|_| is_at_home);
-            let (answered, proof) = Box::pin(self.ask(&mut asked, &reach, auth)).await?;
-            let (answer, connection) = &answered;
-            let status = answer.status();
+            let (answered, proof) =
+                Box::pin(self.send_authorized(&mut request, &policy, auth)).await?;
+            let (response, connection) = &answered;
+            let status = response.status();
             if !response::is_redirect(status) {
                 let code = i64::from(status.as_u16());
                 request_span().record("http.response.status_code", code);
-                let begun = Begun {
+                let last = FinalResponse {
                     answered,
                     proof,
-                    is_conditional: freshness::is_conditional(&asked.headers),
+                    is_conditional: freshness::is_conditional(&request.headers),
                 };
-                return Box::pin(self.take(begun, source)).await;
+                return Box::pin(self.read_value(last, source)).await;
             }
-            // Where it leads nobody has signed.
+            // A redirect's target is not covered by the signature.
             if self.auth.as_ref().is_some_and(Auth::wants_signed) {
                 return Err(bad_redirect("`hawk.verify` allows no redirects"));
             }
             let hosts = &self.spec.redirects;
-            let next = asked
-                .redirect_to_virtual_host(answer.headers())
-                .or_else(|| redirect::target(&configured, &asked.url, answer.headers(), hosts))
+            let next = request
+                .redirect_to_virtual_host(response.headers())
+                .or_else(|| redirect::target(&configured, &request.url, response.headers(), hosts))
                 .ok_or_else(|| bad_redirect(REDIRECT_NOT_ALLOWED))?;
-            if let Reach::Configured = reach {
+            if let AddressPolicy::Configured = policy {
                 let address = connection.address;
-                reach = Reach::Redirected {
-                    configured: address.map_or(Network::Elsewhere, |own| Network::of(own.ip())),
+                policy = AddressPolicy::Redirected {
+                    configured: address
+                        .map_or(AddressClass::Other, |own| AddressClass::of(own.ip())),
                     own: self.own_listeners.clone(),
                     home: Origin::of(&configured),
                 };
             }
             self.client.drain(answered).await;
             is_at_home &= next.origin() == configured.origin();
-            asked = asked
+            request = request
                 .redirected(status, next)
                 .ok_or_else(|| bad_redirect("it would send the request body to another origin"))?;
         }
         Err(bad_redirect("too many redirects"))
     }
 
-    /// One request and the head of its answer. Where the origin refuses what proves who asks, it is
-    /// asked again with another proof, once.
-    async fn ask(
+    /// Sends one request. If the origin rejects its credentials, retries once with new ones.
+    async fn send_authorized(
         &self,
-        asked: &mut Asked,
-        reach: &Reach,
+        request: &mut OriginRequest,
+        policy: &AddressPolicy,
         auth: Option<&Auth>,
-    ) -> Result<(Answered, Option<Proof>), FetchFailed> {
+    ) -> Result<(OpenResponse, Option<Credentials>), FetchFailed> {
         let Some(auth) = auth else {
-            return Ok((self.client.send(asked, reach).await?, None));
+            return Ok((self.client.send(request, policy).await?, None));
         };
-        let proof = auth.prove(asked).await?;
-        let answered = self.client.send(asked, reach).await?;
-        let answer = &answered.0;
+        let proof = auth.authorize(request).await?;
+        let answered = self.client.send(request, policy).await?;
+        let response = &answered.0;
         if !matches!(
-            answer.status(),
+            response.status(),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
         ) {
             return Ok((answered, Some(proof)));
         }
         let another =
-            Box::pin(auth.prove_anew(&proof, answer.status(), answer.headers(), asked)).await;
+            Box::pin(auth.reauthorize(&proof, response.status(), response.headers(), request))
+                .await;
         let Some(another) = another else {
             return Ok((answered, Some(proof)));
         };
         self.client.drain(answered).await;
-        let answered = self.client.send(asked, reach).await?;
-        if let (Proof::Token(token), StatusCode::FORBIDDEN) = (&another, answered.0.status()) {
+        let answered = self.client.send(request, policy).await?;
+        if let (Credentials::Token(token), StatusCode::FORBIDDEN) = (&another, answered.0.status())
+        {
             token.mark_forbidden_when_new();
         }
         Ok((answered, Some(another)))
     }
 
-    /// The value that an answer holds, if it is wanted and whole.
-    async fn take(&self, begun: Begun, source: Option<u64>) -> FetchResult {
-        let Begun {
-            answered: (answer, connection),
+    /// Validates the response, reads its body and extracts the value.
+    async fn read_value(&self, last: FinalResponse, source: Option<u64>) -> FetchResult {
+        let FinalResponse {
+            answered: (response, connection),
             proof,
             is_conditional,
-        } = begun;
+        } = last;
         let check = || {
-            let checked = proof.map_or(Ok(None), |proof| proof.check(answer.headers()));
+            let checked = proof.map_or(Ok(None), |proof| proof.check(response.headers()));
             checked.map_err(|class| failure(class, BAD_SIGNATURE))
         };
-        let said = freshness::said(answer.headers());
-        let directives = Some(freshness::cache_directives(answer.headers()));
-        let validators = source.and_then(|source| freshness::validators(answer.headers(), source));
-        if is_conditional && answer.status() == StatusCode::NOT_MODIFIED {
+        let said = freshness::parse(response.headers());
+        let directives = Some(freshness::cache_directives(response.headers()));
+        let validators =
+            source.and_then(|source| freshness::validators(response.headers(), source));
+        if is_conditional && response.status() == StatusCode::NOT_MODIFIED {
             check()?;
-            self.client.drain((answer, connection)).await;
+            self.client.drain((response, connection)).await;
             return Ok((
                 Fetched {
                     content: Content::Unchanged,
@@ -366,33 +370,36 @@ impl Http {
                 directives,
             ));
         }
-        let wanted = match response::judge(&answer, &self.spec) {
-            Ok(wanted) => wanted,
+        let body_info = match response::check_head(&response, &self.spec) {
+            Ok(body_info) => body_info,
             Err(failed) => {
-                self.client.drain((answer, connection)).await;
+                self.client.drain((response, connection)).await;
                 return Err(failed);
             }
         };
         let signed = check()?;
-        let Wanted {
+        let BodyInfo {
             content_type,
             coding,
             body_bytes,
             is_close_delimited,
-        } = wanted;
+        } = body_info;
         let bytes_max = self.spec.bounds.max_body_bytes;
-        // For what is declared, else for the most there may be, and for what that may unpack to.
-        let mut room_bytes = body_bytes.unwrap_or(bytes_max);
+        // Reserve the declared length, or else the limit, plus space for the decompressed body.
+        let mut reserve_bytes = body_bytes.unwrap_or(bytes_max);
         if coding != Coding::Identity {
-            room_bytes += bytes_max;
+            reserve_bytes += bytes_max;
         }
         let is_json = self.spec.pointer.is_some()
             || !self.spec.select.is_empty()
             || body::is_json(&content_type);
         let allows_abrupt_end = is_close_delimited && (is_json || coding != Coding::Identity);
-        let read = self
-            .client
-            .read(answer.into_body(), bytes_max, room_bytes, allows_abrupt_end);
+        let read = self.client.read(
+            response.into_body(),
+            bytes_max,
+            reserve_bytes,
+            allows_abrupt_end,
+        );
         let (body, mut held) = read.await?;
         if is_close_delimited && coding != Coding::Identity && body.is_empty() {
             let cause = "the connection closed before the compressed body began";
@@ -403,7 +410,7 @@ impl Http {
         if coding != Coding::Identity {
             work_bytes = bytes_max;
             if held.is_none() {
-                held = self.client.room.hold(bytes_max).await;
+                held = self.client.budget.reserve(bytes_max).await;
             }
         }
         let spec = self.spec.clone();
@@ -466,7 +473,7 @@ impl Source for Http {
 
     fn fetch_with_directives<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, FetchResult> {
         Box::pin(async move {
-            let fetched = self.ask_in_order(&question).await;
+            let fetched = self.fetch_with_failover(&question).await;
             if let Err(failed) = &fetched {
                 let span = request_span();
                 span.record("error.type", field::display(failed));
@@ -477,13 +484,12 @@ impl Source for Http {
     }
 
     fn cut_backoff_short(&self) {
-        if let Some(Auth::Tokens(tokens)) = &self.auth {
+        if let Some(Auth::TokenSource(tokens)) = &self.auth {
             tokens.cut_backoff_short();
         }
     }
 
-    /// By OpenTelemetry's conventions for HTTP, but for the path and the query, which have a key in
-    /// them.
+    /// Follows OpenTelemetry's HTTP conventions, but omits the path and query, which contain the key.
     fn span(&self, upstream: &str) -> Span {
         let method = self.spec.verb.method();
         tracing::info_span!(
@@ -505,8 +511,8 @@ fn undeclared<'t>(body: &'t BodyTemplate, secrets: &Secrets) -> Option<&'t str> 
     body.secrets().find(|name| secrets.get(name).is_none())
 }
 
-/// Nobody answers, or something in front of who should.
-fn may_be_had_elsewhere(failed: FetchFailed) -> bool {
+/// Returns whether the server or a gateway is unavailable, so that another URL may succeed.
+fn should_fail_over(failed: FetchFailed) -> bool {
     match failed.class {
         FailureClass::Connect | FailureClass::Timeout | FailureClass::Incomplete => true,
         FailureClass::Status => failed.status >= 500,

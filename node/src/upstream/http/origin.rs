@@ -1,4 +1,4 @@
-//! Where a URL leads: what a connection goes to, and what it is found again by.
+//! The origin of a URL, which is the dial target and the connection pool's key.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -13,7 +13,7 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// `None` for what is neither http nor https.
+    /// Returns `None` unless the scheme is http or https.
     pub(super) fn of(url: &Url) -> Option<Self> {
         Some(Self {
             is_tls: match url.scheme() {

@@ -1,56 +1,57 @@
-//! The connections of one upstream that can be used again.
+//! The idle connections of one upstream, bounded in number. None is reused once it is a minute old,
+//! so DNS changes are picked up.
 //!
-//! Promises that none is used that is older than a minute, so that a name that moved is followed,
-//! and that idle ones are few. Must never dial.
+//! `hyper-util`'s pooled client does not fit: it has no maximum age, cannot check a pooled
+//! connection's address against a redirect's `AddressPolicy`, and retries only unsent requests.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::{connection::Connection, origin::Origin, redirect::Reach};
+use super::{connection::Connection, origin::Origin, redirect::AddressPolicy};
 
-/// How long after it was dialled a connection may take another request.
+/// Maximum age at which a connection takes new requests.
 const AGE_MAX: Duration = Duration::from_secs(60);
-/// How often all of them are looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Minimum interval between sweeps for closed and expired connections.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct Pool {
-    idle: Mutex<Idle>,
+    idle: Mutex<IdleConnections>,
     idle_max: usize,
 }
 
 #[derive(Debug, Default)]
-struct Idle {
-    /// The one used last is the last.
+struct IdleConnections {
+    /// Ordered from least to most recently used.
     connections: Vec<Connection>,
-    looked_at: Duration,
+    swept_at: Duration,
 }
 
 impl Pool {
-    pub(super) fn keeping(idle_max: usize) -> Self {
+    pub(super) fn with_idle_max(idle_max: usize) -> Self {
         Self {
             idle: Mutex::default(),
             idle_max,
         }
     }
 
-    /// The latest that leads there, if there is one. `now` is on the monotonic clock.
+    /// Takes the most recently used connection to `origin`. `now` is on the monotonic clock.
     pub(super) async fn take(
         &self,
         origin: &Origin,
-        reach: &Reach,
+        policy: &AddressPolicy,
         now: Duration,
     ) -> Option<Connection> {
         loop {
-            let mut connection = self.take_any(origin, reach, now)?;
+            let mut connection = self.take_any(origin, policy, now)?;
             if connection.is_ready().await {
                 return Some(connection);
             }
         }
     }
 
-    /// One that is used no more, or that others may use too.
+    /// Adds an idle connection, or a handle to a shared HTTP/2 connection.
     pub(super) fn put(&self, connection: Connection, now: Duration) {
         let idle = &mut self.idle.lock().connections;
         let is_known = connection.is_http2()
@@ -62,20 +63,25 @@ impl Pool {
         }
     }
 
-    fn take_any(&self, origin: &Origin, reach: &Reach, now: Duration) -> Option<Connection> {
+    fn take_any(
+        &self,
+        origin: &Origin,
+        policy: &AddressPolicy,
+        now: Duration,
+    ) -> Option<Connection> {
         let mut idle = self.idle.lock();
-        let Idle {
+        let IdleConnections {
             connections,
-            looked_at,
+            swept_at,
         } = &mut *idle;
-        // Those that are seldom taken would stay for ever.
-        if now.saturating_sub(*looked_at) >= LOOK_EVERY {
-            *looked_at = now;
+        // Without a sweep, rarely used connections would stay forever.
+        if now.saturating_sub(*swept_at) >= SWEEP_INTERVAL {
+            *swept_at = now;
             connections.retain(|connection| is_usable(connection, now));
         }
         loop {
             let leads_there = |own: &Connection| {
-                let may_be_reached = own.address.is_none_or(|address| reach.permits(address));
+                let may_be_reached = own.address.is_none_or(|address| policy.permits(address));
                 own.origin == *origin && may_be_reached
             };
             let at = connections.iter().rposition(leads_there)?;

@@ -1,10 +1,9 @@
-//! Where an upstream may send a fetch: an origin that can redirect must not be able to make this
-//! node read what only this node can reach (server-side request forgery).
+//! Restricts redirect targets, to prevent server-side request forgery.
 //!
-//! Promises that a redirect stays with the configured host and scheme unless the configuration
-//! names the other host; that none leads to a loopback, link-local or metadata address unless the
-//! configured host is itself one of that kind, nor ever to this node's own listeners; and that it
-//! is the address dialled that is judged, for a name may say something else the second time.
+//! A redirect must keep the configured host and scheme, unless the configuration lists its host. It
+//! never reaches this node's listeners, and reaches a loopback, link-local or metadata address only
+//! if the configured host is in the same class. The check applies to the dialled address, because a
+//! name may resolve differently each time.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
@@ -19,7 +18,7 @@ use super::origin::Origin;
 /// Longest URL a redirect may lead to.
 const LOCATION_BYTES_MAX: usize = 8 << 10;
 
-/// Services of clouds that hand out credentials, and are at no link-local address.
+/// Cloud metadata services that hand out credentials at addresses that are not link-local.
 const METADATA_V4: [Ipv4Addr; 3] = [
     Ipv4Addr::new(100, 100, 100, 200), // Alibaba
     Ipv4Addr::new(168, 63, 129, 16),   // Azure
@@ -29,39 +28,39 @@ const METADATA_V6: [Ipv6Addr; 2] = [
     Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254), // Amazon
     Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),  // Google
 ];
-/// Amazon's, Google's, Azure's and others': the one link-local address that is worth most.
+/// The link-local metadata address of Amazon, Google, Azure and others.
 const METADATA_LINK_LOCAL: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 
-/// Where this node listens, once it does.
+/// This node's listening addresses, set once they are bound.
 #[derive(Debug, Clone, Default)]
 pub struct OwnListeners(Arc<OnceLock<Vec<SocketAddr>>>);
 
 /// The addresses that one request may reach.
 #[derive(Debug)]
-pub(super) enum Reach {
-    /// All: the operator named the host.
+pub(super) enum AddressPolicy {
+    /// Any address, because the operator configured the host.
     Configured,
-    /// An upstream named it.
+    /// Restricted, because an upstream chose the host.
     Redirected {
-        /// What the configured host's own address is.
-        configured: Network,
+        /// The class of the configured host's address.
+        configured: AddressClass,
         own: OwnListeners,
-        /// What the operator named.
+        /// The configured origin.
         home: Option<Origin>,
     },
 }
 
-/// What an address is to the machine that dials it.
+/// The class of an IP address, as seen from this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Network {
-    Elsewhere,
+pub(super) enum AddressClass {
+    Other,
     Loopback,
     LinkLocal,
     Metadata,
 }
 
 impl OwnListeners {
-    /// Once; a later call changes nothing.
+    /// Sets the addresses. Later calls have no effect.
     pub fn set(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
         _ = self.0.set(addresses.into_iter().collect());
     }
@@ -76,20 +75,20 @@ impl OwnListeners {
     }
 }
 
-impl Reach {
+impl AddressPolicy {
     pub(super) fn permits(&self, address: SocketAddr) -> bool {
         match self {
             Self::Configured => true,
             Self::Redirected {
                 configured, own, ..
             } => {
-                let kind = Network::of(address.ip());
-                (kind == Network::Elsewhere || kind == *configured) && !own.contain(address)
+                let kind = AddressClass::of(address.ip());
+                (kind == AddressClass::Other || kind == *configured) && !own.contain(address)
             }
         }
     }
 
-    /// Whether it is whom the operator named, and not whom an upstream did.
+    /// Returns whether `origin` is the configured one, rather than one chosen by a redirect.
     pub(super) fn is_home(&self, origin: &Origin) -> bool {
         match self {
             Self::Configured => true,
@@ -98,7 +97,7 @@ impl Reach {
     }
 }
 
-impl Network {
+impl AddressClass {
     pub(super) fn of(ip: IpAddr) -> Self {
         match embedded(ip.to_canonical()) {
             // The unspecified address reaches this machine.
@@ -109,13 +108,13 @@ impl Network {
             IpAddr::V6(ip) if METADATA_V6.contains(&ip) => Self::Metadata,
             IpAddr::V4(ip) if ip.is_link_local() => Self::LinkLocal,
             IpAddr::V6(ip) if ip.is_unicast_link_local() => Self::LinkLocal,
-            _ => Self::Elsewhere,
+            _ => Self::Other,
         }
     }
 }
 
-/// Where a redirect leads, if it may be followed at all; `configured` is the upstream's own URL,
-/// and `hosts` are those that its configuration names besides.
+/// Returns a redirect's target if it is allowed. `configured` is the upstream's own URL, and
+/// `hosts` are the additional hosts in its configuration.
 pub(super) fn target(
     configured: &Url,
     from: &Url,
@@ -124,7 +123,7 @@ pub(super) fn target(
 ) -> Option<Url> {
     let location = std::str::from_utf8(headers.get(header::LOCATION)?.as_bytes()).ok()?;
     let mut to = from.join(location).ok()?;
-    // Never sent, and so no part of what is signed.
+    // A fragment is never sent, so it must not be signed either.
     to.set_fragment(None);
     let host = to.host()?.to_owned();
     let is_at_home = configured.host() == to.host() && configured.scheme() == to.scheme();
@@ -137,8 +136,8 @@ pub(super) fn target(
     may_be_followed.then_some(to)
 }
 
-/// The IPv4 address that an IPv6 one stands for, where a translator on the way would take it for
-/// that: NAT64 (RFC 6052) and 6to4 (RFC 3056).
+/// Extracts the IPv4 address from a NAT64 (RFC 6052) or 6to4 (RFC 3056) address, since a translator
+/// would route it there.
 fn embedded(ip: IpAddr) -> IpAddr {
     let IpAddr::V6(v6) = ip else { return ip };
     match v6.octets() {
@@ -148,7 +147,7 @@ fn embedded(ip: IpAddr) -> IpAddr {
     }
 }
 
-/// Whether it is an address of this machine: only those can be bound.
+/// Returns whether `ip` belongs to this machine, by trying to bind it.
 fn is_own(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
@@ -215,28 +214,28 @@ mod tests {
     #[test]
     fn addresses_that_only_this_machine_can_reach_are_known_in_every_spelling() {
         for (ip, kind) in [
-            ("127.0.0.1", Network::Loopback),
-            ("127.9.9.9", Network::Loopback),
-            ("0.0.0.0", Network::Loopback),
-            ("0.1.2.3", Network::Loopback),
-            ("::1", Network::Loopback),
-            ("::", Network::Loopback),
-            ("::ffff:127.0.0.1", Network::Loopback),
-            ("64:ff9b::7f00:1", Network::Loopback),
-            ("2002:7f00:1::", Network::Loopback),
-            ("169.254.169.254", Network::Metadata),
-            ("::ffff:169.254.169.254", Network::Metadata),
-            ("64:ff9b::a9fe:a9fe", Network::Metadata),
-            ("100.100.100.200", Network::Metadata),
-            ("fd00:ec2::254", Network::Metadata),
-            ("169.254.1.1", Network::LinkLocal),
-            ("fe80::1", Network::LinkLocal),
-            ("10.0.0.1", Network::Elsewhere),
-            ("192.168.1.1", Network::Elsewhere),
-            ("93.184.216.34", Network::Elsewhere),
-            ("2606:2800::1", Network::Elsewhere),
+            ("127.0.0.1", AddressClass::Loopback),
+            ("127.9.9.9", AddressClass::Loopback),
+            ("0.0.0.0", AddressClass::Loopback),
+            ("0.1.2.3", AddressClass::Loopback),
+            ("::1", AddressClass::Loopback),
+            ("::", AddressClass::Loopback),
+            ("::ffff:127.0.0.1", AddressClass::Loopback),
+            ("64:ff9b::7f00:1", AddressClass::Loopback),
+            ("2002:7f00:1::", AddressClass::Loopback),
+            ("169.254.169.254", AddressClass::Metadata),
+            ("::ffff:169.254.169.254", AddressClass::Metadata),
+            ("64:ff9b::a9fe:a9fe", AddressClass::Metadata),
+            ("100.100.100.200", AddressClass::Metadata),
+            ("fd00:ec2::254", AddressClass::Metadata),
+            ("169.254.1.1", AddressClass::LinkLocal),
+            ("fe80::1", AddressClass::LinkLocal),
+            ("10.0.0.1", AddressClass::Other),
+            ("192.168.1.1", AddressClass::Other),
+            ("93.184.216.34", AddressClass::Other),
+            ("2606:2800::1", AddressClass::Other),
         ] {
-            assert_eq!(Network::of(ip.parse().unwrap()), kind, "{ip}");
+            assert_eq!(AddressClass::of(ip.parse().unwrap()), kind, "{ip}");
         }
     }
 
@@ -244,27 +243,27 @@ mod tests {
     fn a_redirect_reaches_nothing_of_this_machine_unless_the_configured_host_is_of_that_kind() {
         let own = OwnListeners::default();
         own.set(["127.0.0.1:7400", "0.0.0.0:7402"].map(|text| text.parse().unwrap()));
-        let permits = |configured: Network, address: &str| {
+        let permits = |configured: AddressClass, address: &str| {
             let own = own.clone();
-            Reach::Redirected {
+            AddressPolicy::Redirected {
                 configured,
                 own,
                 home: None,
             }
             .permits(address.parse().unwrap())
         };
-        assert!(permits(Network::Elsewhere, "10.0.0.1:80"));
-        assert!(!permits(Network::Elsewhere, "127.0.0.1:80"));
-        assert!(!permits(Network::Elsewhere, "169.254.169.254:80"));
-        assert!(permits(Network::Loopback, "127.0.0.1:80"));
-        assert!(!permits(Network::Loopback, "169.254.169.254:80"));
-        assert!(!permits(Network::LinkLocal, "169.254.169.254:80"));
+        assert!(permits(AddressClass::Other, "10.0.0.1:80"));
+        assert!(!permits(AddressClass::Other, "127.0.0.1:80"));
+        assert!(!permits(AddressClass::Other, "169.254.169.254:80"));
+        assert!(permits(AddressClass::Loopback, "127.0.0.1:80"));
+        assert!(!permits(AddressClass::Loopback, "169.254.169.254:80"));
+        assert!(!permits(AddressClass::LinkLocal, "169.254.169.254:80"));
         // Its own listeners: by their address, or by any of this machine's if that is a wildcard.
-        assert!(!permits(Network::Loopback, "127.0.0.1:7400"));
-        assert!(!permits(Network::Loopback, "[::ffff:127.0.0.1]:7400"));
-        assert!(permits(Network::Loopback, "127.0.0.2:7400"));
-        assert!(!permits(Network::Loopback, "127.0.0.2:7402"));
-        assert!(permits(Network::Loopback, "10.255.255.254:7402"));
-        assert!(Reach::Configured.permits("127.0.0.1:7400".parse().unwrap()));
+        assert!(!permits(AddressClass::Loopback, "127.0.0.1:7400"));
+        assert!(!permits(AddressClass::Loopback, "[::ffff:127.0.0.1]:7400"));
+        assert!(permits(AddressClass::Loopback, "127.0.0.2:7400"));
+        assert!(!permits(AddressClass::Loopback, "127.0.0.2:7402"));
+        assert!(permits(AddressClass::Loopback, "10.255.255.254:7402"));
+        assert!(AddressPolicy::Configured.permits("127.0.0.1:7400".parse().unwrap()));
     }
 }

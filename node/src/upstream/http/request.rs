@@ -1,7 +1,6 @@
-//! One request, and what becomes of it where a redirect leads.
+//! A request to an origin, and how redirects rewrite it.
 //!
-//! Promises that neither a header of the configuration nor a body ever leaves for another origin than
-//! the one that it was made for. Must never know what comes back.
+//! Configured headers and bodies are never sent to another origin.
 
 use std::borrow::Cow;
 
@@ -13,21 +12,21 @@ use http::{
 use http_body_util::Full;
 use url::{Position, Url};
 
-use super::{connection::Sent, headers, proxy::Proxy, redirect};
+use super::{connection::WireRequest, headers, proxy::Proxy, redirect};
 
-/// What an origin is asked. Has no `Debug`: a body may hold a secret.
+/// A request to an origin. It has no `Debug`, because the body may contain a secret.
 #[derive(Clone)]
-pub(super) struct Asked {
+pub(super) struct OriginRequest {
     pub(super) method: Method,
     pub(super) url: Url,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
 }
 
-impl Asked {
-    /// As a redirect of that status sends it on (RFC 9110 §15.4): a POST that was moved is asked for by
-    /// GET, as everybody does it, and 307 and 308 keep all. `None` if it must not go there: who redirects
-    /// a body to another origin would have it read there.
+impl OriginRequest {
+    /// Rewrites the request for a redirect (RFC 9110 §15.4). 303 switches to GET, as do 301 and 302
+    /// for a POST; 307 and 308 keep the method and body. Returns `None` if the redirect would
+    /// disclose the body to another origin.
     pub(super) fn redirected(mut self, status: StatusCode, to: Url) -> Option<Self> {
         let becomes_get = match status {
             StatusCode::SEE_OTHER => true,
@@ -76,15 +75,15 @@ impl Asked {
         Some(to)
     }
 
-    /// As it is sent. HTTP/1.1 names the path in its first line and the host in a header, HTTP/2 all of
-    /// it in fields of its own. `None` if its URL is too long or has what no request may have.
-    /// A `proxy` that forwards the request gets the absolute URL and its credentials.
-    pub(super) fn to_send(&self, is_http2: bool, proxy: Option<&Proxy>) -> Option<Sent> {
+    /// Builds the request for the connection's HTTP version. A `proxy` that forwards it gets the
+    /// absolute URL and its credentials. Returns `None` if the URL is too long or contains invalid
+    /// characters.
+    pub(super) fn to_send(&self, is_http2: bool, proxy: Option<&Proxy>) -> Option<WireRequest> {
         let mut request = Request::new(Full::new(self.body.clone()));
         *request.method_mut() = self.method.clone();
         *request.headers_mut() = self.headers.clone();
         if self.method != Method::GET {
-            // Also of a body without a byte: some servers wait for one (RFC 9110 §8.6).
+            // Also for an empty body, or some servers wait for one (RFC 9110 §8.6).
             let length = HeaderValue::from(self.body.len());
             request.headers_mut().insert(header::CONTENT_LENGTH, length);
         }
@@ -119,7 +118,7 @@ mod tests {
     use super::*;
 
     fn sent_on(method: &Method, status: u16, to: &str) -> Option<(Method, usize, usize)> {
-        let asked = Asked {
+        let asked = OriginRequest {
             method: method.clone(),
             url: Url::parse("https://h/a").unwrap(),
             headers: HeaderMap::from_iter([

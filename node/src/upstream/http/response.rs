@@ -1,5 +1,4 @@
-//! What the head of an answer says: whether it is wanted, how its body is framed and coded, when to
-//! come again.
+//! Checks a response head: status, framing, content coding and `Retry-After`.
 
 use std::time::Duration;
 
@@ -12,24 +11,24 @@ use http::{
 use super::{HttpSpec, Unframed, failure};
 use crate::upstream::{FetchFailed, coding::Coding};
 
-/// A `Retry-After` beyond this counts as this: an upstream's slip must not silence a key for years.
+/// Caps `Retry-After`, so that an upstream's mistake cannot block a key for years.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// An answer whose body is worth reading.
+/// Describes the body of an accepted response.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct BodyInfo {
     pub(super) content_type: String,
     pub(super) coding: Coding,
-    /// As declared, before decoding.
+    /// The declared length, before decoding.
     pub(super) body_bytes: Option<u64>,
     pub(super) is_close_delimited: bool,
 }
 
-pub(super) fn judge<B: http_body::Body>(
-    answer: &Response<B>,
+pub(super) fn check_head<B: http_body::Body>(
+    response: &Response<B>,
     spec: &HttpSpec,
-) -> Result<Wanted, FetchFailed> {
-    let (status, headers) = (answer.status(), answer.headers());
+) -> Result<BodyInfo, FetchFailed> {
+    let (status, headers) = (response.status(), response.headers());
     if !spec.accept_status.contains(&status) {
         let failed = FetchFailed {
             class: FailureClass::Status,
@@ -44,17 +43,17 @@ pub(super) fn judge<B: http_body::Body>(
         }
         return Err(failed);
     }
-    let is_close_delimited = is_close_delimited(answer);
+    let is_close_delimited = is_close_delimited(response);
     if is_close_delimited && spec.unframed == Unframed::Refuse {
         let cause = "the response has no Content-Length and is not chunked; set `unframed: allow` to accept it";
         return Err(failure(FailureClass::Incomplete, cause));
     }
     let coding = coding(headers)?;
-    let body_bytes = answer.body().size_hint().exact();
+    let body_bytes = response.body().size_hint().exact();
     if body_bytes.is_some_and(|bytes| bytes > spec.bounds.max_body_bytes) {
         return Err(FailureClass::TooLarge.into());
     }
-    Ok(Wanted {
+    Ok(BodyInfo {
         content_type: content_type(headers),
         coding,
         body_bytes,
@@ -86,8 +85,8 @@ pub(super) fn is_redirect(status: StatusCode) -> bool {
     matches!(status.as_u16(), 301 | 302 | 303 | 307 | 308)
 }
 
-/// Whether the message itself says where its body ends. Where only the end of the connection does,
-/// a server that died half-way cannot be told from one that was done (RFC 9112 §8).
+/// Returns whether the message marks the end of its body. Otherwise a server that crashed midway
+/// cannot be told from one that finished (RFC 9112 §8).
 fn is_framed(version: Version, headers: &HeaderMap) -> bool {
     let codings = headers.get_all(header::TRANSFER_ENCODING);
     let is_chunked = codings.iter().next_back().is_some_and(|value| {
@@ -97,8 +96,8 @@ fn is_framed(version: Version, headers: &HeaderMap) -> bool {
     version >= Version::HTTP_2 || headers.contains_key(header::CONTENT_LENGTH) || is_chunked
 }
 
-/// Both forms of RFC 9110 §10.2.3. A date is an instant of the origin's clock, so it counts from
-/// the answer's own `Date` and says nothing without one.
+/// Parses both forms of `Retry-After` (RFC 9110 §10.2.3). A date is on the origin's clock, so it
+/// counts from the response's `Date` and is ignored without one.
 pub(super) fn retry_after(status: StatusCode, headers: &HeaderMap) -> Option<Duration> {
     if !matches!(
         status,
@@ -108,7 +107,7 @@ pub(super) fn retry_after(status: StatusCode, headers: &HeaderMap) -> Option<Dur
     }
     let text = headers.get(header::RETRY_AFTER)?.to_str().ok()?.trim();
     let asked = if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
-        // More digits than a u64 holds are beyond the bound too.
+        // A number that overflows `u64` is clamped too.
         text.parse().map_or(RETRY_AFTER_MAX, Duration::from_secs)
     } else {
         let until = httpdate::parse_http_date(text).ok()?;
@@ -119,7 +118,7 @@ pub(super) fn retry_after(status: StatusCode, headers: &HeaderMap) -> Option<Dur
     Some(asked.min(RETRY_AFTER_MAX))
 }
 
-/// Of one too long for an entry only what stands before its parameters is kept.
+/// Returns the content type, without its parameters if it is otherwise too long to store.
 fn content_type(headers: &HeaderMap) -> String {
     let text = headers
         .get(header::CONTENT_TYPE)

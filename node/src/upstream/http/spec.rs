@@ -1,6 +1,4 @@
-//! What the configuration says of an http upstream.
-//!
-//! Must never know how it is asked.
+//! The configuration of an HTTP upstream.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -16,29 +14,29 @@ use crate::upstream::{
 
 #[derive(Debug, Clone)]
 pub struct HttpSpec {
-    /// As the configuration calls it: `http`, or what is one underneath.
+    /// The kind's name in the configuration: `http`, or a kind built on it.
     pub kind: &'static str,
-    /// Where it is asked, the best first; the next one while that is down.
+    /// URLs in order of preference. Later ones are fallbacks.
     pub urls: Vec<UrlTemplate>,
     pub verb: Verb,
     pub headers: Vec<(String, TextTemplate)>,
     pub auth: Option<AuthSpec>,
-    /// Where in a JSON body the value is.
+    /// The location of the value in a JSON body.
     pub pointer: Option<Pointer>,
-    /// The JSON fields of it to keep; all of it if empty.
+    /// The JSON fields to keep; empty keeps all.
     pub select: Vec<String>,
     /// Statuses whose body is a value.
     pub accept_status: Vec<StatusCode>,
     pub unframed: Unframed,
-    /// Hosts beside the url's own that a redirect may lead to.
+    /// Hosts other than the URL's own that redirects may lead to.
     pub redirects: Vec<Host>,
-    /// The Unix socket that stands for every host.
+    /// A Unix socket that replaces every host.
     pub socket: Option<PathBuf>,
     pub tls: Tls,
     pub bounds: Bounds,
 }
 
-/// How it is asked. Whichever it is, it is a read: it is sent again by each refresh.
+/// The request method and body. The request must be a read, because every refresh repeats it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verb {
     Get,
@@ -46,7 +44,7 @@ pub enum Verb {
     Put(BodyTemplate),
 }
 
-/// What becomes of a body that ends with its connection and says so nowhere else.
+/// Whether to accept a body that is delimited only by the end of the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unframed {
     Refuse,
@@ -57,7 +55,7 @@ impl HttpSpec {
     pub const ACCEPT_STATUS: [StatusCode; 2] =
         [StatusCode::OK, StatusCode::NON_AUTHORITATIVE_INFORMATION];
 
-    /// With every default.
+    /// Creates a configuration with default settings.
     pub fn new(url: UrlTemplate) -> Self {
         Self {
             kind: "http",

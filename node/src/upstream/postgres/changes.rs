@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     connection::Dialer,
-    failure::{NoAnswer, Redacted},
+    failure::{CallError, Redacted},
     query::quoted,
 };
 use crate::upstream::ChangeEvent;
@@ -32,9 +32,9 @@ pub(super) struct Listener {
     channel: String,
     dialer: Arc<Dialer>,
     subscription: Option<Subscription>,
-    /// Before the next connection; none before the first.
+    /// The delay before the next connection attempt; zero for the first.
     pause: Duration,
-    /// Payloads that were no keys.
+    /// The number of payloads that were not valid keys.
     ignored: u64,
 }
 
@@ -101,7 +101,7 @@ impl Listener {
             self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
             let subscribing = Box::pin(subscribe(&self.upstream, &self.dialer, &self.channel));
             let subscribed = tokio::time::timeout(SUBSCRIBE_TIMEOUT, subscribing).await;
-            match subscribed.unwrap_or(Err(NoAnswer::Connect(ConnectError::Timeout))) {
+            match subscribed.unwrap_or(Err(CallError::Connect(ConnectError::Timeout))) {
                 Ok(subscription) => {
                     tracing::info!(
                         upstream = self.upstream,
@@ -119,7 +119,7 @@ impl Listener {
         }
     }
 
-    /// Of one that is often wrong a few lines are enough.
+    /// Counts an invalid payload, and logs only when the count doubles.
     fn ignore(&mut self, error: InvalidKey) {
         self.ignored += 1;
         if self.ignored.is_power_of_two() {
@@ -138,7 +138,7 @@ async fn subscribe(
     upstream: &str,
     dialer: &Arc<Dialer>,
     channel: &str,
-) -> Result<Subscription, NoAnswer> {
+) -> Result<Subscription, CallError> {
     let (client, mut connection) = dialer.dial().await?;
     let listen = format!("LISTEN {}; LISTEN {PROBE_CHANNEL}", quoted(channel));
     drive(&mut connection, client.batch_execute(&listen)).await?;
@@ -158,7 +158,7 @@ async fn probe(upstream: String, dialer: Arc<Dialer>) {
         let notify = format!("NOTIFY {PROBE_CHANNEL}");
         drive(&mut connection, client.batch_execute(&notify)).await?;
         drop(client);
-        Ok::<_, NoAnswer>(connection.await?)
+        Ok::<_, CallError>(connection.await?)
     };
     if let Err(error) = notify.await {
         tracing::debug!(upstream, %error, "cannot send a test notification");

@@ -6,7 +6,7 @@ use holdfast_postgres::{ConnectError, Connection, Connector};
 use rustls::sign::CertifiedKey;
 use tokio_postgres::{CancelToken, Client};
 
-use super::{failure::NoAnswer, server::Server};
+use super::{failure::CallError, server::Server};
 use crate::{
     net::tls::provider,
     upstream::{
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// So many addresses of a name may be silent before the connect timeout is over.
+/// The connect timeout is split so that this many addresses can be tried.
 const ADDRESSES: u32 = 4;
 
 pub(super) struct Dialer {
@@ -58,16 +58,16 @@ impl Dialer {
         })
     }
 
-    /// Somebody has to drive the connection.
-    pub(super) async fn dial(&self) -> Result<(Client, Connection), NoAnswer> {
+    /// Opens a connection, which the caller must drive.
+    pub(super) async fn dial(&self) -> Result<(Client, Connection), CallError> {
         let connecting = Box::pin(self.connector.connect());
         let connected = tokio::time::timeout(self.connect_timeout, connecting).await;
         connected
             .unwrap_or(Err(ConnectError::Timeout))
-            .map_err(NoAnswer::Connect)
+            .map_err(CallError::Connect)
     }
 
-    /// Ends what the server does for a client, if it still does anything.
+    /// Cancels the client's running query, if any.
     pub(super) async fn cancel(&self, running: CancelToken) {
         let cancelled =
             tokio::time::timeout(self.connect_timeout, self.connector.cancel(running)).await;

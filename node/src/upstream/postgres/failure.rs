@@ -1,7 +1,7 @@
-//! Why there is no answer: what it means for who asked, and what an operator is told of it.
+//! Maps PostgreSQL errors to fetch failures and to messages for operators.
 //!
-//! Promises that a parameter's value is never told: an error's details have them, and of some errors the
-//! message itself. Must never know what was asked for.
+//! Parameter values are never logged, so error details are dropped, and so is the message of errors
+//! that may quote a value.
 
 use std::{error::Error as _, fmt};
 
@@ -14,38 +14,38 @@ use tokio_postgres::{
 
 use crate::upstream::FetchFailed;
 
-/// Why a call came to nothing, for all its keys.
+/// An error that fails all keys of a call.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NoAnswer {
+pub(super) enum CallError {
     #[error("cannot connect: {}", connect_failure(.0))]
     Connect(ConnectError),
     #[error("{}", Redacted(.0))]
     Query(#[from] Error),
-    /// It is asked as it should be, and no value can be made of what comes.
+    /// The query is valid SQL, but its shape does not fit the configuration.
     #[error("invalid query: {0}")]
-    Unfit(String),
+    WrongShape(String),
 }
 
-/// An error as it may be logged.
+/// Formats an error without parameter values, for the log.
 pub(super) struct Redacted<'e>(pub(super) &'e Error);
 
-impl NoAnswer {
-    /// Whether the next one may be asked over the same connection, and in the same way.
-    pub(super) fn is_of_one_call(&self) -> bool {
+impl CallError {
+    /// Returns whether the session can be reused after this error.
+    pub(super) fn keeps_session(&self) -> bool {
         match self {
             Self::Query(error) => error.code() == Some(&SqlState::QUERY_CANCELED),
-            Self::Unfit(_) => true,
+            Self::WrongShape(_) => true,
             Self::Connect(_) => false,
         }
     }
 }
 
-impl From<&NoAnswer> for FetchFailed {
-    fn from(why: &NoAnswer) -> Self {
+impl From<&CallError> for FetchFailed {
+    fn from(why: &CallError) -> Self {
         match why {
-            NoAnswer::Connect(_) => FailureClass::Connect.into(),
-            NoAnswer::Unfit(_) => FailureClass::Malformed.into(),
-            NoAnswer::Query(error) => failed(error),
+            CallError::Connect(_) => FailureClass::Connect.into(),
+            CallError::WrongShape(_) => FailureClass::Malformed.into(),
+            CallError::Query(error) => failed(error),
         }
     }
 }
@@ -65,8 +65,8 @@ pub(super) fn key_failure(error: &Error) -> Option<FetchFailed> {
     }
 }
 
-/// By PostgreSQL's classes of errors (its manual, appendix A), in HTTP's words where there are no others:
-/// 503 for what will pass, 500 for what somebody has to mend. Both count for the breaker.
+/// Maps a SQLSTATE class (PostgreSQL manual, appendix A) to a failure class or an HTTP status: 503
+/// if transient, 500 if it needs fixing. Both count towards the circuit breaker.
 fn failed(error: &Error) -> FetchFailed {
     let Some(code) = error.code() else {
         return FailureClass::Connect.into();
@@ -91,7 +91,7 @@ fn status(status: u32) -> FetchFailed {
     }
 }
 
-/// Errors whose message may have a value in it: of data, of constraints, and what functions raise.
+/// Returns whether the message may quote a value: data, constraint and PL/pgSQL errors.
 fn may_show_a_value(error: &DbError) -> bool {
     is_raised(error) || matches!(error.code().code().get(..2), Some("22" | "23" | "P0"))
 }

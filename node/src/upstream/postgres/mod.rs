@@ -1,13 +1,12 @@
-//! The upstream `postgres`: one query for a key, or for many at once, of whose rows the server itself makes
-//! the values.
+//! The `postgres` upstream: runs a query for one key or a batch. The server converts the rows into values.
 //!
 //! ```text
-//! fetch_batch ─► parameters ─► sessions ─┬─ version_query: the same as before ─► unchanged
-//!                                        └─ query ─► to each key its own answer
+//! fetch_batch ─► parameters ─► sessions ─┬─ version_query: same version ─► unchanged
+//!                                        └─ query ─► one result per key
 //! changes ─► LISTEN ─► keys
 //! ```
-//! Promises that nothing of a key is ever part of a statement, that nothing is written there, and that a
-//! call nobody waits for any more is ended on the server too. Must never know who asks, nor when.
+//! Keys are always bound as parameters, never put into SQL text. Queries are read-only, and a
+//! cancelled call is cancelled on the server too.
 
 mod changes;
 mod connection;
@@ -35,10 +34,10 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use self::{
     changes::Listener,
     connection::Dialer,
-    failure::NoAnswer,
-    parameters::Text,
-    query::{Found, Query},
-    sessions::{Lent, Sessions},
+    failure::CallError,
+    parameters::TextParam,
+    query::{KeyResult, Query},
+    sessions::{PooledSession, SessionPool},
     transaction::ReadTransaction,
 };
 pub use self::{
@@ -57,30 +56,30 @@ use crate::upstream::{
     template::{Refused, TextTemplate},
 };
 
-/// Databases have few connections: of all calls at once so many share one.
-const CALLS_OF_A_SESSION: usize = 4;
-/// A longer version is none: it would be stored with each entry.
+/// Database connections are scarce, so there is one per this many of `max_concurrent`.
+const CALLS_PER_SESSION: usize = 4;
+/// Longer versions are ignored, because one is stored with each entry.
 const VERSION_BYTES_MAX: usize = 256;
 
-/// What the configuration says of a PostgreSQL upstream.
+/// The configuration of a PostgreSQL upstream.
 #[derive(Debug, Clone)]
 pub struct PostgresSpec {
     pub server: Server,
-    /// Of secrets only.
+    /// May contain only secrets.
     pub password: Option<TextTemplate>,
     pub tls: Tls,
     pub query: Statement,
-    /// What `$1`, `$2` … are: as many as the statements have.
+    /// Templates for `$1`, `$2` …, one per statement parameter.
     pub params: Vec<TextTemplate>,
     pub result: Shape,
-    /// What it gives is another whenever the value is.
+    /// A query whose result changes whenever the value does.
     pub version_query: Option<Statement>,
     /// The channel whose payloads are keys that have changed.
     pub listen: Option<String>,
     pub bounds: Bounds,
 }
 
-/// Why such an upstream cannot be built.
+/// Why a PostgreSQL upstream cannot be built.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidPostgres {
     #[error("invalid password setting: {0}")]
@@ -95,21 +94,21 @@ struct Postgres {
     params: Vec<TextTemplate>,
     query: Query,
     version_query: Option<Query>,
-    /// Of all that decides what a value is, beside the parameters.
-    asked_with: u64,
+    /// Hash of the server and queries. It is stored, so their `Debug` output must not change.
+    config_hash: u64,
     listen: Option<String>,
     dialer: Arc<Dialer>,
-    sessions: Arc<Sessions>,
-    /// Calls that failed since one did not.
+    sessions: Arc<SessionPool>,
+    /// Consecutive failed calls.
     failures: AtomicU64,
 }
 
-/// One key that can be asked for.
-struct Question<'w> {
-    /// Among all that are wanted.
+/// The query parameters and versions of one key.
+struct KeyQuery<'w> {
+    /// The key's index in the batch.
     place: usize,
-    parameters: Vec<Text>,
-    /// Of what it was asked with.
+    parameters: Vec<TextParam>,
+    /// Hash of the configuration and parameters.
     source: u64,
     known: Option<&'w str>,
     version: Option<String>,
@@ -137,9 +136,10 @@ impl Kind for PostgresSpec {
 
     fn build(&self, parts: Parts<'_>) -> Result<Arc<dyn Source>, InvalidUpstream> {
         let calls = parts.limits.max_concurrent;
-        // As many calls as sessions: a batch that waits for one grows, and its time has not begun.
+        // One call per session, so a batch waits in the queue, where it grows and its timeout has
+        // not started.
         let limits = Limits {
-            max_concurrent: calls.div_ceil(CALLS_OF_A_SESSION),
+            max_concurrent: calls.div_ceil(CALLS_PER_SESSION),
             ..parts.limits
         };
         let parts = Parts { limits, ..parts };
@@ -168,15 +168,15 @@ impl Postgres {
             bytes_max: spec.bounds.max_body_bytes,
             transaction: ReadTransaction::new(spec.bounds.fetch_timeout),
         };
-        let asked_with = (&spec.server, &spec.query, spec.result, &spec.version_query);
+        let settings = (&spec.server, &spec.query, spec.result, &spec.version_query);
         Ok(Self {
             name: parts.name.to_owned(),
             params: spec.params.clone(),
             query: query(&spec.query, spec.result),
             version_query: spec.version_query.as_ref().map(|of| query(of, Shape::Rows)),
-            asked_with: xxh3_64(format!("{asked_with:?}").as_bytes()),
+            config_hash: xxh3_64(format!("{settings:?}").as_bytes()),
             listen: spec.listen.clone(),
-            sessions: Arc::new(Sessions::new(
+            sessions: Arc::new(SessionPool::new(
                 dialer.clone(),
                 parts.limits.max_concurrent,
                 parts.shared.clock.clone(),
@@ -186,22 +186,22 @@ impl Postgres {
         })
     }
 
-    /// `None` if the key cannot be asked for.
-    fn question<'w>(&self, place: usize, wanted: &'w Wanted) -> Option<Question<'w>> {
+    /// Returns `None` if the key cannot be converted into parameters.
+    fn question<'w>(&self, place: usize, wanted: &'w Wanted) -> Option<KeyQuery<'w>> {
         let captures: Vec<&[u8]> = wanted.captures.iter().map(|capture| &**capture).collect();
         let none = Secrets::default();
         let fill = |param: &TextTemplate| {
             let bytes = param.fill_bytes(wanted.key.as_bytes(), &captures, &none);
-            Text::new(bytes.ok()?)
+            TextParam::new(bytes.ok()?)
         };
-        let parameters: Vec<Text> = self.params.iter().map(fill).collect::<Option<_>>()?;
+        let parameters: Vec<TextParam> = self.params.iter().map(fill).collect::<Option<_>>()?;
         let source = parameters
             .iter()
-            .fold(self.asked_with, |source, parameter| {
+            .fold(self.config_hash, |source, parameter| {
                 xxh3_64_with_seed(parameter.as_str().as_bytes(), source)
             });
         let known = wanted.known.as_ref();
-        Some(Question {
+        Some(KeyQuery {
             place,
             parameters,
             source,
@@ -212,21 +212,21 @@ impl Postgres {
         })
     }
 
-    /// To each its answer, but for those that are still the same.
+    /// Fills in `answers`, running the main query only for keys that may have changed.
     async fn ask(
         &self,
-        lent: &mut Lent,
-        questions: Vec<Question<'_>>,
+        pooled: &mut PooledSession,
+        questions: Vec<KeyQuery<'_>>,
         answers: &mut [Result<Fetched, FetchFailed>],
-    ) -> Result<(), NoAnswer> {
-        let session = &mut lent.session;
+    ) -> Result<(), CallError> {
+        let session = &mut pooled.session;
         let mut changed = questions;
         if let Some(version) = &self.version_query {
             let parameters = parameters_of(&changed);
             let versions = version
                 .fetch(&session.client, &mut session.version_sql, &parameters)
                 .await?;
-            changed = compared(changed, versions, answers);
+            changed = filter_changed(changed, versions, answers);
         }
         if changed.is_empty() {
             return Ok(());
@@ -242,15 +242,16 @@ impl Postgres {
         Ok(())
     }
 
-    /// What is the same again and again is said at the first time and at each doubling.
-    fn failed(&self, why: &NoAnswer) -> FetchFailed {
+    /// Converts an error. Consecutive failures are logged as warnings only when their count doubles.
+    fn failed(&self, why: &CallError) -> FetchFailed {
         let (failures, upstream) = (
             self.failures.fetch_add(1, Ordering::Relaxed) + 1,
             &self.name,
         );
-        match failures.is_power_of_two() {
-            true => tracing::warn!(upstream, failures, %why, "database query failed"),
-            false => tracing::debug!(upstream, failures, %why, "database query failed"),
+        if failures.is_power_of_two() {
+            tracing::warn!(upstream, failures, %why, "database query failed");
+        } else {
+            tracing::debug!(upstream, failures, %why, "database query failed");
         }
         FetchFailed::from(why).because(why)
     }
@@ -265,27 +266,28 @@ impl BatchSource for Postgres {
         Box::pin(async move {
             let mut answers = vec![Err(FailureClass::Refused.into()); wanted.len()];
             let questions = wanted.iter().enumerate();
-            let questions: Vec<Question<'_>> = questions
+            let questions: Vec<KeyQuery<'_>> = questions
                 .filter_map(|(place, wanted)| self.question(place, wanted))
                 .collect();
             if questions.is_empty() {
                 return Ok(answers);
             }
-            let mut lent = self
+            let mut pooled = self
                 .sessions
-                .lend()
+                .checkout()
                 .await
                 .map_err(|why| self.failed(&why))?;
-            match self.ask(&mut lent, questions, &mut answers).await {
+            match self.ask(&mut pooled, questions, &mut answers).await {
                 Ok(()) => {
-                    lent.keep();
+                    pooled.keep();
                     self.failures.store(0, Ordering::Relaxed);
                     Ok(answers)
                 }
                 Err(why) => {
-                    match why.is_of_one_call() {
-                        true => lent.keep(),
-                        false => lent.close(),
+                    if why.keeps_session() {
+                        pooled.keep();
+                    } else {
+                        pooled.close();
                     }
                     Err(self.failed(&why))
                 }
@@ -310,8 +312,8 @@ impl BatchSource for Postgres {
     }
 }
 
-impl Question<'_> {
-    fn answer(&self, found: Found) -> Result<Fetched, FetchFailed> {
+impl KeyQuery<'_> {
+    fn answer(&self, found: KeyResult) -> Result<Fetched, FetchFailed> {
         let value = found?.ok_or(FetchFailed::NOT_FOUND)?;
         Ok(self.fetched(Content::Value(value)))
     }
@@ -329,18 +331,18 @@ impl Question<'_> {
     }
 }
 
-fn parameters_of<'q>(questions: &'q [Question<'_>]) -> Vec<&'q [Text]> {
+fn parameters_of<'q>(questions: &'q [KeyQuery<'_>]) -> Vec<&'q [TextParam]> {
     let parameters = questions.iter().map(|question| &question.parameters[..]);
     parameters.collect()
 }
 
-/// Those whose value is another than what is known, with their versions. These are read before the values:
-/// what changes in between is found by the next fetch.
-fn compared<'w>(
-    questions: Vec<Question<'w>>,
-    versions: Vec<Found>,
+/// Resolves unchanged keys and returns the rest with their versions. Versions are read before
+/// values, so the next fetch notices a change in between.
+fn filter_changed<'w>(
+    questions: Vec<KeyQuery<'w>>,
+    versions: Vec<KeyResult>,
     answers: &mut [Result<Fetched, FetchFailed>],
-) -> Vec<Question<'w>> {
+) -> Vec<KeyQuery<'w>> {
     let mut changed = Vec::new();
     for (mut question, version) in questions.into_iter().zip(versions) {
         let version = match version {
@@ -352,9 +354,10 @@ fn compared<'w>(
         };
         let version = version.and_then(|version| String::from_utf8(version.body.into()).ok());
         question.version = version.filter(|version| version.len() <= VERSION_BYTES_MAX);
-        match question.known.is_some() && question.known == question.version.as_deref() {
-            true => answers[question.place] = Ok(question.fetched(Content::Unchanged)),
-            false => changed.push(question),
+        if question.known.is_some() && question.known == question.version.as_deref() {
+            answers[question.place] = Ok(question.fetched(Content::Unchanged));
+        } else {
+            changed.push(question);
         }
     }
     changed

@@ -1,25 +1,24 @@
-//! What a statement is asked with, as text: the server makes the type of it that the statement needs.
+//! Query parameters, sent as text that the server converts to the type it needs.
 //!
-//! Promises that it is never part of a statement, nor shown: the library writes what it binds to its own
-//! log.
+//! `Debug` hides their values, because `tokio-postgres` logs the parameters it binds.
 
 use std::{error::Error, fmt};
 
 use bytes::BytesMut;
 use tokio_postgres::types::{Format, IsNull, ToSql, Type, to_sql_checked};
 
-/// One parameter.
+/// A parameter in text format.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Text(String);
+pub(super) struct TextParam(String);
 
-impl Text {
-    /// `None` if no text of PostgreSQL's can be these bytes.
+impl TextParam {
+    /// Returns `None` if the bytes are not UTF-8 or contain NUL.
     pub(super) fn new(bytes: Vec<u8>) -> Option<Self> {
         let text = String::from_utf8(bytes).ok()?;
         (!text.contains('\0')).then_some(Self(text))
     }
 
-    /// All of them as one array, whatever is in them.
+    /// Encodes the parameters as one array literal, escaping each.
     pub(super) fn array<'t>(texts: impl Iterator<Item = &'t Self>) -> Self {
         let mut array = String::from("{");
         for (place, Self(text)) in texts.enumerate() {
@@ -41,7 +40,7 @@ impl Text {
     }
 }
 
-impl ToSql for Text {
+impl ToSql for TextParam {
     fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
         out.extend_from_slice(self.0.as_bytes());
         Ok(IsNull::No)
@@ -58,7 +57,7 @@ impl ToSql for Text {
     to_sql_checked!();
 }
 
-impl fmt::Debug for Text {
+impl fmt::Debug for TextParam {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
@@ -70,15 +69,15 @@ mod tests {
 
     #[test]
     fn an_array_keeps_its_texts_apart_whatever_they_are() {
-        let texts = ["7", "", "a,b", "\"}", r"\", "NULL"].map(|text| Text(text.to_owned()));
-        let array = Text::array(texts.iter());
+        let texts = ["7", "", "a,b", "\"}", r"\", "NULL"].map(|text| TextParam(text.to_owned()));
+        let array = TextParam::array(texts.iter());
         assert_eq!(array.as_str(), r#"{"7","","a,b","\"}","\\","NULL"}"#);
     }
 
     #[test]
     fn what_no_text_can_be_is_none_and_nothing_is_shown() {
-        assert!(Text::new(vec![b'a', 0]).is_none() && Text::new(vec![0xff]).is_none());
-        let shown = format!("{:?}", Text::new(b"ann@example.com".to_vec()));
+        assert!(TextParam::new(vec![b'a', 0]).is_none() && TextParam::new(vec![0xff]).is_none());
+        let shown = format!("{:?}", TextParam::new(b"ann@example.com".to_vec()));
         assert!(!shown.contains("ann"), "{shown}");
     }
 }

@@ -1,33 +1,32 @@
-//! The configured query as it is really asked: within one that makes a value of what it gives, on the
-//! server, so that every type has PostgreSQL's own form.
+//! Wraps the configured query in SQL that builds the values on the server, so that every type has
+//! PostgreSQL's own representation.
 //!
 //! ```text
 //! one key     SELECT …                    WHERE id = $1         ─► a value
 //! many        SELECT id AS key, …         WHERE id = ANY($1)    ─► a value for each of `$1` that has a row
 //! ```
-//! Promises that of what is too large only its size is sent, that a row goes to exactly the key that it
-//! says, by the server's own comparison, and that what is wrong with one key is no other's trouble. Must
-//! never know a connection's life.
+//! An oversized value is not transferred. Rows are matched to keys by the server's own comparison,
+//! and an error caused by one key does not fail the others.
 
 use bytes::Bytes;
 use holdfast_proto::v1::FailureClass;
 use tokio_postgres::{Client, Error, Row, error::SqlState, types::Type};
 
 use super::{
-    failure::{NoAnswer, Redacted, key_failure},
-    parameters::Text,
+    failure::{CallError, Redacted, key_failure},
+    parameters::TextParam,
     statement::Statement,
     transaction::ReadTransaction,
 };
 use crate::upstream::{FetchFailed, Value};
 
-/// Says in the query of a batch whose row it is.
+/// The column of a batch query that identifies each row's key.
 const KEY: &str = "key";
 const ONE_COLUMN: &str = "`result: value` needs exactly one column";
-/// Of what one query gives, and of the messages that it comes in.
+/// Maximum total size of the rows from one query.
 const ROWS_BYTES_MAX: usize = 128 << 20;
 
-/// What a value is made of.
+/// How a query's rows become a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shape {
     /// All rows, as a JSON array.
@@ -38,19 +37,19 @@ pub enum Shape {
     Value,
 }
 
-/// One statement of the configuration, and what is made of its rows.
+/// A configured statement and the shape of its result.
 #[derive(Debug, Clone)]
 pub(super) struct Query {
     pub(super) statement: Statement,
     pub(super) shape: Shape,
-    /// Whether it is asked for many keys at once.
+    /// Whether the statement takes an array of keys.
     pub(super) is_batch: bool,
     pub(super) bytes_max: u64,
     pub(super) transaction: ReadTransaction,
 }
 
-/// What there is for one key: `None` if there is nothing.
-pub(super) type Found = Result<Option<Value>, FetchFailed>;
+/// The result for one key. `None` means not found.
+pub(super) type KeyResult = Result<Option<Value>, FetchFailed>;
 
 impl Query {
     /// Returns a result for each key's parameters, in order. `cached_sql` belongs to the session.
@@ -58,8 +57,8 @@ impl Query {
         &self,
         client: &Client,
         cached_sql: &mut Option<String>,
-        keys: &[&[Text]],
-    ) -> Result<Vec<Found>, NoAnswer> {
+        keys: &[&[TextParam]],
+    ) -> Result<Vec<KeyResult>, CallError> {
         let sql = match cached_sql.take() {
             Some(sql) => sql,
             None if self.is_batch => {
@@ -95,15 +94,20 @@ impl Query {
         Ok(found)
     }
 
-    async fn run(&self, client: &Client, sql: &str, keys: &[&[Text]]) -> Result<Vec<Found>, Error> {
+    async fn run(
+        &self,
+        client: &Client,
+        sql: &str,
+        keys: &[&[TextParam]],
+    ) -> Result<Vec<KeyResult>, Error> {
         let parameters = if self.is_batch {
-            vec![Text::array(keys.iter().filter_map(|key| key.first()))]
+            vec![TextParam::array(keys.iter().filter_map(|key| key.first()))]
         } else {
             let all = keys.iter().copied().flatten();
             all.take(self.statement.parameters()).cloned().collect()
         };
         let no_rows = (self.shape == Shape::Rows).then(|| value(b"[]", Type::JSON.oid()));
-        let mut found: Vec<Found> = vec![Ok(no_rows); keys.len()];
+        let mut found: Vec<KeyResult> = vec![Ok(no_rows); keys.len()];
         let mut left = ROWS_BYTES_MAX;
         let on_row = |row: Row| {
             left = left.saturating_sub(row.raw_size_bytes());
@@ -123,7 +127,7 @@ impl Query {
         Ok(found)
     }
 
-    fn found(&self, row: &Row) -> Result<Found, Error> {
+    fn found(&self, row: &Row) -> Result<KeyResult, Error> {
         let (rows, is_null): (i64, bool) = (row.try_get(1)?, row.try_get(2)?);
         if rows > 1 && self.shape != Shape::Rows {
             let failed = FetchFailed::from(FailureClass::Malformed);
@@ -138,12 +142,12 @@ impl Query {
         })
     }
 
-    fn query_failure(&self, error: Error) -> NoAnswer {
+    fn query_failure(&self, error: Error) -> CallError {
         let has_extra_columns = error.as_db_error().is_some_and(|error| {
             *error.code() == SqlState::SYNTAX_ERROR && error.routine() == Some("transformSubLink")
         });
         if has_extra_columns && self.shape == Shape::Value {
-            NoAnswer::Unfit(ONE_COLUMN.to_owned())
+            CallError::WrongShape(ONE_COLUMN.to_owned())
         } else {
             error.into()
         }
@@ -151,7 +155,7 @@ impl Query {
 
     /// Checks a batch query without reading a row, and returns its column names other than `key`.
     /// This uses SQL because `tokio-postgres` describes only named statements.
-    async fn describe(&self, client: &Client) -> Result<Vec<String>, NoAnswer> {
+    async fn describe(&self, client: &Client) -> Result<Vec<String>, CallError> {
         let sql = format!(
             "SELECT json_object_keys(row_to_json(holdfast_row)), pg_typeof($1)::text LIKE '%[]' \
              FROM (SELECT holdfast_empty.* FROM (SELECT 1) AS holdfast_one \
@@ -164,7 +168,7 @@ impl Query {
             takes_array = row.try_get(1)?;
             Ok(())
         };
-        let no_keys = vec![Text::array(std::iter::empty())];
+        let no_keys = vec![TextParam::array(std::iter::empty())];
         match self.transaction.query(client, &sql, no_keys, on_row).await {
             // `$1` has a scalar type that cannot parse an empty array.
             Err(error) if error.code() == Some(&SqlState::INVALID_TEXT_REPRESENTATION) => {}
@@ -181,13 +185,13 @@ impl Query {
         } else {
             return Ok(columns);
         };
-        Err(NoAnswer::Unfit(problem.to_owned()))
+        Err(CallError::WrongShape(problem.to_owned()))
     }
 
     /// Wraps a query for `(place, row count, type OID, text)` so that it returns the value as bytes,
     /// or null if the value is too large.
     fn limit_size(&self, inner: &str) -> String {
-        // An array of bytes is twice as long in text. The exact bound is the upstream's own to keep.
+        // `bytea` doubles in size as text. `Batches` enforces the exact limit.
         let sent_max = 2 * self.bytes_max + 2;
         format!(
             "SELECT place, number, value IS NULL, type, \
@@ -197,7 +201,8 @@ impl Query {
         )
     }
 
-    /// One row, whose value is null if there is none. More than one is an error of the server's.
+    /// Returns SQL that yields one row, with a null value if nothing matches. The server rejects
+    /// multiple matches.
     fn single_sql(&self) -> String {
         let query = &self.statement;
         let value = match self.shape {
@@ -215,8 +220,8 @@ impl Query {
         )
     }
 
-    /// A row for each place in the array `$1` that has any, with their number. The server knows the type
-    /// of `$1` from the query, which therefore comes first.
+    /// Returns SQL that yields a value and a row count for each element of `$1` that has rows. The
+    /// configured query comes first, because the server infers the type of `$1` from it.
     fn batch_sql(&self, columns: &[String]) -> String {
         let query = &self.statement;
         let names = columns.iter().map(|column| quoted(column));
@@ -243,7 +248,7 @@ impl Query {
     }
 }
 
-/// A name as it is, whatever is in it.
+/// Quotes an SQL identifier.
 pub(super) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use holdfast_postgres::{ConnectOptions, SslMode, UrlError};
 
-/// All but the password.
+/// Connection options, without the password.
 #[derive(Debug, Clone)]
 pub struct Server(pub(super) ConnectOptions);
 
-/// Why a url is none of a server.
+/// Why a PostgreSQL URL is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidServer {
     #[error("the URL must start with postgres://")]
@@ -32,8 +32,8 @@ pub enum InvalidServer {
 }
 
 impl Server {
-    /// Encrypted, unless the url says otherwise or every host is this machine. `has_tls`: the
-    /// configuration says how.
+    /// Parses `url`. TLS is the default unless every host is local. `has_tls` is true if the
+    /// configuration has TLS settings.
     pub fn parse(url: &str, has_tls: bool) -> Result<Self, InvalidServer> {
         let mut options = ConnectOptions::parse(url).map_err(|error| match error {
             UrlError::Scheme => InvalidServer::Scheme,

@@ -1,13 +1,12 @@
-//! The connections of one upstream: few, and each for one call at a time.
+//! The bounded connection pool of one upstream. A session serves one call at a time.
 //!
 //! ```text
-//! lend ─► an idle one, or a new one ─► Lent ─┬─ keep ─► idle, for a minute after it was opened
-//!                                            ├─ close
-//!                                            └─ dropped ─► its query is cancelled on the server
+//! checkout ─► idle or new ─► PooledSession ─┬─ keep ─► idle, until it is a minute old
+//!                                           ├─ close
+//!                                           └─ drop ─► its query is cancelled on the server
 //! ```
-//! Promises that none is lent that is older than a minute, so that a name that moved is followed; and that
-//! the place of a call that was given up is free again only once the server was told. Must never know what
-//! is asked.
+//! The age limit picks up DNS changes. An abandoned call keeps its permit until the cancel request
+//! has been sent or has timed out.
 
 use std::{
     mem,
@@ -25,24 +24,24 @@ use tokio_postgres::{CancelToken, Client};
 
 use super::{
     connection::Dialer,
-    failure::{NoAnswer, Redacted},
+    failure::{CallError, Redacted},
 };
 
 const AGE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
-pub(super) struct Sessions {
+pub(super) struct SessionPool {
     dialer: Arc<Dialer>,
-    places: Arc<Semaphore>,
-    idle: Mutex<Idle>,
+    permits: Arc<Semaphore>,
+    idle: Mutex<IdleSessions>,
     clock: Clock,
 }
 
 #[derive(Debug, Default)]
-struct Idle {
-    /// The one used last is the last.
+struct IdleSessions {
+    /// Ordered from least to most recently used.
     sessions: Vec<Session>,
-    /// A task sees to it that they are closed in time.
+    /// Whether the task that closes expired sessions is running.
     is_watched: bool,
 }
 
@@ -58,56 +57,56 @@ pub(super) struct Session {
 }
 
 /// A session in use.
-pub(super) struct Lent {
+pub(super) struct PooledSession {
     pub(super) session: Session,
-    sessions: Arc<Sessions>,
-    running: Running,
+    sessions: Arc<SessionPool>,
+    running: CancelGuard,
 }
 
-/// What the server may still be doing for us.
-struct Running {
+/// Cancels the running query on drop, unless the call has finished.
+struct CancelGuard {
     is_over: bool,
     cancel: CancelToken,
     driver: AbortHandle,
     dialer: Arc<Dialer>,
-    place: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Sessions {
+impl SessionPool {
     pub(super) fn new(dialer: Arc<Dialer>, sessions_max: usize, clock: Clock) -> Self {
         Self {
             dialer,
-            places: Arc::new(Semaphore::new(sessions_max)),
+            permits: Arc::new(Semaphore::new(sessions_max)),
             idle: Mutex::default(),
             clock,
         }
     }
 
-    /// Waits until there is a place.
-    pub(super) async fn lend(self: &Arc<Self>) -> Result<Lent, NoAnswer> {
+    /// Waits for a permit and returns an idle or new session.
+    pub(super) async fn checkout(self: &Arc<Self>) -> Result<PooledSession, CallError> {
         // Never closed.
-        let place = self.places.clone().acquire_owned().await.ok();
+        let permit = self.permits.clone().acquire_owned().await.ok();
         let session = match self.take() {
             Some(session) => session,
             None => self.open().await?,
         };
-        Ok(Lent {
-            running: Running {
+        Ok(PooledSession {
+            running: CancelGuard {
                 is_over: false,
                 cancel: session.client.cancel_token(),
                 driver: session.driver.clone(),
                 dialer: self.dialer.clone(),
-                place,
+                permit,
             },
             sessions: self.clone(),
             session,
         })
     }
 
-    async fn open(&self) -> Result<Session, NoAnswer> {
+    async fn open(&self) -> Result<Session, CallError> {
         let opened_at = self.clock.monotonic();
         let (client, connection) = self.dialer.dial().await?;
-        // It ends with its client, and outlives who asked first: it is in no span.
+        // The task ends with its client. It has no span, because it outlives the call that opened it.
         let driver = tokio::spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(error = %Redacted(&error), "a connection ended");
@@ -137,7 +136,7 @@ impl Sessions {
         }
     }
 
-    /// An upstream that is asked no more keeps no connection for long.
+    /// Closes expired sessions, so that an unused upstream holds no connections.
     async fn watch(sessions: Weak<Self>) {
         loop {
             tokio::time::sleep(AGE_MAX).await;
@@ -161,32 +160,32 @@ impl Session {
     }
 }
 
-impl Lent {
-    /// Its call has ended, and others may use it.
+impl PooledSession {
+    /// Returns the session to the pool after a finished call.
     pub(super) fn keep(mut self) {
         self.running.is_over = true;
         self.sessions.put(self.session);
     }
 
-    /// Its call has ended, and there is no telling how the next one would.
+    /// Closes the session after a finished call that left it in an unknown state.
     pub(super) fn close(mut self) {
         self.running.is_over = true;
     }
 }
 
-impl Drop for Running {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
         if self.is_over {
             return;
         }
         let (cancel, dialer) = (self.cancel.clone(), self.dialer.clone());
-        let (place, driver) = (self.place.take(), self.driver.clone());
+        let (permit, driver) = (self.permit.take(), self.driver.clone());
         tokio::spawn(async move {
             dialer.cancel(cancel).await;
             // The driver would wait for the response, which a saturated pooler or a hung server
             // does not send. Connections would pile up beyond the limit.
             driver.abort();
-            drop(place);
+            drop(permit);
         });
     }
 }

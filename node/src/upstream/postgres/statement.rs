@@ -1,23 +1,22 @@
-//! A statement of the configuration, read as far as is needed to know that it is one query, and how many
-//! parameters it has.
+//! Scans configured SQL just enough to check that it is a single query and to count its parameters.
 //!
-//! Promises that what PostgreSQL takes for a text, a name or a comment is never taken for more. Must never
-//! know what a query means: that is the server's to say.
+//! Strings, quoted identifiers and comments are skipped as PostgreSQL does. All other validation is
+//! left to the server.
 
 use std::fmt;
 
-/// How they begin.
+/// The keywords that a query may start with.
 const QUERIES: [&str; 4] = ["select", "with", "values", "table"];
 
 /// One query, without a semicolon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Statement {
     text: String,
-    /// The highest of its `$1`, `$2` …
+    /// The highest parameter number.
     parameters: usize,
 }
 
-/// Why a text is no query.
+/// Why a text is not a single query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidStatement {
     #[error("the query is empty")]
@@ -32,9 +31,9 @@ pub enum InvalidStatement {
     Control,
 }
 
-/// What stands at the beginning of a text.
+/// A lexical token of SQL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Piece {
+enum SqlToken {
     /// White space or a comment.
     Blank,
     Semicolon,
@@ -50,17 +49,17 @@ impl Statement {
         let (mut start, mut end, mut parameters) = (None, 0, 0);
         let (mut at, mut has_ended) = (0, false);
         while at < text.len() {
-            let (piece, bytes) = piece(&text[at..])?;
-            match piece {
-                Piece::Blank => {}
-                Piece::Semicolon => has_ended |= start.is_some(),
+            let (token, bytes) = token(&text[at..])?;
+            match token {
+                SqlToken::Blank => {}
+                SqlToken::Semicolon => has_ended |= start.is_some(),
                 _ if has_ended => return Err(InvalidStatement::Several),
-                Piece::Parameter(_) | Piece::Other => {
+                SqlToken::Parameter(_) | SqlToken::Other => {
                     start.get_or_insert(at);
                     end = at + bytes;
                 }
             }
-            if let Piece::Parameter(number) = piece {
+            if let SqlToken::Parameter(number) = token {
                 parameters = parameters.max(number);
             }
             at += bytes;
@@ -68,12 +67,13 @@ impl Statement {
         let text = &text[start.ok_or(InvalidStatement::Empty)?..end];
         let first = text.split(|c: char| !c.is_alphanumeric()).next();
         let first = first.unwrap_or_default().to_lowercase();
-        match text.starts_with('(') || QUERIES.contains(&&*first) {
-            true => Ok(Self {
+        if text.starts_with('(') || QUERIES.contains(&&*first) {
+            Ok(Self {
                 text: text.to_owned(),
                 parameters,
-            }),
-            false => Err(InvalidStatement::NoQuery),
+            })
+        } else {
+            Err(InvalidStatement::NoQuery)
         }
     }
 
@@ -88,33 +88,36 @@ impl fmt::Display for Statement {
     }
 }
 
-/// The piece that `text` begins with, and its length. `text` is not empty.
-fn piece(text: &str) -> Result<(Piece, usize), InvalidStatement> {
-    let other = |bytes| Ok((Piece::Other, bytes));
+/// Returns the first token of `text` and its length. `text` must not be empty.
+fn token(text: &str) -> Result<(SqlToken, usize), InvalidStatement> {
+    let other = |bytes| Ok((SqlToken::Other, bytes));
     let first = text.chars().next().unwrap_or(' ');
     match first {
-        _ if text.starts_with("--") => {
-            Ok((Piece::Blank, text.find(['\n', '\r']).unwrap_or(text.len())))
-        }
-        _ if text.starts_with("/*") => Ok((Piece::Blank, comment(text)?)),
+        _ if text.starts_with("--") => Ok((
+            SqlToken::Blank,
+            text.find(['\n', '\r']).unwrap_or(text.len()),
+        )),
+        _ if text.starts_with("/*") => Ok((SqlToken::Blank, comment(text)?)),
         _ if text.starts_with(['e', 'E']) && text[1..].starts_with('\'') => {
             other(1 + quoted(&text[1..], true)?)
         }
-        c if c.is_whitespace() => Ok((Piece::Blank, c.len_utf8())),
-        ';' => Ok((Piece::Semicolon, 1)),
+        c if c.is_whitespace() => Ok((SqlToken::Blank, c.len_utf8())),
+        ';' => Ok((SqlToken::Semicolon, 1)),
         '\'' | '"' => other(quoted(text, false)?),
         '$' => dollar(text),
-        c if is_of_a_word(c) => other(text.find(|c| !is_of_a_word(c)).unwrap_or(text.len())),
+        c if is_identifier_char(c) => {
+            other(text.find(|c| !is_identifier_char(c)).unwrap_or(text.len()))
+        }
         c => other(c.len_utf8()),
     }
 }
 
-/// As in names, which may have a `$` but for their beginning.
-fn is_of_a_word(c: char) -> bool {
+/// Returns whether `c` can be part of an identifier, where `$` is allowed except at the start.
+fn is_identifier_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_' || c == '$' || !c.is_ascii() && !c.is_whitespace()
 }
 
-/// A text or a name, in which the quote stands twice for itself.
+/// Returns the length of a quoted string or identifier, in which a doubled quote is an escape.
 fn quoted(text: &str, has_escapes: bool) -> Result<usize, InvalidStatement> {
     let quote = text.as_bytes()[0];
     let mut at = 1;
@@ -132,7 +135,7 @@ fn quoted(text: &str, has_escapes: bool) -> Result<usize, InvalidStatement> {
     }))
 }
 
-/// Comments nest.
+/// Returns the length of a block comment, which may be nested.
 fn comment(text: &str) -> Result<usize, InvalidStatement> {
     let (mut at, mut depth) = (0, 0);
     while at < text.len() {
@@ -153,21 +156,21 @@ fn comment(text: &str) -> Result<usize, InvalidStatement> {
     Err(InvalidStatement::Unclosed("a `/*`"))
 }
 
-/// A parameter, or a text between two `$$` or two `$tag$`.
-fn dollar(text: &str) -> Result<(Piece, usize), InvalidStatement> {
+/// Scans a parameter or a dollar-quoted string.
+fn dollar(text: &str) -> Result<(SqlToken, usize), InvalidStatement> {
     let after = &text[1..];
     let digits = after.len() - after.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     if digits > 0 {
         let number = after[..digits].parse().unwrap_or(usize::MAX);
-        return Ok((Piece::Parameter(number), 1 + digits));
+        return Ok((SqlToken::Parameter(number), 1 + digits));
     }
-    let tag = after.find(|c| !is_of_a_word(c) || c == '$');
+    let tag = after.find(|c| !is_identifier_char(c) || c == '$');
     let Some(tag) = tag.filter(|&end| after[end..].starts_with('$')) else {
-        return Ok((Piece::Other, 1));
+        return Ok((SqlToken::Other, 1));
     };
     let quote = &text[..tag + 2];
     match text[quote.len()..].find(quote) {
-        Some(inside) => Ok((Piece::Other, inside + 2 * quote.len())),
+        Some(inside) => Ok((SqlToken::Other, inside + 2 * quote.len())),
         None => Err(InvalidStatement::Unclosed("a `$$`")),
     }
 }

@@ -13,7 +13,7 @@ use tokio_postgres::{
     types::{Kind, Type},
 };
 
-use super::parameters::Text;
+use super::parameters::TextParam;
 
 /// The settings under which an upstream's queries run.
 #[derive(Debug, Clone)]
@@ -41,13 +41,13 @@ impl ReadTransaction {
         &self,
         client: &Client,
         sql: &str,
-        parameters: Vec<Text>,
+        parameters: Vec<TextParam>,
         mut on_row: impl FnMut(Row) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let parameters = parameters
             .into_iter()
             .map(|text| (text, self.inferred.clone()));
-        let parameters: Vec<(Text, Type)> = parameters.collect();
+        let parameters: Vec<(TextParam, Type)> = parameters.collect();
         let query = async {
             let mut rows = pin!(client.query_typed_raw(sql, parameters).await?);
             while let Some(row) = rows.try_next().await? {

@@ -1,14 +1,12 @@
-//! The one connection to a Redis, which all calls share: each sends its commands behind those of the
-//! others and waits for its own replies.
+//! The connection to a Redis server, over which all calls are pipelined.
 //!
 //! ```text
-//! call ─┐                       ┌─ young and sound: shared
-//! call ─┼─► the connection now ─┤
-//! call ─┘                       └─ else one call dials, and all who come meanwhile wait for it
+//! call ─┐                         ┌─ healthy and under a minute old: shared
+//! call ─┼─► current connection ───┤
+//! call ─┘                         └─ otherwise one call dials and the others wait for it
 //! ```
-//! Promises that it is dialled anew once a minute, so that a name that moved is followed, and after any
-//! call that had no answer: who hangs is not asked again over the same one. No text of the server goes
-//! into the log. Must never know what is asked for.
+//! The age limit picks up DNS changes. A connection that left a call without a reply is replaced
+//! too. Text from the server is never logged.
 
 use std::{
     collections::BTreeMap,
@@ -39,17 +37,17 @@ use url::{Host, Url};
 
 use crate::upstream::{
     FetchFailed,
-    http::dial::{ADDRESSES_MAX, first_to_answer, interleaved},
+    http::dial::{ADDRESSES_MAX, connect_first, interleaved},
     secret::Secret,
 };
 
-/// How long after it was dialled a connection is taken for further calls.
+/// Maximum age at which a connection takes new calls.
 const AGE_MAX: Duration = Duration::from_secs(60);
-/// Each thing that is wrong with the server is said in the log so often at most.
-const TELL_EVERY: Duration = Duration::from_secs(60);
+/// Minimum interval between repeats of the same warning.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 const PORT: u16 = 6379;
 
-/// Where a Redis is, and as whom it is asked.
+/// The address, user and database of a Redis server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
     host: String,
@@ -59,7 +57,7 @@ pub struct Address {
     database: i64,
 }
 
-/// Why a url is none of a Redis. The url is not shown: there may be a password in it.
+/// Why a Redis URL is invalid. The error omits the URL, which may contain a password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidAddress {
     #[error("expected a URL such as `redis://cache.example.com:6379/0`, or `rediss://` for TLS")]
@@ -74,48 +72,48 @@ pub enum InvalidAddress {
 #[derive(Debug)]
 pub(super) struct Server {
     dialer: Arc<Dialer>,
-    now: Mutex<Option<Dialled>>,
+    now: Mutex<Option<SharedDial>>,
 }
 
-/// What a connection is made with.
+/// The settings for opening a connection.
 pub(super) struct Dialer {
-    /// As the configuration calls it.
+    /// The upstream's name.
     pub(super) upstream: String,
     pub(super) address: Address,
     pub(super) password: Option<Secret>,
-    /// `None` for plain text.
+    /// `None` disables TLS.
     pub(super) tls: Option<TlsConnector>,
     pub(super) connect_timeout: Duration,
     pub(super) clock: Clock,
-    /// What the log was told is wrong, and when.
-    pub(super) told: Mutex<BTreeMap<&'static str, Duration>>,
+    /// When each warning was last logged.
+    pub(super) warned_at: Mutex<BTreeMap<&'static str, Duration>>,
 }
 
-/// Under way, there, or failed.
-type Dialled = Shared<BoxFuture<'static, Result<Arc<Connection>, Arc<NoConnection>>>>;
+/// A connection attempt: pending, established or failed.
+type SharedDial = Shared<BoxFuture<'static, Result<Arc<Connection>, Arc<ConnectError>>>>;
 
 #[derive(Debug)]
 struct Connection {
     commands: MultiplexedConnection,
     dialled_at: Duration,
-    /// A call over it had no answer.
-    is_left: AtomicBool,
+    /// Set once a call on this connection ends without a reply.
+    is_retired: AtomicBool,
     _driver: AbortOnDropHandle<()>,
 }
 
-/// A call that has no answer yet. Dropped so, it leaves the connection to those who use it already.
-struct Unanswered<'c>(Option<&'c Connection>);
+/// Retires the connection if dropped before the reply arrives. Calls already using it continue.
+struct InFlightGuard<'c>(Option<&'c Connection>);
 
-/// Why there is no connection.
+/// Why a connection could not be opened.
 #[derive(Debug, thiserror::Error)]
-enum NoConnection {
+enum ConnectError {
     #[error("connecting took longer than the connect timeout")]
     Timeout,
     #[error("cannot connect: {0}")]
     Connect(#[from] io::Error),
     #[error("{0}")]
     Refused(&'static str),
-    /// Its text may be the server's.
+    /// Omits the underlying error, which may quote the server.
     #[error("the server's response is not valid Redis protocol")]
     Protocol,
 }
@@ -167,22 +165,22 @@ impl Server {
         }
     }
 
-    /// All replies, errors among them. A server closes connections when it likes, perhaps just now: what
-    /// only reads is sent once more then, over a new one.
-    pub(super) async fn ask(&self, commands: &Pipeline) -> Result<Vec<Value>, FetchFailed> {
-        match self.ask_once(commands).await {
+    /// Returns all replies, including errors. A server may close a connection at any time, so the
+    /// commands, which only read, are then retried once on a new one.
+    pub(super) async fn query(&self, commands: &Pipeline) -> Result<Vec<Value>, FetchFailed> {
+        match self.query_once(commands).await {
             Err(failed) if failed.class == FailureClass::Incomplete => {
-                self.ask_once(commands).await
+                self.query_once(commands).await
             }
             answered => answered,
         }
     }
 
-    async fn ask_once(&self, commands: &Pipeline) -> Result<Vec<Value>, FetchFailed> {
+    async fn query_once(&self, commands: &Pipeline) -> Result<Vec<Value>, FetchFailed> {
         let connection = self.connection().await;
         let connection =
             connection.map_err(|error| FetchFailed::from(FailureClass::Connect).because(error))?;
-        let mut unanswered = Unanswered(Some(&connection));
+        let mut unanswered = InFlightGuard(Some(&connection));
         let mut shared = connection.commands.clone();
         let replies = shared
             .req_packed_commands(commands, 0, commands.len())
@@ -196,12 +194,12 @@ impl Server {
         Ok(replies)
     }
 
-    /// As `Dialer::tell`.
-    pub(super) fn tell(&self, what: &'static str) {
-        self.dialer.tell(what);
+    /// See [`Dialer::warn_throttled`].
+    pub(super) fn warn_throttled(&self, what: &'static str) {
+        self.dialer.warn_throttled(what);
     }
 
-    fn connection(&self) -> Dialled {
+    fn connection(&self) -> SharedDial {
         let mut now = self.now.lock();
         if let Some(dialled) = now.as_ref().filter(|dialled| self.is_usable(dialled)) {
             return dialled.clone();
@@ -213,50 +211,53 @@ impl Server {
         dialled
     }
 
-    fn is_usable(&self, dialled: &Dialled) -> bool {
+    fn is_usable(&self, dialled: &SharedDial) -> bool {
         match dialled.peek() {
             Some(Ok(connection)) => {
                 let now = self.dialer.clock.monotonic();
                 let age = now.saturating_sub(connection.dialled_at);
-                age < AGE_MAX && !connection.is_left.load(Ordering::Relaxed)
+                age < AGE_MAX && !connection.is_retired.load(Ordering::Relaxed)
             }
             Some(Err(_)) => false,
-            // Only ours is left of it: those who dialled have gone.
+            // If this is the only reference, every call that waited for the dial was cancelled.
             None => dialled.strong_count() > Some(1),
         }
     }
 }
 
 impl Dialer {
-    /// Says what is wrong with more than a key, once a minute.
-    fn tell(&self, what: &'static str) {
+    /// Logs a problem that affects more than one key, at most once a minute.
+    fn warn_throttled(&self, what: &'static str) {
         let now = self.clock.monotonic();
-        let mut told = self.told.lock();
-        if told.get(what).is_none_or(|&at| now >= at + TELL_EVERY) {
-            told.insert(what, now);
+        let mut warned_at = self.warned_at.lock();
+        if warned_at
+            .get(what)
+            .is_none_or(|&at| now >= at + WARN_INTERVAL)
+        {
+            warned_at.insert(what, now);
             tracing::warn!(upstream = self.upstream, "{what}");
         }
     }
 
-    async fn dial(&self) -> Result<Connection, Arc<NoConnection>> {
+    async fn dial(&self) -> Result<Connection, Arc<ConnectError>> {
         let connected = tokio::time::timeout(self.connect_timeout, self.connect()).await;
         connected
-            .unwrap_or(Err(NoConnection::Timeout))
+            .unwrap_or(Err(ConnectError::Timeout))
             .map_err(|error| {
                 match error {
-                    NoConnection::Refused(why) => self.tell(why),
+                    ConnectError::Refused(why) => self.warn_throttled(why),
                     _ => tracing::debug!(upstream = self.upstream, %error, "cannot connect"),
                 }
                 Arc::new(error)
             })
     }
 
-    async fn connect(&self) -> Result<Connection, NoConnection> {
+    async fn connect(&self) -> Result<Connection, ConnectError> {
         let dialled_at = self.clock.monotonic();
         let address = &self.address;
         let found = tokio::net::lookup_host((&*address.host, address.port)).await?;
         let found = interleaved(found.take(ADDRESSES_MAX).collect());
-        let stream = first_to_answer(found).await?;
+        let stream = connect_first(found).await?;
         stream.set_nodelay(true)?;
         let Some(tls) = &self.tls else {
             return self.open(stream, dialled_at).await;
@@ -270,7 +271,7 @@ impl Dialer {
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         dialled_at: Duration,
-    ) -> Result<Connection, NoConnection> {
+    ) -> Result<Connection, ConnectError> {
         let address = &self.address;
         let mut info = RedisConnectionInfo::default()
             .set_db(address.database)
@@ -281,16 +282,16 @@ impl Dialer {
         if let Some(password) = &self.password {
             info = info.set_password(password.expose());
         }
-        // Whoever asks knows how long they wait.
+        // Callers apply their own timeouts.
         let config = AsyncConnectionConfig::new().set_response_timeout(None);
         let opened = MultiplexedConnection::new_with_config(&info, stream, config).await;
-        let (commands, driver) = opened.map_err(|error| no_connection(&error))?;
+        let (commands, driver) = opened.map_err(|error| connect_error(&error))?;
         // Not in the span of the call that happened to dial: the connection outlives it.
         let driver = AbortOnDropHandle::new(tokio::spawn(driver));
         Ok(Connection {
             commands,
             dialled_at,
-            is_left: AtomicBool::new(false),
+            is_retired: AtomicBool::new(false),
             _driver: driver,
         })
     }
@@ -302,27 +303,27 @@ impl fmt::Debug for Dialer {
     }
 }
 
-impl Drop for Unanswered<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         if let Some(connection) = self.0 {
-            connection.is_left.store(true, Ordering::Relaxed);
+            connection.is_retired.store(true, Ordering::Relaxed);
         }
     }
 }
 
-fn no_connection(error: &RedisError) -> NoConnection {
+fn connect_error(error: &RedisError) -> ConnectError {
     match error.kind() {
         ErrorKind::AuthenticationFailed => {
-            NoConnection::Refused("the server rejected the user or password")
+            ConnectError::Refused("the server rejected the user or password")
         }
         _ if error.to_string().contains("unknown command") => {
-            NoConnection::Refused(super::NO_DATA_COMMANDS)
+            ConnectError::Refused(super::NO_DATA_COMMANDS)
         }
-        ErrorKind::Server(_) => NoConnection::Refused(
+        ErrorKind::Server(_) => ConnectError::Refused(
             "the server rejected the database number; check it, and that the user's ACL includes `+select`",
         ),
         ErrorKind::Io => io::Error::from(io::ErrorKind::ConnectionAborted).into(),
-        _ => NoConnection::Protocol,
+        _ => ConnectError::Protocol,
     }
 }
 

@@ -1,17 +1,16 @@
-//! The upstream `redis`: the strings of a Redis or Valkey that is there already, so that Holdfast can
-//! stand in front of it while a team moves.
+//! The `redis` upstream: reads strings from an existing Redis or Valkey, so that Holdfast can run
+//! in front of it during a migration.
 //!
 //! ```text
-//! keys ─► MULTI PTTL STRLEN GETRANGE EXEC, of each ─► one write, one round trip ─► short values whole
-//!                                                                                  long ones once more
+//! keys ─► MULTI PTTL STRLEN GETRANGE EXEC per key ─► one round trip ─► short values: complete
+//!                                                                      long values: a second read
 //! ```
-//! Not `MGET`: that takes a list for nothing, says no time to live, and sends values whole, however long
-//! they are. `GETRANGE` sends no more than is asked for, and next to `PTTL` in one transaction an empty
-//! string is told from none. That takes the server some three times as long as `MGET`. Each key has a
-//! transaction of its own, so that one which is refused spoils no other.
+//! `MGET` would cost the server about a third as much, but it reports a list as missing, returns no
+//! TTL, and sends values of any size. `GETRANGE` bounds the size, and `PTTL` in the same
+//! transaction tells an empty string from a missing key. Each key has its own transaction, so an
+//! error fails only that key.
 //!
-//! Promises that what one key is wrong about fails it alone, and that a call holds no more than it has
-//! room for. Must never change anything there.
+//! A call stays within its memory budget and never writes to the server.
 
 mod connection;
 
@@ -30,35 +29,35 @@ use self::connection::{Dialer, Server};
 use super::{
     Bounds, Content, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Said, Source, Value,
     batches::{BatchSource, Batches, Wanted},
-    bodies::{ROOM_FREE_BYTES, Room},
+    bodies::{BodyBudget, UNBUDGETED_BYTES},
     tls::Tls,
 };
 use crate::upstream::{secret::Secrets, template::TextTemplate};
 
-/// What the long values of one call may hold together: as much as the largest that may be configured.
+/// Maximum total size of one call's long values. Equals the largest configurable body.
 const LONG_BYTES_MAX: u64 = 64 << 20;
-/// What is sent of one key, and comes back.
+/// The number of commands, and so of replies, per key.
 const COMMANDS: usize = 5;
 const NO_DATA_COMMANDS: &str = "the server does not know the commands for reading keys; if it is a Redis Sentinel, \
     which is not supported, set `url` to the primary or a replica";
 
-/// What the configuration says of a redis upstream.
+/// The configuration of a Redis upstream.
 #[derive(Debug, Clone)]
 pub struct RedisSpec {
     pub address: Address,
     /// The name of a secret.
     pub password: Option<String>,
     pub tls: Tls,
-    /// What a key is called there. No secrets in it.
+    /// The template for the Redis key. It must not contain secrets.
     pub key: TextTemplate,
     pub time_to_live: TimeToLive,
     pub bounds: Bounds,
 }
 
-/// What a key's remaining time to live there means here.
+/// How a key's remaining TTL in Redis affects the cached value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimeToLive {
-    /// The value is served no longer than that, fresh or stale.
+    /// The value is not served after the TTL ends, even stale.
     Keep,
     Ignore,
 }
@@ -72,37 +71,37 @@ pub enum InvalidRedis {
     Tls(#[from] rustls::Error),
 }
 
-/// One Redis, asked for many keys at a time.
+/// A batched source that reads from one Redis server.
 #[derive(Debug)]
 struct Redis {
     server: Server,
     key: TextTemplate,
     time_to_live: TimeToLive,
     bytes_max: u64,
-    room: Room,
+    budget: BodyBudget,
 }
 
-type Answer = Result<Fetched, FetchFailed>;
+type KeyResult = Result<Fetched, FetchFailed>;
 
-/// One key of a call.
-struct Asked {
-    /// Among the answers.
+/// The read of one key.
+struct KeyRead {
+    /// The key's index in the batch.
     place: usize,
     name: Vec<u8>,
-    /// So many of its value's first bytes.
+    /// How many leading bytes of the value to read.
     bytes: u64,
 }
 
-/// What there is of a key.
-struct Found {
+/// The TTL, length and leading bytes of a value.
+struct KeyReply {
     ends_in: Option<Duration>,
-    /// Of all of it.
+    /// The length of the whole value.
     bytes: u64,
-    begins: Vec<u8>,
+    prefix: Vec<u8>,
 }
 
 impl RedisSpec {
-    /// With every default.
+    /// Creates a configuration with default settings.
     pub fn new(address: Address) -> Self {
         Self {
             address,
@@ -147,14 +146,13 @@ impl Redis {
             }
             None => None,
         };
-        let tls = match spec.address.is_tls {
-            true => {
-                let mut tls = spec.tls.client(&parts.shared.system_roots)?;
-                // It is no HTTP that will be spoken.
-                tls.alpn_protocols.clear();
-                Some(TlsConnector::from(Arc::new(tls)))
-            }
-            false => None,
+        let tls = if spec.address.is_tls {
+            let mut tls = spec.tls.client(&parts.shared.system_roots)?;
+            // The default ALPN protocols are for HTTP.
+            tls.alpn_protocols.clear();
+            Some(TlsConnector::from(Arc::new(tls)))
+        } else {
+            None
         };
         Ok(Self {
             server: Server::new(Dialer {
@@ -164,23 +162,22 @@ impl Redis {
                 tls,
                 connect_timeout: spec.bounds.connect_timeout,
                 clock: parts.shared.clock.clone(),
-                told: Mutex::default(),
+                warned_at: Mutex::default(),
             }),
             key: spec.key.clone(),
             time_to_live: spec.time_to_live,
             bytes_max: spec.bounds.max_body_bytes,
-            room: Room::default(),
+            budget: BodyBudget::default(),
         })
     }
 
-    /// In two rounds at most: short values come with the first, and of the others it says how much room
-    /// they take.
-    async fn fetch(&self, wanted: &[Wanted]) -> Result<Vec<Answer>, FetchFailed> {
+    /// Fetches in at most two round trips. The first returns short values and the lengths of the rest.
+    async fn fetch(&self, wanted: &[Wanted]) -> Result<Vec<KeyResult>, FetchFailed> {
         let mut answers = vec![Err(FailureClass::Refused.into()); wanted.len()];
-        let share = (ROOM_FREE_BYTES / wanted.len().max(1) as u64).max(1);
+        let share = (UNBUDGETED_BYTES / wanted.len().max(1) as u64).max(1);
         let asked = wanted.iter().enumerate().filter_map(|(place, wanted)| {
             let name = self.name_of(wanted)?;
-            Some(Asked {
+            Some(KeyRead {
                 place,
                 name,
                 bytes: share,
@@ -190,16 +187,17 @@ impl Redis {
         let mut bytes = 0;
         long.retain(|asked| {
             let has_room = bytes + asked.bytes <= LONG_BYTES_MAX;
-            match has_room {
-                true => bytes += asked.bytes,
-                // Not its own fault: with fewer others it comes.
-                false => answers[asked.place] = Err(FailureClass::Overloaded.into()),
+            if has_room {
+                bytes += asked.bytes;
+            } else {
+                // The key itself is fine, and can succeed in a smaller batch.
+                answers[asked.place] = Err(FailureClass::Overloaded.into());
             }
             has_room
         });
         if !long.is_empty() {
-            let _held = self.room.hold(bytes).await;
-            // What has grown meanwhile stays incomplete.
+            let _held = self.budget.reserve(bytes).await;
+            // A value that has grown since the first read stays incomplete.
             self.read(long, &mut answers).await?;
         }
         Ok(answers)
@@ -213,30 +211,30 @@ impl Redis {
         filled.ok()
     }
 
-    /// Answers for each, and returns those whose values are longer than was asked for.
+    /// Fills in `answers`, and returns the keys whose values are longer than the part read.
     async fn read(
         &self,
-        asked: Vec<Asked>,
-        answers: &mut [Answer],
-    ) -> Result<Vec<Asked>, FetchFailed> {
+        asked: Vec<KeyRead>,
+        answers: &mut [KeyResult],
+    ) -> Result<Vec<KeyRead>, FetchFailed> {
         let mut commands = Pipeline::with_capacity(asked.len() * COMMANDS);
-        for Asked { name, bytes, .. } in &asked {
+        for KeyRead { name, bytes, .. } in &asked {
             commands.cmd("MULTI");
             commands.cmd("PTTL").arg(name);
             commands.cmd("STRLEN").arg(name);
             commands.cmd("GETRANGE").arg(name).arg(0).arg(bytes - 1);
             commands.cmd("EXEC");
         }
-        let mut replies = self.server.ask(&commands).await?.into_iter();
+        let mut replies = self.server.query(&commands).await?.into_iter();
         let mut long = Vec::new();
         for asked in asked {
             let found = self.found(replies.by_ref().take(COMMANDS).collect());
-            let is_long = |found: &Found| found.bytes > found.begins.len() as u64;
+            let is_long = |found: &KeyReply| found.bytes > found.prefix.len() as u64;
             answers[asked.place] = match found {
                 Ok(found) if found.bytes > self.bytes_max => Err(FailureClass::TooLarge.into()),
                 Ok(found) if is_long(&found) => {
                     let bytes = found.bytes;
-                    long.push(Asked { bytes, ..asked });
+                    long.push(KeyRead { bytes, ..asked });
                     Err(FailureClass::Incomplete.into())
                 }
                 Ok(found) => Ok(self.fetched(found)),
@@ -246,9 +244,8 @@ impl Redis {
         Ok(long)
     }
 
-    /// What the replies to the commands of one key come to. The first error is the cause of those that
-    /// follow.
-    fn found(&self, replies: Vec<Reply>) -> Result<Found, FetchFailed> {
+    /// Parses the replies for one key. Reports the first error, which causes any later ones.
+    fn found(&self, replies: Vec<Reply>) -> Result<KeyReply, FetchFailed> {
         let mut executed = Vec::new();
         for reply in replies {
             match reply {
@@ -263,27 +260,27 @@ impl Redis {
                 [
                     Reply::Int(left_ms),
                     Reply::Int(bytes),
-                    Reply::BulkString(begins),
+                    Reply::BulkString(prefix),
                 ],
-            ) => Ok(Found {
-                // -1 if it has no end.
+            ) => Ok(KeyReply {
+                // -1 means no expiry.
                 ends_in: u64::try_from(left_ms).ok().map(Duration::from_millis),
                 bytes: u64::try_from(bytes).unwrap_or(u64::MAX),
-                begins,
+                prefix,
             }),
             Ok([.., Reply::ServerError(error)]) => Err(self.failed(&error)),
             _ => Err(FailureClass::Malformed.into()),
         }
     }
 
-    fn fetched(&self, found: Found) -> Fetched {
+    fn fetched(&self, found: KeyReply) -> Fetched {
         let ends_in = match self.time_to_live {
             TimeToLive::Keep => found.ends_in,
             TimeToLive::Ignore => None,
         };
         Fetched {
             content: Content::Value(Value {
-                body: Bytes::from(found.begins),
+                body: Bytes::from(found.prefix),
                 content_type: String::new(),
             }),
             said: Said {
@@ -294,9 +291,9 @@ impl Redis {
         }
     }
 
-    /// As HTTP would say it. What is wrong with more than the key goes into the log too, in our words.
+    /// Converts a server error. Logs problems that affect more than one key, without the server's text.
     fn failed(&self, error: &ServerError) -> FetchFailed {
-        let (failed, mut problem) = meaning(error.code());
+        let (failed, mut problem) = classify(error.code());
         if error
             .details()
             .is_some_and(|details| details.starts_with("unknown command"))
@@ -305,7 +302,7 @@ impl Redis {
         }
         match problem {
             Some(problem) => {
-                self.server.tell(problem);
+                self.server.warn_throttled(problem);
                 failed.because(problem)
             }
             None => failed.because(format_args!("the server replied {}", error.code())),
@@ -318,20 +315,20 @@ impl BatchSource for Redis {
         &'a self,
         wanted: &'a [Wanted],
         _: &'a HeaderMap,
-    ) -> BoxFuture<'a, Result<Vec<Answer>, FetchFailed>> {
+    ) -> BoxFuture<'a, Result<Vec<KeyResult>, FetchFailed>> {
         Box::pin(self.fetch(wanted))
     }
 }
 
-/// What an error means, by its first word, and what is to be done if it will not pass by itself.
-fn meaning(code: &str) -> (FetchFailed, Option<&'static str>) {
+/// Maps an error code to a failure, and to advice if the problem needs an operator.
+fn classify(code: &str) -> (FetchFailed, Option<&'static str>) {
     let status = |status| FetchFailed {
         class: FailureClass::Status,
         status,
         retry_after: None,
     };
     match code {
-        // There is something, and no string.
+        // The key exists but is not a string.
         "WRONGTYPE" => (FailureClass::Malformed.into(), None),
         "LOADING" | "MASTERDOWN" | "BUSY" | "TRYAGAIN" | "CLUSTERDOWN" => (status(503), None),
         "MOVED" | "ASK" => (
@@ -340,7 +337,7 @@ fn meaning(code: &str) -> (FetchFailed, Option<&'static str>) {
                 "this is one node of a Redis Cluster, which has only some of the keys; clusters are not supported",
             ),
         ),
-        // As where a password is refused: nothing can be had.
+        // Classified like a rejected password, since no key can be read.
         "NOAUTH" => (
             FailureClass::Connect.into(),
             Some("the server requires a password; set `password: ${secret:name}`"),
@@ -375,7 +372,7 @@ mod tests {
             ("MOVED", FailureClass::Redirect, 0),
             ("NOPERM", FailureClass::Status, 403),
         ] {
-            let (failed, _) = meaning(code);
+            let (failed, _) = classify(code);
             assert_eq!((failed.class, failed.status), (class, status), "{code}");
         }
     }

@@ -1,30 +1,29 @@
-//! The body of a request: what a key and its captures may put into it.
+//! Templates for request bodies.
 //!
-//! Promises that in JSON, in a form and in XML what is put in stays the one value that it stands for,
-//! whatever it is. Must never know who sends what it makes.
+//! In JSON, forms and XML, a substituted value is escaped so that it cannot change the structure.
 //!
 //! ```text
-//! {key} {1} ${secret:name}   escaped as the content type asks
-//! {{key} {{1}                the same words, not filled; every other brace is the body's own
+//! {key} {1} ${secret:name}   escaped for the content type
+//! {{key} {{1}                a literal placeholder; all other braces are literal too
 //! ```
 
 use bytes::Bytes;
 use percent_encoding::percent_encode;
 use serde::de::IgnoredAny;
 
-use super::{ENCODED, Kind, Part, Refused, TemplateError, captures_max, placeholder};
+use super::{ENCODED, Part, Refused, TemplateError, TemplateKind, captures_max, placeholder};
 use crate::upstream::secret::Secrets;
 
-/// With placeholders anywhere, each with how it is escaped. Empty by default.
+/// A request body with placeholders, each with its escaping. Empty by default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BodyTemplate(Vec<(Part, Escape)>);
 
-/// What a value goes through to stay one.
+/// How a substituted value is escaped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Escape {
     Nothing,
     JsonString,
-    /// Outside of a string a number is all that can be put in.
+    /// Outside a JSON string, only a number may be substituted.
     JsonNumber,
     Form,
     Xml,
@@ -39,7 +38,7 @@ enum Format {
 }
 
 impl BodyTemplate {
-    /// `content_type` is the request's own.
+    /// Parses `text`. The request's `content_type` selects the escaping.
     pub fn parse(text: &str, content_type: &str) -> Result<Self, TemplateError> {
         let format = Format::of(content_type);
         let mut is_in_string = false;
@@ -68,12 +67,12 @@ impl BodyTemplate {
         Ok(template)
     }
 
-    /// The highest capture named, 0 if none.
+    /// Returns the highest capture number used, or 0.
     pub fn captures_max(&self) -> usize {
         captures_max(self.0.iter().map(|(part, _)| part))
     }
 
-    /// The names of the secrets in it.
+    /// Returns the names of the secrets used.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter_map(|(part, _)| part.secret())
     }
@@ -91,8 +90,8 @@ impl BodyTemplate {
         Ok(body.into())
     }
 
-    /// Tried with what nothing may stand close to: behind a backslash or beside a digit a key would say
-    /// something else than its value.
+    /// Checks that the template yields JSON. The probe `-0` is invalid after a backslash or next to
+    /// a digit, where a substituted value would change its meaning.
     fn makes_json(&self) -> bool {
         let text = self.0.iter().map(|(part, _)| match part {
             Part::Literal(text) => text,
@@ -110,7 +109,7 @@ impl Format {
             "application/x-www-form-urlencoded" => Self::Form,
             "application/json" => Self::Json,
             "application/xml" | "text/xml" => Self::Xml,
-            // `text/json`, `application/problem+json` and whatever else calls itself so.
+            // `text/json`, `application/problem+json` and similar types.
             essence if essence.contains("json") => Self::Json,
             essence if essence.ends_with("+xml") => Self::Xml,
             _ => Self::Other,
@@ -145,7 +144,7 @@ impl Escape {
                         '>' => body.extend_from_slice(b"&gt;"),
                         '"' => body.extend_from_slice(b"&quot;"),
                         '\'' => body.extend_from_slice(b"&#39;"),
-                        // Most of them no XML may have (XML 1.0 §2.2).
+                        // XML forbids most control characters (XML 1.0 §2.2).
                         character if character.is_control() => return Err(Refused::Control),
                         character => {
                             body.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
@@ -158,7 +157,7 @@ impl Escape {
     }
 }
 
-/// Whether a JSON string is open at the end of such a piece.
+/// Returns whether a JSON string is still open at the end of `text`.
 fn ends_in_string(text: &str, mut is_in_string: bool) -> bool {
     let mut is_escaped = false;
     for byte in text.bytes() {
@@ -192,7 +191,7 @@ fn parts(text: &str) -> Result<Vec<Part>, TemplateError> {
             continue;
         };
         let dollar = if has_dollar { "$" } else { "" };
-        let part = placeholder(word, has_dollar, Kind::Text)
+        let part = placeholder(word, has_dollar, TemplateKind::Text)
             .ok_or_else(|| TemplateError::Unknown(format!("{dollar}{{{word}}}")))?;
         literal.truncate(literal.len() - dollar.len());
         parts.push(Part::Literal(std::mem::take(&mut literal)));
@@ -204,7 +203,7 @@ fn parts(text: &str) -> Result<Vec<Part>, TemplateError> {
     Ok(parts)
 }
 
-/// What stands before the next `}`, if it is meant as a placeholder.
+/// Returns the text before the next `}` if it looks like a placeholder.
 fn word(rest: &str, has_dollar: bool) -> Option<&str> {
     let word = rest.split_once('}')?.0;
     let name = word.split(':').next().unwrap_or_default();

@@ -1,17 +1,15 @@
-//! Templates of an upstream's request: what a key and its captures may put into a URL, a header or
-//! a tag.
+//! Templates that substitute a key, its captures and secrets into URLs, headers and tags.
 //!
-//! Promises that a key can never change a URL's scheme, host or port, nor climb or collapse its
-//! path, nor end a header's line: a fill that would is refused, before any call. Must never know
-//! who sends what it makes.
+//! A key can never change a URL's scheme, host or port, traverse or collapse its path, or inject a
+//! header line. Such a key is refused before any request is sent.
 //!
 //! ```text
-//! {key} {1}        in a URL: all bytes but RFC 3986's unreserved ones percent-encoded; elsewhere: as they are
-//! {key:path} {1:path}   URLs and paths only: `/` stays, and each piece between is a path segment of its own
-//! ${secret:name}   headers, and the query of a URL (percent-encoded)
-//! {{ }}            a literal brace
+//! {key} {1}             in a URL, percent-encoded except RFC 3986's unreserved characters; else verbatim
+//! {key:path} {1:path}   URLs and paths only: `/` is kept and separates path segments
+//! ${secret:name}        headers, and the query of a URL (percent-encoded)
+//! {{ }}                 a literal brace
 //! ```
-//! Bodies have rules of their own.
+//! Bodies have their own rules; see [`BodyTemplate`].
 
 mod body;
 mod path;
@@ -30,18 +28,18 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
-/// The same, `/` kept.
+/// Like `ENCODED`, but keeps `/`.
 const ENCODED_PATH: &AsciiSet = &ENCODED.remove(b'/');
 
 /// The URL of an upstream, with placeholders in its path and query only.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UrlTemplate {
-    /// Scheme, host and port, no placeholder among them.
+    /// Scheme, host and port, without placeholders.
     base: String,
     path: Vec<Part>,
-    /// With its `?`.
+    /// Includes the leading `?`.
     query: Vec<Part>,
-    /// What every filled URL must share with the template.
+    /// The origin that every filled URL must have.
     origin: url::Origin,
     /// The forward proxy through which the URL is reached.
     pub(crate) proxy: Option<ProxyUrl>,
@@ -51,7 +49,7 @@ pub struct UrlTemplate {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TextTemplate(Vec<Part>);
 
-/// Why a template is none.
+/// Why a template is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateError {
     #[error("unmatched `{{`; write `{{{{` for a literal brace")]
@@ -112,12 +110,15 @@ pub enum Refused {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
     Literal(String),
-    Value { source: Source, keeps_slashes: bool },
+    Value {
+        source: ValueSource,
+        keeps_slashes: bool,
+    },
     Secret(String),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Source {
+enum ValueSource {
     Key,
     /// Counted from 1.
     Capture(usize),
@@ -125,7 +126,7 @@ enum Source {
 
 impl UrlTemplate {
     pub fn parse(text: &str) -> Result<Self, TemplateError> {
-        // The URL standard drops or rewrites these, which would move the borders found below.
+        // URL parsers drop or rewrite these, which would shift the boundaries found below.
         if text
             .chars()
             .any(|c| c.is_whitespace() || c.is_control() || c == '\\')
@@ -150,7 +151,10 @@ impl UrlTemplate {
         let (path, query) = tail.split_at(tail.find('?').unwrap_or(tail.len()));
         let base = literal_only(base)?;
         literal_only(fragment)?;
-        let (path, query) = (parts(path, Kind::Url)?, parts(query, Kind::Query)?);
+        let (path, query) = (
+            parts(path, TemplateKind::Url)?,
+            parts(query, TemplateKind::Query)?,
+        );
         let origin = Url::parse(&base)?.origin();
         if segments(&path, |_| Ok(b"x"))
             .is_ok_and(|segments| segments.iter().any(|s| !s.filled && is_dots(&s.bytes)))
@@ -166,12 +170,12 @@ impl UrlTemplate {
         })
     }
 
-    /// The highest capture named, 0 if none.
+    /// Returns the highest capture number used, or 0.
     pub fn captures_max(&self) -> usize {
         captures_max(self.path.iter().chain(&self.query))
     }
 
-    /// The url itself, if it is the same for every key.
+    /// Returns the URL if it has no placeholders.
     pub fn fixed(&self) -> Option<Url> {
         let is_literal = |part: &Part| matches!(part, Part::Literal(_));
         let is_fixed = self.path.iter().chain(&self.query).all(is_literal);
@@ -221,8 +225,8 @@ impl UrlTemplate {
                 }
             }
         }
-        // Cannot differ after the checks above; a request elsewhere would carry credentials, so it
-        // is asked all the same.
+        // The checks above already rule out another origin. Check again, because the request
+        // carries credentials.
         Url::parse(&text)
             .ok()
             .filter(|url| url.origin() == self.origin)
@@ -231,10 +235,10 @@ impl UrlTemplate {
 }
 
 impl TextTemplate {
-    /// The key as it is.
+    /// Returns the template `{key}`.
     pub fn whole_key() -> Self {
         Self(vec![Part::Value {
-            source: Source::Key,
+            source: ValueSource::Key,
             keeps_slashes: false,
         }])
     }
@@ -243,25 +247,25 @@ impl TextTemplate {
         if text.chars().any(|c| breaks_a_header(c as u32)) {
             return Err(TemplateError::Control);
         }
-        Ok(Self(parts(text, Kind::Text)?))
+        Ok(Self(parts(text, TemplateKind::Text)?))
     }
 
-    /// The highest capture named, 0 if none.
+    /// Returns the highest capture number used, or 0.
     pub fn captures_max(&self) -> usize {
         captures_max(self.0.iter())
     }
 
-    /// The names of the secrets in it. A tag must have none: tags are replicated and shown.
+    /// Returns the names of the secrets used. A tag must have none: tags are replicated and shown.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter_map(Part::secret)
     }
 
-    /// Whether nothing is in it but secrets.
+    /// Returns whether the template consists only of secrets.
     pub fn is_secret(&self) -> bool {
         !self.0.is_empty() && self.0.iter().all(|part| matches!(part, Part::Secret(_)))
     }
 
-    /// Its text, if that is the same for every key and holds no secret.
+    /// Returns the text if it has no placeholders.
     pub fn literal(&self) -> Option<&str> {
         match &self.0[..] {
             [] => Some(""),
@@ -270,7 +274,7 @@ impl TextTemplate {
         }
     }
 
-    /// Whether any of it comes from the key.
+    /// Returns whether the template uses the key or a capture.
     pub fn depends_on_key(&self) -> bool {
         self.0.iter().any(|part| matches!(part, Part::Value { .. }))
     }
@@ -288,7 +292,7 @@ impl TextTemplate {
         String::from_utf8(bytes).map_err(|_| Refused::NotUtf8)
     }
 
-    /// With any bytes in it, for what is sent with its length.
+    /// Like [`Self::fill`], but allows any bytes, for length-prefixed protocols.
     pub fn fill_bytes(
         &self,
         key: &[u8],
@@ -304,7 +308,7 @@ impl TextTemplate {
 }
 
 impl Part {
-    /// What it puts into a text, as it is.
+    /// Returns the part's unescaped bytes.
     fn bytes<'a>(
         &'a self,
         key: &'a [u8],
@@ -321,7 +325,7 @@ impl Part {
         }
     }
 
-    /// The name of the secret that it stands for.
+    /// Returns the secret's name if this part is a secret.
     fn secret(&self) -> Option<&str> {
         match self {
             Self::Secret(name) => Some(name),
@@ -329,7 +333,7 @@ impl Part {
         }
     }
 
-    /// As it was written.
+    /// Returns the part in template syntax.
     fn written(&self) -> String {
         match self {
             Self::Literal(text) => text.clone(),
@@ -338,7 +342,7 @@ impl Part {
                 source,
                 keeps_slashes,
             } => {
-                let name = if let Source::Capture(n) = source {
+                let name = if let ValueSource::Capture(n) = source {
                     n.to_string()
                 } else {
                     "key".to_owned()
@@ -349,7 +353,7 @@ impl Part {
     }
 }
 
-impl Source {
+impl ValueSource {
     fn bytes<'a>(self, key: &'a [u8], captures: &[&'a [u8]]) -> Result<&'a [u8], Refused> {
         match self {
             Self::Key => Ok(key),
@@ -360,14 +364,14 @@ impl Source {
 
 /// Which placeholders a template may have.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum TemplateKind {
     Url,
     Query,
     Text,
 }
 
-/// Splits a template into literal text, its brace escapes undone, and placeholders.
-fn parts(text: &str, kind: Kind) -> Result<Vec<Part>, TemplateError> {
+/// Splits a template into unescaped literal text and placeholders.
+fn parts(text: &str, kind: TemplateKind) -> Result<Vec<Part>, TemplateError> {
     let mut parts = Vec::new();
     let mut literal = String::new();
     let mut rest = text;
@@ -404,10 +408,10 @@ fn parts(text: &str, kind: Kind) -> Result<Vec<Part>, TemplateError> {
     Ok(parts)
 }
 
-/// The text of a piece that may have no placeholder.
+/// Unescapes a piece of a template in which placeholders are not allowed.
 fn literal_only(text: &str) -> Result<String, TemplateError> {
     let mut literal = String::new();
-    for part in parts(text, Kind::Url)? {
+    for part in parts(text, TemplateKind::Url)? {
         match part {
             Part::Literal(piece) => literal.push_str(&piece),
             placed => return Err(TemplateError::Misplaced(placed.written())),
@@ -416,21 +420,21 @@ fn literal_only(text: &str) -> Result<String, TemplateError> {
     Ok(literal)
 }
 
-fn placeholder(name: &str, dollar: bool, kind: Kind) -> Option<Part> {
+fn placeholder(name: &str, dollar: bool, kind: TemplateKind) -> Option<Part> {
     if dollar {
         let secret = name
             .strip_prefix("secret:")
-            .filter(|secret| !secret.is_empty() && kind != Kind::Url)?;
+            .filter(|secret| !secret.is_empty() && kind != TemplateKind::Url)?;
         return Some(Part::Secret(secret.to_owned()));
     }
     let (source, keeps_slashes) = match name.strip_suffix(":path") {
-        Some(source) if kind != Kind::Text => (source, true),
+        Some(source) if kind != TemplateKind::Text => (source, true),
         _ => (name, false),
     };
     let source = match source {
-        "key" => Source::Key,
+        "key" => ValueSource::Key,
         number if number.starts_with(|c: char| ('1'..='9').contains(&c)) => {
-            Source::Capture(number.parse().ok()?)
+            ValueSource::Capture(number.parse().ok()?)
         }
         _ => return None,
     };
@@ -443,14 +447,14 @@ fn placeholder(name: &str, dollar: bool, kind: Kind) -> Option<Part> {
 /// A path segment before encoding.
 struct Segment {
     bytes: Vec<u8>,
-    /// Whether a placeholder is in it: only those can be refused.
+    /// Whether the segment contains a placeholder. Only such segments can be refused.
     filled: bool,
 }
 
-/// What lies between the slashes of a path, those of `:path` values included.
+/// Splits a path into segments, also at slashes inside `:path` values.
 fn segments<'a>(
     path: &'a [Part],
-    value: impl Fn(Source) -> Result<&'a [u8], Refused>,
+    value: impl Fn(ValueSource) -> Result<&'a [u8], Refused>,
 ) -> Result<Vec<Segment>, Refused> {
     let mut segments = vec![Segment {
         bytes: Vec::new(),
@@ -481,7 +485,7 @@ fn segments<'a>(
     Ok(segments)
 }
 
-/// That no segment is empty or climbs which a key has a part in.
+/// Checks that no segment with a placeholder is empty, `.` or `..`.
 fn check_filled(segments: &[Segment]) -> Result<(), Refused> {
     for segment in segments.iter().filter(|segment| segment.filled) {
         if segment.bytes.is_empty() {
@@ -494,10 +498,10 @@ fn check_filled(segments: &[Segment]) -> Result<(), Refused> {
     Ok(())
 }
 
-/// `.` or `..`, also in the spellings that a URL parser, or a server that decodes twice, takes for
-/// them.
+/// Returns whether a segment is `.` or `..`, including the encoded forms that a URL parser or a
+/// double-decoding server would resolve.
 fn is_dots(segment: &[u8]) -> bool {
-    // Longer than three characters to a dot, it is none.
+    // The longest form is `%2e%2e`.
     segment.len() <= 6
         && matches!(
             String::from_utf8_lossy(segment)
@@ -521,7 +525,7 @@ fn captures_max<'a>(parts: impl Iterator<Item = &'a Part>) -> usize {
     parts
         .map(|part| {
             if let Part::Value {
-                source: Source::Capture(n),
+                source: ValueSource::Capture(n),
                 ..
             } = part
             {

@@ -1,7 +1,7 @@
-//! The path of a file, of which a key names a part.
+//! Templates for file paths.
 //!
-//! Promises that what is filled in names a file somewhere below the directory that the template says
-//! for every key. Where links lead from there is for whoever opens it to see to.
+//! A filled path is always below the template's fixed directory. The code that opens the file must
+//! keep symlinks from escaping it.
 
 use std::{
     ffi::OsString,
@@ -12,12 +12,13 @@ use std::{
 use holdfast_proto::input::expand_home;
 
 use super::{
-    Kind, Part, Refused, TemplateError, captures_max, check_filled, is_dots, parts, segments,
+    Part, Refused, TemplateError, TemplateKind, captures_max, check_filled, is_dots, parts,
+    segments,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathTemplate {
-    /// All that is before the last `/` without a placeholder in front of it.
+    /// The path up to the last `/` before the first placeholder.
     directory: PathBuf,
     below: Vec<Part>,
 }
@@ -36,7 +37,7 @@ impl PathTemplate {
         if !directory.is_absolute() {
             return Err(TemplateError::Relative);
         }
-        let mut below = parts(tail, Kind::Url)?;
+        let mut below = parts(tail, TemplateKind::Url)?;
         for segment in segments(&below, |_| Ok(b"x")).unwrap_or_default() {
             if segment.bytes.is_empty() {
                 return Err(TemplateError::EmptySegment);
@@ -54,17 +55,17 @@ impl PathTemplate {
         Ok(Self { directory, below })
     }
 
-    /// What all that can be named is below.
+    /// Returns the directory that contains every filled path.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// The highest capture named, 0 if none.
+    /// Returns the highest capture number used, or 0.
     pub fn captures_max(&self) -> usize {
         captures_max(self.below.iter())
     }
 
-    /// From the directory on.
+    /// Builds the path for a key, relative to [`Self::directory`].
     pub fn fill(&self, key: &[u8], captures: &[&[u8]]) -> Result<PathBuf, Refused> {
         let segments = segments(&self.below, |source| source.bytes(key, captures))?;
         check_filled(&segments)?;

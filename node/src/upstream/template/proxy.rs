@@ -3,7 +3,7 @@
 use percent_encoding::percent_decode_str;
 use url::{Host, Url};
 
-use super::{Kind, Part, parts, starts_with_ignoring_case};
+use super::{Part, TemplateKind, parts, starts_with_ignoring_case};
 
 const SCHEME: &str = "http://";
 
@@ -31,7 +31,7 @@ impl ProxyUrl {
             return Err(EXPECTED);
         }
         let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
-        let password_secret = match parts(password, Kind::Text).as_deref() {
+        let password_secret = match parts(password, TemplateKind::Text).as_deref() {
             Ok([]) => None,
             Ok([Part::Secret(name)]) => Some(name.clone()),
             _ => {

@@ -1,8 +1,8 @@
-//! Hawk: each request signed with a key that both sides have, and the answer too if the origin does so
+//! Hawk authentication: signs requests with a shared key and verifies signed responses
 //! (<https://github.com/mozilla/hawk>).
 //!
-//! Promises that an answer with a wrong signature is none. An origin whose clock is another than ours
-//! says so with a signature of its own: from then on its time counts. Must never know what is asked for.
+//! A response with a wrong signature is a failure. If the origin reports clock skew with a signed
+//! timestamp, later requests use the origin's time.
 
 use std::{
     fmt,
@@ -26,14 +26,14 @@ use url::Url;
 use super::secret;
 use crate::upstream::{
     Parts,
-    http::{InvalidHttp, freshness::directives, request::Asked},
+    http::{InvalidHttp, freshness::directives, request::OriginRequest},
 };
 
 const SERVER_AUTHORIZATION: HeaderName = HeaderName::from_static("server-authorization");
-/// A time that differs by less is the same: signing anew would change nothing.
+/// A smaller change in clock offset does not justify signing the request again.
 const OFF_BY_MS_MIN: i64 = 1_000;
 
-/// What the configuration says of it.
+/// The configuration of Hawk authentication.
 #[derive(Debug, Clone)]
 pub struct Hawk {
     pub id: String,
@@ -43,10 +43,10 @@ pub struct Hawk {
     pub answers: Answers,
 }
 
-/// Which answers are taken.
+/// Whether responses must be signed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answers {
-    /// If they are signed, the signature is right.
+    /// Accepts unsigned responses, but verifies a signature if there is one.
     Any,
     Signed,
 }
@@ -60,17 +60,17 @@ pub(in crate::upstream::http) struct Signer {
     ahead_ms: AtomicI64,
 }
 
-/// One request that was signed: what the signature of its answer is about.
-pub(in crate::upstream::http) struct Signed {
+/// A signed request, kept to verify the signature of its response.
+pub(in crate::upstream::http) struct SignedRequest {
     signer: Arc<Signer>,
     pub(super) header: Header,
     method: Method,
     url: Url,
-    /// How far the origin's clock counted as ahead.
+    /// The clock offset used for the signature.
     ahead_ms: i64,
 }
 
-/// What the origin has signed of a body.
+/// The payload hash from a response's signature.
 pub(in crate::upstream::http) struct SignedBody {
     algorithm: DigestAlgorithm,
     content_type: String,
@@ -93,8 +93,9 @@ impl Signer {
         })
     }
 
-    /// With its body, also if that is empty: some origins want it. `None` for what no header can say.
-    pub(super) fn sign(self: &Arc<Self>, asked: &Asked) -> Option<Signed> {
+    /// Signs a request and its body, even an empty one, as some origins require. Returns `None` if
+    /// no header can be built.
+    pub(super) fn sign(self: &Arc<Self>, asked: &OriginRequest) -> Option<SignedRequest> {
         let content_type = essence(&asked.headers);
         let hash = PayloadHasher::hash(content_type, self.algorithm, &asked.body).ok()?;
         let url = asked.effective_url();
@@ -105,7 +106,7 @@ impl Signer {
         let now_ms = self.clock.wall_ms().saturating_add_signed(ahead_ms);
         let now = SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms);
         let header = request.make_header_full(&self.credentials, now, nonce);
-        Some(Signed {
+        Some(SignedRequest {
             signer: self.clone(),
             header: header.ok()?,
             method: asked.method.clone(),
@@ -118,10 +119,10 @@ impl Signer {
         self.answers == Answers::Signed
     }
 
-    /// Of an origin that refused a request for its time, if it has proven that it has our key. Says
-    /// whether that changes anything for what was refused.
-    pub(super) fn takes_over_the_time(&self, answer: &HeaderMap, refused: &Signed) -> bool {
-        let Some(origin_ms) = self.time_said(answer) else {
+    /// Adopts the origin's time from a rejection, if the timestamp is signed with the shared key.
+    /// Returns whether the offset changed enough to retry `refused`.
+    pub(super) fn adopt_origin_time(&self, answer: &HeaderMap, refused: &SignedRequest) -> bool {
+        let Some(origin_ms) = self.origin_time_ms(answer) else {
             return false;
         };
         let own = i64::try_from(self.clock.wall_ms()).unwrap_or(i64::MAX);
@@ -130,7 +131,7 @@ impl Signer {
         ahead_ms.abs_diff(refused.ahead_ms) >= OFF_BY_MS_MIN.unsigned_abs()
     }
 
-    fn time_said(&self, answer: &HeaderMap) -> Option<i64> {
+    fn origin_time_ms(&self, answer: &HeaderMap) -> Option<i64> {
         let said = answer.get(header::WWW_AUTHENTICATE)?.to_str().ok()?;
         let said = directives(hawk(said)?);
         let word = |wanted: &str| {
@@ -147,7 +148,7 @@ impl Signer {
     }
 }
 
-impl Signed {
+impl SignedRequest {
     pub(super) fn check(&self, answer: &HeaderMap) -> Result<Option<SignedBody>, FailureClass> {
         let Some(said) = answer.get(SERVER_AUTHORIZATION) else {
             return match self.signer.answers {
@@ -173,12 +174,13 @@ impl Signed {
 }
 
 impl SignedBody {
-    /// `body` is without its coding.
+    /// Verifies the decoded body.
     pub(in crate::upstream::http) fn check(self, body: &[u8]) -> Result<(), FailureClass> {
         let hash = PayloadHasher::hash(self.content_type, self.algorithm, body);
-        match hash.is_ok_and(|hash| hash == self.hash) {
-            true => Ok(()),
-            false => Err(FailureClass::Malformed),
+        if hash.is_ok_and(|hash| hash == self.hash) {
+            Ok(())
+        } else {
+            Err(FailureClass::Malformed)
         }
     }
 }
@@ -189,13 +191,13 @@ impl fmt::Debug for Signer {
     }
 }
 
-/// What stands behind the scheme's name.
+/// Strips the `Hawk` scheme from a header value.
 fn hawk(header: &str) -> Option<&str> {
     let (scheme, said) = header.split_once(' ')?;
     scheme.eq_ignore_ascii_case("hawk").then_some(said)
 }
 
-/// The content type without its parameters, as it is signed.
+/// Returns the content type as it is signed: lowercase and without parameters.
 fn essence(headers: &HeaderMap) -> String {
     let value = headers.get(header::CONTENT_TYPE);
     let text = value

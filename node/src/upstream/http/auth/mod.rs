@@ -1,7 +1,7 @@
-//! How an origin is shown who asks, where that takes more than a header that stays the same.
+//! Authentication schemes that need more than a static header: OAuth 2 and Hawk.
 //!
-//! Promises that a proof goes to the configured origin only, and that one which the origin takes no
-//! longer is made anew once. Must never know what is asked for.
+//! Credentials go only to the configured origin. If it rejects them, they are renewed at most once
+//! per request.
 
 pub mod hawk;
 pub mod oauth2;
@@ -17,16 +17,16 @@ use http::{
 };
 
 use self::{
-    hawk::{Hawk, Signed, SignedBody, Signer},
-    oauth2::{OAuth2, Token, Tokens},
+    hawk::{Hawk, SignedBody, SignedRequest, Signer},
+    oauth2::{OAuth2, Token, TokenSource},
 };
-use super::{HttpSpec, InvalidHttp, request::Asked};
+use super::{HttpSpec, InvalidHttp, request::OriginRequest};
 use crate::upstream::{
     FetchFailed, Parts,
     secret::{Secret, Secrets},
 };
 
-/// What the configuration says of it.
+/// The authentication settings of an HTTP upstream.
 #[derive(Debug, Clone)]
 pub enum AuthSpec {
     OAuth2(OAuth2),
@@ -35,14 +35,14 @@ pub enum AuthSpec {
 
 #[derive(Debug)]
 pub(super) enum Auth {
-    Tokens(Arc<Tokens>),
+    TokenSource(Arc<TokenSource>),
     Signer(Arc<Signer>),
 }
 
-/// What one request was sent with.
-pub(super) enum Proof {
+/// The credentials that one request was sent with.
+pub(super) enum Credentials {
     Token(Arc<Token>),
-    Signed(Box<Signed>),
+    Signed(Box<SignedRequest>),
 }
 
 impl Auth {
@@ -52,77 +52,83 @@ impl Auth {
         parts: Parts<'_>,
     ) -> Result<Self, InvalidHttp> {
         Ok(match auth {
-            AuthSpec::OAuth2(auth) => Self::Tokens(Arc::new(Tokens::new(auth, spec, parts)?)),
+            AuthSpec::OAuth2(auth) => {
+                Self::TokenSource(Arc::new(TokenSource::new(auth, spec, parts)?))
+            }
             AuthSpec::Hawk(auth) => Self::Signer(Arc::new(Signer::new(auth, parts)?)),
         })
     }
 
-    /// Only answers that are signed count.
+    /// Returns whether responses must be signed.
     pub(super) fn wants_signed(&self) -> bool {
         matches!(self, Self::Signer(signer) if signer.wants_signed())
     }
 
-    /// Waits for what no request can do without.
+    /// Waits until credentials are available.
     pub(super) async fn ready(&self) -> Result<(), FetchFailed> {
         match self {
-            Self::Tokens(tokens) => tokens.get().await.map(drop),
+            Self::TokenSource(tokens) => tokens.get().await.map(drop),
             Self::Signer(_) => Ok(()),
         }
     }
 
-    /// Puts it into the request.
-    pub(super) async fn prove(&self, asked: &mut Asked) -> Result<Proof, FetchFailed> {
+    /// Sets the request's `Authorization` header.
+    pub(super) async fn authorize(
+        &self,
+        request: &mut OriginRequest,
+    ) -> Result<Credentials, FetchFailed> {
         let (proof, mut value) = match self {
-            Self::Tokens(tokens) => {
+            Self::TokenSource(tokens) => {
                 let token = tokens.get().await?;
                 let value = token.header.clone();
-                (Proof::Token(token), value)
+                (Credentials::Token(token), value)
             }
             Self::Signer(signer) => {
-                let signed = signer.sign(asked).ok_or(FailureClass::Refused)?;
+                let signed = signer.sign(request).ok_or(FailureClass::Refused)?;
                 let value = HeaderValue::from_str(&format!("Hawk {}", signed.header));
                 (
-                    Proof::Signed(signed.into()),
+                    Credentials::Signed(signed.into()),
                     value.map_err(|_| FailureClass::Refused)?,
                 )
             }
         };
         value.set_sensitive(true);
-        asked.headers.insert(header::AUTHORIZATION, value);
+        request.headers.insert(header::AUTHORIZATION, value);
         Ok(proof)
     }
 
-    /// Another proof after one was refused (401 or 403), if there is reason to think that it will do.
-    pub(super) async fn prove_anew(
+    /// Sets new credentials after a 401 or 403, if they are likely to succeed.
+    pub(super) async fn reauthorize(
         &self,
-        refused: &Proof,
+        refused: &Credentials,
         status: StatusCode,
-        answer: &HeaderMap,
-        asked: &mut Asked,
-    ) -> Option<Proof> {
+        response: &HeaderMap,
+        request: &mut OriginRequest,
+    ) -> Option<Credentials> {
         let is_worth_it = match (self, refused) {
-            (Self::Tokens(tokens), Proof::Token(token)) => {
-                tokens.may_have_another_than(token, status)
+            (Self::TokenSource(tokens), Credentials::Token(token)) => {
+                tokens.on_rejected(token, status)
             }
-            (Self::Signer(signer), Proof::Signed(refused)) => {
-                status == StatusCode::UNAUTHORIZED && signer.takes_over_the_time(answer, refused)
+            (Self::Signer(signer), Credentials::Signed(refused)) => {
+                status == StatusCode::UNAUTHORIZED && signer.adopt_origin_time(response, refused)
             }
             _ => false,
         };
-        match is_worth_it {
-            true => self.prove(asked).await.ok(),
-            false => None,
+        if is_worth_it {
+            self.authorize(request).await.ok()
+        } else {
+            None
         }
     }
 }
 
-impl Proof {
-    /// Whether the answer comes from who has the same key, where it says so or has to. What is left to
-    /// check is its body.
-    pub(super) fn check(&self, answer: &HeaderMap) -> Result<Option<SignedBody>, FailureClass> {
+impl Credentials {
+    /// Verifies the response's signature, if one is present or required. Returns the payload hash
+    /// that the body must still match.
+    pub(super) fn check(&self, response: &HeaderMap) -> Result<Option<SignedBody>, FailureClass> {
         match self {
             Self::Token(_) => Ok(None),
-            Self::Signed(signed) => signed.check(answer),
+            Self::Signed(signed) => signed.check(response),
         }
     }
 }

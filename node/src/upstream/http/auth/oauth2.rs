@@ -1,11 +1,11 @@
-//! OAuth 2 client credentials (RFC 6749 §4.4): a token from an issuer, which every request shows.
+//! The OAuth 2 client credentials flow (RFC 6749 §4.4): obtains, caches and renews bearer tokens.
 //!
 //! ```text
-//! asked for          renew_at                     expires_at
-//!     |--- shown -------|--- shown, one asks anew ---|--- all wait for the next one
+//! requested          renew_at                           expires_at
+//!     |--- in use ------|--- in use, renewing in background ---|--- fetches wait for a new token
 //! ```
-//! Promises that one call at a time asks the issuer, that none does for a while after it failed, and
-//! that no formatting shows a token. Must never know what the token is for.
+//! At most one token request is in flight, and failures cause a backoff. Tokens never appear in
+//! formatted output.
 
 use std::{
     fmt,
@@ -39,33 +39,33 @@ use crate::upstream::{
     FetchFailed, Parts, body, cause,
     http::{
         HttpSpec, InvalidHttp,
-        client::{Answered, Client},
+        client::{Client, OpenResponse},
         dial::Dialer,
         failure, headers,
         proxy::Proxy,
-        redirect::Reach,
-        request::Asked,
+        redirect::AddressPolicy,
+        request::OriginRequest,
         response,
     },
 };
 
-/// Share of a token's life after which the next one is asked for.
+/// The fraction of a token's lifetime after which it is renewed.
 const RENEW_AT: f64 = 0.8;
-/// Whatever the issuer says: else each request would ask for its own.
+/// Minimum token lifetime. Without it, every request might need its own token.
 const LIFE_MIN: Duration = Duration::from_secs(1);
-/// A token that is refused though it was given so recently is not refused for its age.
-const SURELY_GOOD: Duration = Duration::from_secs(10);
+/// A rejected token younger than this is assumed not to have expired, and is not renewed.
+const RENEWAL_AGE_MIN: Duration = Duration::from_secs(10);
 /// How long 403 responses cause no renewal once a renewal has failed to cure one. Otherwise a single
 /// forbidden key would use up the issuer's token quota.
 const FORBIDDEN_RENEWAL_PAUSE: Duration = Duration::from_secs(600);
 /// How long to wait for the body of an error response, which only adds detail.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_millis(500);
-/// After a failure; twice as long after each further one.
+/// Backoff after a failure. It doubles with each further failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 const ANSWER_BYTES_MAX: u64 = 64 << 10;
 
-/// What the configuration says of it.
+/// The configuration of OAuth 2 authentication.
 #[derive(Debug, Clone)]
 pub struct OAuth2 {
     pub token_url: Url,
@@ -77,23 +77,23 @@ pub struct OAuth2 {
     pub audience: Option<String>,
 }
 
-/// Where the issuer looks for who asks (RFC 6749 §2.3.1).
+/// Where the token request carries the client credentials (RFC 6749 §2.3.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SecretIn {
-    /// `Basic`, which every issuer should take.
+    /// HTTP Basic authentication, which every issuer should support.
     Header,
     Body,
 }
 
-pub(in crate::upstream::http) struct Tokens {
-    /// Of the upstream.
+pub(in crate::upstream::http) struct TokenSource {
+    /// The upstream's name.
     name: String,
-    /// What the issuer is asked, the same each time.
-    request: Asked,
+    /// The token request, which never changes.
+    request: OriginRequest,
     client: Client,
     timeout: Duration,
     kept: Mutex<TokenCache>,
-    /// Who has it asks; the others wait for what that brings.
+    /// Held during a token request. Other fetches wait for its result.
     turn: Arc<Semaphore>,
     clock: Clock,
 }
@@ -101,12 +101,11 @@ pub(in crate::upstream::http) struct Tokens {
 #[derive(Default)]
 struct TokenCache {
     token: Option<Arc<Token>>,
-    /// An origin refused it: it may have ended, or be refused for one thing only. Shown again if there is
-    /// no other.
+    /// A token that the origin rejected, possibly for only one resource. It is used again if renewal fails.
     refused: Option<Arc<Token>>,
-    /// Since the last token.
+    /// Failures since the last token was issued.
     failures: u32,
-    /// Why there was none, and until when nobody asks again.
+    /// The last failure, and the end of its backoff.
     failed: Option<(FetchFailed, Duration)>,
     /// When `failed` was recorded.
     failed_at: Duration,
@@ -114,7 +113,7 @@ struct TokenCache {
     cause: String,
 }
 
-/// Instants are on the monotonic clock.
+/// A cached access token. Times are on the monotonic clock.
 pub(in crate::upstream::http) struct Token {
     pub(super) header: HeaderValue,
     given_at: Duration,
@@ -165,12 +164,12 @@ impl Token {
         if status == StatusCode::FORBIDDEN && self.was_forbidden_when_new.load(Ordering::Relaxed) {
             FORBIDDEN_RENEWAL_PAUSE
         } else {
-            SURELY_GOOD
+            RENEWAL_AGE_MIN
         }
     }
 }
 
-impl Tokens {
+impl TokenSource {
     pub(super) fn new(
         auth: &OAuth2,
         spec: &HttpSpec,
@@ -189,7 +188,7 @@ impl Tokens {
             name: parts.name.to_owned(),
             request: request(auth, secret)?,
             client: Client::new(parts.name, dialer, 1, clock),
-            // What is left is for the fetch itself.
+            // Leaves the other half for the fetch itself.
             timeout: bounds.fetch_timeout / 2,
             kept: Mutex::default(),
             turn: Arc::new(Semaphore::new(1)),
@@ -197,11 +196,11 @@ impl Tokens {
         })
     }
 
-    /// The token that is there, or the next one.
+    /// Returns the cached token, or waits for a new one.
     pub(super) async fn get(self: &Arc<Self>) -> Result<Arc<Token>, FetchFailed> {
         if let Some(token) = self.kept() {
             if self.clock.monotonic() >= token.renew_at {
-                self.renew_aside();
+                self.renew_in_background();
             }
             return Ok(token);
         }
@@ -213,8 +212,9 @@ impl Tokens {
         }
     }
 
-    /// After the origin refused one. It is given up, unless it is too young to have ended.
-    pub(super) fn may_have_another_than(&self, refused: &Arc<Token>, status: StatusCode) -> bool {
+    /// Handles a rejected token and returns whether to retry. Evicts it unless it is too new or the
+    /// issuer is in backoff.
+    pub(super) fn on_rejected(&self, refused: &Arc<Token>, status: StatusCode) -> bool {
         let mut kept = self.kept.lock();
         let is_kept = kept
             .token
@@ -244,8 +244,8 @@ impl Tokens {
         token.filter(|token| self.clock.monotonic() < token.expires_at)
     }
 
-    /// While the old one is shown. Ends with the issuer's answer or the timeout.
-    fn renew_aside(self: &Arc<Self>) {
+    /// Renews in a task, bounded by the timeout, while the current token stays in use.
+    fn renew_in_background(self: &Arc<Self>) {
         if let Ok(turn) = self.turn.clone().try_acquire_owned() {
             let tokens = self.clone();
             tokio::spawn(async move {
@@ -255,7 +255,7 @@ impl Tokens {
         }
     }
 
-    /// Asks the issuer, unless it failed just now. Takes the turn.
+    /// Requests a token, unless the issuer is in backoff. The caller must hold the renewal permit.
     async fn renew(&self) -> Result<Arc<Token>, FetchFailed> {
         let now = self.clock.monotonic();
         let failed = self.kept.lock().failed;
@@ -304,7 +304,7 @@ impl Tokens {
     }
 
     async fn ask(&self, now: Duration) -> Result<Token, FetchFailed> {
-        let asked = self.client.send(&self.request, &Reach::Configured);
+        let asked = self.client.send(&self.request, &AddressPolicy::Configured);
         let (answer, connection) = asked.await?;
         let status = answer.status();
         if !status.is_success() {
@@ -319,7 +319,7 @@ impl Tokens {
         Ok(Token::new(grant, now))
     }
 
-    async fn read(&self, (response, connection): Answered) -> Result<Bytes, FetchFailed> {
+    async fn read(&self, (response, connection): OpenResponse) -> Result<Bytes, FetchFailed> {
         let coding = response::coding(response.headers())?;
         let allows_abrupt_end = response::is_close_delimited(&response);
         let read = self
@@ -334,17 +334,17 @@ impl Tokens {
             _ => failed,
         })?;
         self.client.keep(connection);
-        Ok(body::without_mark(decoded))
+        Ok(body::strip_bom(decoded))
     }
 }
 
-impl fmt::Debug for Tokens {
+impl fmt::Debug for TokenSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Tokens")
     }
 }
 
-fn request(auth: &OAuth2, secret: Option<&str>) -> Result<Asked, InvalidHttp> {
+fn request(auth: &OAuth2, secret: Option<&str>) -> Result<OriginRequest, InvalidHttp> {
     let mut headers = headers::plain();
     let form = HeaderValue::from_static("application/x-www-form-urlencoded");
     headers.insert(header::CONTENT_TYPE, form);
@@ -376,7 +376,7 @@ fn request(auth: &OAuth2, secret: Option<&str>) -> Result<Asked, InvalidHttp> {
             body.append_pair("client_secret", secret);
         }
     }
-    Ok(Asked {
+    Ok(OriginRequest {
         method: Method::POST,
         url: auth.token_url.clone(),
         headers,
@@ -384,8 +384,8 @@ fn request(auth: &OAuth2, secret: Option<&str>) -> Result<Asked, InvalidHttp> {
     })
 }
 
-/// As a failure of the fetch. What an issuer refuses, a 404 of its own included, says that we are not
-/// let in, and nothing of the key.
+/// Converts an issuer's error status into a fetch failure. Permanent errors become 401, so that an
+/// issuer's 404 is not mistaken for a missing key.
 fn refusal(status: StatusCode, headers: &HeaderMap) -> FetchFailed {
     let is_for_now = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
     let shown = if is_for_now {

@@ -1,5 +1,4 @@
-//! HTTP/2: one connection for many, what of its endings is tried again, and what its transport
-//! writes to the log.
+//! Tests HTTP/2 multiplexing, retries, and that transport logs contain no secrets.
 
 use std::{
     io::Write,

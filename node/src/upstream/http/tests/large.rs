@@ -1,4 +1,4 @@
-//! Large bodies: read only where there is room, and worked on by threads of their own.
+//! Tests that large bodies wait for the memory budget and are processed on worker threads.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::upstream::bodies::ROOM_FREE_BYTES;
+use crate::upstream::bodies::UNBUDGETED_BYTES;
 
 /// How long something is watched not to happen.
 const A_WHILE: Duration = Duration::from_millis(200);
@@ -61,15 +61,18 @@ async fn fetch(http: &Http, bytes: u64) -> usize {
 #[tokio::test]
 async fn a_large_body_waits_for_room_and_a_small_one_does_not() {
     let http = upstream().await;
-    let all = http.client.room.hold(u64::MAX).await;
-    assert_eq!(fetch(&http, ROOM_FREE_BYTES).await as u64, ROOM_FREE_BYTES);
-    let mut large = Box::pin(fetch(&http, ROOM_FREE_BYTES + 1));
+    let all = http.client.budget.reserve(u64::MAX).await;
+    assert_eq!(
+        fetch(&http, UNBUDGETED_BYTES).await as u64,
+        UNBUDGETED_BYTES
+    );
+    let mut large = Box::pin(fetch(&http, UNBUDGETED_BYTES + 1));
     let waited = tokio::time::timeout(A_WHILE, &mut large).await;
     assert!(waited.is_err(), "it did not wait for room");
     drop(all);
-    assert_eq!(large.await as u64, ROOM_FREE_BYTES + 1);
+    assert_eq!(large.await as u64, UNBUDGETED_BYTES + 1);
     // And gives it back.
-    http.client.room.hold(u64::MAX).await.unwrap();
+    http.client.budget.reserve(u64::MAX).await.unwrap();
 }
 
 #[tokio::test]

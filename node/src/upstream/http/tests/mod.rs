@@ -1,4 +1,4 @@
-//! What is refused before anything is sent, and TLS, both ways.
+//! Tests validation before a request is sent, and server and client TLS.
 
 mod http2;
 mod large;
