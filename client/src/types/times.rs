@@ -16,7 +16,7 @@ macro_rules! times {
         impl $builder {
             /// Sets the TTL, counted from now. Replaces `expires_at`.
             pub fn ttl(mut self, ttl: std::time::Duration) -> Self {
-                self.request.ttl = Some($crate::times::duration(ttl));
+                self.request.ttl = Some($crate::types::times::duration(ttl));
                 self.request.expires_at = None;
                 self
             }
@@ -30,13 +30,13 @@ macro_rules! times {
 
             /// Sets how long after its TTL the value is served immediately while it is refreshed.
             pub fn stale_while_revalidate(mut self, window: std::time::Duration) -> Self {
-                self.request.stale_while_revalidate = Some($crate::times::duration(window));
+                self.request.stale_while_revalidate = Some($crate::types::times::duration(window));
                 self
             }
 
             /// Sets how long after its TTL the value is served if no newer value is available.
             pub fn stale_if_error(mut self, window: std::time::Duration) -> Self {
-                self.request.stale_if_error = Some($crate::times::duration(window));
+                self.request.stale_if_error = Some($crate::types::times::duration(window));
                 self
             }
         }
