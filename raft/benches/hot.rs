@@ -22,14 +22,14 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const KEYS: u64 = 10_000;
 const VALUE_BYTES: usize = 256;
-/// Commands of one log entry under load.
+/// Commands per log entry under load.
 const COMMANDS: usize = 100;
-/// Runs of a path whose instructions are counted.
+/// Iterations of a path when counting instructions.
 const RUNS: u64 = 1_000;
 
 type Path = (&'static str, fn(&mut Work));
 
-/// In the order in which a value goes through them.
+/// The benchmarks, in the order in which a value passes through them.
 const PATHS: [Path; 3] = [
     ("write and apply a log entry of 100 Sets", apply),
     ("look a value up", read),
@@ -46,7 +46,7 @@ fn main() {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     match words[..] {
-        // This program itself, under valgrind.
+        // `count_all` runs this program under valgrind with these arguments.
         ["counted", path] => run_counted(path),
         _ if words.contains(&"instructions") => count_all(),
         _ => {
@@ -75,7 +75,7 @@ impl Work {
         }
     }
 
-    /// In an order that caches do not foresee.
+    /// Returns the next key index, in a scattered order that defeats CPU caches.
     fn next(&mut self) -> usize {
         self.next = (self.next + 7_919) % self.keys.len();
         self.next
@@ -108,7 +108,7 @@ fn encode(work: &mut Work) {
     black_box(response.encode_to_vec());
 }
 
-/// The one function whose instructions count.
+/// Runs a path. Valgrind counts instructions only inside this function.
 #[inline(never)]
 fn counted_path(path: fn(&mut Work), work: &mut Work) {
     for _ in 0..RUNS {

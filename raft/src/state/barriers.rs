@@ -1,18 +1,17 @@
-//! Barriers: what invalidates or deletes everything in a scope by one command, whatever its size.
+//! Barriers: bulk invalidations and deletes that take one command, whatever their scope's size.
 //!
-//! A barrier covers an entry iff it is newer than the entry's last change. Nothing else happens when
-//! it is applied: whoever reads an entry, and whichever command meets one, first asks the barriers
-//! what they make of it. The leader has the rest written down in the background ([`Settle`]), and
-//! retires a barrier that covers nothing any more once it is older than any fetch, since until then
-//! it also keeps fetches out that began before it.
+//! A barrier covers an entry iff it is newer than the entry's last change. Adding one changes no
+//! entry: reads and commands check the barriers first. The leader rewrites covered entries in the
+//! background ([`Settle`]). It retires a barrier once that covers nothing and has outlasted any
+//! fetch, because until then the barrier also fences fetches that started before it.
 //!
 //! ```text
-//! AddBarrier ─► covers old entries, fences old fetches ─► all is settled, 10 minutes pass ─► retired
+//! AddBarrier ─► covers old entries, fences old fetches ─► entries settled, 10 minutes pass ─► retired
 //! ```
-//! Of the same scope only the last Delete is remembered: an entry that was not settled between two of
-//! them counts as deleted by the second, and keeps older fetches out until then. Of Invalidates those
-//! are that may not be settled, since each entry is stale since the first that came after it: of more
-//! than a few only every other one, so that some entries are taken for stale a little later.
+//! Only a scope's last Delete is kept: an entry not settled between two Deletes counts as deleted
+//! by the second, and fences older fetches up to it. Invalidates that may be unsettled are all
+//! kept, because an entry is stale from the first one after its last change. Beyond a few, every
+//! other one is dropped, so some entries count as stale from a slightly later time.
 //!
 //! [`Settle`]: holdfast_proto::peer::Settle
 
@@ -34,42 +33,42 @@ use holdfast_proto::{
 use super::record;
 use crate::storage::{Family, StateStore};
 
-/// Invalidates of one scope that are told apart beside the last one.
+/// The maximum number of earlier Invalidates kept per scope.
 pub(super) const EARLIER_MAX: usize = 8;
 
-/// The barriers of one state, as its readers see them: lock-free, changed by apply alone.
+/// The barriers of one state. Reads are lock-free, and only apply writes.
 #[derive(Default)]
 pub(crate) struct Barriers {
-    /// No barrier there ever was is newer: what changed later is covered by none.
+    /// The highest revision of any barrier so far. Entries changed later are not covered.
     newest: AtomicU64,
-    wide: ArcSwap<Wide>,
+    wide: ArcSwap<WideBarriers>,
     tags: papaya::HashMap<String, BarrierRecord>,
     tag_count: AtomicUsize,
-    /// How often barriers were retired.
+    /// The number of batches that have retired barriers.
     retirements: AtomicU64,
 }
 
-/// What a run did to barriers; `None` retired one.
+/// The barriers that a batch changed; `None` means retired.
 pub(super) type ChangedBarriers = HashMap<Scope, Option<BarrierRecord>>;
 
-/// Few, and replaced as a whole.
+/// The "all" and prefix barriers, which are few and are replaced as a whole.
 #[derive(Clone, Default)]
-struct Wide {
+struct WideBarriers {
     all: Option<BarrierRecord>,
     prefixes: HashMap<Bytes, BarrierRecord>,
-    /// What lengths the prefixes have.
+    /// The distinct prefix lengths.
     lengths: BTreeSet<usize>,
 }
 
-/// A scope that an entry is in.
+/// A borrowed scope that contains an entry.
 #[derive(Clone, Copy)]
-pub(super) enum In<'a> {
+pub(super) enum ScopeRef<'a> {
     All,
     Prefix(&'a [u8]),
     Tag(&'a str),
 }
 
-impl In<'_> {
+impl ScopeRef<'_> {
     pub(super) fn is(self, scope: &Scope) -> bool {
         match (self, scope) {
             (Self::All, Scope::All) => true,
@@ -80,7 +79,7 @@ impl In<'_> {
     }
 }
 
-/// How many barriers there are.
+/// The number of barriers of each kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BarrierCount {
     pub all: usize,
@@ -98,7 +97,7 @@ impl BarrierCount {
     }
 }
 
-/// How many barriers of a scope's kind there may be.
+/// Returns the maximum number of barriers of this scope's kind.
 pub(super) fn count_max(scope: &Scope) -> usize {
     match scope {
         Scope::All => 1,
@@ -110,7 +109,7 @@ pub(super) fn count_max(scope: &Scope) -> usize {
 impl Barriers {
     pub(super) fn load(store: &dyn StateStore) -> io::Result<Self> {
         let barriers = Self::default();
-        let mut wide = Wide::default();
+        let mut wide = WideBarriers::default();
         for row in store.scan(Family::Barrier, b"", None) {
             let (key, bytes) = row?;
             let scope = record::barrier_scope(&key)?;
@@ -127,10 +126,11 @@ impl Barriers {
         Ok(barriers)
     }
 
-    /// Takes over the changes of one run, after memory has the run's entries: what a barrier that
-    /// goes had covered is settled there.
+    /// Publishes a batch's changes. Call this after the memory tier has the batch's entries, so
+    /// that everything a retired barrier covered is already settled there.
     pub(super) fn apply(&self, changes: ChangedBarriers) {
-        // Before any of them goes: whoever counts it looked up, or will, what was settled before.
+        // Increment before removing: a reader that sees the new count also sees the settled
+        // entries.
         if changes.values().any(Option::is_none) {
             self.retirements.fetch_add(1, Ordering::SeqCst);
         }
@@ -140,14 +140,14 @@ impl Barriers {
             match scope {
                 Scope::Tag(tag) => self.change_tag(tag, barrier),
                 scope => wide
-                    .get_or_insert_with(|| Wide::clone(&self.wide.load()))
+                    .get_or_insert_with(|| WideBarriers::clone(&self.wide.load()))
                     .change(scope, barrier),
             }
         }
         if let Some(wide) = wide {
             self.wide.store(wide.measured().into());
         }
-        // Behind them: whoever knows of it, and looks for what they cover, finds all of them.
+        // Publish last, so that a reader that sees this revision finds all barriers up to it.
         self.newest.fetch_max(newest, Ordering::SeqCst);
     }
 
@@ -160,7 +160,7 @@ impl Barriers {
         }
     }
 
-    /// Whether all of them are up to this revision.
+    /// Returns an upper bound on the revisions of all barriers.
     pub(super) fn newest(&self) -> Revision {
         self.newest.load(Ordering::SeqCst)
     }
@@ -174,20 +174,20 @@ impl Barriers {
         }
     }
 
-    /// Each barrier whose scope has an entry with these tags in it.
+    /// Visits each barrier whose scope contains an entry with this key and these tags.
     pub(super) fn each_on<'a>(
         &self,
         key: &'a [u8],
         tags: impl IntoIterator<Item = &'a str>,
-        mut each: impl FnMut(In<'a>, &BarrierRecord),
+        mut each: impl FnMut(ScopeRef<'a>, &BarrierRecord),
     ) {
         let wide = self.wide.load();
         if let Some(barrier) = &wide.all {
-            each(In::All, barrier);
+            each(ScopeRef::All, barrier);
         }
         for prefix in wide.lengths.iter().map_while(|&length| key.get(..length)) {
             if let Some(barrier) = wide.prefixes.get(prefix) {
-                each(In::Prefix(prefix), barrier);
+                each(ScopeRef::Prefix(prefix), barrier);
             }
         }
         if self.tag_count.load(Ordering::Relaxed) == 0 {
@@ -196,13 +196,13 @@ impl Barriers {
         let known = self.tags.pin();
         for tag in tags {
             if let Some(barrier) = known.get(tag) {
-                each(In::Tag(tag), barrier);
+                each(ScopeRef::Tag(tag), barrier);
             }
         }
     }
 
-    /// A read that finds entries and then asks what covers them. It is done again if a barrier went
-    /// meanwhile: what it found may be from before it was settled.
+    /// Runs a read that looks up entries and then checks barriers. Repeats it if a barrier was
+    /// retired meanwhile, because it may have seen an entry from before it was settled.
     pub(super) fn read<T>(&self, read: impl Fn() -> T) -> T {
         loop {
             let retirements = self.retirements();
@@ -213,19 +213,19 @@ impl Barriers {
         }
     }
 
-    /// Counts up whenever barriers go: what was read before, and not judged, may miss them.
+    /// Returns the retirement count. An entry read before it changes may miss a retired barrier.
     pub(super) fn retirements(&self) -> u64 {
         self.retirements.load(Ordering::SeqCst)
     }
 
-    /// What they make of an entry of which this was the last change.
+    /// Returns the barriers' combined effect on an entry last changed at `changed`.
     pub(super) fn cover<'a>(
         &self,
         key: &'a [u8],
         changed: Revision,
         tags: impl IntoIterator<Item = &'a str>,
-    ) -> Cover {
-        let mut cover = Cover::of(changed);
+    ) -> BarrierCover {
+        let mut cover = BarrierCover::of(changed);
         if changed < self.newest() {
             self.each_on(key, tags, |_, barrier| cover.add(barrier));
         }
@@ -244,12 +244,12 @@ impl Barriers {
     }
 }
 
-impl Wide {
+impl WideBarriers {
     fn change(&mut self, scope: Scope, barrier: Option<BarrierRecord>) {
         match (scope, barrier) {
             (Scope::All, barrier) => self.all = barrier,
             (Scope::Prefix(prefix), Some(barrier)) => {
-                // Copied: it is a slice of a whole log entry, and stays for minutes.
+                // Copy, or the slice would keep the whole log entry alive for minutes.
                 let prefix = Bytes::copy_from_slice(&prefix);
                 self.prefixes.insert(prefix, barrier);
             }
@@ -258,21 +258,21 @@ impl Wide {
         }
     }
 
-    /// After its prefixes changed.
+    /// Recomputes `lengths` after the prefixes changed.
     fn measured(mut self) -> Self {
         self.lengths = self.prefixes.keys().map(Bytes::len).collect();
         self
     }
 }
 
-/// The last thing it did: no entry that changed later is covered by it, no fetch that began later is
-/// kept out.
+/// Returns the revision of a barrier's last command. It covers no entry changed later, and fences
+/// no fetch started later.
 pub(super) fn revision(barrier: &BarrierRecord) -> Revision {
     barrier.invalidated.max(barrier.deleted)
 }
 
-/// Adds an Invalidate to those of the same scope, of which nothing is left to settle up to `settled`.
-pub(super) fn invalidate(barrier: &mut BarrierRecord, by: At, settled: Revision) {
+/// Adds an Invalidate to a barrier, dropping earlier ones up to the `settled` revision.
+pub(super) fn invalidate(barrier: &mut BarrierRecord, by: BarrierStamp, settled: Revision) {
     let earlier = &mut barrier.earlier;
     earlier.push(Invalidation {
         revision: barrier.invalidated,
@@ -286,30 +286,30 @@ pub(super) fn invalidate(barrier: &mut BarrierRecord, by: At, settled: Revision)
     barrier.invalidated_at_ms = by.at_ms;
 }
 
-/// When it keeps no fetch out any more, by log time.
+/// Returns the log time at which a barrier has outlasted any fetch.
 pub(super) fn old_at_ms(barrier: &BarrierRecord) -> Millis {
     let last = barrier.invalidated_at_ms.max(barrier.deleted_at_ms);
     after(last, TOMBSTONE_KEPT.as_millis() as Millis)
 }
 
-/// What all barriers together make of one entry. The order in which they are added does not matter.
+/// The combined effect of barriers on one entry, independent of the order they are added in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Cover {
+pub(super) struct BarrierCover {
     changed: Revision,
-    deleted: Option<At>,
+    deleted: Option<BarrierStamp>,
     /// The newest Invalidate.
-    invalidated: Option<At>,
-    /// When the first Invalidate after the last change was; `FOREVER` if there was none.
+    invalidated: Option<BarrierStamp>,
+    /// The time of the first Invalidate after the last change; `FOREVER` if there was none.
     stale_since_ms: Millis,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct At {
+pub(super) struct BarrierStamp {
     pub(super) revision: Revision,
     pub(super) at_ms: Millis,
 }
 
-impl Cover {
+impl BarrierCover {
     pub(super) fn of(changed: Revision) -> Self {
         Self {
             changed,
@@ -321,15 +321,16 @@ impl Cover {
 
     pub(super) fn add(&mut self, barrier: &BarrierRecord) {
         if barrier.deleted > self.changed {
-            let by = At {
+            let by = BarrierStamp {
                 revision: barrier.deleted,
                 at_ms: barrier.deleted_at_ms,
             };
-            // By the first of them it is gone: what its tags say later is not for this key any more.
+            // The earliest Delete counts: later barriers on the entry's tags do not affect this
+            // key.
             self.deleted = Some(self.deleted.map_or(by, |first| first.min(by)));
         }
         if barrier.invalidated > self.changed {
-            self.invalidated = self.invalidated.max(Some(At {
+            self.invalidated = self.invalidated.max(Some(BarrierStamp {
                 revision: barrier.invalidated,
                 at_ms: barrier.invalidated_at_ms,
             }));
@@ -344,8 +345,8 @@ impl Cover {
         self.deleted.is_none() && self.invalidated.is_none()
     }
 
-    /// Set if the entry is gone.
-    pub(super) fn deleted(&self) -> Option<At> {
+    /// Returns the Delete that removed the entry, if any.
+    pub(super) fn deleted(&self) -> Option<BarrierStamp> {
         self.deleted
     }
 
@@ -353,7 +354,7 @@ impl Cover {
         self.stale_since_ms
     }
 
-    /// The entry's last change: its own, or the barrier's.
+    /// Returns the revision of the entry's last change, including invalidation by a barrier.
     pub(super) fn changed(&self) -> Revision {
         self.invalidated.map_or(self.changed, |at| at.revision)
     }
@@ -362,7 +363,7 @@ impl Cover {
         own.invalidated(self.stale_since_ms)
     }
 
-    /// The record as it would be had each command been done to the entry itself.
+    /// Returns the record as if each barrier's command had been applied to the entry directly.
     pub(super) fn settled(&self, record: &EntryRecord) -> EntryRecord {
         let timeline = self.timeline(Timeline::from(record));
         EntryRecord {

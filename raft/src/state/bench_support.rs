@@ -17,14 +17,14 @@ use super::{
 };
 use crate::storage::{Budget, Engine, Stores};
 
-/// A state in memory. What happens to it is what happens on each replica of a cluster.
+/// An in-memory state machine that runs the same code as a cluster's replicas.
 pub struct HotPaths {
     state: Arc<State>,
     value: Bytes,
 }
 
 impl HotPaths {
-    /// Where values have so many bytes.
+    /// Creates an empty state whose values will be `value_bytes` long.
     pub fn new(value_bytes: usize) -> io::Result<Self> {
         let stores = Stores::open(Engine::Memory, Path::new(""), Budget::default())?;
         Ok(Self {
@@ -38,7 +38,7 @@ impl HotPaths {
         MemoryTier(Memory::new(bytes_max))
     }
 
-    /// A log entry with a Set of each of these keys, as a leader writes it.
+    /// Encodes a log entry with one Set per key, as a leader would.
     pub fn entry(&self, keys: &[Key]) -> Bytes {
         let first = self.state.applied().revision;
         let set = |(key, seq): (&Key, u64)| Command {
@@ -68,7 +68,7 @@ impl HotPaths {
         holdfast_proto::codec::encoded(b"", &entry).into()
     }
 
-    /// The next one of the log.
+    /// Applies `entry` at the next log index.
     pub fn apply(&self, entry: Bytes) {
         let log_id = LogId {
             term: 1,
@@ -79,7 +79,7 @@ impl HotPaths {
         applied.expect("a leader writes nothing else");
     }
 
-    /// The value that a reader gets, and its version.
+    /// Returns a key's version and value from the memory tier.
     pub fn read(&self, key: &Key) -> Option<(Revision, Bytes)> {
         match self.state.get_in_memory(key) {
             InMemory::Found(view) => Some((view.version(), view.value()?)),

@@ -1,5 +1,5 @@
-//! What is left of a state that was closed: whoever still reads finds an error, never another
-//! state.
+//! The store of a closed state. Every call fails, so a late reader gets an error rather than
+//! another state's data.
 
 use std::{io, path::Path};
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::storage::{Family, Scan, StateBatch, StateStore};
 
-pub(super) struct Closed;
+pub(super) struct ClosedStore;
 
 pub(super) fn closed<T>() -> io::Result<T> {
     Err(io::Error::new(
@@ -16,7 +16,7 @@ pub(super) fn closed<T>() -> io::Result<T> {
     ))
 }
 
-impl StateStore for Closed {
+impl StateStore for ClosedStore {
     fn get(&self, _: Family, _: &[u8]) -> io::Result<Option<Bytes>> {
         closed()
     }

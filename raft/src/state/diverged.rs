@@ -1,5 +1,5 @@
-//! That a state is not the majority's, in the state itself: a restart does not make it right. The
-//! mark goes with the state when another one takes its place.
+//! Marks a state as diverged from the majority. The mark is stored in the state, so it survives a
+//! restart and disappears when a snapshot replaces the state.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::record::{self, FORMAT};
 use crate::storage::{Family, StateBatch, StateStore};
 
-/// Durable on return.
+/// Marks the state as diverged, durably.
 pub(super) fn mark(store: &dyn StateStore) -> io::Result<()> {
     let mut batch = StateBatch::default();
     let mark = Bytes::from_static(&[FORMAT]);

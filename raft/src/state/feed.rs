@@ -1,14 +1,12 @@
-//! The feed of a replica: what every command did that has a revision, in the order of revisions and
-//! none left out, for whoever follows. The newest changes are kept, so that somebody who followed
-//! another replica goes on here.
+//! The change feed: one change per revision, in order and without gaps. Recent changes are retained
+//! so that a watcher can resume here after following another replica.
 //!
 //! ```text
-//! apply ─► part ─► part ─► part          each change once, shared by all who read
+//! apply ─► part ─► part ─► part          each change is stored once and shared by all readers
 //!          └ begins                └ newest
 //! ```
-//! Promises that nobody who follows holds up apply, or costs memory: who is further behind than what
-//! is kept is told so. A snapshot brings a state and not what led to it: with it the feed begins
-//! anew. Must never know who follows.
+//! Watchers never block apply or add to retention; one that falls behind the retained changes gets
+//! [`Compacted`]. A snapshot carries no history, so installing one restarts the feed.
 
 use std::{collections::VecDeque, mem, sync::Arc};
 
@@ -19,12 +17,12 @@ use tokio::sync::watch;
 
 use super::{memory::Entry, read::view::View};
 
-/// Of changes, with their keys and values.
+/// The size limit of the retained changes, including keys and values.
 const KEPT_BYTES: usize = 64 << 20;
-/// A part is closed when it has so many: they go together, and who reads one keeps it alive.
+/// The size at which a part is closed. A part is dropped as a whole, and a reader keeps it alive.
 const PART_BYTES: usize = 256 << 10;
 
-/// What one command did. Two in a row have revisions in a row.
+/// The effect of one command. Consecutive changes have consecutive revisions.
 #[derive(Debug)]
 pub struct Change {
     pub revision: Revision,
@@ -37,74 +35,74 @@ pub struct Change {
 #[derive(Debug)]
 pub enum What {
     Key(KeyChange),
-    /// Of one sweep.
+    /// The keys that one sweep removed.
     Keys(Box<[KeyChange]>),
-    /// All that was in the scope and has not changed since.
+    /// All entries in the scope that have not changed since.
     Scope {
         scope: Scope,
         deletes: bool,
     },
 }
 
-/// What became of one key.
+/// A change to one key.
 pub struct KeyChange {
-    /// With its value if that is new; of what is gone the key alone.
+    /// Includes the value only if it is new. For a removed entry, holds only the key.
     entry: Entry,
     is_stored: bool,
-    /// What the entry had before and has no more.
+    /// The tags that this change removed from the entry.
     lost_tags: Box<[String]>,
 }
 
-/// Some changes in a row; there is one at least.
+/// One or more consecutive changes.
 #[derive(Debug)]
 pub struct Part {
     changes: Box<[Change]>,
     bytes: usize,
 }
 
-/// How far a feed is.
+/// The current position of a feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FeedPosition {
     pub newest: Revision,
-    /// How often it began anew: what was read before says nothing of what comes.
+    /// The number of restarts. Changes after a restart do not continue those before it.
     pub restarts: u64,
 }
 
-/// What came after a revision is not all kept any more.
+/// The requested changes are no longer all retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("changes are retained only from revision {oldest}")]
 pub struct Compacted {
-    /// All that came after this one is.
+    /// All changes after this revision are retained.
     pub oldest: Revision,
 }
 
 pub(super) struct Feed {
-    history: Mutex<History>,
+    history: Mutex<FeedHistory>,
     position: watch::Sender<FeedPosition>,
 }
 
-struct History {
+struct FeedHistory {
     parts: VecDeque<Arc<Part>>,
     bytes: usize,
-    /// All changes after it are here.
+    /// All changes after this revision are retained.
     begins: Revision,
 }
 
 impl Feed {
-    /// Of a state that is at this revision.
+    /// Creates the feed of a state at revision `at`.
     pub(super) fn new(at: Revision) -> Self {
         let position = FeedPosition {
             newest: at,
             restarts: 0,
         };
         Self {
-            history: Mutex::new(History::from(at)),
+            history: Mutex::new(FeedHistory::from(at)),
             position: watch::Sender::new(position),
         }
     }
 
-    /// What one run did. Call once it can be read, and before the next one's.
-    pub(super) fn tell(&self, changes: Vec<Change>) {
+    /// Appends a batch's changes. Call this after the batch is readable and before the next one.
+    pub(super) fn append(&self, changes: Vec<Change>) {
         let Some(newest) = changes.last().map(|change| change.revision) else {
             return;
         };
@@ -113,9 +111,9 @@ impl Feed {
             .send_modify(|position| position.newest = newest);
     }
 
-    /// Another state took the place of the one before.
+    /// Discards the history because a snapshot replaced the state.
     pub(super) fn restart(&self, at: Revision) {
-        *self.history.lock() = History::from(at);
+        *self.history.lock() = FeedHistory::from(at);
         self.position.send_modify(|position| {
             position.newest = at;
             position.restarts += 1;
@@ -126,7 +124,7 @@ impl Feed {
         self.position.subscribe()
     }
 
-    /// The part in which the change after this revision is; `None` if there is none yet.
+    /// Returns the part with the first change after `revision`; `None` if there is none yet.
     pub(super) fn after(&self, revision: Revision) -> Result<Option<Arc<Part>>, Compacted> {
         let history = self.history.lock();
         if revision < history.begins {
@@ -141,7 +139,7 @@ impl Feed {
     }
 }
 
-impl History {
+impl FeedHistory {
     fn from(at: Revision) -> Self {
         Self {
             parts: VecDeque::new(),
@@ -182,7 +180,7 @@ impl Part {
         self.changes.last().map_or(0, |change| change.revision)
     }
 
-    /// Those of its changes that came after this revision.
+    /// Returns the changes in this part after `revision`.
     pub fn after(&self, revision: Revision) -> &[Change] {
         let passed = |change: &Change| change.revision <= revision;
         &self.changes[self.changes.partition_point(passed)..]
@@ -203,7 +201,7 @@ impl Change {
             }
     }
 
-    /// The keys that it names; none if it is one of a scope.
+    /// Returns the changed keys; empty for a change to a scope.
     pub fn keys(&self) -> &[KeyChange] {
         match &self.what {
             What::Key(key) => std::slice::from_ref(key),
@@ -214,7 +212,7 @@ impl Change {
 }
 
 impl KeyChange {
-    /// `entry` is what is stored now, `old_tags` what it had before, `revision` this change's.
+    /// `entry` is the new entry, `old_tags` the previous tags, and `revision` that of this change.
     pub(super) fn new(
         key: &Key,
         entry: Option<&Entry>,
@@ -224,7 +222,7 @@ impl KeyChange {
         let is_stored = entry.is_some();
         let entry = match entry {
             Some(entry) if entry.version() == revision => entry.clone(),
-            // Its value came with an earlier change, which may be forgotten before this one.
+            // The value belongs to an earlier change, which may be dropped before this one.
             Some(entry) => Entry::without_value(key, &entry.record()),
             None => Entry::without_value(key, &EntryRecord::default()),
         };
@@ -244,12 +242,12 @@ impl KeyChange {
         Key::new(Bytes::copy_from_slice(self.key())).expect("it was a key before")
     }
 
-    /// As the entry was after it; `None` if there was none.
+    /// Returns the entry after the change; `None` if there is none.
     pub fn view(&self) -> Option<View> {
         self.is_stored.then(|| View::uncovered(self.entry.clone()))
     }
 
-    /// What the entry has, and what it had right before.
+    /// Returns the entry's tags from both before and after the change.
     pub fn tags(&self) -> impl Iterator<Item = &str> {
         let tags = self.entry.tags(&self.entry.head());
         tags.chain(self.lost_tags.iter().map(String::as_str))
@@ -264,7 +262,7 @@ impl KeyChange {
     }
 }
 
-/// Without what is stored.
+/// Omits the stored data.
 impl std::fmt::Debug for KeyChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("KeyChange")

@@ -1,10 +1,8 @@
-//! The hash of a state, by which replicas find that they have parted: equal on all replicas at the
-//! same log index.
+//! The state hash, which detects divergence: it is equal on all replicas at the same log index.
 //!
-//! It is a sum over what the state holds, each record by its meaning, not by its encoding: an
-//! upgrade that adds a field which nobody uses yet changes nothing. Apply keeps it up in the same
-//! batch as the records, at the cost of the records that change. What counts in it has a version:
-//! only hashes of one version are compared.
+//! It combines the hashes of all records by their fields rather than their encoding, so an upgrade
+//! that adds an unused field does not change it. Apply updates it incrementally, in the same batch
+//! as the records. The definition is versioned, and only hashes of the same version are compared.
 
 use std::io;
 
@@ -17,20 +15,20 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::record::{self, ClientId};
 use crate::storage::{Family, StateStore};
 
-/// What is summed up, and how. Whoever changes it counts it up.
+/// The version of the hash's definition. Increment it when the inputs or the algorithm change.
 pub(crate) const VERSION: u32 = 1;
 
-/// The sum over the records. Each counts once, so that taking one out is adding it again.
+/// The XOR of all record hashes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Sum(pub(crate) u64);
 
 impl Sum {
-    /// Adds what was not in it, or takes out what was.
+    /// Adds a record's hash if it is absent, or removes it if it is present.
     pub(crate) fn toggle(&mut self, record: u64) {
         self.0 ^= record;
     }
 
-    /// From the records themselves: what apply would have come to.
+    /// Recomputes the sum from all records in the store.
     pub(crate) fn of(store: &dyn StateStore) -> io::Result<Self> {
         let mut sum = Self::default();
         for row in store.scan(Family::Entry, b"", None) {
@@ -63,9 +61,9 @@ impl Sum {
         Ok(sum)
     }
 
-    /// With what is not a record of its own.
+    /// Returns the state hash: the sum combined with the applied record and the roster.
     pub(crate) fn at(self, applied: &AppliedRecord, roster: &RosterRecord) -> u64 {
-        let mut fields = Fields::of(b's', b"");
+        let mut fields = FieldHasher::of(b's', b"");
         fields
             .number(self.0)
             .number(applied.revision)
@@ -99,7 +97,7 @@ impl Sum {
 }
 
 pub(crate) fn entry(key: &[u8], record: &EntryRecord) -> u64 {
-    let mut fields = Fields::of(b'e', key);
+    let mut fields = FieldHasher::of(b'e', key);
     let content_type = record.content_type.as_bytes();
     fields
         .numbers([
@@ -129,7 +127,7 @@ pub(crate) fn entry(key: &[u8], record: &EntryRecord) -> u64 {
             .number(failure.at_ms)
             .number(failure.next_attempt_ms);
     }
-    // What was added later counts only where it is used: a state without it has the hash it had.
+    // Newer fields count only when set, so a state that does not use them keeps its hash.
     if record.keep_ms != 0 {
         fields.number(u64::from(b'k')).number(record.keep_ms);
     }
@@ -166,15 +164,15 @@ pub(crate) fn entry(key: &[u8], record: &EntryRecord) -> u64 {
 }
 
 pub(crate) fn tombstone(key: &[u8], record: &TombstoneRecord) -> u64 {
-    Fields::of(b't', key)
+    FieldHasher::of(b't', key)
         .number(record.revision)
         .number(record.expires_at_ms)
         .digest()
 }
 
-/// By the barrier's key.
+/// Hashes a barrier, given its key in the store.
 pub(crate) fn barrier(key: &[u8], record: &BarrierRecord) -> u64 {
-    let mut fields = Fields::of(b'b', key);
+    let mut fields = FieldHasher::of(b'b', key);
     fields
         .number(record.invalidated)
         .number(record.invalidated_at_ms)
@@ -187,7 +185,7 @@ pub(crate) fn barrier(key: &[u8], record: &BarrierRecord) -> u64 {
 }
 
 pub(crate) fn lease(key: &[u8], record: &LeaseRecord) -> u64 {
-    let mut fields = Fields::of(b'l', key);
+    let mut fields = FieldHasher::of(b'l', key);
     fields
         .number(record.id)
         .number(record.revision)
@@ -202,31 +200,31 @@ pub(crate) fn lease(key: &[u8], record: &LeaseRecord) -> u64 {
     fields.digest()
 }
 
-/// Without what is remembered of its requests, which counts one by one.
+/// Hashes a client's head. Its outcomes are hashed separately.
 pub(crate) fn client(id: &ClientId, head: &ClientRecord) -> u64 {
-    Fields::of(b'c', id)
+    FieldHasher::of(b'c', id)
         .number(head.last_seen_ms)
         .number(head.done_below)
         .digest()
 }
 
 pub(crate) fn outcome(id: &ClientId, seq: u64) -> u64 {
-    Fields::of(b'o', id).number(seq).digest()
+    FieldHasher::of(b'o', id).number(seq).digest()
 }
 
-/// The fields of one record, in an order that never changes. Together first: hashed field by field, a
-/// record would take several times as long.
-struct Fields {
+/// Buffers one record's fields, in a fixed order, and hashes them at once. Hashing field by field
+/// is several times slower.
+struct FieldHasher {
     few: [u8; FEW_BYTES],
     len: usize,
-    /// All of them, once they are more.
+    /// All the bytes, once they overflow `few`.
     many: Vec<u8>,
 }
 
-/// Most records have less.
+/// The inline buffer's size, which is enough for most records.
 const FEW_BYTES: usize = 256;
 
-impl Fields {
+impl FieldHasher {
     #[inline]
     fn of(kind: u8, key: &[u8]) -> Self {
         let mut fields = Self {
@@ -242,7 +240,7 @@ impl Fields {
         self.numbers([number])
     }
 
-    /// In one go, where there are many.
+    /// Appends several numbers with one copy.
     #[inline]
     fn numbers<const N: usize>(&mut self, numbers: [u64; N]) -> &mut Self {
         self.rest(numbers.map(u64::to_be_bytes).as_flattened())
@@ -252,7 +250,7 @@ impl Fields {
         self.number(bytes.len() as u64).rest(bytes)
     }
 
-    /// Whose length is there already.
+    /// Appends bytes without a length prefix.
     #[inline]
     fn rest(&mut self, bytes: &[u8]) -> &mut Self {
         let end = self.len + bytes.len();

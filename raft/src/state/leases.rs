@@ -1,14 +1,14 @@
-//! Leases: of all who find a key without a value, or with one past its refresh point, one makes the
-//! new value, and the others wait or go on with the old one.
+//! Leases prevent stampedes: of the clients that find a key missing or past its refresh point, one
+//! computes the new value while the others wait or use the old one.
 //!
 //! ```text
-//! nobody ─► won ─┬─► completed: the value is stored, as a fetched one is
-//!    ▲           ├─► the key changed, a barrier on it came, or its time ran out: it is void
-//!    │           └─► abandoned ─► after a failure nobody gets it for a while
+//! vacant ─► won ─┬─► completed: the value is stored like a fetched one
+//!    ▲           ├─► void: the key changed, a barrier covers it, or the lease timed out
+//!    │           └─► abandoned ─► backoff, if the holder reported a failure
 //!    └───────────────────────────┘
 //! ```
-//! Time is log time, so that at most one is valid whoever leads. All that are out are in memory,
-//! where readers see them without a lock, and wait for their end.
+//! Leases use log time, so a key has at most one valid lease across leader changes. All leases are
+//! kept in memory, where readers can find them without a lock and wait for them to end.
 
 use std::{
     io,
@@ -27,17 +27,17 @@ use tokio_util::sync::CancellationToken;
 use super::record;
 use crate::storage::{Family, StateStore};
 
-/// Those of one state, changed by apply alone.
+/// The leases of one state. Only apply writes them.
 #[derive(Default)]
 pub(crate) struct Leases {
     out: papaya::HashMap<Bytes, KeyLease>,
     count: AtomicUsize,
 }
 
-/// What a run did to leases; `None` ended one.
+/// The leases that a batch changed; `None` means ended.
 pub(super) type ChangedLeases = HashMap<Key, Option<LeaseRecord>>;
 
-/// A key's lease as its readers find it.
+/// A reader's handle to the lease on a key.
 #[derive(Debug, Clone)]
 pub struct KeyLease {
     record: LeaseRecord,
@@ -56,7 +56,7 @@ impl KeyLease {
         self.record.id
     }
 
-    /// When the next one gets it, if nothing happens before.
+    /// Returns the time at which the lease expires and can be acquired again.
     pub fn until(&self) -> Millis {
         self.record.until_ms
     }
@@ -65,12 +65,12 @@ impl KeyLease {
         self.record.given_at_ms
     }
 
-    /// Why nobody has it: who had it last could not make the value.
+    /// Returns the last holder's failure, if the key is in backoff rather than leased.
     pub fn failure(&self) -> Option<&FailureRecord> {
         self.record.failure.as_ref()
     }
 
-    /// Resolves when it ends before its time, behind what ended it.
+    /// Resolves when the lease is ended or replaced, after the change that did so is readable.
     pub async fn ended(&self) {
         self.over.cancelled().await;
     }
@@ -90,12 +90,12 @@ impl Leases {
         Ok(leases)
     }
 
-    /// Takes over the changes of one run, after memory has the run's entries: who waited for a value
-    /// finds it.
+    /// Publishes a batch's changes. Call this after the memory tier has the batch's entries, so
+    /// that woken waiters find the value.
     pub(super) fn apply(&self, changes: ChangedLeases) {
         for (key, lease) in changes {
             match lease {
-                // Copied: it is a slice of a whole log entry.
+                // Copy, or the slice would keep the whole log entry alive.
                 Some(record) => self.put(Bytes::copy_from_slice(&key), record),
                 None => self.remove(&key),
             }
@@ -107,15 +107,15 @@ impl Leases {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<KeyLease> {
-        // Most of the time there is none.
+        // Fast path: there are usually no leases.
         if self.count() == 0 {
             return None;
         }
         self.out.pin().get(key).cloned()
     }
 
-    /// Those past their time, by their ids. Looks at all of them: there are few, and a row in the due
-    /// index for each would cost more.
+    /// Returns the keys and IDs of expired leases. Scans all leases: they are few, and a row in the
+    /// due index for each would cost more.
     pub(super) fn expired(&self, now: Millis, limit: usize) -> Vec<SweepKey> {
         let out = self.out.pin();
         let expired = out.iter().filter(|(_, lease)| now >= lease.until());

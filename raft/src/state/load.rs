@@ -1,5 +1,5 @@
-//! Reading every key of a state in the background: what fits comes into memory, and what does not is
-//! noted in memory's filter.
+//! Loads the store into the memory tier in the background. Keys that do not fit are added to the
+//! Bloom filter.
 
 use std::{
     io,
@@ -10,15 +10,14 @@ use bytes::Bytes;
 
 use super::{
     Generation, State,
-    memory::{FillTickets, Loaded, Memory},
+    memory::{FillTickets, LoadOutcome, Memory},
     read::{after, joined, read_entry},
     record,
 };
 use crate::storage::{Family, StateStore};
 
 impl State {
-    /// Brings the stored entries into memory in the background. Until it ends, a look-up that finds
-    /// nothing asks the disk.
+    /// Starts loading the stored entries into memory. Until that ends, misses read the disk.
     pub(super) fn load_memory(self: &Arc<Self>) {
         self.read_through(|generation, keys| {
             if let Err(error) = load(generation, keys) {
@@ -27,7 +26,7 @@ impl State {
         });
     }
 
-    /// Keys that came and went wear out what memory knows of the store's keys.
+    /// Starts rebuilding the Bloom filter, which deleted keys have saturated.
     pub(super) fn renew_filter(self: &Arc<Self>) {
         self.read_through(|generation, keys| {
             if let Err(error) = renew_filter(&generation.memory, keys) {
@@ -36,8 +35,11 @@ impl State {
         });
     }
 
-    /// Reads every key of the store in the background.
-    fn read_through(self: &Arc<Self>, work: impl FnOnce(&Generation, Keys<'_>) + Send + 'static) {
+    /// Runs `work` over the store's keys in the background.
+    fn read_through(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Generation, StoredKeys<'_>) + Send + 'static,
+    ) {
         let generation = self.generation.load_full();
         let state = Arc::downgrade(self);
         // Detached on purpose: it holds one generation, ends by itself, and stops when the state is
@@ -48,7 +50,7 @@ impl State {
                     .upgrade()
                     .is_none_or(|state| !Arc::ptr_eq(&state.generation.load(), &generation))
             };
-            let keys = Keys {
+            let keys = StoredKeys {
                 store: generation.store.as_ref(),
                 is_replaced: &is_replaced,
             };
@@ -57,14 +59,14 @@ impl State {
     }
 }
 
-/// The keys of one generation's store, read for as long as it is the state's.
-struct Keys<'g> {
+/// The keys in one generation's store. Iteration stops when the generation is replaced.
+struct StoredKeys<'g> {
     store: &'g dyn StateStore,
     is_replaced: &'g dyn Fn() -> bool,
 }
 
-impl Keys<'_> {
-    /// Whether all of them were, from this one on.
+impl StoredKeys<'_> {
+    /// Visits the keys starting at `from`, and returns whether it reached the end.
     fn each(&self, from: &[u8], mut each: impl FnMut(Bytes)) -> io::Result<bool> {
         const CHECK_EVERY: usize = 1024;
         for (n, row) in self.store.scan(Family::Entry, from, None).enumerate() {
@@ -78,25 +80,25 @@ impl Keys<'_> {
 }
 
 /// How far the entries were loaded.
-enum Passed {
+enum LoadProgress {
     All,
-    /// Up to this key, and it goes on.
+    /// Continue at this key.
     To(Bytes),
-    /// Up to this key, and there is no more room.
+    /// Memory is full; the remaining keys start here.
     Full(Bytes),
 }
 
-fn load(generation: &Generation, keys: Keys<'_>) -> io::Result<()> {
+fn load(generation: &Generation, keys: StoredKeys<'_>) -> io::Result<()> {
     let mut from = Bytes::new();
     let all = loop {
         if (keys.is_replaced)() {
             break false;
         }
         match load_part(generation, &from)? {
-            Passed::All => break true,
-            Passed::To(next) => from = next,
-            // Now the values need not be read.
-            Passed::Full(next) => {
+            LoadProgress::All => break true,
+            LoadProgress::To(next) => from = next,
+            // Only the keys are needed from here on.
+            LoadProgress::Full(next) => {
                 break keys.each(&next, |key| generation.memory.note_stored(&key))?;
             }
         }
@@ -107,10 +109,10 @@ fn load(generation: &Generation, keys: Keys<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// One thread reads ahead while another brings into memory what it has read.
-fn load_part(generation: &Generation, from: &[u8]) -> io::Result<Passed> {
+/// Loads one range of entries. One thread reads ahead while another inserts into memory.
+fn load_part(generation: &Generation, from: &[u8]) -> io::Result<LoadProgress> {
     const READ_AHEAD: usize = 8;
-    // Before the store is read.
+    // Tickets must be taken before the store is read.
     let tickets = generation.memory.tickets();
     std::thread::scope(|scope| {
         let (read, rows) = mpsc::sync_channel(READ_AHEAD);
@@ -122,32 +124,32 @@ fn load_part(generation: &Generation, from: &[u8]) -> io::Result<Passed> {
             .transpose()?;
         let next = reading.join().expect("it does not panic")?;
         Ok(match (full, next) {
-            (Some(from), _) => Passed::Full(from),
-            (None, Some(next)) => Passed::To(next),
-            (None, None) => Passed::All,
+            (Some(from), _) => LoadProgress::Full(from),
+            (None, Some(next)) => LoadProgress::To(next),
+            (None, None) => LoadProgress::All,
         })
     })
 }
 
-struct Row {
+struct RawEntry {
     key: Bytes,
     record: Bytes,
     value: Option<Bytes>,
 }
 
-/// Reads records and values side by side, as both are in the order of their keys: several times as fast
-/// as one by one. Returns where it stopped, if that is not the end; it stops also when nobody takes what
-/// is read.
+/// Scans records and values side by side in key order, which is several times faster than point
+/// reads. Returns the key to resume at, or `None` at the end. Stops early if the receiver is
+/// dropped.
 fn read_part(
     store: &dyn StateStore,
     from: &[u8],
-    read: mpsc::SyncSender<Vec<Row>>,
+    read: mpsc::SyncSender<Vec<RawEntry>>,
 ) -> io::Result<Option<Bytes>> {
-    /// What changes while they are read is read again, and nobody looks whether they are still wanted.
+    /// Bounds a part: keys that change during it are read again, and it cannot be cancelled.
     const ROWS: usize = 16_384;
     const BYTES: usize = 64 << 20;
-    const TOGETHER_ROWS: usize = 128;
-    const TOGETHER_BYTES: usize = 1 << 20;
+    const CHUNK_ROWS: usize = 128;
+    const CHUNK_BYTES: usize = 1 << 20;
     let mut records = store.scan(Family::Entry, from, None);
     let mut values = store.scan(Family::Value, from, None);
     let mut value = values.next().transpose()?;
@@ -165,12 +167,12 @@ fn read_part(
         let own = own.map(|(_, value)| value.clone());
         together_bytes += own.as_ref().map_or(0, Bytes::len);
         next = after(&key);
-        together.push(Row {
+        together.push(RawEntry {
             key,
             record,
             value: own,
         });
-        if together.len() < TOGETHER_ROWS && together_bytes < TOGETHER_BYTES {
+        if together.len() < CHUNK_ROWS && together_bytes < CHUNK_BYTES {
             continue;
         }
         bytes += std::mem::take(&mut together_bytes);
@@ -183,39 +185,43 @@ fn read_part(
     Ok(Some(next))
 }
 
-/// Returns the key behind it if there is no more room.
-fn load_row(generation: &Generation, tickets: &FillTickets, row: Row) -> io::Result<Option<Bytes>> {
-    let Row { key, record, value } = row;
+/// Loads one entry. Returns the key after it if memory is full.
+fn load_row(
+    generation: &Generation,
+    tickets: &FillTickets,
+    row: RawEntry,
+) -> io::Result<Option<Bytes>> {
+    let RawEntry { key, record, value } = row;
     let record = record::decode("entry", &record)?;
     let loaded = match joined(&key, &record, value)? {
         Some(entry) => generation.memory.load_one_of(tickets, entry),
-        None => Loaded::Changed,
+        None => LoadOutcome::Changed,
     };
     let loaded = match loaded {
-        Loaded::Changed => load_again(generation, &key)?,
+        LoadOutcome::Changed => load_again(generation, &key)?,
         loaded => loaded,
     };
-    Ok((loaded == Loaded::Full).then(|| after(&key)))
+    Ok((loaded == LoadOutcome::Full).then(|| after(&key)))
 }
 
-/// One that changed while it was read, until it does not.
-fn load_again(generation: &Generation, key: &[u8]) -> io::Result<Loaded> {
+/// Rereads an entry that changed while it was being read, until a read is undisturbed.
+fn load_again(generation: &Generation, key: &[u8]) -> io::Result<LoadOutcome> {
     loop {
         // The ticket comes before the read.
         let ticket = generation.memory.ticket(key);
         let Some(entry) = read_entry(generation.store.as_ref(), key)? else {
-            return Ok(Loaded::Present);
+            return Ok(LoadOutcome::Present);
         };
         match generation.memory.load(ticket, entry) {
-            Loaded::Changed => {}
+            LoadOutcome::Changed => {}
             loaded => return Ok(loaded),
         }
     }
 }
 
-fn renew_filter(memory: &Memory, keys: Keys<'_>) -> io::Result<()> {
-    // Another one may just have ended.
-    if !memory.filter_is_worn() {
+fn renew_filter(memory: &Memory, keys: StoredKeys<'_>) -> io::Result<()> {
+    // Another rebuild may just have finished.
+    if !memory.filter_is_saturated() {
         return Ok(());
     }
     let Some(rebuild) = memory.rebuild_filter() else {

@@ -1,16 +1,15 @@
-//! The state of one replica: what the log came to. A store for everything, and a memory tier that
-//! reads use.
+//! The state machine of one replica: a store that holds everything, and a memory tier for reads.
 //!
 //! ```text
 //! apply:   raise `visible` ─► batch into the store ─► memory ─► publish `applied`
-//! read:    memory ─► (only if evicted or not yet loaded) store ─► then read `visible` for the answer's token
+//! read:    memory ─► (only if evicted or not yet loaded) store ─► then read `visible` for the response's token
 //! ```
-//! In this order an answer never claims less than it shows: its token may name a revision whose
-//! effects it did not yet see, which makes a later read wait, never go back. A wait compares with
-//! `applied`, behind which everything can be seen.
+//! With this order, a response's token is never older than its data. It may name a revision that
+//! the read did not see, which only makes a later read wait. Waits compare with `applied`, up to
+//! which everything is readable.
 //!
-//! A snapshot swaps store and (empty) memory together, as one [`Generation`]: a reader holds one of
-//! them throughout. Must never know: openraft, the network, a clock.
+//! A snapshot replaces the store and the memory tier together, as one [`Generation`]. A read uses
+//! one generation throughout.
 
 mod apply;
 mod barriers;
@@ -21,7 +20,7 @@ mod feed;
 pub(crate) mod hash;
 mod leases;
 mod load;
-pub(crate) mod memory;
+mod memory;
 pub(crate) mod owner;
 mod read;
 pub(crate) mod record;
@@ -61,7 +60,7 @@ pub use self::{
 };
 use self::{
     barriers::Barriers,
-    closed::Closed,
+    closed::ClosedStore,
     feed::Feed,
     leases::Leases,
     memory::Memory,
@@ -70,26 +69,26 @@ use self::{
 pub(crate) use self::{read::OldBarrier, write::Install};
 use crate::storage::{StateStore, Stores};
 
-/// How far a replica is: what can be seen by a read that starts now.
+/// A replica's applied position. A read that starts now sees everything up to it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Applied {
     pub index: u64,
     pub revision: Revision,
     pub log_time: Millis,
-    /// The cluster's, in shard 0.
+    /// The cluster's Raft timing, kept in shard 0.
     pub pace: SetPace,
 }
 
-/// What the memory tier holds.
+/// Statistics of the memory tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryUse {
     pub bytes: u64,
     pub entries: u64,
-    /// Since the start.
+    /// Entries evicted so far.
     pub evicted: u64,
-    /// Reads of a stored entry since the start: from memory, …
+    /// Reads of a stored entry that were served from memory.
     pub hits: u64,
-    /// … and from disk.
+    /// Reads of a stored entry that went to disk.
     pub misses: u64,
 }
 
@@ -103,7 +102,7 @@ pub(crate) enum CommittedPayload {
     Blank,
     /// An encoded `LogEntry`.
     Commands(Bytes),
-    /// The same after somebody had to look into it.
+    /// A `LogEntry` that `is_light` has already decoded.
     Decoded(peer::LogEntry),
     Membership(Membership),
 }
@@ -131,31 +130,30 @@ pub struct State {
     generation: ArcSwap<Generation>,
     visible: AtomicU64,
     applied: watch::Sender<Applied>,
-    /// Index up to which the store is known to be on disk: what a restart replays from, and purging
-    /// never passes.
+    /// The index up to which the store is durable. A restart replays from here, and the log is
+    /// never purged beyond it.
     flushed_index: AtomicU64,
-    /// Index that the log has brought here, also where a snapshot was ahead of it.
+    /// The last index passed to `apply`, including entries that a snapshot already contained.
     passed_index: AtomicU64,
     writer: Mutex<Writer>,
-    published: ArcSwap<Published>,
+    published: ArcSwap<PublishedState>,
     hashes: Mutex<VecDeque<StateHash>>,
-    /// Nothing more is applied: another state is to take the place of this one, which is not the
-    /// majority's.
+    /// Whether apply is suspended until a snapshot replaces this diverged state.
     held: watch::Sender<bool>,
     feed: Feed,
-    /// The earliest instant of a row that was put into the due index late; `FOREVER` if none was.
+    /// The earliest time of a row added to the due index retroactively; `FOREVER` if none.
     due_behind: AtomicU64,
 }
 
-/// What is known of a state without asking whoever writes to it.
+/// The metadata that can be read without the writer's lock.
 #[derive(Clone)]
-struct Published {
+struct PublishedState {
     applied: Arc<AppliedRecord>,
     /// `None` before the first membership.
     roster: Option<Arc<RosterRecord>>,
 }
 
-/// A store and the memory in front of it; replaced together by a snapshot.
+/// A store and its in-memory structures, which a snapshot replaces together.
 pub(crate) struct Generation {
     pub store: Arc<dyn StateStore>,
     pub memory: Memory,
@@ -181,7 +179,7 @@ impl State {
         Ok(state)
     }
 
-    /// As `open`, and nothing reads it in the background: every look-up asks the disk.
+    /// Like `open`, but does not start loading the memory tier, so misses read the disk.
     pub(crate) fn unloaded(
         stores: &Stores,
         shard: ShardId,
@@ -213,8 +211,8 @@ impl State {
         self.shard
     }
 
-    /// A state that differs from the majority's goes no further, or what comes to take its place
-    /// would never be as far as it is.
+    /// Suspends or resumes apply. A diverged state must stop advancing, or the snapshot that
+    /// repairs it would always be behind it.
     pub(crate) fn hold(&self, held: bool) {
         self.held.send_replace(held);
     }
@@ -223,10 +221,10 @@ impl State {
         *self.held.borrow()
     }
 
-    /// A restart goes on holding what was there when it was found to be another state than the
-    /// majority's.
+    /// Durably marks generation `of` as diverged, unless it has been replaced, so that apply stays
+    /// suspended after a restart.
     pub(crate) fn remember_divergence(&self, of: &Arc<Generation>) -> io::Result<()> {
-        // Nothing takes its place meanwhile.
+        // The lock keeps a snapshot from replacing the generation meanwhile.
         let _writer = self.writer.lock();
         if Arc::ptr_eq(&self.generation.load(), of) {
             diverged::mark(of.store.as_ref())?;
@@ -234,24 +232,24 @@ impl State {
         Ok(())
     }
 
-    /// Resolves when what is committed may be applied.
+    /// Waits until apply is not suspended.
     pub(crate) async fn may_apply(&self) {
-        // The sender is this state's own: it cannot be gone.
+        // Cannot fail, because `self` owns the sender.
         let _ = self.held.subscribe().wait_for(|held| !held).await;
     }
 
-    // ---- reading: `read.rs` ----
+    // ---- reads; see also `read/` ----
 
     pub(crate) fn generation(&self) -> Arc<Generation> {
         self.generation.load_full()
     }
 
-    /// Who has which id, as of the last run.
+    /// Returns the members and their IDs as of the last batch.
     pub fn roster(&self) -> Arc<RosterRecord> {
         self.published.load().roster.clone().unwrap_or_default()
     }
 
-    /// What changed after a revision, as far as there is a part of it by now.
+    /// Returns the part of the feed with the first change after `revision`, if there is one yet.
     pub(crate) fn changes_after(&self, revision: Revision) -> Result<Option<Arc<Part>>, Compacted> {
         self.feed.after(revision)
     }
@@ -271,9 +269,9 @@ impl State {
         }
     }
 
-    // ---- how far ----
+    // ---- positions ----
 
-    /// For tokens: no answer shows more than this, if it is read after the look-up.
+    /// Returns the revision for a session token. Read after a lookup, it covers all that was seen.
     pub fn visible(&self) -> Revision {
         self.visible.load(Ordering::Acquire)
     }
@@ -287,19 +285,19 @@ impl State {
         self.applied.subscribe()
     }
 
-    /// Since when entries may have come due whose rows are new in the due index, if there are any:
-    /// whoever reads the index in order of time has passed them. Told once.
+    /// Takes the earliest time of the rows added to the due index retroactively, if any. A scan of
+    /// the index in time order may already have passed them.
     pub(crate) fn take_due_behind(&self) -> Option<Millis> {
         let since = self.due_behind.swap(FOREVER, Ordering::AcqRel);
         (since != FOREVER).then_some(since)
     }
 
-    /// As of the last run.
+    /// Returns the applied record as of the last batch.
     pub fn applied_record(&self) -> Arc<AppliedRecord> {
         self.published.load().applied.clone()
     }
 
-    /// Whether the log is as far as the state: not while a snapshot is ahead of it.
+    /// Returns whether the log has reached the state; false while a snapshot is ahead of it.
     pub(crate) fn is_level_with_log(&self) -> bool {
         self.applied().index <= self.passed_index.load(Ordering::Acquire)
     }
@@ -308,18 +306,18 @@ impl State {
         self.flushed_index.load(Ordering::Acquire)
     }
 
-    /// At the newest index that hashes are compared at.
+    /// Returns the state hash at the latest comparison index.
     pub(crate) fn hash(&self) -> Option<StateHash> {
         self.hashes.lock().back().copied()
     }
 
-    /// What it was at an index, if it is remembered.
+    /// Returns the state hash at `index`, if it is retained.
     pub(crate) fn hash_at(&self, index: u64) -> Option<StateHash> {
         let hashes = self.hashes.lock();
         hashes.iter().find(|known| known.index == index).copied()
     }
 
-    // ---- writing: `write.rs` ----
+    // ---- maintenance; see also `write.rs` ----
 
     pub fn compact(&self) -> io::Result<()> {
         self.generation().store.compact()
@@ -329,11 +327,11 @@ impl State {
         self.generation().store.disk_bytes()
     }
 
-    /// Lets go of the store, so that it can be opened again. Whoever still reads finds an error,
-    /// never another state.
+    /// Releases the store so that it can be reopened. Later reads fail rather than see another
+    /// state.
     pub(crate) fn close(&self) {
         self.generation.store(Arc::new(Generation {
-            store: Arc::new(Closed),
+            store: Arc::new(ClosedStore),
             memory: Memory::new(0),
             barriers: Barriers::default(),
             leases: Leases::default(),
@@ -341,7 +339,7 @@ impl State {
     }
 }
 
-/// Who is a member before the first change: those that founded the cluster.
+/// Builds the initial roster from the members that bootstrapped the cluster.
 fn founding_roster(applied: &AppliedRecord) -> RosterRecord {
     let membership = applied.membership.clone().unwrap_or_default();
     let members: Vec<Member> = membership

@@ -1,5 +1,5 @@
-//! Which cluster a state belongs to, in the state itself: a directory that was mixed up with another
-//! cluster's is found before it answers anything. It travels with snapshots, all of one cluster.
+//! Records the cluster's ID in the state, so that another cluster's directory is detected before it
+//! serves anything. Snapshots carry the record too.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use holdfast_proto::peer::ClusterRecord;
 use super::record;
 use crate::storage::{Family, StateBatch, StateStore};
 
-/// Makes the state that cluster's, durably. Refused if it is another's already.
+/// Durably records that the state belongs to this cluster. Fails if it belongs to another.
 pub(crate) fn claim(store: &dyn StateStore, cluster_id: &str) -> io::Result<()> {
     if let Some(bytes) = store.get(Family::System, record::CLUSTER)? {
         return check(bytes, cluster_id);
@@ -23,7 +23,7 @@ pub(crate) fn claim(store: &dyn StateStore, cluster_id: &str) -> io::Result<()> 
     store.flush()
 }
 
-/// Whether a record of the key `CLUSTER` names this cluster.
+/// Fails unless the encoded `CLUSTER` record names this cluster.
 pub(crate) fn check(bytes: bytes::Bytes, cluster_id: &str) -> io::Result<()> {
     let owner: ClusterRecord = record::decode("cluster", &bytes)?;
     if owner.cluster_id == cluster_id {

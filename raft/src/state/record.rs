@@ -1,12 +1,11 @@
-//! Every key and record of the state, in one table. What is here is on disk: shapes are never
-//! changed in place, the first byte of each record is its format, and a record of an unknown format
-//! stops the replica.
+//! The on-disk keys and records of the state. A layout is never changed in place: each record's
+//! first byte is its format, and an unknown format stops the replica.
 //!
 //! | family      | key                              | record                                                   |
 //! |-------------|----------------------------------|----------------------------------------------------------|
 //! | `Entry`     | the key                          | `EntryRecord`                                            |
 //! | `Value`     | the key                          | the value's bytes                                        |
-//! | `Due`       | kind, instant (u64 BE), the key  | nothing: the index of what happens when                  |
+//! | `Due`       | kind, instant (u64 BE), the key  | nothing: the index of scheduled work                     |
 //! | `Barrier`   | `a`, or `p` and the prefix, or `t` and the tag | `BarrierRecord`                            |
 //! | `Lease`     | the key                          | `LeaseRecord`                                            |
 //! | `Tombstone` | the key                          | `TombstoneRecord`                                        |
@@ -28,7 +27,7 @@ use prost::Message;
 
 use crate::storage::{Record, ShortBytes};
 
-/// The format of every record so far.
+/// The format byte of all records.
 pub(crate) const FORMAT: u8 = 1;
 /// The newest feature level this version speaks.
 ///
@@ -45,7 +44,7 @@ pub(crate) const FEATURE_LEVEL: u32 = 8;
 
 pub(crate) const APPLIED: &[u8] = b"applied";
 pub(crate) const ROSTER: &[u8] = b"roster";
-/// There if the state is not the majority's.
+/// Present if the state has diverged from the majority.
 pub(crate) const DIVERGED: &[u8] = b"diverged";
 pub(crate) const CLUSTER: &[u8] = b"cluster";
 
@@ -65,17 +64,17 @@ impl From<BadRecord> for std::io::Error {
     }
 }
 
-/// What a `Due` row announces.
+/// The kind of work that a `Due` row schedules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub(crate) enum DueKind {
-    /// The entry may be refreshed from here on.
+    /// The entry may be refreshed from this time on.
     Refresh = b'r',
-    /// The entry is kept no more.
+    /// The entry can be removed.
     Expire = b'x',
-    /// The tombstone fences no more.
+    /// The tombstone can be removed.
     Tombstone = b't',
-    /// The barrier fences no more. The row ends with the barrier's key.
+    /// The barrier has outlasted any fetch. The row ends with the barrier's key.
     Barrier = b'b',
 }
 
@@ -83,7 +82,7 @@ pub(crate) fn encode<M: Message>(record: &M) -> Bytes {
     codec::encoded(&[FORMAT], record).into()
 }
 
-/// The same bytes, without an allocation if they are few.
+/// Like `encode`, but does not allocate for a short record.
 pub(crate) fn encode_short<M: Message>(record: &M) -> Record {
     let mut bytes = ShortBytes::from_elem(FORMAT, 1 + record.encoded_len());
     record.encode_raw(&mut &mut bytes[1..]);
@@ -131,7 +130,7 @@ pub(crate) fn due_key(kind: DueKind, at: Millis, key: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// The instant and the key of a `Due` row.
+/// Splits a `Due` row's key into its time and the entry's key.
 pub(crate) fn parse_due_key(row: &Bytes) -> Option<(Millis, Bytes)> {
     let at = row.get(1..9)?.try_into().ok()?;
     Some((u64::from_be_bytes(at), row.slice(9..)))
@@ -172,8 +171,8 @@ pub(crate) fn client_outcome_key(client: &ClientId, seq: u64) -> [u8; 1 + CLIENT
     key
 }
 
-/// When the entry may next be refreshed: its refresh point, or the next attempt after a failure.
-/// `FOREVER` for a plain one.
+/// Returns when the entry may next be refreshed: its refresh point, or the next attempt after a
+/// failure. Returns `FOREVER` for a plain entry.
 pub(crate) fn refresh_at(record: &EntryRecord) -> Millis {
     if record.origin() == Origin::Plain {
         return FOREVER;
@@ -185,12 +184,12 @@ pub(crate) fn refresh_at(record: &EntryRecord) -> Millis {
     record.refresh_at_ms.max(next_attempt)
 }
 
-/// The end of what is kept for long may come into the due index so many times later than it would
-/// go: a value that is refreshed every minute and kept for a month moves its row twice a day.
+/// An entry's expiry row may be late by 1/64 of the time it is kept past its TTL. A value that is
+/// refreshed every minute and kept for a month then moves its row twice a day.
 const SWEPT_LATER: Millis = 64;
 
-/// When the due index is to have the end of an entry that had a row at `old`, if it had one; 0 for
-/// just when it ends.
+/// Returns the time for an entry's expiry row, reusing `old` if it is within the allowed delay. 0
+/// means the exact time at which the entry stops being kept.
 pub(crate) fn swept_at(old: Option<Millis>, new: &EntryRecord) -> Millis {
     let timeline = Timeline::from(new);
     let ends = timeline.kept_until();
@@ -200,8 +199,8 @@ pub(crate) fn swept_at(old: Option<Millis>, new: &EntryRecord) -> Millis {
     at.or(Some(latest)).filter(|&at| at != ends).unwrap_or(0)
 }
 
-/// The rows of the due index that an entry has, `FOREVER` for none: functions of its record alone,
-/// so that apply can remove what it wrote.
+/// Returns an entry's due index rows, with `FOREVER` for an absent one. They depend only on the
+/// record, so apply can remove the rows that it wrote.
 pub(crate) fn due_rows(record: &EntryRecord) -> [(DueKind, Millis); 2] {
     let ends = match record.swept_at_ms {
         0 => Timeline::from(record).kept_until(),

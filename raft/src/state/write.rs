@@ -1,6 +1,5 @@
-//! Who changes a state, and how that is made known: one writer at a time, for what is committed
-//! (`apply.rs`) and for snapshots that take its place. Readers never wait for it, and neither does
-//! anybody who asks how far it is.
+//! Flushes, checkpoints, snapshot installation and publication of the applied position. Apply and
+//! installation share one writer lock, which reads of entries and positions never take.
 
 use std::{
     io,
@@ -11,8 +10,8 @@ use std::{
 use holdfast_proto::peer::{AppliedRecord, StateHash};
 
 use super::{
-    Applied, Generation, Published, State,
-    apply::{clients::Clients, error::ApplyError},
+    Applied, Generation, PublishedState, State,
+    apply::{clients::ClientTable, error::ApplyError},
     hash,
     hash::Sum,
     record,
@@ -23,24 +22,23 @@ use crate::storage::{Family, StateStore};
 /// Hashes kept for comparison with peers that are ahead or behind.
 const HASHES_KEPT: usize = 64;
 
-/// Everything that changes only in apply and install.
+/// The data that only apply and snapshot installation change.
 pub(super) struct Writer {
-    pub(super) published: Published,
-    pub(super) clients: Clients,
+    pub(super) published: PublishedState,
+    pub(super) clients: ClientTable,
 }
 
-/// Whether a snapshot continues a state or replaces a wrong one.
+/// Whether a snapshot advances a state or replaces a diverged one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Install {
-    /// Never goes back in revisions.
+    /// The snapshot's revision must not be lower than the state's.
     Newer,
-    /// The state here is wrong, its revision too; never goes back in the log.
+    /// The state's revision is unreliable; the snapshot's log index must not be lower.
     Repair,
 }
 
 impl State {
-    /// Everything applied so far survives a restart without the log. Returns the index that is
-    /// certain.
+    /// Makes everything applied so far durable without the log. Returns the flushed index.
     pub(crate) fn flush(&self) -> io::Result<u64> {
         let index = self.applied().index;
         self.generation().store.flush()?;
@@ -50,13 +48,13 @@ impl State {
             .max(index))
     }
 
-    /// A copy of the state as files in `dir`, to send to a follower. The applied record inside it
-    /// says how far it is.
+    /// Writes a copy of the state to `dir`, to send to a follower. The applied record in the copy
+    /// gives its position.
     pub(crate) fn checkpoint(&self, dir: &Path) -> io::Result<()> {
         self.generation().store.checkpoint(dir)
     }
 
-    /// Replaces everything by a checkpoint that was fully received into `dir`.
+    /// Replaces the state with a complete checkpoint in `dir`.
     pub(crate) fn install(
         self: &Arc<Self>,
         dir: &Path,
@@ -93,7 +91,7 @@ impl State {
         Ok(record)
     }
 
-    /// Makes this state another one than its peers have, as damage or a bug would.
+    /// Makes this state's hash diverge from its peers', as corruption or a bug would.
     #[cfg(test)]
     pub(crate) fn spoil(&self, by: u64) {
         let mut writer = self.writer.lock();
@@ -101,7 +99,7 @@ impl State {
         self.publish(&writer);
     }
 
-    /// For everybody who asks how far this is, at the end of each change.
+    /// Publishes the applied position. Called at the end of every change.
     pub(super) fn publish(&self, writer: &Writer) {
         self.published.store(Arc::new(writer.published.clone()));
         self.applied
@@ -125,7 +123,7 @@ impl Writer {
                 level: applied.feature_level,
             }));
         }
-        // Written by a version that summed up something else.
+        // The stored sum follows another version's definition.
         if applied.hash_version != hash::VERSION {
             applied.hash_sum = Sum::of(store)?.0;
         }
@@ -134,11 +132,11 @@ impl Writer {
             .map(|bytes| record::decode("roster", &bytes))
             .transpose()?;
         Ok(Self {
-            published: Published {
+            published: PublishedState {
                 applied: Arc::new(applied),
                 roster: roster.map(Arc::new),
             },
-            clients: Clients::load(store)?,
+            clients: ClientTable::load(store)?,
         })
     }
 }

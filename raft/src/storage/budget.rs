@@ -1,11 +1,11 @@
-//! What the engine of a node's stores may take of its memory.
+//! The storage engine's memory budget.
 
 /// Memory the engine may use for all shards together; soft by a few percent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Budget {
     /// Blocks, indexes and filters read from disk.
     pub block_cache_bytes: usize,
-    /// Records of log and states that are not in table files yet.
+    /// Log and state records that are not in table files yet.
     pub write_buffer_bytes: usize,
 }
 

@@ -1,6 +1,5 @@
-//! Files and directories that are there after power loss. A file is durable only with its own sync
-//! and that of the directory which names it, so both live here. Must never know whose files they
-//! are.
+//! File operations that survive power loss. A file is durable only after both it and its parent
+//! directory have been synced.
 
 use std::{
     fs::{self, File},
@@ -8,16 +7,16 @@ use std::{
     path::Path,
 };
 
-use crate::storage::permissions as private;
+use crate::storage::permissions;
 
-/// Makes the entries of a directory durable: what was created, renamed or removed in it.
+/// Syncs a directory, which makes creations, renames and removals in it durable.
 pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)
         .and_then(|opened| opened.sync_all())
         .map_err(|error| named(error, "sync", directory))
 }
 
-/// Makes the directory that names `path` durable. A lone name is named by the working directory.
+/// Syncs the parent of `path`, which is the working directory for a bare file name.
 pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
     match path.parent() {
         None => Ok(()),
@@ -26,7 +25,7 @@ pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes a directory of plain files durable, and its name.
+/// Syncs every file in a flat directory, then the directory and its parent.
 pub(super) fn sync_files(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
@@ -38,9 +37,8 @@ pub(super) fn sync_files(directory: &Path) -> io::Result<()> {
     sync_parent(directory)
 }
 
-/// Creates a directory with its missing parents, each durable in its parent. One that is there may
-/// have been made a moment ago by who did not sync its name: that is made good, unless its parent
-/// is somebody else's and cannot be opened.
+/// Durably creates a directory and its missing parents. If it exists, its creator may not have
+/// synced the parent, so this does, unless it lacks permission to open the parent.
 pub(super) fn create_directory(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return match sync_parent(directory) {
@@ -54,7 +52,7 @@ pub(super) fn create_directory(directory: &Path) -> io::Result<()> {
     {
         create_directory(parent)?;
     }
-    match private::create_directory(directory) {
+    match permissions::create_directory(directory) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(named(error, "create", directory))
         }
@@ -62,17 +60,17 @@ pub(super) fn create_directory(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Replaces a small file: after a crash it holds the old bytes or the new ones.
+/// Replaces a small file atomically: after a crash it holds either the old or the new bytes.
 pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
-    let mut file = private::create_file(&new).map_err(|error| named(error, "create", &new))?;
+    let mut file = permissions::create_file(&new).map_err(|error| named(error, "create", &new))?;
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&new, path).map_err(|error| named(error, "replace", path))?;
     sync_parent(path)
 }
 
-/// Removes a directory and what is in it; one that is not there is fine.
+/// Removes a directory recursively. A missing directory is not an error.
 pub(super) fn remove_directory(directory: &Path) -> io::Result<()> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -82,7 +80,7 @@ pub(super) fn remove_directory(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Bytes of all files below a directory. A file that goes away meanwhile counts as gone.
+/// Returns the total size of the files under a directory, ignoring any removed meanwhile.
 pub(super) fn size_bytes(directory: &Path) -> io::Result<u64> {
     let mut total = 0;
     for entry in fs::read_dir(directory)? {
@@ -97,7 +95,7 @@ pub(super) fn size_bytes(directory: &Path) -> io::Result<u64> {
     Ok(total)
 }
 
-/// The standard library's errors do not say which file.
+/// Adds the operation and the path to an error, which the standard library omits.
 pub(super) fn named(error: io::Error, verb: &str, path: &Path) -> io::Error {
     io::Error::new(
         error.kind(),

@@ -1,27 +1,26 @@
-//! What a node writes down, below all meaning: two thin traits, the log of all its shards and the
-//! state of one replica, each with two engines (RocksDB, and memory for development and tests).
+//! Byte-level storage: [`LogStore`] holds the Raft logs of all shards, and [`StateStore`] the state
+//! of one replica. Each has two engines: RocksDB, and memory for development and tests.
 //!
-//! Promises: a batch is all there or not at all; a synced write of the log survives power loss once
-//! it returned; a state comes back as of its last flush, the same for all families, and never a
-//! part of it. A store that failed to write says so for ever. Must never know: openraft, tokio, a
-//! clock, or what the bytes mean. The first byte of a record is its format, the caller's job.
+//! Batches are atomic. A synced log write survives power loss once it has returned. A state reopens
+//! as of its last flush, which is atomic across column families. After a failed write, a store
+//! fails every call. Records are opaque here; the caller puts a format byte first.
 //!
-//! What is stored, and under which key (integers big-endian, so that the order of keys is theirs):
+//! Integers in keys are big-endian, so that keys sort numerically:
 //!
 //! | where | key | record | written |
 //! |--|--|--|--|
 //! | log, entries | shard u32, `1`, index u64 | one Raft log entry | with a WAL, synced by group commit |
 //! | log, marks | shard u32, `0`, mark u64 | vote, committed, purged, cluster | in the same batches |
-//! | log, `SYNCED` | | what of each shard was synced last | after each sync, in place |
+//! | log, `SYNCED` | | each shard's last synced position | after each sync, in place |
 //! | state, `entry` | key | times, version, changed, tags, origin, hash, failure | without a WAL: the log is the WAL |
 //! | state, `value` | key | the value's bytes | 〃 |
 //! | state, `due` | next instant, key | nothing | 〃 |
-//! | state, `barrier` `lease` `tombstone` `client` | theirs | theirs | 〃 |
+//! | state, `barrier` `lease` `tombstone` `client` | see `state/record.rs` | 〃 | 〃 |
 //! | state, `system` | name | applied, membership, revision, log time, epoch | 〃 |
 //!
 //! ```text
 //! data_dir/log/                       one database for all shards; its WAL is what is synced
-//! data_dir/state/<shard>/GENERATION   names the generation that counts
+//! data_dir/state/<shard>/GENERATION   names the current generation
 //! data_dir/state/<shard>/<n>/         one database; an installed snapshot is generation n + 1
 //! ```
 
@@ -54,17 +53,16 @@ use row::RowKey;
 pub(crate) use row::{Record, ShortBytes};
 pub use stores::{Engine, Stores};
 
-/// The log of ALL shards of a node. One writer (the sync thread), many readers.
+/// The Raft logs of all shards of a node, with one writer (the sync thread) and many readers.
 ///
-/// A write for which the disk has no space waits until it has, or until [`Stores::stop_waiting`].
+/// On a full disk, a write blocks until there is space or [`Stores::stop_waiting`] is called.
 pub trait LogStore: Send + Sync + 'static {
-    /// Writes all of it or nothing and, if `sync`, returns only after it and everything before it
-    /// is durable. An error is final: whether the batch is there is unknown, the store is poisoned
-    /// and every later call fails.
+    /// Writes a batch atomically. If `sync`, returns only once it and all earlier writes are
+    /// durable. After an error, the batch may or may not be stored, and every later call fails.
     fn write(&self, batch: LogBatch, sync: bool) -> io::Result<()>;
 
-    /// The entries of the range in order. Stops once the entries read hold `max_bytes`, but gives
-    /// at least one if there is any.
+    /// Returns the entries in `range`, in order. Stops once they total `max_bytes`, but returns at
+    /// least one if there is any.
     fn read(
         &self,
         shard: ShardId,
@@ -72,78 +70,76 @@ pub trait LogStore: Send + Sync + 'static {
         max_bytes: usize,
     ) -> io::Result<Vec<(u64, Bytes)>>;
 
-    /// First and last index present.
+    /// Returns the first and last index present.
     fn bounds(&self, shard: ShardId) -> io::Result<Option<(u64, u64)>>;
 
     fn last(&self, shard: ShardId) -> io::Result<Option<(u64, Bytes)>>;
 
     fn mark(&self, shard: ShardId, mark: LogMark) -> io::Result<Option<Bytes>>;
 
-    /// What the shard's log had acknowledged and did not hold when it was opened: since then, or
-    /// since an earlier start, until it is made good. Entries, a vote, or any other change.
+    /// Reports whether the shard's log was found, at this or an earlier start, to lack acknowledged
+    /// entries, votes or other changes. The report persists until it is cleared.
     fn lost(&self, shard: ShardId) -> Option<Lost>;
 
-    /// Nothing of what the shard had lost is missing any more. Durable on return.
+    /// Durably clears the report of [`LogStore::lost`] once the shard has recovered.
     fn made_good(&self, shard: ShardId) -> io::Result<()>;
 
-    /// Makes durable what is noted for [`LogStore::lost`], which otherwise survives a kill but not a
-    /// power loss. Slow: now and then, and never on a thread that anybody waits for.
+    /// Syncs the positions that [`LogStore::lost`] relies on, which otherwise survive a kill but
+    /// not a power loss. Slow: call it periodically, on a background thread.
     fn keep_note(&self) -> io::Result<()>;
 
-    /// Bytes on disk of all shards; the memory engine says what it holds.
+    /// Returns the bytes on disk for all shards, or the bytes held by the memory engine.
     fn disk_bytes(&self) -> io::Result<u64>;
 
-    /// Gives the space of purged and truncated entries back to the disk, where a purge alone does
-    /// so only with time. Slow: never on a thread that anybody waits for, the sync thread least.
+    /// Reclaims the space of purged and truncated entries now rather than eventually. Slow: call it
+    /// on a background thread, never on the sync thread.
     fn compact(&self) -> io::Result<()>;
 }
 
-/// The state of one replica: families of ordered keys. Written without a WAL, because the Raft log
-/// is one. A write or flush for which the disk has no space waits, as the log's do.
+/// The state of one replica, as column families of ordered keys. It has no WAL, because the Raft
+/// log serves as one. On a full disk, writes and flushes block as those of the log do.
 pub trait StateStore: Send + Sync + 'static {
     fn get(&self, family: Family, key: &[u8]) -> io::Result<Option<Bytes>>;
 
-    /// Answers in the order of `keys`.
+    /// Returns the values in the order of `keys`.
     fn get_many(&self, family: Family, keys: &[&[u8]]) -> io::Result<Vec<Option<Bytes>>>;
 
-    /// Keys at or after `from` and before `end`, in order, read as the iterator goes. It shows the
-    /// moment of this call, whatever is written meanwhile. After an error it ends.
+    /// Iterates lazily over the keys in `from..end`, in order, as of the time of this call. The
+    /// iterator ends after an error.
     fn scan<'a>(&'a self, family: Family, from: &[u8], end: Option<&[u8]>) -> Scan<'a>;
 
-    /// Writes all of it or nothing, over all families. Readers see it at once; only a flush makes
-    /// it durable. An error is final: the store is poisoned and every later call fails.
+    /// Writes a batch atomically across families. Readers see it immediately, but only a flush
+    /// makes it durable. After an error, every later call fails.
     fn write(&self, batch: StateBatch) -> io::Result<()>;
 
-    /// Whether the next batch would be written without waiting for anything, a disk that hangs
-    /// included.
+    /// Returns whether the next write would complete without blocking, even if the disk has
+    /// stalled.
     fn takes_at_once(&self) -> bool {
         false
     }
 
-    /// Makes everything written so far durable, all families at the same point. The engine may
-    /// flush by itself before; never a part.
+    /// Makes all writes so far durable, atomically across families. The engine may also flush on
+    /// its own, equally atomically.
     fn flush(&self) -> io::Result<()>;
 
-    /// A consistent copy of everything written so far as plain files in `dir`, which must not
-    /// exist; durable on return. `dir` is on the file system of the data directory, where the copy
-    /// is mostly hard links.
+    /// Durably writes a consistent copy of the store as plain files to `dir`, which must not exist.
+    /// `dir` must be on the data directory's file system, because the copy is mostly hard links.
     fn checkpoint(&self, dir: &Path) -> io::Result<()>;
 
-    /// Bytes on disk; the memory engine says what it holds.
+    /// Returns the bytes on disk, or the bytes held by the memory engine.
     fn disk_bytes(&self) -> io::Result<u64>;
 
-    /// Gives the space of deleted records back to the disk. Slow: never on a thread that anybody
-    /// waits for.
+    /// Reclaims the space of deleted records. Slow: call it on a background thread.
     fn compact(&self) -> io::Result<()>;
 }
 
-/// Records of one family in order.
+/// An iterator over the records of one family, in key order.
 pub type Scan<'a> = Box<dyn Iterator<Item = io::Result<(Bytes, Bytes)>> + Send + 'a>;
 
-/// A log that once held more than it does.
+/// A report that a log has lost acknowledged writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lost {
-    /// The last index that it had acknowledged.
+    /// The last index that the log had acknowledged.
     pub acknowledged: u64,
 }
 
@@ -153,7 +149,7 @@ pub enum LogMark {
     Vote,
     Committed,
     Purged,
-    /// Which cluster the log belongs to.
+    /// The cluster that the log belongs to.
     Cluster,
 }
 
@@ -161,7 +157,7 @@ impl LogMark {
     pub const ALL: [Self; 4] = [Self::Vote, Self::Committed, Self::Purged, Self::Cluster];
 }
 
-/// The column families of a state. All exist from the first day, so that no upgrade has to make
+/// The column families of a state. All are created with the database, so that no upgrade has to add
 /// one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
@@ -187,7 +183,7 @@ impl Family {
         Self::System,
     ];
 
-    /// Its name on disk.
+    /// Returns the family's name on disk.
     pub fn name(self) -> &'static str {
         match self {
             Self::Entry => "entry",
@@ -202,8 +198,8 @@ impl Family {
     }
 }
 
-/// Changes to the log, of any number of shards, in the order they were named: a put after a
-/// truncation stays.
+/// Changes to the logs of any number of shards. They apply in order, so a put after a truncation is
+/// kept.
 #[derive(Debug, Default)]
 pub struct LogBatch {
     changes: Vec<LogChange>,
@@ -251,7 +247,7 @@ impl LogBatch {
         self.changes.push(LogChange::SetMark(shard, mark, record));
     }
 
-    /// Adds the changes of `later` after its own: how several appends become one sync.
+    /// Appends the changes of `later`, so that several appends share one sync.
     pub fn append(&mut self, mut later: Self) {
         self.size_bytes += later.size_bytes;
         self.changes.append(&mut later.changes);
@@ -261,13 +257,13 @@ impl LogBatch {
         self.changes.is_empty()
     }
 
-    /// Bytes of the entries and marks in it.
+    /// Returns the total size of the batch's entries and marks.
     pub fn size_bytes(&self) -> usize {
         self.size_bytes
     }
 }
 
-/// Changes to the state in the order they were named, over any families.
+/// Changes to any families of a state, which apply in order.
 #[derive(Debug, Default)]
 pub struct StateBatch {
     changes: Vec<StateChange>,
@@ -282,7 +278,7 @@ enum StateChange {
 }
 
 impl StateBatch {
-    /// For so many more changes.
+    /// Reserves capacity for `more` changes.
     pub fn reserve(&mut self, more: usize) {
         self.changes.reserve(more);
     }
@@ -296,20 +292,20 @@ impl StateBatch {
             .push(StateChange::Put(family, key.into(), record));
     }
 
-    /// As `put`, where nothing is stored under the key: removed soon, it may never reach a disk.
+    /// Like `put`, for a key known to be absent. If deleted soon, it may never reach the disk.
     pub(crate) fn put_new(&mut self, family: Family, key: &[u8], record: Record) {
         self.changes
             .push(StateChange::PutNew(family, key.into(), record));
     }
 
-    /// Removing what is not there is fine.
+    /// Removes a key, which need not exist.
     pub fn delete(&mut self, family: Family, key: impl AsRef<[u8]>) {
         self.changes
             .push(StateChange::Delete(family, key.as_ref().into()));
     }
 
-    /// Removes the keys at or after `from` and before `end`. For many keys at once: each call
-    /// leaves a trace that reads must pass.
+    /// Removes the keys in `from..end`. Use this only for many keys: each call leaves a range
+    /// tombstone that slows reads.
     pub fn delete_range(&mut self, family: Family, from: impl Into<Bytes>, end: impl Into<Bytes>) {
         self.changes
             .push(StateChange::DeleteRange(family, from.into(), end.into()));

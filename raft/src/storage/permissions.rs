@@ -1,7 +1,7 @@
-//! Files and directories for this node's user alone, whoever may look into the directory they are in:
-//! a mounted volume or one that was made by hand is often open to all.
+//! Creates files and directories that only the node's user can access, because a mounted volume or
+//! a manually created parent directory is often world-readable.
 //!
-//! The mode is the umask's to narrow and never to widen. Must never know whose files they are.
+//! The umask can narrow these modes but never widen them.
 
 use std::{
     fs::{DirBuilder, File, OpenOptions},
@@ -13,12 +13,12 @@ use std::{
 const DIRECTORY_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 
-/// As `std::fs::create_dir`.
+/// Like `std::fs::create_dir`.
 pub(crate) fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(DIRECTORY_MODE).create(path)
 }
 
-/// As `std::fs::create_dir_all`: what is there keeps its mode.
+/// Like `std::fs::create_dir_all`. Existing directories keep their mode.
 pub(crate) fn create_directories(path: &Path) -> io::Result<()> {
     DirBuilder::new()
         .recursive(true)
@@ -26,12 +26,12 @@ pub(crate) fn create_directories(path: &Path) -> io::Result<()> {
         .create(path)
 }
 
-/// To write, kept if it is there.
+/// Opens or creates a file for writing, keeping its contents.
 pub(crate) fn open_file(path: &Path) -> io::Result<File> {
     options().truncate(false).open(path)
 }
 
-/// To write, emptied if it is there.
+/// Opens or creates a file for writing, truncating it.
 pub(crate) fn create_file(path: &Path) -> io::Result<File> {
     options().truncate(true).open(path)
 }

@@ -1,6 +1,6 @@
-//! Remembers that a store failed to write. After a failed sync nobody knows what the disk holds,
-//! and trying again may wrongly succeed, so every later call fails with the first reason. Must
-//! never heal: only a restart, which reads the disk anew, does.
+//! Poisons a store after a failed write. After a failed sync the disk's contents are unknown and a
+//! retry may falsely succeed, so every later call fails with the first error. Only a restart, which
+//! rereads the disk, clears it.
 
 use std::{io, sync::OnceLock};
 
@@ -20,7 +20,7 @@ impl Poison {
         }
     }
 
-    /// Passes the result of a write on and remembers its failure.
+    /// Returns a write's result unchanged, poisoning the store if it is an error.
     pub(super) fn watch<T>(&self, written: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &written {
             self.reason.get_or_init(|| error.to_string());

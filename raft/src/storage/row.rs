@@ -1,6 +1,5 @@
-//! Keys and records on their way into a state store. Many never reach the engine, because they are
-//! overwritten or deleted first (`behind.rs`), so they cost as little as possible until they do: a short one
-//! needs no allocation, and one that can be derived from something else is not encoded yet.
+//! Keys and records in a state batch. Many are overwritten or deleted before they reach the engine
+//! (`write_behind.rs`), so short ones are stored inline and derived ones are encoded lazily.
 
 use std::{borrow::Borrow, fmt, hash::Hash, ops::Deref};
 
@@ -8,23 +7,23 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use triomphe::ThinArc;
 
-/// Enough for a request's id or outcome, and for many a client's keys.
+/// Inline capacity for a request ID, an outcome, or a typical short key.
 pub(crate) type ShortBytes = SmallVec<[u8; 32]>;
 
-/// A copy: a slice would keep the whole log entry alive that the key came in.
+/// A copy of a key. A slice would keep the whole log entry alive.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct RowKey(ShortBytes);
 
-/// What is stored under a key.
+/// The value stored under a key.
 #[derive(Clone)]
 pub(crate) enum Record {
     Encoded(Bytes),
     Short(ShortBytes),
-    /// Encoded when somebody reads it, or when the engine gets it.
+    /// Encoded only when it is read or reaches the engine.
     Deferred {
         source: ThinArc<(), u8>,
         encode: fn(ThinArc<(), u8>) -> Bytes,
-        /// What it counts for against a bound on memory.
+        /// The bytes charged to the write buffer.
         size_bytes: usize,
     },
 }
@@ -79,7 +78,7 @@ impl From<Bytes> for Record {
     }
 }
 
-/// Without what is stored.
+/// Omits the stored data.
 impl fmt::Debug for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.size_bytes())

@@ -1,14 +1,13 @@
-//! What a node's disk has left, and what is held back of it, so that a full disk refuses values in
-//! words before the engine fails, and what must go on has room to: deletes, the log, flushes, the
-//! compactions that give space back.
+//! Tracks disk usage and reserves space, so that a node rejects values with a clear error before
+//! the engine fails, and deletes, log writes, flushes and compactions can continue.
 //!
 //! ```text
-//! free      | what values may still take |     reserve      |   the file `ballast`   |
+//! free      |    available for values    |     reserve      |   the file `ballast`   |
 //!                                 full: values are refused ─┘
-//! nothing is left: `ballast` goes, and its room is what goes on then; half of that left: out of room
+//! reserve half used: `ballast` is deleted; under half of its size free after that: out of space
 //! ```
-//! Two bounds count, the tighter of both: `storage.max_bytes` for what log and states take, and what
-//! the file system has free, whoever filled it. Must never know what is stored.
+//! The tighter of two limits applies: `storage.max_bytes` for the log and states, and the file
+//! system's free space, whichever process uses it.
 
 use std::{
     fs, io,
@@ -19,30 +18,30 @@ use std::{
 use parking_lot::Mutex;
 
 use super::durable;
-use crate::storage::permissions as private;
+use crate::storage::permissions;
 
 const FILE: &str = "ballast";
-/// Of the file system, what is kept free: what the engine has in its buffers must fit in, and that
-/// goes by the size of the file system too.
+/// 1/64 of the file system is kept free. It must hold the engine's write buffers, which also scale
+/// with the file system's size.
 const RESERVE_SHARE: u64 = 64;
 const RESERVE_BYTES_MIN: u64 = 8 << 20;
 const RESERVE_BYTES_MAX: u64 = 256 << 20;
 const BALLAST_BYTES_MAX: u64 = 64 << 20;
 
-/// How a disk is, as it was last measured.
+/// A measurement of disk usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Fill {
-    /// Of log and states.
+    /// The size of the log and the states.
     pub(crate) used_bytes: u64,
-    /// Of the tighter bound, in thousandths: 1,000 and more is full.
+    /// Usage in thousandths of the tighter limit; 1,000 or more is full.
     pub(crate) used_permille: u32,
-    /// The file system has nothing left for values.
+    /// Whether the file system has no space left for values.
     pub(crate) file_system_is_full: bool,
 }
 
-/// One per node.
+/// The disk space tracker of one node.
 pub(crate) struct DiskSpace {
-    /// None for the memory engine, which knows no file system.
+    /// `None` for the memory engine, which has no file system.
     ballast: Option<Ballast>,
     max_bytes: u64,
     used_bytes: AtomicU64,
@@ -57,8 +56,8 @@ struct Ballast {
 }
 
 impl DiskSpace {
-    /// Before anything else is opened in the directory: a full disk gets the ballast's room, so that
-    /// opening does not fail for want of it.
+    /// Call this before opening anything else in the directory: on a full disk it releases the
+    /// ballast, so that the stores can open.
     pub(crate) fn open(directory: Option<&Path>, max_bytes: u64) -> io::Result<Self> {
         let ballast = directory.map(Ballast::open).transpose()?;
         Ok(Self {
@@ -69,29 +68,29 @@ impl DiskSpace {
         })
     }
 
-    /// What log and states take, as it was last added up.
+    /// Records the latest total size of the log and the states.
     pub(crate) fn set_used(&self, bytes: u64) {
         self.used_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Asks the file system. Takes the ballast away where nothing is left, and puts it back where
-    /// there is room again. Off the async threads.
+    /// Measures free space. Deletes the ballast if the disk is full, and recreates it when there is
+    /// space again. Blocks, so call it off the async threads.
     pub(crate) fn measure(&self) -> io::Result<Fill> {
         let used_bytes = self.used_bytes.load(Ordering::Relaxed);
         let Some(ballast) = &self.ballast else {
-            return Ok(judge(used_bytes, self.max_bytes, None));
+            return Ok(usage(used_bytes, self.max_bytes, None));
         };
         let room = ballast.adjust()?;
         self.is_out_of_room.store(room.is_out(), Ordering::Relaxed);
-        Ok(judge(used_bytes, self.max_bytes, Some(room)))
+        Ok(usage(used_bytes, self.max_bytes, Some(room)))
     }
 
-    /// Hardly anything is left, for nothing at all.
+    /// Returns whether the ballast is gone and less than half of its space remains.
     pub(crate) fn is_out_of_room(&self) -> bool {
         self.is_out_of_room.load(Ordering::Relaxed)
     }
 
-    /// Room for values that are not written yet, as a snapshot's are.
+    /// Returns the bytes available for new values, such as a snapshot's.
     pub(crate) fn room_bytes(&self) -> io::Result<u64> {
         match &self.ballast {
             None => Ok(u64::MAX),
@@ -103,21 +102,23 @@ impl DiskSpace {
     }
 }
 
-/// What the file system has, and what is held back of it.
+/// The file system's free space, and the reservations against it.
 #[derive(Debug, Clone, Copy)]
-struct Room {
+struct FreeSpace {
     free_bytes: u64,
     reserve_bytes: u64,
     ballast_bytes: u64,
     ballast_is_held: bool,
 }
 
-impl Room {
-    /// Without the ballast its room comes out of what is free: it goes back there first.
+impl FreeSpace {
+    /// Returns the bytes available for values. A deleted ballast's space is reserved for recreating
+    /// it.
     fn for_values(self) -> u64 {
-        let held_back = match self.ballast_is_held {
-            true => self.reserve_bytes,
-            false => self.reserve_bytes + self.ballast_bytes,
+        let held_back = if self.ballast_is_held {
+            self.reserve_bytes
+        } else {
+            self.reserve_bytes + self.ballast_bytes
         };
         self.free_bytes.saturating_sub(held_back)
     }
@@ -127,14 +128,14 @@ impl Room {
     }
 }
 
-fn judge(used_bytes: u64, max_bytes: u64, room: Option<Room>) -> Fill {
+fn usage(used_bytes: u64, max_bytes: u64, room: Option<FreeSpace>) -> Fill {
     let of_bound = |bound: u64| match bound {
         0 => 1000,
         bound => {
             u32::try_from(u128::from(used_bytes) * 1000 / u128::from(bound)).unwrap_or(u32::MAX)
         }
     };
-    let for_values = room.map_or(u64::MAX, Room::for_values);
+    let for_values = room.map_or(u64::MAX, FreeSpace::for_values);
     let by_file_system = match for_values {
         0 => 1000,
         left => of_bound(used_bytes.saturating_add(left)),
@@ -166,7 +167,7 @@ impl Ballast {
         Ok(ballast)
     }
 
-    fn adjust(&self) -> io::Result<Room> {
+    fn adjust(&self) -> io::Result<FreeSpace> {
         let mut held = self.held.lock();
         let free = free_bytes(&self.directory)?;
         if *held && free < self.reserve_bytes / 2 {
@@ -179,7 +180,8 @@ impl Ballast {
         } else if !*held && free > self.reserve_bytes + 2 * self.ballast_bytes {
             match allocate(&self.directory, self.ballast_bytes) {
                 Ok(()) => *held = true,
-                // Somebody else was faster, or the file system cannot be written: as before.
+                // Another process took the space, or the file system is not writable. Go on
+                // without.
                 Err(error) => {
                     tracing::debug!(%error, "cannot reserve disk space");
                     remove(&self.directory)?;
@@ -189,8 +191,8 @@ impl Ballast {
         self.room(*held)
     }
 
-    fn room(&self, ballast_is_held: bool) -> io::Result<Room> {
-        Ok(Room {
+    fn room(&self, ballast_is_held: bool) -> io::Result<FreeSpace> {
+        Ok(FreeSpace {
             free_bytes: free_bytes(&self.directory)?,
             reserve_bytes: self.reserve_bytes,
             ballast_bytes: self.ballast_bytes,
@@ -202,7 +204,7 @@ impl Ballast {
 fn allocate(directory: &Path, bytes: u64) -> io::Result<()> {
     let path = directory.join(FILE);
     let file =
-        private::create_file(&path).map_err(|error| durable::named(error, "create", &path))?;
+        permissions::create_file(&path).map_err(|error| durable::named(error, "create", &path))?;
     rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
     Ok(())
 }
@@ -217,7 +219,7 @@ fn remove(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// What others than root may still take.
+/// Returns the bytes available to unprivileged users.
 pub(crate) fn free_bytes(directory: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(directory)
         .map_err(|error| durable::named(error.into(), "check disk usage of", directory))?;
@@ -237,8 +239,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn room(free: u64, ballast_is_held: bool) -> Option<Room> {
-        Some(Room {
+    fn room(free: u64, ballast_is_held: bool) -> Option<FreeSpace> {
+        Some(FreeSpace {
             free_bytes: free * MIB,
             reserve_bytes: 10 * MIB,
             ballast_bytes: 10 * MIB,
@@ -248,7 +250,7 @@ mod tests {
 
     #[test]
     fn the_tighter_of_both_bounds_counts() {
-        let permille = |used: u64, max: u64, room| judge(used * MIB, max * MIB, room).used_permille;
+        let permille = |used: u64, max: u64, room| usage(used * MIB, max * MIB, room).used_permille;
         assert_eq!(permille(50, 100, None), 500);
         assert_eq!(
             permille(50, 100, room(60, true)),
@@ -274,8 +276,11 @@ mod tests {
     fn a_file_system_is_full_before_it_is_out_of_room() {
         let fill = |free, held| {
             let room = room(free, held);
-            let fill = judge(0, u64::MAX, room);
-            (fill.file_system_is_full, room.is_some_and(Room::is_out))
+            let fill = usage(0, u64::MAX, room);
+            (
+                fill.file_system_is_full,
+                room.is_some_and(FreeSpace::is_out),
+            )
         };
         assert_eq!(fill(11, true), (false, false));
         assert_eq!(fill(10, true), (true, false));

@@ -1,5 +1,4 @@
-//! The stores of one node, opened once. Knows where each lives and which engine runs it; must never
-//! know what is in them.
+//! Opens a node's log and state stores with the configured engine.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -12,10 +11,10 @@ use super::{
     Family, LogStore, StateStore,
     budget::Budget,
     memory::{self, MemoryDisk},
-    write_behind::Behind,
+    write_behind::WriteBehind,
 };
 
-/// What keeps the bytes.
+/// A storage engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Engine {
     /// Durable. Only in builds with the cargo feature `rocksdb`.
@@ -25,7 +24,7 @@ pub enum Engine {
 }
 
 impl Engine {
-    /// The one to use when nobody chose: the durable one if this build has it.
+    /// The default engine: RocksDB if this build includes it.
     pub const DEFAULT: Self = if cfg!(feature = "rocksdb") {
         Self::Rocksdb
     } else {
@@ -33,12 +32,12 @@ impl Engine {
     };
 }
 
-/// All stores of one node. Clones are the same stores. Each of them is open once at a time: drop
-/// every handle before opening again.
+/// All stores of one node; clones share them. A store can be open only once at a time, so drop
+/// every handle before reopening it.
 #[derive(Clone)]
 pub struct Stores {
     disk: Disk,
-    /// A test keeps them over what it calls a restart.
+    /// Makes memory stores report as durable, for tests that keep them across a simulated restart.
     lasting: bool,
 }
 
@@ -50,8 +49,8 @@ enum Disk {
 }
 
 impl Stores {
-    /// Uses `data_dir/log` and `data_dir/state`, made as needed; the memory engine touches neither.
-    /// The caller sees to it that no other process uses `data_dir`.
+    /// Uses `data_dir/log` and `data_dir/state`, creating them as needed; the memory engine touches
+    /// neither. The caller must ensure that no other process uses `data_dir`.
     pub fn open(engine: Engine, data_dir: &Path, budget: Budget) -> io::Result<Self> {
         match engine {
             Engine::Memory => Ok(Self::memory()),
@@ -71,7 +70,7 @@ impl Stores {
         }
     }
 
-    /// Empty stores in memory. What they hold lives as long as this value or a clone of it.
+    /// Creates empty in-memory stores, whose data lives as long as this value or a clone of it.
     pub fn memory() -> Self {
         Self {
             disk: Disk::Memory(Arc::default()),
@@ -79,7 +78,7 @@ impl Stores {
         }
     }
 
-    /// The same, for a test that keeps them over what it calls a restart of the node.
+    /// Like `memory`, for a test that keeps the stores across a simulated restart.
     #[cfg(test)]
     pub(crate) fn lasting() -> Self {
         Self {
@@ -96,17 +95,17 @@ impl Stores {
         }
     }
 
-    /// The state of that shard as of its last flush, empty if there was none.
+    /// Opens a shard's state as of its last flush, or empty if it was never flushed.
     pub fn open_state(&self, shard: ShardId) -> io::Result<Arc<dyn StateStore>> {
         match &self.disk {
-            Disk::Memory(disk) => Ok(Arc::new(Behind::new(disk.open_state(shard)?))),
+            Disk::Memory(disk) => Ok(Arc::new(WriteBehind::new(disk.open_state(shard)?))),
             #[cfg(feature = "rocksdb")]
-            Disk::Rocks(disk) => Ok(Arc::new(Behind::new(disk.open_state(shard)?))),
+            Disk::Rocks(disk) => Ok(Arc::new(WriteBehind::new(disk.open_state(shard)?))),
         }
     }
 
-    /// Lets nothing wait for space any more: what finds none fails. For a node that stops; opening
-    /// the log takes it back.
+    /// Makes writes fail rather than block on a full disk, for shutdown. Opening the log restores
+    /// blocking.
     pub fn stop_waiting(&self) {
         match &self.disk {
             Disk::Memory(_) => {}
@@ -124,23 +123,27 @@ impl Stores {
         }
     }
 
-    /// Replaces the state by a checkpoint: all of it, durable, in `from_dir` on the data
-    /// directory's file system. `from_dir` is used up, also by an error, after which the old state
-    /// stands. After a crash it is the old state or the new one. Nobody may write to the old handle
-    /// any more; who still reads from it reads the old state until the last handle is dropped.
+    /// Atomically replaces a shard's state with the complete, durable checkpoint in `from_dir`,
+    /// which must be on the data directory's file system. `from_dir` is consumed even on an error,
+    /// which leaves the old state in place. The old handle must not be written to afterwards; it
+    /// continues to read the old state until it is dropped.
     pub fn install_state(
         &self,
         shard: ShardId,
         from_dir: &Path,
     ) -> io::Result<Arc<dyn StateStore>> {
         match &self.disk {
-            Disk::Memory(disk) => Ok(Arc::new(Behind::new(disk.install_state(shard, from_dir)?))),
+            Disk::Memory(disk) => Ok(Arc::new(WriteBehind::new(
+                disk.install_state(shard, from_dir)?,
+            ))),
             #[cfg(feature = "rocksdb")]
-            Disk::Rocks(disk) => Ok(Arc::new(Behind::new(disk.install_state(shard, from_dir)?))),
+            Disk::Rocks(disk) => Ok(Arc::new(WriteBehind::new(
+                disk.install_state(shard, from_dir)?,
+            ))),
         }
     }
 
-    /// One record of a checkpoint directory, without changing anything there.
+    /// Reads one record from a checkpoint directory without changing it.
     pub fn read_checkpoint(
         &self,
         dir: &Path,
@@ -154,7 +157,7 @@ impl Stores {
         }
     }
 
-    /// Says who can read a checkpoint of this node: for the header of a snapshot.
+    /// Returns the engine and version for a snapshot's header, which determine who can read it.
     pub fn engine_version(&self) -> &'static str {
         match &self.disk {
             Disk::Memory(_) => memory::VERSION,
@@ -163,7 +166,7 @@ impl Stores {
         }
     }
 
-    /// Whether a restart of the process finds what was synced and flushed.
+    /// Returns whether synced and flushed data survives a restart of the process.
     pub fn is_durable(&self) -> bool {
         match &self.disk {
             Disk::Memory(_) => self.lasting,

@@ -1,13 +1,12 @@
-//! A state that is written behind: what changed is kept in memory by key and passed on to the engine when
-//! there is enough of it.
+//! A write-behind buffer in front of a state store. It coalesces changes by key, and writes them to
+//! the engine when it is full.
 //!
 //! ```text
-//! write ─► new ──(enough, flush, checkpoint)──► passing ─► the engine's own buffer ─► files
+//! write ─► new ──(full, flush, checkpoint)──► passing ─► the engine's own buffer ─► files
 //! read  ─► new, else passing, else the engine
 //! ```
-//! A state is durable as of its last flush, whatever was written since: so a record that is written again
-//! and again reaches the engine once, and the records of many requests reach it in the order of their
-//! keys. Promises what a state store does. Must never know what a record means.
+//! A state is durable only as of its last flush, so this keeps the guarantees of [`StateStore`]. A
+//! repeatedly written record reaches the engine once, and records reach it in key order.
 
 use std::{
     collections::{BTreeMap, btree_map, hash_map::Entry},
@@ -27,49 +26,49 @@ use parking_lot::{Mutex, RwLock};
 
 use super::{Family, Record, RowKey, Scan, StateBatch, StateChange, StateStore};
 
-/// Kept in memory of one state, with one batch on top, and as much again while it is passed on. An engine's
-/// buffer is a few times as large.
+/// The buffer's size per state. It can be exceeded by one batch, and a second buffer exists while
+/// the first is drained. The engine's own buffer is a few times larger.
 const KEPT_BYTES: usize = 8 << 20;
-/// What a record takes beside its bytes.
+/// The overhead per buffered record.
 const RECORD_BYTES: usize = 128;
 
-pub(super) struct Behind<S> {
+pub(super) struct WriteBehind<S> {
     inner: Arc<Inner<S>>,
-    /// Passes changes on while others are written. One at a time: what is newer must not reach the
-    /// engine first.
+    /// The thread that drains a buffer while writes continue. Only one runs at a time, so that
+    /// changes reach the engine in order.
     passing: Mutex<Option<JoinHandle<()>>>,
 }
 
 struct Inner<S> {
     engine: Arc<S>,
     kept: RwLock<Buffers>,
-    /// The engine took no changes: nothing here counts any more.
+    /// Whether a write to the engine failed, which invalidates the buffers.
     has_failed: AtomicBool,
 }
 
 #[derive(Default)]
 struct Buffers {
-    new: Changes,
-    /// On its way to the engine.
-    passing: Option<Arc<Changes>>,
+    new: WriteBuffer,
+    /// The buffer that is being written to the engine.
+    passing: Option<Arc<WriteBuffer>>,
 }
 
-/// The last of each record.
+/// The latest change to each key.
 #[derive(Default)]
-struct Changes {
-    families: [HashMap<RowKey, Change>; Family::ALL.len()],
+struct WriteBuffer {
+    families: [HashMap<RowKey, BufferedChange>; Family::ALL.len()],
     bytes: usize,
 }
 
 #[derive(Debug, Clone)]
-enum Change {
+enum BufferedChange {
     Put(Record),
     /// The engine has nothing under the key.
     PutNew(Record),
     Delete,
 }
 
-impl<S: StateStore> Behind<S> {
+impl<S: StateStore> WriteBehind<S> {
     pub(super) fn new(engine: Arc<S>) -> Self {
         let inner = Inner {
             engine,
@@ -86,8 +85,8 @@ impl<S: StateStore> Behind<S> {
         self.inner.kept.read().new.bytes >= KEPT_BYTES
     }
 
-    /// Everything written before this call is with the engine.
-    fn pass_on(&self) -> io::Result<()> {
+    /// Writes all buffered changes to the engine before returning.
+    fn drain(&self) -> io::Result<()> {
         let mut passing = self.passing.lock();
         end(passing.take());
         self.inner.check()?;
@@ -95,8 +94,9 @@ impl<S: StateStore> Behind<S> {
         changes.map_or(Ok(()), |changes| self.inner.pass(&changes))
     }
 
-    /// The same without waiting for it, unless the last time is not over yet.
-    fn pass_on_beside(&self) -> io::Result<()> {
+    /// Drains the buffer on a background thread. Blocks only if the previous drain is still
+    /// running.
+    fn drain_in_background(&self) -> io::Result<()> {
         let mut passing = self.passing.lock();
         end(passing.take());
         self.inner.check()?;
@@ -105,7 +105,7 @@ impl<S: StateStore> Behind<S> {
         };
         let named = std::thread::Builder::new().name("state-write".to_owned());
         let (inner, beside) = (self.inner.clone(), changes.clone());
-        // Who writes or flushes next is told if it fails.
+        // The next write or flush reports a failure.
         match named.spawn(move || drop(inner.pass(&beside))) {
             Ok(thread) => *passing = Some(thread),
             Err(_) => self.inner.pass(&changes)?,
@@ -120,24 +120,25 @@ fn end(thread: Option<JoinHandle<()>>) {
     }
 }
 
-impl<S> Drop for Behind<S> {
-    /// The engine is closed when its last handle is gone: none is left to the thread.
+impl<S> Drop for WriteBehind<S> {
+    /// Joins the thread, so that it does not hold a handle that keeps the engine open.
     fn drop(&mut self) {
         end(self.passing.get_mut().take());
     }
 }
 
 impl<S: StateStore> Inner<S> {
-    /// The engine says what it failed with.
+    /// After a failure, gets the error from the poisoned engine with an empty write.
     fn check(&self) -> io::Result<()> {
-        match self.has_failed.load(Ordering::Acquire) {
-            true => self.engine.write(StateBatch::default()),
-            false => Ok(()),
+        if self.has_failed.load(Ordering::Acquire) {
+            self.engine.write(StateBatch::default())
+        } else {
+            Ok(())
         }
     }
 
-    /// What is to be passed on. It is read here until it is.
-    fn take(&self) -> Option<Arc<Changes>> {
+    /// Swaps out the buffer for draining. It stays readable until the engine has it.
+    fn take(&self) -> Option<Arc<WriteBuffer>> {
         let mut kept = self.kept.write();
         if kept.new.bytes == 0 {
             return None;
@@ -147,8 +148,8 @@ impl<S: StateStore> Inner<S> {
         Some(changes)
     }
 
-    /// All of it at once.
-    fn pass(&self, changes: &Changes) -> io::Result<()> {
+    /// Writes a buffer to the engine as one atomic batch.
+    fn pass(&self, changes: &WriteBuffer) -> io::Result<()> {
         let passed = self.engine.write(changes.batch());
         self.has_failed.store(passed.is_err(), Ordering::Release);
         self.kept.write().passing = None;
@@ -156,7 +157,7 @@ impl<S: StateStore> Inner<S> {
     }
 }
 
-impl<S: StateStore> StateStore for Behind<S> {
+impl<S: StateStore> StateStore for WriteBehind<S> {
     fn get(&self, family: Family, key: &[u8]) -> io::Result<Option<Bytes>> {
         let kept = self.inner.kept.read().get(family, key);
         match kept {
@@ -183,12 +184,12 @@ impl<S: StateStore> StateStore for Behind<S> {
     fn scan<'a>(&'a self, family: Family, from: &[u8], end: Option<&[u8]>) -> Scan<'a> {
         let kept = self.inner.kept.read();
         let changed = kept.range(family, from, end);
-        // While nothing can be written: both show the same moment.
+        // Hold the lock, so that the buffers and the engine show the same moment.
         let stored = self.inner.engine.scan(family, from, end);
         if changed.is_empty() {
             return stored;
         }
-        Box::new(Merged {
+        Box::new(MergedScan {
             stored: stored.peekable(),
             changed: changed.into_iter().peekable(),
         })
@@ -197,12 +198,12 @@ impl<S: StateStore> StateStore for Behind<S> {
     fn write(&self, batch: StateBatch) -> io::Result<()> {
         let has_ranges = |change: &StateChange| matches!(change, StateChange::DeleteRange(..));
         if batch.changes.iter().any(has_ranges) {
-            self.pass_on()?;
+            self.drain()?;
             return self.inner.engine.write(batch);
         }
-        // Before the batch and not after it, so that `takes_at_once` holds whatever its size.
+        // Drain before the batch, not after, so that `takes_at_once` holds for any batch size.
         if self.is_full() {
-            self.pass_on_beside()?;
+            self.drain_in_background()?;
         }
         let mut kept = self.inner.kept.write();
         for change in batch.changes {
@@ -217,12 +218,12 @@ impl<S: StateStore> StateStore for Behind<S> {
     }
 
     fn flush(&self) -> io::Result<()> {
-        self.pass_on()?;
+        self.drain()?;
         self.inner.engine.flush()
     }
 
     fn checkpoint(&self, dir: &Path) -> io::Result<()> {
-        self.pass_on()?;
+        self.drain()?;
         self.inner.engine.checkpoint(dir)
     }
 
@@ -231,13 +232,13 @@ impl<S: StateStore> StateStore for Behind<S> {
     }
 
     fn compact(&self) -> io::Result<()> {
-        self.pass_on()?;
+        self.drain()?;
         self.inner.engine.compact()
     }
 }
 
 impl Buffers {
-    /// `None` if only the engine knows.
+    /// Returns the buffered record or deletion; `None` if the key is not buffered.
     fn get(&self, family: Family, key: &[u8]) -> Option<Option<Record>> {
         let passing = || self.passing.as_ref()?.families[family as usize].get(key);
         let change = self.new.families[family as usize]
@@ -246,8 +247,14 @@ impl Buffers {
         Some(change.record().cloned())
     }
 
-    /// In order, where few are: nearly all that is scanned is scanned in the due index.
-    fn range(&self, family: Family, from: &[u8], end: Option<&[u8]>) -> BTreeMap<Bytes, Change> {
+    /// Collects and sorts the changes in a range. They are few: nearly all scans are of the due
+    /// index.
+    fn range(
+        &self,
+        family: Family,
+        from: &[u8],
+        end: Option<&[u8]>,
+    ) -> BTreeMap<Bytes, BufferedChange> {
         let is_within = |key: &[u8]| key >= from && end.is_none_or(|end| key < end);
         let mut all = BTreeMap::new();
         for changes in self.passing.as_deref().into_iter().chain([&self.new]) {
@@ -259,12 +266,14 @@ impl Buffers {
     }
 }
 
-impl Changes {
+impl WriteBuffer {
     fn add(&mut self, change: StateChange) {
         let (family, key, change) = match change {
-            StateChange::Put(family, key, record) => (family, key, Change::Put(record)),
-            StateChange::PutNew(family, key, record) => (family, key, Change::PutNew(record)),
-            StateChange::Delete(family, key) => (family, key, Change::Delete),
+            StateChange::Put(family, key, record) => (family, key, BufferedChange::Put(record)),
+            StateChange::PutNew(family, key, record) => {
+                (family, key, BufferedChange::PutNew(record))
+            }
+            StateChange::Delete(family, key) => (family, key, BufferedChange::Delete),
             StateChange::DeleteRange(..) => return,
         };
         let row_bytes = RECORD_BYTES + key.len();
@@ -272,19 +281,19 @@ impl Changes {
             Entry::Occupied(mut row) => {
                 let kept = row.get_mut();
                 self.bytes -= kept.bytes();
-                if let (Change::PutNew(_), Change::Delete) = (&*kept, &change) {
+                if let (BufferedChange::PutNew(_), BufferedChange::Delete) = (&*kept, &change) {
                     self.bytes -= row_bytes;
                     row.remove();
                     return;
                 }
                 self.bytes += change.bytes();
-                // The engine has what it had before the first of them.
-                let is_new = matches!(kept, Change::PutNew(_));
+                // Whether the engine has the key depends on the first buffered change.
+                let is_new = matches!(kept, BufferedChange::PutNew(_));
                 *kept = match change {
-                    Change::Put(record) | Change::PutNew(record) if is_new => {
-                        Change::PutNew(record)
+                    BufferedChange::Put(record) | BufferedChange::PutNew(record) if is_new => {
+                        BufferedChange::PutNew(record)
                     }
-                    Change::PutNew(record) => Change::Put(record),
+                    BufferedChange::PutNew(record) => BufferedChange::Put(record),
                     change => change,
                 };
             }
@@ -295,7 +304,7 @@ impl Changes {
         }
     }
 
-    /// In the order of their keys, so that the engine finds the place of one beside that of the last.
+    /// Builds a batch in key order, so that each insert lands next to the previous one.
     fn batch(&self) -> StateBatch {
         let mut batch = StateBatch::default();
         for (family, records) in Family::ALL.into_iter().zip(&self.families) {
@@ -312,7 +321,7 @@ impl Changes {
     }
 }
 
-impl Change {
+impl BufferedChange {
     fn record(&self) -> Option<&Record> {
         match self {
             Self::Put(record) | Self::PutNew(record) => Some(record),
@@ -325,13 +334,13 @@ impl Change {
     }
 }
 
-/// What is stored, as it was changed.
-struct Merged<'a> {
+/// A scan of the engine, overlaid with the buffered changes.
+struct MergedScan<'a> {
     stored: Peekable<Scan<'a>>,
-    changed: Peekable<btree_map::IntoIter<Bytes, Change>>,
+    changed: Peekable<btree_map::IntoIter<Bytes, BufferedChange>>,
 }
 
-impl Iterator for Merged<'_> {
+impl Iterator for MergedScan<'_> {
     type Item = io::Result<(Bytes, Bytes)>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -366,7 +375,7 @@ mod tests {
     #[test]
     fn a_batch_that_is_taken_at_once_leaves_the_engine_to_the_next_one_however_large_it_is() {
         let engine = MemoryDisk::default().open_state(0).unwrap();
-        let behind = Behind::new(engine.clone());
+        let behind = WriteBehind::new(engine.clone());
         let engine_has_it_after = |batch| {
             behind.write(batch).unwrap();
             end(behind.passing.lock().take());

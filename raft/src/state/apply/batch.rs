@@ -1,6 +1,6 @@
-//! One run of committed entries on its way into the state: it reads its own writes, and ends as one
-//! batch for the store and one list of changes for the memory tier. Effects and `last_applied` are
-//! in the same batch.
+//! Accumulates the effects of consecutive committed entries. A batch reads its own writes, and
+//! yields one write to the store and one list of changes for the memory tier. The effects and
+//! `last_applied` are written atomically.
 
 use std::sync::Arc;
 
@@ -17,11 +17,11 @@ use holdfast_proto::{
     v1::ChangeCause,
 };
 
-use super::{clients::Clients, effects::Effects, error::ApplyError};
+use super::{clients::ClientTable, effects::BatchEffects, error::ApplyError};
 use crate::{
     state::{
         Generation, barriers,
-        barriers::{BarrierCount, Barriers, ChangedBarriers, Cover},
+        barriers::{BarrierCount, BarrierCover, Barriers, ChangedBarriers},
         feed::{Change, KeyChange, What},
         hash,
         hash::Sum,
@@ -33,47 +33,46 @@ use crate::{
     storage::{Family, StateBatch, StateStore},
 };
 
-/// Commands of one batch: more are another batch, so that memory is bounded and readers see
-/// progress.
+/// Commands after which a batch ends, so that memory is bounded and readers see progress.
 const BATCH_COMMANDS: usize = 4_096;
 
 type DueRows = [(DueKind, Millis); 2];
 
-/// One run of committed entries on its way into the state.
-pub(crate) struct Run<'a> {
+/// The pending effects of consecutive committed entries.
+pub(crate) struct ApplyBatch<'a> {
     pub(crate) store: &'a dyn StateStore,
     memory: &'a Memory,
     barriers: &'a Barriers,
     leases: &'a Leases,
-    pub(crate) clients: &'a mut Clients,
+    pub(crate) clients: &'a mut ClientTable,
     pub(crate) applied: AppliedRecord,
-    pub(crate) effects: Effects,
+    pub(crate) effects: BatchEffects,
     entries: HashMap<Key, Option<Entry>>,
     tombstones: HashMap<Key, Option<TombstoneRecord>>,
-    /// Of one log entry at most: a run ends behind it.
+    /// Barrier changes, from at most one log entry: the batch ends after such an entry.
     own_barriers: ChangedBarriers,
-    /// Its own included.
+    /// Includes this batch's changes.
     pub(crate) barrier_count: BarrierCount,
     own_leases: ChangedLeases,
-    /// Its own included.
+    /// Includes this batch's changes.
     pub(crate) lease_count: usize,
-    /// Of the runs before this one; `None` before the first membership.
+    /// The roster before this batch; `None` before the first membership entry.
     roster_before: Option<Arc<RosterRecord>>,
     pub(crate) roster: Option<RosterRecord>,
     pub(crate) commands: usize,
-    /// What its commands did, for the feed.
+    /// Changes to publish to the feed.
     events: Vec<Change>,
-    /// When the first of the entries that were settled here came due; `FOREVER` if none did.
+    /// The earliest time at which an entry settled in this batch became stale; `FOREVER` if none.
     due_behind: Millis,
 }
 
-/// What a command finds under a key.
-pub(crate) struct Stored {
+/// The entry that a command finds under a key, with its record decoded.
+pub(crate) struct ExistingEntry {
     pub record: EntryRecord,
     entry: Entry,
 }
 
-impl From<Entry> for Stored {
+impl From<Entry> for ExistingEntry {
     fn from(entry: Entry) -> Self {
         Self {
             record: entry.record(),
@@ -82,24 +81,24 @@ impl From<Entry> for Stored {
     }
 }
 
-/// Each key that a run changed, with what it has at the end.
-pub(crate) type Changed = HashMap<Key, Option<Entry>>;
+/// The final entry of each key that a batch changed; `None` if it was removed.
+pub(crate) type ChangedEntries = HashMap<Key, Option<Entry>>;
 
-/// What a run came to.
-pub(crate) struct Finished {
+/// The result of a batch, ready to be written and published.
+pub(crate) struct FinishedBatch {
     pub batch: StateBatch,
-    pub changes: Changed,
-    /// One of each revision.
+    pub changes: ChangedEntries,
+    /// One change per revision.
     pub events: Vec<Change>,
     pub barriers: ChangedBarriers,
     pub leases: ChangedLeases,
     pub due_behind: Millis,
     pub applied: AppliedRecord,
-    /// If it changed.
+    /// The new roster, if it changed.
     pub roster: Option<RosterRecord>,
 }
 
-impl<'a> Run<'a> {
+impl<'a> ApplyBatch<'a> {
     pub(crate) fn new(
         Generation {
             store,
@@ -107,7 +106,7 @@ impl<'a> Run<'a> {
             barriers,
             leases,
         }: &'a Generation,
-        clients: &'a mut Clients,
+        clients: &'a mut ClientTable,
         applied: AppliedRecord,
         roster_before: Option<Arc<RosterRecord>>,
     ) -> Self {
@@ -117,7 +116,7 @@ impl<'a> Run<'a> {
             barriers,
             leases,
             clients,
-            effects: Effects::new(Sum(applied.hash_sum)),
+            effects: BatchEffects::new(Sum(applied.hash_sum)),
             applied,
             entries: HashMap::default(),
             tombstones: HashMap::default(),
@@ -133,8 +132,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// For so many commands, most of which put one entry and its value, remember an outcome and forget
-    /// one.
+    /// Reserves capacity. A typical command writes an entry, its value and an outcome, and deletes
+    /// an older outcome.
     pub(crate) fn reserve(&mut self, commands: usize) {
         const AT_THE_END: usize = 16;
         self.entries.reserve(commands);
@@ -142,8 +141,7 @@ impl<'a> Run<'a> {
         self.effects.batch.reserve(4 * commands + AT_THE_END);
     }
 
-    /// A log entry without commands: a blank one, or a membership (kept by the caller in the
-    /// applied record).
+    /// Applies a blank or membership entry. The caller records the membership.
     pub(crate) fn apply_empty(&mut self, log_id: LogId) {
         self.applied.last_applied = Some(log_id);
     }
@@ -151,15 +149,15 @@ impl<'a> Run<'a> {
     pub(crate) fn apply_membership(&mut self, log_id: LogId, membership: &Membership) {
         self.applied.membership_log_id = Some(log_id);
         self.applied.membership = Some(membership.clone());
-        // Those that founded the cluster, until one comes or goes.
+        // The roster starts as the members that bootstrapped the cluster.
         if self.roster_before.is_none() && self.roster.is_none() {
             self.roster = Some(crate::state::founding_roster(&self.applied));
         }
         self.apply_empty(log_id);
     }
 
-    /// Whether it takes no more: it is large, or what follows is easier to judge once its barriers
-    /// are known.
+    /// Returns whether the batch must end: it is large, or it changed barriers, which are simpler
+    /// to evaluate once published.
     pub(crate) fn is_full(&self) -> bool {
         self.commands >= BATCH_COMMANDS || !self.own_barriers.is_empty()
     }
@@ -170,13 +168,13 @@ impl<'a> Run<'a> {
             .is_some_and(|last| last.index >= log_id.index)
     }
 
-    /// What the state comes to here: equal on all replicas at the same index.
+    /// Returns the state hash, which is equal on all replicas at the same index.
     pub(crate) fn hash(&mut self) -> u64 {
         self.clients.hash(&mut self.effects);
         self.effects.sum.at(&self.applied, &self.roster())
     }
 
-    pub(crate) fn finish(mut self) -> Finished {
+    pub(crate) fn finish(mut self) -> FinishedBatch {
         self.clients.finish(&mut self.effects);
         if let Some(roster) = &self.roster {
             self.effects
@@ -189,7 +187,7 @@ impl<'a> Run<'a> {
             record::APPLIED,
             record::encode(&self.applied),
         );
-        Finished {
+        FinishedBatch {
             batch: self.effects.batch,
             changes: self.entries,
             events: self.events,
@@ -202,13 +200,13 @@ impl<'a> Run<'a> {
     }
 }
 
-// ---- reading what is there, this run's own writes included ----
+// ---- reads, which see this batch's own writes ----
 
-impl Run<'_> {
-    /// The entry after what barriers make of it, which becomes its record here: no operation goes
-    /// by what is covered.
-    pub(crate) fn entry(&mut self, key: &Key) -> Result<Option<Stored>, ApplyError> {
-        let Some(stored) = self.stored_entry(key)?.map(Stored::from) else {
+impl ApplyBatch<'_> {
+    /// Returns a key's entry, first settling any barriers that cover it, so that no command acts on
+    /// a covered entry.
+    pub(crate) fn entry(&mut self, key: &Key) -> Result<Option<ExistingEntry>, ApplyError> {
+        let Some(stored) = self.stored_entry(key)?.map(ExistingEntry::from) else {
             return Ok(None);
         };
         let cover = self.cover(key, &stored.record);
@@ -217,17 +215,22 @@ impl Run<'_> {
         }
         if let Some(deleted) = cover.deleted() {
             self.remove_entry(key, &stored.record);
-            // A barrier on the key itself fences it for as long as a tombstone would. One on its tags
-            // does not: they are gone with it.
+            // A prefix or "all" barrier fences the key for as long as a tombstone would. A tag
+            // barrier does not, because the tags are removed with the entry.
             if self.newest_barrier(key, &[]) < deleted.revision {
-                self.go_on_fencing(key, deleted.revision, deleted.at_ms)?;
+                self.keep_fence(key, deleted.revision, deleted.at_ms)?;
             }
             return Ok(None);
         }
         let record = cover.settled(&stored.record);
         self.due_behind = self.due_behind.min(cover.stale_since());
         self.put_entry(key, Some(&stored), record, None);
-        Ok(self.entries.get(key).cloned().flatten().map(Stored::from))
+        Ok(self
+            .entries
+            .get(key)
+            .cloned()
+            .flatten()
+            .map(ExistingEntry::from))
     }
 
     fn stored_entry(&self, key: &Key) -> Result<Option<Entry>, ApplyError> {
@@ -237,7 +240,7 @@ impl Run<'_> {
         match self.memory.peek(key) {
             Lookup::Found(entry) => Ok(Some(entry)),
             Lookup::Absent => Ok(None),
-            // What an operation goes by is in the record: the value stays on disk.
+            // Commands need only the record, so the value stays on disk.
             Lookup::Unknown(_) => Ok(crate::state::read::read_record(self.store, key)?
                 .map(|record| Entry::without_value(key, &record))),
         }
@@ -253,20 +256,20 @@ impl Run<'_> {
             .transpose()?)
     }
 
-    fn cover(&self, key: &Key, record: &EntryRecord) -> Cover {
-        let mut cover = Cover::of(record.changed);
+    fn cover(&self, key: &Key, record: &EntryRecord) -> BarrierCover {
+        let mut cover = BarrierCover::of(record.changed);
         if self.has_barriers_after(record.changed) {
             self.each_barrier(key, &record.tags, |barrier| cover.add(barrier));
         }
         cover
     }
 
-    /// Whether there may be any.
+    /// Returns whether a barrier newer than `revision` may exist.
     pub(crate) fn has_barriers_after(&self, revision: Revision) -> bool {
         self.barriers.newest() > revision || !self.own_barriers.is_empty()
     }
 
-    /// Each barrier on an entry with these tags.
+    /// Visits each barrier whose scope contains an entry with this key and these tags.
     fn each_barrier<'t>(
         &self,
         key: &'t [u8],
@@ -289,7 +292,7 @@ impl Run<'_> {
         }
     }
 
-    /// The newest barrier on a key with these tags: what began before it is not stored.
+    /// Returns the revision of the newest matching barrier, which fences fetches started before it.
     pub(crate) fn newest_barrier<'t>(
         &self,
         key: &'t Key,
@@ -316,14 +319,14 @@ impl Run<'_> {
         }
     }
 
-    /// Who has which id.
+    /// Returns the members and their IDs.
     pub(crate) fn roster(&self) -> RosterRecord {
         let before = || self.roster_before.as_deref().cloned();
         self.roster.clone().or_else(before).unwrap_or_default()
     }
 
-    /// The record, if there is a value and it would still be served.
-    pub(crate) fn live<'e>(&self, stored: Option<&'e Stored>) -> Option<&'e EntryRecord> {
+    /// Returns the record if it has a value that has not expired.
+    pub(crate) fn live<'e>(&self, stored: Option<&'e ExistingEntry>) -> Option<&'e EntryRecord> {
         stored.map(|stored| &stored.record).filter(|record| {
             !record.is_negative
                 && Timeline::from(*record).phase(self.applied.log_time_ms) != Phase::Expired
@@ -331,10 +334,10 @@ impl Run<'_> {
     }
 }
 
-// ---- writing ----
+// ---- writes ----
 
-impl Run<'_> {
-    /// Gives a new value its revision.
+impl ApplyBatch<'_> {
+    /// Assigns the next revision to a new value.
     pub(crate) fn stamped(&mut self, record: EntryRecord) -> EntryRecord {
         self.applied.revision += 1;
         let revision: Revision = self.applied.revision;
@@ -346,11 +349,12 @@ impl Run<'_> {
         }
     }
 
-    /// `value` is `None` if only the record changes; else the record has its hash.
+    /// Writes an entry. `value` is `None` if only the record changes, and otherwise matches its
+    /// hash.
     pub(crate) fn put_entry(
         &mut self,
         key: &Key,
-        old: Option<&Stored>,
+        old: Option<&ExistingEntry>,
         record: EntryRecord,
         value: Option<&Bytes>,
     ) {
@@ -391,7 +395,7 @@ impl Run<'_> {
         self.entries.insert(key.clone(), None);
     }
 
-    /// A row that stays where it is costs nothing.
+    /// Updates the due index, skipping rows that do not change.
     fn move_due_rows(&mut self, key: &Key, old: Option<DueRows>, new: Option<DueRows>) {
         let kept = |row: &(DueKind, Millis), other: &Option<DueRows>| {
             row.1 == FOREVER || other.is_some_and(|other| other.contains(row))
@@ -407,7 +411,7 @@ impl Run<'_> {
         }
     }
 
-    /// Never lowers what an earlier tombstone fences.
+    /// Writes a tombstone, never lowering an earlier one's revision or expiry.
     pub(crate) fn put_tombstone(
         &mut self,
         key: &Key,
@@ -446,8 +450,8 @@ impl Run<'_> {
         self.tombstones.insert(key.clone(), None);
     }
 
-    /// What was removed goes on keeping older fetches of its key out, for as long as a tombstone.
-    pub(crate) fn go_on_fencing(
+    /// Keeps fencing older fetches of a removed key until `TOMBSTONE_KEPT` after `since_ms`.
+    pub(crate) fn keep_fence(
         &mut self,
         key: &Key,
         revision: Revision,
@@ -457,22 +461,21 @@ impl Run<'_> {
         if until > self.applied.log_time_ms {
             self.put_tombstone(key, revision, until)
         } else {
-            self.fences_no_more(revision);
+            self.raise_shard_fence(revision);
             Ok(())
         }
     }
 
-    /// What is removed kept older fetches of its key out for longer than any fetch may take, by log
-    /// time. That may have been a moment, if the clocks were put forward: no fetch that began before
-    /// it is stored any more.
-    pub(crate) fn fences_no_more(&mut self, revision: Revision) {
+    /// Replaces a fence that has outlasted any fetch with a shard-wide one at `revision`. Its age
+    /// is in log time, which may have jumped forward, so older fetches may still be in flight.
+    pub(crate) fn raise_shard_fence(&mut self, revision: Revision) {
         if self.applied.feature_level >= 2 {
             let applied = &mut self.applied;
             applied.unfenced_revision = applied.unfenced_revision.max(revision);
         }
     }
 
-    /// `None` retires it.
+    /// Writes a barrier, or retires it if `None`.
     pub(crate) fn put_barrier(&mut self, scope: Scope, barrier: Option<BarrierRecord>) {
         let key = record::barrier_key(&scope);
         if let Some(old) = self.barrier(&scope) {
@@ -496,7 +499,7 @@ impl Run<'_> {
         self.own_barriers.insert(scope, barrier);
     }
 
-    /// `None` ends it.
+    /// Writes a lease, or ends it if `None`.
     pub(crate) fn put_lease(&mut self, key: &Key, lease: Option<LeaseRecord>) {
         if let Some(old) = self.lease(key) {
             self.lease_count -= 1;
@@ -514,8 +517,8 @@ impl Run<'_> {
         self.own_leases.insert(key.clone(), lease);
     }
 
-    /// What a command did that has just been given its revision. Each that has one tells it, once.
-    pub(crate) fn tell(&mut self, cause: ChangeCause, what: What) {
+    /// Queues a change for the feed. Every command that takes a revision then calls this once.
+    pub(crate) fn emit_change(&mut self, cause: ChangeCause, what: What) {
         self.events.push(Change {
             revision: self.applied.revision,
             at: self.applied.log_time_ms,
@@ -524,13 +527,18 @@ impl Run<'_> {
         });
     }
 
-    /// As `tell`, of one key; `old` is what was there before.
-    pub(crate) fn tell_key(&mut self, cause: ChangeCause, key: &Key, old: Option<&Stored>) {
+    /// Queues a change to one key for the feed; `old` is the previous entry.
+    pub(crate) fn emit_key_change(
+        &mut self,
+        cause: ChangeCause,
+        key: &Key,
+        old: Option<&ExistingEntry>,
+    ) {
         let changed = self.key_change(key, old);
-        self.tell(cause, What::Key(changed));
+        self.emit_change(cause, What::Key(changed));
     }
 
-    pub(crate) fn key_change(&self, key: &Key, old: Option<&Stored>) -> KeyChange {
+    pub(crate) fn key_change(&self, key: &Key, old: Option<&ExistingEntry>) -> KeyChange {
         let now = self.entries.get(key).and_then(Option::as_ref);
         let old_tags = old.map_or(&[][..], |old| &old.record.tags);
         KeyChange::new(key, now, old_tags, self.applied.revision)
@@ -552,7 +560,7 @@ impl Run<'_> {
     }
 }
 
-/// When a barrier is older than any fetch.
+/// Returns the due index row for the time at which a barrier has outlasted any fetch.
 fn due_row(key: &[u8], barrier: &BarrierRecord) -> Bytes {
     record::due_key(DueKind::Barrier, barriers::old_at_ms(barrier), key)
 }

@@ -1,9 +1,8 @@
-//! Request outcomes: what the state remembers of each client's mutations, so that a retry happens
-//! once.
+//! Deduplicates retried writes by remembering the outcomes of each client's requests.
 //!
-//! Bounded three ways, all of them functions of the log alone: 1,024 outcomes a client (the lowest
-//! is forgotten, and refused from then on rather than done twice), 100,000 clients (the longest
-//! silent is forgotten), 10 idle minutes of log time.
+//! The limits depend only on the log: 1,024 outcomes per client (the lowest sequence number is
+//! dropped, and then rejected rather than applied twice), 100,000 clients (the least recently seen
+//! is dropped), and 10 idle minutes of log time.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -17,7 +16,7 @@ use holdfast_proto::{
     v1::RequestId,
 };
 
-use super::effects::Effects;
+use super::effects::BatchEffects;
 use crate::{
     state::{
         hash, record,
@@ -29,39 +28,39 @@ use crate::{
 /// Idle clients forgotten per log entry: bounds the work of one entry.
 const FORGET_PER_ENTRY: usize = 64;
 
-/// The heads of all clients, in memory; their outcomes are in the store.
+/// The head records of all clients. Their outcomes stay in the store.
 #[derive(Default)]
-pub(crate) struct Clients {
-    heads: HashMap<ClientId, Head>,
-    /// When each was last seen, or earlier: most requests come from clients that ask again and again, and
-    /// only who may be forgotten has to be in his place.
+pub(crate) struct ClientTable {
+    heads: HashMap<ClientId, ClientHead>,
+    /// Clients by last-seen time, updated lazily: most requests come from active clients, and only
+    /// a candidate for removal needs an exact position.
     by_last_seen: BTreeSet<(Millis, ClientId)>,
-    /// Those that the run changed that is being applied: each head is written once, at its end.
+    /// Clients changed by the current batch. Each head is written once, when the batch ends.
     changed: Vec<ClientId>,
 }
 
 #[derive(Default)]
-struct Head {
+struct ClientHead {
     record: ClientRecord,
-    /// Its place in `by_last_seen`.
+    /// The time under which the client is listed in `by_last_seen`.
     placed_at: Millis,
-    /// What it is in the state's hash as, if it is in it.
+    /// The head's current contribution to the state hash, if any.
     hashed: Option<u64>,
-    /// In `changed`.
+    /// Whether the client is listed in `changed`.
     is_changed: bool,
-    /// Outcomes of the run that is being applied: not yet in the store.
+    /// Outcomes of the current batch, which are not in the store yet.
     unwritten: Vec<(u64, Outcome)>,
 }
 
-/// What is known of a request.
-pub(crate) enum Recall {
+/// The result of looking up a request ID.
+pub(crate) enum DedupLookup {
     New,
     Done(Outcome),
-    /// Answered once, long ago.
+    /// The request was completed, but its outcome is no longer kept.
     Forgotten,
 }
 
-impl Clients {
+impl ClientTable {
     pub(crate) fn load(store: &dyn StateStore) -> io::Result<Self> {
         let mut clients = Self::default();
         for row in store.scan(Family::Client, b"h", Some(b"i")) {
@@ -75,7 +74,7 @@ impl Clients {
                     reason: "its key is not a client id".into(),
                 })?;
             clients.by_last_seen.insert((record.last_seen_ms, client));
-            let head = Head {
+            let head = ClientHead {
                 placed_at: record.last_seen_ms,
                 hashed: Some(hash::client(&client, &record)),
                 record,
@@ -86,39 +85,39 @@ impl Clients {
         Ok(clients)
     }
 
-    /// Whether `recall` would look for its outcome.
+    /// Returns whether the request's outcome is listed, so that `recall` may read the store.
     pub(crate) fn remembers(&self, request: &RequestId) -> bool {
         client_id(request)
             .and_then(|client| self.heads.get(&client))
-            .is_some_and(|head| head.place_of(request.seq).is_ok())
+            .is_some_and(|head| head.position_of(request.seq).is_ok())
     }
 
-    /// Looks a request up and notes that its client is alive.
+    /// Looks up a request and marks its client as seen.
     pub(crate) fn recall(
         &mut self,
         store: &dyn StateStore,
         request: &RequestId,
         now: Millis,
-        effects: &mut Effects,
-    ) -> io::Result<Recall> {
+        effects: &mut BatchEffects,
+    ) -> io::Result<DedupLookup> {
         let Some(client) = client_id(request) else {
-            return Ok(Recall::New);
+            return Ok(DedupLookup::New);
         };
         let head = self.see(client, now, effects);
-        // The client says what it needs no more; it cannot give up what it has not asked yet.
+        // The client reports which outcomes it no longer needs, up to the current request at most.
         head.refuse_below(request.done_below.min(request.seq));
         if request.seq < head.record.done_below {
-            return Ok(Recall::Forgotten);
+            return Ok(DedupLookup::Forgotten);
         }
-        if head.place_of(request.seq).is_err() {
-            return Ok(Recall::New);
+        if head.position_of(request.seq).is_err() {
+            return Ok(DedupLookup::New);
         }
         let is_it = |(seq, _): &&(u64, Outcome)| *seq == request.seq;
         if let Some((_, outcome)) = head.unwritten.iter().find(is_it) {
-            return Ok(Recall::Done(outcome.clone()));
+            return Ok(DedupLookup::Done(outcome.clone()));
         }
         match store.get(Family::Client, &client_outcome_key(&client, request.seq))? {
-            Some(bytes) => Ok(Recall::Done(record::decode("outcome", &bytes)?)),
+            Some(bytes) => Ok(DedupLookup::Done(record::decode("outcome", &bytes)?)),
             None => Err(BadRecord::Damaged {
                 what: "outcome",
                 reason: "it is listed for its client but missing from the store".into(),
@@ -127,12 +126,12 @@ impl Clients {
         }
     }
 
-    /// Of a request that `recall` said is new.
+    /// Records the outcome of a request that `recall` reported as new.
     pub(crate) fn remember(
         &mut self,
         request: &RequestId,
         outcome: &Outcome,
-        effects: &mut Effects,
+        effects: &mut BatchEffects,
     ) {
         let Some(client) = client_id(request) else {
             return;
@@ -140,7 +139,7 @@ impl Clients {
         let Some(head) = self.heads.get_mut(&client) else {
             return;
         };
-        if let Err(place) = head.place_of(request.seq) {
+        if let Err(place) = head.position_of(request.seq) {
             head.record.seqs.insert(place, request.seq);
             effects.sum.toggle(hash::outcome(&client, request.seq));
         }
@@ -155,11 +154,11 @@ impl Clients {
         }
     }
 
-    /// Forgets clients that have been silent too long, a bounded number at a time.
-    pub(crate) fn forget_idle(&mut self, now: Millis, effects: &mut Effects) {
+    /// Removes a bounded number of idle clients.
+    pub(crate) fn forget_idle(&mut self, now: Millis, effects: &mut BatchEffects) {
         let is_idle = |seen: Millis| seen.saturating_add(CLIENT_IDLE.as_millis() as Millis) <= now;
         for _ in 0..FORGET_PER_ENTRY {
-            // Most of the time nobody is idle even as he is placed.
+            // Fast path: usually no client is idle, even by its outdated position.
             if !self
                 .by_last_seen
                 .first()
@@ -167,16 +166,16 @@ impl Clients {
             {
                 return;
             }
-            match self.longest_silent() {
+            match self.least_recent() {
                 Some((seen, client)) if is_idle(seen) => self.forget(client, effects),
                 _ => return,
             }
         }
     }
 
-    /// Brings the state's hash up to date. Many requests of one client change its head; hashed each
-    /// time, it would be most of what a request costs.
-    pub(crate) fn hash(&mut self, effects: &mut Effects) {
+    /// Updates the state hash for changed heads. Hashing a head on every request would dominate the
+    /// request's cost.
+    pub(crate) fn hash(&mut self, effects: &mut BatchEffects) {
         for client in &self.changed {
             let Some(head) = self.heads.get_mut(client) else {
                 continue;
@@ -190,8 +189,8 @@ impl Clients {
         }
     }
 
-    /// Ends a run: what became of each client's head.
-    pub(crate) fn finish(&mut self, effects: &mut Effects) {
+    /// Writes or deletes the changed heads at the end of a batch.
+    pub(crate) fn finish(&mut self, effects: &mut BatchEffects) {
         self.hash(effects);
         for client in &self.changed {
             match self.heads.get(client) {
@@ -205,7 +204,7 @@ impl Clients {
         }
     }
 
-    /// The run's batch is in the store.
+    /// Clears the per-batch state once the batch is in the store.
     pub(crate) fn written(&mut self) {
         for client in self.changed.drain(..) {
             if let Some(head) = self.heads.get_mut(&client) {
@@ -215,17 +214,22 @@ impl Clients {
         }
     }
 
-    fn see(&mut self, client: ClientId, now: Millis, effects: &mut Effects) -> &mut Head {
+    fn see(
+        &mut self,
+        client: ClientId,
+        now: Millis,
+        effects: &mut BatchEffects,
+    ) -> &mut ClientHead {
         let is_full = self.heads.len() >= CLIENTS_MAX;
         if is_full
             && !self.heads.contains_key(&client)
-            && let Some((_, longest_silent)) = self.longest_silent()
+            && let Some((_, least_recent)) = self.least_recent()
         {
-            self.forget(longest_silent, effects);
+            self.forget(least_recent, effects);
         }
         let head = self.heads.entry(client).or_insert_with(|| {
             self.by_last_seen.insert((now, client));
-            Head {
+            ClientHead {
                 placed_at: now,
                 ..Default::default()
             }
@@ -237,8 +241,8 @@ impl Clients {
         head
     }
 
-    /// The first that is in its place.
-    fn longest_silent(&mut self) -> Option<(Millis, ClientId)> {
+    /// Returns the least recently seen client, correcting outdated positions on the way.
+    fn least_recent(&mut self) -> Option<(Millis, ClientId)> {
         loop {
             let &(at, client) = self.by_last_seen.first()?;
             match self.heads.get_mut(&client) {
@@ -252,7 +256,7 @@ impl Clients {
         }
     }
 
-    fn forget(&mut self, client: ClientId, effects: &mut Effects) {
+    fn forget(&mut self, client: ClientId, effects: &mut BatchEffects) {
         let Some(mut head) = self.heads.remove(&client) else {
             return;
         };
@@ -267,9 +271,9 @@ impl Clients {
     }
 }
 
-impl Head {
-    /// Where a request is among the remembered ones, or belongs: most often behind all of them.
-    fn place_of(&self, seq: u64) -> Result<usize, usize> {
+impl ClientHead {
+    /// Searches the remembered sequence numbers. A new one usually belongs at the end.
+    fn position_of(&self, seq: u64) -> Result<usize, usize> {
         let seqs = &self.record.seqs;
         match seqs.last() {
             Some(&last) if last >= seq => seqs.binary_search(&seq),
@@ -277,13 +281,13 @@ impl Head {
         }
     }
 
-    /// From now on requests below this one are refused, rather than done twice. They are forgotten at the
-    /// end of the run, all at once: each time the rest moves up.
+    /// Rejects requests below `seq` from now on, rather than applying them twice. Their outcomes
+    /// are removed together at the end of the batch, because each removal shifts the rest.
     fn refuse_below(&mut self, seq: u64) {
         self.record.done_below = seq.max(self.record.done_below);
     }
 
-    /// How many of the requests it remembers are refused by now.
+    /// Returns the number of remembered requests below `done_below`.
     fn unwanted(&self) -> usize {
         let ClientRecord {
             seqs, done_below, ..
@@ -291,7 +295,7 @@ impl Head {
         seqs.partition_point(|seq| seq < done_below)
     }
 
-    fn forget_first(&mut self, client: &ClientId, count: usize, effects: &mut Effects) {
+    fn forget_first(&mut self, client: &ClientId, count: usize, effects: &mut BatchEffects) {
         for seq in self.record.seqs.drain(..count) {
             effects.sum.toggle(hash::outcome(client, seq));
             effects.delete(Family::Client, &client_outcome_key(client, seq));
@@ -299,7 +303,7 @@ impl Head {
     }
 }
 
-/// Requests are checked at the door; one that is not ours to remember is simply done.
+/// Parses the client ID, which the API validates. A request without one is not deduplicated.
 fn client_id(request: &RequestId) -> Option<ClientId> {
     ClientId::try_from(request.client.as_ref()).ok()
 }

@@ -1,16 +1,16 @@
-//! What a run does to the store, and to the hash of the state with it.
+//! The store writes of an apply batch, and the state hash that results from them.
 
 use crate::{
     state::{hash::Sum, memory::Entry, record},
     storage::{Family, Record, StateBatch},
 };
 
-pub(crate) struct Effects {
+pub(crate) struct BatchEffects {
     pub(crate) batch: StateBatch,
     pub(crate) sum: Sum,
 }
 
-impl Effects {
+impl BatchEffects {
     pub(crate) fn new(sum: Sum) -> Self {
         Self {
             batch: StateBatch::default(),
@@ -22,17 +22,17 @@ impl Effects {
         self.batch.put_record(family, key, record.into());
     }
 
-    /// Where nothing is stored under the key.
+    /// Writes a key that the store is known not to have.
     pub(crate) fn put_new(&mut self, family: Family, key: &[u8], record: Record) {
         self.batch.put_new(family, key, record);
     }
 
-    /// Both rows of an entry with a new value. They share its allocation until the engine gets them.
+    /// Writes an entry's record and value. Both share its allocation until they reach the engine.
     pub(crate) fn put_whole(&mut self, key: &[u8], entry: &Entry) {
         let record = Record::Deferred {
             source: entry.0.clone(),
             encode: |packed| record::encode(&Entry(packed).record()),
-            // It is counted with the value's row, which is never replaced before this one.
+            // Charged to the value's row, which is never replaced before this one.
             size_bytes: 0,
         };
         let value = Record::Deferred {

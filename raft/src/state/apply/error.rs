@@ -1,4 +1,4 @@
-//! Why what is committed cannot be applied: then the replica stops, it never skips.
+//! Errors in applying a committed entry. The replica stops on them; it never skips an entry.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! What the commands of leases mean: who gets one, what becomes of the value he made, and what ends it.
+//! Applies the commands that acquire, complete and abandon leases.
 
 use holdfast_proto::{
     Key, content_hash,
@@ -14,12 +14,12 @@ use holdfast_proto::{
 
 use super::{
     at,
-    batch::{Run, rejected},
+    batch::{ApplyBatch, rejected},
     error::ApplyError,
     failure, key,
 };
 
-impl Run<'_> {
+impl ApplyBatch<'_> {
     pub(crate) fn acquire_lease(
         &mut self,
         log_id: LogId,
@@ -59,7 +59,7 @@ impl Run<'_> {
         Ok(won)
     }
 
-    /// Whatever happened to the key since the lease was given wins over the value.
+    /// Stores the holder's value, unless the key changed after the lease was granted.
     pub(crate) fn complete_lease(
         &mut self,
         log_id: LogId,
@@ -70,7 +70,7 @@ impl Run<'_> {
         let Some(lease) = self.own_lease(&key, complete.id) else {
             return Ok(self.fenced());
         };
-        // Also if the value is too late, or too old: somebody is to make another.
+        // End the lease even if the value is late or fenced, so that another client can take over.
         self.put_lease(&key, None);
         let now = self.applied.log_time_ms;
         let old = entry.as_ref();
@@ -94,7 +94,7 @@ impl Run<'_> {
             ..at(timeline)
         });
         self.put_entry(&key, old, record, Some(value));
-        self.tell_key(ChangeCause::Refresh, &key, old);
+        self.emit_key_change(ChangeCause::Refresh, &key, old);
         Ok(self.done(existed))
     }
 
@@ -110,7 +110,7 @@ impl Run<'_> {
         let Some(lease) = lease.filter(|lease| now < lease.until_ms) else {
             return Ok(self.fenced());
         };
-        // Whatever changed the key meanwhile has nothing to do with it.
+        // The failure does not apply to a key that has changed since.
         if self.is_fenced(&key, entry.as_ref(), lease.revision, &[])? {
             self.put_lease(&key, None);
             return Ok(self.fenced());
@@ -129,14 +129,14 @@ impl Run<'_> {
         Ok(self.record_failure(&key, entry.as_ref(), failed))
     }
 
-    /// A client changed the key: who waits for its value need not wait any more.
+    /// Ends the lease on a key that a client changed, which wakes its waiters.
     pub(crate) fn void_lease(&mut self, key: &Key) {
         if self.lease(key).is_some() {
             self.put_lease(key, None);
         }
     }
 
-    /// If it is this one, and somebody has it.
+    /// Returns the key's lease if it has this ID and has not failed.
     fn own_lease(&self, key: &Key, id: u64) -> Option<LeaseRecord> {
         self.lease(key)
             .filter(|lease| lease.id == id && lease.failure.is_none())
@@ -155,8 +155,9 @@ fn leased(log_id: LogId, lease: &LeaseRecord, is_own: bool) -> Outcome {
         until_ms: lease.until_ms,
         index: log_id.index,
     };
-    match is_own {
-        true => outcome::Result::Won(leased).into(),
-        false => outcome::Result::Held(leased).into(),
+    if is_own {
+        outcome::Result::Won(leased).into()
+    } else {
+        outcome::Result::Held(leased).into()
     }
 }

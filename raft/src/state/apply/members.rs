@@ -1,4 +1,4 @@
-//! What commands mean that say who belongs to the cluster: the roster of shard 0.
+//! Applies membership commands to the roster, which is kept in shard 0.
 
 use holdfast_proto::{
     peer::{Admitted, LogId, Member, Outcome, PromoteMember, RemovedMember, RosterRecord, outcome},
@@ -6,16 +6,16 @@ use holdfast_proto::{
 };
 
 use super::{
-    batch::{Run, rejected},
+    batch::{ApplyBatch, rejected},
     error::ApplyError,
 };
 
 /// Removed members that the roster remembers by their incarnation.
 const REMOVED_MAX: usize = 256;
 
-impl Run<'_> {
-    /// Ids come from a counter and are never used again. The same incarnation asking twice gets the
-    /// same id.
+impl ApplyBatch<'_> {
+    /// Adds a member. IDs come from a counter and are never reused; a repeated request from the
+    /// same incarnation gets the same ID.
     pub(crate) fn admit_member(
         &mut self,
         log_id: LogId,
@@ -44,7 +44,7 @@ impl Run<'_> {
             );
             return Ok(rejected(reason::MEMBERSHIP, &message));
         }
-        // Nothing of it survived its restart: who comes under its name takes its place.
+        // A volatile member loses its data on restart, so a volatile namesake replaces it.
         let is_replaced =
             |known: &&Member| known.name == member.name && known.volatile && member.volatile;
         if let Some(replaced) = roster.members.iter().find(is_replaced) {
@@ -100,7 +100,7 @@ impl Run<'_> {
     }
 }
 
-/// The member is gone for good: its id is never used again, and its data directory never welcome.
+/// Removes a member permanently. Its ID is never reused, and its data directory cannot rejoin.
 fn forget(roster: &mut RosterRecord, id: u64) {
     let Some(at) = roster.members.iter().position(|member| member.id == id) else {
         return;

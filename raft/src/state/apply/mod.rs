@@ -1,16 +1,16 @@
-//! How committed entries become state: batch by batch, and what each command means.
+//! Applies committed entries in batches, and defines the effect of each command.
 //!
-//! What a command means is a pure function of state, command and the stamp of its log entry. It
-//! knows no clock, no randomness and no I/O but its batch, so that every replica comes to the same
-//! state, whatever the sizes of its runs.
+//! A command's effect is a pure function of the state, the command and its log entry's timestamp.
+//! It uses no clock, no randomness and no I/O outside its batch, so every replica reaches the same
+//! state regardless of batch sizes.
 
-pub(crate) mod batch;
+mod batch;
 pub(crate) mod clients;
-pub(crate) mod effects;
+mod effects;
 pub(crate) mod error;
-pub(crate) mod leases;
-pub(crate) mod members;
-pub(crate) mod upstreams;
+mod leases;
+mod members;
+mod upstreams;
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -31,20 +31,20 @@ use holdfast_proto::{
 use prost::Message as _;
 
 use self::{
-    batch::{Finished, Run, Stored, rejected},
-    clients::Recall,
+    batch::{ApplyBatch, ExistingEntry, FinishedBatch, rejected},
+    clients::DedupLookup,
     error::ApplyError,
 };
 use super::{
     BarrierCount, Committed, CommittedPayload, Generation, State, barriers,
-    barriers::At,
+    barriers::BarrierStamp,
     feed::What,
     hash,
     record::{FEATURE_LEVEL, FORMAT},
     write::Writer,
 };
 
-/// Bounds of a run that is applied within about a millisecond.
+/// Limits within which an entry is applied in about a millisecond.
 const LIGHT_BYTES: usize = 128 << 10;
 const LIGHT_COMMANDS: usize = 256;
 /// Hashes are compared at multiples of this index, so that replicas need to keep few.
@@ -53,8 +53,8 @@ const HASH_EVERY: u64 = 256;
 // ---- batches ----
 
 impl State {
-    /// Applies a run of committed entries and says what their commands came to. What is applied
-    /// already, by a snapshot that was ahead, is passed over.
+    /// Applies committed entries and returns their commands' outcomes. Skips entries that an
+    /// installed snapshot already contains.
     pub(crate) fn apply(
         self: &Arc<Self>,
         run: &[Committed],
@@ -71,8 +71,8 @@ impl State {
         Ok(outcomes)
     }
 
-    /// Whether this run may be applied by whoever must not wait: one small entry of new Sets that nothing
-    /// is read from disk for. What is decoded to find that out stays decoded.
+    /// Returns whether `run` can be applied inline on an async thread: a single small entry of new
+    /// Sets, ticks or pace changes that needs no disk read. Leaves the entry decoded in place.
     pub(crate) fn is_light(&self, run: &mut [Committed]) -> bool {
         let [one] = run else {
             return false;
@@ -110,13 +110,13 @@ impl State {
         all_are
     }
 
-    /// One batch: the outcomes of the entries at the beginning of `run` that went into it.
+    /// Applies as many leading entries of `run` as fit in one batch, and returns their outcomes.
     fn apply_batch(self: &Arc<Self>, run: &[Committed]) -> Result<Vec<Vec<Outcome>>, ApplyError> {
         let mut writer = self.writer.lock();
-        // Under the lock: a snapshot may just have taken the place of what was there.
+        // Load under the lock, because a snapshot may just have replaced the generation.
         let generation = self.generation.load_full();
         let Writer { published, clients } = &mut *writer;
-        let mut batch = Run::new(
+        let mut batch = ApplyBatch::new(
             &generation,
             clients,
             AppliedRecord::clone(&published.applied),
@@ -154,7 +154,7 @@ impl State {
                 });
             }
         }
-        let Finished {
+        let FinishedBatch {
             batch,
             changes,
             events,
@@ -171,7 +171,7 @@ impl State {
         generation.barriers.apply(barriers);
         generation.leases.apply(leases);
         self.due_behind.fetch_min(due_behind, Ordering::AcqRel);
-        if generation.memory.filter_is_worn() {
+        if generation.memory.filter_is_saturated() {
             self.renew_filter();
         }
         writer.published.applied = Arc::new(applied);
@@ -181,13 +181,13 @@ impl State {
         writer.clients.written();
         self.remember_hashes(hashes);
         self.publish(&writer);
-        self.feed.tell(events);
+        self.feed.append(events);
         Ok(outcomes)
     }
 }
 
 fn decode(LogId { index, .. }: LogId, encoded: &Bytes) -> Result<LogEntry, ApplyError> {
-    // Commands are large to move, so there is room for the usual number from the start.
+    // Commands are expensive to move, so reserve capacity for the typical number.
     const USUAL_COMMAND_BYTES: usize = 128;
     let commands = (1 + encoded.len() / USUAL_COMMAND_BYTES).min(LIGHT_COMMANDS);
     let mut entry = LogEntry {
@@ -205,9 +205,9 @@ fn decode(LogId { index, .. }: LogId, encoded: &Bytes) -> Result<LogEntry, Apply
     }
 }
 
-// ---- meanings ----
+// ---- commands ----
 
-impl Run<'_> {
+impl ApplyBatch<'_> {
     /// Applies one log entry and returns the outcome of each of its commands.
     fn apply(&mut self, log_id: LogId, entry: &LogEntry) -> Result<Vec<Outcome>, ApplyError> {
         self.applied.log_time_ms = self.applied.log_time_ms.max(entry.stamp_ms);
@@ -224,7 +224,7 @@ impl Run<'_> {
         Ok(outcomes)
     }
 
-    /// One command. A retried request is answered with what it came to the first time.
+    /// Applies one command. A retried request gets its original outcome.
     fn command(&mut self, log_id: LogId, command: &Command) -> Result<Outcome, ApplyError> {
         let op = command.op.as_ref().ok_or(ApplyError::UnknownCommand {
             index: log_id.index,
@@ -238,14 +238,14 @@ impl Run<'_> {
             self.applied.log_time_ms,
             &mut self.effects,
         )? {
-            Recall::Done(outcome) => Ok(outcome),
-            Recall::Forgotten => Ok(rejected(
+            DedupLookup::Done(outcome) => Ok(outcome),
+            DedupLookup::Forgotten => Ok(rejected(
                 reason::INVALID_FIELD,
                 "request_id: this request was already answered, and its outcome is forgotten",
             )),
-            Recall::New => {
+            DedupLookup::New => {
                 let outcome = self.operation(log_id, op)?;
-                // What was refused was not done: asked again, it may be.
+                // A rejected command had no effect, so a retry may succeed.
                 if !matches!(outcome.result, Some(outcome::Result::Rejected(_))) {
                     self.clients.remember(request, &outcome, &mut self.effects);
                 }
@@ -314,11 +314,11 @@ impl Run<'_> {
         });
         self.put_entry(&key, old.as_ref(), record, Some(value));
         self.void_lease(&key);
-        self.tell_key(ChangeCause::Set, &key, old.as_ref());
+        self.emit_key_change(ChangeCause::Set, &key, old.as_ref());
         Ok(self.done(live_version != 0))
     }
 
-    /// The same value, of the same version and age, with other times.
+    /// Resets an entry's TTL and stale windows. Its value, version and age do not change.
     fn touch(&mut self, log_id: LogId, touch: &Touch) -> Result<Outcome, ApplyError> {
         let key = key(log_id, &touch.key)?;
         let old = self.entry(&key)?;
@@ -348,7 +348,7 @@ impl Run<'_> {
         };
         self.put_entry(&key, old.as_ref(), record, None);
         self.void_lease(&key);
-        self.tell_key(ChangeCause::Touch, &key, old.as_ref());
+        self.emit_key_change(ChangeCause::Touch, &key, old.as_ref());
         Ok(self.done(true))
     }
 
@@ -374,7 +374,7 @@ impl Run<'_> {
         Ok(self.unchanged())
     }
 
-    /// Of a value that a client gives times.
+    /// Builds the timeline for a lifetime that a client supplied.
     fn timeline_from_now(
         &self,
         lifetime: Option<Lifetime>,
@@ -404,7 +404,7 @@ impl Run<'_> {
             self.remove_entry(key, &old.record);
         }
         self.void_lease(key);
-        self.tell_key(ChangeCause::Delete, key, old.as_ref());
+        self.emit_key_change(ChangeCause::Delete, key, old.as_ref());
         self.put_tombstone(
             key,
             self.applied.revision,
@@ -420,7 +420,7 @@ impl Run<'_> {
         self.void_lease(key);
         let Some(old) = self.entry(key)? else {
             self.applied.revision += 1;
-            self.tell_key(ChangeCause::Invalidate, key, None);
+            self.emit_key_change(ChangeCause::Invalidate, key, None);
             self.put_tombstone(
                 key,
                 self.applied.revision,
@@ -442,11 +442,11 @@ impl Run<'_> {
             ..old.record.clone()
         };
         self.put_entry(key, Some(&old), record, None);
-        self.tell_key(ChangeCause::Invalidate, key, Some(&old));
+        self.emit_key_change(ChangeCause::Invalidate, key, Some(&old));
         Ok(self.done(existed))
     }
 
-    /// The end of a flight. Whatever happened to the key after the fetch began wins over it.
+    /// Stores the result of a fetch, unless the term or the key changed after the fetch started.
     fn commit_fetch(&mut self, log_id: LogId, commit: &CommitFetch) -> Result<Outcome, ApplyError> {
         let key = key(log_id, &commit.key)?;
         let old = self.entry(&key)?;
@@ -483,12 +483,12 @@ impl Run<'_> {
         }
     }
 
-    /// Whether the key, or what it had or would have as tags, changed after a fetch or a lease began.
-    /// What is cheap to know is asked first.
+    /// Returns whether the key, or any of its old or new tags, changed after a fetch or lease
+    /// started. The cheap checks come first.
     pub(super) fn is_fenced(
         &self,
         key: &Key,
-        old: Option<&Stored>,
+        old: Option<&ExistingEntry>,
         began_at: Revision,
         new_tags: &[String],
     ) -> Result<bool, ApplyError> {
@@ -501,7 +501,7 @@ impl Run<'_> {
             return Ok(true);
         }
         let changed = match old {
-            // Newer than any tombstone of its key, which would be a read of the disk.
+            // An entry is newer than any tombstone for its key, which saves a disk read.
             Some(old) => old.record.changed,
             None => self
                 .tombstone(key)?
@@ -513,7 +513,7 @@ impl Run<'_> {
     fn store_fetched(
         &mut self,
         key: &Key,
-        old: Option<&Stored>,
+        old: Option<&ExistingEntry>,
         fetched: &Fetched,
         fetched_by: u64,
     ) -> Outcome {
@@ -537,16 +537,16 @@ impl Run<'_> {
             ..at(timeline)
         });
         self.put_entry(key, old, record, Some(value));
-        self.tell_key(ChangeCause::Refresh, key, old);
+        self.emit_key_change(ChangeCause::Refresh, key, old);
         self.done(existed)
     }
 
-    /// The value's times begin again, be it one that was only kept. Not if it is gone, or another
-    /// one than was asked about: then it has to be fetched.
+    /// Restarts a value's lifetime, even if it had expired and was only kept. The result is fenced
+    /// if the value is gone or is not the one that was validated, and must then be fetched in full.
     fn revalidate(
         &mut self,
         key: &Key,
-        old: Option<&Stored>,
+        old: Option<&ExistingEntry>,
         new: &Revalidated,
         fetched_by: u64,
     ) -> Outcome {
@@ -582,15 +582,15 @@ impl Run<'_> {
             ..at(timeline)
         };
         self.put_entry(key, Some(old), record, None);
-        self.tell_key(ChangeCause::Refresh, key, Some(old));
+        self.emit_key_change(ChangeCause::Refresh, key, Some(old));
         self.done(existed)
     }
 
-    /// Takes the place of whatever is there: whether it may is the leader's to know.
+    /// Replaces any existing entry with a negative one. The leader decides whether that is allowed.
     fn store_negative(
         &mut self,
         key: &Key,
-        old: Option<&Stored>,
+        old: Option<&ExistingEntry>,
         new: &NotFound,
         fetched_by: u64,
     ) -> Outcome {
@@ -611,16 +611,15 @@ impl Run<'_> {
             ..at(timeline)
         });
         self.put_entry(key, old, record, Some(&value));
-        self.tell_key(ChangeCause::Refresh, key, old);
+        self.emit_key_change(ChangeCause::Refresh, key, old);
         self.done(existed)
     }
 
-    /// Remembered so that a new leader goes on waiting where the old one was. The entry itself does
-    /// not change.
+    /// Records a failed fetch so that a new leader continues the backoff. Takes no revision.
     pub(super) fn record_failure(
         &mut self,
         key: &Key,
-        old: Option<&Stored>,
+        old: Option<&ExistingEntry>,
         failed: &FetchFailed,
     ) -> Outcome {
         let Some(old) = old else {
@@ -634,8 +633,8 @@ impl Run<'_> {
         self.unchanged()
     }
 
-    /// Removes what is past its last instant. What a slow fetch or lease may still have begun
-    /// before goes on being fenced.
+    /// Removes expired entries, tombstones and leases. A removed entry continues to fence slow
+    /// fetches and leases that started before its last change.
     fn sweep(&mut self, log_id: LogId, sweep: &Sweep) -> Result<Outcome, ApplyError> {
         let now = self.applied.log_time_ms;
         let mut removed = Vec::new();
@@ -663,7 +662,7 @@ impl Run<'_> {
                 && now >= tombstone.expires_at_ms
             {
                 self.remove_tombstone(&key, &tombstone);
-                self.fences_no_more(tombstone.revision);
+                self.raise_shard_fence(tombstone.revision);
             }
         }
         for SweepKey {
@@ -687,13 +686,13 @@ impl Run<'_> {
         for (key, old) in removed {
             self.remove_entry(&key, &old.record);
             events.push(self.key_change(&key, Some(&old)));
-            self.go_on_fencing(&key, old.record.changed, old.record.changed_at_ms)?;
+            self.keep_fence(&key, old.record.changed, old.record.changed_at_ms)?;
         }
-        self.tell(ChangeCause::Sweep, What::Keys(events.into()));
+        self.emit_change(ChangeCause::Sweep, What::Keys(events.into()));
         Ok(self.done(true))
     }
 
-    /// Everything in the scope is covered from now on, however much it is.
+    /// Invalidates or deletes everything in a scope, at a cost independent of its size.
     fn add_barrier(&mut self, scope: &Scope, deletes: bool) -> Result<Outcome, ApplyError> {
         let old = self.barrier(scope);
         if old.is_none() && *self.barrier_count.of(scope) >= barriers::count_max(scope) {
@@ -704,24 +703,25 @@ impl Run<'_> {
         }
         self.applied.revision += 1;
         let mut barrier = old.unwrap_or_default();
-        let by = At {
+        let by = BarrierStamp {
             revision: self.applied.revision,
             at_ms: self.applied.log_time_ms,
         };
-        match deletes {
-            true => (barrier.deleted, barrier.deleted_at_ms) = (by.revision, by.at_ms),
-            false => barriers::invalidate(&mut barrier, by, self.applied.settled_revision),
+        if deletes {
+            (barrier.deleted, barrier.deleted_at_ms) = (by.revision, by.at_ms);
+        } else {
+            barriers::invalidate(&mut barrier, by, self.applied.settled_revision);
         }
         self.put_barrier(scope.clone(), Some(barrier));
         let what = What::Scope {
             scope: own_scope(scope),
             deletes,
         };
-        self.tell(ChangeCause::Barrier, what);
+        self.emit_change(ChangeCause::Barrier, what);
         Ok(self.done(false))
     }
 
-    /// Nothing changes that anybody could see: what covered the entries is in them now.
+    /// Writes the effects of barriers into the entries they cover. Readers see no change.
     fn settle(&mut self, log_id: LogId, settle: &Settle) -> Result<Outcome, ApplyError> {
         for bytes in &settle.keys {
             self.entry(&key(log_id, bytes)?)?;
@@ -731,7 +731,7 @@ impl Run<'_> {
         Ok(self.unchanged())
     }
 
-    /// Covered entries were settled, as the leader saw.
+    /// Removes barriers whose covered entries the leader has settled.
     fn retire_barriers(
         &mut self,
         log_id: LogId,
@@ -748,7 +748,7 @@ impl Run<'_> {
                 && self.applied.log_time_ms >= barriers::old_at_ms(&barrier)
             {
                 self.put_barrier(scope, None);
-                self.fences_no_more(*revision);
+                self.raise_shard_fence(*revision);
             }
         }
         Ok(self.unchanged())
@@ -792,7 +792,7 @@ pub(super) fn key(log_id: LogId, bytes: &Bytes) -> Result<Key, ApplyError> {
     })
 }
 
-/// Copied where it is a slice of a whole log entry.
+/// Copies a scope so that it does not keep the whole log entry alive.
 fn own_scope(scope: &Scope) -> Scope {
     match scope {
         Scope::Prefix(prefix) => Scope::Prefix(Bytes::copy_from_slice(prefix)),

@@ -1,5 +1,5 @@
-//! What the cluster remembers of its upstreams: that one fails, or is left alone because an operator
-//! said so. Of most there is nothing to remember.
+//! Applies the commands that open circuit breakers and pause upstreams. An upstream has a record
+//! only while its circuit is open or it is paused.
 
 use holdfast_proto::{
     limits::{UPSTREAM_NAME_BYTES_MAX, UPSTREAMS_MAX},
@@ -8,9 +8,9 @@ use holdfast_proto::{
     timeline::after,
 };
 
-use super::batch::{Run, rejected};
+use super::batch::{ApplyBatch, rejected};
 
-impl Run<'_> {
+impl ApplyBatch<'_> {
     pub(crate) fn set_breaker(&mut self, breaker: &SetBreaker) -> Outcome {
         let now = self.applied.log_time_ms;
         self.change_upstream(&breaker.upstream, |record| match breaker.open_ms {
@@ -24,7 +24,7 @@ impl Run<'_> {
         })
     }
 
-    /// Whoever resumes it wants it asked: what was found of it before counts no more.
+    /// Pauses or resumes an upstream. Resuming also closes its circuit.
     pub(crate) fn pause_upstream(&mut self, pause: &PauseUpstream) -> Outcome {
         self.change_upstream(&pause.upstream, |record| {
             record.paused = pause.paused;

@@ -1,33 +1,33 @@
-//! What a fill is checked against: one counter for each stripe of keys, raised by every change of
-//! what memory says of them. Why: the module's documentation.
+//! Change counters that detect stale fills. Each stripe of keys has one, which is incremented when
+//! one of its keys is written, removed or evicted. The parent module explains why.
 
 use std::{
     hash::{BuildHasher as _, RandomState},
     sync::atomic::{AtomicU64, Ordering},
 };
 
-/// Many more than segments, since a change voids the tickets of every key of its stripe. A multiple
-/// of any number of segments, so that all keys of a stripe are of one segment.
+/// Large, because a change invalidates the tickets of its whole stripe. A multiple of every
+/// possible segment count, so that a stripe belongs to one segment.
 const STRIPES: usize = 4096;
 
-/// Stands for the moment it was taken at: what is read from the store afterwards may be put while
-/// nothing changed since.
+/// A stripe's counter value. An entry read from the store after the ticket was taken may be
+/// inserted while the counter is unchanged.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FillTicket(u64);
 
-/// Of all keys, for a part of the store that is read in order.
+/// Tickets for all stripes, for a range scan of the store.
 pub(crate) struct FillTickets(Box<[FillTicket]>);
 
-/// Raised under the lock of the key's segment, read without.
-pub(super) struct Changes {
+/// Counters are incremented under the segment's lock and read without it.
+pub(super) struct ChangeCounters {
     counters: Box<[AtomicU64]>,
-    /// Keys are chosen by clients, so the hash is a keyed one made against flooding (SipHash with
-    /// random keys, per instance): a fast hash, even a seeded one, promises nothing to somebody who
-    /// looks for collisions, and the map probes. A read pays some 10 ns for it.
+    /// Clients choose the keys and the table probes, so the hash must resist flooding: SipHash with
+    /// random keys per instance. A fast hash, even a seeded one, gives no such guarantee. This
+    /// costs about 10 ns per read.
     hasher: RandomState,
 }
 
-impl Changes {
+impl ChangeCounters {
     pub(super) fn new(hasher: RandomState) -> Self {
         Self {
             counters: (0..STRIPES).map(|_| AtomicU64::new(0)).collect(),

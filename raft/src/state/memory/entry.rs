@@ -1,11 +1,11 @@
-//! An entry as memory holds it: key, value and record in one allocation, in which what is usual takes
-//! no room and numbers are as short as they can be. Shared, never changed in place.
+//! The in-memory form of an entry: key, value and record in one shared, immutable allocation.
+//! Fields with their usual value are omitted, and numbers are varints.
 //!
 //! ```text
-//! lengths of key and value │ key │ value │ marks │ version │ changed at │ what the marks name …
+//! lengths of key and value │ key │ value │ marks │ version │ changed at │ fields flagged in marks …
 //! ```
-//! Instants are told by their distance from the last change. Must never leave the process: the next
-//! version may pack differently.
+//! Timestamps are stored relative to the last change. The layout must never leave the process,
+//! because it may differ between versions.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use holdfast_proto::{
@@ -17,16 +17,16 @@ use holdfast_proto::{
 use prost::Message;
 use triomphe::ThinArc;
 
-/// What an entry takes beside its own allocation: its place in the table, which is two thirds full, in
-/// the order of eviction, and in the ghost.
-const PLACE_BYTES: u64 = 25;
-/// Of an allocation, for its owners and its length.
+/// Overhead per entry outside its allocation: its slots in the table, which is two thirds full, in
+/// an eviction queue and in the ghost queue.
+const OVERHEAD_BYTES: u64 = 25;
+/// The allocation's header: reference count and length.
 const COUNT_BYTES: usize = 2 * size_of::<usize>();
-/// The hash of a longer value is kept, that of a shorter one is made again.
-const HASHED_AGAIN_MAX: usize = 512;
+/// Content hashes of values up to this length are recomputed rather than stored.
+const REHASH_BYTES_MAX: usize = 512;
 
-/// What an entry has that is not usual, with its origin in the lowest bits: the numbers, in the order in
-/// which they follow, …
+/// Marks: flags for the fields that are present, with the origin in the lowest bits. The numeric
+/// fields come first, in their packed order.
 const ORIGIN: u64 = 0b11;
 const ENDS: u64 = 1 << 2;
 const REFRESHED: u64 = 1 << 3;
@@ -39,7 +39,7 @@ const CHANGED_SINCE: u64 = 1 << 14;
 const SIZE: u64 = 1 << 15;
 const SWEPT_LATER: u64 = 1 << 16;
 const CONTENT_HASH: u64 = 1 << 17;
-/// … and what is longer, behind them.
+/// The variable-length fields, which follow the numbers.
 const FAILURE: u64 = 1 << 18;
 const VALIDATORS: u64 = 1 << 11;
 const CONTENT_TYPE: u64 = 1 << 19;
@@ -48,7 +48,7 @@ const DIRECTIVES: u64 = 1 << 21;
 const TEXTS: [u64; 5] = [FAILURE, VALIDATORS, CONTENT_TYPE, TAGS, DIRECTIVES];
 const NEGATIVE: u64 = 1 << 20;
 
-/// Content types that are said by their number, from 1 on.
+/// Common content types are stored in the marks as a 1-based index.
 const USUAL_TYPE_SHIFT: u32 = 7;
 const USUAL_TYPES: [&str; 7] = [
     "application/json",
@@ -60,28 +60,28 @@ const USUAL_TYPES: [&str; 7] = [
     "text/plain; charset=utf-8",
 ];
 
-pub(crate) type Packed = ThinArc<(), u8>;
+pub(crate) type PackedEntry = ThinArc<(), u8>;
 
-/// Cheap to clone.
+/// A packed entry. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Entry(pub(crate) Packed);
+pub(crate) struct Entry(pub(crate) PackedEntry);
 
-/// The numbers of an entry.
+/// The unpacked numeric fields of an entry.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Head {
+pub(crate) struct EntryHead {
     pub version: Revision,
     pub changed: Revision,
     pub changed_at: Millis,
     pub timeline: Timeline,
     pub origin: Origin,
     pub is_negative: bool,
-    /// 0 if no node did.
+    /// The ID of the node that fetched the value; 0 if none.
     pub fetched_by: u64,
     pub size_bytes: u64,
     swept_at: Millis,
     content_hash: Option<u64>,
     marks: u64,
-    /// Where what is longer begins, from the end.
+    /// The length of the variable-length fields at the end of the entry.
     texts_len: usize,
 }
 
@@ -92,17 +92,17 @@ impl Entry {
         Self::pack(key, record, Some(value), has_hash_of(record, value))
     }
 
-    /// The same where the record is known to have the value's hash.
+    /// Like `new`, for a record whose content hash is known to match the value.
     pub(crate) fn hashed(key: &[u8], record: &EntryRecord, value: &[u8]) -> Self {
         Self::pack(key, record, Some(value), true)
     }
 
-    /// What the store's record alone says; memory holds no such entry.
+    /// Packs only a record. The memory tier never holds such an entry.
     pub(crate) fn without_value(key: &[u8], record: &EntryRecord) -> Self {
         Self::pack(key, record, None, has_hash_of(record, b""))
     }
 
-    /// The same value with new times: a Revalidate, an Invalidate, a failure.
+    /// Returns the same value with a new record, as after a revalidation, invalidation or failure.
     pub(crate) fn with_record(&self, record: &EntryRecord) -> Self {
         let (key, value, _) = self.parts();
         let has_its_hash = has_hash_of(record, value.unwrap_or_default());
@@ -117,15 +117,15 @@ impl Entry {
         pack_number(value.map_or(0, |value| value.len() as u64 + 1), &mut packed);
         packed.put_slice(key);
         packed.put_slice(bytes);
-        let is_hashed_again = has_its_hash && bytes.len() <= HASHED_AGAIN_MAX;
+        let is_hashed_again = has_its_hash && bytes.len() <= REHASH_BYTES_MAX;
         pack_record(record, bytes, is_hashed_again, &mut packed);
-        Self(Packed::from_header_and_slice((), &packed))
+        Self(PackedEntry::from_header_and_slice((), &packed))
     }
 }
 
-/// Of a short value; that of a longer one is not made again.
+/// Returns whether the value is short enough to rehash and matches the record's content hash.
 fn has_hash_of(record: &EntryRecord, value: &[u8]) -> bool {
-    value.len() <= HASHED_AGAIN_MAX && record.content_hash == content_hash(value)
+    value.len() <= REHASH_BYTES_MAX && record.content_hash == content_hash(value)
 }
 
 fn pack_record(record: &EntryRecord, value: &[u8], is_hashed_again: bool, packed: &mut Vec<u8>) {
@@ -137,8 +137,8 @@ fn pack_record(record: &EntryRecord, value: &[u8], is_hashed_again: bool, packed
         stale_if_error,
         keep,
     } = Timeline::from(record);
-    let instant = |at: Millis| folded(at.wrapping_sub(record.changed_at_ms));
-    // For ever is the shortest but none.
+    let instant = |at: Millis| zigzag(at.wrapping_sub(record.changed_at_ms));
+    // Wraps `FOREVER` to 0, which packs into one byte.
     let duration = |ms: Millis| ms.wrapping_add(1);
     let numbers = [
         (ENDS, fresh_until != FOREVER, instant(fresh_until)),
@@ -228,7 +228,7 @@ fn pack_record(record: &EntryRecord, value: &[u8], is_hashed_again: bool, packed
     }
 }
 
-/// Seven bits a byte, the lowest first.
+/// Appends a varint: seven bits per byte, lowest first.
 fn pack_number(mut number: u64, packed: &mut Vec<u8>) {
     while number >= 0x80 {
         packed.push(number as u8 | 0x80);
@@ -242,20 +242,20 @@ fn pack_text(text: &[u8], packed: &mut Vec<u8>) {
     packed.put_slice(text);
 }
 
-/// Of a distance in either direction, a small number where it is short.
-fn folded(distance: u64) -> u64 {
+/// Zigzag-encodes a signed offset, so that small offsets of either sign pack into few bytes.
+fn zigzag(distance: u64) -> u64 {
     let signed = distance as i64;
     ((signed << 1) ^ (signed >> 63)) as u64
 }
 
-fn unfolded(folded: u64) -> u64 {
-    (folded >> 1) ^ (folded & 1).wrapping_neg()
+fn unzigzag(zigzag: u64) -> u64 {
+    (zigzag >> 1) ^ (zigzag & 1).wrapping_neg()
 }
 
 // ---- reading ----
 
 impl Entry {
-    /// Its key, its value, and all behind them.
+    /// Splits the entry into its key, its value and the packed record.
     fn parts(&self) -> (&[u8], Option<&[u8]>, &[u8]) {
         let mut rest = &self.0.slice;
         let key_len = number(&mut rest) as usize;
@@ -277,15 +277,15 @@ impl Entry {
         self.value_slice().len()
     }
 
-    /// Empty if it has none.
+    /// Returns the value, or an empty slice if there is none.
     pub(crate) fn value_slice(&self) -> &[u8] {
         self.parts().1.unwrap_or_default()
     }
 
-    /// Shared with the entry, not copied.
+    /// Returns the value without copying it.
     pub(crate) fn value(&self) -> Option<Bytes> {
         self.has_value()
-            .then(|| Bytes::from_owner(Value(self.clone())))
+            .then(|| Bytes::from_owner(ValueOwner(self.clone())))
     }
 
     pub(crate) fn version(&self) -> Revision {
@@ -294,15 +294,15 @@ impl Entry {
         number(&mut rest)
     }
 
-    pub(crate) fn head(&self) -> Head {
+    pub(crate) fn head(&self) -> EntryHead {
         let (_, value, mut rest) = self.parts();
         let marks = number(&mut rest);
         let version = number(&mut rest);
         let changed_at = number(&mut rest);
         let mut next = |mark: u64| (marks & mark != 0).then(|| number(&mut rest));
-        let instant = |folded: u64| changed_at.wrapping_add(unfolded(folded));
+        let instant = |zigzag: u64| changed_at.wrapping_add(unzigzag(zigzag));
         let duration = |longer: u64| longer.wrapping_sub(1);
-        // In the order of their marks.
+        // The order must match `pack_record`.
         let fresh_until = next(ENDS).map_or(FOREVER, instant);
         let refresh_at = next(REFRESHED).map_or(FOREVER, instant);
         let fetched_at = next(FETCHED_EARLIER).map_or(changed_at, instant);
@@ -313,7 +313,7 @@ impl Entry {
         let changed = version.wrapping_add(next(CHANGED_SINCE).unwrap_or(0));
         let size_bytes = next(SIZE).unwrap_or(value.map_or(0, <[u8]>::len) as u64);
         let swept_at = next(SWEPT_LATER).map_or(0, instant);
-        Head {
+        EntryHead {
             version,
             changed,
             changed_at,
@@ -336,7 +336,7 @@ impl Entry {
         }
     }
 
-    /// The record that it was made of. Of what follows, the head is this entry's.
+    /// Unpacks the whole record. The accessors below must be given this entry's own head.
     pub(crate) fn record(&self) -> EntryRecord {
         let head = self.head();
         EntryRecord {
@@ -363,40 +363,40 @@ impl Entry {
         }
     }
 
-    pub(crate) fn content_hash(&self, head: &Head) -> u64 {
+    pub(crate) fn content_hash(&self, head: &EntryHead) -> u64 {
         head.content_hash
             .unwrap_or_else(|| content_hash(self.value_slice()))
     }
 
-    pub(crate) fn content_type(&self, head: &Head) -> &str {
+    pub(crate) fn content_type(&self, head: &EntryHead) -> &str {
         match (head.marks >> USUAL_TYPE_SHIFT) as usize & USUAL_TYPES.len() {
             0 => self.text(head, CONTENT_TYPE).map_or("", as_str),
             usual => USUAL_TYPES[usual - 1],
         }
     }
 
-    pub(crate) fn tags(&self, head: &Head) -> Tags<'_> {
+    pub(crate) fn tags(&self, head: &EntryHead) -> Tags<'_> {
         Tags(self.text(head, TAGS).unwrap_or_default())
     }
 
-    pub(crate) fn failure(&self, head: &Head) -> Option<FailureRecord> {
+    pub(crate) fn failure(&self, head: &EntryHead) -> Option<FailureRecord> {
         self.message(head, FAILURE)
     }
 
-    pub(crate) fn validators(&self, head: &Head) -> Option<Validators> {
+    pub(crate) fn validators(&self, head: &EntryHead) -> Option<Validators> {
         self.message(head, VALIDATORS)
     }
 
-    pub(crate) fn directives(&self, head: &Head) -> Option<Directives> {
+    pub(crate) fn directives(&self, head: &EntryHead) -> Option<Directives> {
         self.message(head, DIRECTIVES)
     }
 
-    fn message<M: Message + Default>(&self, head: &Head, mark: u64) -> Option<M> {
+    fn message<M: Message + Default>(&self, head: &EntryHead, mark: u64) -> Option<M> {
         let text = self.text(head, mark)?;
         Some(M::decode(text).expect("it was encoded here"))
     }
 
-    fn text(&self, head: &Head, wanted: u64) -> Option<&[u8]> {
+    fn text(&self, head: &EntryHead, wanted: u64) -> Option<&[u8]> {
         if head.marks & wanted == 0 {
             return None;
         }
@@ -408,28 +408,28 @@ impl Entry {
             .find_map(|(mark, text)| (mark == wanted).then_some(text))
     }
 
-    /// Bytes of its allocation.
+    /// Returns the size of the allocation in bytes.
     pub(crate) fn len(&self) -> usize {
         COUNT_BYTES + self.0.slice.len()
     }
 
-    /// What it counts for in memory.
+    /// Returns the bytes charged to the memory budget.
     pub(super) fn cost(&self) -> u64 {
-        // Allocators have four sizes between two powers of two, and of what is large whole pages are used.
+        // Allocators have four size classes per power of two, and use whole pages for large sizes.
         let bytes = self.len();
         let step = (bytes.next_power_of_two() / 8).min(4_096);
-        bytes.next_multiple_of(step) as u64 + PLACE_BYTES
+        bytes.next_multiple_of(step) as u64 + OVERHEAD_BYTES
     }
 }
 
-pub(super) fn key_of(packed: &Packed) -> &[u8] {
+pub(super) fn key_of(packed: &PackedEntry) -> &[u8] {
     let mut rest = &packed.slice;
     let len = number(&mut rest) as usize;
     number(&mut rest);
     &rest[..len]
 }
 
-/// What was packed here: nearly always a byte or two.
+/// Reads a varint written by `pack_number`, which is nearly always one or two bytes.
 #[inline]
 fn number(rest: &mut &[u8]) -> u64 {
     let (mut number, mut shift) = (0, 0);
@@ -455,7 +455,7 @@ fn as_str(text: &[u8]) -> &str {
     std::str::from_utf8(text).expect("it was packed as a string")
 }
 
-/// In the order in which they were given.
+/// An iterator over an entry's tags, in their original order.
 #[derive(Debug, Clone, Default)]
 pub struct Tags<'e>(&'e [u8]);
 
@@ -473,10 +473,10 @@ impl<'e> Iterator for Tags<'e> {
     }
 }
 
-/// The value alone.
-struct Value(Entry);
+/// Exposes an entry's value as the owner of a `Bytes`.
+struct ValueOwner(Entry);
 
-impl AsRef<[u8]> for Value {
+impl AsRef<[u8]> for ValueOwner {
     fn as_ref(&self) -> &[u8] {
         self.0.value_slice()
     }
@@ -489,7 +489,7 @@ mod tests {
 
     use super::*;
 
-    fn millis() -> impl Strategy<Value = Millis> {
+    fn millis() -> impl Strategy<ValueOwner = Millis> {
         prop_oneof![
             Just(0),
             Just(FOREVER),
@@ -530,10 +530,7 @@ mod tests {
         #[test]
         fn what_is_packed_is_there(record in record(), key in proptest::collection::vec(any::<u8>(), 1..200),
                                    value in proptest::collection::vec(any::<u8>(), 0..700), has_own_hash: bool) {
-            let record = match has_own_hash {
-                true => EntryRecord { content_hash: content_hash(&value), size_bytes: value.len() as u64, ..record },
-                false => record,
-            };
+            let record = if has_own_hash { EntryRecord { content_hash: content_hash(&value), size_bytes: value.len() as u64, ..record } } else { record };
             let entry = Entry::new(&key, &record, &value);
             prop_assert_eq!(&entry.record(), &record);
             prop_assert_eq!((entry.key(), entry.value(), entry.value_len()), (&key[..], Some(Bytes::from(value.clone())), value.len()));

@@ -1,13 +1,12 @@
-//! Which keys the store may have and memory has not: what makes a look-up that finds nothing
-//! certain without a read of the disk.
+//! A Bloom filter of the keys that may be in the store but not in memory, so that most lookups of
+//! absent keys need no disk read.
 //!
-//! A split-block Bloom filter (Putze, Sanders, Singler 2007; the blocks of Parquet): one key sets
-//! one bit in each of the eight words of one block, so that a question touches one cache line. Ten
-//! bits a key give one false "maybe" in about a hundred.
+//! It is a split-block filter (Putze, Sanders, Singler 2007; the blocks of Parquet): a key sets one
+//! bit in each of a block's eight words, so a lookup touches one cache line. Ten bits per key give
+//! about 1% false positives.
 //!
-//! Promises: a key that was put in is found from then on, whatever else happens. Bits are never
-//! taken back, so keys that were deleted since wear it out; then another one is filled from the
-//! store while both take what is new, and takes its place (`Filters`).
+//! There are no false negatives. Bits are never cleared, so deleted keys saturate the filter. A
+//! replacement is then built from the store while both filters receive new keys (`Filters`).
 
 use std::sync::{
     Arc,
@@ -17,7 +16,7 @@ use std::sync::{
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
-/// Odd, so that each spreads the bits of a hash in its own way; those that Parquet uses.
+/// Parquet's salts: odd multipliers that each spread the bits of a hash differently.
 const SALTS: [u32; 8] = [
     0x47b6_137b,
     0x4497_4d91,
@@ -29,18 +28,18 @@ const SALTS: [u32; 8] = [
     0x5c6b_fb31,
 ];
 const BLOCK_BYTES: u64 = size_of::<Block>() as u64;
-/// A filter with more of its bits set answers "maybe" too often: at this share, to one key in 60.
-const WORN_PERCENT: u64 = 60;
+/// The share of set bits above which a filter is saturated: 1 false positive in 60 lookups.
+const SATURATED_PERCENT: u64 = 60;
 
 #[derive(Default)]
 #[repr(align(32))]
 struct Block([AtomicU32; 8]);
 
-/// Without blocks it has no key.
+/// One Bloom filter. The default has no blocks and contains no key.
 #[derive(Default)]
 struct Filter {
     blocks: Box<[Block]>,
-    /// Bits that are set.
+    /// The number of set bits.
     ones: AtomicU64,
 }
 
@@ -61,11 +60,11 @@ impl Filter {
         self.bytes() * 8
     }
 
-    /// Whoever sees what the caller does afterwards, sees this.
+    /// Inserts a key. A thread that sees the caller's later writes also sees the key.
     fn insert(&self, hash: u64) {
         let block = &self.blocks[self.block(hash)];
         for (word, bit) in block.0.iter().zip(bits(hash)) {
-            // A word that readers share is written only if it changes.
+            // Write only if the bit is clear, so that the cache line stays shared with readers.
             if word.load(Ordering::Acquire) & bit == 0
                 && word.fetch_or(bit, Ordering::AcqRel) & bit == 0
             {
@@ -83,7 +82,7 @@ impl Filter {
         words.all(|(word, bit)| word.load(Ordering::Acquire) & bit != 0)
     }
 
-    /// By the upper half of the hash; the bits are by the lower one.
+    /// Picks the block by the upper half of the hash. The lower half picks the bits.
     fn block(&self, hash: u64) -> usize {
         (((hash >> 32) * self.blocks.len() as u64) >> 32) as usize
     }
@@ -93,30 +92,29 @@ fn bits(hash: u64) -> [u32; 8] {
     SALTS.map(|salt| 1 << ((hash as u32).wrapping_mul(salt) >> 27))
 }
 
-/// The filter in use, and the one that is being filled to take its place.
+/// The current filter and, during a rebuild, its replacement.
 pub(super) struct Filters {
-    /// Of one filter; there may be two.
+    /// The size of one filter; there are two during a rebuild.
     bytes: u64,
-    now: ArcSwap<Pair>,
-    /// Held by whoever changes which filters there are.
-    changing: Mutex<Rebuilt>,
+    now: ArcSwap<FilterPair>,
+    /// Held while `now` is replaced.
+    changing: Mutex<LastRebuild>,
 }
 
 #[derive(Default)]
-struct Pair {
+struct FilterPair {
     current: Arc<Filter>,
     next: Option<Arc<Filter>>,
 }
 
-/// What the last rebuild came to.
 #[derive(Default)]
-struct Rebuilt {
-    /// Bits that were set when it ended.
+struct LastRebuild {
+    /// The number of set bits when the last rebuild ended.
     ones: u64,
 }
 
 impl Filters {
-    /// Two of so many bytes at most; none before there is a key to remember.
+    /// Sets the size of each filter. Nothing is allocated until the first insert.
     pub(super) fn new(bytes: u64) -> Self {
         Self {
             bytes,
@@ -125,7 +123,7 @@ impl Filters {
         }
     }
 
-    /// What they take now.
+    /// Returns the bytes currently allocated.
     pub(super) fn bytes(&self) -> u64 {
         let now = self.now.load();
         now.current.bytes() + now.next.as_ref().map_or(0, |next| next.bytes())
@@ -143,54 +141,54 @@ impl Filters {
         }
     }
 
-    /// Ask it after the map.
+    /// Returns whether the store may have the key. Call this after checking the table.
     pub(super) fn may_have(&self, hash: u64) -> bool {
         self.now.load().current.may_have(hash)
     }
 
-    /// Whether another filter, filled from the store, is worth its read: not again before half of
-    /// what the last one left unset is set.
-    pub(super) fn is_worn(&self) -> bool {
+    /// Returns whether a rebuild is worth a scan of the store. After a rebuild, half of the bits
+    /// that it left clear must be set first.
+    pub(super) fn is_saturated(&self) -> bool {
         let now = self.now.load();
         let (ones, bits) = (now.current.ones.load(Ordering::Relaxed), now.current.bits());
-        // Cheap in the usual case: the lock only for a filter that is full enough.
-        now.next.is_none() && ones * 100 > bits * WORN_PERCENT && {
+        // Take the lock only if the filter is full enough.
+        now.next.is_none() && ones * 100 > bits * SATURATED_PERCENT && {
             let left_by_rebuild = self.changing.lock().ones;
             ones > left_by_rebuild + (bits - left_by_rebuild) / 2
         }
     }
 
-    /// From now on both take what is put in. Who has put a key into one only must be through
-    /// before the store is read: the caller sees to that. False if somebody else is at it, or there
-    /// is nothing to take the place of.
+    /// Starts inserting into both filters. Before scanning the store, the caller must wait for
+    /// inserts that saw only the old one. Returns false if a rebuild is running or there is no
+    /// filter to replace.
     pub(super) fn begin_rebuild(&self) -> bool {
         let _changing = self.changing.lock();
         let now = self.now.load_full();
         if now.next.is_some() || now.current.blocks.is_empty() {
             return false;
         }
-        self.now.store(Arc::new(Pair {
+        self.now.store(Arc::new(FilterPair {
             current: now.current.clone(),
             next: Some(Arc::new(Filter::of_bytes(self.bytes))),
         }));
         true
     }
 
-    /// Into the one being filled.
+    /// Inserts a key into the replacement only.
     pub(super) fn insert_stored(&self, hash: u64) {
         if let Some(next) = &self.now.load().next {
             next.insert(hash);
         }
     }
 
-    /// The new one takes the old one's place if it has all keys, else it goes.
+    /// Installs the replacement if it has all keys, and otherwise discards it.
     pub(super) fn end_rebuild(&self, has_all: bool) {
         let mut changing = self.changing.lock();
         let now = self.now.load_full();
         let Some(next) = &now.next else { return };
         let current = if has_all { next } else { &now.current };
         changing.ones = current.ones.load(Ordering::Relaxed);
-        self.now.store(Arc::new(Pair {
+        self.now.store(Arc::new(FilterPair {
             current: current.clone(),
             next: None,
         }));
@@ -200,7 +198,7 @@ impl Filters {
         let _changing = self.changing.lock();
         let now = self.now.load_full();
         if now.current.blocks.is_empty() {
-            self.now.store(Arc::new(Pair {
+            self.now.store(Arc::new(FilterPair {
                 current: Arc::new(Filter::of_bytes(self.bytes)),
                 next: now.next.clone(),
             }));
@@ -235,12 +233,12 @@ mod tests {
         let hasher = RandomState::new();
         let hash = |key: u64| hasher.hash_one(key);
         let filters = Filters::new(1_024);
-        assert!(!filters.is_worn());
+        assert!(!filters.is_saturated());
         (0..10_000).for_each(|key| filters.insert(hash(key)));
-        assert!(filters.is_worn());
+        assert!(filters.is_saturated());
 
         assert!(filters.begin_rebuild());
-        assert!(!filters.begin_rebuild() && !filters.is_worn());
+        assert!(!filters.begin_rebuild() && !filters.is_saturated());
         filters.insert(hash(20_000));
         (0..100).for_each(|key| filters.insert_stored(hash(key)));
         assert!(filters.may_have(hash(9_000)), "the old one is in use");
@@ -254,7 +252,7 @@ mod tests {
             .filter(|&key| filters.may_have(hash(key)))
             .count();
         assert!(wrong < 500, "{wrong}");
-        assert!(!filters.is_worn() && filters.bytes() <= 1_024);
+        assert!(!filters.is_saturated() && filters.bytes() <= 1_024);
     }
 
     #[test]
@@ -276,10 +274,10 @@ mod tests {
         assert!(filters.begin_rebuild());
         (0..2_000).for_each(|key| filters.insert_stored(hasher.hash_one(key)));
         filters.end_rebuild(true);
-        assert!(!filters.is_worn());
+        assert!(!filters.is_saturated());
         (10_000..10_010).for_each(|key| filters.insert(hasher.hash_one(key)));
-        assert!(!filters.is_worn());
+        assert!(!filters.is_saturated());
         (10_000..20_000).for_each(|key| filters.insert(hasher.hash_one(key)));
-        assert!(filters.is_worn());
+        assert!(filters.is_saturated());
     }
 }

@@ -1,8 +1,8 @@
-//! A count that all readers add to without passing a cache line between their cores.
+//! A striped counter, so that concurrent readers do not contend for one cache line.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// More threads than this share some.
+/// Threads beyond this number share stripes.
 const STRIPES: usize = 32;
 
 static THREADS: AtomicUsize = AtomicUsize::new(0);
@@ -12,14 +12,14 @@ thread_local! {
 }
 
 #[derive(Default)]
-pub(super) struct Hits(Box<[Stripe; STRIPES]>);
+pub(super) struct HitCounter(Box<[Stripe; STRIPES]>);
 
 /// Processors fetch cache lines in pairs.
 #[derive(Default)]
 #[repr(align(128))]
 struct Stripe(AtomicU64);
 
-impl Hits {
+impl HitCounter {
     pub(super) fn add_one(&self) {
         STRIPE.with(|&stripe| self.0[stripe].0.fetch_add(1, Ordering::Relaxed));
     }

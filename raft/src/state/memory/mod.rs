@@ -1,51 +1,50 @@
-//! The memory tier of one replica: what reads use. Every entry of the shard while they fit, then
-//! the ones worth it, with the store behind.
+//! The memory tier of one replica, which serves reads. It holds every entry of the shard while they
+//! fit, and otherwise a cache in front of the store.
 //!
-//! Promises: a read never takes a lock and never waits for a writer (P2). What it finds is the last
-//! applied entry of the key. `Absent` is said only when the store cannot have the key: once the
-//! store was read through, each of its keys is in the table or in a filter (`filter.rs`), so that a
-//! miss of a key that nobody has costs no read of the disk, after evictions too. Memory stays below
-//! `bytes_max`, exceeded for a moment by at most the one entry that is being applied (P10).
-//! Must never know: clocks, phases, the store, openraft.
+//! A read takes no lock, never waits for a writer, and finds the key's last applied entry. `Absent`
+//! means that the store cannot have the key: after the initial load, every stored key is in the
+//! table or the Bloom filter (`filter.rs`), so a lookup of an absent key usually needs no disk
+//! read, even after evictions. Usage exceeds `bytes_max` only briefly, by at most the entry being
+//! applied.
 //!
-//! # The order of an apply run
+//! # Order within an apply batch
 //!
 //! ```text
-//! raise `visible` ─► write the run's batch to the store ─► Memory::apply ─► publish `applied`
+//! raise `visible` ─► write the batch to the store ─► Memory::apply ─► publish `applied`
 //! ```
-//! Waits compare with `applied`, so who waited for a revision finds it in memory or, if it is not
-//! there, in the store. Answers carry `visible`, read after the look-up: a read that goes to the
-//! store may see the run before memory has it, and its token must then cover that run. (Without a
-//! token the same reader may, until `Memory::apply` is through, be answered from memory with the
-//! entry before.)
+//! Waits compare with `applied`, so a reader that waited for a revision finds it in memory or else
+//! in the store. Responses carry `visible`, read after the lookup: a read from the store may see a
+//! batch before memory has it, and its token must then cover that batch. Without a token, the same
+//! reader may get the previous entry from memory until `Memory::apply` returns.
 //!
 //! # Why a fill needs a change counter
 //!
 //! ```text
-//! reader: finds nothing ─ reads v4 from the store ──────────────────────────────────────────► puts v4: wrong for ever
+//! reader: finds nothing ─ reads v4 from the store ──────────────────────────────────────────► inserts v4: stale forever
 //! apply:                                            v5 to the store ─ v5 to memory ─ evicted
 //! ```
-//! Being absent does not tell that nothing happened: v5 may have come and gone, or the key was
-//! deleted. So the reader takes a [`FillTicket`] *before* it reads the store (before it even picks
-//! the store's handle, which a snapshot swaps), and the fill is refused if the counter of the key's
-//! stripe moved since. Apply and eviction raise it, inside the segment's lock and before they change
-//! the table. Eviction too: a second fill may have brought v5 before apply did.
+//! A key's absence does not prove that nothing happened: v5 may have been applied and evicted, or
+//! the key deleted. So the reader takes a [`FillTicket`] *before* it reads the store, and even
+//! before it picks the store's handle, which a snapshot swaps. The fill is refused if the counter
+//! of the key's stripe has changed since. Apply and eviction increment it under the segment's lock,
+//! before they change the table. Eviction must, because another fill may have inserted v5 before
+//! apply did.
 //!
-//! # Why absent is certain
+//! # Why `Absent` is reliable
 //!
 //! ```text
 //! reader: is all loaded? ─► the table has no entry ─► no filter has the key ─► absent
 //! evict:                     filter gets the key ─► the table loses the entry
 //! ```
-//! Each side goes in the other's order. Had the key been stored when the table was asked, the filter
-//! had it by then, and has it still, or one that took its place: that one has every key the store
+//! The two sides work in opposite orders. If the key was stored when the table was checked, the
+//! filter had it by then and still has it. A replacement filter has every key that the store has
 //! had since.
 //!
-//! # Who does what
+//! # Locking
 //!
-//! Readers: one look-up in a table that takes no lock. Writers lock one segment, chosen by the key's
-//! hash, never two. The budget is one for all segments; room is made in the fuller of two neighbours,
-//! so that they stay of a size.
+//! Readers do one lock-free table lookup. Writers lock one segment, chosen by the key's hash, and
+//! never two. All segments share one budget; eviction picks the fuller of two neighbours, which
+//! keeps their sizes similar.
 
 mod changes;
 mod entry;
@@ -65,67 +64,65 @@ use holdfast_proto::Key;
 use parking_lot::{Mutex, MutexGuard};
 
 use self::{
-    changes::{Changes, stripe},
+    changes::{ChangeCounters, stripe},
     filter::Filters,
-    hits::Hits,
+    hits::HitCounter,
     queue::Queues,
-    table::{Table, Token},
+    table::{KeyToken, Table},
 };
 pub(crate) use self::{
     changes::{FillTicket, FillTickets},
-    entry::{Entry, Head, Tags},
+    entry::{Entry, EntryHead, Tags},
 };
 
-/// One segment for so many bytes of budget, so that its table is rebuilt within a millisecond, …
+/// Budget per segment, small enough that a segment's table is rebuilt within a millisecond.
 const SEGMENT_BYTES: u64 = 1 << 20;
-/// … up to so many.
 const SEGMENTS_MAX: u64 = 4096;
-/// One filter takes such a part of the budget, and another while it is rebuilt: at 10 bits a key
-/// enough for four times the entries that fit, and more where they are large.
+/// A filter takes 1/32 of the budget, and as much again during a rebuild. At 10 bits per key, that
+/// covers four times the entries that fit in memory, or more if they are large.
 const FILTER_SHARE: u64 = 32;
 /// Enough for 200 million keys.
 const FILTER_BYTES_MAX: u64 = 256 << 20;
 
-/// What memory knows of a key.
+/// The result of a lookup in the memory tier.
 pub(crate) enum Lookup {
     Found(Entry),
-    /// Certainly not in the state.
+    /// The key is definitely not in the state.
     Absent,
-    /// Not in memory; the store may have it. The ticket is for putting what the store has.
+    /// The store may have the key. The ticket allows inserting what is read from it.
     Unknown(FillTicket),
 }
 
-/// What became of one entry that was loaded.
+/// The result of loading one entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Loaded {
-    /// In memory, now or already: what was there is at least as new.
+pub(crate) enum LoadOutcome {
+    /// The entry, or one at least as new, is in memory.
     Present,
-    /// Something changed since the ticket: take a new one, read this key again and load what is
-    /// there, if anything.
+    /// The stripe changed since the ticket was taken. Take a new one and read the key again.
     Changed,
-    /// There is no room, and it is remembered that the store has it: the rest need not be read.
+    /// The entry does not fit and its key is in the filter. The remaining values need not be read.
     Full,
 }
 
 pub(crate) struct Memory {
-    /// For entries; the filters' share is taken off.
+    /// The budget for entries, excluding the filters' share.
     bytes_max: u64,
     segments: Box<[Segment]>,
-    changes: Changes,
+    changes: ChangeCounters,
     filters: Filters,
-    /// Every key of the store is in a table or in the filters.
+    /// Whether every key of the store is in a table or in the filters.
     is_loaded: AtomicBool,
     bytes: AtomicU64,
     entries: AtomicU64,
     evicted: AtomicU64,
-    hits: Hits,
+    hits: HitCounter,
     misses: AtomicU64,
-    /// The segment where room is made next.
+    /// The next segment to evict from.
     hand: AtomicUsize,
 }
 
-/// Readers need only the table. The rest is behind a pointer, so that all segments fit a core's cache and
-/// stay there while a writer locks them.
+/// Readers need only the table. The rest is boxed so that all segments fit in a core's cache and
+/// stay there while a writer holds a lock.
 #[derive(Default)]
 struct Segment {
     table: Table,
@@ -134,14 +131,14 @@ struct Segment {
 
 #[derive(Default)]
 struct Eviction {
-    /// Held by whoever changes them or the table.
+    /// The segment's lock, held to change the queues or the table.
     queues: Mutex<Queues>,
-    /// `queues.bytes()` for who compares segments without a lock.
+    /// A copy of `queues.bytes()`, for comparing segments without locking them.
     bytes: AtomicU64,
 }
 
 impl Memory {
-    /// Empty and not loaded yet.
+    /// Creates an empty tier that is not loaded yet.
     pub(crate) fn new(bytes_max: u64) -> Self {
         let filter_bytes = (bytes_max / FILTER_SHARE).min(FILTER_BYTES_MAX);
         Self::with_room(bytes_max - 2 * filter_bytes, filter_bytes)
@@ -154,31 +151,30 @@ impl Memory {
         Self {
             bytes_max,
             segments: (0..segments).map(|_| Segment::default()).collect(),
-            changes: Changes::new(RandomState::new()),
+            changes: ChangeCounters::new(RandomState::new()),
             filters: Filters::new(filter_bytes),
             is_loaded: AtomicBool::new(false),
             bytes: AtomicU64::new(0),
             entries: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
-            hits: Hits::default(),
+            hits: HitCounter::default(),
             misses: AtomicU64::new(0),
             hand: AtomicUsize::new(0),
         }
     }
 
-    /// A reader's look-up: lock-free, and counts as a read for eviction.
+    /// Looks up a key without locking, and counts a read for eviction.
     pub(crate) fn get(&self, key: &[u8]) -> Lookup {
         self.look_up(key, true)
     }
 
-    /// A look-up that does not count as a read.
+    /// Looks up a key without counting a read.
     pub(crate) fn peek(&self, key: &[u8]) -> Lookup {
         self.look_up(key, false)
     }
 
-    /// Takes over the changes of one run; `None` is a removal. One run at a time, each key once
-    /// with its last change, after the run's batch is in the store and before `applied` is
-    /// published.
+    /// Applies a batch's changes; `None` is a removal. Call this for one batch at a time, with only
+    /// each key's last change, after the batch is in the store and before `applied` is published.
     pub(crate) fn apply(&self, changes: impl IntoIterator<Item = (Key, Option<Entry>)>) {
         for (key, entry) in changes {
             match entry {
@@ -188,65 +184,66 @@ impl Memory {
         }
     }
 
-    /// Puts what a reader found in the store, making room for it, unless the key is there or its
-    /// stripe changed since the ticket. Returns whether it was put.
+    /// Inserts an entry read from the store, evicting others if needed. Returns false if the key is
+    /// present, its stripe changed since the ticket, or the entry does not fit.
     pub(crate) fn fill(&self, ticket: FillTicket, entry: Entry) -> bool {
         self.misses.fetch_add(1, Ordering::Relaxed);
         let hash = self.changes.hash(entry.key());
         let cost = entry.cost();
-        // Before making room for nothing.
+        // Check the ticket first, to avoid evicting for nothing.
         if !self.changes.none_since(hash, ticket) || !self.make_room(cost) {
             return false;
         }
         let segment = self.segment(hash);
         let mut queues = segment.lock();
         let fits = self.changes.none_since(hash, ticket) && !segment.has(hash, entry.key());
-        match fits {
-            true => self.insert(segment, &mut queues, hash, entry, cost),
-            false => self.give_back(cost),
+        if fits {
+            self.insert(segment, &mut queues, hash, entry, cost);
+        } else {
+            self.release(cost);
         }
         fits
     }
 
-    /// The ticket for a read of the store that begins after this.
+    /// Takes a ticket for a subsequent read of `key` from the store.
     pub(crate) fn ticket(&self, key: &[u8]) -> FillTicket {
         self.changes.ticket(self.changes.hash(key))
     }
 
-    /// The tickets for a read of any part of the store that begins after this.
+    /// Takes tickets for a subsequent read of any range of the store.
     pub(crate) fn tickets(&self) -> FillTickets {
         self.changes.tickets()
     }
 
-    /// As `load`, with the ticket of its key.
-    pub(crate) fn load_one_of(&self, tickets: &FillTickets, entry: Entry) -> Loaded {
+    /// Calls `load` with the ticket for the entry's key.
+    pub(crate) fn load_one_of(&self, tickets: &FillTickets, entry: Entry) -> LoadOutcome {
         self.load(tickets.of(self.changes.hash(entry.key())), entry)
     }
 
-    /// As `fill`, but never evicts, and says why not.
-    pub(crate) fn load(&self, ticket: FillTicket, entry: Entry) -> Loaded {
+    /// Like `fill`, but never evicts and reports why an entry was not inserted.
+    pub(crate) fn load(&self, ticket: FillTicket, entry: Entry) -> LoadOutcome {
         let hash = self.changes.hash(entry.key());
         let cost = entry.cost();
         let segment = self.segment(hash);
         let mut queues = segment.lock();
         if segment.has(hash, entry.key()) {
-            return Loaded::Present;
+            return LoadOutcome::Present;
         }
         if !self.changes.none_since(hash, ticket) {
-            return Loaded::Changed;
+            return LoadOutcome::Changed;
         }
         if !self.take_room(cost) {
             self.filters.insert(hash);
-            return Loaded::Full;
+            return LoadOutcome::Full;
         }
         self.insert(segment, &mut queues, hash, entry, cost);
-        Loaded::Present
+        LoadOutcome::Present
     }
 
-    /// Remembers that the store has this key, if memory has not.
+    /// Adds a stored key to the filter unless it is in memory.
     pub(crate) fn note_stored(&self, key: &[u8]) {
         let hash = self.changes.hash(key);
-        // Who evicts it after this look remembers it too.
+        // If the key is evicted after this check, eviction adds it to the filter.
         if !self.segment(hash).has(hash, key) {
             self.filters.insert(hash);
         }
@@ -258,25 +255,24 @@ impl Memory {
         self.is_loaded.store(true, Ordering::SeqCst);
     }
 
-    /// Whether no look-up needs the store.
+    /// Returns whether every stored entry is in memory.
     pub(crate) fn has_all(&self) -> bool {
         self.is_loaded.load(Ordering::SeqCst) && self.filters.bytes() == 0
     }
 
-    /// Whether the filter holds so many keys that the store no longer has that it is worth to read
-    /// the store's keys for another one.
-    pub(crate) fn filter_is_worn(&self) -> bool {
-        self.is_loaded.load(Ordering::SeqCst) && self.filters.is_worn()
+    /// Returns whether the filter holds enough deleted keys to justify a rebuild from the store.
+    pub(crate) fn filter_is_saturated(&self) -> bool {
+        self.is_loaded.load(Ordering::SeqCst) && self.filters.is_saturated()
     }
 
-    /// Begins to fill another filter: note all keys of the store, as of a moment after this, by the
-    /// guard. `None` if somebody else is at it, or nothing was ever put in.
+    /// Starts a filter rebuild. The caller then scans the store and passes every key to the guard.
+    /// Returns `None` if a rebuild is running or the filter was never used.
     pub(crate) fn rebuild_filter(&self) -> Option<FilterRebuild<'_>> {
         if !self.filters.begin_rebuild() {
             return None;
         }
-        // Who evicts a key does so under a segment's lock: whoever knew of one filter only is
-        // through when each was free once, and what comes to the store later goes into both.
+        // Eviction holds a segment's lock. Once each lock has been free, no eviction that saw only
+        // the old filter is still running, and later keys go into both.
         for segment in &self.segments {
             drop(segment.lock());
         }
@@ -286,7 +282,7 @@ impl Memory {
         })
     }
 
-    /// What the entries count for, room reserved by fills under way included, and the filters.
+    /// Returns the bytes charged for entries, fills in flight and filters.
     pub(crate) fn bytes(&self) -> u64 {
         self.entry_bytes() + self.filters.bytes()
     }
@@ -299,35 +295,36 @@ impl Memory {
         self.entries.load(Ordering::Relaxed)
     }
 
-    /// Entries evicted since the start.
+    /// Returns the number of entries evicted.
     pub(crate) fn evicted_total(&self) -> u64 {
         self.evicted.load(Ordering::Relaxed)
     }
 
-    /// Reads that found their entry here.
+    /// Returns the number of reads served from memory.
     pub(crate) fn hits_total(&self) -> u64 {
         self.hits.total()
     }
 
-    /// Reads that found their entry in the store only.
+    /// Returns the number of reads that found their entry only in the store.
     pub(crate) fn misses_total(&self) -> u64 {
         self.misses.load(Ordering::Relaxed)
     }
 
     fn look_up(&self, key: &[u8], counts: bool) -> Lookup {
-        // Before the table: what is loaded after it was asked says nothing of what it had.
+        // Read this before the table: a load that finishes later does not validate an earlier miss.
         let is_loaded = self.is_loaded.load(Ordering::SeqCst);
         let hash = self.changes.hash(key);
         let segment = self.segment(hash);
-        if let Some(entry) = segment.table.get(Token::of(hash), key, counts) {
+        if let Some(entry) = segment.table.get(KeyToken::of(hash), key, counts) {
             if counts {
                 self.hits.add_one();
             }
             return Lookup::Found(entry);
         }
-        match is_loaded && !self.filters.may_have(hash) {
-            true => Lookup::Absent,
-            false => Lookup::Unknown(self.changes.ticket(hash)),
+        if is_loaded && !self.filters.may_have(hash) {
+            Lookup::Absent
+        } else {
+            Lookup::Unknown(self.changes.ticket(hash))
         }
     }
 
@@ -337,23 +334,23 @@ impl Memory {
         let segment = self.segment(hash);
         let mut queues = segment.lock();
         self.changes.raise(hash);
-        // What came without its value is for the next reader to bring.
+        // An entry without its value is left for the next reader to fill.
         if cost > self.bytes_max || !entry.has_value() {
             self.filters.insert(hash);
             self.take_out(segment, &mut queues, hash, entry.key());
         } else {
             self.bytes.fetch_add(cost, Ordering::SeqCst);
-            if let Some((before, kind)) = segment.table.replace(Token::of(hash), &entry) {
+            if let Some((before, kind)) = segment.table.replace(KeyToken::of(hash), &entry) {
                 queues.resize(kind, before.cost(), cost);
-                self.give_back(before.cost());
+                self.release(before.cost());
                 segment.note_bytes(&queues);
             } else {
                 self.insert(segment, &mut queues, hash, entry, cost);
             }
         }
         drop(queues);
-        // Afterwards, since an overwrite may need none; there is one apply, so one entry at most is
-        // over the budget.
+        // Evict afterwards, because an overwrite may need no space. Apply is serial, so the budget
+        // is exceeded by at most one entry.
         while self.entry_bytes() > self.bytes_max && self.evict_one() {}
     }
 
@@ -365,29 +362,29 @@ impl Memory {
         self.take_out(segment, &mut queues, hash, key);
     }
 
-    /// The room is taken already.
+    /// Inserts an entry whose cost is already reserved.
     fn insert(&self, segment: &Segment, queues: &mut Queues, hash: u64, entry: Entry, cost: u64) {
-        let kind = queues.add(Token::of(hash), cost);
+        let kind = queues.add(KeyToken::of(hash), cost);
         segment.table.insert(entry, kind, self.tokens());
         queues.tidy(&segment.table, self.tokens());
         self.entries.fetch_add(1, Ordering::Relaxed);
         segment.note_bytes(queues);
     }
 
-    /// Its value is freed as soon as the readers that hold it let go.
+    /// Removes an entry. Its value is freed when the last reader drops it.
     fn take_out(&self, segment: &Segment, queues: &mut Queues, hash: u64, key: &[u8]) {
-        let Some((entry, kind)) = segment.table.remove(Token::of(hash), key) else {
+        let Some((entry, kind)) = segment.table.remove(KeyToken::of(hash), key) else {
             return;
         };
         let cost = entry.cost();
         queues.subtract(kind, cost);
         self.entries.fetch_sub(1, Ordering::Relaxed);
-        self.give_back(cost);
+        self.release(cost);
         segment.note_bytes(queues);
     }
 
-    fn tokens(&self) -> impl Fn(&[u8]) -> Token {
-        |key| Token::of(self.changes.hash(key))
+    fn tokens(&self) -> impl Fn(&[u8]) -> KeyToken {
+        |key| KeyToken::of(self.changes.hash(key))
     }
 
     fn make_room(&self, cost: u64) -> bool {
@@ -409,11 +406,11 @@ impl Memory {
             .is_ok()
     }
 
-    fn give_back(&self, cost: u64) {
+    fn release(&self, cost: u64) {
         self.bytes.fetch_sub(cost, Ordering::SeqCst);
     }
 
-    /// False if there was nothing to evict.
+    /// Evicts one entry; returns false if there was none.
     fn evict_one(&self) -> bool {
         let count = self.segments.len();
         (0..count).any(|_| {
@@ -433,11 +430,11 @@ impl Memory {
 
     fn evict_from(&self, segment: &Segment) -> bool {
         let mut queues = segment.lock();
-        let Some(entry) = queues.next_to_go(&segment.table, self.tokens()) else {
+        let Some(entry) = queues.next_victim(&segment.table, self.tokens()) else {
             return false;
         };
         let hash = self.changes.hash(entry.key());
-        // First, so that no reader takes what is evicted for absent.
+        // Update the filter first, so that no reader takes the evicted key for absent.
         self.filters.insert(hash);
         self.changes.raise(hash);
         self.take_out(segment, &mut queues, hash, entry.key());
@@ -445,7 +442,7 @@ impl Memory {
         true
     }
 
-    /// All keys of a stripe are of one segment, as segments divide stripes.
+    /// Returns a key's segment. The segment count divides the stripe count, so no stripe is split.
     fn segment(&self, hash: u64) -> &Segment {
         &self.segments[stripe(hash) % self.segments.len()]
     }
@@ -461,7 +458,7 @@ impl Segment {
     }
 
     fn has(&self, hash: u64, key: &[u8]) -> bool {
-        self.table.get(Token::of(hash), key, false).is_some()
+        self.table.get(KeyToken::of(hash), key, false).is_some()
     }
 
     fn note_bytes(&self, queues: &Queues) {
@@ -469,22 +466,22 @@ impl Segment {
     }
 }
 
-/// A filter that is being filled from the store; thrown away unless it is finished.
+/// A filter rebuild in progress. Dropping it before `finish` discards the new filter.
 pub(crate) struct FilterRebuild<'m> {
     memory: &'m Memory,
     has_all: bool,
 }
 
 impl FilterRebuild<'_> {
-    /// The store has this key. Memory may have it too: a reader may have asked the table before it
-    /// came there, and asks the new filter.
+    /// Adds a stored key, even if it is in memory: a reader may have missed it in the table earlier
+    /// and be about to check the new filter.
     pub(crate) fn note_stored(&self, key: &[u8]) {
         self.memory
             .filters
             .insert_stored(self.memory.changes.hash(key));
     }
 
-    /// All keys were noted.
+    /// Installs the new filter. Every stored key must have been added.
     pub(crate) fn finish(mut self) {
         self.has_all = true;
     }

@@ -1,37 +1,35 @@
-//! Which entry of a segment goes when memory is full: S3-FIFO (Yang et al., SOSP 2023).
+//! The eviction policy of one segment: S3-FIFO (Yang et al., SOSP 2023).
 //!
 //! ```text
-//!             seen lately? (ghost)
-//! new key ──┬─ no ──► small (a tenth of the bytes) ──┬─ read more than once ──► main ──┬─ read since ──► its back again
+//!             in the ghost queue?
+//! new key ──┬─ no ──► small (a tenth of the bytes) ──┬─ read more than once ──► main ──┬─ read since ──► requeued
 //!           └─ yes ─► main                           └─ else: out, hash to ghost       └─ else: out
 //! ```
 //!
-//! Chosen because a read only has to raise a small counter, and because keys that are read once
-//! pass through `small` without pushing out what is read again and again.
+//! A read only increments a small counter, and keys that are read once pass through `small` without
+//! displacing hot ones.
 //!
-//! A queue holds tokens. The table knows what each stands for: an entry in this queue, or nothing if
-//! that went meanwhile. Promises: each entry has a token in the queue that it stands in; there are never
-//! many more tokens than entries, however often a key is deleted and set again. Must never know:
-//! values, readers, locks.
+//! Queues hold key tokens, which the table resolves to entries; a token is stale once its entry is
+//! gone. Every entry has a token in its queue, and tokens never greatly outnumber entries, however
+//! often a key is deleted and set again.
 
 use std::collections::{HashSet, VecDeque};
 
 use super::{
     entry::Entry,
-    table::{QueueKind, Table, Token},
+    table::{KeyToken, QueueKind, Table},
 };
 
-/// A key that left small with at most this many reads has not shown that it is read again (the
-/// paper's threshold).
+/// An entry that leaves `small` with at most this many reads is evicted (the paper's threshold).
 const FREQUENCY_COLD: u16 = 1;
-/// Small is to be one in so many bytes of the segment.
+/// `small` is kept at a tenth of the segment's bytes.
 const SMALL_SHARE: u64 = 10;
-/// A segment of few entries still remembers so many keys.
+/// The minimum capacity of the ghost queue.
 const GHOST_MIN: usize = 16;
-/// Tokens that stand for nothing are put up with until there are so many, and as many as entries.
+/// Stale tokens are tolerated until they outnumber the entries by this many.
 const STALE_MIN: usize = 16;
 
-/// The order of one segment's entries.
+/// The eviction order of one segment's entries.
 #[derive(Default)]
 pub(super) struct Queues {
     small: Queue,
@@ -39,11 +37,11 @@ pub(super) struct Queues {
     ghost: Ghost,
 }
 
-/// The oldest first.
+/// A FIFO queue, oldest first.
 #[derive(Default)]
 struct Queue {
-    tokens: VecDeque<Token>,
-    /// Of the entries that stand in it.
+    tokens: VecDeque<KeyToken>,
+    /// The total cost of the entries in the queue.
     bytes: u64,
 }
 
@@ -52,11 +50,12 @@ impl Queues {
         self.small.bytes + self.main.bytes
     }
 
-    /// Where a new entry is to stand.
-    pub(super) fn add(&mut self, token: Token, bytes: u64) -> QueueKind {
-        let kind = match self.ghost.forget(token) {
-            true => QueueKind::Main,
-            false => QueueKind::Small,
+    /// Enqueues a new entry and returns its queue.
+    pub(super) fn add(&mut self, token: KeyToken, bytes: u64) -> QueueKind {
+        let kind = if self.ghost.forget(token) {
+            QueueKind::Main
+        } else {
+            QueueKind::Small
         };
         let queue = self.queue(kind);
         queue.tokens.push_back(token);
@@ -64,32 +63,32 @@ impl Queues {
         kind
     }
 
-    /// An entry of this size went. Its token goes in its turn.
+    /// Accounts for a removed entry. Its token is dropped when it reaches the front.
     pub(super) fn subtract(&mut self, kind: QueueKind, bytes: u64) {
         self.queue(kind).bytes -= bytes;
     }
 
-    /// An overwritten entry keeps its place.
+    /// Accounts for an overwritten entry, which keeps its position.
     pub(super) fn resize(&mut self, kind: QueueKind, before: u64, now: u64) {
         let queue = self.queue(kind);
         queue.bytes = queue.bytes - before + now;
     }
 
-    /// The entry that has to go. It still stands in the table, for the caller to take out.
+    /// Returns the entry to evict. The caller removes it from the table.
     ///
-    /// Ends: each turn moves an entry from small to main or takes one from a frequency, and readers
-    /// cannot raise frequencies for ever while they are beaten by it; `turns_max` makes that
-    /// certain.
-    pub(super) fn next_to_go(
+    /// Each turn promotes an entry to `main` or decrements a frequency. Concurrent readers
+    /// increment frequencies, so `turns_max` guarantees termination.
+    pub(super) fn next_victim(
         &mut self,
         table: &Table,
-        token_of: impl Fn(&[u8]) -> Token,
+        token_of: impl Fn(&[u8]) -> KeyToken,
     ) -> Option<Entry> {
         let turns_max = (self.small.tokens.len() + self.main.tokens.len()) * 5;
         for turn in 0.. {
-            let from = match self.small_is_over() {
-                true => QueueKind::Small,
-                false => QueueKind::Main,
+            let from = if self.small_is_over() {
+                QueueKind::Small
+            } else {
+                QueueKind::Main
             };
             let token = self.queue(from).tokens.pop_front()?;
             let Some(found) = table.of_token(token, from, &token_of).next() else {
@@ -115,8 +114,8 @@ impl Queues {
         None
     }
 
-    /// Lets go of tokens that stand for nothing, if there are many.
-    pub(super) fn tidy(&mut self, table: &Table, token_of: impl Fn(&[u8]) -> Token) {
+    /// Drops stale tokens if there are many.
+    pub(super) fn tidy(&mut self, table: &Table, token_of: impl Fn(&[u8]) -> KeyToken) {
         let tokens = self.small.tokens.len() + self.main.tokens.len();
         if tokens <= 2 * table.len() + STALE_MIN {
             return;
@@ -143,14 +142,14 @@ impl Queues {
     }
 }
 
-/// Keys that left small lately, each where its token points to, until another one comes there. A token
-/// shared by two keys only lets one into main too early.
+/// A direct-mapped set of the keys recently evicted from `small`; a collision overwrites. Two keys
+/// sharing a token is harmless: one merely enters `main` early.
 #[derive(Default)]
-struct Ghost(Vec<Option<Token>>);
+struct Ghost(Vec<Option<KeyToken>>);
 
 impl Ghost {
-    /// Of a segment with so many entries.
-    fn remember(&mut self, token: Token, entries: usize) {
+    /// Adds a token, first growing the set to match the segment's number of entries.
+    fn remember(&mut self, token: KeyToken, entries: usize) {
         let len = entries.max(GHOST_MIN);
         if self.0.len() < len {
             self.0 = vec![None; len + len / 4];
@@ -159,7 +158,7 @@ impl Ghost {
         self.0[place] = Some(token);
     }
 
-    fn forget(&mut self, token: Token) -> bool {
+    fn forget(&mut self, token: KeyToken) -> bool {
         let place = token.among(self.0.len());
         let is_known = self.0.get(place) == Some(&Some(token));
         if is_known {
@@ -182,8 +181,8 @@ mod tests {
         table: Table,
     }
 
-    fn token_of(key: &[u8]) -> Token {
-        Token::of(content_hash(key))
+    fn token_of(key: &[u8]) -> KeyToken {
+        KeyToken::of(content_hash(key))
     }
 
     impl Segment {
@@ -204,7 +203,7 @@ mod tests {
         }
 
         fn evict(&mut self) -> Option<String> {
-            let entry = self.queues.next_to_go(&self.table, token_of)?;
+            let entry = self.queues.next_victim(&self.table, token_of)?;
             self.remove(entry.key());
             Some(String::from_utf8(entry.key().to_vec()).unwrap())
         }

@@ -1,13 +1,13 @@
-//! Where the entries of a segment are: open addressing, read without a lock.
+//! The hash table of one segment: open addressing with lock-free reads.
 //!
 //! ```text
-//! marks    ·  A   †   B   C  ·      two bytes a place: a fingerprint, which queue, how often read
+//! marks    ·  A   †   B   C  ·      two bytes per slot: fingerprint, queue and read count
 //! entries  ·  ●   ·   ●   ●  ·
-//!             └ a probe goes from where the key's hash points to the first place never used (·)
+//!             └ a probe goes from the key's home slot to the first free slot (·)
 //! ```
-//! Whoever writes has the segment's lock. An entry is there before its mark, and never moves: when the
-//! table is full another one takes its place as a whole. So a reader finds the last entry of a key, or
-//! one that was the last when the look-up began.
+//! Writers hold the segment's lock. An entry is stored before its mark and never moves; a full
+//! table is replaced as a whole. A reader therefore finds the key's latest entry, or one that was
+//! the latest when the lookup began.
 
 use std::{
     num::NonZeroU32,
@@ -20,26 +20,26 @@ use std::{
 use arc_swap::{ArcSwap, ArcSwapAny};
 use smallvec::SmallVec;
 
-use super::entry::{Entry, Packed, key_of};
+use super::entry::{Entry, PackedEntry, key_of};
 
-/// Reads are counted up to here: a key that was hot and is not any more leaves the main queue after so
-/// many rounds.
+/// The cap on read counts. An entry that is no longer hot leaves the main queue after this many
+/// rounds.
 pub(super) const FREQUENCY_MAX: u16 = 3;
 
 const FREE: u16 = 0;
 const GONE: u16 = 1;
 const IN_MAIN: u16 = 1 << 2;
 const FINGERPRINT_SHIFT: u32 = 3;
-/// A prime: the fingerprint has a part of each bit of the token.
+/// A prime, so that every bit of the token affects the fingerprint.
 const FINGERPRINTS: u32 = 8_191;
-const PLACES_MIN: usize = 8;
+const SLOTS_MIN: usize = 8;
 
-/// What a table and its queues know a key by.
+/// The part of a key's hash that identifies it in the table and the queues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Token(NonZeroU32);
+pub(super) struct KeyToken(NonZeroU32);
 
-impl Token {
-    /// Segments are chosen by the other half.
+impl KeyToken {
+    /// Takes the upper half of the hash. The lower half picks the segment.
     pub(super) fn of(hash: u64) -> Self {
         Self(NonZeroU32::MIN | (hash >> 32) as u32)
     }
@@ -48,28 +48,28 @@ impl Token {
         1 + (self.0.get() % FINGERPRINTS) as u16
     }
 
-    /// Evenly over so many.
+    /// Maps the token uniformly to `0..count`.
     pub(super) fn among(self, count: usize) -> usize {
         ((u64::from(self.0.get()) * count as u64) >> 32) as usize
     }
 }
 
-/// The queue that an entry stands in.
+/// The eviction queue that an entry is in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum QueueKind {
     Small,
     Main,
 }
 
-/// What is in one place.
+/// The contents of an occupied slot.
 #[derive(Clone)]
-pub(super) struct Found {
+pub(super) struct OccupiedSlot {
     pub(super) entry: Entry,
     place: usize,
     mark: u16,
 }
 
-impl Found {
+impl OccupiedSlot {
     pub(super) fn kind(&self) -> QueueKind {
         match self.mark & IN_MAIN {
             0 => QueueKind::Small,
@@ -81,13 +81,13 @@ impl Found {
         self.mark & FREQUENCY_MAX
     }
 
-    /// No two entries have the same.
+    /// Returns the slot's index, which is unique to the entry.
     pub(super) fn place(&self) -> usize {
         self.place
     }
 }
 
-fn mark(token: Token, kind: QueueKind, frequency: u16) -> u16 {
+fn mark(token: KeyToken, kind: QueueKind, frequency: u16) -> u16 {
     let kind = match kind {
         QueueKind::Small => 0,
         QueueKind::Main => IN_MAIN,
@@ -97,27 +97,27 @@ fn mark(token: Token, kind: QueueKind, frequency: u16) -> u16 {
 
 #[derive(Default)]
 pub(super) struct Table {
-    places: ArcSwap<Places>,
+    places: ArcSwap<TableSlots>,
 }
 
 #[derive(Default)]
-struct Places {
+struct TableSlots {
     marks: Box<[AtomicU16]>,
-    entries: Box<[ArcSwapAny<Option<Packed>>]>,
-    /// Places with an entry, and those whose entry is gone and that probes pass. Written under the
+    entries: Box<[ArcSwapAny<Option<PackedEntry>>]>,
+    /// The numbers of occupied slots and of deleted slots that probes must skip. Written under the
     /// segment's lock.
     used: AtomicUsize,
     gone: AtomicUsize,
 }
 
 impl Table {
-    /// For readers; one that counts is remembered for eviction.
-    pub(super) fn get(&self, token: Token, key: &[u8], counts: bool) -> Option<Entry> {
+    /// Looks up a key without locking. If `counts`, records a read for eviction.
+    pub(super) fn get(&self, token: KeyToken, key: &[u8], counts: bool) -> Option<Entry> {
         let places = self.places.load();
         let found = places.find(token, key)?;
         if counts && found.frequency() < FREQUENCY_MAX {
-            // Written only when it changes, so that a hot key's cache line stays shared; a lost increment
-            // does no harm.
+            // Write only below the cap, so that a hot key's cache line stays shared. A lost
+            // increment is harmless.
             let (mark, relaxed) = (found.mark, Ordering::Relaxed);
             let _ = places.marks[found.place].compare_exchange(mark, mark + 1, relaxed, relaxed);
         }
@@ -129,10 +129,15 @@ impl Table {
     }
 }
 
-/// Under the segment's lock. `token_of` tells the token of any key.
+/// These methods need the segment's lock. `token_of` computes the token of any key.
 impl Table {
-    /// Puts the entry of a key that has none.
-    pub(super) fn insert(&self, entry: Entry, kind: QueueKind, token_of: impl Fn(&[u8]) -> Token) {
+    /// Inserts an entry whose key is not in the table.
+    pub(super) fn insert(
+        &self,
+        entry: Entry,
+        kind: QueueKind,
+        token_of: impl Fn(&[u8]) -> KeyToken,
+    ) {
         let token = token_of(entry.key());
         let places = self.places.load();
         if places.has_room() {
@@ -143,8 +148,8 @@ impl Table {
         self.places.store(Arc::new(larger));
     }
 
-    /// Puts another entry in the place of one, which is returned, with the queue that it stands in.
-    pub(super) fn replace(&self, token: Token, entry: &Entry) -> Option<(Entry, QueueKind)> {
+    /// Replaces the entry with the same key, and returns the old entry and its queue.
+    pub(super) fn replace(&self, token: KeyToken, entry: &Entry) -> Option<(Entry, QueueKind)> {
         let places = self.places.load();
         let found = places.find(token, entry.key())?;
         places.entries[found.place].store(Some(entry.0.clone()));
@@ -152,8 +157,8 @@ impl Table {
         Some((found.entry, kind))
     }
 
-    /// The entry is freed as soon as the readers that hold it let go.
-    pub(super) fn remove(&self, token: Token, key: &[u8]) -> Option<(Entry, QueueKind)> {
+    /// Removes an entry, which is freed when the last reader drops it.
+    pub(super) fn remove(&self, token: KeyToken, key: &[u8]) -> Option<(Entry, QueueKind)> {
         let places = self.places.load();
         let found = places.find(token, key)?;
         places.remove(found.place);
@@ -161,14 +166,14 @@ impl Table {
         Some((found.entry, kind))
     }
 
-    /// What a token in a queue stands for: one entry, or two in billions.
+    /// Returns the entries in a queue with this token. There is more than one only on a collision.
     pub(super) fn of_token(
         &self,
-        token: Token,
+        token: KeyToken,
         kind: QueueKind,
-        token_of: impl Fn(&[u8]) -> Token,
-    ) -> impl Iterator<Item = Found> {
-        let found: SmallVec<[Found; 1]> = self
+        token_of: impl Fn(&[u8]) -> KeyToken,
+    ) -> impl Iterator<Item = OccupiedSlot> {
+        let found: SmallVec<[OccupiedSlot; 1]> = self
             .places
             .load()
             .probe(token)
@@ -177,22 +182,28 @@ impl Table {
         found.into_iter()
     }
 
-    /// It goes on there, read so often.
-    pub(super) fn move_to(&self, found: &Found, token: Token, kind: QueueKind, frequency: u16) {
+    /// Sets an entry's queue and read count.
+    pub(super) fn move_to(
+        &self,
+        found: &OccupiedSlot,
+        token: KeyToken,
+        kind: QueueKind,
+        frequency: u16,
+    ) {
         let mark = mark(token, kind, frequency);
         self.places.load().marks[found.place].store(mark, Ordering::Release);
     }
 }
 
-impl Places {
-    /// For one more, so that four of five places are taken at most.
+impl TableSlots {
+    /// Returns whether one more entry keeps the load factor at or below 4/5.
     fn has_room(&self) -> bool {
         let taken = self.used.load(Ordering::Relaxed) + self.gone.load(Ordering::Relaxed);
         (taken + 1) * 5 <= self.marks.len() * 4
     }
 
-    /// What may be a key's.
-    fn probe(&self, token: Token) -> impl Iterator<Item = Found> {
+    /// Returns the entries on the token's probe sequence that match its fingerprint.
+    fn probe(&self, token: KeyToken) -> impl Iterator<Item = OccupiedSlot> {
         let fingerprint = token.fingerprint();
         probed(token, self.marks.len())
             .map(|place| (place, self.marks[place].load(Ordering::Acquire)))
@@ -200,15 +211,15 @@ impl Places {
             .filter(move |(_, mark)| mark >> FINGERPRINT_SHIFT == fingerprint)
             .filter_map(|(place, mark)| {
                 let entry = Entry(self.entries[place].load_full()?);
-                Some(Found { entry, place, mark })
+                Some(OccupiedSlot { entry, place, mark })
             })
     }
 
-    fn find(&self, token: Token, key: &[u8]) -> Option<Found> {
+    fn find(&self, token: KeyToken, key: &[u8]) -> Option<OccupiedSlot> {
         self.probe(token).find(|found| found.entry.key() == key)
     }
 
-    fn insert(&self, token: Token, entry: Entry, kind: QueueKind) {
+    fn insert(&self, token: KeyToken, entry: Entry, kind: QueueKind) {
         let is_taken = |place: &usize| self.marks[*place].load(Ordering::Relaxed) > GONE;
         let place = probed(token, self.marks.len()).find(|place| !is_taken(place));
         let place = place.expect("a fifth of all places is free");
@@ -225,7 +236,7 @@ impl Places {
         self.used.fetch_sub(1, Ordering::Relaxed);
         self.gone.fetch_add(1, Ordering::Relaxed);
         self.marks[place].store(GONE, Ordering::Release);
-        // Where no probe goes on, none has to pass.
+        // Deleted slots at the end of a probe sequence can be freed.
         let len = self.marks.len();
         let mut next = (place + 1) % len;
         while self.marks[next].load(Ordering::Relaxed) == FREE {
@@ -238,11 +249,11 @@ impl Places {
         }
     }
 
-    /// Another one with all that is here, and room for nearly as much again. Not for just as much in
-    /// each segment, or all would have to be rebuilt at the same time.
-    fn rebuilt(&self, token_of: impl Fn(&[u8]) -> Token) -> Self {
+    /// Copies the entries into a table with nearly twice as many slots. The size is randomized so
+    /// that segments are not all rebuilt at once.
+    fn rebuilt(&self, token_of: impl Fn(&[u8]) -> KeyToken) -> Self {
         let used = self.used.load(Ordering::Relaxed);
-        let len = (used + rand::random_range(used * 2 / 3..=used)).max(PLACES_MIN);
+        let len = (used + rand::random_range(used * 2 / 3..=used)).max(SLOTS_MIN);
         let (mut marks, mut entries) = (vec![FREE; len], vec![None; len]);
         for (place, entry) in self.entries.iter().enumerate() {
             let Some(packed) = entry.load_full() else {
@@ -263,8 +274,8 @@ impl Places {
     }
 }
 
-/// All places, from where a probe begins.
-fn probed(token: Token, len: usize) -> impl Iterator<Item = usize> {
+/// Returns all slot indexes in probe order.
+fn probed(token: KeyToken, len: usize) -> impl Iterator<Item = usize> {
     let start = token.among(len);
     (start..len).chain(0..start)
 }
@@ -294,10 +305,7 @@ mod tests {
         fn it_holds_what_a_map_would(steps in proptest::collection::vec((any::<u8>(), 0..3u8), 0..2_000), is_poor: bool) {
             let hasher = RandomState::new();
             // Of a poor hash many keys have the same, and nearly all places are passed by a probe.
-            let token_of = |key: &[u8]| match is_poor {
-                true => Token::of(u64::from(key[0] % 3) << 33),
-                false => Token::of(hasher.hash_one(key)),
-            };
+            let token_of = |key: &[u8]| if is_poor { KeyToken::of(u64::from(key[0] % 3) << 33) } else { KeyToken::of(hasher.hash_one(key)) };
             let (table, mut map) = (Table::default(), BTreeMap::new());
             for (version, (key, step)) in (1..).zip(steps) {
                 let token = token_of(&[key]);
@@ -329,7 +337,7 @@ mod tests {
 
     #[test]
     fn reads_are_counted_up_to_a_few_and_looks_are_not() {
-        let (table, token) = (Table::default(), Token::of(7 << 32));
+        let (table, token) = (Table::default(), KeyToken::of(7 << 32));
         table.insert(entry(1, 1), QueueKind::Small, |_| token);
         let frequency = || {
             table

@@ -1,4 +1,5 @@
-//! The memory tier held to what readers rely on, and to a model of it under random histories.
+//! Tests the memory tier's guarantees to readers, and checks it against a model on random
+//! histories.
 
 use std::{collections::HashMap, sync::atomic::AtomicBool};
 
@@ -70,7 +71,7 @@ fn absent_is_certain_only_after_loading() {
     assert!(!is_absent(&memory, &key(1)));
     assert_eq!(
         memory.load(memory.ticket(&key(2)), entry(&key(2), 5, 10)),
-        Loaded::Present
+        LoadOutcome::Present
     );
     assert!(!is_absent(&memory, &key(1)));
     memory.loaded();
@@ -86,15 +87,15 @@ fn loading_never_goes_back_behind_apply() {
     memory.apply([set(1, 2, 10), (key(2), None)]);
     assert_eq!(
         memory.load(tickets[0], entry(&key(1), 1, 10)),
-        Loaded::Present
+        LoadOutcome::Present
     );
     assert_eq!(
         memory.load(tickets[1], entry(&key(2), 1, 10)),
-        Loaded::Changed
+        LoadOutcome::Changed
     );
     assert_eq!(
         memory.load(tickets[2], entry(&other, 1, 10)),
-        Loaded::Present
+        LoadOutcome::Present
     );
     memory.loaded();
     assert_eq!(
@@ -109,7 +110,14 @@ fn loading_fills_without_evicting_and_remembers_what_found_no_room() {
     let memory = with_room(2, 10);
     let outcomes =
         [100, 101, 102].map(|n| memory.load(memory.ticket(&key(n)), entry(&key(n), 1, 10)));
-    assert_eq!(outcomes, [Loaded::Present, Loaded::Present, Loaded::Full]);
+    assert_eq!(
+        outcomes,
+        [
+            LoadOutcome::Present,
+            LoadOutcome::Present,
+            LoadOutcome::Full
+        ]
+    );
     memory.note_stored(&key(103));
     memory.loaded();
     assert!([102, 103].iter().all(|&n| !is_absent(&memory, &key(n))));
@@ -134,7 +142,7 @@ fn a_filter_worn_out_by_keys_that_are_gone_is_renewed_from_the_store() {
         memory.apply([set(n, 1, 10)]);
     }
     // Of all these the store has the last 100.
-    assert!(memory.filter_is_worn());
+    assert!(memory.filter_is_saturated());
     let rebuild = memory.rebuild_filter().unwrap();
     (1_900..2_000).for_each(|n| rebuild.note_stored(&key(n)));
     // What is only in memory now is evicted while the other filter is filled.
@@ -142,7 +150,7 @@ fn a_filter_worn_out_by_keys_that_are_gone_is_renewed_from_the_store() {
     rebuild.finish();
     assert!((1_900..2_020).all(|n| !is_absent(&memory, &key(n))));
     assert!((0..1_900).filter(|n| is_absent(&memory, &key(*n))).count() > 1_700);
-    assert!(!memory.filter_is_worn());
+    assert!(!memory.filter_is_saturated());
 }
 
 #[test]

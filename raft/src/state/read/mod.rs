@@ -1,5 +1,5 @@
-//! What a state is asked: one key from memory or by one read of the store, barriers, and the due
-//! index. Blocking where it goes to the store: on a blocking thread only.
+//! Reads of entries, barriers, leases and the due index. Methods that may read the store block, and
+//! must run on a blocking thread.
 
 pub(crate) mod scan;
 pub(crate) mod view;
@@ -16,54 +16,55 @@ use holdfast_proto::{
 use self::view::View;
 use super::{
     Generation, State, barriers,
-    barriers::{BarrierCount, Cover},
+    barriers::{BarrierCount, BarrierCover},
     leases::KeyLease,
-    memory::{Entry, Head, Lookup, Tags},
+    memory::{Entry, EntryHead, Lookup, Tags},
     record,
     record::{BadRecord, DueKind},
 };
 use crate::storage::{Family, StateStore};
 
-/// A part of the entries that barriers cover.
+/// One page of the keys that barriers cover.
 #[derive(Default)]
-pub(crate) struct Covered {
+pub(crate) struct CoveredKeys {
     pub keys: Vec<Bytes>,
-    /// Where the next part begins; `None` at the end.
+    /// The start of the next page; `None` at the end.
     pub next: Option<Bytes>,
 }
 
-/// A barrier that keeps no fetch out any more.
+/// A barrier that has outlasted any fetch.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct OldBarrier {
-    /// Since when.
+    /// The time at which it stopped being needed as a fence.
     pub since: Millis,
     pub scope: Scope,
     pub revision: Revision,
 }
 
-/// What memory alone says of a key.
+/// The result of a lookup that does not read the disk.
 pub enum InMemory {
     Found(View),
     /// Nothing is stored under the key.
     Absent,
-    /// Only the disk knows.
+    /// The key is not in memory, but may be on disk.
     Unknown,
 }
 
 impl State {
-    /// What memory has, without the disk and without a lock. Counts as a read.
+    /// Looks up a key in memory without locking, and counts a read for eviction.
     pub(crate) fn get_in_memory(&self, key: &Key) -> InMemory {
         let generation = self.generation.load();
         generation.in_memory(|| generation.memory.get(key))
     }
 
-    /// As `get_in_memory`, and counts as no read.
+    /// Like `get_in_memory`, but does not count a read.
     pub(crate) fn peek_in_memory(&self, key: &Key) -> InMemory {
         let generation = self.generation.load();
         generation.in_memory(|| generation.memory.peek(key))
     }
 
-    /// From memory or disk; what came from disk is kept in memory if nothing overtook it.
+    /// Reads an entry from memory or disk. An entry from disk is cached unless a change raced with
+    /// it.
     pub(crate) fn get(&self, key: &Key) -> io::Result<Option<View>> {
         let generation = self.generation.load_full();
         let look_up = || -> io::Result<Option<Entry>> {
@@ -84,7 +85,7 @@ impl State {
             .read(|| Ok(look_up()?.and_then(|entry| generation.view(entry))))
     }
 
-    /// From memory or disk, where the value stays, and memory as it is.
+    /// Reads an entry's record, without reading the value from disk or affecting the memory tier.
     pub(crate) fn record(&self, key: &Key) -> io::Result<Option<View>> {
         let generation = self.generation.load_full();
         let look_up = || -> io::Result<Option<Entry>> {
@@ -100,7 +101,7 @@ impl State {
             .read(|| Ok(look_up()?.and_then(|entry| generation.view(entry))))
     }
 
-    /// The revision of a stored entry's last change, be it gone by a barrier; 0 if nothing is stored.
+    /// Returns the revision of an entry's last change, including by a barrier; 0 if none is stored.
     pub(crate) fn changed(&self, key: &Key) -> io::Result<Revision> {
         let generation = self.generation.load_full();
         generation.barriers.read(|| {
@@ -117,8 +118,8 @@ impl State {
         })
     }
 
-    /// What keeps older fetches of a key with these tags out beside its entry and its tombstone: the
-    /// newest barrier, or all that fenced once and was forgotten.
+    /// Returns the revision that fences fetches of a key apart from its entry and tombstone: that
+    /// of the newest matching barrier, or the shard-wide fence.
     pub(crate) fn fenced_from_outside<'a>(
         &self,
         key: &'a Key,
@@ -132,8 +133,7 @@ impl State {
         newest
     }
 
-    /// Who makes the value of a key that has this entry, or none; `None` also if what happened to the
-    /// key has voided the lease.
+    /// Returns the lease on a key, given its current entry; `None` if a later change has voided it.
     pub(crate) fn lease(&self, key: &Key, entry: Option<&View>) -> Option<KeyLease> {
         let lease = self.generation.load().leases.get(key)?;
         let tags = entry.map_or_else(Tags::default, View::tags);
@@ -142,25 +142,24 @@ impl State {
         (changed <= lease.record().revision).then_some(lease)
     }
 
-    /// The leases whose time has passed, by their ids.
+    /// Returns the keys and IDs of expired leases.
     pub(crate) fn expired_leases(&self, now: Millis, limit: usize) -> Vec<SweepKey> {
         self.generation.load().leases.expired(now, limit)
     }
 
-    /// How many barriers there are.
     pub(crate) fn barrier_count(&self) -> BarrierCount {
         self.generation.load().barriers.count()
     }
 
-    /// No barrier there ever was is newer.
+    /// Returns the highest revision of any barrier so far.
     pub(crate) fn newest_barrier(&self) -> Revision {
         self.generation.load().barriers.newest()
     }
 
-    /// Keys that barriers cover, of `limit` rows from `from` on.
-    pub(crate) fn covered(&self, from: &[u8], limit: usize) -> io::Result<Covered> {
+    /// Scans `limit` entries starting at `from`, and returns the keys that barriers cover.
+    pub(crate) fn covered(&self, from: &[u8], limit: usize) -> io::Result<CoveredKeys> {
         let generation = self.generation();
-        let mut covered = Covered::default();
+        let mut covered = CoveredKeys::default();
         for (n, row) in generation
             .store
             .scan(Family::Entry, from, None)
@@ -179,7 +178,7 @@ impl State {
         Ok(covered)
     }
 
-    /// Barriers that have kept no fetch out since an instant in `[from, now]`, oldest first.
+    /// Returns the barriers whose fencing period ended in `[from, now]`, oldest first.
     pub(crate) fn old_barriers(
         &self,
         from: Millis,
@@ -241,19 +240,19 @@ impl Generation {
         View::settled(entry, head, &cover)
     }
 
-    /// What barriers make of an entry with this head.
-    fn cover(&self, entry: &Entry, head: &Head) -> Cover {
+    /// Returns the barriers' combined effect on an entry.
+    fn cover(&self, entry: &Entry, head: &EntryHead) -> BarrierCover {
         self.barriers
             .cover(entry.key(), head.changed, entry.tags(head))
     }
 
-    pub(super) fn cover_of_record(&self, key: &[u8], record: &EntryRecord) -> Cover {
+    pub(super) fn cover_of_record(&self, key: &[u8], record: &EntryRecord) -> BarrierCover {
         let tags = record.tags.iter().map(String::as_str);
         self.barriers.cover(key, record.changed, tags)
     }
 
-    /// Rows of the due index of one kind in `[from, until]`, oldest first; of `from` only those behind
-    /// the key `after`.
+    /// Returns due index rows of one kind in `[from, until]`, oldest first. At time `from`, only
+    /// keys after `behind` are included.
     fn due_rows(
         &self,
         kind: DueKind,
@@ -278,7 +277,7 @@ impl Generation {
     }
 }
 
-/// An entry of its record and its value, if they belong together.
+/// Combines a record and a value into an entry; `None` if the value is missing or does not match.
 pub(super) fn joined(
     key: &[u8],
     record: &EntryRecord,
@@ -296,8 +295,8 @@ pub(crate) fn read_record(store: &dyn StateStore, key: &[u8]) -> io::Result<Opti
         .transpose()?)
 }
 
-/// Both records of a key. They are read one after the other: a value that does not have the entry's
-/// hash was written between the two reads, or is damaged.
+/// Reads a key's record and value. The two reads are not atomic, so a hash mismatch means either a
+/// concurrent write, which is retried, or corruption.
 pub(crate) fn read_entry(store: &dyn StateStore, key: &[u8]) -> io::Result<Option<Entry>> {
     const TRIES: usize = 16;
     for _ in 0..TRIES {
@@ -315,7 +314,7 @@ pub(crate) fn read_entry(store: &dyn StateStore, key: &[u8]) -> io::Result<Optio
     .into())
 }
 
-/// The least key that is greater.
+/// Returns the smallest key greater than `key`.
 pub(super) fn after(key: &[u8]) -> Bytes {
     Bytes::from([key, &[0]].concat())
 }

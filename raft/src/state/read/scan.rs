@@ -1,5 +1,5 @@
-//! Ranges of keys in order, part by part: what barriers hide is passed over before its value is read.
-//! Blocking: on a blocking thread only.
+//! Paged scans in key order. Entries that barriers delete are skipped without reading their values.
+//! Scans block, and must run on a blocking thread.
 
 use std::io;
 
@@ -8,37 +8,37 @@ use holdfast_proto::{Key, peer::EntryRecord};
 
 use super::{InMemory, after, joined, read_entry, view::View};
 use crate::{
-    state::{Generation, State, barriers::Cover, memory::Entry, record},
+    state::{Generation, State, barriers::BarrierCover, memory::Entry, record},
     storage::Family,
 };
 
-/// Rows that one scan looks at, be they hidden by barriers: enough that those are soon passed, few
-/// enough that whoever waits sees to its deadline.
+/// The maximum number of rows examined per page, including deleted ones: enough to skip those
+/// quickly, and few enough that the caller can check its deadline.
 const SCAN_ROWS: usize = 4_096;
 
-/// What a scan shows of each entry.
+/// Whether a scan returns values or only records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shown {
     Records,
     Values,
 }
 
-/// A part of the entries, in key order.
+/// One page of entries, in key order.
 #[derive(Default)]
 pub struct Scanned {
     pub entries: Vec<(Key, View)>,
-    /// Where the next part begins; `None` at the end.
+    /// The start of the next page; `None` at the end.
     pub next: Option<Bytes>,
 }
 
-/// An entry that a scan came by, and what barriers make of it.
-struct Row {
+/// A scanned record and the barriers' effect on it.
+struct ScanRow {
     key: Key,
     record: EntryRecord,
-    cover: Cover,
+    cover: BarrierCover,
 }
 
-impl Row {
+impl ScanRow {
     fn without_value(self) -> Option<(Key, View)> {
         let entry = Entry::without_value(&self.key, &self.record);
         let head = entry.head();
@@ -47,8 +47,8 @@ impl Row {
 }
 
 impl State {
-    /// Stored entries under `prefix`, from `from` on, in key order: `limit` at most, and fewer also
-    /// where more follow.
+    /// Returns up to `limit` entries under `prefix`, starting at `from`, in key order. A short page
+    /// does not imply the end.
     pub(crate) fn scan(
         &self,
         prefix: &[u8],
@@ -59,7 +59,10 @@ impl State {
         let generation = self.generation();
         let (rows, next) = generation.rows(prefix, from, limit)?;
         let entries = match shown {
-            Shown::Records => rows.into_iter().filter_map(Row::without_value).collect(),
+            Shown::Records => rows
+                .into_iter()
+                .filter_map(ScanRow::without_value)
+                .collect(),
             Shown::Values => generation.values(rows)?,
         };
         Ok(Scanned { entries, next })
@@ -67,13 +70,13 @@ impl State {
 }
 
 impl Generation {
-    /// Rows of entries that no barrier hides, and where to go on if there may be more.
+    /// Returns the rows that no barrier deletes, and the key to resume at if there may be more.
     fn rows(
         &self,
         prefix: &[u8],
         from: &[u8],
         limit: usize,
-    ) -> io::Result<(Vec<Row>, Option<Bytes>)> {
+    ) -> io::Result<(Vec<ScanRow>, Option<Bytes>)> {
         let mut rows = Vec::new();
         let mut looked_at = 0;
         let mut from = Bytes::copy_from_slice(from.max(prefix));
@@ -86,8 +89,8 @@ impl Generation {
                 }
                 let record: EntryRecord = record::decode("entry", &record)?;
                 let cover = self.cover_of_record(&key, &record);
-                // A barrier went: the row may be from before it was settled. What was judged stays, or
-                // this would never end while many go.
+                // A barrier was retired, so this row may predate its settlement. Keep the rows
+                // already evaluated, or frequent retirements could starve the scan.
                 if self.barriers.retirements() != retirements {
                     continue 'anew;
                 }
@@ -96,7 +99,7 @@ impl Generation {
                 if cover.deleted().is_none()
                     && let Ok(key) = Key::new(key)
                 {
-                    rows.push(Row { key, record, cover });
+                    rows.push(ScanRow { key, record, cover });
                 }
                 if rows.len() == limit || looked_at == SCAN_ROWS {
                     return Ok((rows, Some(from)));
@@ -106,8 +109,8 @@ impl Generation {
         }
     }
 
-    /// The entries of scanned rows with their values: from memory, else all others by one read.
-    fn values(&self, rows: Vec<Row>) -> io::Result<Vec<(Key, View)>> {
+    /// Adds values to scanned rows: from memory where possible, and otherwise in one batched read.
+    fn values(&self, rows: Vec<ScanRow>) -> io::Result<Vec<(Key, View)>> {
         let in_memory: Vec<InMemory> = rows
             .iter()
             .map(|row| self.in_memory(|| self.memory.peek(&row.key)))
@@ -132,12 +135,12 @@ impl Generation {
         Ok(entries)
     }
 
-    fn with_value(&self, row: Row, value: Option<Bytes>) -> io::Result<Option<View>> {
+    fn with_value(&self, row: ScanRow, value: Option<Bytes>) -> io::Result<Option<View>> {
         if let Some(entry) = joined(&row.key, &row.record, value)? {
             let head = entry.head();
             return Ok(View::settled(entry, head, &row.cover));
         }
-        // The row shows the moment the scan began: the entry changed or went since.
+        // The entry was changed or removed after the scan read its record.
         self.barriers.read(|| {
             let entry = read_entry(self.store.as_ref(), &row.key)?;
             Ok(entry.and_then(|entry| self.view(entry)))

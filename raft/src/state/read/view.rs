@@ -1,5 +1,5 @@
-//! An entry as whoever reads it may judge it: settled, so that everything that covers the entry
-//! from outside its record already counts. Judging a bare record is this file's alone.
+//! A reader's view of an entry, with the effects of barriers applied. Code outside this module must
+//! evaluate entries through a view, never through a bare record.
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -10,27 +10,27 @@ use holdfast_proto::{
 };
 
 use crate::state::{
-    barriers::Cover,
-    memory::{Entry, Head, Tags},
+    barriers::BarrierCover,
+    memory::{Entry, EntryHead, Tags},
 };
 
-/// One entry, settled. Cheap to clone.
+/// An entry with the effects of barriers applied. Cheap to clone.
 #[derive(Clone)]
 pub struct View {
     entry: Entry,
-    /// With what covers the entry.
-    head: Head,
+    /// Includes the effects of barriers.
+    head: EntryHead,
 }
 
 impl View {
-    /// The one place where an entry becomes what its readers see. `None` if a barrier deleted it.
-    pub(crate) fn settled(entry: Entry, mut head: Head, cover: &Cover) -> Option<Self> {
+    /// Applies barriers to an entry. Returns `None` if one of them deleted it.
+    pub(crate) fn settled(entry: Entry, mut head: EntryHead, cover: &BarrierCover) -> Option<Self> {
         head.timeline = cover.timeline(head.timeline);
         head.changed = cover.changed();
         cover.deleted().is_none().then_some(Self { entry, head })
     }
 
-    /// As the entry was right after its own last change.
+    /// Returns the entry as of its own last change, ignoring barriers.
     pub(crate) fn uncovered(entry: Entry) -> Self {
         Self {
             head: entry.head(),
@@ -47,8 +47,8 @@ impl View {
         self.phase(now) != Phase::Expired
     }
 
-    /// Past its refresh point, which may come after its lifetime (`min_refresh_interval`), or stale
-    /// where nothing is refreshed ahead. A plain entry is nobody's to refresh.
+    /// Returns whether the entry is past its refresh point, which `min_refresh_interval` may put
+    /// after its TTL, or is stale if it is not refreshed ahead. A plain entry is never due.
     pub fn is_due(&self, now: Millis) -> bool {
         self.origin() != Origin::Plain && now >= self.head.timeline.due_at()
     }
@@ -64,24 +64,26 @@ impl View {
         &self.head.timeline
     }
 
-    /// The source said that it has no such thing: what is served is that.
+    /// Returns whether the entry caches an upstream's "not found".
     pub fn is_negative(&self) -> bool {
         self.head.is_negative
     }
 
-    /// `None` if only the record was asked for, or there is none.
+    /// Returns the value; `None` for a negative entry or if only the record was read.
     pub fn value(&self) -> Option<Bytes> {
-        match self.is_negative() {
-            true => None,
-            false => self.entry.value(),
+        if self.is_negative() {
+            None
+        } else {
+            self.entry.value()
         }
     }
 
-    /// Without looking at it; 0 if there is none.
+    /// Returns the value's length; 0 if there is no value.
     pub fn value_len(&self) -> usize {
-        match self.is_negative() {
-            true => 0,
-            false => self.entry.value_len(),
+        if self.is_negative() {
+            0
+        } else {
+            self.entry.value_len()
         }
     }
 
@@ -99,12 +101,12 @@ impl View {
         self.head.origin
     }
 
-    /// The failed fetches since the value came.
+    /// Returns the record of fetches that failed since the value was stored.
     pub fn failure(&self) -> Option<FailureRecord> {
         self.entry.failure(&self.head)
     }
 
-    /// The node that asked the source last; `None` if none did.
+    /// Returns the node that last fetched the value, if any.
     pub fn fetched_by(&self) -> Option<u64> {
         Some(self.head.fetched_by).filter(|&node| node != 0)
     }
@@ -125,7 +127,7 @@ impl View {
         self.entry.content_hash(&self.head)
     }
 
-    /// What its source may be asked with whether the value is still the same.
+    /// Returns the validators for a conditional request to the upstream.
     pub fn validators(&self) -> Option<Validators> {
         self.entry.validators(&self.head)
     }
@@ -137,13 +139,13 @@ impl View {
 }
 
 impl View {
-    /// Of a record that nothing outside it covers.
+    /// Creates a view of a record and its value, ignoring barriers.
     pub fn with_value(record: &EntryRecord, value: &[u8]) -> Self {
         Self::uncovered(Entry::new(b"", record, value))
     }
 }
 
-/// Of a record that nothing outside it covers, without its value.
+/// Creates a view of a record without its value, ignoring barriers.
 impl From<EntryRecord> for View {
     fn from(record: EntryRecord) -> Self {
         Self::uncovered(Entry::without_value(b"", &record))

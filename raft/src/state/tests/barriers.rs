@@ -1,5 +1,5 @@
-//! Barriers: what they cover is judged as if each command had been done to each entry, whenever it
-//! is written down; what began before them is not stored; those that are through go.
+//! Tests that barriers act like commands on each covered entry, settled or not; that they fence
+//! older fetches; and that they are retired.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
-//! What those who follow a state's changes are told, and what a state does that a snapshot brought
-//! ahead of its log.
+//! Tests the change feed, and a state that a snapshot has put ahead of its log.
 
 use holdfast_proto::Scope;
 

@@ -1,5 +1,5 @@
-//! The hash of a state: the same whatever the runs, kept up as the records say, another one for
-//! another state.
+//! Tests that the state hash is independent of batching, matches a recomputation from the records,
+//! and differs between states.
 
 use holdfast_proto::v1::RequestId;
 use proptest::prelude::*;

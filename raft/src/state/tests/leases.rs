@@ -1,11 +1,12 @@
-//! Who makes a value: one at a time, by log time, and never over anything newer.
+//! Tests that leases are exclusive, expire by log time, and never overwrite newer changes.
 
 use std::sync::Arc;
 
 use holdfast_proto::{
     Key,
     peer::{
-        AbandonLease, AcquireLease, CompleteLease, Leased, command::Op, outcome::Result as Came,
+        AbandonLease, AcquireLease, CompleteLease, Leased, command::Op,
+        outcome::Result as OutcomeResult,
     },
     v1::{FailureClass, RequestId},
 };
@@ -72,10 +73,10 @@ fn barrier(of: peer::scope::Of, deletes: bool) -> Op {
     })
 }
 
-fn won(until_ms: u64) -> impl Fn(Option<Came>) {
+fn won(until_ms: u64) -> impl Fn(Option<OutcomeResult>) {
     move |came| {
         assert!(
-            matches!(came, Some(Came::Won(Leased { until_ms: until, .. })) if until == until_ms),
+            matches!(came, Some(OutcomeResult::Won(Leased { until_ms: until, .. })) if until == until_ms),
             "{came:?}"
         )
     }
@@ -102,17 +103,17 @@ async fn one_wins_and_keeps_it_until_the_value_is_there() {
     let state = empty();
     won(11_000)(applied(&state, 1, 1_000, acquire(7)));
     let held = applied(&state, 1, 1_100, acquire(8));
-    assert!(matches!(held, Some(Came::Held(held)) if held.until_ms == 11_000));
+    assert!(matches!(held, Some(OutcomeResult::Held(held)) if held.until_ms == 11_000));
     // An answer that was lost is given again, in another term too.
     won(11_000)(applied(&state, 2, 1_200, acquire(7)));
 
     let lease = state.lease(&key(), None).unwrap();
     assert!(matches!(
         applied(&state, 2, 1_500, complete(8, "not its own")),
-        Some(Came::Fenced(_))
+        Some(OutcomeResult::Fenced(_))
     ));
     let came = applied(&state, 2, 1_500, complete(7, "made"));
-    assert!(matches!(came, Some(Came::Done(done)) if done.revision == 1));
+    assert!(matches!(came, Some(OutcomeResult::Done(done)) if done.revision == 1));
     assert_eq!(value(&state).as_deref(), Some("made"));
     lease.ended().await;
 
@@ -127,8 +128,12 @@ async fn nobody_is_to_make_what_is_not_due() {
     applied(&state, 1, 1_000, set());
     for (stamp_ms, is_due) in [(1_000, false), (1_799, false), (1_800, true)] {
         let came = applied(&state, 1, stamp_ms, acquire(stamp_ms));
-        assert_eq!(matches!(came, Some(Came::Won(_))), is_due, "{came:?}");
-        assert_eq!(matches!(came, Some(Came::Unchanged(_))), !is_due);
+        assert_eq!(
+            matches!(came, Some(OutcomeResult::Won(_))),
+            is_due,
+            "{came:?}"
+        );
+        assert_eq!(matches!(came, Some(OutcomeResult::Unchanged(_))), !is_due);
     }
 }
 
@@ -154,7 +159,10 @@ async fn whatever_changes_the_key_voids_its_lease() {
             applied(&state, 1, 6_000, change.clone());
             let before = value(&state);
             let came = applied(&state, 1, 6_000, complete(7, "old"));
-            assert!(matches!(came, Some(Came::Fenced(_))), "{change:?} {came:?}");
+            assert!(
+                matches!(came, Some(OutcomeResult::Fenced(_))),
+                "{change:?} {came:?}"
+            );
             assert_eq!(value(&state), before, "{change:?}");
             // The next one need not wait for the end of its time.
             if !matches!(change, Op::Set(_)) {
@@ -182,16 +190,16 @@ async fn one_that_ran_out_goes_to_the_next() {
     applied(&state, 1, 1_000, acquire(7));
     assert!(matches!(
         applied(&state, 1, 10_999, acquire(8)),
-        Some(Came::Held(_))
+        Some(OutcomeResult::Held(_))
     ));
     won(21_000)(applied(&state, 1, 11_000, acquire(8)));
     assert!(matches!(
         applied(&state, 1, 11_000, complete(7, "late")),
-        Some(Came::Fenced(_))
+        Some(OutcomeResult::Fenced(_))
     ));
     assert!(matches!(
         applied(&state, 1, 21_000, complete(8, "late")),
-        Some(Came::Fenced(_))
+        Some(OutcomeResult::Fenced(_))
     ));
     assert_eq!(value(&state), None);
 
@@ -217,11 +225,11 @@ async fn an_abandoned_one_goes_to_the_next_and_after_a_failure_a_little_later() 
     applied(&state, 1, 5_000, acquire(7));
     assert!(matches!(
         applied(&state, 1, 5_000, abandon(8, None)),
-        Some(Came::Fenced(_))
+        Some(OutcomeResult::Fenced(_))
     ));
     assert!(matches!(
         applied(&state, 1, 5_000, abandon(7, None)),
-        Some(Came::Unchanged(_))
+        Some(OutcomeResult::Unchanged(_))
     ));
     won(15_000)(applied(&state, 1, 5_000, acquire(8)));
 
@@ -232,7 +240,7 @@ async fn an_abandoned_one_goes_to_the_next_and_after_a_failure_a_little_later() 
     // He who failed has it no more either.
     for id in [8, 9] {
         let held = applied(&state, 1, 6_999, acquire(id));
-        assert!(matches!(held, Some(Came::Held(held)) if held.until_ms == 7_000));
+        assert!(matches!(held, Some(OutcomeResult::Held(held)) if held.until_ms == 7_000));
     }
     won(17_000)(applied(&state, 1, 7_000, acquire(9)));
     applied(&state, 1, 7_000, complete(9, "made"));
@@ -249,11 +257,11 @@ async fn a_restart_knows_who_has_it() {
     let state = opened(&stores).await;
     assert!(matches!(
         applied(&state, 1, 2_000, acquire(8)),
-        Some(Came::Held(_))
+        Some(OutcomeResult::Held(_))
     ));
     assert!(matches!(
         applied(&state, 1, 2_000, complete(7, "made")),
-        Some(Came::Done(_))
+        Some(OutcomeResult::Done(_))
     ));
 }
 
@@ -284,7 +292,10 @@ async fn a_value_is_taken_once() {
         outcomes.push(state.apply(&[committed]).unwrap());
     }
     assert_eq!(outcomes[0], outcomes[1]);
-    assert!(matches!(outcomes[0][0][0].result, Some(Came::Done(_))));
+    assert!(matches!(
+        outcomes[0][0][0].result,
+        Some(OutcomeResult::Done(_))
+    ));
 }
 
 /// What clients do to one key.
@@ -342,21 +353,21 @@ proptest! {
             let came = applied(&state, 1, now, op).unwrap();
             match step {
                 Step::Acquire => match came {
-                    Came::Won(leased) => {
+                    OutcomeResult::Won(leased) => {
                         prop_assert!(valid.is_none() && now >= rests_until);
                         has = Some((last, leased.until_ms));
                     }
-                    Came::Held(_) => prop_assert!(valid.is_some() || now < rests_until),
-                    came => prop_assert!(matches!(came, Came::Unchanged(_)) && valid.is_none()),
+                    OutcomeResult::Held(_) => prop_assert!(valid.is_some() || now < rests_until),
+                    came => prop_assert!(matches!(came, OutcomeResult::Unchanged(_)) && valid.is_none()),
                 },
                 Step::Complete { back } => {
                     let is_his = valid == Some(last - back);
-                    prop_assert_eq!(matches!(came, Came::Done(_)), is_his);
+                    prop_assert_eq!(matches!(came, OutcomeResult::Done(_)), is_his);
                     if is_his { has = None; }
                 }
                 Step::Abandon | Step::Fail => {
                     let is_his = valid == Some(last);
-                    prop_assert_eq!(matches!(came, Came::Unchanged(_)), is_his);
+                    prop_assert_eq!(matches!(came, OutcomeResult::Unchanged(_)), is_his);
                     if is_his {
                         has = None;
                         if matches!(step, Step::Fail) { rests_until = now + 3_000; }

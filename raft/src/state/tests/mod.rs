@@ -1,4 +1,4 @@
-//! What applied commands leave behind, what a scan shows of it, and what is read from disk for it.
+//! Tests of the state machine, and their shared helpers.
 
 mod barriers;
 mod changes;

@@ -1,4 +1,4 @@
-//! What a state reads from its store, and what it spares the disk.
+//! Tests lookups and scans, and which of them read the store.
 
 use std::{
     collections::HashMap,

@@ -1,4 +1,4 @@
-//! A value that its source says is still the same: new times and nothing else, also after its end.
+//! Tests that revalidation restarts a value's lifetime and changes nothing else, even after expiry.
 
 use holdfast_proto::{
     content_hash,

@@ -1,4 +1,4 @@
-//! New times for a value that is there, and nothing else.
+//! Tests that Touch resets a value's TTL and stale windows and changes nothing else.
 
 use holdfast_proto::peer::{command::Op, outcome};
 

@@ -1,5 +1,5 @@
-//! The memory engine's checkpoint: one file with every record and a checksum, so that snapshots of
-//! both engines take the same path.
+//! The memory engine's checkpoint: one file with all records and a checksum, so that both engines'
+//! snapshots are transferred the same way.
 //!
 //! ```text
 //! "holdfast memory state 1\n" · (family u8 · key bytes u32 · value bytes u32 · key · value)* · 255 · xxh3 of all before, u64
@@ -14,19 +14,19 @@ use std::{
 use xxhash_rust::xxh3::Xxh3;
 
 use super::Tables;
-use crate::storage::{Family, durable, permissions as private};
+use crate::storage::{Family, durable, permissions};
 
 const NAME: &str = "memory.state";
 const OPENING: &[u8] = b"holdfast memory state 1\n";
 const END: u8 = 255;
-/// No record of a state comes near it: a damaged length must not ask for all memory.
+/// Far above any real record. Keeps a corrupt length from causing a huge allocation.
 const FIELD_BYTES_MAX: u32 = 64 << 20;
 
-/// Writes `dir`, which must not exist, with the one file in it, durable on return.
+/// Durably creates `dir`, which must not exist, with the checkpoint file in it.
 pub(super) fn write(dir: &Path, tables: &Tables) -> io::Result<()> {
-    private::create_directory(dir).map_err(|error| durable::named(error, "create", dir))?;
-    let mut writer = Hashed {
-        inner: BufWriter::new(private::create_file(&dir.join(NAME))?),
+    permissions::create_directory(dir).map_err(|error| durable::named(error, "create", dir))?;
+    let mut writer = HashingStream {
+        inner: BufWriter::new(permissions::create_file(&dir.join(NAME))?),
         hash: Xxh3::new(),
     };
     writer.put(OPENING)?;
@@ -54,7 +54,7 @@ pub(super) fn write(dir: &Path, tables: &Tables) -> io::Result<()> {
 pub(super) fn read(dir: &Path) -> io::Result<Tables> {
     let path = dir.join(NAME);
     let file = File::open(&path).map_err(|error| durable::named(error, "open", &path))?;
-    let mut reader = Hashed {
+    let mut reader = HashingStream {
         inner: BufReader::new(file),
         hash: Xxh3::new(),
     };
@@ -85,20 +85,20 @@ pub(super) fn read(dir: &Path) -> io::Result<Tables> {
     Ok(tables)
 }
 
-/// Everything that passes is part of the checksum.
-struct Hashed<S> {
+/// A reader or writer that checksums the bytes passing through it.
+struct HashingStream<S> {
     inner: S,
     hash: Xxh3,
 }
 
-impl<S: Write> Hashed<S> {
+impl<S: Write> HashingStream<S> {
     fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.hash.update(bytes);
         self.inner.write_all(bytes)
     }
 }
 
-impl<S: Read> Hashed<S> {
+impl<S: Read> HashingStream<S> {
     fn take(&mut self, size_bytes: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; size_bytes];
         self.inner.read_exact(&mut bytes)?;

@@ -1,7 +1,6 @@
-//! The memory engine, for development and tests: nothing survives the process, so it keeps no
-//! promise of durability. All else is as with the durable engine, on purpose: a state opened again
-//! is as of its last flush, a store is open once at a time, and a checkpoint is a file that goes
-//! over the wire as any snapshot does.
+//! The memory engine, for development and tests. Nothing survives the process, but it otherwise
+//! mimics RocksDB: a reopened state is as of its last flush, a store can be open only once at a
+//! time, and a checkpoint is a file that is sent like any snapshot.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -22,10 +21,10 @@ use super::{
 
 mod file;
 
-/// Said where a snapshot names the engine that made it.
+/// Identifies this engine in snapshot headers.
 pub(super) const VERSION: &str = "memory 1";
 
-/// What stands for the disk: outlives the handles, so that a test can restart a node in its
+/// A simulated disk. It outlives the store handles, so that a test can restart a node within one
 /// process.
 #[derive(Default)]
 pub(super) struct MemoryDisk {
@@ -77,7 +76,7 @@ impl MemoryDisk {
         let tables = tables?;
         let mut states = self.states.lock();
         let slot = states.entry(shard).or_default();
-        // The old handle keeps the old slot's tables: whoever still reads them sees no mixture.
+        // The old handle keeps the old tables, so its readers never see a mix of both states.
         *slot = StateSlot {
             flushed: Arc::new(Mutex::new(tables)),
             open: Weak::new(),
@@ -102,7 +101,7 @@ impl StateSlot {
     }
 }
 
-/// The durable engine locks its directory; the same mistake must fail here, or tests would hide it.
+/// Fails if the store is open, as RocksDB's directory lock does, so that tests catch the mistake.
 fn refuse_second<T>(open: &Weak<T>, what: &str) -> io::Result<()> {
     match open.strong_count() {
         0 => Ok(()),
@@ -234,8 +233,7 @@ pub(super) struct MemoryState {
 
 type Table = BTreeMap<Bytes, Bytes>;
 
-/// The families, each shared until somebody writes to it: a scan, a flush and a checkpoint cost
-/// nothing but that copy.
+/// The column families, copy-on-write so that scans, flushes and checkpoints can share them.
 #[derive(Clone, Default)]
 struct Tables {
     families: [Arc<Table>; Family::ALL.len()],
@@ -244,7 +242,7 @@ struct Tables {
 
 impl Tables {
     fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
-        // Copied, because a slice would keep the whole log entry or message it came from.
+        // Copy, or the slices would keep the whole log entry or message alive.
         let old = self
             .table(family)
             .insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
@@ -332,7 +330,7 @@ impl StateStore for MemoryState {
     }
 }
 
-/// Walks a table that nobody can change any more.
+/// An iterator over an immutable snapshot of a table.
 struct TableScan {
     table: Arc<Table>,
     next: Bound<Bytes>,

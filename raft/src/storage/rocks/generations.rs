@@ -1,14 +1,14 @@
-//! Which of a shard's state databases counts, so that a snapshot takes its place at once or not at
-//! all, at every crash, while readers still hold the old one: nothing that is open is ever renamed.
+//! Tracks which of a shard's state databases is current, so that a snapshot replaces it atomically
+//! across crashes while readers still use the old one. An open database is never renamed.
 //!
 //! ```text
-//! state/<shard>/GENERATION   "7\n", replaced whole: temporary file, fsync, rename, fsync of the directory
-//! state/<shard>/7/           what counts
-//! state/<shard>/8/           received, moved here, opened to see that it is whole; counts once GENERATION says 8
+//! state/<shard>/GENERATION   "7\n", replaced atomically: temporary file, fsync, rename, fsync of the directory
+//! state/<shard>/7/           the current generation
+//! state/<shard>/8/           received, moved here and opened to verify it; current once GENERATION says 8
 //! ```
-//! A crash before GENERATION changed leaves 8, after it leaves 7: on open, whatever is not pointed
-//! to is removed. While the process lives, 7 goes when the last handle to it does. Numbers only
-//! grow. Must never know what is in a database.
+//! A crash leaves 8 behind if it comes before GENERATION changes, and 7 if after; opening removes
+//! every generation but the current one. Otherwise 7 is removed when its last handle is dropped.
+//! Numbers only increase.
 
 use std::{
     fs, io,
@@ -25,10 +25,10 @@ pub(super) struct Generations {
 }
 
 impl Generations {
-    /// The generation of an empty state, made when there is none.
+    /// The generation of a newly created, empty state.
     pub(super) const FIRST: u64 = 1;
 
-    /// Takes the directory as a crash may have left it, and says which generation counts.
+    /// Opens the directory, removes what a crash left behind, and returns the current generation.
     pub(super) fn open(root: PathBuf) -> io::Result<(Self, u64)> {
         let generations = Self::at(root)?;
         let current = match generations.current()? {
@@ -51,7 +51,7 @@ impl Generations {
         Ok((generations, current))
     }
 
-    /// The directory, made if needed, with everything in it left alone.
+    /// Creates the directory if needed, without changing its contents.
     pub(super) fn at(root: PathBuf) -> io::Result<Self> {
         durable::create_directory(&root)?;
         Ok(Self { root })
@@ -65,7 +65,7 @@ impl Generations {
         self.root.join(number.to_string())
     }
 
-    /// What GENERATION says, if it is there.
+    /// Returns the number in GENERATION, if the file exists.
     pub(super) fn current(&self) -> io::Result<Option<u64>> {
         let path = self.root.join(POINTER);
         match fs::read_to_string(&path) {
@@ -84,8 +84,7 @@ impl Generations {
         }
     }
 
-    /// Moves a received directory in as the generation after the current one. It does not count
-    /// yet.
+    /// Moves a received directory in as the next generation, without making it current.
     pub(super) fn adopt(&self, from_dir: &Path, current: Option<u64>) -> io::Result<u64> {
         let next = current.map_or(Self::FIRST, |current| current + 1);
         durable::remove_directory(&self.path(next))?;
@@ -96,7 +95,7 @@ impl Generations {
         Ok(next)
     }
 
-    /// From here on, for ever, that generation counts.
+    /// Durably makes a generation current.
     pub(super) fn point_to(&self, number: u64) -> io::Result<()> {
         durable::replace_file(&self.root.join(POINTER), format!("{number}\n").as_bytes())
     }
@@ -105,8 +104,8 @@ impl Generations {
         durable::remove_directory(&self.path(number))
     }
 
-    /// Points before the first database is made: databases without a pointer are therefore a loss,
-    /// and never thrown away.
+    /// Writes the pointer before the first database is created. Databases without a pointer
+    /// therefore indicate damage, and are never discarded.
     fn begin(&self) -> io::Result<u64> {
         if !self.present()?.is_empty() {
             return Err(damaged(format!(

@@ -1,5 +1,5 @@
-//! The durable engine: the only place that names RocksDB. One database for the log of all shards,
-//! one for each shard's state, with one block cache and one bound on write buffers for all of them.
+//! The RocksDB engine, and the only module that uses RocksDB. One database holds all shards' logs,
+//! and each shard's state has its own. They share a block cache and a write buffer limit.
 
 mod generations;
 mod log;
@@ -24,19 +24,19 @@ use parking_lot::Mutex;
 use super::{budget::Budget, durable, space};
 use generations::Generations;
 use log::RocksLog;
-use settings::Shared;
+use settings::SharedResources;
 use state::RocksState;
 
 pub(super) use state::read_checkpoint;
 
-/// Said in a snapshot's header: an older RocksDB may be unable to read a newer one's files.
+/// Identifies this engine in snapshot headers. An older RocksDB may not read a newer one's files.
 pub(super) const VERSION: &str = "rocksdb 11.8.1";
 
 /// The databases below one data directory.
 pub(super) struct RocksDisk {
     data_dir: PathBuf,
-    shared: Shared,
-    /// The last handle of each shard. The lock lets one open or install happen at a time.
+    shared: SharedResources,
+    /// The latest handle of each shard. The lock serializes opens and installs.
     states: Mutex<HashMap<ShardId, Weak<RocksState>>>,
 }
 
@@ -45,7 +45,7 @@ impl RocksDisk {
         durable::create_directory(data_dir)?;
         Ok(Self {
             data_dir: data_dir.to_owned(),
-            shared: Shared::new(budget, space::total_bytes(data_dir)?),
+            shared: SharedResources::new(budget, space::total_bytes(data_dir)?),
             states: Mutex::default(),
         })
     }
@@ -114,13 +114,13 @@ impl RocksDisk {
         let state = match RocksState::open(&generations, next, false, &self.shared) {
             Ok(state) => state,
             Err(error) => {
-                // It was never pointed to; if its removal fails too, the next open discards it.
+                // It was never current. If removing it fails too, the next open discards it.
                 let _ = generations.discard(next);
                 return Err(error);
             }
         };
-        // An error here leaves both generations, because it is unknown which one the disk now
-        // points to; each is whole.
+        // On an error, keep both generations: the pointer on disk may name either, and both are
+        // complete.
         generations.point_to(next)?;
         match old {
             Some(old) => old.retire(),

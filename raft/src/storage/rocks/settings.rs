@@ -1,12 +1,12 @@
-//! Every setting of RocksDB, each with its reason. What is not named here is RocksDB's default,
-//! checksums on read among them.
+//! RocksDB options and the reasons for them. All others keep their defaults, which include
+//! verifying checksums on read.
 
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, LogLevel,
     Options, WriteBufferManager,
 };
 
-use super::waiting::Waiting;
+use super::waiting::SpaceWaiter;
 use crate::storage::{Family, budget::Budget};
 
 pub(super) const LOG_ENTRIES: &str = "entries";
@@ -14,29 +14,29 @@ pub(super) const LOG_MARKS: &str = "marks";
 
 const MIB: usize = 1 << 20;
 
-/// Of a file system, one part of this is what one part of a write buffer may be: what is in the
-/// buffers must fit into what is kept free for it (`space.rs`).
+/// A write buffer is at most 1/1024 of the file system, so that the buffers fit in the space
+/// reserved for flushing them (`space.rs`).
 const BUFFER_SHARE: u64 = 1024;
 const BUFFER_PARTS: usize = 16;
 
-/// What all databases of a node share, so that memory is bounded however many shards there are.
-pub(super) struct Shared {
+/// The resources that a node's databases share, which bounds memory for any number of shards.
+pub(super) struct SharedResources {
     cache: Cache,
     write_buffers: WriteBufferManager,
-    pub(super) waiting: Waiting,
+    pub(super) waiting: SpaceWaiter,
     /// A sixteenth of a full write buffer: a MiB on all but small disks.
     part: usize,
 }
 
-impl Shared {
+impl SharedResources {
     pub(super) fn new(budget: Budget, disk_bytes: u64) -> Self {
         let part = usize::try_from(disk_bytes / BUFFER_SHARE).unwrap_or(usize::MAX) / BUFFER_PARTS;
         let part = part.clamp(MIB / BUFFER_PARTS, MIB);
         Self {
-            waiting: Waiting::default(),
+            waiting: SpaceWaiter::default(),
             part,
             cache: Cache::new_lru_cache(budget.block_cache_bytes),
-            // Over its bound a database flushes; it never stalls writers, because the sync thread
+            // At the limit a database flushes rather than stalling writers, because the sync thread
             // is one of them.
             write_buffers: WriteBufferManager::new_write_buffer_manager(
                 budget.write_buffer_bytes.min(256 * part),
@@ -49,16 +49,17 @@ impl Shared {
         let mut options = self.database(Options::default());
         options.create_if_missing(true);
         options.create_missing_column_families(true);
-        // A crash tears the end of the last WAL and no other place: damage elsewhere must stop the
-        // node, not shorten the log. What is in the last 32 KiB this mode takes for torn, whatever
-        // it is: that is told before it opens (`wal.rs`).
+        // A crash tears only the end of the last WAL; damage elsewhere must stop the node rather
+        // than shorten the log. This mode treats any damage in the last 32 KiB as torn, so `wal.rs`
+        // checks first.
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-        // WALs that were closed are all there, at their length.
+        // Verifies that closed WALs exist and have their recorded length.
         options.set_track_and_verify_wals_in_manifest(true);
-        // A recycled WAL ends in old records, which that mode takes for damage or, worse, for its
-        // own.
+        // A recycled WAL ends in old records, which this recovery mode mistakes for damage or,
+        // worse, for current records.
         options.set_recycle_log_file_num(0);
-        // Marks change often and fill no buffer: without a bound they would keep every WAL.
+        // Marks change often but never fill their buffer, so without a limit they would pin every
+        // WAL.
         options.set_max_total_wal_size(128 * self.part as u64);
         options.set_max_open_files(256);
         options
@@ -84,9 +85,9 @@ impl Shared {
     }
 
     pub(super) fn state(&self, create: bool) -> Result<Options, rocksdb::Error> {
-        // Closing would write what was not flushed, so that a restart came back to another point
-        // than a crash does. A restart is the last flush and a replay, always the same path. The
-        // binding has no setter for it.
+        // A flush on close would make a clean restart resume from a different point than a crash.
+        // Without it, both load the last flush and replay the log. The binding has no setter for
+        // this option.
         let options =
             Options::default().get_options_from_string("avoid_flush_during_shutdown=true")?;
         let mut options = self.database(options);
@@ -111,7 +112,8 @@ impl Shared {
     }
 
     fn state_family(&self, family: Family) -> Options {
-        // Looked up by whole keys that are often absent; the others are scanned, or are few.
+        // Bloom filters suit point lookups of often absent keys. The other families are scanned or
+        // small.
         let filter = match family {
             Family::Entry | Family::Value | Family::Tombstone | Family::Client => Filter::Bloom,
             Family::Due | Family::Barrier | Family::Lease | Family::System => Filter::None,
@@ -123,8 +125,9 @@ impl Shared {
         } else {
             16 * self.part
         });
-        // Refreshes rewrite records all over the key space, so each merge of new files rewrites the whole
-        // level below. With twice as many files a merge there are fewer, and filters spare reads the rest.
+        // Refreshes rewrite records across the key space, so each level 0 compaction rewrites the
+        // whole next level. Doubling the trigger makes that rarer; filters spare reads the extra
+        // files.
         if family == Family::Entry {
             options.set_level_zero_file_num_compaction_trigger(8);
         }
@@ -155,8 +158,8 @@ impl Shared {
         }
         let mut options = Options::default();
         options.set_block_based_table_factory(&table);
-        // Of unused families too: RocksDB goes on after a full disk once there is room for the
-        // largest buffer of all.
+        // Set this for unused families too: after a full disk, RocksDB resumes only when there is
+        // space for the largest buffer.
         options.set_write_buffer_size(self.part);
         options
     }

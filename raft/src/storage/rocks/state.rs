@@ -1,4 +1,4 @@
-//! The state of one replica in one database, a column family for each family, without a WAL.
+//! The state of one replica in one RocksDB database, without a WAL.
 
 use std::{
     io,
@@ -12,15 +12,15 @@ use rocksdb::{
     checkpoint::Checkpoint,
 };
 
-use super::{generations::Generations, io_error, settings::Shared, waiting::Waiting};
+use super::{generations::Generations, io_error, settings::SharedResources, waiting::SpaceWaiter};
 use crate::storage::{Family, Scan, StateBatch, StateChange, StateStore, durable, poison::Poison};
 
 pub(in crate::storage) struct RocksState {
-    // Before `place`: fields are dropped in order, and a database is closed before its directory
-    // goes.
+    // Must precede `place`: fields drop in order, and the database must close before its directory
+    // is removed.
     db: DB,
-    place: Place,
-    waiting: Waiting,
+    place: GenerationDir,
+    waiting: SpaceWaiter,
     pub(super) poison: Poison,
 }
 
@@ -29,9 +29,9 @@ impl RocksState {
         generations: &Generations,
         number: u64,
         create: bool,
-        shared: &Shared,
+        shared: &SharedResources,
     ) -> io::Result<Self> {
-        let place = Place {
+        let place = GenerationDir {
             root: generations.root().to_owned(),
             generation: generations.path(number),
             retired: AtomicBool::new(false),
@@ -39,7 +39,7 @@ impl RocksState {
         let options = shared.state(create).map_err(io_error)?;
         let db = DB::open_cf_descriptors(&options, &place.generation, shared.state_families())
             .map_err(io_error)?;
-        // RocksDB makes the first directory by itself and does not make its name durable.
+        // RocksDB creates the first generation's directory but does not sync its parent.
         durable::sync_directory(&place.root)?;
         Ok(Self {
             db,
@@ -49,7 +49,7 @@ impl RocksState {
         })
     }
 
-    /// Another generation counts now: this one goes with its last handle.
+    /// Marks this generation as replaced, so that dropping its last handle removes it.
     pub(super) fn retire(&self) {
         self.place.retired.store(true, Ordering::Release);
     }
@@ -61,15 +61,15 @@ impl RocksState {
     }
 }
 
-/// Where the database lives.
-struct Place {
+/// A database's directory, which is removed on drop if it has been retired.
+struct GenerationDir {
     /// The shard's directory, with all generations.
     root: PathBuf,
     generation: PathBuf,
     retired: AtomicBool,
 }
 
-impl Drop for Place {
+impl Drop for GenerationDir {
     fn drop(&mut self) {
         if !self.retired.load(Ordering::Acquire) {
             return;
@@ -105,14 +105,14 @@ impl StateStore for RocksState {
             return Box::new(std::iter::once(Err(error)));
         }
         let mut options = ReadOptions::default();
-        // A walk over all entries or values would push out what readers look up one by one.
+        // A full scan of entries or values would evict the blocks that point lookups need.
         options.fill_cache(!matches!(family, Family::Entry | Family::Value));
         if let Some(end) = end {
             options.set_iterate_upper_bound(end);
         }
         Box::new(RocksScan {
             records: self.db.raw_iterator_cf_opt(self.family(family), options),
-            at: At::Before(from.to_vec()),
+            at: ScanPosition::Before(from.to_vec()),
         })
     }
 
@@ -125,7 +125,7 @@ impl StateStore for RocksState {
                     prepared.put_cf(self.family(family), &*key, value.into_bytes())
                 }
                 StateChange::Delete(family, key) => prepared.delete_cf(self.family(family), &*key),
-                // RocksDB refuses a whole batch for one range that ends before it begins.
+                // RocksDB rejects the whole batch if a range ends before it begins.
                 StateChange::DeleteRange(_, from, end) if from >= end => {}
                 StateChange::DeleteRange(family, from, end) => {
                     prepared.delete_range_cf(self.family(family), from, end)
@@ -173,7 +173,7 @@ impl StateStore for RocksState {
     }
 }
 
-/// One record of a checkpoint, opened so that nothing in it changes.
+/// Reads one record from a checkpoint, which is opened read-only.
 pub(in crate::storage) fn read_checkpoint(
     dir: &Path,
     family: Family,
@@ -191,17 +191,17 @@ pub(in crate::storage) fn read_checkpoint(
     Ok(db.get_cf(handle, key).map_err(io_error)?.map(Bytes::from))
 }
 
-/// Reads on as it is asked. RocksDB keeps the view of its start.
+/// A lazy scan over the implicit snapshot that RocksDB takes when the iterator is created.
 struct RocksScan<'a> {
     records: DBRawIterator<'a>,
-    at: At,
+    at: ScanPosition,
 }
 
-/// Where the iterator stands.
-enum At {
-    /// It has yet to seek this key. That reads the disk, and writers wait while a scan is made (`behind.rs`).
+enum ScanPosition {
+    /// The seek to this key is deferred: it reads the disk, and creating a scan blocks writers
+    /// (`write_behind.rs`).
     Before(Vec<u8>),
-    /// On the record given last.
+    /// On the record that was returned last.
     Given,
     End,
 }
@@ -211,18 +211,18 @@ impl Iterator for RocksScan<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         match &self.at {
-            At::Before(from) => self.records.seek(from),
-            At::Given => self.records.next(),
-            At::End => return None,
+            ScanPosition::Before(from) => self.records.seek(from),
+            ScanPosition::Given => self.records.next(),
+            ScanPosition::End => return None,
         }
         if let Some((key, value)) = self.records.item() {
-            self.at = At::Given;
+            self.at = ScanPosition::Given;
             return Some(Ok((
                 Bytes::copy_from_slice(key),
                 Bytes::copy_from_slice(value),
             )));
         }
-        self.at = At::End;
+        self.at = ScanPosition::End;
         self.records
             .status()
             .err()

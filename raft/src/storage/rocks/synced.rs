@@ -1,18 +1,17 @@
-//! What the log had on disk when it last said so, kept in a second place: `log/SYNCED`. A log that
-//! opens with less has lost what it acknowledged, and that stays noted until it is made good.
+//! The file `log/SYNCED`, a separate record of each shard's last synced position. A log that opens
+//! with less has lost acknowledged writes, which stays recorded until the shard recovers.
 //!
 //! ```text
-//! slot 0 at 0, slot 1 at 64 KiB, written in turn; the newest whole one counts
+//! slot 0 at 0, slot 1 at 64 KiB, written alternately; the newest intact one is used
 //! slot   checksum u64 · format u8 · serial u64 · shards u32 · shard…      integers little-endian
 //! shard  number u32 · sequence u64 · last index u64 · lost u64 · vote's length u8 · vote, 64 bytes
 //! ```
-//! `sequence` is RocksDB's number of the shard's last synced change: it only grows, over truncations
-//! and purges too, so one comparison at a start tells. The mark is written after each sync of the
-//! log and before anybody hears of it, without a sync of its own: a kill loses nothing of it, and a
-//! power loss leaves an older one, which is true as well and only tells less. It is synced now and
-//! then ([`Synced::handle`]). A mark newer than the log's own sync is impossible, so it never accuses
-//! a sound log. A lost vote is given back from here: a node that forgot it could vote twice in a
-//! term. Must never know what a change means.
+//! `sequence` is RocksDB's sequence number for the shard's last synced change. It increases even
+//! across truncations and purges, so one comparison at startup detects a loss. The file is written
+//! after each log sync and before the acknowledgement, but synced only periodically
+//! ([`SyncedFile::handle`]): a kill loses nothing, and a power loss leaves an older, still valid
+//! record. It is never ahead of the log, so it never reports a false loss. A lost vote is restored
+//! from here, because a node that forgot its vote could vote twice in a term.
 
 use std::{
     collections::BTreeMap,
@@ -34,27 +33,27 @@ const SLOT_BYTES: u64 = 64 << 10;
 const HEAD_BYTES: usize = 21;
 const SHARD_BYTES: usize = 93;
 const VOTE_BYTES_MAX: usize = 64;
-/// Stands for no index.
+/// Encodes an absent index.
 const NONE: u64 = u64::MAX;
 
-pub(super) struct Synced {
+pub(super) struct SyncedFile {
     file: File,
     path: PathBuf,
     serial: u64,
-    shards: BTreeMap<ShardId, Mark>,
+    shards: BTreeMap<ShardId, SyncedMark>,
 }
 
-/// What a sync made durable of one shard.
+/// The changes to one shard that a sync made durable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Changed {
+pub(super) struct SyncedChange {
     pub(super) last_index: Option<u64>,
     /// The vote's record, if it changed.
     pub(super) vote: Option<Bytes>,
 }
 
-/// What is known of one shard.
+/// One shard's record in the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Mark {
+struct SyncedMark {
     sequence: u64,
     last_index: Option<u64>,
     vote: Bytes,
@@ -62,7 +61,7 @@ struct Mark {
     lost: Option<u64>,
 }
 
-impl Synced {
+impl SyncedFile {
     pub(super) fn exists(directory: &Path) -> io::Result<bool> {
         directory.join(FILE).try_exists()
     }
@@ -71,7 +70,7 @@ impl Synced {
     pub(super) fn create(
         directory: &Path,
         sequence: u64,
-        shards: impl IntoIterator<Item = (ShardId, Changed)>,
+        shards: impl IntoIterator<Item = (ShardId, SyncedChange)>,
     ) -> io::Result<()> {
         let mut marks = BTreeMap::new();
         advance_marks(&mut marks, sequence, shards)?;
@@ -102,9 +101,8 @@ impl Synced {
         })
     }
 
-    /// Compares with what the log holds now: its last sequence number. Notes what is lost, durably,
-    /// before anything is written that would hide it. Answers the votes of the shards that lost
-    /// something: they are to be written again.
+    /// Compares the file with the log's last `sequence`, and durably records any loss before new
+    /// writes can hide it. Returns the votes of the affected shards, which the caller must rewrite.
     pub(super) fn compare(&mut self, sequence: u64) -> io::Result<Vec<(ShardId, Bytes)>> {
         let mut votes = Vec::new();
         for (shard, mark) in &mut self.shards {
@@ -121,11 +119,11 @@ impl Synced {
         Ok(votes)
     }
 
-    /// These shards' changes up to `sequence` are on disk.
+    /// Records that these shards' changes up to `sequence` are durable.
     pub(super) fn advance(
         &mut self,
         sequence: u64,
-        changed: impl IntoIterator<Item = (ShardId, Changed)>,
+        changed: impl IntoIterator<Item = (ShardId, SyncedChange)>,
     ) -> io::Result<()> {
         advance_marks(&mut self.shards, sequence, changed)?;
         self.write()
@@ -142,7 +140,7 @@ impl Synced {
         Some(Lost { acknowledged })
     }
 
-    /// What was lost is there again, or is nobody's any more.
+    /// Durably clears a shard's loss, once the writes are recovered or no longer matter.
     pub(super) fn made_good(&mut self, shard: ShardId) -> io::Result<()> {
         match self.shards.get_mut(&shard) {
             Some(mark) if mark.lost.is_some() => mark.lost = None,
@@ -152,7 +150,7 @@ impl Synced {
         self.sync()
     }
 
-    /// A handle whose sync makes the mark durable without holding anybody up.
+    /// Returns a handle for syncing the file without blocking the writer.
     pub(super) fn handle(&self) -> io::Result<File> {
         self.file.try_clone()
     }
@@ -173,11 +171,11 @@ impl Synced {
 }
 
 fn advance_marks(
-    marks: &mut BTreeMap<ShardId, Mark>,
+    marks: &mut BTreeMap<ShardId, SyncedMark>,
     sequence: u64,
-    changed: impl IntoIterator<Item = (ShardId, Changed)>,
+    changed: impl IntoIterator<Item = (ShardId, SyncedChange)>,
 ) -> io::Result<()> {
-    for (shard, Changed { last_index, vote }) in changed {
+    for (shard, SyncedChange { last_index, vote }) in changed {
         let mark = marks.entry(shard).or_default();
         mark.sequence = sequence;
         mark.last_index = last_index;
@@ -191,7 +189,7 @@ fn advance_marks(
     Ok(())
 }
 
-fn encode(serial: u64, shards: &BTreeMap<ShardId, Mark>) -> Vec<u8> {
+fn encode(serial: u64, shards: &BTreeMap<ShardId, SyncedMark>) -> Vec<u8> {
     let mut slot = vec![0; 8];
     slot.push(FORMAT);
     slot.extend(serial.to_le_bytes());
@@ -215,9 +213,9 @@ fn encode(serial: u64, shards: &BTreeMap<ShardId, Mark>) -> Vec<u8> {
     slot
 }
 
-type Slot = (u64, BTreeMap<ShardId, Mark>);
+type Slot = (u64, BTreeMap<ShardId, SyncedMark>);
 
-/// The slot that counts; `None` if neither is whole.
+/// Returns the newest intact slot, if any.
 fn newest(file: &File) -> io::Result<Option<Slot>> {
     let mut slots = Vec::new();
     for number in 0..2 {
@@ -243,7 +241,7 @@ fn decode(slot: &[u8]) -> Option<Slot> {
     let number = |at: &[u8]| Some(u64::from_le_bytes(*at.first_chunk()?));
     let shards = whole[HEAD_BYTES..].chunks_exact(SHARD_BYTES).map(|shard| {
         let vote = shard[29..].get(..usize::from(shard[28]))?;
-        let mark = Mark {
+        let mark = SyncedMark {
             sequence: number(&shard[4..])?,
             last_index: index(number(&shard[12..])?),
             vote: Bytes::copy_from_slice(vote),
@@ -259,17 +257,17 @@ mod tests {
     use super::*;
     use crate::golden::golden;
 
-    fn created(home: &Path) -> Synced {
-        Synced::create(home, 0, []).unwrap();
+    fn created(home: &Path) -> SyncedFile {
+        SyncedFile::create(home, 0, []).unwrap();
         reopened(home)
     }
 
-    fn reopened(home: &Path) -> Synced {
-        Synced::open(home).unwrap()
+    fn reopened(home: &Path) -> SyncedFile {
+        SyncedFile::open(home).unwrap()
     }
 
-    fn at(last_index: u64) -> Changed {
-        Changed {
+    fn at(last_index: u64) -> SyncedChange {
+        SyncedChange {
             last_index: Some(last_index),
             vote: None,
         }
@@ -280,7 +278,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let mut synced = created(home.path());
         let vote = Bytes::from_static(b"a vote");
-        let voted = Changed {
+        let voted = SyncedChange {
             vote: Some(vote.clone()),
             ..at(6)
         };
@@ -313,13 +311,13 @@ mod tests {
 
     #[test]
     fn a_mark_of_every_version_is_read() {
-        let mark = Mark {
+        let mark = SyncedMark {
             sequence: 12,
             last_index: Some(7),
             vote: Bytes::from_static(b"a vote"),
             lost: Some(9),
         };
-        let shards = BTreeMap::from([(0, Mark::default()), (1, mark)]);
+        let shards = BTreeMap::from([(0, SyncedMark::default()), (1, mark)]);
         let kept = golden("log/synced.1", &encode(3, &shards));
         assert_eq!(decode(&kept), Some((3, shards)));
     }
@@ -339,7 +337,7 @@ mod tests {
 
         synced.file.write_all_at(&[0xFF; 30], 0).unwrap();
         synced.file.write_all_at(&[0xFF; 30], SLOT_BYTES).unwrap();
-        let said = Synced::open(home.path()).map(|_| ()).unwrap_err();
+        let said = SyncedFile::open(home.path()).map(|_| ()).unwrap_err();
         assert!(said.to_string().contains("damaged"), "{said}");
     }
 }

@@ -1,5 +1,5 @@
-//! What only a disk can break: torn files, crashes between steps, and a database whose directory is
-//! replaced under its readers.
+//! Tests failures specific to disks: torn files, crashes between steps, and a database that is
+//! replaced while it is being read.
 
 use std::{fs, path::Path};
 

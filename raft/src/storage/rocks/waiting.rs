@@ -1,8 +1,6 @@
-//! What a full disk does to a write: it waits. RocksDB takes no more writes once it found no space,
-//! looks for space every few seconds, and goes on by itself when there is some: it writes all that
-//! it had in memory into new files, so that nothing rests on a file that a write failed on. Until
-//! then a write is tried again and again, and nobody hears that it is done. Any other failure is
-//! passed on.
+//! Blocks writes while the disk is full. RocksDB stops accepting writes, polls for space every few
+//! seconds, and resumes by flushing its buffers to new files, so nothing depends on a file whose
+//! write failed. Until then a write is retried and not acknowledged. Other errors are returned.
 
 use std::{
     io,
@@ -19,18 +17,18 @@ use super::io_error;
 use crate::storage::space::free_bytes;
 
 const TRY_EVERY: Duration = Duration::from_millis(100);
-/// How often a node that stops still tries while there is space again: RocksDB looks for it every few
-/// seconds, and must not be closed before it has found it.
+/// Retries left to a stopping node once space is available again. RocksDB polls only every few
+/// seconds, and must not be closed before it has recovered.
 const LAST_TRIES: u32 = 150;
 
-/// Shared by all databases of a node.
+/// Retries writes on a full disk. Shared by all databases of a node.
 #[derive(Clone, Default)]
-pub(super) struct Waiting {
+pub(super) struct SpaceWaiter {
     stopped: Arc<AtomicBool>,
 }
 
-impl Waiting {
-    /// From here on a write that finds no space fails: the node stops.
+impl SpaceWaiter {
+    /// Makes writes fail on a full disk from now on, because the node is stopping.
     pub(super) fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
     }
@@ -39,9 +37,9 @@ impl Waiting {
         self.stopped.store(false, Ordering::Relaxed);
     }
 
-    /// Runs the write, or flush, until it finds space. Between two tries it asks only whether the
-    /// database takes writes again: RocksDB goes on once no flush is under way, so that flushes
-    /// tried again and again would keep it from that.
+    /// Retries a write or flush until there is space. Between attempts it only probes whether the
+    /// database accepts writes: RocksDB resumes only when no flush is running, so repeated flushes
+    /// would prevent that.
     pub(super) fn for_space<T>(
         &self,
         whose: &str,
@@ -93,7 +91,7 @@ fn write_nothing(database: &DB) -> Result<(), rocksdb::Error> {
     database.write_opt(WriteBatch::default(), &options)
 }
 
-/// RocksDB says it in words only: the binding does not pass its sub-codes on.
+/// Detects a full disk by the error's text, because the binding does not expose subcodes.
 pub(super) fn is_no_space(error: &rocksdb::Error) -> bool {
     error.kind() == rocksdb::ErrorKind::IOError
         && error.as_ref().contains("No space left on device")

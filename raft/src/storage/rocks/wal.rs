@@ -1,17 +1,16 @@
-//! Reads the write-ahead files of the log before RocksDB replays them, and tells a torn write from
-//! damage, which RocksDB does not: it takes whatever it cannot read in the last 32 KiB for torn, and
-//! goes on without it.
+//! Checks the log's write-ahead files before RocksDB replays them, to distinguish a torn write from
+//! corruption. RocksDB treats anything unreadable in the last 32 KiB as torn, and silently drops
+//! it.
 //!
 //! ```text
-//! file      blocks of 32 KiB, each filled up with zeros where no header fits
-//! fragment  checksum u32 LE (CRC-32C of type and payload, masked) · length u16 LE · type u8 · payload; never over two blocks
+//! file      blocks of 32 KiB, each padded with zeros where no header fits
+//! fragment  checksum u32 LE (CRC-32C of type and payload, masked) · length u16 LE · type u8 · payload; never spans blocks
 //! ```
-//! What follows the last good fragment decides. Nothing, zeros, or a fragment that is cut off by the
-//! end of the file or by a sector of zeros is what a crash leaves: the file is cut back to its last good
-//! fragment, because RocksDB takes some of those for damage. Anything else is damage, and so is a
-//! fragment that looks cut off but whose checksum holds for fewer bytes than its length says: then
-//! the length is what changed. Whether what was cut off had been acknowledged is not seen here
-//! (`synced.rs`).
+//! The bytes after the last good fragment decide. A crash leaves nothing, zeros, or a fragment cut
+//! off by the end of the file or by a zeroed sector. The file is then truncated to its last good
+//! fragment, because RocksDB treats some of these as corruption. Anything else is corruption,
+//! including a fragment that looks cut off but whose checksum matches a shorter payload: its length
+//! is corrupt. `synced.rs` detects whether the discarded data had been acknowledged.
 //!
 //! Pages of an unsynced write reach the disk in any order, so a power loss can leave anything after
 //! the last sync. Damage there, in the last file that was written to, is cut off as well.
@@ -28,23 +27,26 @@ use crate::storage::durable;
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
-/// What a disk writes whole or not at all: zeros in the place of what was not written begin with it.
+/// The disk's atomic write unit. Unwritten data reads as zeros from a sector boundary on.
 const SECTOR_BYTES: usize = 512;
 
-/// RocksDB's types of fragments: full, first, middle, last; the compression of what follows; sizes
-/// of timestamps; what is known of the file before.
+/// RocksDB's fragment types: full, first, middle, last; compression type; timestamp sizes;
+/// information on the previous WAL.
 const TYPES: [u8; 7] = [1, 2, 3, 4, 9, 10, 130];
 
 /// Truncates torn write-ahead files to their last good fragment, and fails with `InvalidData` if one
 /// is damaged. `synced_is_intact` tells whether every synced record precedes the damage.
-pub(super) fn mend_torn(directory: &Path, synced_is_intact: impl Fn() -> bool) -> io::Result<()> {
+pub(super) fn truncate_torn(
+    directory: &Path,
+    synced_is_intact: impl Fn() -> bool,
+) -> io::Result<()> {
     let files = written_files(directory)?;
     for path in &files {
         let whole_bytes = match read_tail(path)? {
-            Tail::Whole => continue,
-            Tail::Torn { at } => at,
-            Tail::Damaged { at, .. } if Some(path) == files.last() && synced_is_intact() => at,
-            Tail::Damaged { at, what } => {
+            WalTail::Whole => continue,
+            WalTail::Torn { at } => at,
+            WalTail::Damaged { at, .. } if Some(path) == files.last() && synced_is_intact() => at,
+            WalTail::Damaged { at, what } => {
                 let message = format!(
                     "{} is damaged at byte {at}: {what}. Acknowledged writes may be lost. Restore this node's data from a backup, or empty its data directory, start the node and run `holdfast member replace` with its name",
                     path.display(),
@@ -77,17 +79,17 @@ fn written_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// The state of a file after its last good fragment, which ends at byte `at`.
-enum Tail {
+enum WalTail {
     Whole,
     Torn { at: u64 },
     Damaged { at: u64, what: &'static str },
 }
 
-fn read_tail(path: &Path) -> io::Result<Tail> {
+fn read_tail(path: &Path) -> io::Result<WalTail> {
     let failed = |error| durable::named(error, "read", path);
     let mut file = File::open(path).map_err(failed)?;
     let mut block = Vec::with_capacity(BLOCK_BYTES);
-    let (mut offset, mut tail, mut end) = (0u64, Tail::Whole, None);
+    let (mut offset, mut tail, mut end) = (0u64, WalTail::Whole, None);
     loop {
         block.clear();
         let mut part = Read::by_ref(&mut file).take(BLOCK_BYTES as u64);
@@ -96,28 +98,28 @@ fn read_tail(path: &Path) -> io::Result<Tail> {
         }
         if let Some(at) = end {
             if let Err(Damage { what, .. }) = zeros_from(&block, 0) {
-                return Ok(Tail::Damaged { at, what });
+                return Ok(WalTail::Damaged { at, what });
             }
             continue;
         }
         match check_block(&block) {
-            Ok(End::OfBlock) => offset += block.len() as u64,
-            Ok(End::Zeros { at }) => end = Some(offset + at as u64),
-            Ok(End::CutOff { at }) => {
+            Ok(BlockEnd::OfBlock) => offset += block.len() as u64,
+            Ok(BlockEnd::Zeros { at }) => end = Some(offset + at as u64),
+            Ok(BlockEnd::CutOff { at }) => {
                 let at = offset + at as u64;
-                (tail, end) = (Tail::Torn { at }, Some(at));
+                (tail, end) = (WalTail::Torn { at }, Some(at));
             }
             Err(Damage { at, what }) => {
                 let at = offset + at as u64;
-                return Ok(Tail::Damaged { at, what });
+                return Ok(WalTail::Damaged { at, what });
             }
         }
     }
 }
 
-/// How the good part of a block ends. Zeros at most may follow the second and third.
+/// How the valid part of a block ends. Only zeros may follow `Zeros` and `CutOff`.
 #[derive(Debug, PartialEq, Eq)]
-enum End {
+enum BlockEnd {
     OfBlock,
     Zeros { at: usize },
     CutOff { at: usize },
@@ -129,22 +131,22 @@ struct Damage {
     what: &'static str,
 }
 
-fn check_block(block: &[u8]) -> Result<End, Damage> {
+fn check_block(block: &[u8]) -> Result<BlockEnd, Damage> {
     let mut at = 0;
     loop {
         let rest = &block[at..];
         let Some((header, payload)) = rest.split_first_chunk::<HEADER_BYTES>() else {
             return match block.len() {
-                // No header fits: zeros fill the block up.
-                BLOCK_BYTES => zeros_from(block, at).map(|()| End::OfBlock),
-                _ if rest.is_empty() => Ok(End::Zeros { at }),
-                _ => Ok(End::CutOff { at }),
+                // No header fits, so the rest of the block is zero padding.
+                BLOCK_BYTES => zeros_from(block, at).map(|()| BlockEnd::OfBlock),
+                _ if rest.is_empty() => Ok(BlockEnd::Zeros { at }),
+                _ => Ok(BlockEnd::CutOff { at }),
             };
         };
         match check_fragment(at, header, payload) {
             Fragment::Good { length } => at += HEADER_BYTES + length,
-            Fragment::Zeros => return Ok(End::Zeros { at }),
-            Fragment::CutOff => return Ok(End::CutOff { at }),
+            Fragment::Zeros => return Ok(BlockEnd::Zeros { at }),
+            Fragment::CutOff => return Ok(BlockEnd::CutOff { at }),
             Fragment::Damaged(what) => return Err(Damage { at, what }),
         }
     }
@@ -157,7 +159,7 @@ enum Fragment {
     Damaged(&'static str),
 }
 
-/// At a place in its block; `payload` is all that follows the header there.
+/// Checks the fragment at offset `at`. `payload` is the rest of the block after the header.
 fn check_fragment(at: usize, header: &[u8; HEADER_BYTES], payload: &[u8]) -> Fragment {
     let begin = at + HEADER_BYTES;
     let [c0, c1, c2, c3, l0, l1, kind] = *header;
@@ -187,7 +189,7 @@ fn check_fragment(at: usize, header: &[u8; HEADER_BYTES], payload: &[u8]) -> Fra
             return Fragment::Damaged("a record's checksum does not match");
         }
     }
-    if holds_for_less(kind, payload, checksum) {
+    if matches_prefix(kind, payload, checksum) {
         return Fragment::Damaged("a record's length is invalid");
     }
     Fragment::CutOff
@@ -198,7 +200,7 @@ fn checksum_of(kind: u8, payload: &[u8]) -> u32 {
 }
 
 /// Returns whether `checksum` matches any prefix of the payload, including the empty one.
-fn holds_for_less(kind: u8, payload: &[u8], checksum: u32) -> bool {
+fn matches_prefix(kind: u8, payload: &[u8], checksum: u32) -> bool {
     let mut crc = crc32c(&[kind]);
     masked(crc) == checksum
         || payload.iter().any(|&byte| {
@@ -248,15 +250,15 @@ mod tests {
     #[test]
     fn a_block_that_was_written_whole_is_good() {
         let (good, _) = two();
-        assert_eq!(check_block(&good), Ok(End::Zeros { at: good.len() }));
+        assert_eq!(check_block(&good), Ok(BlockEnd::Zeros { at: good.len() }));
         let full = fragment(2, &vec![9; BLOCK_BYTES - HEADER_BYTES]);
-        assert_eq!(check_block(&full), Ok(End::OfBlock));
+        assert_eq!(check_block(&full), Ok(BlockEnd::OfBlock));
         let trailer = [
             fragment(1, &vec![9; BLOCK_BYTES - HEADER_BYTES - 3]),
             vec![0; 3],
         ]
         .concat();
-        assert_eq!(check_block(&trailer), Ok(End::OfBlock));
+        assert_eq!(check_block(&trailer), Ok(BlockEnd::OfBlock));
     }
 
     #[test]
@@ -264,10 +266,14 @@ mod tests {
         let (good, at) = two();
         for end in at + 1..good.len() {
             let cut = &good[..end];
-            assert_eq!(check_block(cut), Ok(End::CutOff { at }), "cut at {end}");
+            assert_eq!(
+                check_block(cut),
+                Ok(BlockEnd::CutOff { at }),
+                "cut at {end}"
+            );
         }
         let zeros = [&good[..], &[0; 1000]].concat();
-        assert_eq!(check_block(&zeros), Ok(End::Zeros { at: good.len() }));
+        assert_eq!(check_block(&zeros), Ok(BlockEnd::Zeros { at: good.len() }));
     }
 
     #[test]
@@ -276,13 +282,13 @@ mod tests {
         let at = good.len();
         let ends_in_zeros = [vec![7; 3000], vec![0; 100]].concat();
         good.extend(fragment(1, &ends_in_zeros));
-        assert_eq!(check_block(&good), Ok(End::Zeros { at: good.len() }));
+        assert_eq!(check_block(&good), Ok(BlockEnd::Zeros { at: good.len() }));
         for sector in 1..=good.len() / SECTOR_BYTES {
             let mut torn = good.clone();
             torn[sector * SECTOR_BYTES..].fill(0);
             assert_eq!(
                 check_block(&torn),
-                Ok(End::CutOff { at }),
+                Ok(BlockEnd::CutOff { at }),
                 "sector {sector}"
             );
         }
@@ -308,7 +314,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("000001.log");
         fs::write(&path, [&good[..], &[0; 2 * BLOCK_BYTES], b"x"].concat()).unwrap();
-        let said = mend_torn(home.path(), || false).unwrap_err();
+        let said = truncate_torn(home.path(), || false).unwrap_err();
         assert_eq!(said.kind(), io::ErrorKind::InvalidData);
         assert!(said.to_string().contains("damaged at byte"), "{said}");
     }
@@ -319,7 +325,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("000001.log");
         fs::write(&path, &good[..at + 50]).unwrap();
-        mend_torn(home.path(), || false).unwrap();
+        truncate_torn(home.path(), || false).unwrap();
         assert_eq!(fs::read(&path).unwrap(), &good[..at]);
     }
 }

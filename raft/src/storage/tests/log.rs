@@ -1,4 +1,4 @@
-//! The log on both engines.
+//! Tests the log store on both engines.
 
 use bytes::Bytes;
 

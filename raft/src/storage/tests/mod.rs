@@ -1,4 +1,4 @@
-//! What both engines promise, told once and held against each.
+//! Contract tests that run against both engines.
 
 mod log;
 mod model;

@@ -1,5 +1,5 @@
-//! Random changes, on both engines, against ordered maps. proptest prints the failing case and its
-//! seed.
+//! Checks both engines against ordered maps under random changes. proptest prints the failing case
+//! and its seed.
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! The state on both engines.
+//! Tests the state store on both engines.
 
 use std::{fs, path::Path};
 

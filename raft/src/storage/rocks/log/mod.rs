@@ -1,13 +1,13 @@
-//! The log of all shards in one database, so that one sync serves them all.
+//! The Raft logs of all shards in one database, so that one fsync serves them all.
 //!
 //! ```text
 //! family entries: shard u32 BE · 1 · index u64 BE → entry        family marks: shard u32 BE · 0 · mark u64 BE → record
 //! ```
-//! Entries are never overwritten in place but after a truncation. Two families, because a table
-//! file that holds marks would overlap every other file and make compaction rewrite a log that is
-//! only ever appended to and cut at both ends. What was synced is noted in a second place
-//! (`synced.rs`), and the write-ahead files are read before RocksDB replays them (`wal.rs`): a
-//! damaged log does not open, and one that lost what it had acknowledged says so.
+//! Entries are overwritten only after a truncation. Marks have their own family: a table file with
+//! marks would overlap every other file, and make compaction rewrite a log that is only appended to
+//! and cut at its ends. Synced positions are also recorded separately (`synced.rs`), and the WAL is
+//! checked before RocksDB replays it (`wal.rs`), so a corrupt log does not open and lost
+//! acknowledged writes are reported.
 
 mod recovery;
 
@@ -27,9 +27,9 @@ use rocksdb::{
 
 use super::{
     io_error,
-    settings::{LOG_ENTRIES, LOG_MARKS, Shared},
-    synced::{Changed, Synced},
-    waiting::{Waiting, is_no_space},
+    settings::{LOG_ENTRIES, LOG_MARKS, SharedResources},
+    synced::{SyncedChange, SyncedFile},
+    waiting::{SpaceWaiter, is_no_space},
 };
 use crate::storage::{LogBatch, LogChange, LogMark, LogStore, Lost, durable, poison::Poison};
 
@@ -41,27 +41,27 @@ pub(in crate::storage) struct RocksLog {
     db: DB,
     directory: PathBuf,
     writer: Mutex<Writer>,
-    waiting: Waiting,
+    waiting: SpaceWaiter,
     pub(super) poison: Poison,
 }
 
-/// What only the writer knows.
+/// The data that only the writer uses.
 struct Writer {
-    synced: Synced,
+    synced: SyncedFile,
     /// Last index of each shard that was written to.
     last: HashMap<ShardId, Option<u64>>,
-    /// Shards with changes that are not noted as synced, and their new vote.
+    /// Shards with changes not yet recorded as synced, and their new vote, if any.
     unsynced: BTreeMap<ShardId, Option<Bytes>>,
-    /// No entry of the shard is below. A purge deletes from here and not from 0: ranges that all
-    /// begin at 0 would pile up on each other, and every read would pass the pile.
+    /// A lower bound on each shard's indexes. A purge deletes from here rather than from 0, because
+    /// overlapping range tombstones would pile up and slow every read.
     floors: HashMap<ShardId, u64>,
-    /// Purges whose files may go, once a sync made the purge itself durable: files that vanish
-    /// before it leave a log with a hole.
+    /// Purges whose files can be deleted once a sync has made the purge durable. Deleting them
+    /// earlier could leave a hole in the log.
     reclaimable: HashMap<ShardId, u64>,
 }
 
 impl RocksLog {
-    pub(super) fn open(directory: &Path, shared: &Shared) -> io::Result<Self> {
+    pub(super) fn open(directory: &Path, shared: &SharedResources) -> io::Result<Self> {
         let (db, mut synced) = recovery::open(directory, shared)?;
         let lost_votes = synced.compare(db.latest_sequence_number())?;
         let writer = Writer {
@@ -94,8 +94,7 @@ impl RocksLog {
             .expect("the database was opened with all its families")
     }
 
-    /// The batch in RocksDB's form. Each change must be seen by those after it, so it is made in
-    /// one pass.
+    /// Converts changes to a RocksDB batch, in one pass because each must see those before it.
     fn prepare(&self, changes: Vec<LogChange>, writer: &mut Writer) -> io::Result<WriteBatch> {
         let (entries, marks) = (self.family(LOG_ENTRIES), self.family(LOG_MARKS));
         let mut prepared = WriteBatch::default();
@@ -166,13 +165,13 @@ impl RocksLog {
         }
     }
 
-    /// Notes what is on disk now, before anybody hears of it.
+    /// Records the synced positions. Must precede the acknowledgement of the write.
     fn note_synced(&self, writer: &mut Writer) -> io::Result<()> {
         let sequence = self.db.latest_sequence_number();
         let mut changed = Vec::new();
         for (shard, vote) in std::mem::take(&mut writer.unsynced) {
             let last_index = *self.last_index(shard, writer)?;
-            changed.push((shard, Changed { last_index, vote }));
+            changed.push((shard, SyncedChange { last_index, vote }));
         }
         writer.synced.advance(sequence, changed)
     }
@@ -183,7 +182,7 @@ impl RocksLog {
         for (shard, index) in writer.reclaimable.drain() {
             let (from, to) = (key(shard, ENTRY, 0), key(shard, ENTRY, index));
             match self.db.delete_file_in_range_cf(entries, from, to) {
-                // Compaction gives their space back as well, later.
+                // Compaction will reclaim the space later.
                 Err(error) if is_no_space(&error) => {}
                 result => result.map_err(io_error)?,
             }
@@ -197,8 +196,8 @@ impl RocksLog {
         current(&entries).map(|found| found.map(|(index, _)| index))
     }
 
-    /// An iterator over that part of the shard's entries. What it reads stays out of the cache: old
-    /// entries are read once.
+    /// Iterates over a range of a shard's entries, bypassing the block cache because old entries
+    /// are read only once.
     fn entries(&self, shard: ShardId, from: u64, end: Vec<u8>) -> DBRawIterator<'_> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
@@ -259,7 +258,7 @@ impl LogStore for RocksLog {
 
     fn bounds(&self, shard: ShardId) -> io::Result<Option<(u64, u64)>> {
         self.poison.check()?;
-        // One iterator for both ends, so that they are of one moment.
+        // One iterator gives a consistent view of both ends.
         let mut entries = self.entries(shard, 0, end_of(shard));
         entries.seek_to_first();
         let Some((first, _)) = current(&entries)? else {
@@ -294,7 +293,7 @@ impl LogStore for RocksLog {
     }
 
     fn keep_note(&self) -> io::Result<()> {
-        // A writer that waits for space has nothing to note.
+        // Do not wait for the writer: if it is blocked on a full disk, there is nothing to sync.
         match self.writer.try_lock() {
             None => Ok(()),
             Some(writer) => {
@@ -313,7 +312,7 @@ impl LogStore for RocksLog {
     fn compact(&self) -> io::Result<()> {
         self.poison.check()?;
         let families = [self.family(LOG_ENTRIES), self.family(LOG_MARKS)];
-        // The WALs go with the buffers: all of them, or the oldest keeps the others.
+        // Flush both families: a WAL is deleted only when no buffer refers to it.
         let flushed = self.waiting.for_space("the log", &self.db, || {
             self.db.flush_cfs_opt(&families, &FlushOptions::default())
         });
@@ -326,7 +325,7 @@ impl LogStore for RocksLog {
     }
 }
 
-/// Where the iterator stands, unless it ended; an iterator that failed has ended too.
+/// Returns the iterator's current entry, `None` at the end, or the iterator's error.
 fn current<'a>(entries: &'a DBRawIterator<'_>) -> io::Result<Option<(u64, &'a [u8])>> {
     let Some((key, entry)) = entries.item() else {
         return entries.status().map(|()| None).map_err(io_error);

@@ -12,35 +12,35 @@ use crate::storage::{
     LogMark,
     rocks::{
         io_error,
-        settings::{LOG_ENTRIES, LOG_MARKS, Shared},
+        settings::{LOG_ENTRIES, LOG_MARKS, SharedResources},
         synced,
-        synced::{Changed, Synced},
+        synced::{SyncedChange, SyncedFile},
         wal,
     },
 };
 
-pub(super) fn open(directory: &Path, shared: &Shared) -> io::Result<(DB, Synced)> {
-    if !Synced::exists(directory)? {
+pub(super) fn open(directory: &Path, shared: &SharedResources) -> io::Result<(DB, SyncedFile)> {
+    if !SyncedFile::exists(directory)? {
         // Every RocksDB database has this file.
         if directory.join("CURRENT").try_exists()? {
             migrate(directory, shared)?;
         } else {
-            Synced::create(directory, 0, [])?;
+            SyncedFile::create(directory, 0, [])?;
         }
     }
-    let synced = Synced::open(directory)?;
-    wal::mend_torn(directory, || {
+    let synced = SyncedFile::open(directory)?;
+    wal::truncate_torn(directory, || {
         intact_sequence(directory, shared).is_ok_and(|intact| intact >= synced.sequence())
     })?;
     Ok((open_database(directory, shared)?, synced))
 }
 
-fn open_database(directory: &Path, shared: &Shared) -> io::Result<DB> {
+fn open_database(directory: &Path, shared: &SharedResources) -> io::Result<DB> {
     DB::open_cf_descriptors(&shared.log(), directory, shared.log_families()).map_err(io_error)
 }
 
 /// Returns the last sequence number before the first unreadable record. Changes no file.
-fn intact_sequence(directory: &Path, shared: &Shared) -> Result<u64, rocksdb::Error> {
+fn intact_sequence(directory: &Path, shared: &SharedResources) -> Result<u64, rocksdb::Error> {
     let mut options = shared.log();
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     let db = DB::open_cf_descriptors_read_only(&options, directory, shared.log_families(), false)?;
@@ -51,9 +51,9 @@ fn intact_sequence(directory: &Path, shared: &Shared) -> Result<u64, rocksdb::Er
 ///
 /// The owner mark is only ever written after `SYNCED` is durable, so a log with an owner has lost
 /// the file and is refused. A crash here leaves either no `SYNCED` or a complete one.
-fn migrate(directory: &Path, shared: &Shared) -> io::Result<()> {
+fn migrate(directory: &Path, shared: &SharedResources) -> io::Result<()> {
     // Without `SYNCED`, any damaged record may have been acknowledged.
-    wal::mend_torn(directory, || false)?;
+    wal::truncate_torn(directory, || false)?;
     // Opening flushes the replayed records to table files, so everything read below is durable.
     let db = open_database(directory, shared)?;
     let [entries, marks] = [LOG_ENTRIES, LOG_MARKS].map(|name| {
@@ -83,9 +83,9 @@ fn migrate(directory: &Path, shared: &Shared) -> io::Result<()> {
             .filter(|_| in_shard)
             .map(|(index, _)| index);
         let vote = Some(Bytes::from(vote));
-        shards.push((shard, Changed { last_index, vote }));
+        shards.push((shard, SyncedChange { last_index, vote }));
     }
-    Synced::create(directory, db.latest_sequence_number(), shards)?;
+    SyncedFile::create(directory, db.latest_sequence_number(), shards)?;
     tracing::info!(directory = %directory.display(), "migrated the Raft log of an earlier release");
     Ok(())
 }
