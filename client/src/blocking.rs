@@ -51,7 +51,7 @@ impl Blocking {
 
     /// Sends a request and blocks until it completes.
     pub fn wait<R: IntoFuture>(&self, request: R) -> R::Output {
-        // Some begin tasks when they are made into futures.
+        // Some requests spawn tasks in `into_future`, so it must run inside the runtime.
         self.runtime.block_on(async { request.await })
     }
 

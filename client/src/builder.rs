@@ -1,4 +1,4 @@
-//! How a client is made. Nothing is connected here: the first call does that.
+//! Configures and builds a client. No connection is made until the first call.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,10 +19,10 @@ use crate::{
     },
 };
 
-/// Longer than a handshake around the world takes, and short enough that a dead endpoint leaves
-/// most of a call's time.
+/// Longer than an intercontinental handshake, but short enough that a dead endpoint leaves most of
+/// a call's deadline.
 const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
-/// About four seconds of pauses: an election and more.
+/// About four seconds of backoff, which is longer than an election.
 const RETRIES_DEFAULT: u32 = 16;
 
 /// Configures a [`Client`]. Created by [`Client::builder`].
@@ -33,7 +33,7 @@ pub struct Builder {
     timeout: Duration,
     connect_timeout: Duration,
     retries: u32,
-    /// None: as `retries`.
+    /// Defaults to `retries`.
     unreachable_retries: Option<u32>,
     request_ids: bool,
     follow: Follow,
@@ -116,7 +116,8 @@ impl Builder {
         self
     }
 
-    /// For somebody who waits at a terminal: says soon that nobody listens.
+    /// Limits the rounds in which no node is reachable, so that an interactive command fails
+    /// quickly.
     #[cfg(feature = "cli")]
     pub(crate) fn unreachable_retries(mut self, rounds: u32) -> Self {
         self.unreachable_retries = Some(rounds);

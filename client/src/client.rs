@@ -1,4 +1,4 @@
-//! The client: a handle on the cluster's key space and what one session has seen of it.
+//! The client handle: the entry point to every operation, with one session's state.
 
 use std::{sync::Arc, time::Duration};
 
@@ -46,11 +46,11 @@ pub struct Client {
     session: Arc<Session>,
 }
 
-/// What all sessions have in common.
+/// The state that all sessions of a client share.
 pub(crate) struct Shared {
     pub(crate) routes: Routes,
-    /// The same nodes over connections of their own: a watch that is read slowly fills its connection,
-    /// and calls must not wait behind it.
+    /// Separate connections to the same nodes. A slowly read watch fills its connection, and calls
+    /// must not queue behind it.
     pub(crate) watches: Routes,
     pub(crate) mutations: Mutations,
     pub(crate) loads: LoadState,
@@ -172,13 +172,13 @@ impl Client {
         Scan::new(self.clone())
     }
 
-    /// What it was told to ask.
+    /// Returns the configured endpoints.
     #[cfg(feature = "cli")]
     pub(crate) fn endpoints(&self) -> Vec<String> {
         self.shared.routes.endpoints()
     }
 
-    /// A client of one node, which it asks once, connected as this one is.
+    /// Returns a client for a single node, with the same connection settings and no retries.
     #[cfg(feature = "cli")]
     pub(crate) fn only(&self, address: &str) -> Result<Self, crate::InvalidEndpoint> {
         Ok(Self::new(Shared {
@@ -233,7 +233,7 @@ impl Client {
         self.shared.members.known()
     }
 
-    /// Learns who the members are before the first read: at most the time that a connection may take.
+    /// Waits for member discovery, for at most the connect timeout.
     #[cfg(feature = "cli")]
     pub(crate) async fn find_members(&self) {
         self.shared.members.follow(&self.shared);
@@ -291,17 +291,17 @@ impl Client {
         self.session.has_seen_beyond(shard, revision)
     }
 
-    /// The session's token is from before a restore.
+    /// Discards the session token if it belongs to `epoch`.
     pub(crate) fn forget_epoch(&self, epoch: u64) {
         self.session.forget_epoch(epoch);
     }
 
-    /// [`Self::token`] as reads carry it.
+    /// Returns [`Self::token`], encoded for a read.
     pub(crate) fn encoded_token(&self) -> Bytes {
         self.session.encoded()
     }
 
-    /// A call's time begins.
+    /// Starts a call's deadline.
     pub(crate) fn deadline(&self, timeout: Option<Duration>) -> Deadline {
         Deadline::after(timeout.unwrap_or(self.shared.timeout))
     }
@@ -319,7 +319,7 @@ impl Client {
         self.begin(kind, deadline).run(send).await
     }
 
-    /// A read that any replica can answer from memory.
+    /// Runs a read that any replica can serve from memory.
     pub(crate) async fn read<T, F, S>(
         &self,
         deadline: Deadline,
@@ -353,7 +353,7 @@ fn key_bytes(key: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(key.as_ref())
 }
 
-/// Slices of one allocation.
+/// Copies the keys into one allocation.
 fn keys_bytes<K: AsRef<[u8]>>(keys: impl IntoIterator<Item = K>) -> Vec<Bytes> {
     let mut joined = Vec::new();
     let append = |key: K| {

@@ -1,6 +1,5 @@
-//! What can go wrong with a call, typed. Answers the two questions every caller has: may I try
-//! again, and did it happen? Made from `google.rpc.Status` and its details; must never know how a
-//! call was routed.
+//! The client's error type, decoded from `google.rpc.Status` and its details. Every error tells
+//! whether a retry may succeed and whether a mutation may have been applied.
 
 use std::time::Duration;
 
@@ -139,7 +138,7 @@ struct Words {
     reason: String,
     message: String,
     leader: Option<String>,
-    /// Unset for calls that change nothing.
+    /// `None` unless the call is a mutation.
     applied: Option<Applied>,
 }
 
@@ -240,7 +239,7 @@ impl Error {
         }
     }
 
-    /// With a further word.
+    /// Appends to the message.
     #[cfg(feature = "cli")]
     pub(crate) fn and(mut self, more: &str) -> Self {
         let message = &mut self.context_mut().0.message;
@@ -249,7 +248,7 @@ impl Error {
         self
     }
 
-    /// Unset for calls that change nothing.
+    /// Like `applied`, but `None` unless the call is a mutation.
     #[cfg(feature = "cli")]
     pub(crate) fn applied_if_mutation(&self) -> Option<Applied> {
         self.context().0.applied
@@ -304,16 +303,16 @@ impl Error {
     }
 }
 
-/// `ErrorInfo.reason` of errors made on our side of the wire.
+/// The `ErrorInfo.reason` values of client-side errors.
 pub(crate) const CONNECT: &str = "CONNECT";
 pub(crate) const CONNECTION: &str = "CONNECTION";
 pub(crate) const NO_ANSWER: &str = "NO_ANSWER";
 #[cfg(feature = "json")]
 const VALUE: &str = "VALUE";
 
-// How the client makes errors.
+// Constructors.
 impl Error {
-    /// From what a node answered, or from how the connection to it ended.
+    /// Converts a node's error response or a transport failure.
     pub(crate) fn from_status(status: &Status, mutation: bool) -> Self {
         if std::error::Error::source(status).is_some() {
             return Self::lost(status, mutation);
@@ -330,8 +329,8 @@ impl Error {
         };
         let why = info.map_or("", |info| info.reason.as_str());
 
-        // Only a node's own word makes it a No: a proxy's error says nothing of what became of the
-        // request.
+        // Only the node can confirm that a mutation was not applied. A proxy's error says nothing
+        // about the outcome.
         let applied = mutation.then(|| match metadata(reason::APPLIED) {
             Some(word) if word == reason::APPLIED_NO => Applied::No,
             _ => Applied::Unknown,
@@ -383,8 +382,8 @@ impl Error {
                 Self::InvalidArgument { field, context }
             }
             (reason::DEADLINE, _) | (_, Code::DeadlineExceeded) => Self::Deadline { context },
-            // CANCELLED without our having cancelled: the node let go of the call, as when it
-            // stops.
+            // We did not cancel the call, so CANCELLED means that the node dropped it, as it does
+            // when it stops.
             (_, Code::Unavailable | Code::Cancelled) => Self::Unavailable {
                 retry_after,
                 context,
@@ -392,13 +391,13 @@ impl Error {
             (_, Code::FailedPrecondition | Code::Aborted) => Self::Conflict { version, context },
             (_, Code::Unauthenticated) => Self::Unauthenticated { context },
             (_, Code::PermissionDenied) => Self::PermissionDenied { context },
-            // tonic's own word, before sending, for a message over the size both sides agreed on.
+            // tonic returns this, before sending, for a message over the size limit.
             (_, Code::OutOfRange) => Self::too_large(None, message, mutation),
             _ => Self::Internal { context },
         }
     }
 
-    /// From how the connection ended while a request may have been on it.
+    /// Converts a transport failure that may have occurred with the request in flight.
     fn lost(status: &Status, mutation: bool) -> Self {
         if never_connected(status) {
             return Self::unconnected(format!("cannot reconnect: {}", status.message()), mutation);
@@ -428,7 +427,7 @@ impl Error {
         }
     }
 
-    /// A read that is taken elsewhere.
+    /// A read attempt timed out, and another node should be tried.
     pub(crate) fn no_answer(address: &str, within: Duration) -> Self {
         let message = format!("{address} did not respond within {within:?}");
         Self::Unavailable {
@@ -437,7 +436,7 @@ impl Error {
         }
     }
 
-    /// A watch goes on elsewhere.
+    /// A watch stream ended or stalled, and should resume on another node.
     pub(crate) fn watch_ended(why: &str) -> Self {
         Self::Unavailable {
             retry_after: None,
@@ -461,7 +460,7 @@ impl Error {
         }
     }
 
-    /// Refused here: it would not fit a message.
+    /// The client rejected a request that would not fit in a message.
     pub(crate) fn too_large(field: Option<&str>, message: &str, mutation: bool) -> Self {
         let context = Context::new(
             Code::ResourceExhausted,
@@ -475,7 +474,7 @@ impl Error {
         }
     }
 
-    /// Bytes and a type that do not go together.
+    /// A value could not be serialized or deserialized.
     #[cfg(feature = "json")]
     pub(crate) fn value(why: &dyn std::error::Error, mutation: bool) -> Self {
         let applied = mutation.then_some(Applied::No);
@@ -484,8 +483,8 @@ impl Error {
         }
     }
 
-    /// An answer that the contract does not allow. A mutation so answered was acknowledged, but not
-    /// in words we can read.
+    /// The response violates the API. For a mutation, the outcome is unknown because its
+    /// acknowledgement cannot be read.
     pub(crate) fn malformed(what: &str, mutation: bool) -> Self {
         let message = format!("malformed response from the node: {what}");
         Self::Internal {
@@ -498,9 +497,9 @@ impl Error {
         }
     }
 
-    /// An earlier try of the same mutation may have happened, whatever became of this one. A lost
-    /// precondition stands: the state remembers the outcome of the request id, so it is the first
-    /// try's outcome too.
+    /// Marks the outcome as unknown because an earlier attempt may have been applied. A conflict is
+    /// kept: the cluster remembers each request ID's outcome, so the first attempt had the same
+    /// one.
     pub(crate) fn after_unknown_try(mut self) -> Self {
         if !matches!(self, Self::Conflict { .. }) {
             self.context_mut().0.applied = Some(Applied::Unknown);
@@ -515,7 +514,7 @@ pub(crate) fn header(metadata: &tonic::metadata::MetadataMap) -> Option<String> 
     (!value.is_empty()).then(|| value.to_owned())
 }
 
-/// A gRPC code as its name on the wire's documents, `DEADLINE_EXCEEDED`.
+/// Returns the canonical name of a gRPC code, such as `DEADLINE_EXCEEDED`.
 pub(crate) fn word(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
@@ -538,7 +537,7 @@ pub(crate) fn word(code: Code) -> &'static str {
     }
 }
 
-/// As it stands in an error's metadata.
+/// Decodes a token from error metadata.
 fn token(text: &str) -> Option<Token> {
     let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
     Token::decode(&bytes).ok()?
@@ -556,7 +555,7 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'st
     std::iter::successors(std::error::Error::source(status), |cause| cause.source())
 }
 
-/// "Connection refused (os error 111)" says more than "transport error".
+/// Returns the root cause: "Connection refused (os error 111)" says more than "transport error".
 pub(crate) fn last_cause(error: &dyn std::error::Error) -> String {
     std::iter::successors(Some(error), |error| error.source())
         .last()

@@ -1,6 +1,6 @@
-//! The command line `holdfast`. All of it is in the library, so that other binaries can be it too.
+//! The `holdfast` CLI. It is implemented in the library, so that other binaries can embed it.
 
-/// As the server's: what one thread makes and another drops costs a third less.
+/// As in the server, mimalloc cuts the cost of freeing memory on another thread by a third.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,5 +1,5 @@
-//! The cluster's members, learned from any endpoint and followed for as long as the client lives: one
-//! stream, begun by the first call. Without it the endpoints are all there is.
+//! Discovers the cluster's members through a stream that the first call opens, and follows changes
+//! for the lifetime of the client. Without it, the client uses only its endpoints.
 
 use std::{
     sync::{Arc, OnceLock, Weak},
@@ -22,11 +22,11 @@ use crate::{
     types::answer::Role,
 };
 
-/// To begin.
+/// The timeout for opening the stream.
 const BEGIN: Duration = Duration::from_secs(5);
-/// Three words of a node's, one every 5 s, and a moment.
+/// Three missed heartbeats at 5 s intervals, plus slack.
 const SILENCE_MAX: Duration = Duration::from_secs(16);
-/// A cluster that does not tell, or not this client, is asked again after this.
+/// The retry delay if the cluster does not support discovery or denies it to this client.
 const NOT_TOLD: Duration = Duration::from_secs(60);
 
 /// A cluster member as discovered by the client. Returned by
@@ -48,7 +48,7 @@ pub struct Member {
     pub client_address: String,
 }
 
-/// What is known of the members, and who finds it out.
+/// The discovered members and the task that updates them.
 pub(crate) struct Members {
     known: watch::Sender<Vec<Member>>,
     follower: OnceLock<AbortHandle>,
@@ -78,11 +78,11 @@ impl Members {
 
     pub(crate) async fn until_known(&self) {
         let mut known = self.known.subscribe();
-        // Its sender is here.
+        // This cannot fail, because `self` holds the sender.
         let _ = known.wait_for(|members| !members.is_empty()).await;
     }
 
-    /// Begins with the first call, which is inside a runtime.
+    /// Starts discovery if it is enabled and not yet running. Requires a tokio runtime.
     pub(crate) fn follow(&self, shared: &Arc<Shared>) {
         if self.follower.get().is_none() && shared.routes.follows_members() {
             self.follower
@@ -91,7 +91,7 @@ impl Members {
     }
 }
 
-/// Ends with the client.
+/// Follows membership changes until the client is dropped.
 async fn follow(shared: Weak<Shared>) {
     let mut backoff = Backoff::new(u32::MAX);
     while let Some(client) = shared.upgrade() {
@@ -117,14 +117,14 @@ async fn begin(client: &Shared) -> Result<Streaming<v1::WatchMembersResponse>, E
     let deadline = Deadline::after(BEGIN);
     let call = Call::new(&client.watches, Kind::Read, deadline, &client.patience);
     call.run(|channel, _| async move {
-        // Without a deadline of its own on the wire: it has no end.
+        // The stream is unbounded, so it has no gRPC deadline.
         let mut cluster = cluster::stub(channel);
         cluster.watch_members(v1::WatchMembersRequest {}).await
     })
     .await
 }
 
-/// Until the node says no more: why, if it said.
+/// Applies updates until the stream ends or stalls. Returns the node's error, if any.
 async fn told(
     shared: &Weak<Shared>,
     mut messages: Streaming<v1::WatchMembersResponse>,

@@ -1,6 +1,6 @@
-//! The names of mutations (request ids), and which of them are in flight. All sessions of a client
-//! share them: the state remembers outcomes of so many clients only, and a web server has more
-//! users than that. Knows no network.
+//! Allocates request IDs for mutations and tracks those in flight. All sessions of a client share
+//! one client ID, because the cluster remembers outcomes for fewer clients than a web server has
+//! users.
 
 use std::collections::VecDeque;
 
@@ -16,20 +16,20 @@ pub(crate) struct Mutations {
     /// 16 random bytes, drawn once per client.
     client: Bytes,
     numbers: Mutex<Numbers>,
-    /// The oldest mutation has ended while the window was full.
+    /// Notified when the oldest mutation ends while the window is full.
     ended: Notify,
 }
 
 /// A sliding window over the sequence numbers.
 struct Numbers {
-    /// The oldest in flight, or the next if none is.
+    /// The oldest sequence number in flight, or the next one if none is.
     done_below: u64,
-    /// Of each number from there on.
+    /// One flag for each sequence number from `done_below` on.
     has_ended: VecDeque<bool>,
 }
 
-/// A mutation in flight. Dropped when its outcome is known or nobody waits for it any more: it is
-/// never sent again.
+/// The request ID of a mutation in flight. Drop it when the outcome is known or the call is
+/// cancelled; the mutation is never sent again after that.
 pub(crate) struct Mutation<'a> {
     mutations: &'a Mutations,
     seq: u64,
@@ -48,12 +48,11 @@ impl Mutations {
         }
     }
 
-    /// A name for a new mutation. Waits while the oldest in flight is a window behind: the state
-    /// remembers only so many outcomes of a client, and forgetting that one's would let its retry
-    /// happen twice.
+    /// Allocates a request ID, waiting while the window is full. The cluster remembers a limited
+    /// number of outcomes per client, and forgetting the oldest would let its retry apply twice.
     pub(crate) async fn begin(&self) -> Mutation<'_> {
         loop {
-            // Before the look, so that an end between look and wait is not missed.
+            // Register before checking, so that a notification in between is not missed.
             let ended = self.ended.notified();
             if let Some(mutation) = self.begin_now() {
                 return mutation;
@@ -62,7 +61,7 @@ impl Mutations {
         }
     }
 
-    /// `None` while the window is full.
+    /// Allocates a request ID, or returns `None` if the window is full.
     pub(crate) fn begin_now(&self) -> Option<Mutation<'_>> {
         let mut numbers = self.numbers.lock();
         if numbers.has_ended.len() >= OUTCOMES_PER_CLIENT_MAX {
@@ -80,7 +79,7 @@ impl Mutations {
 }
 
 impl Mutation<'_> {
-    /// The same on every try.
+    /// Returns the request ID, which is the same for every attempt.
     pub(crate) fn id(&self) -> RequestId {
         RequestId {
             client: self.mutations.client.clone(),

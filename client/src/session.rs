@@ -1,17 +1,17 @@
-//! What one session has seen, as the token that its reads carry. Knows no network.
+//! Tracks the revisions that one session has seen, as the token that its reads carry.
 
 use bytes::Bytes;
 use holdfast_proto::{Revision, ShardId, Token};
 use parking_lot::Mutex;
 
-/// One user's view of the cluster: it never goes backwards.
+/// One user's view of the cluster, which never moves backwards.
 #[derive(Default)]
 pub(crate) struct Session(Mutex<Seen>);
 
 #[derive(Default)]
 struct Seen {
     token: Token,
-    /// Kept until the token changes, which it seldom does between two reads.
+    /// Cached until the token changes, which is rare between two reads.
     encoded: Option<Bytes>,
 }
 
@@ -20,7 +20,7 @@ impl Session {
         self.0.lock().token.clone()
     }
 
-    /// The token as reads carry it: no bytes if it has seen nothing.
+    /// Returns the token encoded for a read, or no bytes if it is empty.
     pub(crate) fn encoded(&self) -> Bytes {
         let Seen { token, encoded } = &mut *self.0.lock();
         match token.is_empty() {
@@ -31,7 +31,7 @@ impl Session {
         }
     }
 
-    /// Whether it waits for more of a shard than this revision.
+    /// Returns true if the session has seen a later revision of the shard.
     pub(crate) fn has_seen_beyond(&self, shard: ShardId, revision: Revision) -> bool {
         self.0.lock().token.revision(shard) > revision
     }
@@ -44,8 +44,8 @@ impl Session {
         }
     }
 
-    /// The token is from before a restore: what it has seen can be seen no more. One that was
-    /// renewed meanwhile stays.
+    /// Discards a token from before a restore, whose revisions no longer exist. A token that has
+    /// since moved to another epoch is kept.
     pub(crate) fn forget_epoch(&self, epoch: u64) {
         let mut seen = self.0.lock();
         if seen.token.epoch() == epoch {

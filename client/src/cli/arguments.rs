@@ -1,5 +1,5 @@
-//! The command line as a whole: what goes for every command, and which there are. What one takes stands
-//! with it, or in `keys` if it is about keys. No call is made here.
+//! The global options and the list of commands. A command's own arguments are defined with the
+//! command, or in `keys` for commands on keys.
 
 use std::{net::Ipv6Addr, time::Duration};
 

@@ -1,13 +1,12 @@
-//! `holdfast debug bundle`: everything there is to know of a cluster that has a problem, as one file to
-//! send to somebody else.
+//! `holdfast debug bundle`: collects a cluster's diagnostics in one file that can be shared.
 //!
 //! ```text
-//! holdfast-debug/status.json, upstreams.json, check.txt     as the first node that answers sees the cluster
+//! holdfast-debug/status.json, upstreams.json, check.txt     from the first node that responds
 //!               /nodes/NAME/config.json, metrics.txt, log.txt
-//!               /errors.txt                                 what could not be had, and why
+//!               /errors.txt                                 what could not be collected, and why
 //! ```
-//! Promises that what cannot be had is said, and keeps nothing else out. What must not be in it, nodes do
-//! not tell.
+//! A failure is recorded and does not stop the rest of the collection. The nodes themselves omit
+//! anything that must not be in a bundle.
 
 use std::{
     collections::BTreeSet,
@@ -48,7 +47,7 @@ pub(super) struct BundleArguments {
     pub(super) file: PathBuf,
 }
 
-/// What was had, and what was not.
+/// The collected files and the failures.
 #[derive(Default)]
 struct Bundle {
     files: Vec<(String, Vec<u8>)>,

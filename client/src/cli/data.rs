@@ -383,7 +383,7 @@ pub(super) async fn scan(
     ended
 }
 
-/// The entries of a scan as they are printed, page by page.
+/// Prints the entries of a scan, page by page.
 struct Listing<'o> {
     keys_only: bool,
     null: bool,

@@ -1,5 +1,5 @@
-//! `holdfast errors`: what each reason of an error means and what to do about it. Asks nobody, since
-//! it is read when nobody answers.
+//! `holdfast errors`: explains each error reason and its remedy. It makes no requests, because it
+//! is needed when the cluster is unreachable.
 
 use std::io;
 

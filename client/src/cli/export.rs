@@ -1,6 +1,6 @@
-//! `holdfast export`: all that is stored as JSON, one object a line, each with what it takes to store the
-//! same elsewhere. Nothing in a line is of the moment or of this cluster: what was imported is exported
-//! as the same lines.
+//! `holdfast export`: writes every entry as one line of JSON, with the metadata needed to store it
+//! elsewhere. No field depends on the cluster or the time of the export, so importing and exporting
+//! again gives the same lines.
 
 use std::{
     ffi::OsString,

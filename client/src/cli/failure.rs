@@ -1,4 +1,4 @@
-//! How a command that failed ends: one line or one JSON object on stderr, and the exit code.
+//! Reports a failed command: one line or one JSON object on stderr, and the exit code.
 
 use std::{io, io::Write as _, process::ExitCode};
 

@@ -1,5 +1,4 @@
-//! Whether the node that is asked is well: by gRPC's own health service, which answers everybody,
-//! whatever credentials they have or lack.
+//! Checks one node with the standard gRPC health service, which requires no credentials.
 
 use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,

@@ -1,5 +1,5 @@
-//! What commands for keys take: which keys, how long a value lives, how much a read must have seen. No call
-//! is made here.
+//! The arguments of the commands on keys: key selection, TTL and stale windows, and read
+//! consistency.
 
 use std::{
     ffi::OsString,
@@ -56,7 +56,7 @@ struct Named {
     all: bool,
 }
 
-/// What a command changes.
+/// The key or keys that a command changes.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Target {
     Key(Vec<u8>),

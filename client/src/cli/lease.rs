@@ -1,4 +1,4 @@
-//! `lease`: the value of a key that only applications can make, from the shell.
+//! `holdfast lease`: acquires, completes and abandons leases from the shell.
 
 use std::{ffi::OsString, time::Duration};
 

@@ -1,6 +1,5 @@
-//! The command line `holdfast`: every command is one or a few calls of the library. Data goes to
-//! stdout, words to stderr, and the exit code says what became of it. Knows nothing the library
-//! does not offer to everyone.
+//! The `holdfast` CLI. Each command is one or a few calls of the client library. Data goes to
+//! stdout, messages go to stderr, and the exit code reports the outcome.
 
 mod arguments;
 pub mod bench;
@@ -63,7 +62,7 @@ const EXIT_CODES: &str = "Exit codes:
 /// Under a second: a node that restarts is found, and who mistyped an address does not wait.
 const UNREACHABLE_RETRIES: u32 = 5;
 
-/// How a command that got its answer ends.
+/// The outcome of a command that received its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Ok,

@@ -1,5 +1,4 @@
-//! Printing to stdout so that a terminal is safe from what is stored, and a reader that goes away
-//! is no panic.
+//! Writes to stdout. Escapes stored data for terminals, and does not panic on a closed pipe.
 
 use std::{
     cell::RefCell,
@@ -37,7 +36,7 @@ pub(super) struct Output {
     stdout: BufWriter<Box<dyn Write>>,
 }
 
-/// What was printed, for whoever has a clone of it.
+/// An in-memory output buffer that its clones share.
 #[derive(Clone, Default)]
 pub(super) struct Memory(Rc<RefCell<Vec<u8>>>);
 

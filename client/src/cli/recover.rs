@@ -1,4 +1,4 @@
-//! `cluster recover`: only the server can read a node's data, so that it does the work.
+//! `holdfast cluster recover`: delegates to the server, which alone can read a node's data.
 
 use std::{io, os::unix::process::CommandExt as _, path::PathBuf, process::Command};
 

@@ -1,12 +1,11 @@
-//! `holdfast member replace`: a member goes and another one takes its place, in steps that each leave
-//! a quorum.
+//! `holdfast member replace`: replaces a member in steps that each preserve a quorum.
 //!
 //! ```text
-//! by another node          it joins ─► catches up ─► votes ─► the old one hands its leadership on ─► and is removed
-//! by itself, its disk lost the old one is removed ─► it joins ─► catches up ─► votes
+//! with another node        it joins ─► catches up ─► votes ─► old one transfers leadership ─► is removed
+//! with itself, disk lost   old one is removed ─► it joins ─► catches up ─► votes
 //! ```
-//! What is next follows from what the cluster says of itself, so that the command can be cut off
-//! anywhere and run again. A step that would cost the quorum is refused where it is carried out.
+//! The next step is derived from the cluster's status, so the command can be interrupted and run
+//! again. The cluster rejects any step that would lose the quorum.
 
 use std::time::Duration;
 
@@ -42,7 +41,7 @@ pub(super) struct Replacement {
     tells: bool,
 }
 
-/// By this run.
+/// A member that this run removed.
 #[derive(Debug, Clone, Copy)]
 struct Removed {
     id: u64,

@@ -1,5 +1,5 @@
-//! Whom the command line trusts, and who it says it is. A token never stands on the command line, where
-//! every user of the machine can read it.
+//! The CLI's TLS and credential options. A token is never passed as an argument, where every user
+//! of the machine could read it.
 
 use std::{
     fmt::Display,

@@ -1,5 +1,5 @@
-//! What a node speaks, TLS or plain text, for who tried the other: of a connection that ends without a
-//! word all that is known is that it ended.
+//! Detects whether a node uses TLS or plain text, to explain a mismatch. The failed connection
+//! itself only shows that it was closed.
 
 use std::time::Duration;
 

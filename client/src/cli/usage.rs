@@ -1,5 +1,4 @@
-//! A command line that cannot be parsed, told as its writer would have read the answer: in words, as JSON, or
-//! on Nagios' one line.
+//! Reports an argument parsing error in the requested output format: text, JSON or a Nagios line.
 
 use std::{ffi::OsString, process::ExitCode};
 

@@ -1,4 +1,4 @@
-//! `holdfast watch`: a line for each change, for as long as somebody reads.
+//! `holdfast watch`: prints one line per change until stdout is closed.
 
 use std::io;
 

@@ -1,13 +1,13 @@
-//! What a near cache holds, and what it can prove of it. Knows no network and asks no clock.
+//! A near cache's entries and the proof of their staleness bound. Uses no network and no clock.
 //!
 //! ```text
-//! watch    position ───────────── events ──► position'                 nothing between them is missing
-//! probe    sent at t ──► a replica that was current L before it answered, and had seen P
-//!          once position >= P, all that was acknowledged by t - L was told: verified as of then
-//! fill     begins at position ──► the answer has seen R ──► kept, unless an event beyond R concerns it
+//! watch    position ───────────── events ──► position'                 no event in between is missed
+//! probe    sent at t ──► a replica with lag L at position P
+//!          once position >= P, every write acknowledged by t - L was delivered: verified as of then
+//! fill     starts at position ──► the response reflects R ──► kept, unless an event after R affects it
 //! ```
-//! All instants are this process's, taken before something was asked: neither a slow network nor a
-//! process that stood still makes anything look newer than it is.
+//! Every instant is taken from this process's clock before the request is sent, so neither a slow
+//! network nor a paused process can make an entry look newer than it is.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -23,33 +23,33 @@ use crate::{
     types::answer::{Answer, Found, State, Ttl},
 };
 
-/// What an entry takes beside its key and value.
+/// The memory overhead of an entry, in addition to its key and value.
 const ENTRY_BYTES: usize = 384;
-/// Probes that the watch has not reached yet.
+/// The maximum number of probes that the watch has not reached yet.
 const PROBES_MAX: usize = 16;
 
 pub(super) struct Held {
     bytes_max: usize,
     bytes: usize,
     entries: HashMap<Bytes, Entry>,
-    /// The least lately used first.
+    /// The keys, least recently used first.
     used: BTreeMap<u64, Bytes>,
     uses: u64,
-    /// Reads under way whose answers may be kept, by their number.
+    /// The reads in flight whose results may be cached, by fill number.
     fills: HashMap<u64, Filling>,
     watch: Watching,
 }
 
 #[derive(Default)]
 struct Watching {
-    /// Behind all events that were told; None while there is no watch that knows where it is.
+    /// The position after all delivered events, or `None` if no watch has a position.
     position: Option<Token>,
-    /// All that was acknowledged by then was told.
+    /// Every write acknowledged by this instant was delivered.
     verified_at: Option<Instant>,
     probes: VecDeque<Probe>,
 }
 
-/// A replica's word on how current it is.
+/// A replica's report that position `seen` includes every write acknowledged by `current_at`.
 struct Probe {
     current_at: Instant,
     seen: Token,
@@ -57,40 +57,41 @@ struct Probe {
 
 struct Entry {
     answer: Answer,
-    /// Before its answer was asked for.
+    /// An instant before the read was sent.
     asked_at: Instant,
-    /// The replica that answered had all that was acknowledged by then.
+    /// The responding replica had every write acknowledged by this instant.
     current_at: Option<Instant>,
     shard: ShardId,
-    /// Nothing up to this revision is news.
+    /// The entry reflects every change up to this revision.
     reflects: Revision,
-    /// Something beyond that may have changed it.
+    /// Whether a later change may have affected the entry.
     is_doubtful: bool,
     is_renewing: bool,
     use_number: u64,
 }
 
-/// A read under way.
+/// A read in flight whose result may be cached.
 struct Filling {
     key: Bytes,
     began_at: Token,
-    /// What was told meanwhile that may concern the key.
+    /// The events since the read started that may affect the key.
     events: Token,
 }
 
-/// What is held of a key.
+/// The result of a lookup in the near cache.
 pub(super) struct Known {
-    /// As it is by now.
+    /// The cached result, with its age and TTL adjusted to the present.
     pub(super) answer: Answer,
-    /// Current at most so long ago. None: that cannot be said any more.
+    /// The staleness bound, or `None` if none can be proven.
     pub(super) within: Option<Duration>,
     pub(super) shard: ShardId,
-    /// A session that has seen more does not take it.
+    /// A session that has seen a later revision must not use the result.
     pub(super) seen: Revision,
-    /// Inside its lifetime; else it is for when the cluster cannot be asked.
+    /// Whether the entry is within its TTL. Otherwise it is served only if the cluster is
+    /// unavailable.
     pub(super) is_fresh: bool,
-    /// Most of its lifetime is over, and whoever hears this first is to ask the cluster again: there
-    /// what nobody reads is not refreshed.
+    /// Whether this caller should read the key again because most of its TTL has passed. The
+    /// cluster does not refresh keys that nobody reads.
     pub(super) is_due: bool,
 }
 
@@ -167,7 +168,7 @@ impl Held {
 
     // ---- filling ----
 
-    /// A read begins whose answer may be kept: its number, and what it has to have seen. None while
+    /// Starts a fill. Returns its number and the position that the read must reflect, or `None` if
     /// there is no watch.
     pub(super) fn begin(&mut self, key: &Bytes) -> Option<(u64, Token)> {
         let position = self.watch.position.clone()?;
@@ -181,20 +182,20 @@ impl Held {
         Some((self.uses, position))
     }
 
-    /// Nothing came of it, or nobody waits for it any more.
+    /// Discards a fill that failed or was cancelled.
     pub(super) fn give_up(&mut self, fill: u64) {
         self.fills.remove(&fill);
     }
 
-    /// Keeps an answer, unless it may be outdated already.
+    /// Caches a result, unless it may already be outdated.
     pub(super) fn finish(&mut self, fill: u64, found: &Found, asked_at: Instant) {
-        // A watch that began anew knows nothing of what was told before.
+        // Losing the watch clears the fills, because they may have missed events.
         let Some(filling) = self.fills.remove(&fill) else {
             return;
         };
         let (key, reflects) = (filling.key, found.replica.revision);
         let is_known = self.entries.get(&key).is_some_and(|known| {
-            // Another read was faster, and knows more.
+            // A concurrent read has already cached a newer result.
             !known.is_doubtful && known.reflects > reflects
         });
         if is_known {
@@ -210,7 +211,7 @@ impl Held {
         if !is_same_epoch || is_news || reflects < filling.began_at.revision(shard) {
             return;
         }
-        // A miss may be a value whose first fetch runs. What is stale is for when nobody answers.
+        // A miss may precede a first fetch, so it is not cached. Stale values are kept for outages.
         let is_something = found.answer.is_hit() || found.answer.state == State::Negative;
         if !is_something || !found.answer.stored {
             return;
@@ -240,7 +241,7 @@ impl Held {
 
     // ---- watching ----
 
-    /// A message of the watch.
+    /// Applies a watch message.
     pub(super) fn told(&mut self, events: &[Event], position: Option<Token>) {
         for event in events {
             self.concerns(event);
@@ -251,16 +252,16 @@ impl Held {
         }
     }
 
-    /// A replica that was asked then had all that was acknowledged so long before, and has seen this.
+    /// Records a probe: position `seen` includes every write acknowledged by `current_at`.
     pub(super) fn probed(&mut self, current_at: Instant, seen: Token) {
-        // Those that wait are reached first.
+        // When full, keep the older probes, because the watch reaches them first.
         if self.watch.probes.len() < PROBES_MAX {
             self.watch.probes.push_back(Probe { current_at, seen });
         }
         self.verify();
     }
 
-    /// Something may have been missed: nothing that is held can be proven any more.
+    /// Marks every entry as unverified, because events may have been missed.
     pub(super) fn lost(&mut self) {
         self.watch = Watching::default();
         self.fills.clear();
@@ -302,7 +303,7 @@ impl Held {
         let mut removed = Vec::new();
         let mut doubt = |key: &Bytes, entry: &mut Entry| {
             entry.is_doubtful = true;
-            // Of a tag it is not known who has it.
+            // Tags are not tracked, so a removal by tag only marks entries as doubtful.
             if event.removed && is_certain(&event.subject) {
                 removed.push(key.clone());
             }

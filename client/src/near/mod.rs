@@ -1,10 +1,10 @@
-//! A near cache: values held in this process, which a watch keeps honest. Each answer says within what
-//! time it was proven to be current, or that it is not.
+//! An in-process cache that a watch keeps up to date. Each result carries a proven staleness bound,
+//! or says that it has none.
 //!
 //! ```text
-//! get ─► held, fresh and proven ──────────────────────────────► answered here
-//!    └─► else the cluster ─► answers ─► held from now on ─────► answered there
-//!                        └─► cannot ─► held, however old ─────► answered here, unverified
+//! get ─► cached, fresh and verified ───────────────────────────────► served locally
+//!    └─► otherwise read the cluster ─► success ─► cached ──────────► served by the cluster
+//!                                   └─► unavailable ─► any entry ──► served locally, unverified
 //! ```
 
 mod entries;
@@ -36,12 +36,12 @@ use crate::{
 
 const BYTES_MAX_DEFAULT: usize = 64 << 20;
 const STALENESS_MAX_DEFAULT: Duration = Duration::from_secs(2);
-/// The contract's bounds on how often a watch says that it goes on.
+/// The bounds on the probe interval, which the API must accept as a progress interval.
 const PROBE_EVERY_MIN: Duration = Duration::from_millis(100);
 const PROBE_EVERY_MAX: Duration = Duration::from_secs(10);
-/// A watch that could not begin is tried again after this.
+/// The delay before a failed watch is restarted.
 const AGAIN: Duration = Duration::from_millis(500);
-/// No key begins so: a page of them costs nothing, and says how current the node is.
+/// A prefix that no key has, so that scanning it cheaply reports the replica's lag.
 const NO_KEY: &[u8] = b"\xff\xff\xff\xff";
 
 /// An in-process cache. Created by [`Client::near_cache`]. Clones share their entries.
@@ -74,7 +74,7 @@ const NO_KEY: &[u8] = b"\xff\xff\xff\xff";
 /// ```
 #[derive(Clone)]
 pub struct NearCache {
-    /// Whose session it reads in.
+    /// The client whose session the reads use.
     client: Client,
     shared: Arc<Shared>,
 }
@@ -104,7 +104,7 @@ pub struct NearAnswer {
 
 struct Shared {
     held: Mutex<Held>,
-    /// A node tells what changes.
+    /// Whether the watch is connected.
     is_watching: Arc<AtomicBool>,
     prefix: Bytes,
     staleness_max: Duration,
@@ -163,7 +163,7 @@ impl NearCacheBuilder {
             staleness_max: self.staleness_max,
             tasks: Mutex::default(),
         });
-        // What a watch has seen must not make its caller's reads wait.
+        // Separate sessions, so that the caller's reads do not wait for what the watch has seen.
         let (watch, probe) = (self.client.session(), self.client.session());
         let tasks = [
             tokio::spawn(follow(Arc::downgrade(&shared), watch)).abort_handle(),
@@ -255,7 +255,7 @@ impl NearCache {
         self.shared.held.lock().bytes()
     }
 
-    /// From the cluster, and held from then on.
+    /// Reads the key from the cluster and caches the result.
     async fn ask(&self, key: &Bytes) -> Result<NearAnswer, Error> {
         let asked_at = now();
         let fill = Fill::begin(&self.shared, key);
@@ -263,8 +263,8 @@ impl NearCache {
         if let Some(fill) = &fill {
             seen.merge(&fill.seen);
         }
-        // In a session of its own: one that had seen each answer would be ahead of the watch all the
-        // time, and never take anything from here.
+        // Use a separate session. A session that saw every response would always be ahead of the
+        // watch, and could never use a cached entry.
         let get = self.client.session().get(key);
         let found = match seen.is_empty() {
             true => get.await?,
@@ -277,7 +277,7 @@ impl NearCache {
             fill.finish(&found, asked_at);
         }
         Ok(NearAnswer {
-            // Counted from before the question: the network's time is not left out.
+            // Measured from before the request, so that it includes network latency.
             verified_within: found.replica.lag.map(|lag| asked_at.elapsed() + lag),
             answer: found.answer,
             is_near: false,
@@ -301,11 +301,11 @@ impl std::fmt::Debug for NearCache {
     }
 }
 
-/// A read whose answer may be kept. Given up if nobody waits for it any more.
+/// Tracks a read whose result may be cached, and discards the fill if the read is cancelled.
 struct Fill<'a> {
     shared: &'a Shared,
     number: u64,
-    /// What the answer has to have seen.
+    /// The position that the response must reflect.
     seen: Token,
 }
 
@@ -339,8 +339,8 @@ impl Shared {
     }
 }
 
-/// Watches for as long as anybody has the cache. A watch that is taken up elsewhere from where it was
-/// has missed nothing; one that must begin anew may have.
+/// Runs the watch until the cache is dropped. A watch that resumes on another node misses nothing,
+/// but one that has to restart may.
 async fn follow(shared: Weak<Shared>, client: Client) {
     while let Some(near) = shared.upgrade() {
         let scope = match near.prefix.is_empty() {
@@ -365,11 +365,11 @@ async fn follow(shared: Weak<Shared>, client: Client) {
     }
 }
 
-/// Finds out how current the watch is, by what any replica says of itself.
+/// Periodically probes a replica's lag and position, to prove how current the watch is.
 async fn keep_proving(shared: Weak<Shared>, client: Client) {
     while let Some(near) = shared.upgrade() {
         let (every, prefix) = (near.probe_every(), near.prefix.clone());
-        // While the watch runs, some node has a leader: a bound moves the probe off one that is cut off.
+        // While the watch runs, some node has a leader, so a bounded read avoids an isolated node.
         let consistency = if near.is_watching.load(Ordering::Acquire) {
             Consistency::Bounded(near.staleness_max.max(AGAIN))
         } else {

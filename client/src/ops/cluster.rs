@@ -1,5 +1,5 @@
-//! What operators call: the cluster's status and its members. Mutations carry no request id here,
-//! so one whose outcome is unknown is not tried again.
+//! The admin API for the cluster's status and membership. These mutations carry no request ID, so
+//! they are not retried if the outcome is unknown.
 
 use std::time::Duration;
 
@@ -247,7 +247,7 @@ impl ClusterStatus {
                 problems.push(format!("voter {} is not healthy", node.name));
             }
         }
-        // A node that knows only itself was told not to take part.
+        // A node that reports only itself is not participating in a cluster.
         if self.nodes.len() == 1 && self.per_shard.is_empty() {
             problems.extend(self.nodes[0].problems.iter().cloned());
         }

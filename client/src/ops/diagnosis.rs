@@ -1,4 +1,4 @@
-//! What a node tells of itself when something is wrong with it.
+//! Downloads a node's diagnostics.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Values that are a type of the caller's, stored as JSON.
+//! Reads and writes typed values that are stored as JSON.
 
 use std::marker::PhantomData;
 

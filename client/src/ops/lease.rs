@@ -1,5 +1,5 @@
-//! Leases, for values that only applications can make: of all who find none, or one that is due, one
-//! is told to make the next. Each call a small builder that is awaited.
+//! Leases, for values that the application computes. Of all callers that find a value missing or
+//! due for a refresh, one is granted the lease to compute the next.
 
 use std::time::Duration;
 
@@ -80,7 +80,7 @@ pub struct CompleteLease {
     client: Client,
     request: v1::CompleteLeaseRequest,
     timeout: Option<Duration>,
-    /// Abandoned if the value does not get there.
+    /// Abandoned on drop if the value is not stored.
     lease: Option<Lease>,
 }
 
@@ -179,7 +179,7 @@ impl GetLease {
         } = self;
         let token = options.token_for(&client);
         let deadline = client.deadline(options.timeout);
-        // Asked again after an answer was lost, the caller still has it.
+        // With a request ID, a retry after a lost response is granted the same lease.
         let mutation = client.mutation(deadline).await?;
         let request = v1::GetRequest {
             key: key.clone(),
@@ -263,7 +263,7 @@ impl Drop for Lease {
         if self.is_over {
             return;
         }
-        // Without a runtime it ends by its own time.
+        // Without a runtime, the lease is left to expire.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let abandon = self.client.abandon_lease(&self.key, self.id);
             runtime.spawn(async move { drop(abandon.await) });
@@ -299,7 +299,7 @@ impl CompleteLease {
             lease,
         } = self;
         let size = request.value.len();
-        // As for a Set: it might not fit a message.
+        // As for a Set, the value might not fit in a message.
         if size > VALUE_BYTES_MAX {
             let message = format!("the value has {size} bytes; the limit is {VALUE_BYTES_MAX}");
             return Err(Error::too_large(Some("value"), &message, true));
@@ -346,7 +346,7 @@ impl AbandonLease {
         self
     }
 
-    /// `existed` says whether the caller still had it.
+    /// In the response, `existed` tells whether the caller still held the lease.
     async fn send(self) -> Result<Done, Error> {
         let Self {
             client,

@@ -1,5 +1,5 @@
-//! Refresh: fetches what is stored from its upstream because the caller says so. It changes nothing
-//! that a fetch would not, and is safe to repeat.
+//! Refresh: fetches keys from their upstream on demand. It has only the effects of a fetch, so it
+//! is safe to retry.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Scan: one page of keys in order, or a stream of all pages. A page comes in several messages; a
-//! try that loses one begins the page anew.
+//! Scan: reads one page of keys in order, or streams all pages. A page spans several messages; if
+//! one is lost, the retry restarts the page.
 
 use std::{
     pin::Pin,
@@ -141,12 +141,12 @@ impl Scan {
 #[must_use = "a stream reads nothing until it is polled"]
 pub struct ScanStream {
     scan: Scan,
-    /// What is left of the page last read.
+    /// The unconsumed entries of the current page.
     page: std::vec::IntoIter<Scanned>,
     reading: Option<BoxFuture<'static, Result<Page, Error>>>,
-    /// Where the page last asked for begins.
+    /// The cursor of the last requested page.
     began: Bytes,
-    /// Where the next one does.
+    /// The cursor of the next page.
     next: Option<Bytes>,
     failed: bool,
 }
@@ -215,7 +215,7 @@ impl IntoFuture for Scan {
     }
 }
 
-/// The messages of a page as one. Stops reading at more entries than a page may have.
+/// Merges the messages of a page. Fails if there are more entries than a page may have.
 async fn whole_page(
     response: Response<Streaming<v1::ScanResponse>>,
 ) -> Result<Response<v1::ScanResponse>, Status> {
@@ -235,8 +235,8 @@ async fn whole_page(
     Ok(Response::from_parts(metadata, page, extensions))
 }
 
-/// Without its last message a page would end early and look complete; the last one says who
-/// answered.
+/// Converts a merged page. Only the last message names the replica, so requiring it keeps a
+/// truncated page from looking complete.
 fn page(response: v1::ScanResponse) -> Result<Page, Error> {
     let scanned = |entry: v1::ScanEntry| {
         let answer = entry

@@ -1,4 +1,4 @@
-//! The client as a `tower` service: so that layers can stand in front of it.
+//! Adapts the client's requests to a `tower` service, so that layers can wrap them.
 
 use std::task::{Context, Poll};
 
@@ -38,7 +38,7 @@ where
     type Error = Error;
     type Future = BoxFuture<'static, Result<T, Error>>;
 
-    /// A client is always ready: what is too much its nodes refuse.
+    /// The service is always ready, because the nodes reject excess load.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Error>> {
         Poll::Ready(Ok(()))
     }

@@ -1,4 +1,4 @@
-//! A snapshot of the cluster's data on its way: the bytes of one file, as the node makes them.
+//! Streams a snapshot file from a node.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tonic::Streaming;
 
 use crate::error::Error;
 
-/// A node makes its checkpoints before the first byte comes.
+/// The timeout for each chunk. A node creates its checkpoints before it sends the first.
 const STALLED: Duration = Duration::from_secs(60);
 
 /// A snapshot download, which has no overall timeout. Returned by

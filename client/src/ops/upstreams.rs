@@ -1,4 +1,4 @@
-//! What operators call of upstreams and policies.
+//! The admin API for upstreams and policies.
 
 use std::time::{Duration, SystemTime};
 

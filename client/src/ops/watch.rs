@@ -1,9 +1,9 @@
-//! Watch: every change as it is applied, told by whichever node can. A watch whose node is gone goes
-//! on at another one, where it was. So does one whose node has lost the leader: the node ends it.
+//! Watch: streams changes as a node applies them. If the node fails, or ends the watch because it
+//! lost the leader, the watch resumes on another node from its last position.
 //!
 //! ```text
-//! begin ─► messages ─► lost ─► another node, from the last token ─► messages …
-//!   └──────────────────────────── compacted everywhere: the first state again, or an error
+//! start ─► messages ─► lost ─► another node, from the last token ─► messages …
+//!   └──────────────────────────── compacted everywhere: the initial state again, or an error
 //! ```
 
 use std::{
@@ -41,9 +41,9 @@ use crate::{
     },
 };
 
-/// What a node does if nobody says how often.
+/// The node's default progress interval.
 const PROGRESS_DEFAULT: Duration = Duration::from_secs(5);
-/// A node that is silent for so many times as long as it said, and a moment, is given up.
+/// A node is abandoned after this many progress intervals of silence, plus `SILENCE_SLACK`.
 const PROGRESS_MISSED: u32 = 3;
 const MOMENT: Duration = Duration::from_secs(1);
 
@@ -53,10 +53,10 @@ const MOMENT: Duration = Duration::from_secs(1);
 pub struct Watch {
     client: Client,
     request: v1::WatchRequest,
-    /// Behind what to begin, or what the first state has to have.
+    /// The position to start after, or the minimum position of the initial state.
     token: Option<Token>,
     timeout: Option<Duration>,
-    /// Whether a node tells it of changes, for who has to know.
+    /// Whether the watch is currently receiving from a node.
     is_told: Arc<AtomicBool>,
 }
 
@@ -145,7 +145,7 @@ impl Watch {
         }
     }
 
-    /// Says there at each moment whether a node tells it of changes, as far as it knows.
+    /// Reports in `is_connected` whether the watch is currently receiving from a node.
     pub(crate) fn telling(mut self, is_told: Arc<AtomicBool>) -> Self {
         self.is_told = is_told;
         self
@@ -225,29 +225,28 @@ impl std::fmt::Debug for WatchStream {
     }
 }
 
-/// A watch under way.
+/// Drives a running watch and resumes it after failures.
 struct Following {
     watch: Watch,
     position: Position,
     messages: Option<Streaming<v1::WatchResponse>>,
-    /// The next message is the first one of a first state.
+    /// Whether the next message starts the initial state.
     begins: bool,
-    /// A node took it once: then others may stand in.
+    /// Whether a node has ever accepted the watch. Errors before that are not retried here.
     has_begun: bool,
-    /// Since the last message.
+    /// Set from a failure until the next message.
     trouble: Option<Trouble>,
 }
 
-/// A watch that was lost and is not found again yet.
+/// The retry state of a watch that has lost its node.
 struct Trouble {
-    /// When whoever watches has to know.
+    /// The deadline after which the error is returned to the caller.
     until: Deadline,
     backoff: Backoff,
 }
 
-/// Where it goes on.
 enum Position {
-    /// As it was asked for.
+    /// Start as the caller requested.
     Begin,
     After(Token),
 }
@@ -272,7 +271,7 @@ impl Following {
             });
             let is_compacted = error.reason() == reason::COMPACTED;
             if is_compacted && self.watch.request.first_state {
-                // Nobody knows all that came after the last token.
+                // No node retains all changes after the last token.
                 self.position = Position::Begin;
             } else if !error.is_retryable() {
                 return Err(error);
@@ -284,7 +283,7 @@ impl Following {
         }
     }
 
-    /// The next one, from a node that is asked first if none is.
+    /// Returns the next message, opening the stream first if needed.
     async fn message(&mut self) -> Result<v1::WatchResponse, Error> {
         let messages = match &mut self.messages {
             Some(messages) => messages,
@@ -317,7 +316,7 @@ impl Following {
         } = &self.watch;
         let (token, first_state) = match &self.position {
             Position::After(token) => (Some(token.clone()), false),
-            // What is stored is read as any read of this session.
+            // The initial state has the same consistency as any read in this session.
             Position::Begin if request.first_state => {
                 let options = ReadOptions {
                     token: token.clone(),
@@ -339,7 +338,7 @@ impl Following {
             client.deadline(*timeout),
             &shared.patience,
         );
-        // Without a deadline of its own on the wire: it has no end.
+        // The stream is unbounded, so it has no gRPC deadline.
         let begun = call.run(|channel, _| {
             let request = tonic::Request::new(request.clone());
             async move { channel.cache().watch(request).await }
@@ -354,7 +353,7 @@ impl Following {
         let token = Some(token).filter(|_| !response.token.is_empty());
         if let Some(token) = &token {
             self.position = Position::After(token.clone());
-            // Who knows of a change reads nothing older. That time passes is nothing to wait for.
+            // Later reads must reflect a change that was seen, but need not wait for mere progress.
             if !response.events.is_empty() {
                 self.watch.client.see(token);
             }

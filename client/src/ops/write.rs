@@ -1,5 +1,5 @@
-//! Set, Touch, Delete and Invalidate: each a small builder that is awaited, with one request id over all
-//! its tries.
+//! Request builders for Set, Touch, Delete and Invalidate. All attempts of a request share one
+//! request ID.
 
 use std::time::Duration;
 
@@ -113,8 +113,8 @@ impl Set {
             mut request,
             timeout,
         } = self;
-        // Refused here only because it might not fit a message; the node's bound is the same or
-        // lower.
+        // Checked here only because the value might not fit in a message. The node's limit is the
+        // same or lower.
         if request.value.len() > VALUE_BYTES_MAX {
             let message = format!(
                 "the value has {} bytes; the limit is {VALUE_BYTES_MAX}",
@@ -283,8 +283,7 @@ impl IntoFuture for Invalidate {
 }
 
 impl Client {
-    /// A name for a mutation, if this client gives names. Waiting for one is part of the call's
-    /// time.
+    /// Allocates a request ID if they are enabled. Waiting for one counts against the deadline.
     pub(crate) async fn mutation(&self, deadline: Deadline) -> Result<Option<Mutation<'_>>, Error> {
         if !self.shared.request_ids {
             return Ok(None);

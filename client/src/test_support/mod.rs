@@ -1,5 +1,5 @@
-//! Real servers that answer by script, and the rules of routing and retrying held against them.
-//! Only for what no cluster can be made to say on demand; how a cluster behaves is tested with
+//! Scripted gRPC servers, and tests of routing and retries against them. Use them only for
+//! responses that a real cluster cannot produce on demand; cluster behaviour is tested with
 //! clusters.
 
 use std::{

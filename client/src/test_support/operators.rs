@@ -1,4 +1,4 @@
-//! What a scripted node tells operators, and a cluster of three that is well to begin with.
+//! The admin services of a scripted node, which initially report a healthy three-node cluster.
 
 use futures::{
     StreamExt as _,

@@ -1,5 +1,5 @@
-//! One call through its tries: a node, a connection, an answer or the decision what follows. Holds
-//! the deadline over all of it, and remembers whether any try may have happened.
+//! Runs one call: picks a node, connects, sends, and retries within the call's deadline. A mutation
+//! is never reported as not applied if any attempt may have been applied.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,44 +29,44 @@ pub(crate) struct Call<'a> {
     deadline: Deadline,
     patience: &'a Patience,
     backoff: Backoff,
-    /// Asked in this round.
+    /// The nodes tried in this round.
     tried: Vec<Arc<Node>>,
-    /// A connection was made in this round.
+    /// Whether any node was connected to in this round.
     asked: bool,
-    /// The longest pause a node asked for in this round.
+    /// The longest retry delay that a node requested in this round.
     pause_asked: Option<Duration>,
     overloaded: u32,
-    /// Rounds left in which nobody can be connected to.
+    /// The remaining rounds in which no node is reachable.
     unreachable_left: u32,
-    /// A try of this mutation ended without a word of what became of it.
+    /// Whether an attempt of this mutation ended with an unknown outcome.
     unknown: bool,
     last: Option<Error>,
 }
 
-/// What all calls of a client may do again, and what they have learned of that.
+/// The retry and hedging settings and state that all calls of a client share.
 pub(crate) struct Patience {
-    /// How often all nodes may be asked again.
+    /// The maximum number of retry rounds.
     pub(crate) retries: u32,
-    /// As `retries`, for rounds in which no node can be connected to.
+    /// The maximum number of retry rounds in which no node is reachable.
     pub(crate) unreachable_retries: u32,
     pub(crate) budget: Budget,
-    /// None: no read is asked of two nodes at once.
+    /// `None` disables hedged reads.
     pub(crate) hedging: Option<Hedging>,
-    /// How far behind a replica may be, if another is less.
+    /// The replica lag above which another replica is preferred.
     pub(crate) lag_max: Option<Duration>,
 }
 
-/// A read that is under way already, at the node that is asked first.
+/// A read whose first attempt was already sent.
 pub(crate) struct Begun<T> {
     pub(crate) node: Arc<Node>,
     pub(crate) generation: u64,
     pub(crate) at: Instant,
-    /// Of the time after which another node is asked too.
+    /// The part of the hedging delay that has already passed.
     pub(crate) waited: Duration,
     pub(crate) reply: BoxFuture<'static, Result<Response<T>, Status>>,
 }
 
-/// An answer to a read, which says how current it is.
+/// A read response that reports its replica's lag.
 pub(crate) trait FromReplica {
     fn replica(&self) -> Option<&v1::Replica>;
 }
@@ -106,7 +106,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// `send` sends the request over the channel given, with the time left as its deadline.
+    /// Runs the call. `send` makes one attempt on the given connection, with the remaining time.
     pub(crate) async fn run<T, F, S>(mut self, send: F) -> Result<T, Error>
     where
         F: Fn(Wire, Duration) -> S,
@@ -126,9 +126,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// As `run`, of a read that any replica answers from memory: one that takes long is asked of a
-    /// second node too, and what comes from a replica too far behind is given only if no other does
-    /// better.
+    /// Like `run`, for a read that any replica serves from memory. A slow attempt is hedged, and a
+    /// response from a lagging replica is returned only if no other node has a better one.
     pub(crate) async fn read<T, F, S>(
         mut self,
         mut begun: Option<Begun<T>>,
@@ -165,15 +164,15 @@ impl<'a> Call<'a> {
                     self.asked = true;
                     behind.get_or_insert(answer);
                 }
-                // There is an answer already: nothing is waited for.
+                // A lagging replica has already responded, so do not back off.
                 Err(error) if behind.is_some() => self.note(&node, &error),
                 Err(error) => self.failed(&node, error).await?,
             }
         }
     }
 
-    /// One node, and beside it another one if that takes longer than nearly all reads do: who
-    /// answered first, or failed last.
+    /// Sends to `first`, and also to a second node after the hedging delay. Returns the first
+    /// success or the last failure, with its node.
     async fn ask_two<T, F, S>(
         &mut self,
         first: Arc<Node>,
@@ -211,7 +210,7 @@ impl<'a> Call<'a> {
                     return (first.clone(), asked);
                 }
                 let standby = self.routes.standby(self.patience.lag_max, &self.tried);
-                // One that has fallen silent is not waited for, whatever that costs.
+                // Hedging a node in backoff does not need the budget.
                 if let Some(second) = standby.filter(|_| first.rests() || hedging.spend()) {
                     break second;
                 }
@@ -223,7 +222,7 @@ impl<'a> Call<'a> {
                     Ok(response) => (first.clone(), Ok(response)),
                     Err(error) => {
                         let asked = from_second.await;
-                        // Both failed: what the first one said is noted too.
+                        // Record this failure here; the caller sees only the second node's result.
                         self.routes.failed(&first, &error);
                         (second.clone(), asked)
                     }
@@ -254,7 +253,7 @@ impl<'a> Call<'a> {
         let mutation = self.kind.is_mutation();
         let connected = match node.at_hand() {
             Some(connected) => connected,
-            // Boxed: it is rare, and larger than all else that a call has.
+            // Boxed because connecting is rare and its future is larger than the rest of the call.
             None => Box::pin(self.connect(node)).await?,
         };
         let left = self.deadline.left();
@@ -270,7 +269,7 @@ impl<'a> Call<'a> {
         self.hear(node, connected.generation, began, sent).await
     }
 
-    /// Leaves half of the time to other nodes, if there are any.
+    /// Connects, leaving half of the remaining time for other nodes if there are any.
     async fn connect(&self, node: &Node) -> Result<Connected, Error> {
         let limit = match self.routes.has_other(self.kind, &self.tried) {
             true => self.deadline.left() / 2,
@@ -282,7 +281,7 @@ impl<'a> Call<'a> {
         connected.map_err(|why| Error::connect(node.address(), &why, self.kind.is_mutation()))
     }
 
-    /// What a node says that was asked, if it says it in time.
+    /// Waits for the response to an attempt, and updates the node's health.
     async fn hear<T>(
         &self,
         node: &Arc<Node>,
@@ -292,8 +291,8 @@ impl<'a> Call<'a> {
     ) -> Result<Response<T>, Error> {
         let mutation = self.kind.is_mutation();
         let left = self.deadline.left();
-        // A read gives a silent node half of its time. A mutation stays: a cut would turn the
-        // node's `no` into our `unknown`.
+        // A read gives an unresponsive node half of its time. A mutation waits, because giving up
+        // would turn the node's "not applied" into "unknown".
         let limit = match !mutation && self.routes.has_other(self.kind, &self.tried) {
             true => left / 2,
             false => left,
@@ -333,12 +332,11 @@ impl<'a> Call<'a> {
         response.into_inner()
     }
 
-    /// Ok if another try follows.
+    /// Handles a failed attempt. Returns `Ok` if another attempt follows.
     async fn failed(&mut self, node: &Arc<Node>, error: Error) -> Result<(), Error> {
         self.note(node, &error);
         let verdict = self.kind.verdict(&error, self.overloaded);
-        // A node's word says more than a connection refused elsewhere, and than the end of the time
-        // in a read's next try.
+        // Keep a node's error in preference to a later connection failure or read timeout.
         let says_less = match error {
             Error::Connect { .. } => verdict != Verdict::GiveUp,
             Error::Deadline { .. } => !self.kind.is_mutation(),
@@ -352,7 +350,7 @@ impl<'a> Call<'a> {
             Verdict::GiveUp => Err(self.settled()),
             Verdict::Elsewhere if self.deadline.left().is_zero() => Err(self.settled()),
             Verdict::Elsewhere => Ok(()),
-            // What is too much already is not made more.
+            // Do not retry against an overloaded node once the budget is spent.
             Verdict::After(_) if is_overload && !self.patience.budget.spend() => {
                 Err(self.settled())
             }
@@ -364,7 +362,7 @@ impl<'a> Call<'a> {
     }
 
     fn note(&mut self, node: &Arc<Node>, error: &Error) {
-        // Of `CONNECT` nothing was sent.
+        // A connection failure means that nothing was sent.
         self.asked |= !matches!(error, Error::Connect { .. });
         match error {
             Error::Overloaded { .. } => self.overloaded += 1,
@@ -377,10 +375,10 @@ impl<'a> Call<'a> {
         self.unknown |= self.kind.is_mutation() && error.applied() == Applied::Unknown;
     }
 
-    /// Ok after a pause; the last error at once if no pause is left or the time would run out in
-    /// it.
+    /// Backs off before the next round. Returns the last error immediately if no rounds are left or
+    /// the deadline would pass during the delay.
     async fn next_round(&mut self) -> Result<(), Error> {
-        // Nobody knows it any more: that does not change.
+        // Every node has discarded the position, and retrying cannot change that.
         if matches!(self.last, Some(Error::OutOfRange { .. })) {
             return Err(self.settled());
         }
@@ -406,7 +404,7 @@ impl<'a> Call<'a> {
         Ok(())
     }
 
-    /// The error to report. It never says `no` of a mutation of which any try may have happened.
+    /// Returns the error to report, with an unknown outcome if any attempt may have been applied.
     fn settled(&mut self) -> Error {
         let nothing_sent = self.kind.is_mutation().then_some(Applied::No);
         let error = self
@@ -422,7 +420,7 @@ impl<'a> Call<'a> {
 }
 
 impl Routes {
-    /// What a failure says of whom to ask next.
+    /// Updates the routes after a failed attempt.
     fn failed(&self, node: &Arc<Node>, error: &Error) {
         if matches!(error, Error::Deadline { .. }) {
             self.doubt(node);
@@ -436,7 +434,7 @@ impl Routes {
     }
 }
 
-/// Remembers what the node said of its replica, and whether that is more than is allowed.
+/// Records the replica's lag and returns true if it exceeds `lag_max`.
 fn is_behind<T: FromReplica>(answer: &T, node: &Arc<Node>, lag_max: Option<Duration>) -> bool {
     let Some(lag_max) = lag_max else { return false };
     let lag = answer.replica().and_then(|replica| replica.replica_lag_ms);

@@ -1,5 +1,4 @@
-//! One connection as calls use it: with the credentials that go with each, and the streams that small
-//! calls share.
+//! A connection to one node, with its credentials and the Exchange streams that batch small calls.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,10 +14,10 @@ use crate::transport::{
     stub::{Channel, timed},
 };
 
-/// A larger value goes by itself: the other calls would wait for it.
+/// A larger Set is sent as a unary RPC, so that it does not delay the other calls in a batch.
 const SMALL_BYTES: usize = 16 << 10;
 
-/// Cheap to clone.
+/// A connection handle that is cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Wire(Arc<Connection>);
 
@@ -37,12 +36,12 @@ impl Wire {
         }))
     }
 
-    /// For a call of its own.
+    /// Returns the channel for RPCs that bypass Exchange.
     pub(crate) fn channel(&self) -> Channel {
         self.0.channel.clone()
     }
 
-    /// A stub of the cache service, for a call of its own.
+    /// Returns a cache service stub for RPCs that bypass Exchange.
     pub(crate) fn cache(&self) -> CacheServiceClient<Channel> {
         stub::cache(self.channel())
     }
@@ -51,12 +50,12 @@ impl Wire {
         self.0.credentials.is_traced()
     }
 
-    /// In whose trace a call is.
+    /// Returns the current W3C `traceparent`, or an empty string.
     pub(crate) fn trace_parent(&self) -> String {
         self.0.credentials.trace_parent().unwrap_or_default()
     }
 
-    /// Sends a call over a stream that small ones share, if there is one.
+    /// Sends a call over an Exchange stream, or returns it if it must be a unary RPC.
     #[inline]
     pub(crate) fn share(&self, call: Call, left: Duration) -> Sent {
         match &call {
@@ -71,7 +70,7 @@ impl Wire {
     }
 }
 
-/// The calls that may share a stream. A response with a star is in a box.
+/// Defines a method for each call that Exchange can carry. `[*]` marks a boxed response.
 macro_rules! shared {
     ($($method:ident: $kind:ident($request:ty) -> [$($star:tt)?] $response:ty);+) => {
         impl Wire {$(
@@ -93,8 +92,8 @@ macro_rules! shared {
                         let Call::$kind(request) = *call else {
                             unreachable!("a call comes back as it was");
                         };
-                        // In a place of its own: few calls need it, and it is several times as large as all
-                        // else that a call has.
+                        // Boxed because few calls need this future, and it is several times larger
+                        // than the rest of the call.
                         Box::pin(self.cache().$method(timed(request, left))).await
                     }
                 }

@@ -1,4 +1,4 @@
-//! One call's total time: every try gets what is left of it.
+//! A call's deadline, which all of its attempts share.
 
 use std::time::Duration;
 
@@ -10,8 +10,7 @@ pub(crate) struct Deadline {
     total: Duration,
 }
 
-/// The client's only clock: real time spent waiting for the network, monotonic, never compared with
-/// anything of a node's.
+/// Reads the client's only clock. It is monotonic and is never compared with a node's clock.
 #[allow(
     clippy::disallowed_methods,
     reason = "a deadline of real waiting on the network; the client has no Clock handed down, and depends on no raft"
@@ -21,7 +20,7 @@ pub(crate) fn now() -> Instant {
 }
 
 impl Deadline {
-    /// A longer time than a century is cut to it, so that adding cannot overflow.
+    /// Starts a deadline. `total` is capped at a century, so that adding it cannot overflow.
     pub(crate) fn after(total: Duration) -> Self {
         const CENTURY: Duration = Duration::from_secs(100 * 366 * 86_400);
         Self {

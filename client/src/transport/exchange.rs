@@ -1,16 +1,13 @@
-//! Many small calls over one stream of a connection, or a few: what a call of its own costs is shared by
-//! all that are under way.
+//! Batches small calls over a connection's Exchange streams, to amortize the cost of an RPC.
 //!
 //! ```text
-//! call ─► queue ─► one message with all that is queued ─► node ─► one message with all that is done ─► call
+//! call ─► queue ─► one message with all queued calls ─► node ─► one message with all ready replies ─► call
 //! ```
-//! Who has enough to do with one stream begins another: while the calls of one are carried out, those of
-//! the other are sent.
+//! When one stream is busy another is opened, so that sending overlaps with the node's work.
 //!
-//! The first calls over a connection go by themselves, and so do all until the node has answered an
-//! empty message: neither an older node nor a proxy that holds streams back costs a call anything.
-//! Promises that a call is sent once, here or by itself, and that none waits for a stream that has
-//! ended. Must never know what becomes of a failed call.
+//! The first calls on a connection are unary RPCs, as are all calls until the node has responded to
+//! an empty message. An older node or a buffering proxy therefore delays no call. Each call is sent
+//! once, batched or unary, and never waits on a stream that has ended. Callers handle retries.
 
 use std::{
     pin::Pin,
@@ -39,90 +36,89 @@ use crate::{
     types::answer::Position,
 };
 
-/// Calls under way on one stream; more go by themselves.
+/// The maximum calls in flight on one stream. Further calls are unary RPCs.
 const UNDER_WAY_MAX: usize = 2048;
-/// Of one message. The node takes no more.
+/// The maximum calls in one message, which is also the node's limit.
 const CALLS_MAX: usize = 1024;
-/// A connection that has carried so many calls is worth a stream.
+/// The number of unary calls on a connection before a stream is opened.
 const CALLS_BEFORE: u32 = 4;
 
-/// After one that the node did not answer on.
+/// The delay before reopening a stream that failed before its first response.
 const REST: Duration = Duration::from_secs(1);
-/// Streams of one connection.
+/// The maximum streams per connection.
 const STREAMS_MAX: usize = 4;
-/// So many calls under way are worth another stream: fewer would share less.
+/// The calls in flight at which another stream is opened. With fewer, batches would be smaller.
 const UNDER_WAY_ENOUGH: usize = 64;
 
-/// The streams of one connection, if there are any.
+/// The Exchange streams of one connection.
 #[derive(Default)]
 pub(crate) struct Exchange([Arc<Line>; STREAMS_MAX]);
 
-/// One stream, and the next when it has ended.
+/// Holds at most one stream, and replaces it when it ends.
 #[derive(Default)]
 struct Line {
     state: Mutex<State>,
-    /// For who chooses among lines without a lock.
+    /// Mirrors `state`, so that a slot can be chosen without locking.
     is_open: AtomicBool,
     under_way: AtomicUsize,
 }
 
 enum State {
-    /// So many calls went by themselves.
+    /// No stream yet. Counts the unary calls so far.
     Counting(u32),
-    /// The node has not answered on it yet.
+    /// Waiting for the node's first response.
     Begun(Arc<Stream>),
     Open(Arc<Stream>),
-    /// It ended before the node answered on it.
+    /// The stream ended before the node's first response.
     Resting {
         until: Instant,
     },
-    /// This node, or what is in between, has none.
+    /// The node, or a proxy in between, does not support Exchange.
     Refused,
 }
 
-/// One stream, from its beginning to its end.
 #[derive(Default)]
 struct Stream(Mutex<Calls>);
 
 #[derive(Default)]
 struct Calls {
     queue: Vec<v1::ExchangeCall>,
-    /// By the ids of their calls.
+    /// The reply channels, indexed by call ID.
     waiting: Vec<Option<oneshot::Sender<Outcome>>>,
     free_ids: Vec<u64>,
     sender: Option<Waker>,
-    /// Callers that were answered since the last message was sent: many of them are about to call again.
+    /// The callers that got a reply since the last message was sent. Many are about to call again.
     woken: usize,
     is_greeted: bool,
-    /// Nothing more is sent on it than is queued.
+    /// The stream sends the queued calls but accepts no more.
     is_closing: bool,
 }
 
-/// What is sent on a stream: all that is queued, whenever the connection takes a message.
+/// The outgoing half of a stream. Yields all queued calls whenever the connection can send.
 struct Sending(Arc<Stream>);
 
-/// The reply to one call: a future of it.
+/// A future for the reply to one call.
 pub(crate) enum Asked {
     Waiting(oneshot::Receiver<Outcome>),
-    /// It has come, and is not taken yet.
+    /// The reply has arrived but was not consumed.
     Replied(Option<Box<Outcome>>),
 }
 
-/// What became of a call that was to be sent.
+/// The result of offering a call to Exchange.
 pub(crate) enum Sent {
     Shared(Asked),
-    /// No stream takes it: it is to go by itself.
+    /// No stream accepted the call, so the caller must send it as a unary RPC.
     Alone(Box<Call>),
 }
 
 pub(crate) type Outcome = Result<Replied, Status>;
 
 pub(crate) enum Replied {
-    /// To a Get, which has the rest of its response in common with others.
+    /// The reply to a Get, which shares its replica and token with the rest of the message.
     Answer(v1::Answer, Arc<Position>),
     Other {
         reply: Reply,
-        /// Empty if the node that was asked leads.
+        /// The leader's address, or empty if the responding node is the leader.
         leader: String,
     },
 }
@@ -146,7 +142,7 @@ impl Exchange {
         let Some(stream) = line.open(channel) else {
             return Sent::Alone(Box::new(call));
         };
-        // Before it can be answered.
+        // Count the call before its reply can arrive.
         line.under_way.fetch_add(1, Ordering::Relaxed);
         let sent = stream.send(call, traceparent(), left);
         if matches!(sent, Sent::Alone(_)) {
@@ -155,7 +151,8 @@ impl Exchange {
         sent
     }
 
-    /// The first open one that has less than enough to do; else the one that has least, and another is begun.
+    /// Returns the first open slot that is not busy, or else the least busy one while another
+    /// opens.
     fn line(&self, channel: &Channel) -> &Arc<Line> {
         let [first, ..] = &self.0;
         let (mut least, mut closed) = (None, None);
@@ -183,7 +180,7 @@ impl Exchange {
 }
 
 impl Line {
-    /// The stream, if calls can go over it; begins one where that is worth it.
+    /// Returns the stream if it is open. Otherwise opens one after enough unary calls.
     fn open(self: &Arc<Self>, channel: &Channel) -> Option<Arc<Stream>> {
         let mut state = self.state.lock();
         match &mut *state {
@@ -194,7 +191,7 @@ impl Line {
         None
     }
 
-    /// Unless there is one already, or can be none now.
+    /// Opens a stream, unless the slot has one, is in backoff or is unsupported.
     fn begin(self: &Arc<Self>, state: &mut State, channel: &Channel) {
         let may_begin = match state {
             State::Counting(_) => true,
@@ -245,7 +242,7 @@ impl Line {
         Ok(())
     }
 
-    /// Unless another stream is the one by now.
+    /// Changes the state, unless the slot's stream is no longer `of`.
     fn change(&self, of: &Arc<Stream>, to: impl FnOnce(&State) -> State) {
         let mut state = self.state.lock();
         if let State::Begun(stream) | State::Open(stream) = &*state
@@ -276,7 +273,7 @@ impl Stream {
         calls.waiting[id as usize] = Some(sender);
         calls.queue.push(v1::ExchangeCall {
             id,
-            // Less than a millisecond would mean as long as the node likes.
+            // A timeout of 0 would leave the deadline to the node.
             timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1),
             traceparent,
             call: Some(call),
@@ -289,7 +286,7 @@ impl Stream {
         Sent::Shared(Asked::Waiting(receiver))
     }
 
-    /// Returns how many of its calls this was to.
+    /// Delivers a message's replies and returns the number of calls completed.
     fn replied(&self, message: v1::ExchangeResponse) -> usize {
         let v1::ExchangeResponse {
             replies,
@@ -302,7 +299,7 @@ impl Stream {
             token,
             came_at: now(),
         });
-        // Nobody is woken under the lock: the first thing he does is to send his next call.
+        // Wake callers outside the lock, because each will immediately send its next call.
         let callers: Vec<_> = {
             let mut calls = self.0.lock();
             replies.iter().map(|reply| calls.finish(reply.id)).collect()
@@ -317,7 +314,7 @@ impl Stream {
                 Some(Reply::Answer(answer)) => Ok(Replied::Answer(answer, position.clone())),
                 Some(reply) => Ok(Replied::Other { reply, leader }),
             };
-            // Who does not wait any more has its answer from elsewhere, or none.
+            // The caller may have used another node's response, or given up.
             let _ = waiting.send(outcome);
         }
         answered
@@ -333,7 +330,7 @@ impl Stream {
         }
     }
 
-    /// Nothing more comes of it. Returns how many calls had no reply.
+    /// Closes the stream, fails its pending calls and returns their number.
     fn end(&self, why: Status) -> usize {
         self.close();
         let mut calls = self.0.lock();
@@ -348,7 +345,7 @@ impl Stream {
 }
 
 impl Calls {
-    /// Who waits for the call with this id, which is free from now on.
+    /// Frees a call ID and returns its reply channel.
     fn finish(&mut self, id: u64) -> Option<oneshot::Sender<Outcome>> {
         let waiting = self.waiting.get_mut(id as usize)?.take()?;
         self.free_ids.push(id);
@@ -373,15 +370,15 @@ impl futures::Stream for Sending {
             calls.sender = Some(context.waker().clone());
             return Poll::Pending;
         }
-        // The runtime runs this task right after the first caller that wakes it, ahead of all the others
-        // that are ready to run. It goes behind them once, as grpc-go's writer does; nothing is waited for.
+        // The runtime polls this task right after the first caller wakes it, ahead of the other
+        // ready callers. Yield once so that they can join the batch, as grpc-go's writer does.
         if std::mem::take(&mut calls.woken) > calls.queue.len() {
             drop(calls);
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
         let calls = match calls.queue.len() {
-            // The next message will have about as many.
+            // The next batch is likely to have a similar size.
             queued @ ..=CALLS_MAX => {
                 std::mem::replace(&mut calls.queue, Vec::with_capacity(queued))
             }
@@ -392,7 +389,7 @@ impl futures::Stream for Sending {
 }
 
 impl Asked {
-    /// Takes back what it has given.
+    /// Puts a reply back, so that the next poll returns it.
     pub(crate) fn give_back(&mut self, outcome: Outcome) {
         *self = Self::Replied(Some(Box::new(outcome)));
     }
@@ -418,7 +415,7 @@ impl Future for Asked {
 }
 
 impl Replied {
-    /// As a call of its own would have it.
+    /// Converts the reply to the response of the equivalent unary RPC.
     pub(crate) fn into_response(self) -> Response<Reply> {
         let (reply, leader) = match self {
             Self::Other { reply, leader } => (reply, leader),
@@ -443,7 +440,7 @@ impl Replied {
     }
 }
 
-/// As a call of its own would have it.
+/// Converts the error to the status of the equivalent unary RPC.
 fn status_of(error: v1::KeyError) -> Status {
     let mut metadata = error.metadata;
     if !error.upstream.is_empty() {

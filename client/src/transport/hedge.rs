@@ -1,5 +1,5 @@
-//! When a read that takes long is asked of a second node too, and how often that may be. Decides only;
-//! sends nothing. The first answer counts (Dean and Barroso, "The Tail at Scale").
+//! Decides when a slow read is also sent to a second node, and limits how often. The first response
+//! wins (Dean and Barroso, "The Tail at Scale").
 
 use std::{
     sync::atomic::{AtomicI64, AtomicU64, Ordering},
@@ -8,18 +8,18 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// Of the latest reads, 19 of 20 were faster than the delay.
+/// The number of recent latencies whose 95th percentile is the hedging delay.
 const TIMES: usize = 256;
-/// The delay is found anew after so many.
+/// The delay is recomputed after this many reads.
 const MEASURED_EVERY: usize = 32;
-/// Until there are enough times.
+/// The delay until there are enough samples.
 const DELAY_FIRST: Duration = Duration::from_millis(50);
-/// Less than a timer can tell apart.
+/// The timer cannot resolve shorter delays.
 const DELAY_MIN: Duration = Duration::from_millis(2);
-/// What a read adds to what may be spent, in hundredths of a second question: 5 % more load.
+/// The credit that each read earns, in hundredths of a hedged request: 5% more load.
 const EARNED: i64 = 5;
 const COST: i64 = 100;
-/// Saved for the moment when a node falls silent under many reads at once.
+/// The maximum credit, which covers a node that stalls with many reads in flight.
 const SAVED_MAX: i64 = 100 * COST;
 const SAVED_FIRST: i64 = 10 * COST;
 
@@ -48,13 +48,13 @@ impl Default for Hedging {
 }
 
 impl Hedging {
-    /// How long one node is given before another is asked too.
+    /// Returns how long to wait for one node before hedging.
     pub(crate) fn delay(&self) -> Duration {
         Duration::from_micros(self.delay_us.load(Ordering::Relaxed))
     }
 
-    /// A read took so long at the node that was asked first; at least so long, if another one was
-    /// faster: left out, the slow ones would make the delay ever shorter.
+    /// Records a read's latency at the first node, or a lower bound if the hedge won. Leaving out
+    /// slow reads would make the delay shrink continuously.
     pub(crate) fn took(&self, time: Duration) {
         let saved = self.saved.load(Ordering::Relaxed);
         if saved < SAVED_MAX {
@@ -77,7 +77,7 @@ impl Hedging {
         }
     }
 
-    /// Whether a second node may be asked.
+    /// Spends the credit for one hedged request. Returns false if there is not enough.
     pub(crate) fn spend(&self) -> bool {
         let spent = |saved: i64| (saved >= COST).then_some(saved - COST);
         self.saved

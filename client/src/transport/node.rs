@@ -1,5 +1,4 @@
-//! One node as a client knows it: its address, the connection to it, and how it answered lately. Knows
-//! nothing of other nodes, or of requests.
+//! The client's view of one node: its address, connection, latency and recent failures.
 
 use std::{
     sync::{
@@ -25,30 +24,30 @@ use crate::{
 
 pub(crate) const HTTP: &str = "http://";
 pub(crate) const HTTPS: &str = "https://";
-/// A node rests this long after its first failed connection, twice as long after each further one.
+/// The backoff after a node's first failure. It doubles with each further failure.
 const REST_FIRST: Duration = Duration::from_millis(250);
 const REST_MAX: Duration = Duration::from_secs(10);
-/// While a call waits, its connection is probed this often and given up when a probe stays
-/// unanswered for so long: a frozen node must not eat a call's whole time.
+/// The HTTP/2 keepalive interval and timeout while a call waits, so that a frozen node cannot use
+/// up the call's deadline.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Others were faster so often in a row, though they were asked later: it does not answer.
+/// A node that loses this many hedged reads in a row is put in backoff.
 const OUTRUN_MAX: u32 = 3;
-/// A replica that was too far behind is asked again after this.
+/// How long a lagging replica is avoided.
 const LAG_HOLDS: Duration = Duration::from_secs(1);
 
 pub(crate) struct Node {
     address: String,
     pub(crate) endpoint: Endpoint,
     credentials: Credentials,
-    /// Only heard of: it may be an address that cannot be reached from here.
+    /// Whether the address was discovered instead of configured, and so may be unreachable.
     learned: bool,
     link: Mutex<Link>,
-    /// One connection attempt at a time; the others wait for its outcome.
+    /// Serializes connection attempts. Other callers wait for the outcome.
     dialing: tokio::sync::Mutex<()>,
-    /// What a round trip takes, in µs; 0 if unknown.
+    /// The smoothed round-trip time in µs, or 0 if unknown.
     time_us: AtomicU64,
-    /// Reads in a row that another node answered first, though it was asked later.
+    /// The number of consecutive hedged reads that this node lost.
     outrun: AtomicU32,
 }
 
@@ -59,22 +58,21 @@ struct Link {
     generation: u64,
     failures: u32,
     rests_until: Option<Instant>,
-    /// How far behind its replica was, and when it said so.
+    /// The replica's last reported lag, and the time of the report.
     lag: Option<(Duration, Instant)>,
 }
 
-/// What a call can expect of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reach {
-    /// Connected, or an endpoint that has never failed.
+    /// Connected, or a configured endpoint that has never failed.
     AtHand,
-    /// It failed before, or was only heard of.
+    /// Not connected, and either failed earlier or was only discovered.
     Doubtful,
-    /// It failed just now.
+    /// Failed recently.
     Resting,
 }
 
-/// A connection in use.
+/// A connection and its generation.
 pub(crate) struct Connected {
     pub(crate) wire: Wire,
     pub(crate) generation: u64,
@@ -121,7 +119,7 @@ impl Node {
         let endpoint =
             Endpoint::from_shared(format!("{scheme}{address}")).map_err(|_| invalid())?;
         let uri = endpoint.uri();
-        // The whole of it is host and port: no path, no user, no other scheme hidden in the host.
+        // Accept only host and port: no path, user or second scheme.
         let plain = uri
             .authority()
             .is_some_and(|authority| authority.as_str() == address && !address.contains('@'));
@@ -134,8 +132,8 @@ impl Node {
         let endpoint = endpoint
             .user_agent(concat!("holdfast-client/", env!("CARGO_PKG_VERSION")))
             .map_err(|_| invalid())?
-            // For the connection that tonic makes anew by itself when an idle one was lost; ours is
-            // bounded by the call too.
+            // Applies when tonic reconnects by itself after losing an idle connection. Our own
+            // attempts are also bounded by the call's deadline.
             .connect_timeout(connect_timeout)
             .max_frame_size(FRAME_BYTES_MAX)
             .http2_keep_alive_interval(PROBE_EVERY)
@@ -161,7 +159,7 @@ impl Node {
         &self.address
     }
 
-    /// The connection, made if there is none. The error is in words.
+    /// Returns the connection, connecting first if needed. The error is a human-readable cause.
     pub(crate) async fn connected(&self, limit: Duration) -> Result<Connected, String> {
         if let Some(connected) = self.current() {
             return Ok(connected);
@@ -176,8 +174,8 @@ impl Node {
         }
     }
 
-    /// The connection was lost. The next call makes a new one, and knows for sure whether that
-    /// succeeded.
+    /// Drops a lost connection, so that the next call reconnects explicitly and can tell a
+    /// connection failure from a lost request.
     pub(crate) fn lost(&self, generation: u64) {
         let mut link = self.link.lock();
         if link.generation == generation {
@@ -185,8 +183,8 @@ impl Node {
         }
     }
 
-    /// `failures` as they were before waiting for a neighbour's attempt: if that failed meanwhile,
-    /// so has this one.
+    /// Connects. `failures` is the count before waiting for a concurrent attempt; if that attempt
+    /// failed, this one fails too.
     async fn dial(&self, failures: u32) -> Result<Connected, String> {
         let _one_at_a_time = self.dialing.lock().await;
         if let Some(connected) = self.current() {
@@ -195,7 +193,7 @@ impl Node {
         if self.link.lock().failures > failures {
             return Err("a concurrent connection attempt failed".to_owned());
         }
-        // Names are resolved again each time.
+        // Each attempt resolves the host name again.
         let began = now();
         match self.endpoint.connect().await {
             Ok(channel) => {
@@ -217,7 +215,7 @@ impl Node {
         })
     }
 
-    /// The connection, if there is one and nothing speaks against it.
+    /// Returns the connection if there is one and the node has not failed since it last responded.
     pub(crate) fn at_hand(&self) -> Option<Connected> {
         let link = self.link.lock();
         let wire = link.wire.as_ref().filter(|_| link.rests_until.is_none());
@@ -259,7 +257,7 @@ impl Node {
         }
     }
 
-    /// At most one at a time, and no longer than a call would wait.
+    /// Starts a connection attempt of at most `limit`, unless one is in progress.
     pub(crate) fn dial_in_background(self: &Arc<Self>, limit: Duration) {
         if self.dialing.try_lock().is_err() {
             return;
@@ -268,9 +266,9 @@ impl Node {
         tokio::spawn(async move { drop(node.connected(limit).await) });
     }
 
-    // ---- how it answers ----
+    // ---- latency and health ----
 
-    /// It has answered, after so long.
+    /// Records a successful response and its latency, and ends any backoff.
     pub(crate) fn answered(&self, took: Duration) {
         self.took(took);
         if self.outrun.load(Ordering::Relaxed) > 0 {
@@ -281,8 +279,8 @@ impl Node {
         }
     }
 
-    /// Quick to believe that it is near, and slow to believe that it is far: most of what takes long
-    /// is work, and no distance.
+    /// Updates the round-trip estimate. It falls quickly and rises slowly, because most slow
+    /// responses are due to work, not distance.
     fn took(&self, took: Duration) {
         let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
         let known = self.time_us.load(Ordering::Relaxed);
@@ -294,37 +292,37 @@ impl Node {
         self.time_us.store(time.max(1), Ordering::Relaxed);
     }
 
-    /// None if it was never asked.
+    /// Returns the round-trip estimate, or `None` if there is no sample.
     pub(crate) fn time(&self) -> Option<Duration> {
         let time = self.time_us.load(Ordering::Relaxed);
         (time > 0).then(|| Duration::from_micros(time))
     }
 
-    /// Another node has answered first, though it was asked later.
+    /// Records that this node lost a hedged read.
     pub(crate) fn was_outrun(&self) {
         if self.outrun.fetch_add(1, Ordering::Relaxed) + 1 >= OUTRUN_MAX && !self.rests() {
             self.rest();
         }
     }
 
-    /// What it said of its replica; None: that does not know.
+    /// Records the replica's lag. An unknown lag counts as unbounded.
     pub(crate) fn lags(&self, lag: Option<Duration>) {
         self.link.lock().lag = Some((lag.unwrap_or(Duration::MAX), now()));
     }
 
-    /// Its replica was further behind just now than somebody allows.
+    /// Returns true if the replica recently reported more than the allowed lag.
     pub(crate) fn is_behind(&self, allowed: Option<Duration>) -> bool {
         let Some(allowed) = allowed else { return false };
         let lag = self.link.lock().lag;
         lag.is_some_and(|(lag, at)| lag > allowed && now() < at + LAG_HOLDS)
     }
 
-    /// It could not be connected to, or does not answer.
+    /// Puts the node in backoff because it is unreachable or unresponsive.
     pub(crate) fn rest(&self) {
         let mut link = self.link.lock();
-        // 2^6 x REST_FIRST is beyond REST_MAX.
+        // 2^6 x BACKOFF_FIRST exceeds BACKOFF_MAX.
         let rest = (REST_FIRST * (1 << link.failures.min(6))).min(REST_MAX);
-        // So that its next answer ends it.
+        // A nonzero count makes the next response end the backoff.
         self.outrun.fetch_max(1, Ordering::Relaxed);
         link.failures = link.failures.saturating_add(1);
         link.rests_until = Some(now() + rest);

@@ -1,5 +1,5 @@
-//! What is safe to send again, how long to wait before, and how much of it there may be. Decides only;
-//! sends nothing.
+//! The retry rules: which failures are safe to retry, the backoff between rounds, and the
+//! client-wide retry budget.
 
 use std::time::Duration;
 
@@ -12,37 +12,37 @@ use crate::{
     transport::deadline::now,
 };
 
-/// First pause between two rounds over the endpoints; an election usually takes a few of them.
+/// The first delay between rounds over the endpoints. An election usually takes a few rounds.
 const BACKOFF_FIRST: Duration = Duration::from_millis(25);
-/// Longest pause of our own making.
+/// The longest delay, unless a node requests a longer one.
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// Tries of one call that a full node may refuse: more of the same is not what it needs.
+/// The number of overload rejections after which a call gives up.
 const OVERLOADED_MAX: u32 = 3;
 
-/// All calls of a client together may begin so many more rounds for each call that is answered, …
+/// The retry rounds that each successful call adds to the budget.
 const EARNED: f64 = 0.2;
-/// … and so many a second though none is, …
+/// The retry rounds added per second, even if no call succeeds.
 const EARNED_A_SECOND: f64 = 10.0;
-/// … saved up to so many.
+/// The maximum rounds in the budget.
 const SAVED_MAX: f64 = 100.0;
 
-/// What one call may do again.
+/// Classifies a call by whether it is safe to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Changes nothing.
     Read,
-    /// A mutation with a request id: however often it is sent, it happens once.
+    /// A mutation with a request ID, which is applied at most once however often it is sent.
     NamedWrite,
-    /// A mutation that would happen again if it were sent again.
+    /// A mutation that a retry would apply again.
     Write,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     GiveUp,
-    /// At once, on another node; after a pause if all have been asked.
+    /// Try the next node immediately, or back off if all have been tried.
     Elsewhere,
-    /// The node said when.
+    /// Retry after the delay that the node requested.
     After(Duration),
 }
 
@@ -51,21 +51,21 @@ impl Kind {
         self != Self::Read
     }
 
-    /// Whether a try that may have happened can be followed by another.
+    /// Returns true if an attempt with an unknown outcome may be retried.
     pub(crate) fn repeats_safely(self) -> bool {
         self != Self::Write
     }
 
-    /// What to do after a try has failed with `error`; `overloaded` counts the refusals of full
-    /// nodes so far, this one too.
+    /// Decides what follows a failed attempt. `overloaded` counts the overload rejections so far,
+    /// including this one.
     pub(crate) fn verdict(self, error: &Error, overloaded: u32) -> Verdict {
         if self.is_mutation() && error.applied() == Applied::Unknown && !self.repeats_safely() {
             return Verdict::GiveUp;
         }
         match error {
             Error::Connect { .. } => Verdict::Elsewhere,
-            // The cluster as a whole cannot, until then; any other cause is the node's own, and
-            // another may answer now.
+            // These reasons affect the whole cluster. Any other is local to the node, so another
+            // node may respond now.
             Error::Unavailable {
                 retry_after: Some(after),
                 ..
@@ -73,23 +73,23 @@ impl Kind {
                 Verdict::After(*after)
             }
             Error::Unavailable { .. } => Verdict::Elsewhere,
-            // Only when it says when, and then not for long: a crowd that comes back at once keeps
-            // a full node full.
+            // Retry only after a suggested delay, and only a few times: immediate retries would
+            // keep the node overloaded.
             Error::Overloaded {
                 retry_after: Some(after),
                 ..
             } if overloaded < OVERLOADED_MAX => Verdict::After(*after),
-            // What one node does not know any more, another may.
+            // Another node may still retain the changes.
             Error::OutOfRange { .. } if error.reason() == reason::COMPACTED => Verdict::Elsewhere,
-            // The node's share of the time; what is left of the call's may do elsewhere.
+            // The node's share of the deadline passed, but the rest may suffice elsewhere.
             Error::Deadline { .. } if self == Self::Read => Verdict::Elsewhere,
             _ => Verdict::GiveUp,
         }
     }
 }
 
-/// Pauses that double, each with half of it left to chance so that callers who failed together do
-/// not return together.
+/// Exponential backoff with up to 50% jitter, so that callers that failed together do not retry
+/// together.
 pub(crate) struct Backoff {
     rounds_left: u32,
     next: Duration,
@@ -103,7 +103,7 @@ impl Backoff {
         }
     }
 
-    /// None when the rounds are used up.
+    /// Returns the next delay, or `None` if no rounds are left.
     pub(crate) fn pause(&mut self) -> Option<Duration> {
         self.rounds_left = self.rounds_left.checked_sub(1)?;
         let pause = self.next;
@@ -111,12 +111,12 @@ impl Backoff {
         Some(pause.mul_f64(rand::random_range(0.5..=1.0)))
     }
 
-    /// Too much is asked again: from now on the longest pauses.
+    /// Switches to the longest delay, for when the retry budget is spent.
     pub(crate) fn slow_down(&mut self) {
         self.next = BACKOFF_MAX;
     }
 
-    /// What a node asked for, and up to a quarter more.
+    /// Like `pause`, but returns the delay that a node requested plus up to 25% jitter.
     pub(crate) fn pause_asked(&mut self, asked: Duration) -> Option<Duration> {
         self.rounds_left = self.rounds_left.checked_sub(1)?;
         Some(
@@ -129,8 +129,8 @@ impl Backoff {
     }
 }
 
-/// What all calls of a client may ask again: so that a cluster in trouble is not asked many times as
-/// much. Once it is used up, who waits for a leader asks seldom, and who met a full node gives up.
+/// Limits the retries of all calls of a client, so that they do not multiply the load on a
+/// struggling cluster. Once it is spent, calls use the longest backoff and do not retry overload.
 pub(crate) struct Budget(Mutex<Saved>);
 
 struct Saved {
@@ -148,13 +148,13 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// A call was answered.
+    /// Records a successful call.
     pub(crate) fn earn(&self) {
         let mut saved = self.0.lock();
         saved.rounds = (saved.rounds + EARNED).min(SAVED_MAX);
     }
 
-    /// Whether there is one more round.
+    /// Spends one retry round. Returns false if the budget is empty.
     pub(crate) fn spend(&self) -> bool {
         self.spend_at(now())
     }
@@ -172,11 +172,11 @@ impl Budget {
     }
 }
 
-/// Whether the node that failed so is of no use as leader for now.
+/// Returns true if the error shows that the node should not be treated as the leader.
 pub(crate) fn speaks_against_leading(error: &Error) -> bool {
     match error {
         Error::Unavailable { .. } => error.reason() != reason::BEHIND,
-        // Unreachable from here it may well lead: it rests, and is remembered.
+        // An unreachable node may still be the leader. It is in backoff but stays recorded.
         _ => false,
     }
 }

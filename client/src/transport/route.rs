@@ -1,15 +1,15 @@
-//! Which node to ask: for reads the nearest that answers, for mutations the leader, once a node has
-//! named it. Knows connections and nothing of requests.
+//! Chooses the node for each attempt: the nearest responsive node for reads, and the leader for
+//! mutations once a response has named it.
 //!
 //! ```text
-//! read     the last good one of the nearest ─► the next there ─► farther ones ─► … (round over)
+//! read     last good node among the nearest ─► the other nearest ─► farther nodes ─► end of round
 //! write    leader ─► as for a read
-//! nearest  same zone ─► same region ─► elsewhere ─► endpoints that are no member's address
+//! nearest  same zone ─► same region ─► elsewhere ─► endpoints that are not a member's address
 //! ```
-//! Until the members are known, and where they are not followed, the endpoints are all there is, in
-//! their order. A node that could not be connected to rests for a while: it is asked only if no other
-//! is left. After that, as one that was only heard of, it is dialled in the background: no call waits
-//! for a connection that may not come while another node could take it.
+//! Until members are discovered, or if discovery is off, only the endpoints are used, in order. An
+//! unreachable node is put in backoff and tried only as a last resort. After the backoff it is
+//! dialed in the background, like a newly discovered node, so that no call waits for a connection
+//! while another node could serve it.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -22,11 +22,11 @@ use crate::transport::{
     security::Security,
 };
 
-/// Leaders named by nodes that are not among the known; shards may have different ones.
+/// The maximum remembered leaders that are not known nodes. Shards may have different leaders.
 const LEARNED_MAX: usize = 8;
-/// So many of the nearest have a connection that stands, for when the nearest is gone.
+/// The number of nearest nodes that are kept connected for failover.
 const STANDBY_MAX: usize = 4;
-/// Among nodes equally far, one that takes twice as long as the fastest, and this, is not near.
+/// Among equally distant nodes, prefer those within twice the lowest latency plus this slack.
 const TIME_SLACK: Duration = Duration::from_millis(1);
 
 /// The nodes that a client uses in addition to its endpoints, at their advertised addresses.
@@ -51,29 +51,29 @@ pub(crate) struct Routes {
     state: Mutex<State>,
 }
 
-/// Where somebody is; empty where nobody said.
+/// The client's region and zone. Each is empty if not configured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) region: String,
     pub(crate) zone: String,
 }
 
-/// In the order in which they are asked.
+/// A node's distance from the client, in order of preference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Distance {
     SameZone,
     SameRegion,
     Elsewhere,
-    /// A name for several nodes, or a way around.
+    /// An endpoint that is not a member's address, such as a load balancer or a proxy.
     Unknown,
 }
 
 struct State {
-    /// Whom reads may ask, the nearest first.
+    /// The candidates for reads, nearest first.
     known: Vec<(Distance, Arc<Node>)>,
-    /// The last good one.
+    /// The last node that responded.
     preferred: Arc<Node>,
-    /// It was chosen among all that are equally near.
+    /// Whether `preferred` was chosen with a latency sample from every nearest node.
     is_chosen: bool,
     leader: Option<Arc<Node>>,
     learned: VecDeque<Arc<Node>>,
@@ -90,7 +90,7 @@ impl Routes {
     ) -> Result<Self, InvalidEndpoint> {
         let encrypted = |endpoint: &&String| endpoint.starts_with(HTTPS);
         if let Some(first) = endpoints.iter().find(encrypted) {
-            // What answers name as the leader has no scheme: one has to do for all.
+            // Leader addresses in responses have no scheme, so all nodes must use the same one.
             if security.tls.is_none() && !endpoints.iter().all(|endpoint| encrypted(&endpoint)) {
                 return Err(InvalidEndpoint::Mixed(first.clone()));
             }
@@ -130,7 +130,7 @@ impl Routes {
         addresses.collect()
     }
 
-    /// To one node, in the same way.
+    /// Returns routes to a single node, with the same connection settings.
     #[cfg(feature = "cli")]
     pub(crate) fn only(&self, address: &str) -> Result<Self, InvalidEndpoint> {
         let endpoints = [address.to_owned()];
@@ -147,9 +147,8 @@ impl Routes {
         self.follow == Follow::Members
     }
 
-    /// The next node to ask in this round, or none if the round is over. A resting node is asked
-    /// only while no other has been (`asked`), as is one whose replica is further behind than
-    /// `lag_max`.
+    /// Returns the next node to try, or `None` if the round is over. A node in backoff or lagging
+    /// by more than `lag_max` is tried only if no node was connected to in this round (`asked`).
     pub(crate) fn pick(
         &self,
         kind: Kind,
@@ -157,7 +156,7 @@ impl Routes {
         tried: &[Arc<Node>],
         asked: bool,
     ) -> Option<Arc<Node>> {
-        // The usual write, without a list of all the others.
+        // The fast path for writes, which avoids building the candidate list.
         if kind.is_mutation()
             && tried.is_empty()
             && let state = self.state.lock()
@@ -187,14 +186,14 @@ impl Routes {
             .cloned()
     }
 
-    /// The node that reads begin with, if it is connected and has not failed.
+    /// Returns the first choice for reads, if it is connected and has not failed.
     pub(crate) fn nearest(&self) -> Option<(Arc<Node>, Connected)> {
         let state = self.state.lock();
         let node = state.nearest()?;
         Some((node.clone(), node.at_hand()?))
     }
 
-    /// One that could answer at once beside those tried.
+    /// Returns an untried node that is ready for a hedged read.
     pub(crate) fn standby(
         &self,
         lag_max: Option<Duration>,
@@ -206,7 +205,7 @@ impl Routes {
         })
     }
 
-    /// Whether a further node would be asked after those tried.
+    /// Returns true if an untried node is not in backoff.
     pub(crate) fn has_other(&self, kind: Kind, tried: &[Arc<Node>]) -> bool {
         self.candidates(kind)
             .iter()
@@ -217,8 +216,8 @@ impl Routes {
         self.connect_timeout
     }
 
-    /// The node has answered. Reads stay with it, as long as none is nearer; a write to the leader
-    /// says nothing of where to read.
+    /// Records a response. Reads stick to the node unless another is nearer. A write to the leader
+    /// does not affect where reads go.
     pub(crate) fn answered(&self, kind: Kind, node: &Arc<Node>) {
         let mut state = self.state.lock();
         let is_leader = |leader: &Arc<Node>| Arc::ptr_eq(leader, node);
@@ -230,7 +229,7 @@ impl Routes {
         }
     }
 
-    /// The node took too long: others are asked first from now on.
+    /// Records a timeout, so that other nodes are tried first.
     pub(crate) fn doubt(&self, node: &Arc<Node>) {
         self.not_leader(node);
         let mut state = self.state.lock();
@@ -239,7 +238,7 @@ impl Routes {
         };
         let distance = state.known[at].0;
         let is_alone = state.known.iter().filter(|known| known.0 == distance);
-        // Nobody else is as near: without a rest it would come first again.
+        // Without a backoff, the only node at its distance would be chosen first again.
         if is_alone.count() == 1 && state.known.len() > 1 {
             node.rest();
         } else if Arc::ptr_eq(&state.preferred, node) {
@@ -247,7 +246,7 @@ impl Routes {
         }
     }
 
-    /// The node that was asked last has let go: another one is asked first.
+    /// Prefers the next node, after the current one has ended a stream.
     pub(crate) fn move_on(&self) {
         self.state.lock().prefer_next();
     }
@@ -259,8 +258,7 @@ impl Routes {
             .take_if(|leader| Arc::ptr_eq(leader, node));
     }
 
-    /// A node has named the leader by its client address. An address that cannot be one is ignored:
-    /// it is advice.
+    /// Records the leader's client address. It is only a hint, so an invalid address is ignored.
     pub(crate) fn learn_leader(&self, address: &str) {
         if self.follow == Follow::Nobody {
             return;
@@ -283,8 +281,7 @@ impl Routes {
         state.leader = Some(leader);
     }
 
-    /// These are the members now: whoever is not among them is not asked any more, but for the
-    /// endpoints. Needs a runtime.
+    /// Replaces the known nodes with `members` and the endpoints. Requires a tokio runtime.
     pub(crate) fn learn_members(&self, members: &[v1::Member]) {
         if !self.follows_members() || members.is_empty() {
             return;
@@ -349,7 +346,7 @@ impl Routes {
 }
 
 impl State {
-    /// The last good one if none is nearer.
+    /// Returns the preferred node, unless another is nearer.
     fn nearest(&self) -> Option<&Arc<Node>> {
         let (distance, first) = self.known.first()?;
         let near = self.known.iter().take_while(|(of, _)| of == distance);
@@ -365,15 +362,15 @@ impl State {
             .position(|(_, known)| Arc::ptr_eq(known, node))
     }
 
-    /// In the order of `known`, round and round.
+    /// Prefers the next node in `known`, wrapping around.
     fn prefer_next(&mut self) {
         let preferred = self.preferred.clone();
         let next = self.position(&preferred).map_or(0, |at| at + 1);
         self.preferred = self.known[next % self.known.len()].1.clone();
     }
 
-    /// One of the nearest by place and then by measured time: any of them, so that not all clients
-    /// with the same endpoints ask the same node, and from then on the same.
+    /// Prefers a random node among the nearest by locality and then by latency, to spread clients
+    /// that have the same endpoints. The choice is then kept.
     fn choose(&mut self) {
         let nearest = self.known[0].0;
         let group = self

@@ -1,5 +1,4 @@
-//! How a client knows that it talks to its cluster, and how the cluster knows the client: TLS, and a
-//! token with every call.
+//! TLS settings, and the credentials and trace context that are sent with every call.
 
 use std::sync::Arc;
 
@@ -28,20 +27,20 @@ pub struct Tls {
     server_name: Option<String>,
 }
 
-/// What goes with every call.
+/// The metadata sent with every call.
 #[derive(Clone, Default)]
 pub(crate) struct Credentials {
     token: Option<MetadataValue<Ascii>>,
     trace_parent: Option<TraceParent>,
 }
 
-/// Says in whose trace the call is that is about to be sent.
+/// Returns the W3C `traceparent` of the call that is about to be sent.
 pub(crate) type TraceParent = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
-/// How every connection is made.
+/// The security settings of every connection.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Security {
-    /// In plain text without it.
+    /// `None` means plain text.
     pub(crate) tls: Option<Tls>,
     pub(crate) credentials: Credentials,
 }
@@ -74,7 +73,7 @@ impl Tls {
         self
     }
 
-    /// The error is in words.
+    /// Configures TLS on the endpoint. The error is a human-readable cause.
     pub(crate) fn over(&self, endpoint: Endpoint) -> Result<Endpoint, String> {
         let mut config = ClientTlsConfig::new();
         if let Some((certificate, key)) = &self.identity {
@@ -100,7 +99,7 @@ impl Tls {
 }
 
 impl Credentials {
-    /// `None` if no header can carry it.
+    /// Creates bearer credentials, or returns `None` if the token is not a valid header value.
     pub(crate) fn token(token: &str) -> Option<Self> {
         let mut value = MetadataValue::try_from(format!("Bearer {token}")).ok()?;
         value.set_sensitive(true);
@@ -117,12 +116,11 @@ impl Credentials {
         }
     }
 
-    /// Whether calls say in whose trace they are.
+    /// Returns true if calls carry a trace context.
     pub(crate) fn is_traced(&self) -> bool {
         self.trace_parent.is_some()
     }
 
-    /// Of the call that is about to be sent.
     pub(crate) fn trace_parent(&self) -> Option<String> {
         self.trace_parent.as_ref().and_then(|parent| parent())
     }

@@ -1,5 +1,4 @@
-//! What every call of its own goes by: a channel with credentials, messages of the contract's size, and
-//! what is left of the call's time.
+//! Applies credentials, message size limits and the remaining deadline to the generated gRPC stubs.
 
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ pub(crate) fn cache(channel: Channel) -> CacheServiceClient<Channel> {
         .max_encoding_message_size(CLIENT_MESSAGE_BYTES_MAX)
 }
 
-/// The request with what is left of the call's time.
+/// Creates a request whose timeout is the call's remaining time.
 pub(crate) fn timed<T>(message: T, left: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(left);

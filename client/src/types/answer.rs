@@ -1,4 +1,4 @@
-//! What calls answer with: the messages of the contract as types that read well. Knows no network.
+//! The response types, and their conversions from the API messages.
 
 use std::time::{Duration, SystemTime};
 
@@ -232,7 +232,7 @@ pub struct MatchedPolicy {
     pub upstream: Option<String>,
 }
 
-/// Who answered, and what the answers reflect, of many that came together.
+/// The replica, token and arrival time that all replies in one Exchange message share.
 pub(crate) struct Position {
     pub(crate) replica: Option<v1::Replica>,
     pub(crate) token: Bytes,
@@ -460,7 +460,7 @@ impl Found {
 }
 
 impl Batch {
-    /// `asked`: how many keys, each of which has a result.
+    /// `asked` is the number of requested keys, each of which must have a result.
     pub(crate) fn from_wire(response: v1::BatchGetResponse, asked: usize) -> Result<Self, Error> {
         let malformed = || Error::malformed("BatchGet lacks a result for some keys", false);
         if response.results.len() != asked {
@@ -502,7 +502,7 @@ impl Inspection {
     }
 }
 
-/// As `Found::from_wire`, of an answer that has its position in common with others.
+/// Like `Found::from_wire`, for a reply in an Exchange message.
 #[inline]
 pub(crate) fn found(answer: v1::Answer, position: &Position) -> Result<Found, Error> {
     Ok(Found {
@@ -512,14 +512,14 @@ pub(crate) fn found(answer: v1::Answer, position: &Position) -> Result<Found, Er
     })
 }
 
-/// Every answer says who gave it.
+/// Converts the replica field, which every response must have.
 pub(crate) fn replica(replica: Option<v1::Replica>, mutation: bool) -> Result<Replica, Error> {
     replica
         .map(Into::into)
         .ok_or_else(|| Error::malformed("the replica field is missing", mutation))
 }
 
-/// No bytes are a token that has seen nothing.
+/// Decodes a session token. No bytes mean an empty token.
 pub(crate) fn token(bytes: &[u8], mutation: bool) -> Result<Token, Error> {
     Ok(Token::decode(bytes)
         .map_err(|_| Error::malformed("invalid session token", mutation))?
@@ -534,7 +534,7 @@ fn without_prefix(name: &str, prefix: &str) -> String {
     name.strip_prefix(prefix).unwrap_or(name).to_owned()
 }
 
-/// An instant out of range is taken as never.
+/// Converts a timestamp. One that is out of range becomes `None`, meaning never.
 pub(crate) fn instant(timestamp: prost_types::Timestamp) -> Option<SystemTime> {
     SystemTime::try_from(timestamp).ok()
 }

@@ -1,4 +1,4 @@
-//! A read for whoever wants the value and no more: four answers that a `match` goes through.
+//! A simplified read result, for callers that need only the value and its freshness.
 
 use std::time::Duration;
 

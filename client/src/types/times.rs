@@ -1,16 +1,16 @@
-//! What a value's times are told with: the same words wherever a value is given some.
+//! The TTL and stale window setters that several request builders share.
 
 use std::time::Duration;
 
 /// An unlimited stale window: 10,000 years, the longest duration that the API accepts.
 pub const FOREVER: Duration = Duration::from_secs(315_576_000_000);
 
-/// Longer than for ever is for ever.
+/// Converts a duration to its API form, capped at [`FOREVER`].
 pub(crate) fn duration(duration: Duration) -> prost_types::Duration {
     prost_types::Duration::try_from(duration.min(FOREVER)).expect("10,000 years fit")
 }
 
-/// For a builder whose `request` has these fields.
+/// Defines the TTL and stale window setters for a builder whose `request` has those fields.
 macro_rules! times {
     ($builder:ty) => {
         impl $builder {

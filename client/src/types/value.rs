@@ -1,5 +1,5 @@
-//! What can be stored: everything that is bytes, owned or borrowed. A type of its own, because
-//! `Bytes` takes no borrowed text.
+//! The value type, which accepts owned or borrowed bytes. `Bytes` itself cannot be built from
+//! borrowed text.
 
 use bytes::{Bytes, BytesMut};
 use tonic::metadata::{

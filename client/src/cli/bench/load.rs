@@ -1,5 +1,5 @@
-//! The loop that any server is measured with: callers that ask one thing after the other, what they saw,
-//! and what it cost the server. Knows nothing of Holdfast.
+//! A load generator for any server: callers that each send one request at a time, their latencies,
+//! and the cost to the server. It does not depend on Holdfast.
 
 use std::{
     sync::{
@@ -21,7 +21,7 @@ const DIGITS: u8 = 2;
 /// In which Linux counts a process's time, on every architecture.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Whom to load, and how much.
+/// The target and size of the load.
 #[derive(Debug, Clone)]
 pub struct Load {
     pub callers: usize,
@@ -35,7 +35,7 @@ pub struct Load {
     pub processes: Vec<u32>,
 }
 
-/// What callers saw.
+/// The results that the callers measured.
 #[derive(Debug)]
 pub struct Measured {
     /// How long calls took, in ns. With a rate from when each was due, so that calls that had to wait
@@ -50,13 +50,13 @@ pub struct Measured {
     pub cpu: Option<Duration>,
 }
 
-/// One of many who ask.
+/// One of the concurrent callers.
 pub trait Caller: Send + 'static {
     /// Asks once; the error is in words.
     fn call(&mut self) -> impl Future<Output = Result<(), String>> + Send;
 }
 
-/// Calls done so far, for whoever shows them meanwhile.
+/// The number of completed calls, for progress display.
 pub type Done = Arc<AtomicU64>;
 
 impl Load {
@@ -119,7 +119,7 @@ impl Measured {
     }
 }
 
-/// When a caller's next call is due.
+/// Schedules a caller's next call.
 struct Pace {
     next: Instant,
     step: Duration,

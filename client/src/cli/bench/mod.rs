@@ -1,4 +1,5 @@
-//! `holdfast bench`: loads a cluster as its clients would, and says what they saw and what it cost.
+//! `holdfast bench`: loads a cluster through the client library, and reports latency and server
+//! cost.
 
 pub mod load;
 

@@ -1,4 +1,4 @@
-//! What is wrong with a cluster, and what to do about it, from what its nodes say. Asks nobody.
+//! Derives a cluster's problems and their remedies from what its nodes report. Makes no requests.
 
 use std::time::Duration;
 

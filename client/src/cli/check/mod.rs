@@ -1,5 +1,5 @@
-//! `holdfast check`: asks one node how the cluster is, and says what is wrong with it and what to do:
-//! to people, to Nagios, to Prometheus.
+//! `holdfast check`: queries one node, and reports the cluster's problems and their remedies for
+//! people, Nagios or Prometheus.
 
 mod judge;
 mod nagios;
@@ -43,7 +43,7 @@ pub(super) enum CheckFormat {
     Prometheus,
 }
 
-/// What was seen, and what was made of it.
+/// The observations and the findings derived from them.
 struct Report {
     status: ClusterStatus,
     upstreams: Vec<Upstream>,

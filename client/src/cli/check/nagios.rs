@@ -1,5 +1,5 @@
-//! One line as the Monitoring Plugins' guidelines have it:
-//! `SERVICE STATUS - words | 'label'=value;warning;critical;minimum;maximum …`.
+//! Formats a check as one line, following the Monitoring Plugins guidelines:
+//! `SERVICE STATUS - text | 'label'=value;warning;critical;minimum;maximum …`.
 
 use std::{
     io::{self, Write as _},

@@ -1,5 +1,5 @@
-//! A page for a textfile collector. Its names begin with `holdfast_check_`, so that none is one of those
-//! that nodes have in `/metrics`.
+//! Formats a check for a Prometheus textfile collector. Metric names start with `holdfast_check_`,
+//! so that they cannot collide with those in a node's `/metrics`.
 
 use std::fmt::Write as _;
 

@@ -1,8 +1,8 @@
-//! What cachish keeps for when its upstreams fail: for each item's path a file, named by the SHA-256 of
-//! the path, with the last good answer as JSON.
+//! Imports cachish's fallback files. Each is named by the SHA-256 of an item's path and holds the
+//! last good response as JSON.
 //!
-//! Such a value is as old as its file and no better than a last resort, so that is how it is stored:
-//! stale since then, served until the item's upstream answers again, for ever if it never does.
+//! Such a value is only a last resort, so it is stored as stale since its file was written. It is
+//! served until the item's upstream responds again, without a time limit.
 
 use std::{
     collections::BTreeMap,
@@ -35,7 +35,7 @@ pub(in crate::cli) struct CachishArguments {
     pub(super) how: ImportArguments,
 }
 
-/// All else in it is cachish's.
+/// The parts of cachish's configuration that the import needs.
 #[derive(Deserialize)]
 struct Config {
     #[serde(default)]

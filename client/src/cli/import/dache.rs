@@ -1,8 +1,8 @@
-//! dache's table in PostgreSQL: `dache(key text primary key, value text, expiry timestamp)`. One query
-//! reads all of it, as it was at one moment and only as fast as it is taken.
+//! Imports dache's PostgreSQL table, `dache(key text primary key, value text, expiry timestamp)`.
+//! One query streams a consistent snapshot, with backpressure.
 //!
-//! `expiry` has no time zone. dache wrote it from dates of JavaScript, that is, as the clock on the wall
-//! showed them where its process ran; PostgreSQL, which knows every zone, makes instants of it.
+//! `expiry` has no time zone: dache wrote JavaScript dates in the local time of its process.
+//! PostgreSQL converts them to instants, because it has the time zone database.
 
 use std::{
     error::Error as _,

@@ -1,5 +1,5 @@
-//! One entry on its way into the cluster: what its source says of it, the Set that stores it, and
-//! whether it is there already. Knows no source.
+//! An entry to import, independent of its source: builds the Set that stores it, and checks whether
+//! the cluster already has it.
 
 use std::time::{Duration, SystemTime};
 
@@ -23,7 +23,7 @@ pub(super) struct Entry {
     pub(super) made_at: Option<SystemTime>,
 }
 
-/// Three instants, as `inspect` tells them: none is never.
+/// The three instants that `inspect` reports. `None` means never.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Life {
     fresh_until: Option<SystemTime>,

@@ -1,5 +1,5 @@
-//! One JSON object a line, with the names of `export jsonl`, which `scan -o jsonl` and `inspect` have too.
-//! Instants that are null or left out are never.
+//! Imports one JSON object per line, with the field names of `export jsonl`, `scan -o jsonl` and
+//! `inspect`. A null or missing instant means never.
 
 use std::{
     collections::BTreeMap,

@@ -1,9 +1,9 @@
-//! `holdfast import`: what dache, cachish, Redis or a file holds, written by Sets of its own.
+//! `holdfast import`: copies entries from dache, cachish, Redis or a file, with ordinary Sets.
 //!
-//! Promises that what the cluster has already, as its source has it, is not written again: an import that
-//! was cut off is run again, and so is that of a source which goes on changing. What cannot be imported is
-//! named and keeps nothing else out. Afterwards the cluster itself is asked whether all is there. Nothing
-//! that a source's credentials are in is printed.
+//! An entry that the cluster already has is not written again, so an import can be repeated after
+//! an interruption or while its source changes. An entry that cannot be imported is reported and
+//! does not stop the rest. The result is verified against the cluster. A source's credentials are
+//! never printed.
 
 mod cachish;
 mod dache;
@@ -89,11 +89,11 @@ struct ImportArguments {
     verbose: bool,
 }
 
-/// Where a source is, maybe with a password in it.
+/// A source's URL, which may contain a password.
 #[derive(Clone)]
 struct Url(String);
 
-/// Where entries come from.
+/// A source of entries.
 struct Source {
     rows: BoxStream<'static, Result<Row, Failure>>,
     /// How many there are, if that is known.
@@ -107,7 +107,7 @@ enum Row {
     Skipped(Skipped),
 }
 
-/// Something of the source that is not imported.
+/// An item of the source that is not imported.
 struct Skipped {
     name: String,
     why: Why,
@@ -132,7 +132,7 @@ enum Fate {
     Skipped(Skipped),
 }
 
-/// What the cluster made of an entry.
+/// The result of storing an entry.
 enum Stored {
     Written,
     Unchanged,
@@ -147,7 +147,7 @@ struct Import<'a> {
     turns: Vec<Mutex<()>>,
 }
 
-/// Lets so many through a second, evenly.
+/// Spaces entries evenly at a given rate.
 struct Pace {
     gap: Duration,
     next: Cell<Instant>,

@@ -1,5 +1,5 @@
-//! Redis and Valkey: every string that a SCAN finds, byte by byte, with its time to live. Other types are
-//! counted by their names. A SCAN may show a key twice, which changes nothing.
+//! Imports every string that SCAN finds in Redis or Valkey, byte for byte and with its TTL. Other
+//! types are only counted. SCAN may return a key twice, which is harmless.
 
 use std::{collections::HashMap, ffi::OsString, time::Duration};
 

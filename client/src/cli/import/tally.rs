@@ -1,4 +1,4 @@
-//! What became of everything that was read, as it is counted and told. `-o json` is a contract.
+//! Counts and reports the outcome of every item read. The `-o json` format is a stable interface.
 
 use std::{collections::BTreeMap, io};
 

@@ -1,5 +1,4 @@
-//! Whether what was imported is there: counted in the cluster itself, when all is written. Of each key
-//! it remembers 16 bytes.
+//! Verifies a finished import by counting its keys in the cluster. Keeps 16 bytes per key.
 
 use std::{collections::HashMap, time::SystemTime};
 

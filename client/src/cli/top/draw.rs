@@ -1,5 +1,5 @@
-//! The screen on a terminal of any size: a line on the cluster, its tables one below the other, what is
-//! wrong, and the keys. What does not fit is counted: the order says which rows come first.
+//! Draws the screen at any terminal size: a cluster summary, the tables, the problems and the key
+//! bindings. Rows are drawn in sort order, and those that do not fit are counted.
 
 use ratatui::{
     Frame,
@@ -202,7 +202,7 @@ fn shares(space: usize, wanted: &[usize]) -> Vec<usize> {
     shares
 }
 
-/// What is left of the screen.
+/// The remaining area of the screen.
 struct Rows(Rect);
 
 impl Rows {

@@ -1,4 +1,4 @@
-//! How nodes answer, from the metrics on their admin ports: the gRPC API does not say it. Plain HTTP.
+//! Reads request statistics, which the gRPC API lacks, from the nodes' admin ports over plain HTTP.
 
 use std::time::Duration;
 
@@ -19,13 +19,13 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// With thousands of upstreams a page has a few MiB.
 const PAGE_BYTES_MAX: usize = 32 << 20;
 
-/// The pages of some nodes.
+/// The metrics endpoints of a set of nodes.
 pub(super) struct Metrics {
     client: Client<HttpConnector, Empty<Bytes>>,
     pages: Vec<Uri>,
 }
 
-/// What a node has counted since it started.
+/// A node's counters since it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Counted {
     /// Requests of clients, all of them.

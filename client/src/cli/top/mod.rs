@@ -1,5 +1,5 @@
-//! `holdfast top`: the cluster on one screen, anew each second. Gives the terminal back as it was,
-//! however it ends.
+//! `holdfast top`: shows the cluster on one screen, updated every second. Always restores the
+//! terminal on exit.
 //!
 //! ```text
 //! sources ─► Sample ─► Screen (tables, rates, order) ─► draw ─► terminal
@@ -40,13 +40,13 @@ pub(super) struct TopArguments {
     pub(super) metrics: Vec<Uri>,
 }
 
-/// What is asked each second.
+/// The sources that are polled every second.
 struct Sources<'c> {
     client: &'c Client,
     metrics: Metrics,
 }
 
-/// What they said.
+/// The results of one poll.
 struct Sample {
     began: Instant,
     cluster: Result<(ClusterStatus, Vec<Upstream>), Error>,

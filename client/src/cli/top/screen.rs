@@ -1,4 +1,4 @@
-//! What `top` shows and in which order: tables made of the last two samples. Knows no terminal.
+//! The terminal-independent model of `top`: sorted tables computed from the last two samples.
 
 use std::{cmp::Ordering, collections::HashMap, time::Duration};
 
@@ -60,14 +60,14 @@ pub(super) struct Cell {
     pub(super) is_bad: bool,
 }
 
-/// What follows a key.
+/// The action that follows a key press.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Next {
     Draw,
     Quit,
 }
 
-/// Revisions by what they are of, to tell how fast they grow.
+/// The revisions last seen, from which their growth rates are computed.
 #[derive(Default)]
 struct Rates {
     at: Option<Instant>,

@@ -1,10 +1,10 @@
-//! A value from the cache, made by this caller if it is the one to make it.
+//! `get_or_load`: reads a value, and computes it if this caller is granted the lease.
 //!
 //! ```text
-//! good        as it is
-//! due         as it is; one caller in the cluster makes the next in the background
-//! too old     one caller makes the next and waits for it; the others have the old one
-//! nothing     one caller makes it, the others wait for it
+//! fresh         returned
+//! due or stale  returned; one caller in the cluster computes the next value in the background
+//! too old       one caller computes the next value and waits; the others get the old value
+//! missing       one caller computes the value; the others wait for it
 //! ```
 
 mod state;
@@ -115,7 +115,7 @@ where
 {
     async fn run(self) -> Result<Bytes, LoadError<E>> {
         let deadline = self.client.deadline(self.timeout);
-        // Any node answers this, and most of the time it is all.
+        // Any node can serve this read, and it is usually sufficient.
         let found = self.client.get(&self.key).timeout(deadline.left()).await;
         if let Ok(found) = found
             && matches!(found.answer.state, State::Fresh | State::Stale)
@@ -182,7 +182,7 @@ where
         });
     }
 
-    /// The value is this caller's whether the cluster takes it or not.
+    /// Computes and stores the value. Returns it even if it could not be stored.
     async fn make(self, lease: Lease) -> Result<Bytes, E> {
         match (self.load)().await {
             Ok(value) => {
@@ -206,7 +206,7 @@ where
     }
 }
 
-/// Until there is a value, or this caller is to make it, or nobody is, or the time is over.
+/// Requests the lease until there is a value, no other caller is computing one, or time runs out.
 async fn leased(
     client: &Client,
     key: &Bytes,

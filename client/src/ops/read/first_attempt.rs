@@ -1,5 +1,5 @@
-//! The usual Get: one node, connected, with a stream that small calls share. It does without all that only
-//! failures need; what turns out otherwise goes on as any other read, from where it is.
+//! The first attempt of a Get, over an open Exchange stream to the nearest node. It sets up no
+//! retry state. If it is slow or fails, the general read path takes over the same attempt.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,28 +25,28 @@ pub(crate) struct QuickGet {
     generation: u64,
     asked: Asked,
     at: Instant,
-    /// As long as nearly all reads take.
+    /// How long to wait for the reply before the general path takes over.
     wait: Duration,
 }
 
 impl QuickGet {
-    /// `None` if nothing was sent.
+    /// Sends the Get. Returns `None`, without sending, if the general path is required.
     pub(crate) fn send(
         shared: &Arc<Shared>,
         request: impl FnOnce() -> v1::GetRequest,
         deadline: Deadline,
     ) -> Option<Self> {
         shared.members.follow(shared);
-        // Else what the node says of its replica counts.
+        // Only the general path checks the replica's lag.
         if shared.patience.lag_max.is_some() {
             return None;
         }
         let (node, connected) = shared.routes.nearest()?;
-        // Each try has a span of its own then.
+        // Only the general path creates a span for each attempt.
         if connected.wire.is_traced() {
             return None;
         }
-        // It has only just begun.
+        // The deadline has only just started, so the clock need not be read again.
         let (at, left) = (deadline.began(), deadline.total());
         let Sent::Shared(asked) = connected.wire.share(Call::Get(request()), left) else {
             return None;
@@ -62,12 +62,13 @@ impl QuickGet {
         })
     }
 
-    /// The reply, if it comes soon; else it is still to come.
+    /// Waits up to `wait` for the reply, which stays pending after a timeout.
     pub(crate) fn reply(&mut self) -> Timeout<&mut Asked> {
         tokio::time::timeout_at(self.at + self.wait, &mut self.asked)
     }
 
-    /// `None` unless the reply is an answer from memory: any other is kept for [`Self::into_begun`].
+    /// Completes the Get if the reply came from memory. Otherwise keeps it for
+    /// [`Self::into_in_flight`].
     #[inline]
     pub(crate) fn finish(
         &mut self,

@@ -1,4 +1,4 @@
-//! Get, BatchGet and Inspect: each a small builder that is awaited.
+//! Request builders for Get, BatchGet and Inspect.
 
 pub(crate) mod first_attempt;
 
@@ -37,7 +37,7 @@ pub enum FetchOnMiss {
     Async,
 }
 
-/// What a Get takes for an answer.
+/// The options that only a Get has.
 #[derive(Debug, Clone, Copy, Default)]
 struct Demand {
     max_age: Option<Duration>,
@@ -65,7 +65,7 @@ pub struct Inspect {
     options: ReadOptions,
 }
 
-/// What every read may say.
+/// The options common to all reads.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ReadOptions {
     pub(crate) consistency: Consistency,
@@ -168,8 +168,8 @@ impl Get {
         self.send_patiently(token, deadline, quick).await
     }
 
-    /// With other nodes and further tries. Apart, so that the usual Get carries its size neither in its
-    /// future nor on its stack.
+    /// Continues with retries and hedging. Boxed and not inlined, so that the fast path's future
+    /// and stack frame stay small.
     #[inline(never)]
     fn send_patiently(
         &self,
@@ -191,7 +191,7 @@ impl Get {
         })
     }
 
-    /// Made again for each try: the usual Get has one, and need not keep what it has sent.
+    /// Builds the request for each attempt, so that the fast path need not keep a copy.
     #[inline]
     fn request(&self, token: &Bytes) -> v1::GetRequest {
         let Self {
@@ -254,7 +254,8 @@ impl BatchGet {
             options,
         } = self;
         let asked = keys.len();
-        // Refused here only because so many might not fit a message; the node's bound is the same.
+        // Checked here only because the keys might not fit in a message. The node has the same
+        // limit.
         if asked > BATCH_KEYS_MAX {
             return Err(Error::too_large(
                 Some("keys"),
@@ -378,13 +379,12 @@ impl ReadOptions {
         }
     }
 
-    /// What to send: with SESSION all that the client has seen, and always what the caller has
-    /// named.
+    /// Returns the token to send: the session's for a session read, merged with the caller's.
     pub(crate) fn token_for(&self, client: &Client) -> Option<Token> {
         let kept = Some(client.token()).filter(|_| self.consistency == Consistency::Session);
         let mut token = kept.filter(|token| !token.is_empty());
         if let Some(named) = &self.token {
-            // One from before a restore goes alone: merged it would be lost, and nobody told.
+            // A token from another epoch is sent alone, because merging would silently drop it.
             match &mut token {
                 Some(kept) if kept.epoch() == named.epoch() || named.is_empty() => {
                     kept.merge(named)
@@ -395,7 +395,7 @@ impl ReadOptions {
         token
     }
 
-    /// The same as it is sent.
+    /// Like `token_for`, but encoded.
     fn encoded_token_for(&self, client: &Client) -> Bytes {
         match (self.consistency, &self.token) {
             (Consistency::Session, None) => client.encoded_token(),
@@ -405,8 +405,8 @@ impl ReadOptions {
 }
 
 impl Client {
-    /// Lets go of the session's token if the node says it is from before a restore, or has seen what
-    /// the cluster never had; without that, no session read of this client would ever succeed again.
+    /// Discards the session token if the node reports that it predates a restore or is ahead of the
+    /// cluster. Otherwise every later session read would fail too.
     pub(crate) fn session_of<T>(
         &self,
         sent: Option<Token>,
