@@ -5,16 +5,16 @@ use std::{sync::Arc, time::Duration};
 use holdfast_proto::limits::DEADLINE_DEFAULT;
 
 use crate::{
-    client::{Client, Shared},
+    client::{Client, ClientInner},
     members::Members,
     ops::load::LoadState,
-    request_id::Mutations,
+    request_id::RequestIds,
     transport::{
-        call::Patience,
+        call::RetryPolicy,
         hedge::Hedging,
         node::InvalidEndpoint,
-        retry::Budget,
-        route::{Follow, Place, Routes},
+        retry::RetryBudget,
+        route::{Follow, Locality, Routes},
         security::{Credentials, Security, Tls, TraceParent},
     },
 };
@@ -37,7 +37,7 @@ pub struct Builder {
     unreachable_retries: Option<u32>,
     request_ids: bool,
     follow: Follow,
-    here: Place,
+    here: Locality,
     hedging: bool,
     lag_max: Option<Duration>,
     tls: Option<Tls>,
@@ -66,7 +66,7 @@ impl Builder {
             unreachable_retries: None,
             request_ids: true,
             follow: Follow::Members,
-            here: Place::default(),
+            here: Locality::default(),
             hedging: true,
             lag_max: None,
             tls: None,
@@ -218,17 +218,17 @@ impl Builder {
                 security,
             )
         };
-        Ok(Client::new(Shared {
+        Ok(Client::new(ClientInner {
             routes: routes(security.clone())?,
             watches: routes(security)?,
-            mutations: Mutations::new(),
+            mutations: RequestIds::new(),
             loads: LoadState::default(),
             members: Members::default(),
             timeout: self.timeout,
-            patience: Patience {
+            retry_policy: RetryPolicy {
                 retries: self.retries,
                 unreachable_retries: self.unreachable_retries.unwrap_or(self.retries),
-                budget: Budget::default(),
+                budget: RetryBudget::default(),
                 hedging: self.hedging.then(Hedging::default),
                 lag_max: self.lag_max,
             },

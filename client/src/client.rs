@@ -24,13 +24,13 @@ use crate::{
         watch::Watch,
         write::{Delete, Invalidate, Set, Touch},
     },
-    request_id::Mutations,
+    request_id::RequestIds,
     session::Session,
     transport::{
-        call::{Begun, Call, FromReplica, Patience},
-        connection::Wire,
+        call::{Call, FromReplica, InFlightRead, RetryPolicy},
+        connection::Connection,
         deadline::Deadline,
-        retry::Kind,
+        retry::CallKind,
         route::Routes,
     },
     types::value::Value,
@@ -42,21 +42,21 @@ use crate::{
 /// for a handle with a separate session.
 #[derive(Clone)]
 pub struct Client {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<ClientInner>,
     session: Arc<Session>,
 }
 
 /// The state that all sessions of a client share.
-pub(crate) struct Shared {
+pub(crate) struct ClientInner {
     pub(crate) routes: Routes,
     /// Separate connections to the same nodes. A slowly read watch fills its connection, and calls
     /// must not queue behind it.
     pub(crate) watches: Routes,
-    pub(crate) mutations: Mutations,
+    pub(crate) mutations: RequestIds,
     pub(crate) loads: LoadState,
     pub(crate) members: Members,
     pub(crate) timeout: Duration,
-    pub(crate) patience: Patience,
+    pub(crate) retry_policy: RetryPolicy,
     pub(crate) request_ids: bool,
 }
 
@@ -65,7 +65,7 @@ impl Client {
         Builder::new()
     }
 
-    pub(crate) fn new(shared: Shared) -> Self {
+    pub(crate) fn new(shared: ClientInner) -> Self {
         Self {
             shared: Arc::new(shared),
             session: Arc::default(),
@@ -181,14 +181,14 @@ impl Client {
     /// Returns a client for a single node, with the same connection settings and no retries.
     #[cfg(feature = "cli")]
     pub(crate) fn only(&self, address: &str) -> Result<Self, crate::InvalidEndpoint> {
-        Ok(Self::new(Shared {
+        Ok(Self::new(ClientInner {
             routes: self.shared.routes.only(address)?,
             watches: self.shared.watches.only(address)?,
-            mutations: Mutations::new(),
+            mutations: RequestIds::new(),
             loads: LoadState::default(),
             members: Members::default(),
             timeout: self.shared.timeout,
-            patience: Patience {
+            retry_policy: RetryPolicy {
                 retries: 0,
                 unreachable_retries: 0,
                 budget: Default::default(),
@@ -308,12 +308,12 @@ impl Client {
 
     pub(crate) async fn call<T, F, S>(
         &self,
-        kind: Kind,
+        kind: CallKind,
         deadline: Deadline,
         send: F,
     ) -> Result<T, Error>
     where
-        F: Fn(Wire, Duration) -> S,
+        F: Fn(Connection, Duration) -> S,
         S: Future<Output = Result<Response<T>, Status>>,
     {
         self.begin(kind, deadline).run(send).await
@@ -323,21 +323,21 @@ impl Client {
     pub(crate) async fn read<T, F, S>(
         &self,
         deadline: Deadline,
-        begun: Option<Begun<T>>,
+        begun: Option<InFlightRead<T>>,
         send: F,
     ) -> Result<T, Error>
     where
         T: FromReplica,
-        F: Fn(Wire, Duration) -> S,
+        F: Fn(Connection, Duration) -> S,
         S: Future<Output = Result<Response<T>, Status>>,
     {
-        self.begin(Kind::Read, deadline).read(begun, send).await
+        self.begin(CallKind::Read, deadline).read(begun, send).await
     }
 
-    fn begin(&self, kind: Kind, deadline: Deadline) -> Call<'_> {
+    fn begin(&self, kind: CallKind, deadline: Deadline) -> Call<'_> {
         let shared = &self.shared;
         shared.members.follow(shared);
-        Call::new(&shared.routes, kind, deadline, &shared.patience)
+        Call::new(&shared.routes, kind, deadline, &shared.retry_policy)
     }
 }
 

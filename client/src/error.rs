@@ -130,10 +130,10 @@ impl Applied {
 
 /// The details common to all errors. Displays as the error message.
 #[derive(Debug, Clone)]
-pub struct Context(Box<Words>);
+pub struct Context(Box<ErrorFields>);
 
 #[derive(Debug, Clone)]
-struct Words {
+struct ErrorFields {
     code: Code,
     reason: String,
     message: String,
@@ -155,7 +155,7 @@ impl Context {
         message: impl Into<String>,
         applied: Option<Applied>,
     ) -> Self {
-        Self(Box::new(Words {
+        Self(Box::new(ErrorFields {
             code,
             reason: reason.into(),
             message: message.into(),

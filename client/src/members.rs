@@ -11,23 +11,23 @@ use tokio::{sync::watch, task::AbortHandle};
 use tonic::Streaming;
 
 use crate::{
-    client::Shared,
+    client::ClientInner,
     error::Error,
     ops::cluster,
     transport::{
         call::Call,
         deadline::Deadline,
-        retry::{Backoff, Kind},
+        retry::{Backoff, CallKind},
     },
     types::answer::Role,
 };
 
 /// The timeout for opening the stream.
-const BEGIN: Duration = Duration::from_secs(5);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Three missed heartbeats at 5 s intervals, plus slack.
 const SILENCE_MAX: Duration = Duration::from_secs(16);
 /// The retry delay if the cluster does not support discovery or denies it to this client.
-const NOT_TOLD: Duration = Duration::from_secs(60);
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// A cluster member as discovered by the client. Returned by
 /// [`Client::members`](crate::Client::members).
@@ -83,7 +83,7 @@ impl Members {
     }
 
     /// Starts discovery if it is enabled and not yet running. Requires a tokio runtime.
-    pub(crate) fn follow(&self, shared: &Arc<Shared>) {
+    pub(crate) fn follow(&self, shared: &Arc<ClientInner>) {
         if self.follower.get().is_none() && shared.routes.follows_members() {
             self.follower
                 .get_or_init(|| tokio::spawn(follow(Arc::downgrade(shared))).abort_handle());
@@ -92,7 +92,7 @@ impl Members {
 }
 
 /// Follows membership changes until the client is dropped.
-async fn follow(shared: Weak<Shared>) {
+async fn follow(shared: Weak<ClientInner>) {
     let mut backoff = Backoff::new(u32::MAX);
     while let Some(client) = shared.upgrade() {
         let begun = begin(&client).await;
@@ -100,7 +100,7 @@ async fn follow(shared: Weak<Shared>) {
         let error = match begun {
             Ok(messages) => {
                 backoff = Backoff::new(u32::MAX);
-                told(&shared, messages).await
+                apply_updates(&shared, messages).await
             }
             Err(error) => Some(error),
         };
@@ -108,14 +108,24 @@ async fn follow(shared: Weak<Shared>) {
             client.watches.move_on();
         }
         let is_refused = error.is_some_and(|error| !error.is_retryable());
-        let pause = backoff.pause().unwrap_or(NOT_TOLD);
-        tokio::time::sleep(if is_refused { NOT_TOLD } else { pause }).await;
+        let pause = backoff.pause().unwrap_or(REFUSED_RETRY_DELAY);
+        tokio::time::sleep(if is_refused {
+            REFUSED_RETRY_DELAY
+        } else {
+            pause
+        })
+        .await;
     }
 }
 
-async fn begin(client: &Shared) -> Result<Streaming<v1::WatchMembersResponse>, Error> {
-    let deadline = Deadline::after(BEGIN);
-    let call = Call::new(&client.watches, Kind::Read, deadline, &client.patience);
+async fn begin(client: &ClientInner) -> Result<Streaming<v1::WatchMembersResponse>, Error> {
+    let deadline = Deadline::after(OPEN_TIMEOUT);
+    let call = Call::new(
+        &client.watches,
+        CallKind::Read,
+        deadline,
+        &client.retry_policy,
+    );
     call.run(|channel, _| async move {
         // The stream is unbounded, so it has no gRPC deadline.
         let mut cluster = cluster::stub(channel);
@@ -125,8 +135,8 @@ async fn begin(client: &Shared) -> Result<Streaming<v1::WatchMembersResponse>, E
 }
 
 /// Applies updates until the stream ends or stalls. Returns the node's error, if any.
-async fn told(
-    shared: &Weak<Shared>,
+async fn apply_updates(
+    shared: &Weak<ClientInner>,
     mut messages: Streaming<v1::WatchMembersResponse>,
 ) -> Option<Error> {
     loop {

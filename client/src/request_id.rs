@@ -12,16 +12,16 @@ use holdfast_proto::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-pub(crate) struct Mutations {
+pub(crate) struct RequestIds {
     /// 16 random bytes, drawn once per client.
     client: Bytes,
-    numbers: Mutex<Numbers>,
+    numbers: Mutex<SequenceWindow>,
     /// Notified when the oldest mutation ends while the window is full.
     ended: Notify,
 }
 
 /// A sliding window over the sequence numbers.
-struct Numbers {
+struct SequenceWindow {
     /// The oldest sequence number in flight, or the next one if none is.
     done_below: u64,
     /// One flag for each sequence number from `done_below` on.
@@ -30,17 +30,17 @@ struct Numbers {
 
 /// The request ID of a mutation in flight. Drop it when the outcome is known or the call is
 /// cancelled; the mutation is never sent again after that.
-pub(crate) struct Mutation<'a> {
-    mutations: &'a Mutations,
+pub(crate) struct RequestIdGuard<'a> {
+    mutations: &'a RequestIds,
     seq: u64,
     done_below: u64,
 }
 
-impl Mutations {
+impl RequestIds {
     pub(crate) fn new() -> Self {
         Self {
             client: Bytes::copy_from_slice(&rand::random::<[u8; CLIENT_ID_BYTES]>()),
-            numbers: Mutex::new(Numbers {
+            numbers: Mutex::new(SequenceWindow {
                 done_below: 1,
                 has_ended: VecDeque::new(),
             }),
@@ -50,7 +50,7 @@ impl Mutations {
 
     /// Allocates a request ID, waiting while the window is full. The cluster remembers a limited
     /// number of outcomes per client, and forgetting the oldest would let its retry apply twice.
-    pub(crate) async fn begin(&self) -> Mutation<'_> {
+    pub(crate) async fn begin(&self) -> RequestIdGuard<'_> {
         loop {
             // Register before checking, so that a notification in between is not missed.
             let ended = self.ended.notified();
@@ -62,7 +62,7 @@ impl Mutations {
     }
 
     /// Allocates a request ID, or returns `None` if the window is full.
-    pub(crate) fn begin_now(&self) -> Option<Mutation<'_>> {
+    pub(crate) fn begin_now(&self) -> Option<RequestIdGuard<'_>> {
         let mut numbers = self.numbers.lock();
         if numbers.has_ended.len() >= OUTCOMES_PER_CLIENT_MAX {
             return None;
@@ -70,7 +70,7 @@ impl Mutations {
         let done_below = numbers.done_below;
         let seq = done_below + numbers.has_ended.len() as u64;
         numbers.has_ended.push_back(false);
-        Some(Mutation {
+        Some(RequestIdGuard {
             mutations: self,
             seq,
             done_below,
@@ -78,7 +78,7 @@ impl Mutations {
     }
 }
 
-impl Mutation<'_> {
+impl RequestIdGuard<'_> {
     /// Returns the request ID, which is the same for every attempt.
     pub(crate) fn id(&self) -> RequestId {
         RequestId {
@@ -89,7 +89,7 @@ impl Mutation<'_> {
     }
 }
 
-impl Drop for Mutation<'_> {
+impl Drop for RequestIdGuard<'_> {
     fn drop(&mut self) {
         let mut numbers = self.mutations.numbers.lock();
         let was_full = numbers.has_ended.len() >= OUTCOMES_PER_CLIENT_MAX;
@@ -111,7 +111,7 @@ mod tests {
 
     #[tokio::test]
     async fn done_below_is_the_lowest_mutation_still_in_flight() {
-        let mutations = Mutations::new();
+        let mutations = RequestIds::new();
         let first = mutations.begin().await;
         let second = mutations.begin().await;
         assert_eq!((first.id().seq, first.id().done_below), (1, 1));
@@ -125,14 +125,14 @@ mod tests {
 
     #[tokio::test]
     async fn two_clients_have_different_names_of_16_bytes() {
-        let (a, b) = (Mutations::new(), Mutations::new());
+        let (a, b) = (RequestIds::new(), RequestIds::new());
         assert_eq!(a.begin().await.id().client.len(), 16);
         assert_ne!(a.begin().await.id().client, b.begin().await.id().client);
     }
 
     #[tokio::test]
     async fn no_more_outcomes_are_asked_for_than_the_state_remembers() {
-        let mutations = Mutations::new();
+        let mutations = RequestIds::new();
         let oldest = mutations.begin().await;
         for _ in 1..OUTCOMES_PER_CLIENT_MAX {
             mutations.begin().await;

@@ -6,10 +6,10 @@ use parking_lot::Mutex;
 
 /// One user's view of the cluster, which never moves backwards.
 #[derive(Default)]
-pub(crate) struct Session(Mutex<Seen>);
+pub(crate) struct Session(Mutex<SessionState>);
 
 #[derive(Default)]
-struct Seen {
+struct SessionState {
     token: Token,
     /// Cached until the token changes, which is rare between two reads.
     encoded: Option<Bytes>,
@@ -22,7 +22,7 @@ impl Session {
 
     /// Returns the token encoded for a read, or no bytes if it is empty.
     pub(crate) fn encoded(&self) -> Bytes {
-        let Seen { token, encoded } = &mut *self.0.lock();
+        let SessionState { token, encoded } = &mut *self.0.lock();
         match token.is_empty() {
             true => Bytes::new(),
             false => encoded
@@ -49,7 +49,7 @@ impl Session {
     pub(crate) fn forget_epoch(&self, epoch: u64) {
         let mut seen = self.0.lock();
         if seen.token.epoch() == epoch {
-            *seen = Seen::default();
+            *seen = SessionState::default();
         }
     }
 }

@@ -25,7 +25,7 @@ use super::{
     cluster::{self, ClusterCommand},
     destination::{Destination, is_stdout},
     failure::{Failure, say},
-    output::{Memory, Output, OutputFormat, safe},
+    output::{CapturedOutput, Output, OutputFormat, safe},
     paths,
     upstream::{self, UpstreamCommand},
 };
@@ -160,7 +160,7 @@ impl Bundle {
         file: &str,
         outcome: Result<Outcome, Failure>,
         output: Output,
-        printed: &Memory,
+        printed: &CapturedOutput,
     ) {
         let flushed = output.finish();
         match outcome {

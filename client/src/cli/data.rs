@@ -348,7 +348,7 @@ pub(super) async fn scan(
         scan = scan.keys_only();
     }
     let mut page = scan.clone().await?;
-    let mut listing = Listing {
+    let mut listing = ScanPrinter {
         keys_only,
         null,
         printed: 0,
@@ -384,7 +384,7 @@ pub(super) async fn scan(
 }
 
 /// Prints the entries of a scan, page by page.
-struct Listing<'o> {
+struct ScanPrinter<'o> {
     keys_only: bool,
     null: bool,
     /// Entries so far.
@@ -392,7 +392,7 @@ struct Listing<'o> {
     output: &'o mut Output,
 }
 
-impl Listing<'_> {
+impl ScanPrinter<'_> {
     fn begin(&mut self) -> io::Result<()> {
         match self.output.format {
             OutputFormat::Json => self.output.bytes(b"{\"entries\":[\n"),

@@ -6,16 +6,20 @@ use tonic_health::pb::{
 
 use crate::{
     Client,
-    transport::{retry::Kind, stub::timed},
+    transport::{retry::CallKind, stub::timed},
 };
 
 /// Why the node cannot answer reads; `None` if it can.
 pub(super) async fn problem(client: &Client) -> Option<String> {
-    let asked = client.call(Kind::Read, client.deadline(None), |wire, left| async move {
-        // Of no service in particular: the node as a whole.
-        let request = timed(HealthCheckRequest::default(), left);
-        HealthClient::new(wire.channel()).check(request).await
-    });
+    let asked = client.call(
+        CallKind::Read,
+        client.deadline(None),
+        |wire, left| async move {
+            // Of no service in particular: the node as a whole.
+            let request = timed(HealthCheckRequest::default(), left);
+            HealthClient::new(wire.channel()).check(request).await
+        },
+    );
     match asked.await {
         Ok(answer) if answer.status() == ServingStatus::Serving => None,
         Ok(_) => Some(

@@ -38,15 +38,15 @@ pub(super) struct Output {
 
 /// An in-memory output buffer that its clones share.
 #[derive(Clone, Default)]
-pub(super) struct Memory(Rc<RefCell<Vec<u8>>>);
+pub(super) struct CapturedOutput(Rc<RefCell<Vec<u8>>>);
 
-impl Memory {
+impl CapturedOutput {
     pub(super) fn take(&self) -> Vec<u8> {
         self.0.take()
     }
 }
 
-impl Write for Memory {
+impl Write for CapturedOutput {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.borrow_mut().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -68,8 +68,8 @@ impl Output {
     }
 
     /// Into memory, for what somebody reads elsewhere.
-    pub(super) fn into_memory(format: OutputFormat) -> (Self, Memory) {
-        let memory = Memory::default();
+    pub(super) fn into_memory(format: OutputFormat) -> (Self, CapturedOutput) {
+        let memory = CapturedOutput::default();
         let output = Self {
             format,
             terminal: false,

@@ -36,7 +36,7 @@ pub(super) async fn watch(
     if !keys_only {
         watch = watch.with_values();
     }
-    let mut printed = Printed {
+    let mut printed = WatchPrinter {
         keys_only,
         progress,
         last: None,
@@ -55,7 +55,7 @@ pub(super) async fn watch(
     Ok(Outcome::Ok)
 }
 
-struct Printed<'o> {
+struct WatchPrinter<'o> {
     keys_only: bool,
     progress: bool,
     /// Where it goes on.
@@ -63,7 +63,7 @@ struct Printed<'o> {
     output: &'o mut Output,
 }
 
-impl Printed<'_> {
+impl WatchPrinter<'_> {
     fn message(&mut self, watched: &Watched) -> io::Result<()> {
         let is_first = self.last.is_none() && watched.token.is_some();
         let is_progress = watched.events.is_empty() && (is_first || self.progress);

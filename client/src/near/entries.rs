@@ -28,7 +28,7 @@ const ENTRY_BYTES: usize = 384;
 /// The maximum number of probes that the watch has not reached yet.
 const PROBES_MAX: usize = 16;
 
-pub(super) struct Held {
+pub(super) struct EntryStore {
     bytes_max: usize,
     bytes: usize,
     entries: HashMap<Bytes, Entry>,
@@ -36,12 +36,12 @@ pub(super) struct Held {
     used: BTreeMap<u64, Bytes>,
     uses: u64,
     /// The reads in flight whose results may be cached, by fill number.
-    fills: HashMap<u64, Filling>,
-    watch: Watching,
+    fills: HashMap<u64, PendingFill>,
+    watch: WatchProgress,
 }
 
 #[derive(Default)]
-struct Watching {
+struct WatchProgress {
     /// The position after all delivered events, or `None` if no watch has a position.
     position: Option<Token>,
     /// Every write acknowledged by this instant was delivered.
@@ -71,7 +71,7 @@ struct Entry {
 }
 
 /// A read in flight whose result may be cached.
-struct Filling {
+struct PendingFill {
     key: Bytes,
     began_at: Token,
     /// The events since the read started that may affect the key.
@@ -79,7 +79,7 @@ struct Filling {
 }
 
 /// The result of a lookup in the near cache.
-pub(super) struct Known {
+pub(super) struct CachedLookup {
     /// The cached result, with its age and TTL adjusted to the present.
     pub(super) answer: Answer,
     /// The staleness bound, or `None` if none can be proven.
@@ -95,7 +95,7 @@ pub(super) struct Known {
     pub(super) is_due: bool,
 }
 
-impl Held {
+impl EntryStore {
     pub(super) fn new(bytes_max: usize) -> Self {
         Self {
             bytes_max,
@@ -104,7 +104,7 @@ impl Held {
             used: BTreeMap::new(),
             uses: 0,
             fills: HashMap::new(),
-            watch: Watching::default(),
+            watch: WatchProgress::default(),
         }
     }
 
@@ -118,7 +118,7 @@ impl Held {
 
     // ---- reading ----
 
-    pub(super) fn look_up(&mut self, key: &[u8], now: Instant) -> Option<Known> {
+    pub(super) fn look_up(&mut self, key: &[u8], now: Instant) -> Option<CachedLookup> {
         let (key, entry) = self.entries.get_key_value(key)?;
         let key = key.clone();
         self.uses += 1;
@@ -152,7 +152,7 @@ impl Held {
         let position = self.watch.position.as_ref();
         let current_at = self.watch.verified_at.max(entry.current_at);
         let is_due = is_due && !std::mem::replace(&mut entry.is_renewing, is_due);
-        Some(Known {
+        Some(CachedLookup {
             answer,
             within: current_at
                 .filter(|_| !entry.is_doubtful && position.is_some())
@@ -173,7 +173,7 @@ impl Held {
     pub(super) fn begin(&mut self, key: &Bytes) -> Option<(u64, Token)> {
         let position = self.watch.position.clone()?;
         self.uses += 1;
-        let filling = Filling {
+        let filling = PendingFill {
             key: key.clone(),
             began_at: position.clone(),
             events: Token::new(position.epoch()),
@@ -242,7 +242,7 @@ impl Held {
     // ---- watching ----
 
     /// Applies a watch message.
-    pub(super) fn told(&mut self, events: &[Event], position: Option<Token>) {
+    pub(super) fn apply_events(&mut self, events: &[Event], position: Option<Token>) {
         for event in events {
             self.concerns(event);
         }
@@ -263,7 +263,7 @@ impl Held {
 
     /// Marks every entry as unverified, because events may have been missed.
     pub(super) fn lost(&mut self) {
-        self.watch = Watching::default();
+        self.watch = WatchProgress::default();
         self.fills.clear();
         self.entries
             .values_mut()
@@ -271,7 +271,7 @@ impl Held {
     }
 
     fn verify(&mut self) {
-        let Watching {
+        let WatchProgress {
             position: Some(position),
             verified_at,
             probes,
@@ -402,122 +402,123 @@ mod tests {
         event(Subject::Key(key.into()), revision, false)
     }
 
-    fn held(at: Revision) -> Held {
-        let mut held = Held::new(1 << 20);
-        held.told(&[], Some(token(at)));
-        held
+    fn store(at: Revision) -> EntryStore {
+        let mut store = EntryStore::new(1 << 20);
+        store.apply_events(&[], Some(token(at)));
+        store
     }
 
-    fn fill(held: &mut Held, key: &'static str, value: &'static str, revision: Revision) {
-        let (fill, _) = held.begin(&key.into()).unwrap();
-        held.finish(fill, &found(value, revision), now());
+    fn fill(store: &mut EntryStore, key: &'static str, value: &'static str, revision: Revision) {
+        let (fill, _) = store.begin(&key.into()).unwrap();
+        store.finish(fill, &found(value, revision), now());
     }
 
     #[test]
     fn an_answer_that_an_event_has_overtaken_is_not_kept() {
-        let mut held = held(5);
-        let (slow, seen) = held.begin(&"k".into()).unwrap();
+        let mut store = store(5);
+        let (slow, seen) = store.begin(&"k".into()).unwrap();
         assert_eq!(seen, token(5));
-        held.told(&[set("k", 7), set("other", 8)], Some(token(8)));
-        held.finish(slow, &found("old", 6), now());
-        assert!(held.look_up(b"k", now()).is_none());
+        store.apply_events(&[set("k", 7), set("other", 8)], Some(token(8)));
+        store.finish(slow, &found("old", 6), now());
+        assert!(store.look_up(b"k", now()).is_none());
 
         // One that has it already is.
-        let (fill, _) = held.begin(&"k".into()).unwrap();
-        held.told(&[set("k", 9)], Some(token(9)));
-        held.finish(fill, &found("new", 9), now());
-        assert!(held.look_up(b"k", now()).unwrap().within.is_some());
+        let (fill, _) = store.begin(&"k".into()).unwrap();
+        store.apply_events(&[set("k", 9)], Some(token(9)));
+        store.finish(fill, &found("new", 9), now());
+        assert!(store.look_up(b"k", now()).unwrap().within.is_some());
         // A replica that is behind the watch says nothing of what was told before.
-        let (behind, _) = held.begin(&"l".into()).unwrap();
-        held.finish(behind, &found("old", 8), now());
-        assert!(held.look_up(b"l", now()).is_none());
+        let (behind, _) = store.begin(&"l".into()).unwrap();
+        store.finish(behind, &found("old", 8), now());
+        assert!(store.look_up(b"l", now()).is_none());
     }
 
     #[test]
     fn what_is_verified_is_as_old_as_the_question_whose_answer_the_watch_has_reached() {
-        let mut held = held(5);
+        let mut store = store(5);
         let began = now();
-        fill(&mut held, "k", "v", 5);
-        let within = |held: &mut Held, after| held.look_up(b"k", began + after).unwrap().within;
-        assert!(within(&mut held, 10 * SECOND) >= Some(9 * SECOND));
+        fill(&mut store, "k", "v", 5);
+        let within =
+            |store: &mut EntryStore, after| store.look_up(b"k", began + after).unwrap().within;
+        assert!(within(&mut store, 10 * SECOND) >= Some(9 * SECOND));
 
-        held.probed(began + 8 * SECOND, token(6));
+        store.probed(began + 8 * SECOND, token(6));
         assert!(
-            within(&mut held, 10 * SECOND) >= Some(9 * SECOND),
+            within(&mut store, 10 * SECOND) >= Some(9 * SECOND),
             "6 was not told"
         );
-        held.told(&[], Some(token(6)));
-        assert_eq!(within(&mut held, 10 * SECOND), Some(2 * SECOND));
+        store.apply_events(&[], Some(token(6)));
+        assert_eq!(within(&mut store, 10 * SECOND), Some(2 * SECOND));
         // Another epoch's revisions say nothing.
         let mut restored = Token::new(2);
         restored.see(0, 1);
-        held.probed(began + 9 * SECOND, restored);
-        assert_eq!(within(&mut held, 10 * SECOND), Some(2 * SECOND));
+        store.probed(began + 9 * SECOND, restored);
+        assert_eq!(within(&mut store, 10 * SECOND), Some(2 * SECOND));
     }
 
     #[test]
     fn without_its_watch_nothing_is_verified_and_all_is_still_there() {
-        let mut held = held(5);
-        fill(&mut held, "k", "v", 5);
-        let (fill_under_way, _) = held.begin(&"l".into()).unwrap();
-        held.lost();
-        let known = held.look_up(b"k", now()).unwrap();
+        let mut store = store(5);
+        fill(&mut store, "k", "v", 5);
+        let (fill_under_way, _) = store.begin(&"l".into()).unwrap();
+        store.lost();
+        let known = store.look_up(b"k", now()).unwrap();
         assert!(known.within.is_none() && !known.is_fresh);
         assert_eq!(known.answer.value, Some("v".into()));
-        assert!(held.begin(&"k".into()).is_none());
-        held.told(&[], Some(token(9)));
-        held.finish(fill_under_way, &found("v", 9), now());
+        assert!(store.begin(&"k".into()).is_none());
+        store.apply_events(&[], Some(token(9)));
+        store.finish(fill_under_way, &found("v", 9), now());
         assert!(
-            held.look_up(b"l", now()).is_none(),
+            store.look_up(b"l", now()).is_none(),
             "it began under another watch"
         );
-        assert!(held.look_up(b"k", now()).unwrap().within.is_none());
+        assert!(store.look_up(b"k", now()).unwrap().within.is_none());
     }
 
     #[test]
     fn a_change_of_many_is_one_of_each_that_it_may_be_for() {
-        let mut held = held(5);
-        let doubted = |held: &mut Held, key: &str| {
-            let known = held.look_up(key.as_bytes(), now());
+        let mut store = store(5);
+        let doubted = |store: &mut EntryStore, key: &str| {
+            let known = store.look_up(key.as_bytes(), now());
             known.map(|known| known.within.is_none())
         };
         for key in ["a/1", "b/1"] {
-            fill(&mut held, key, "v", 5);
+            fill(&mut store, key, "v", 5);
         }
         let many = |scope| Subject::Many(scope);
-        held.told(&[event(many(Scope::Prefix("a/".into())), 6, false)], None);
-        assert_eq!(doubted(&mut held, "a/1"), Some(true));
-        assert_eq!(doubted(&mut held, "b/1"), Some(false));
+        store.apply_events(&[event(many(Scope::Prefix("a/".into())), 6, false)], None);
+        assert_eq!(doubted(&mut store, "a/1"), Some(true));
+        assert_eq!(doubted(&mut store, "b/1"), Some(false));
         // Nobody knows who has the tag.
-        held.told(&[event(many(Scope::Tag("t".into())), 7, true)], None);
-        assert_eq!(doubted(&mut held, "b/1"), Some(true));
-        held.told(&[event(many(Scope::All), 8, true)], None);
+        store.apply_events(&[event(many(Scope::Tag("t".into())), 7, true)], None);
+        assert_eq!(doubted(&mut store, "b/1"), Some(true));
+        store.apply_events(&[event(many(Scope::All), 8, true)], None);
         assert_eq!(
-            (doubted(&mut held, "a/1"), held.len(), held.bytes()),
+            (doubted(&mut store, "a/1"), store.len(), store.bytes()),
             (None, 0, 0)
         );
     }
 
     #[test]
     fn a_lifetime_goes_on_and_what_is_used_least_makes_room() {
-        let mut held = held(5);
+        let mut store = store(5);
         let began = now();
-        fill(&mut held, "k", "v", 5);
-        let known = held.look_up(b"k", began + 50 * SECOND).unwrap();
+        fill(&mut store, "k", "v", 5);
+        let known = store.look_up(b"k", began + 50 * SECOND).unwrap();
         assert!(known.is_fresh && known.is_due && known.answer.age >= 49 * SECOND);
         assert!(
-            !held.look_up(b"k", began + 50 * SECOND).unwrap().is_due,
+            !store.look_up(b"k", began + 50 * SECOND).unwrap().is_due,
             "once"
         );
-        let known = held.look_up(b"k", began + 61 * SECOND).unwrap();
+        let known = store.look_up(b"k", began + 61 * SECOND).unwrap();
         assert_eq!((known.is_fresh, known.answer.state), (false, State::Stale));
 
-        held.bytes_max = 2 * (ENTRY_BYTES + 2);
-        fill(&mut held, "l", "v", 5);
-        held.look_up(b"k", began);
-        fill(&mut held, "m", "v", 5);
-        assert!(held.look_up(b"l", began).is_none());
-        assert!(held.look_up(b"k", began).is_some() && held.look_up(b"m", began).is_some());
-        assert_eq!(held.bytes(), held.bytes_max);
+        store.bytes_max = 2 * (ENTRY_BYTES + 2);
+        fill(&mut store, "l", "v", 5);
+        store.look_up(b"k", began);
+        fill(&mut store, "m", "v", 5);
+        assert!(store.look_up(b"l", began).is_none());
+        assert!(store.look_up(b"k", began).is_some() && store.look_up(b"m", began).is_some());
+        assert_eq!(store.bytes(), store.bytes_max);
     }
 }

@@ -23,7 +23,7 @@ use holdfast_proto::{Scope, Token};
 use parking_lot::Mutex;
 use tokio::{task::AbortHandle, time::Instant};
 
-use self::entries::Held;
+use self::entries::EntryStore;
 use crate::{
     client::Client,
     error::Error,
@@ -40,7 +40,7 @@ const STALENESS_MAX_DEFAULT: Duration = Duration::from_secs(2);
 const PROBE_EVERY_MIN: Duration = Duration::from_millis(100);
 const PROBE_EVERY_MAX: Duration = Duration::from_secs(10);
 /// The delay before a failed watch is restarted.
-const AGAIN: Duration = Duration::from_millis(500);
+const RESTART_DELAY: Duration = Duration::from_millis(500);
 /// A prefix that no key has, so that scanning it cheaply reports the replica's lag.
 const NO_KEY: &[u8] = b"\xff\xff\xff\xff";
 
@@ -76,7 +76,7 @@ const NO_KEY: &[u8] = b"\xff\xff\xff\xff";
 pub struct NearCache {
     /// The client whose session the reads use.
     client: Client,
-    shared: Arc<Shared>,
+    shared: Arc<NearCacheInner>,
 }
 
 /// Configures a [`NearCache`]. Created by [`Client::near_cache`].
@@ -102,8 +102,8 @@ pub struct NearAnswer {
     pub is_near: bool,
 }
 
-struct Shared {
-    held: Mutex<Held>,
+struct NearCacheInner {
+    store: Mutex<EntryStore>,
     /// Whether the watch is connected.
     is_watching: Arc<AtomicBool>,
     prefix: Bytes,
@@ -111,7 +111,7 @@ struct Shared {
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
-impl Drop for Shared {
+impl Drop for NearCacheInner {
     fn drop(&mut self) {
         self.tasks.lock().iter().for_each(AbortHandle::abort);
     }
@@ -156,8 +156,8 @@ impl NearCacheBuilder {
     /// runtime.
     #[must_use = "the cache stops when its last clone is dropped"]
     pub fn start(self) -> NearCache {
-        let shared = Arc::new(Shared {
-            held: Mutex::new(Held::new(self.bytes_max)),
+        let shared = Arc::new(NearCacheInner {
+            store: Mutex::new(EntryStore::new(self.bytes_max)),
             is_watching: Arc::default(),
             prefix: self.prefix,
             staleness_max: self.staleness_max,
@@ -167,7 +167,7 @@ impl NearCacheBuilder {
         let (watch, probe) = (self.client.session(), self.client.session());
         let tasks = [
             tokio::spawn(follow(Arc::downgrade(&shared), watch)).abort_handle(),
-            tokio::spawn(keep_proving(Arc::downgrade(&shared), probe)).abort_handle(),
+            tokio::spawn(probe_loop(Arc::downgrade(&shared), probe)).abort_handle(),
         ];
         shared.tasks.lock().extend(tasks);
         NearCache {
@@ -186,7 +186,7 @@ impl NearCache {
         if !key.starts_with(&self.shared.prefix) {
             return self.ask(&key).await;
         }
-        let known = self.shared.held.lock().look_up(&key, now());
+        let known = self.shared.store.lock().look_up(&key, now());
         if let Some(known) = &known {
             let is_proven = known
                 .within
@@ -242,7 +242,7 @@ impl NearCache {
 
     /// Returns the number of cached keys.
     pub fn len(&self) -> usize {
-        self.shared.held.lock().len()
+        self.shared.store.lock().len()
     }
 
     /// Returns true if no keys are cached.
@@ -252,13 +252,13 @@ impl NearCache {
 
     /// Returns the approximate memory used by the cached entries, in bytes.
     pub fn bytes(&self) -> usize {
-        self.shared.held.lock().bytes()
+        self.shared.store.lock().bytes()
     }
 
     /// Reads the key from the cluster and caches the result.
     async fn ask(&self, key: &Bytes) -> Result<NearAnswer, Error> {
         let asked_at = now();
-        let fill = Fill::begin(&self.shared, key);
+        let fill = FillGuard::begin(&self.shared, key);
         let mut seen = self.client.token();
         if let Some(fill) = &fill {
             seen.merge(&fill.seen);
@@ -270,7 +270,7 @@ impl NearCache {
             true => get.await?,
             false => {
                 let found = get.token(seen.clone()).await;
-                self.client.session_of(Some(seen), found)?
+                self.client.reset_session_if_rejected(Some(seen), found)?
             }
         };
         if let Some(fill) = fill {
@@ -302,19 +302,19 @@ impl std::fmt::Debug for NearCache {
 }
 
 /// Tracks a read whose result may be cached, and discards the fill if the read is cancelled.
-struct Fill<'a> {
-    shared: &'a Shared,
+struct FillGuard<'a> {
+    shared: &'a NearCacheInner,
     number: u64,
     /// The position that the response must reflect.
     seen: Token,
 }
 
-impl<'a> Fill<'a> {
-    fn begin(shared: &'a Shared, key: &Bytes) -> Option<Self> {
+impl<'a> FillGuard<'a> {
+    fn begin(shared: &'a NearCacheInner, key: &Bytes) -> Option<Self> {
         if !key.starts_with(&shared.prefix) {
             return None;
         }
-        let (number, seen) = shared.held.lock().begin(key)?;
+        let (number, seen) = shared.store.lock().begin(key)?;
         Some(Self {
             shared,
             number,
@@ -323,17 +323,20 @@ impl<'a> Fill<'a> {
     }
 
     fn finish(self, found: &Found, asked_at: Instant) {
-        self.shared.held.lock().finish(self.number, found, asked_at);
+        self.shared
+            .store
+            .lock()
+            .finish(self.number, found, asked_at);
     }
 }
 
-impl Drop for Fill<'_> {
+impl Drop for FillGuard<'_> {
     fn drop(&mut self) {
-        self.shared.held.lock().give_up(self.number);
+        self.shared.store.lock().give_up(self.number);
     }
 }
 
-impl Shared {
+impl NearCacheInner {
     fn probe_every(&self) -> Duration {
         (self.staleness_max / 4).clamp(PROBE_EVERY_MIN, PROBE_EVERY_MAX)
     }
@@ -341,7 +344,7 @@ impl Shared {
 
 /// Runs the watch until the cache is dropped. A watch that resumes on another node misses nothing,
 /// but one that has to restart may.
-async fn follow(shared: Weak<Shared>, client: Client) {
+async fn follow(shared: Weak<NearCacheInner>, client: Client) {
     while let Some(near) = shared.upgrade() {
         let scope = match near.prefix.is_empty() {
             true => Scope::All,
@@ -350,28 +353,30 @@ async fn follow(shared: Weak<Shared>, client: Client) {
         let mut watch = client
             .watch_many(scope)
             .progress_interval(near.probe_every())
-            .telling(near.is_watching.clone())
+            .report_connected(near.is_watching.clone())
             .stream();
         drop(near);
         while let Some(Ok(watched)) = watch.next().await {
             let Some(near) = shared.upgrade() else { return };
-            near.held.lock().told(&watched.events, watched.token);
+            near.store
+                .lock()
+                .apply_events(&watched.events, watched.token);
         }
         if let Some(near) = shared.upgrade() {
             near.is_watching.store(false, Ordering::Release);
-            near.held.lock().lost();
+            near.store.lock().lost();
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RESTART_DELAY).await;
     }
 }
 
 /// Periodically probes a replica's lag and position, to prove how current the watch is.
-async fn keep_proving(shared: Weak<Shared>, client: Client) {
+async fn probe_loop(shared: Weak<NearCacheInner>, client: Client) {
     while let Some(near) = shared.upgrade() {
         let (every, prefix) = (near.probe_every(), near.prefix.clone());
         // While the watch runs, some node has a leader, so a bounded read avoids an isolated node.
         let consistency = if near.is_watching.load(Ordering::Acquire) {
-            Consistency::Bounded(near.staleness_max.max(AGAIN))
+            Consistency::Bounded(near.staleness_max.max(RESTART_DELAY))
         } else {
             Consistency::Local
         };
@@ -383,12 +388,12 @@ async fn keep_proving(shared: Weak<Shared>, client: Client) {
             .limit(1)
             .keys_only()
             .consistency(consistency)
-            .timeout(every.max(AGAIN))
+            .timeout(every.max(RESTART_DELAY))
             .await;
         if let (Ok(page), Some(near)) = (page, shared.upgrade()) {
             let current_at = page.replica.lag.and_then(|lag| asked_at.checked_sub(lag));
             if let Some(current_at) = current_at {
-                near.held.lock().probed(current_at, page.token);
+                near.store.lock().probed(current_at, page.token);
             }
         }
         tokio::time::sleep(every.saturating_sub(asked_at.elapsed())).await;

@@ -10,8 +10,8 @@ use crate::{
     error::Error,
     ops::{diagnosis::Diagnosis, snapshot::SavedSnapshot},
     transport::{
-        connection::Wire,
-        retry::Kind,
+        connection::Connection,
+        retry::CallKind,
         stub::{Channel, timed},
     },
     types::answer::Role,
@@ -94,7 +94,7 @@ impl<'a> Cluster<'a> {
     /// Returns the cluster's status. Works without a leader or quorum.
     pub async fn status(self) -> Result<ClusterStatus, Error> {
         let response = self.client.call(
-            Kind::Read,
+            CallKind::Read,
             self.client.deadline(None),
             |channel, left| async move {
                 stub(channel)
@@ -111,12 +111,14 @@ impl<'a> Cluster<'a> {
             name: name.to_owned(),
             peer_address: peer_address.to_owned(),
         };
-        let response =
-            self.client
-                .call(Kind::Write, self.client.deadline(None), |channel, left| {
-                    let request = timed(request.clone(), left);
-                    async move { stub(channel).add_member(request).await }
-                });
+        let response = self.client.call(
+            CallKind::Write,
+            self.client.deadline(None),
+            |channel, left| {
+                let request = timed(request.clone(), left);
+                async move { stub(channel).add_member(request).await }
+            },
+        );
         Ok(response.await?.id)
     }
 
@@ -125,12 +127,14 @@ impl<'a> Cluster<'a> {
         let request = v1::PromoteRequest {
             name: name.to_owned(),
         };
-        let response =
-            self.client
-                .call(Kind::Write, self.client.deadline(None), |channel, left| {
-                    let request = timed(request.clone(), left);
-                    async move { stub(channel).promote(request).await }
-                });
+        let response = self.client.call(
+            CallKind::Write,
+            self.client.deadline(None),
+            |channel, left| {
+                let request = timed(request.clone(), left);
+                async move { stub(channel).promote(request).await }
+            },
+        );
         response.await.map(|_| ())
     }
 
@@ -149,12 +153,14 @@ impl<'a> Cluster<'a> {
             name: name.to_owned(),
             id,
         };
-        let response =
-            self.client
-                .call(Kind::Write, self.client.deadline(None), |channel, left| {
-                    let request = timed(request.clone(), left);
-                    async move { stub(channel).remove(request).await }
-                });
+        let response = self.client.call(
+            CallKind::Write,
+            self.client.deadline(None),
+            |channel, left| {
+                let request = timed(request.clone(), left);
+                async move { stub(channel).remove(request).await }
+            },
+        );
         response.await.map(|_| ())
     }
 
@@ -164,12 +170,14 @@ impl<'a> Cluster<'a> {
         let request = v1::TransferLeaderRequest {
             to: to.unwrap_or_default().to_owned(),
         };
-        let response =
-            self.client
-                .call(Kind::Write, self.client.deadline(None), |channel, left| {
-                    let request = timed(request.clone(), left);
-                    async move { stub(channel).transfer_leader(request).await }
-                });
+        let response = self.client.call(
+            CallKind::Write,
+            self.client.deadline(None),
+            |channel, left| {
+                let request = timed(request.clone(), left);
+                async move { stub(channel).transfer_leader(request).await }
+            },
+        );
         Ok(response.await?.leader)
     }
 
@@ -179,12 +187,14 @@ impl<'a> Cluster<'a> {
         let request = v1::DrainRequest {
             name: name.to_owned(),
         };
-        let response =
-            self.client
-                .call(Kind::Write, self.client.deadline(None), |channel, left| {
-                    let request = timed(request.clone(), left);
-                    async move { stub(channel).drain(request).await }
-                });
+        let response = self.client.call(
+            CallKind::Write,
+            self.client.deadline(None),
+            |channel, left| {
+                let request = timed(request.clone(), left);
+                async move { stub(channel).drain(request).await }
+            },
+        );
         response.await.map(|_| ())
     }
 
@@ -194,12 +204,14 @@ impl<'a> Cluster<'a> {
     /// Any node can save its data, and keeps serving meanwhile. If the node can reach a quorum, the
     /// snapshot includes every write acknowledged before the call.
     pub async fn save_snapshot(self) -> Result<SavedSnapshot, Error> {
-        let parts = self
-            .client
-            .call(Kind::Read, self.client.deadline(None), |channel, left| {
+        let parts = self.client.call(
+            CallKind::Read,
+            self.client.deadline(None),
+            |channel, left| {
                 let request = timed(v1::SaveSnapshotRequest {}, left);
                 async move { stub(channel).save_snapshot(request).await }
-            });
+            },
+        );
         Ok(SavedSnapshot::new(parts.await?))
     }
 
@@ -208,7 +220,7 @@ impl<'a> Cluster<'a> {
         let deadline = self.client.deadline(None);
         let parts = self
             .client
-            .call(Kind::Read, deadline, |channel, left| async move {
+            .call(CallKind::Read, deadline, |channel, left| async move {
                 stub(channel)
                     .diagnose(timed(v1::DiagnoseRequest {}, left))
                     .await
@@ -307,7 +319,7 @@ impl From<v1::ShardStatus> for ShardStatus {
     }
 }
 
-pub(crate) fn stub(wire: Wire) -> v1::cluster_service_client::ClusterServiceClient<Channel> {
+pub(crate) fn stub(wire: Connection) -> v1::cluster_service_client::ClusterServiceClient<Channel> {
     v1::cluster_service_client::ClusterServiceClient::new(wire.channel())
         .max_decoding_message_size(CLIENT_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(CLIENT_MESSAGE_BYTES_MAX)

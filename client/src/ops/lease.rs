@@ -14,7 +14,7 @@ use crate::{
         read::{FetchOnMiss, ReadOptions, encoded},
         write::kind,
     },
-    request_id::Mutation,
+    request_id::RequestIdGuard,
     transport::stub::timed,
     types::{
         answer,
@@ -188,13 +188,13 @@ impl GetLease {
             fetch_on_miss: FetchOnMiss::to_wire(fetch_on_miss),
             lease: true,
             lease_timeout: lasts.map(duration),
-            request_id: mutation.as_ref().map(Mutation::id),
+            request_id: mutation.as_ref().map(RequestIdGuard::id),
             ..Default::default()
         };
         let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
             wire.get(request.clone(), left)
         });
-        let mut response = client.session_of(token, response.await)?;
+        let mut response = client.reset_session_if_rejected(token, response.await)?;
         let lease = response.lease.take();
         let found = Found::from_wire(response)?;
         client.see(&found.token);
@@ -306,7 +306,7 @@ impl CompleteLease {
         }
         let deadline = client.deadline(timeout);
         let mutation = client.mutation(deadline).await?;
-        request.request_id = mutation.as_ref().map(Mutation::id);
+        request.request_id = mutation.as_ref().map(RequestIdGuard::id);
         let response = client.call(kind(mutation.as_ref()), deadline, |channel, left| {
             let request = timed(request.clone(), left);
             async move { channel.cache().complete_lease(request).await }
@@ -355,7 +355,7 @@ impl AbandonLease {
         } = self;
         let deadline = client.deadline(timeout);
         let mutation = client.mutation(deadline).await?;
-        request.request_id = mutation.as_ref().map(Mutation::id);
+        request.request_id = mutation.as_ref().map(RequestIdGuard::id);
         let response = client.call(kind(mutation.as_ref()), deadline, |channel, left| {
             let request = timed(request.clone(), left);
             async move { channel.cache().abandon_lease(request).await }

@@ -12,7 +12,7 @@ use holdfast_proto::{
 use crate::{
     client::Client,
     error::Error,
-    transport::{retry::Kind, stub::timed},
+    transport::{retry::CallKind, stub::timed},
     types::{
         answer,
         answer::{LastError, Replica},
@@ -77,7 +77,7 @@ impl Refresh {
             timeout,
         } = self;
         let deadline = client.deadline(timeout);
-        let response = client.call(Kind::Read, deadline, |channel, left| {
+        let response = client.call(CallKind::Read, deadline, |channel, left| {
             let request = timed(request.clone(), left);
             async move { channel.cache().refresh(request).await }
         });

@@ -16,7 +16,7 @@ use crate::{
     client::Client,
     error::Error,
     ops::read::{ReadOptions, encoded},
-    transport::{retry::Kind, stub::timed},
+    transport::{retry::CallKind, stub::timed},
     types::{
         answer,
         answer::{Consistency, Page, Scanned},
@@ -124,14 +124,14 @@ impl Scan {
         request.on_behind = options.on_behind();
         request.token = encoded(token.as_ref());
         let response = client.call(
-            Kind::Read,
+            CallKind::Read,
             client.deadline(options.timeout),
             |channel, left| {
                 let request = timed(request.clone(), left);
                 async move { whole_page(channel.cache().scan(request).await?).await }
             },
         );
-        let page = page(client.session_of(token, response.await)?)?;
+        let page = page(client.reset_session_if_rejected(token, response.await)?)?;
         client.see(&page.token);
         Ok(page)
     }

@@ -14,8 +14,8 @@ use crate::{
     error::Error,
     ops::read::encoded,
     transport::{
-        connection::Wire,
-        retry::Kind,
+        connection::Connection,
+        retry::CallKind,
         stub::{Channel, timed},
     },
     types::{
@@ -160,12 +160,14 @@ impl<'a> Upstreams<'a> {
 
     /// Lists the upstreams. Works without a leader or quorum.
     pub async fn list(self) -> Result<Vec<Upstream>, Error> {
-        let response = self
-            .client
-            .call(Kind::Read, self.client.deadline(None), |channel, left| {
+        let response = self.client.call(
+            CallKind::Read,
+            self.client.deadline(None),
+            |channel, left| {
                 let request = timed(v1::ListRequest {}, left);
                 async move { upstreams(channel).list(request).await }
-            });
+            },
+        );
         let listed = response.await?.upstreams;
         Ok(listed.into_iter().map(Upstream::from).collect())
     }
@@ -175,12 +177,14 @@ impl<'a> Upstreams<'a> {
         let request = v1::PauseRequest {
             name: name.to_owned(),
         };
-        let response =
-            self.client
-                .call(Kind::Write, self.client.deadline(None), |channel, left| {
-                    let request = timed(request.clone(), left);
-                    async move { upstreams(channel).pause(request).await }
-                });
+        let response = self.client.call(
+            CallKind::Write,
+            self.client.deadline(None),
+            |channel, left| {
+                let request = timed(request.clone(), left);
+                async move { upstreams(channel).pause(request).await }
+            },
+        );
         response.await.map(|_| ())
     }
 
@@ -189,12 +193,14 @@ impl<'a> Upstreams<'a> {
         let request = v1::ResumeRequest {
             name: name.to_owned(),
         };
-        let response =
-            self.client
-                .call(Kind::Write, self.client.deadline(None), |channel, left| {
-                    let request = timed(request.clone(), left);
-                    async move { upstreams(channel).resume(request).await }
-                });
+        let response = self.client.call(
+            CallKind::Write,
+            self.client.deadline(None),
+            |channel, left| {
+                let request = timed(request.clone(), left);
+                async move { upstreams(channel).resume(request).await }
+            },
+        );
         response.await.map(|_| ())
     }
 
@@ -217,12 +223,14 @@ impl<'a> Upstreams<'a> {
             ),
             ..Default::default()
         };
-        let response = self
-            .client
-            .call(Kind::Read, self.client.deadline(None), |channel, left| {
+        let response = self.client.call(
+            CallKind::Read,
+            self.client.deadline(None),
+            |channel, left| {
                 let request = timed(request.clone(), left);
                 async move { upstreams(channel).preview(request).await }
-            });
+            },
+        );
         let response = response.await?;
         let token = answer::token(&response.token, false)?;
         self.client.see(&token);
@@ -292,7 +300,7 @@ fn instant(at: Option<prost_types::Timestamp>) -> Option<SystemTime> {
     at.and_then(|at| at.try_into().ok())
 }
 
-fn upstreams(wire: Wire) -> v1::upstream_service_client::UpstreamServiceClient<Channel> {
+fn upstreams(wire: Connection) -> v1::upstream_service_client::UpstreamServiceClient<Channel> {
     v1::upstream_service_client::UpstreamServiceClient::new(wire.channel())
         .max_decoding_message_size(CLIENT_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(CLIENT_MESSAGE_BYTES_MAX)

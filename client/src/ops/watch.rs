@@ -32,7 +32,7 @@ use crate::{
     transport::{
         call::Call,
         deadline::Deadline,
-        retry::{Backoff, Kind},
+        retry::{Backoff, CallKind},
     },
     types::{
         answer,
@@ -45,7 +45,7 @@ use crate::{
 const PROGRESS_DEFAULT: Duration = Duration::from_secs(5);
 /// A node is abandoned after this many progress intervals of silence, plus `SILENCE_SLACK`.
 const PROGRESS_MISSED: u32 = 3;
-const MOMENT: Duration = Duration::from_secs(1);
+const SILENCE_SLACK: Duration = Duration::from_secs(1);
 
 /// A request that watches for changes. Created by [`Client::watch`] and [`Client::watch_many`].
 #[derive(Debug, Clone)]
@@ -57,7 +57,7 @@ pub struct Watch {
     token: Option<Token>,
     timeout: Option<Duration>,
     /// Whether the watch is currently receiving from a node.
-    is_told: Arc<AtomicBool>,
+    is_connected: Arc<AtomicBool>,
 }
 
 /// An unbounded stream of watch messages. Created by [`Watch::stream`]. It ends after an error;
@@ -141,13 +141,13 @@ impl Watch {
             },
             token: None,
             timeout: None,
-            is_told: Arc::default(),
+            is_connected: Arc::default(),
         }
     }
 
     /// Reports in `is_connected` whether the watch is currently receiving from a node.
-    pub(crate) fn telling(mut self, is_told: Arc<AtomicBool>) -> Self {
-        self.is_told = is_told;
+    pub(crate) fn report_connected(mut self, is_connected: Arc<AtomicBool>) -> Self {
+        self.is_connected = is_connected;
         self
     }
 
@@ -189,20 +189,20 @@ impl Watch {
 
     pub fn stream(self) -> WatchStream {
         let position = match (&self.token, self.request.first_state) {
-            (Some(token), false) => Position::After(token.clone()),
-            _ => Position::Begin,
+            (Some(token), false) => ResumePoint::After(token.clone()),
+            _ => ResumePoint::Begin,
         };
-        let following = Following {
+        let driver = WatchDriver {
             watch: self,
             position,
             messages: None,
             begins: false,
             has_begun: false,
-            trouble: None,
+            outage: None,
         };
-        let messages = stream::try_unfold(following, |mut following| async {
-            let watched = following.next().await?;
-            Ok(Some((watched, following)))
+        let messages = stream::try_unfold(driver, |mut driver| async {
+            let watched = driver.next().await?;
+            Ok(Some((watched, driver)))
         });
         WatchStream(messages.boxed())
     }
@@ -226,58 +226,58 @@ impl std::fmt::Debug for WatchStream {
 }
 
 /// Drives a running watch and resumes it after failures.
-struct Following {
+struct WatchDriver {
     watch: Watch,
-    position: Position,
+    position: ResumePoint,
     messages: Option<Streaming<v1::WatchResponse>>,
     /// Whether the next message starts the initial state.
     begins: bool,
     /// Whether a node has ever accepted the watch. Errors before that are not retried here.
     has_begun: bool,
     /// Set from a failure until the next message.
-    trouble: Option<Trouble>,
+    outage: Option<Outage>,
 }
 
 /// The retry state of a watch that has lost its node.
-struct Trouble {
+struct Outage {
     /// The deadline after which the error is returned to the caller.
     until: Deadline,
     backoff: Backoff,
 }
 
-enum Position {
+enum ResumePoint {
     /// Start as the caller requested.
     Begin,
     After(Token),
 }
 
-impl Following {
+impl WatchDriver {
     async fn next(&mut self) -> Result<Watched, Error> {
         loop {
             let error = match self.message().await {
-                Ok(response) => return self.taken(response),
+                Ok(response) => return self.handle_message(response),
                 Err(error) => error,
             };
             self.messages = None;
-            self.watch.is_told.store(false, Ordering::Release);
+            self.watch.is_connected.store(false, Ordering::Release);
             if !self.has_begun {
                 return Err(error);
             }
             let (client, timeout) = (&self.watch.client, self.watch.timeout);
             client.shared.watches.move_on();
-            let trouble = self.trouble.get_or_insert_with(|| Trouble {
+            let outage = self.outage.get_or_insert_with(|| Outage {
                 until: client.deadline(timeout),
                 backoff: Backoff::new(u32::MAX),
             });
             let is_compacted = error.reason() == reason::COMPACTED;
             if is_compacted && self.watch.request.first_state {
                 // No node retains all changes after the last token.
-                self.position = Position::Begin;
+                self.position = ResumePoint::Begin;
             } else if !error.is_retryable() {
                 return Err(error);
             }
-            match trouble.backoff.pause() {
-                Some(pause) if pause < trouble.until.left() => tokio::time::sleep(pause).await,
+            match outage.backoff.pause() {
+                Some(pause) if pause < outage.until.left() => tokio::time::sleep(pause).await,
                 _ => return Err(error),
             }
         }
@@ -290,14 +290,14 @@ impl Following {
             None => {
                 let begun = self.begin().await?;
                 self.begins =
-                    self.watch.request.first_state && matches!(self.position, Position::Begin);
+                    self.watch.request.first_state && matches!(self.position, ResumePoint::Begin);
                 self.has_begun = true;
                 self.messages.insert(begun)
             }
         };
         let progress = self.watch.request.progress_interval;
         let progress = progress.and_then(|progress| Duration::try_from(progress).ok());
-        let silence = progress.unwrap_or(PROGRESS_DEFAULT) * PROGRESS_MISSED + MOMENT;
+        let silence = progress.unwrap_or(PROGRESS_DEFAULT) * PROGRESS_MISSED + SILENCE_SLACK;
         match tokio::time::timeout(silence, messages.message()).await {
             Ok(Ok(Some(response))) => Ok(response),
             Ok(Ok(None)) => Err(Error::watch_ended("the node ended the watch unexpectedly")),
@@ -315,16 +315,16 @@ impl Following {
             ..
         } = &self.watch;
         let (token, first_state) = match &self.position {
-            Position::After(token) => (Some(token.clone()), false),
+            ResumePoint::After(token) => (Some(token.clone()), false),
             // The initial state has the same consistency as any read in this session.
-            Position::Begin if request.first_state => {
+            ResumePoint::Begin if request.first_state => {
                 let options = ReadOptions {
                     token: token.clone(),
                     ..ReadOptions::default()
                 };
                 (options.token_for(client), true)
             }
-            Position::Begin => (None, false),
+            ResumePoint::Begin => (None, false),
         };
         let request = v1::WatchRequest {
             token: encoded(token.as_ref()),
@@ -334,25 +334,25 @@ impl Following {
         let shared = &client.shared;
         let call = Call::new(
             &shared.watches,
-            Kind::Read,
+            CallKind::Read,
             client.deadline(*timeout),
-            &shared.patience,
+            &shared.retry_policy,
         );
         // The stream is unbounded, so it has no gRPC deadline.
         let begun = call.run(|channel, _| {
             let request = tonic::Request::new(request.clone());
             async move { channel.cache().watch(request).await }
         });
-        client.session_of(token, begun.await)
+        client.reset_session_if_rejected(token, begun.await)
     }
 
-    fn taken(&mut self, response: v1::WatchResponse) -> Result<Watched, Error> {
-        self.trouble = None;
-        self.watch.is_told.store(true, Ordering::Release);
+    fn handle_message(&mut self, response: v1::WatchResponse) -> Result<Watched, Error> {
+        self.outage = None;
+        self.watch.is_connected.store(true, Ordering::Release);
         let token = answer::token(&response.token, false)?;
         let token = Some(token).filter(|_| !response.token.is_empty());
         if let Some(token) = &token {
-            self.position = Position::After(token.clone());
+            self.position = ResumePoint::After(token.clone());
             // Later reads must reflect a change that was seen, but need not wait for mere progress.
             if !response.events.is_empty() {
                 self.watch.client.see(token);

@@ -13,8 +13,8 @@ use holdfast_proto::{
 use crate::{
     client::Client,
     error::{Applied, Error},
-    request_id::Mutation,
-    transport::{deadline::Deadline, retry::Kind},
+    request_id::RequestIdGuard,
+    transport::{deadline::Deadline, retry::CallKind},
     types::{
         answer,
         answer::{Done, Stored},
@@ -124,7 +124,7 @@ impl Set {
         }
         let deadline = client.deadline(timeout);
         let mutation = client.mutation(deadline).await?;
-        request.request_id = mutation.as_ref().map(Mutation::id);
+        request.request_id = mutation.as_ref().map(RequestIdGuard::id);
         let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
             wire.set(request.clone(), left)
         });
@@ -171,7 +171,7 @@ impl Touch {
         } = self;
         let deadline = client.deadline(timeout);
         let mutation = client.mutation(deadline).await?;
-        request.request_id = mutation.as_ref().map(Mutation::id);
+        request.request_id = mutation.as_ref().map(RequestIdGuard::id);
         let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
             wire.touch(request.clone(), left)
         });
@@ -205,7 +205,7 @@ impl Delete {
         let mutation = client.mutation(deadline).await?;
         let request = v1::DeleteRequest {
             target: Some(target),
-            request_id: mutation.as_ref().map(Mutation::id),
+            request_id: mutation.as_ref().map(RequestIdGuard::id),
         };
         let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
             wire.delete(request.clone(), left)
@@ -240,7 +240,7 @@ impl Invalidate {
         let mutation = client.mutation(deadline).await?;
         let request = v1::InvalidateRequest {
             target: Some(target),
-            request_id: mutation.as_ref().map(Mutation::id),
+            request_id: mutation.as_ref().map(RequestIdGuard::id),
         };
         let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
             wire.invalidate(request.clone(), left)
@@ -284,7 +284,10 @@ impl IntoFuture for Invalidate {
 
 impl Client {
     /// Allocates a request ID if they are enabled. Waiting for one counts against the deadline.
-    pub(crate) async fn mutation(&self, deadline: Deadline) -> Result<Option<Mutation<'_>>, Error> {
+    pub(crate) async fn mutation(
+        &self,
+        deadline: Deadline,
+    ) -> Result<Option<RequestIdGuard<'_>>, Error> {
         if !self.shared.request_ids {
             return Ok(None);
         }
@@ -298,11 +301,11 @@ impl Client {
     }
 }
 
-pub(crate) fn kind(mutation: Option<&Mutation<'_>>) -> Kind {
+pub(crate) fn kind(mutation: Option<&RequestIdGuard<'_>>) -> CallKind {
     if mutation.is_some() {
-        Kind::NamedWrite
+        CallKind::IdempotentWrite
     } else {
-        Kind::Write
+        CallKind::Write
     }
 }
 

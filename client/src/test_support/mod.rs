@@ -507,9 +507,9 @@ async fn black_hole() -> (String, Vec<tokio::net::TcpStream>) {
     let listener = socket.listen(1).unwrap();
     let address = listener.local_addr().unwrap();
     let mut queued = Vec::new();
-    let patience = Duration::from_millis(200);
+    let timeout = Duration::from_millis(200);
     while let Ok(connected) =
-        tokio::time::timeout(patience, tokio::net::TcpStream::connect(address)).await
+        tokio::time::timeout(timeout, tokio::net::TcpStream::connect(address)).await
     {
         queued.push(connected.unwrap());
         assert!(queued.len() < 100, "the queue never fills");

@@ -13,21 +13,21 @@ use crate::{
     error,
     error::{Applied, Error},
     transport::{
-        connection::Wire,
+        connection::Connection,
         deadline::{Deadline, now},
         hedge::Hedging,
         node::{Connected, Node},
         retry,
-        retry::{Backoff, Budget, Kind, Verdict},
+        retry::{Backoff, CallKind, RetryBudget, RetryDecision},
         route::Routes,
     },
 };
 
 pub(crate) struct Call<'a> {
     routes: &'a Routes,
-    kind: Kind,
+    kind: CallKind,
     deadline: Deadline,
-    patience: &'a Patience,
+    retry_policy: &'a RetryPolicy,
     backoff: Backoff,
     /// The nodes tried in this round.
     tried: Vec<Arc<Node>>,
@@ -44,12 +44,12 @@ pub(crate) struct Call<'a> {
 }
 
 /// The retry and hedging settings and state that all calls of a client share.
-pub(crate) struct Patience {
+pub(crate) struct RetryPolicy {
     /// The maximum number of retry rounds.
     pub(crate) retries: u32,
     /// The maximum number of retry rounds in which no node is reachable.
     pub(crate) unreachable_retries: u32,
-    pub(crate) budget: Budget,
+    pub(crate) budget: RetryBudget,
     /// `None` disables hedged reads.
     pub(crate) hedging: Option<Hedging>,
     /// The replica lag above which another replica is preferred.
@@ -57,7 +57,7 @@ pub(crate) struct Patience {
 }
 
 /// A read whose first attempt was already sent.
-pub(crate) struct Begun<T> {
+pub(crate) struct InFlightRead<T> {
     pub(crate) node: Arc<Node>,
     pub(crate) generation: u64,
     pub(crate) at: Instant,
@@ -86,21 +86,21 @@ from_replica!(v1::GetResponse, v1::BatchGetResponse, v1::InspectResponse);
 impl<'a> Call<'a> {
     pub(crate) fn new(
         routes: &'a Routes,
-        kind: Kind,
+        kind: CallKind,
         deadline: Deadline,
-        patience: &'a Patience,
+        retry_policy: &'a RetryPolicy,
     ) -> Self {
         Self {
             routes,
             kind,
             deadline,
-            patience,
-            backoff: Backoff::new(patience.retries),
+            retry_policy,
+            backoff: Backoff::new(retry_policy.retries),
             tried: Vec::new(),
             asked: false,
             pause_asked: None,
             overloaded: 0,
-            unreachable_left: patience.unreachable_retries,
+            unreachable_left: retry_policy.unreachable_retries,
             unknown: false,
             last: None,
         }
@@ -109,7 +109,7 @@ impl<'a> Call<'a> {
     /// Runs the call. `send` makes one attempt on the given connection, with the remaining time.
     pub(crate) async fn run<T, F, S>(mut self, send: F) -> Result<T, Error>
     where
-        F: Fn(Wire, Duration) -> S,
+        F: Fn(Connection, Duration) -> S,
         S: Future<Output = Result<Response<T>, Status>>,
     {
         loop {
@@ -130,15 +130,15 @@ impl<'a> Call<'a> {
     /// response from a lagging replica is returned only if no other node has a better one.
     pub(crate) async fn read<T, F, S>(
         mut self,
-        mut begun: Option<Begun<T>>,
+        mut begun: Option<InFlightRead<T>>,
         send: F,
     ) -> Result<T, Error>
     where
         T: FromReplica,
-        F: Fn(Wire, Duration) -> S,
+        F: Fn(Connection, Duration) -> S,
         S: Future<Output = Result<Response<T>, Status>>,
     {
-        let lag_max = self.patience.lag_max;
+        let lag_max = self.retry_policy.lag_max;
         let mut behind: Option<T> = None;
         loop {
             let picked = match &begun {
@@ -154,7 +154,7 @@ impl<'a> Call<'a> {
                 self.next_round().await?;
                 continue;
             };
-            let (node, asked) = self.ask_two(node, begun.take(), &send).await;
+            let (node, asked) = self.hedged_attempt(node, begun.take(), &send).await;
             match asked {
                 Ok(response) => {
                     let answer = self.answered(&node, response);
@@ -173,14 +173,14 @@ impl<'a> Call<'a> {
 
     /// Sends to `first`, and also to a second node after the hedging delay. Returns the first
     /// success or the last failure, with its node.
-    async fn ask_two<T, F, S>(
+    async fn hedged_attempt<T, F, S>(
         &mut self,
         first: Arc<Node>,
-        begun: Option<Begun<T>>,
+        begun: Option<InFlightRead<T>>,
         send: &F,
     ) -> (Arc<Node>, Result<Response<T>, Error>)
     where
-        F: Fn(Wire, Duration) -> S,
+        F: Fn(Connection, Duration) -> S,
         S: Future<Output = Result<Response<T>, Status>>,
     {
         self.tried.push(first.clone());
@@ -191,13 +191,13 @@ impl<'a> Call<'a> {
         let from_first = async {
             match begun {
                 Some(begun) => {
-                    self.hear(&first, begun.generation, began, begun.reply)
+                    self.await_response(&first, begun.generation, began, begun.reply)
                         .await
                 }
                 None => self.ask(&first, send).await,
             }
         };
-        let Some(hedging) = &self.patience.hedging else {
+        let Some(hedging) = &self.retry_policy.hedging else {
             let asked = from_first.await;
             return (first.clone(), asked);
         };
@@ -209,9 +209,9 @@ impl<'a> Call<'a> {
                     hedging.took(began.elapsed());
                     return (first.clone(), asked);
                 }
-                let standby = self.routes.standby(self.patience.lag_max, &self.tried);
+                let standby = self.routes.standby(self.retry_policy.lag_max, &self.tried);
                 // Hedging a node in backoff does not need the budget.
-                if let Some(second) = standby.filter(|_| first.rests() || hedging.spend()) {
+                if let Some(second) = standby.filter(|_| first.is_in_backoff() || hedging.spend()) {
                     break second;
                 }
                 wait = (wait * 2).max(hedging.delay());
@@ -229,7 +229,7 @@ impl<'a> Call<'a> {
                 },
                 asked = &mut from_second => match asked {
                     Ok(response) => {
-                        first.was_outrun();
+                        first.lost_hedge();
                         (second.clone(), Ok(response))
                     }
                     Err(error) => {
@@ -247,11 +247,11 @@ impl<'a> Call<'a> {
 
     async fn ask<T, F, S>(&self, node: &Arc<Node>, send: &F) -> Result<Response<T>, Error>
     where
-        F: Fn(Wire, Duration) -> S,
+        F: Fn(Connection, Duration) -> S,
         S: Future<Output = Result<Response<T>, Status>>,
     {
         let mutation = self.kind.is_mutation();
-        let connected = match node.at_hand() {
+        let connected = match node.ready_connection() {
             Some(connected) => connected,
             // Boxed because connecting is rare and its future is larger than the rest of the call.
             None => Box::pin(self.connect(node)).await?,
@@ -266,7 +266,8 @@ impl<'a> Call<'a> {
         let began = now();
         let span = tracing::info_span!("node.ask", node = node.address());
         let sent = send(connected.wire, left).instrument(span);
-        self.hear(node, connected.generation, began, sent).await
+        self.await_response(node, connected.generation, began, sent)
+            .await
     }
 
     /// Connects, leaving half of the remaining time for other nodes if there are any.
@@ -282,7 +283,7 @@ impl<'a> Call<'a> {
     }
 
     /// Waits for the response to an attempt, and updates the node's health.
-    async fn hear<T>(
+    async fn await_response<T>(
         &self,
         node: &Arc<Node>,
         generation: u64,
@@ -308,7 +309,7 @@ impl<'a> Call<'a> {
                 }
                 let error = Error::from_status(&status, mutation);
                 if matches!(error, Error::Connect { .. }) {
-                    node.rest();
+                    node.back_off();
                 }
                 Err(error)
             }
@@ -328,7 +329,7 @@ impl<'a> Call<'a> {
             self.routes.learn_leader(&leader);
         }
         self.routes.answered(self.kind, node);
-        self.patience.budget.earn();
+        self.retry_policy.budget.earn();
         response.into_inner()
     }
 
@@ -338,7 +339,7 @@ impl<'a> Call<'a> {
         let verdict = self.kind.verdict(&error, self.overloaded);
         // Keep a node's error in preference to a later connection failure or read timeout.
         let says_less = match error {
-            Error::Connect { .. } => verdict != Verdict::GiveUp,
+            Error::Connect { .. } => verdict != RetryDecision::GiveUp,
             Error::Deadline { .. } => !self.kind.is_mutation(),
             _ => false,
         };
@@ -347,14 +348,14 @@ impl<'a> Call<'a> {
             self.last = Some(error);
         }
         match verdict {
-            Verdict::GiveUp => Err(self.settled()),
-            Verdict::Elsewhere if self.deadline.left().is_zero() => Err(self.settled()),
-            Verdict::Elsewhere => Ok(()),
+            RetryDecision::GiveUp => Err(self.final_error()),
+            RetryDecision::NextNode if self.deadline.left().is_zero() => Err(self.final_error()),
+            RetryDecision::NextNode => Ok(()),
             // Do not retry against an overloaded node once the budget is spent.
-            Verdict::After(_) if is_overload && !self.patience.budget.spend() => {
-                Err(self.settled())
+            RetryDecision::After(_) if is_overload && !self.retry_policy.budget.spend() => {
+                Err(self.final_error())
             }
-            Verdict::After(asked) => {
+            RetryDecision::After(asked) => {
                 self.pause_asked = Some(asked);
                 self.next_round().await
             }
@@ -380,15 +381,15 @@ impl<'a> Call<'a> {
     async fn next_round(&mut self) -> Result<(), Error> {
         // Every node has discarded the position, and retrying cannot change that.
         if matches!(self.last, Some(Error::OutOfRange { .. })) {
-            return Err(self.settled());
+            return Err(self.final_error());
         }
         if !self.asked {
             let Some(left) = self.unreachable_left.checked_sub(1) else {
-                return Err(self.settled());
+                return Err(self.final_error());
             };
             self.unreachable_left = left;
         }
-        if !self.patience.budget.spend() {
+        if !self.retry_policy.budget.spend() {
             self.backoff.slow_down();
         }
         let pause = match self.pause_asked.take() {
@@ -396,7 +397,7 @@ impl<'a> Call<'a> {
             None => self.backoff.pause(),
         };
         let Some(pause) = pause.filter(|pause| *pause < self.deadline.left()) else {
-            return Err(self.settled());
+            return Err(self.final_error());
         };
         tokio::time::sleep(pause).await;
         self.tried.clear();
@@ -405,7 +406,7 @@ impl<'a> Call<'a> {
     }
 
     /// Returns the error to report, with an unknown outcome if any attempt may have been applied.
-    fn settled(&mut self) -> Error {
+    fn final_error(&mut self) -> Error {
         let nothing_sent = self.kind.is_mutation().then_some(Applied::No);
         let error = self
             .last
@@ -425,7 +426,7 @@ impl Routes {
         if matches!(error, Error::Deadline { .. }) {
             self.doubt(node);
         }
-        if retry::speaks_against_leading(error) {
+        if retry::rules_out_leader(error) {
             self.not_leader(node);
         }
         if let Some(leader) = error.leader() {

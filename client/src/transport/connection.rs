@@ -8,7 +8,7 @@ use holdfast_proto::v1::{
 use tonic::{Response, Status};
 
 use crate::transport::{
-    exchange::{Exchange, Sent},
+    exchange::{Dispatch, Exchange},
     security::Credentials,
     stub,
     stub::{Channel, timed},
@@ -19,17 +19,17 @@ const SMALL_BYTES: usize = 16 << 10;
 
 /// A connection handle that is cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Wire(Arc<Connection>);
+pub(crate) struct Connection(Arc<ConnectionInner>);
 
-struct Connection {
+struct ConnectionInner {
     channel: Channel,
     credentials: Credentials,
     exchange: Exchange,
 }
 
-impl Wire {
+impl Connection {
     pub(crate) fn new(channel: tonic::transport::Channel, credentials: &Credentials) -> Self {
-        Self(Arc::new(Connection {
+        Self(Arc::new(ConnectionInner {
             channel: Channel::new(channel, credentials.clone()),
             credentials: credentials.clone(),
             exchange: Exchange::default(),
@@ -57,11 +57,11 @@ impl Wire {
 
     /// Sends a call over an Exchange stream, or returns it if it must be a unary RPC.
     #[inline]
-    pub(crate) fn share(&self, call: Call, left: Duration) -> Sent {
+    pub(crate) fn share(&self, call: Call, left: Duration) -> Dispatch {
         match &call {
-            Call::Set(set) if set.value.len() > SMALL_BYTES => Sent::Alone(Box::new(call)),
+            Call::Set(set) if set.value.len() > SMALL_BYTES => Dispatch::Unary(Box::new(call)),
             _ => {
-                let Connection {
+                let ConnectionInner {
                     channel, exchange, ..
                 } = &*self.0;
                 exchange.send(channel, call, || self.trace_parent(), left)
@@ -73,14 +73,14 @@ impl Wire {
 /// Defines a method for each call that Exchange can carry. `[*]` marks a boxed response.
 macro_rules! shared {
     ($($method:ident: $kind:ident($request:ty) -> [$($star:tt)?] $response:ty);+) => {
-        impl Wire {$(
+        impl Connection {$(
             pub(crate) async fn $method(
                 self,
                 request: $request,
                 left: Duration,
             ) -> Result<Response<$response>, Status> {
                 match self.share(Call::$kind(request), left) {
-                    Sent::Shared(asked) => {
+                    Dispatch::Batched(asked) => {
                         let response = asked.await?.into_response();
                         let (metadata, reply, extensions) = response.into_parts();
                         let Reply::$kind(reply) = reply else {
@@ -88,7 +88,7 @@ macro_rules! shared {
                         };
                         Ok(Response::from_parts(metadata, $($star)? reply, extensions))
                     }
-                    Sent::Alone(call) => {
+                    Dispatch::Unary(call) => {
                         let Call::$kind(request) = *call else {
                             unreachable!("a call comes back as it was");
                         };

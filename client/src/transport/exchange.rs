@@ -33,58 +33,58 @@ use crate::{
         deadline::now,
         stub::{Channel, cache},
     },
-    types::answer::Position,
+    types::answer::ReplyPosition,
 };
 
 /// The maximum calls in flight on one stream. Further calls are unary RPCs.
-const UNDER_WAY_MAX: usize = 2048;
+const IN_FLIGHT_MAX: usize = 2048;
 /// The maximum calls in one message, which is also the node's limit.
 const CALLS_MAX: usize = 1024;
 /// The number of unary calls on a connection before a stream is opened.
-const CALLS_BEFORE: u32 = 4;
+const UNARY_CALLS_FIRST: u32 = 4;
 
 /// The delay before reopening a stream that failed before its first response.
-const REST: Duration = Duration::from_secs(1);
+const REOPEN_DELAY: Duration = Duration::from_secs(1);
 /// The maximum streams per connection.
 const STREAMS_MAX: usize = 4;
 /// The calls in flight at which another stream is opened. With fewer, batches would be smaller.
-const UNDER_WAY_ENOUGH: usize = 64;
+const IN_FLIGHT_BUSY: usize = 64;
 
 /// The Exchange streams of one connection.
 #[derive(Default)]
-pub(crate) struct Exchange([Arc<Line>; STREAMS_MAX]);
+pub(crate) struct Exchange([Arc<StreamSlot>; STREAMS_MAX]);
 
 /// Holds at most one stream, and replaces it when it ends.
 #[derive(Default)]
-struct Line {
-    state: Mutex<State>,
+struct StreamSlot {
+    state: Mutex<SlotState>,
     /// Mirrors `state`, so that a slot can be chosen without locking.
     is_open: AtomicBool,
-    under_way: AtomicUsize,
+    in_flight: AtomicUsize,
 }
 
-enum State {
+enum SlotState {
     /// No stream yet. Counts the unary calls so far.
     Counting(u32),
     /// Waiting for the node's first response.
-    Begun(Arc<Stream>),
-    Open(Arc<Stream>),
+    Opening(Arc<ExchangeStream>),
+    Open(Arc<ExchangeStream>),
     /// The stream ended before the node's first response.
-    Resting {
+    InBackoff {
         until: Instant,
     },
     /// The node, or a proxy in between, does not support Exchange.
-    Refused,
+    Unsupported,
 }
 
 #[derive(Default)]
-struct Stream(Mutex<Calls>);
+struct ExchangeStream(Mutex<CallTable>);
 
 #[derive(Default)]
-struct Calls {
+struct CallTable {
     queue: Vec<v1::ExchangeCall>,
     /// The reply channels, indexed by call ID.
-    waiting: Vec<Option<oneshot::Sender<Outcome>>>,
+    waiting: Vec<Option<oneshot::Sender<CallOutcome>>>,
     free_ids: Vec<u64>,
     sender: Option<Waker>,
     /// The callers that got a reply since the last message was sent. Many are about to call again.
@@ -95,27 +95,27 @@ struct Calls {
 }
 
 /// The outgoing half of a stream. Yields all queued calls whenever the connection can send.
-struct Sending(Arc<Stream>);
+struct RequestStream(Arc<ExchangeStream>);
 
 /// A future for the reply to one call.
-pub(crate) enum Asked {
-    Waiting(oneshot::Receiver<Outcome>),
+pub(crate) enum PendingReply {
+    Waiting(oneshot::Receiver<CallOutcome>),
     /// The reply has arrived but was not consumed.
-    Replied(Option<Box<Outcome>>),
+    Ready(Option<Box<CallOutcome>>),
 }
 
 /// The result of offering a call to Exchange.
-pub(crate) enum Sent {
-    Shared(Asked),
+pub(crate) enum Dispatch {
+    Batched(PendingReply),
     /// No stream accepted the call, so the caller must send it as a unary RPC.
-    Alone(Box<Call>),
+    Unary(Box<Call>),
 }
 
-pub(crate) type Outcome = Result<Replied, Status>;
+pub(crate) type CallOutcome = Result<CallReply, Status>;
 
-pub(crate) enum Replied {
+pub(crate) enum CallReply {
     /// The reply to a Get, which shares its replica and token with the rest of the message.
-    Answer(v1::Answer, Arc<Position>),
+    Answer(v1::Answer, Arc<ReplyPosition>),
     Other {
         reply: Reply,
         /// The leader's address, or empty if the responding node is the leader.
@@ -123,7 +123,7 @@ pub(crate) enum Replied {
     },
 }
 
-impl Default for State {
+impl Default for SlotState {
     fn default() -> Self {
         Self::Counting(0)
     }
@@ -137,36 +137,36 @@ impl Exchange {
         call: Call,
         traceparent: impl FnOnce() -> String,
         left: Duration,
-    ) -> Sent {
-        let line = self.line(channel);
-        let Some(stream) = line.open(channel) else {
-            return Sent::Alone(Box::new(call));
+    ) -> Dispatch {
+        let slot = self.slot(channel);
+        let Some(stream) = slot.open(channel) else {
+            return Dispatch::Unary(Box::new(call));
         };
         // Count the call before its reply can arrive.
-        line.under_way.fetch_add(1, Ordering::Relaxed);
+        slot.in_flight.fetch_add(1, Ordering::Relaxed);
         let sent = stream.send(call, traceparent(), left);
-        if matches!(sent, Sent::Alone(_)) {
-            line.under_way.fetch_sub(1, Ordering::Relaxed);
+        if matches!(sent, Dispatch::Unary(_)) {
+            slot.in_flight.fetch_sub(1, Ordering::Relaxed);
         }
         sent
     }
 
     /// Returns the first open slot that is not busy, or else the least busy one while another
     /// opens.
-    fn line(&self, channel: &Channel) -> &Arc<Line> {
+    fn slot(&self, channel: &Channel) -> &Arc<StreamSlot> {
         let [first, ..] = &self.0;
         let (mut least, mut closed) = (None, None);
-        for line in &self.0 {
-            if !line.is_open.load(Ordering::Relaxed) {
-                closed = closed.or(Some(line));
+        for slot in &self.0 {
+            if !slot.is_open.load(Ordering::Relaxed) {
+                closed = closed.or(Some(slot));
                 continue;
             }
-            let under_way = line.under_way.load(Ordering::Relaxed);
-            if under_way < UNDER_WAY_ENOUGH {
-                return line;
+            let in_flight = slot.in_flight.load(Ordering::Relaxed);
+            if in_flight < IN_FLIGHT_BUSY {
+                return slot;
             }
-            if least.is_none_or(|(_, least)| under_way < least) {
-                least = Some((line, under_way));
+            if least.is_none_or(|(_, least)| in_flight < least) {
+                least = Some((slot, in_flight));
             }
         }
         let Some((least, _)) = least else {
@@ -179,89 +179,89 @@ impl Exchange {
     }
 }
 
-impl Line {
+impl StreamSlot {
     /// Returns the stream if it is open. Otherwise opens one after enough unary calls.
-    fn open(self: &Arc<Self>, channel: &Channel) -> Option<Arc<Stream>> {
+    fn open(self: &Arc<Self>, channel: &Channel) -> Option<Arc<ExchangeStream>> {
         let mut state = self.state.lock();
         match &mut *state {
-            State::Open(stream) => return Some(stream.clone()),
-            State::Counting(calls) if *calls < CALLS_BEFORE => *calls += 1,
+            SlotState::Open(stream) => return Some(stream.clone()),
+            SlotState::Counting(calls) if *calls < UNARY_CALLS_FIRST => *calls += 1,
             state => self.begin(state, channel),
         }
         None
     }
 
     /// Opens a stream, unless the slot has one, is in backoff or is unsupported.
-    fn begin(self: &Arc<Self>, state: &mut State, channel: &Channel) {
+    fn begin(self: &Arc<Self>, state: &mut SlotState, channel: &Channel) {
         let may_begin = match state {
-            State::Counting(_) => true,
-            State::Resting { until } => now() >= *until,
-            State::Begun(_) | State::Open(_) | State::Refused => false,
+            SlotState::Counting(_) => true,
+            SlotState::InBackoff { until } => now() >= *until,
+            SlotState::Opening(_) | SlotState::Open(_) | SlotState::Unsupported => false,
         };
         if may_begin {
-            let stream = Arc::new(Stream::default());
-            *state = State::Begun(stream.clone());
+            let stream = Arc::new(ExchangeStream::default());
+            *state = SlotState::Opening(stream.clone());
             tokio::spawn(self.clone().run(stream, channel.clone()));
         }
     }
 
-    async fn run(self: Arc<Self>, stream: Arc<Stream>, channel: Channel) {
-        let begun = cache(channel).exchange(Sending(stream.clone())).await;
+    async fn run(self: Arc<Self>, stream: Arc<ExchangeStream>, channel: Channel) {
+        let begun = cache(channel).exchange(RequestStream(stream.clone())).await;
         let ended_by = match begun {
             Ok(replies) => self.take(&stream, replies.into_inner()).await,
             Err(status) => Err(status),
         };
         self.change(&stream, |was| match (was, &ended_by) {
-            (State::Open(_), _) => State::default(),
-            (_, Err(status)) if status.code() != Code::Unimplemented => State::Resting {
-                until: now() + REST,
+            (SlotState::Open(_), _) => SlotState::default(),
+            (_, Err(status)) if status.code() != Code::Unimplemented => SlotState::InBackoff {
+                until: now() + REOPEN_DELAY,
             },
-            _ => State::Refused,
+            _ => SlotState::Unsupported,
         });
         let unanswered = stream.end(ended_by.err().unwrap_or_else(ended));
-        self.under_way.fetch_sub(unanswered, Ordering::Relaxed);
+        self.in_flight.fetch_sub(unanswered, Ordering::Relaxed);
     }
 
     async fn take(
         &self,
-        stream: &Arc<Stream>,
+        stream: &Arc<ExchangeStream>,
         mut messages: Streaming<v1::ExchangeResponse>,
     ) -> Result<(), Status> {
         let mut is_first = true;
         while let Some(message) = messages.message().await? {
             if std::mem::take(&mut is_first) {
-                self.change(stream, |_| State::Open(stream.clone()));
+                self.change(stream, |_| SlotState::Open(stream.clone()));
             }
             if message.closing {
-                self.change(stream, |_| State::default());
+                self.change(stream, |_| SlotState::default());
                 stream.close();
             }
             let answered = stream.replied(message);
-            self.under_way.fetch_sub(answered, Ordering::Relaxed);
+            self.in_flight.fetch_sub(answered, Ordering::Relaxed);
         }
         Ok(())
     }
 
     /// Changes the state, unless the slot's stream is no longer `of`.
-    fn change(&self, of: &Arc<Stream>, to: impl FnOnce(&State) -> State) {
+    fn change(&self, of: &Arc<ExchangeStream>, to: impl FnOnce(&SlotState) -> SlotState) {
         let mut state = self.state.lock();
-        if let State::Begun(stream) | State::Open(stream) = &*state
+        if let SlotState::Opening(stream) | SlotState::Open(stream) = &*state
             && Arc::ptr_eq(stream, of)
         {
             *state = to(&state);
-            let is_open = matches!(*state, State::Open(_));
+            let is_open = matches!(*state, SlotState::Open(_));
             self.is_open.store(is_open, Ordering::Relaxed);
         }
     }
 }
 
-impl Stream {
+impl ExchangeStream {
     #[inline]
-    fn send(&self, call: Call, traceparent: String, left: Duration) -> Sent {
+    fn send(&self, call: Call, traceparent: String, left: Duration) -> Dispatch {
         let (sender, receiver) = oneshot::channel();
         let mut calls = self.0.lock();
-        if calls.is_closing || calls.under_way() >= UNDER_WAY_MAX {
-            return Sent::Alone(Box::new(call));
+        if calls.is_closing || calls.in_flight() >= IN_FLIGHT_MAX {
+            return Dispatch::Unary(Box::new(call));
         }
         let id = match calls.free_ids.pop() {
             Some(id) => id,
@@ -283,7 +283,7 @@ impl Stream {
         if let Some(sender) = sender {
             sender.wake();
         }
-        Sent::Shared(Asked::Waiting(receiver))
+        Dispatch::Batched(PendingReply::Waiting(receiver))
     }
 
     /// Delivers a message's replies and returns the number of calls completed.
@@ -294,7 +294,7 @@ impl Stream {
             token,
             ..
         } = message;
-        let position = Arc::new(Position {
+        let position = Arc::new(ReplyPosition {
             replica,
             token,
             came_at: now(),
@@ -311,8 +311,8 @@ impl Stream {
             let outcome = match reply {
                 None => Err(Status::internal("the node sent an empty reply")),
                 Some(Reply::Error(error)) => Err(status_of(error)),
-                Some(Reply::Answer(answer)) => Ok(Replied::Answer(answer, position.clone())),
-                Some(reply) => Ok(Replied::Other { reply, leader }),
+                Some(Reply::Answer(answer)) => Ok(CallReply::Answer(answer, position.clone())),
+                Some(reply) => Ok(CallReply::Other { reply, leader }),
             };
             // The caller may have used another node's response, or given up.
             let _ = waiting.send(outcome);
@@ -344,21 +344,21 @@ impl Stream {
     }
 }
 
-impl Calls {
+impl CallTable {
     /// Frees a call ID and returns its reply channel.
-    fn finish(&mut self, id: u64) -> Option<oneshot::Sender<Outcome>> {
+    fn finish(&mut self, id: u64) -> Option<oneshot::Sender<CallOutcome>> {
         let waiting = self.waiting.get_mut(id as usize)?.take()?;
         self.free_ids.push(id);
         self.woken += 1;
         Some(waiting)
     }
 
-    fn under_way(&self) -> usize {
+    fn in_flight(&self) -> usize {
         self.waiting.len() - self.free_ids.len()
     }
 }
 
-impl futures::Stream for Sending {
+impl futures::Stream for RequestStream {
     type Item = v1::ExchangeRequest;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -388,24 +388,24 @@ impl futures::Stream for Sending {
     }
 }
 
-impl Asked {
+impl PendingReply {
     /// Puts a reply back, so that the next poll returns it.
-    pub(crate) fn give_back(&mut self, outcome: Outcome) {
-        *self = Self::Replied(Some(Box::new(outcome)));
+    pub(crate) fn put_back(&mut self, outcome: CallOutcome) {
+        *self = Self::Ready(Some(Box::new(outcome)));
     }
 }
 
-impl Future for Asked {
-    type Output = Outcome;
+impl Future for PendingReply {
+    type Output = CallOutcome;
 
     #[inline]
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CallOutcome> {
         match &mut *self {
             Self::Waiting(reply) => {
                 let reply = std::task::ready!(Pin::new(reply).poll(context));
                 Poll::Ready(reply.unwrap_or_else(|_| Err(ended())))
             }
-            Self::Replied(outcome) => Poll::Ready(
+            Self::Ready(outcome) => Poll::Ready(
                 outcome
                     .take()
                     .map_or_else(|| Err(ended()), |outcome| *outcome),
@@ -414,7 +414,7 @@ impl Future for Asked {
     }
 }
 
-impl Replied {
+impl CallReply {
     /// Converts the reply to the response of the equivalent unary RPC.
     pub(crate) fn into_response(self) -> Response<Reply> {
         let (reply, leader) = match self {
@@ -467,9 +467,9 @@ mod tests {
 
     #[tokio::test]
     async fn callers_that_were_answered_together_get_one_turn_to_call_together() {
-        let stream = Arc::new(Stream::default());
-        let mut sending = Sending(stream.clone()).map(|message| message.calls.len());
-        let call = || drop(stream.send(Call::Get(Default::default()), String::new(), REST));
+        let stream = Arc::new(ExchangeStream::default());
+        let mut sending = RequestStream(stream.clone()).map(|message| message.calls.len());
+        let call = || drop(stream.send(Call::Get(Default::default()), String::new(), REOPEN_DELAY));
         let answer = |ids: std::ops::Range<u64>| {
             let reply = |id| v1::ExchangeReply {
                 id,
@@ -508,24 +508,25 @@ mod tests {
         let channel = Channel::new(channel, Credentials::default());
         let exchange = Exchange::default();
         let chosen = || {
-            let line = exchange.line(&channel);
-            exchange.0.iter().position(|one| Arc::ptr_eq(one, line))
+            let slot = exchange.slot(&channel);
+            exchange.0.iter().position(|one| Arc::ptr_eq(one, slot))
         };
-        let is_begun = |line: usize| matches!(*exchange.0[line].state.lock(), State::Begun(_));
-        let busy = |line: usize, calls| exchange.0[line].under_way.store(calls, Ordering::Relaxed);
+        let is_begun =
+            |slot: usize| matches!(*exchange.0[slot].state.lock(), SlotState::Opening(_));
+        let busy = |slot: usize, calls| exchange.0[slot].in_flight.store(calls, Ordering::Relaxed);
 
         let open =
-            |line: usize, is_open| exchange.0[line].is_open.store(is_open, Ordering::Relaxed);
+            |slot: usize, is_open| exchange.0[slot].is_open.store(is_open, Ordering::Relaxed);
 
         assert_eq!((chosen(), is_begun(1)), (Some(0), false), "none is open");
         open(0, true);
-        busy(0, UNDER_WAY_ENOUGH - 1);
+        busy(0, IN_FLIGHT_BUSY - 1);
         assert_eq!((chosen(), is_begun(1)), (Some(0), false));
-        busy(0, UNDER_WAY_ENOUGH);
+        busy(0, IN_FLIGHT_BUSY);
         assert_eq!((chosen(), is_begun(1)), (Some(0), true));
         open(1, true);
         assert_eq!((chosen(), is_begun(2)), (Some(1), false));
-        busy(1, UNDER_WAY_ENOUGH + 1);
+        busy(1, IN_FLIGHT_BUSY + 1);
         assert_eq!((chosen(), is_begun(2)), (Some(0), true));
         open(0, false);
         assert_eq!(chosen(), Some(1), "calls do not go by themselves for it");

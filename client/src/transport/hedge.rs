@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 
 /// The number of recent latencies whose 95th percentile is the hedging delay.
-const TIMES: usize = 256;
+const SAMPLES: usize = 256;
 /// The delay is recomputed after this many reads.
 const MEASURED_EVERY: usize = 32;
 /// The delay until there are enough samples.
@@ -24,12 +24,12 @@ const SAVED_MAX: i64 = 100 * COST;
 const SAVED_FIRST: i64 = 10 * COST;
 
 pub(crate) struct Hedging {
-    times: Mutex<Times>,
+    times: Mutex<LatencyWindow>,
     delay_us: AtomicU64,
     saved: AtomicI64,
 }
 
-struct Times {
+struct LatencyWindow {
     latest_us: Vec<u64>,
     next: usize,
 }
@@ -37,8 +37,8 @@ struct Times {
 impl Default for Hedging {
     fn default() -> Self {
         Self {
-            times: Mutex::new(Times {
-                latest_us: Vec::with_capacity(TIMES),
+            times: Mutex::new(LatencyWindow {
+                latest_us: Vec::with_capacity(SAMPLES),
                 next: 0,
             }),
             delay_us: AtomicU64::new(micros(DELAY_FIRST)),
@@ -61,7 +61,7 @@ impl Hedging {
             self.saved.fetch_add(EARNED, Ordering::Relaxed);
         }
         let mut times = self.times.lock();
-        let at = times.next % TIMES;
+        let at = times.next % SAMPLES;
         match times.latest_us.get_mut(at) {
             Some(oldest) => *oldest = micros(time),
             None => times.latest_us.push(micros(time)),
@@ -98,11 +98,11 @@ mod tests {
     fn the_delay_is_what_nineteen_of_twenty_reads_take() {
         let hedging = Hedging::default();
         assert_eq!(hedging.delay(), DELAY_FIRST);
-        for read in 0..TIMES as u64 {
+        for read in 0..SAMPLES as u64 {
             hedging.took(Duration::from_millis(if read % 25 == 0 { 900 } else { 7 }));
         }
         assert_eq!(hedging.delay(), Duration::from_millis(7));
-        for _ in 0..TIMES {
+        for _ in 0..SAMPLES {
             hedging.took(Duration::from_micros(300));
         }
         assert_eq!(hedging.delay(), DELAY_MIN);

@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::{
     error::last_cause,
     transport::{
-        connection::Wire,
+        connection::Connection,
         deadline::now,
         security::{Credentials, Security},
     },
@@ -25,14 +25,14 @@ use crate::{
 pub(crate) const HTTP: &str = "http://";
 pub(crate) const HTTPS: &str = "https://";
 /// The backoff after a node's first failure. It doubles with each further failure.
-const REST_FIRST: Duration = Duration::from_millis(250);
-const REST_MAX: Duration = Duration::from_secs(10);
+const BACKOFF_FIRST: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// The HTTP/2 keepalive interval and timeout while a call waits, so that a frozen node cannot use
 /// up the call's deadline.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that loses this many hedged reads in a row is put in backoff.
-const OUTRUN_MAX: u32 = 3;
+const LOST_HEDGES_MAX: u32 = 3;
 /// How long a lagging replica is avoided.
 const LAG_HOLDS: Duration = Duration::from_secs(1);
 
@@ -42,39 +42,39 @@ pub(crate) struct Node {
     credentials: Credentials,
     /// Whether the address was discovered instead of configured, and so may be unreachable.
     learned: bool,
-    link: Mutex<Link>,
+    link: Mutex<ConnectionState>,
     /// Serializes connection attempts. Other callers wait for the outcome.
     dialing: tokio::sync::Mutex<()>,
     /// The smoothed round-trip time in µs, or 0 if unknown.
     time_us: AtomicU64,
     /// The number of consecutive hedged reads that this node lost.
-    outrun: AtomicU32,
+    lost_hedges: AtomicU32,
 }
 
 #[derive(Default)]
-struct Link {
-    wire: Option<Wire>,
+struct ConnectionState {
+    wire: Option<Connection>,
     /// Counts connections, so that a loss noticed late does not drop a newer one.
     generation: u64,
     failures: u32,
-    rests_until: Option<Instant>,
+    backoff_until: Option<Instant>,
     /// The replica's last reported lag, and the time of the report.
     lag: Option<(Duration, Instant)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum Reachability {
     /// Connected, or a configured endpoint that has never failed.
-    AtHand,
+    Ready,
     /// Not connected, and either failed earlier or was only discovered.
-    Doubtful,
+    Unproven,
     /// Failed recently.
-    Resting,
+    InBackoff,
 }
 
 /// A connection and its generation.
 pub(crate) struct Connected {
-    pub(crate) wire: Wire,
+    pub(crate) wire: Connection,
     pub(crate) generation: u64,
 }
 
@@ -148,10 +148,10 @@ impl Node {
             endpoint,
             credentials: security.credentials.clone(),
             learned,
-            link: Mutex::new(Link::default()),
+            link: Mutex::new(ConnectionState::default()),
             dialing: tokio::sync::Mutex::new(()),
             time_us: AtomicU64::new(0),
-            outrun: AtomicU32::new(0),
+            lost_hedges: AtomicU32::new(0),
         })
     }
 
@@ -168,7 +168,7 @@ impl Node {
         match tokio::time::timeout(limit, self.dial(failures)).await {
             Ok(outcome) => outcome,
             Err(_) => {
-                self.rest();
+                self.back_off();
                 Err(format!("no connection within {limit:?}"))
             }
         }
@@ -201,7 +201,7 @@ impl Node {
                 Ok(self.joined(channel))
             }
             Err(error) => {
-                self.rest();
+                self.back_off();
                 Err(last_cause(&error))
             }
         }
@@ -216,9 +216,9 @@ impl Node {
     }
 
     /// Returns the connection if there is one and the node has not failed since it last responded.
-    pub(crate) fn at_hand(&self) -> Option<Connected> {
+    pub(crate) fn ready_connection(&self) -> Option<Connected> {
         let link = self.link.lock();
-        let wire = link.wire.as_ref().filter(|_| link.rests_until.is_none());
+        let wire = link.wire.as_ref().filter(|_| link.backoff_until.is_none());
         wire.map(|wire| Connected {
             wire: wire.clone(),
             generation: link.generation,
@@ -226,11 +226,11 @@ impl Node {
     }
 
     pub(crate) fn joined(&self, channel: Channel) -> Connected {
-        let wire = Wire::new(channel, &self.credentials);
+        let wire = Connection::new(channel, &self.credentials);
         let mut link = self.link.lock();
         link.generation += 1;
         link.failures = 0;
-        link.rests_until = None;
+        link.backoff_until = None;
         link.wire = Some(wire.clone());
         Connected {
             wire,
@@ -242,18 +242,18 @@ impl Node {
         self.link.lock().wire.is_some()
     }
 
-    pub(crate) fn rests(&self) -> bool {
-        self.reach() == Reach::Resting
+    pub(crate) fn is_in_backoff(&self) -> bool {
+        self.reach() == Reachability::InBackoff
     }
 
-    pub(crate) fn reach(&self) -> Reach {
+    pub(crate) fn reach(&self) -> Reachability {
         let link = self.link.lock();
-        if link.rests_until.is_some_and(|until| now() < until) {
-            Reach::Resting
+        if link.backoff_until.is_some_and(|until| now() < until) {
+            Reachability::InBackoff
         } else if link.wire.is_some() || (link.failures == 0 && !self.learned) {
-            Reach::AtHand
+            Reachability::Ready
         } else {
-            Reach::Doubtful
+            Reachability::Unproven
         }
     }
 
@@ -271,11 +271,11 @@ impl Node {
     /// Records a successful response and its latency, and ends any backoff.
     pub(crate) fn answered(&self, took: Duration) {
         self.took(took);
-        if self.outrun.load(Ordering::Relaxed) > 0 {
-            self.outrun.store(0, Ordering::Relaxed);
+        if self.lost_hedges.load(Ordering::Relaxed) > 0 {
+            self.lost_hedges.store(0, Ordering::Relaxed);
             let mut link = self.link.lock();
             link.failures = 0;
-            link.rests_until = None;
+            link.backoff_until = None;
         }
     }
 
@@ -299,9 +299,11 @@ impl Node {
     }
 
     /// Records that this node lost a hedged read.
-    pub(crate) fn was_outrun(&self) {
-        if self.outrun.fetch_add(1, Ordering::Relaxed) + 1 >= OUTRUN_MAX && !self.rests() {
-            self.rest();
+    pub(crate) fn lost_hedge(&self) {
+        if self.lost_hedges.fetch_add(1, Ordering::Relaxed) + 1 >= LOST_HEDGES_MAX
+            && !self.is_in_backoff()
+        {
+            self.back_off();
         }
     }
 
@@ -318,13 +320,13 @@ impl Node {
     }
 
     /// Puts the node in backoff because it is unreachable or unresponsive.
-    pub(crate) fn rest(&self) {
+    pub(crate) fn back_off(&self) {
         let mut link = self.link.lock();
         // 2^6 x BACKOFF_FIRST exceeds BACKOFF_MAX.
-        let rest = (REST_FIRST * (1 << link.failures.min(6))).min(REST_MAX);
+        let rest = (BACKOFF_FIRST * (1 << link.failures.min(6))).min(BACKOFF_MAX);
         // A nonzero count makes the next response end the backoff.
-        self.outrun.fetch_max(1, Ordering::Relaxed);
+        self.lost_hedges.fetch_max(1, Ordering::Relaxed);
         link.failures = link.failures.saturating_add(1);
-        link.rests_until = Some(now() + rest);
+        link.backoff_until = Some(now() + rest);
     }
 }

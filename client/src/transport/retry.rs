@@ -28,25 +28,25 @@ const SAVED_MAX: f64 = 100.0;
 
 /// Classifies a call by whether it is safe to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum CallKind {
     /// Changes nothing.
     Read,
     /// A mutation with a request ID, which is applied at most once however often it is sent.
-    NamedWrite,
+    IdempotentWrite,
     /// A mutation that a retry would apply again.
     Write,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum RetryDecision {
     GiveUp,
     /// Try the next node immediately, or back off if all have been tried.
-    Elsewhere,
+    NextNode,
     /// Retry after the delay that the node requested.
     After(Duration),
 }
 
-impl Kind {
+impl CallKind {
     pub(crate) fn is_mutation(self) -> bool {
         self != Self::Read
     }
@@ -58,32 +58,34 @@ impl Kind {
 
     /// Decides what follows a failed attempt. `overloaded` counts the overload rejections so far,
     /// including this one.
-    pub(crate) fn verdict(self, error: &Error, overloaded: u32) -> Verdict {
+    pub(crate) fn verdict(self, error: &Error, overloaded: u32) -> RetryDecision {
         if self.is_mutation() && error.applied() == Applied::Unknown && !self.repeats_safely() {
-            return Verdict::GiveUp;
+            return RetryDecision::GiveUp;
         }
         match error {
-            Error::Connect { .. } => Verdict::Elsewhere,
+            Error::Connect { .. } => RetryDecision::NextNode,
             // These reasons affect the whole cluster. Any other is local to the node, so another
             // node may respond now.
             Error::Unavailable {
                 retry_after: Some(after),
                 ..
             } if matches!(error.reason(), reason::NO_LEADER | reason::NO_QUORUM) => {
-                Verdict::After(*after)
+                RetryDecision::After(*after)
             }
-            Error::Unavailable { .. } => Verdict::Elsewhere,
+            Error::Unavailable { .. } => RetryDecision::NextNode,
             // Retry only after a suggested delay, and only a few times: immediate retries would
             // keep the node overloaded.
             Error::Overloaded {
                 retry_after: Some(after),
                 ..
-            } if overloaded < OVERLOADED_MAX => Verdict::After(*after),
+            } if overloaded < OVERLOADED_MAX => RetryDecision::After(*after),
             // Another node may still retain the changes.
-            Error::OutOfRange { .. } if error.reason() == reason::COMPACTED => Verdict::Elsewhere,
+            Error::OutOfRange { .. } if error.reason() == reason::COMPACTED => {
+                RetryDecision::NextNode
+            }
             // The node's share of the deadline passed, but the rest may suffice elsewhere.
-            Error::Deadline { .. } if self == Self::Read => Verdict::Elsewhere,
-            _ => Verdict::GiveUp,
+            Error::Deadline { .. } if self == Self::Read => RetryDecision::NextNode,
+            _ => RetryDecision::GiveUp,
         }
     }
 }
@@ -131,23 +133,23 @@ impl Backoff {
 
 /// Limits the retries of all calls of a client, so that they do not multiply the load on a
 /// struggling cluster. Once it is spent, calls use the longest backoff and do not retry overload.
-pub(crate) struct Budget(Mutex<Saved>);
+pub(crate) struct RetryBudget(Mutex<BudgetBalance>);
 
-struct Saved {
+struct BudgetBalance {
     rounds: f64,
     at: Instant,
 }
 
-impl Default for Budget {
+impl Default for RetryBudget {
     fn default() -> Self {
-        Self(Mutex::new(Saved {
+        Self(Mutex::new(BudgetBalance {
             rounds: SAVED_MAX,
             at: now(),
         }))
     }
 }
 
-impl Budget {
+impl RetryBudget {
     /// Records a successful call.
     pub(crate) fn earn(&self) {
         let mut saved = self.0.lock();
@@ -173,7 +175,7 @@ impl Budget {
 }
 
 /// Returns true if the error shows that the node should not be treated as the leader.
-pub(crate) fn speaks_against_leading(error: &Error) -> bool {
+pub(crate) fn rules_out_leader(error: &Error) -> bool {
     match error {
         Error::Unavailable { .. } => error.reason() != reason::BEHIND,
         // An unreachable node may still be the leader. It is in backoff but stays recorded.
@@ -195,7 +197,7 @@ mod tests {
         why: &str,
         applied: Option<&str>,
         retry_after: Option<Duration>,
-        kind: Kind,
+        kind: CallKind,
     ) -> Error {
         let metadata: HashMap<String, String> = applied
             .iter()
@@ -213,23 +215,29 @@ mod tests {
 
     #[test]
     fn a_write_without_a_name_is_sent_again_only_if_it_did_not_happen() {
-        let verdict = |kind: Kind, applied| {
+        let verdict = |kind: CallKind, applied| {
             kind.verdict(
                 &error(Code::Unavailable, reason::NO_LEADER, applied, None, kind),
                 0,
             )
         };
-        assert_eq!(verdict(Kind::Write, Some("no")), Verdict::Elsewhere);
-        assert_eq!(verdict(Kind::Write, Some("unknown")), Verdict::GiveUp);
-        assert_eq!(verdict(Kind::Write, None), Verdict::GiveUp);
         assert_eq!(
-            verdict(Kind::NamedWrite, Some("unknown")),
-            Verdict::Elsewhere
+            verdict(CallKind::Write, Some("no")),
+            RetryDecision::NextNode
         );
-        assert_eq!(verdict(Kind::Read, None), Verdict::Elsewhere);
         assert_eq!(
-            Kind::Write.verdict(&Error::connect("a", "refused", true), 0),
-            Verdict::Elsewhere
+            verdict(CallKind::Write, Some("unknown")),
+            RetryDecision::GiveUp
+        );
+        assert_eq!(verdict(CallKind::Write, None), RetryDecision::GiveUp);
+        assert_eq!(
+            verdict(CallKind::IdempotentWrite, Some("unknown")),
+            RetryDecision::NextNode
+        );
+        assert_eq!(verdict(CallKind::Read, None), RetryDecision::NextNode);
+        assert_eq!(
+            CallKind::Write.verdict(&Error::connect("a", "refused", true), 0),
+            RetryDecision::NextNode
         );
     }
 
@@ -244,10 +252,10 @@ mod tests {
             (Code::Internal, reason::INTERNAL),
             (Code::Unavailable, reason::UPSTREAM_FAILED),
         ] {
-            for kind in [Kind::Read, Kind::NamedWrite, Kind::Write] {
+            for kind in [CallKind::Read, CallKind::IdempotentWrite, CallKind::Write] {
                 assert_eq!(
                     kind.verdict(&error(code, why, Some("no"), None, kind), 0),
-                    Verdict::GiveUp,
+                    RetryDecision::GiveUp,
                     "{why}"
                 );
             }
@@ -262,26 +270,29 @@ mod tests {
             reason::OVERLOADED,
             None,
             said,
-            Kind::Read,
+            CallKind::Read,
         );
         assert_eq!(
-            Kind::Read.verdict(&full, 1),
-            Verdict::After(Duration::from_millis(40))
+            CallKind::Read.verdict(&full, 1),
+            RetryDecision::After(Duration::from_millis(40))
         );
-        assert_eq!(Kind::Read.verdict(&full, OVERLOADED_MAX), Verdict::GiveUp);
+        assert_eq!(
+            CallKind::Read.verdict(&full, OVERLOADED_MAX),
+            RetryDecision::GiveUp
+        );
         let silent = error(
             Code::ResourceExhausted,
             reason::OVERLOADED,
             None,
             None,
-            Kind::Read,
+            CallKind::Read,
         );
-        assert_eq!(Kind::Read.verdict(&silent, 1), Verdict::GiveUp);
+        assert_eq!(CallKind::Read.verdict(&silent, 1), RetryDecision::GiveUp);
     }
 
     #[test]
     fn what_is_asked_again_is_a_part_of_what_is_answered() {
-        let (budget, began) = (Budget::default(), now());
+        let (budget, began) = (RetryBudget::default(), now());
         let spent = |at: Instant| (0..200).filter(|_| budget.spend_at(at)).count();
         assert_eq!(spent(began), 100);
         (0..50).for_each(|_| budget.earn());

@@ -17,8 +17,8 @@ use holdfast_proto::v1;
 use parking_lot::Mutex;
 
 use crate::transport::{
-    node::{Connected, HTTPS, InvalidEndpoint, Node, Reach},
-    retry::Kind,
+    node::{Connected, HTTPS, InvalidEndpoint, Node, Reachability},
+    retry::CallKind,
     security::Security,
 };
 
@@ -46,14 +46,14 @@ pub(crate) struct Routes {
     endpoints: Vec<Arc<Node>>,
     connect_timeout: Duration,
     follow: Follow,
-    here: Place,
+    here: Locality,
     security: Security,
-    state: Mutex<State>,
+    state: Mutex<RoutingState>,
 }
 
 /// The client's region and zone. Each is empty if not configured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Locality {
     pub(crate) region: String,
     pub(crate) zone: String,
 }
@@ -68,7 +68,7 @@ enum Distance {
     Unknown,
 }
 
-struct State {
+struct RoutingState {
     /// The candidates for reads, nearest first.
     known: Vec<(Distance, Arc<Node>)>,
     /// The last node that responded.
@@ -85,7 +85,7 @@ impl Routes {
         endpoints: &[String],
         connect_timeout: Duration,
         follow: Follow,
-        here: Place,
+        here: Locality,
         mut security: Security,
     ) -> Result<Self, InvalidEndpoint> {
         let encrypted = |endpoint: &&String| endpoint.starts_with(HTTPS);
@@ -104,7 +104,7 @@ impl Routes {
             }
         }
         let first = nodes.first().expect("the builder refuses an empty list");
-        let state = State {
+        let state = RoutingState {
             known: nodes
                 .iter()
                 .map(|node| (Distance::Unknown, node.clone()))
@@ -138,7 +138,7 @@ impl Routes {
             &endpoints,
             self.connect_timeout,
             Follow::Nobody,
-            Place::default(),
+            Locality::default(),
             self.security.clone(),
         )
     }
@@ -151,7 +151,7 @@ impl Routes {
     /// by more than `lag_max` is tried only if no node was connected to in this round (`asked`).
     pub(crate) fn pick(
         &self,
-        kind: Kind,
+        kind: CallKind,
         lag_max: Option<Duration>,
         tried: &[Arc<Node>],
         asked: bool,
@@ -161,7 +161,7 @@ impl Routes {
             && tried.is_empty()
             && let state = self.state.lock()
             && let Some(first) = state.leader.as_ref().or_else(|| state.nearest())
-            && first.reach() == Reach::AtHand
+            && first.reach() == Reachability::Ready
             && !first.is_behind(lag_max)
         {
             return Some(first.clone());
@@ -169,19 +169,24 @@ impl Routes {
         let candidates = self.candidates(kind);
         let mut untried = candidates.iter().filter(|node| !contains(tried, node));
         let does = |node: &&Arc<Node>| !node.is_behind(lag_max);
-        let at_hand = untried
+        let ready = untried
             .clone()
             .filter(does)
             .find(|node| match node.reach() {
-                Reach::AtHand => true,
-                Reach::Doubtful => {
+                Reachability::Ready => true,
+                Reachability::Unproven => {
                     node.dial_in_background(self.connect_timeout);
                     false
                 }
-                Reach::Resting => false,
+                Reachability::InBackoff => false,
             });
-        at_hand
-            .or_else(|| untried.clone().filter(does).find(|node| !node.rests()))
+        ready
+            .or_else(|| {
+                untried
+                    .clone()
+                    .filter(does)
+                    .find(|node| !node.is_in_backoff())
+            })
             .or_else(|| if asked { None } else { untried.next() })
             .cloned()
     }
@@ -190,7 +195,7 @@ impl Routes {
     pub(crate) fn nearest(&self) -> Option<(Arc<Node>, Connected)> {
         let state = self.state.lock();
         let node = state.nearest()?;
-        Some((node.clone(), node.at_hand()?))
+        Some((node.clone(), node.ready_connection()?))
     }
 
     /// Returns an untried node that is ready for a hedged read.
@@ -199,17 +204,19 @@ impl Routes {
         lag_max: Option<Duration>,
         tried: &[Arc<Node>],
     ) -> Option<Arc<Node>> {
-        let mut candidates = self.candidates(Kind::Read).into_iter();
+        let mut candidates = self.candidates(CallKind::Read).into_iter();
         candidates.find(|node| {
-            !contains(tried, node) && node.reach() == Reach::AtHand && !node.is_behind(lag_max)
+            !contains(tried, node)
+                && node.reach() == Reachability::Ready
+                && !node.is_behind(lag_max)
         })
     }
 
     /// Returns true if an untried node is not in backoff.
-    pub(crate) fn has_other(&self, kind: Kind, tried: &[Arc<Node>]) -> bool {
+    pub(crate) fn has_other(&self, kind: CallKind, tried: &[Arc<Node>]) -> bool {
         self.candidates(kind)
             .iter()
-            .any(|node| !contains(tried, node) && !node.rests())
+            .any(|node| !contains(tried, node) && !node.is_in_backoff())
     }
 
     pub(crate) fn connect_timeout(&self) -> Duration {
@@ -218,7 +225,7 @@ impl Routes {
 
     /// Records a response. Reads stick to the node unless another is nearer. A write to the leader
     /// does not affect where reads go.
-    pub(crate) fn answered(&self, kind: Kind, node: &Arc<Node>) {
+    pub(crate) fn answered(&self, kind: CallKind, node: &Arc<Node>) {
         let mut state = self.state.lock();
         let is_leader = |leader: &Arc<Node>| Arc::ptr_eq(leader, node);
         if kind.is_mutation() && state.leader.as_ref().is_some_and(is_leader) {
@@ -240,7 +247,7 @@ impl Routes {
         let is_alone = state.known.iter().filter(|known| known.0 == distance);
         // Without a backoff, the only node at its distance would be chosen first again.
         if is_alone.count() == 1 && state.known.len() > 1 {
-            node.rest();
+            node.back_off();
         } else if Arc::ptr_eq(&state.preferred, node) {
             state.prefer_next();
         }
@@ -300,7 +307,7 @@ impl Routes {
         }
         known.sort_by_key(|(distance, _)| *distance);
         for (_, node) in known.iter().take(STANDBY_MAX) {
-            if !node.is_connected() && !node.rests() {
+            if !node.is_connected() && !node.is_in_backoff() {
                 node.dial_in_background(self.connect_timeout);
             }
         }
@@ -317,7 +324,7 @@ impl Routes {
         }
     }
 
-    fn find_or_learn(&self, state: &State, address: &str) -> Option<Arc<Node>> {
+    fn find_or_learn(&self, state: &RoutingState, address: &str) -> Option<Arc<Node>> {
         let known = state.known.iter().map(|(_, node)| node);
         let mut known = known.chain(&self.endpoints).chain(&state.learned);
         if let Some(node) = known.find(|node| node.address() == address) {
@@ -327,7 +334,7 @@ impl Routes {
         node.ok().map(Arc::new)
     }
 
-    fn candidates(&self, kind: Kind) -> Vec<Arc<Node>> {
+    fn candidates(&self, kind: CallKind) -> Vec<Arc<Node>> {
         let state = self.state.lock();
         let mut candidates: Vec<Arc<Node>> = Vec::with_capacity(state.known.len() + 1);
         candidates.extend(state.leader.iter().filter(|_| kind.is_mutation()).cloned());
@@ -345,7 +352,7 @@ impl Routes {
     }
 }
 
-impl State {
+impl RoutingState {
     /// Returns the preferred node, unless another is nearer.
     fn nearest(&self) -> Option<&Arc<Node>> {
         let (distance, first) = self.known.first()?;
@@ -398,7 +405,7 @@ impl State {
     }
 }
 
-impl Place {
+impl Locality {
     fn distance(&self, member: &v1::Member) -> Distance {
         if self.region != member.region || self.region.is_empty() {
             Distance::Elsewhere
@@ -430,13 +437,13 @@ mod tests {
             &endpoints,
             CONNECT,
             Follow::Members,
-            Place::default(),
+            Locality::default(),
             Security::default(),
         )
         .unwrap()
     }
 
-    fn order(routes: &Routes, kind: Kind) -> Vec<String> {
+    fn order(routes: &Routes, kind: CallKind) -> Vec<String> {
         let mut tried = Vec::new();
         while let Some(node) = routes.pick(kind, None, &tried, false) {
             tried.push(node);
@@ -456,7 +463,7 @@ mod tests {
                 &endpoints,
                 CONNECT,
                 Follow::Members,
-                Place::default(),
+                Locality::default(),
                 security,
             );
             routes.map(|routes| routes.security.tls.is_some())
@@ -512,7 +519,7 @@ mod tests {
     #[test]
     fn the_same_endpoint_twice_is_one_node() {
         assert_eq!(
-            order(&routes(&["a:1", "http://a:1/", "b:1"]), Kind::Read),
+            order(&routes(&["a:1", "http://a:1/", "b:1"]), CallKind::Read),
             ["a:1", "b:1"]
         );
     }
@@ -521,35 +528,38 @@ mod tests {
     fn reads_begin_with_the_last_good_node_and_writes_with_the_leader() {
         let routes = routes(&["a:1", "b:1", "c:1"]);
         let b = routes.endpoints[1].clone();
-        routes.answered(Kind::Read, &b);
-        assert_eq!(order(&routes, Kind::Read), ["b:1", "c:1", "a:1"]);
+        routes.answered(CallKind::Read, &b);
+        assert_eq!(order(&routes, CallKind::Read), ["b:1", "c:1", "a:1"]);
         routes.learn_leader("c:1");
-        assert_eq!(order(&routes, Kind::NamedWrite), ["c:1", "b:1", "a:1"]);
-        routes.answered(Kind::Write, &routes.endpoints[2].clone());
-        assert_eq!(order(&routes, Kind::Read), ["b:1", "c:1", "a:1"]);
+        assert_eq!(
+            order(&routes, CallKind::IdempotentWrite),
+            ["c:1", "b:1", "a:1"]
+        );
+        routes.answered(CallKind::Write, &routes.endpoints[2].clone());
+        assert_eq!(order(&routes, CallKind::Read), ["b:1", "c:1", "a:1"]);
     }
 
     #[tokio::test]
     async fn a_leader_beyond_the_endpoints_takes_writes_only_and_once_it_is_connected() {
         let routes = routes(&["a:1"]);
         routes.learn_leader("z:9");
-        assert_eq!(order(&routes, Kind::Write), ["a:1", "z:9"]);
+        assert_eq!(order(&routes, CallKind::Write), ["a:1", "z:9"]);
         let leader = routes.state.lock().leader.clone().unwrap();
         leader.joined(leader.endpoint.connect_lazy());
-        assert_eq!(order(&routes, Kind::Write), ["z:9", "a:1"]);
-        assert_eq!(order(&routes, Kind::Read), ["a:1"]);
+        assert_eq!(order(&routes, CallKind::Write), ["z:9", "a:1"]);
+        assert_eq!(order(&routes, CallKind::Read), ["a:1"]);
         routes.learn_leader("not an address");
-        assert_eq!(order(&routes, Kind::Write), ["z:9", "a:1"]);
+        assert_eq!(order(&routes, CallKind::Write), ["z:9", "a:1"]);
     }
 
     #[test]
     fn a_leader_named_again_is_the_same_node_with_its_rest() {
         let routes = routes(&["a:1"]);
         routes.learn_leader("z:9");
-        routes.state.lock().leader.as_ref().unwrap().rest();
+        routes.state.lock().leader.as_ref().unwrap().back_off();
         routes.learn_leader("a:1");
         routes.learn_leader("z:9");
-        assert_eq!(order(&routes, Kind::Write)[0], "a:1");
+        assert_eq!(order(&routes, CallKind::Write)[0], "a:1");
     }
 
     #[test]
@@ -564,22 +574,22 @@ mod tests {
     #[test]
     fn a_resting_node_is_asked_only_if_no_other_was() {
         let routes = routes(&["a:1", "b:1"]);
-        routes.endpoints[0].rest();
-        let first = routes.pick(Kind::Read, None, &[], false).unwrap();
+        routes.endpoints[0].back_off();
+        let first = routes.pick(CallKind::Read, None, &[], false).unwrap();
         assert_eq!(first.address(), "b:1");
         assert!(
             routes
-                .pick(Kind::Read, None, std::slice::from_ref(&first), true)
+                .pick(CallKind::Read, None, std::slice::from_ref(&first), true)
                 .is_none()
         );
         assert_eq!(
             routes
-                .pick(Kind::Read, None, &[first], false)
+                .pick(CallKind::Read, None, &[first], false)
                 .unwrap()
                 .address(),
             "a:1"
         );
-        assert!(!routes.has_other(Kind::Read, &routes.endpoints[1..]));
+        assert!(!routes.has_other(CallKind::Read, &routes.endpoints[1..]));
     }
 
     #[test]
@@ -587,7 +597,7 @@ mod tests {
         let routes = routes(&["a:1", "b:1"]);
         routes.learn_leader("a:1");
         routes.doubt(&routes.endpoints[0].clone());
-        assert_eq!(order(&routes, Kind::Write), ["b:1", "a:1"]);
+        assert_eq!(order(&routes, CallKind::Write), ["b:1", "a:1"]);
     }
 
     fn member(place: &str, address: &str) -> v1::Member {
@@ -603,7 +613,7 @@ mod tests {
     #[tokio::test]
     async fn the_nearest_is_asked_first_by_zone_region_and_then_time() {
         let mut routes = routes(&["us:1", "service:1"]);
-        routes.here = Place {
+        routes.here = Locality {
             region: "eu".into(),
             zone: "a".into(),
         };
@@ -621,7 +631,7 @@ mod tests {
             node.joined(node.endpoint.connect_lazy());
         }
         routes.learn_members(&members);
-        let near = order(&routes, Kind::Read);
+        let near = order(&routes, CallKind::Read);
         assert_eq!(
             (near[0].as_str(), &near[3..]),
             ("a:1", ["us:1".to_owned(), "service:1".into()].as_slice())
@@ -632,7 +642,7 @@ mod tests {
             routes.state.lock().is_chosen = false;
             routes.learn_members(&members[..3]);
             assert_eq!(
-                order(&routes, Kind::Read),
+                order(&routes, CallKind::Read),
                 ["c:1", "b:1", "us:1", "service:1"]
             );
         }
@@ -644,11 +654,11 @@ mod tests {
         routes.here.region = "eu".into();
         routes.learn_members(&[member("us/", "us:1"), member("eu/", "eu:1")]);
         let (far, near) = (routes.endpoints[0].clone(), routes.endpoints[1].clone());
-        near.rest();
-        assert_eq!(order(&routes, Kind::Read)[0], "us:1");
-        routes.answered(Kind::Read, &far);
+        near.back_off();
+        assert_eq!(order(&routes, CallKind::Read)[0], "us:1");
+        routes.answered(CallKind::Read, &far);
         near.joined(near.endpoint.connect_lazy());
-        assert_eq!(order(&routes, Kind::Read)[0], "eu:1");
+        assert_eq!(order(&routes, CallKind::Read)[0], "eu:1");
     }
 
     #[tokio::test]
@@ -656,7 +666,7 @@ mod tests {
         let routes = routes(&["a:1", "b:1"]);
         routes.endpoints[0].lags(Some(Duration::from_secs(3)));
         let first = |lag_max| {
-            let picked = routes.pick(Kind::Read, lag_max, &[], false);
+            let picked = routes.pick(CallKind::Read, lag_max, &[], false);
             picked.unwrap().address().to_owned()
         };
         assert_eq!(first(Some(Duration::from_secs(1))), "b:1");

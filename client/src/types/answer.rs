@@ -233,7 +233,7 @@ pub struct MatchedPolicy {
 }
 
 /// The replica, token and arrival time that all replies in one Exchange message share.
-pub(crate) struct Position {
+pub(crate) struct ReplyPosition {
     pub(crate) replica: Option<v1::Replica>,
     pub(crate) token: Bytes,
     pub(crate) came_at: Instant,
@@ -353,9 +353,9 @@ impl From<v1::Answer> for Answer {
             refresh_due: answer.refresh_due,
             refreshing: answer.refreshing,
             stored: answer.stored,
-            upstream: said(answer.upstream),
+            upstream: non_empty(answer.upstream),
             last_error: answer.last_error.map(|error| (*error).into()),
-            content_type: said(answer.content_type),
+            content_type: non_empty(answer.content_type),
         }
     }
 }
@@ -393,7 +393,7 @@ impl From<v1::KeyError> for KeyError {
             code: error.code.into(),
             reason: error.reason,
             message: error.message,
-            upstream: said(error.upstream),
+            upstream: non_empty(error.upstream),
         }
     }
 }
@@ -426,7 +426,7 @@ impl From<v1::MatchedPolicy> for MatchedPolicy {
         Self {
             pattern: policy.r#match,
             captures: policy.captures,
-            upstream: said(policy.upstream),
+            upstream: non_empty(policy.upstream),
         }
     }
 }
@@ -504,7 +504,7 @@ impl Inspection {
 
 /// Like `Found::from_wire`, for a reply in an Exchange message.
 #[inline]
-pub(crate) fn found(answer: v1::Answer, position: &Position) -> Result<Found, Error> {
+pub(crate) fn found(answer: v1::Answer, position: &ReplyPosition) -> Result<Found, Error> {
     Ok(Found {
         answer: answer.into(),
         replica: replica(position.replica.clone(), false)?,
@@ -526,7 +526,7 @@ pub(crate) fn token(bytes: &[u8], mutation: bool) -> Result<Token, Error> {
         .unwrap_or_default())
 }
 
-fn said(word: String) -> Option<String> {
+fn non_empty(word: String) -> Option<String> {
     (!word.is_empty()).then_some(word)
 }
 

@@ -70,7 +70,7 @@ impl Load {
         let until = from + self.duration;
         let mut callers = JoinSet::new();
         for n in 0..self.callers {
-            let pace = self.rate.map(|rate| Pace {
+            let pace = self.rate.map(|rate| CallSchedule {
                 next: now() + Duration::from_secs_f64(n as f64 / rate),
                 step: Duration::from_secs_f64(self.callers as f64 / rate),
             });
@@ -120,12 +120,12 @@ impl Measured {
 }
 
 /// Schedules a caller's next call.
-struct Pace {
+struct CallSchedule {
     next: Instant,
     step: Duration,
 }
 
-struct Seen {
+struct CallerStats {
     times: Histogram<u64>,
     failed: u64,
     error: Option<String>,
@@ -133,11 +133,11 @@ struct Seen {
 
 async fn call<C: Caller>(
     mut caller: C,
-    mut pace: Option<Pace>,
+    mut pace: Option<CallSchedule>,
     (from, until): (Instant, Instant),
     done: Done,
-) -> Seen {
-    let mut seen = Seen {
+) -> CallerStats {
+    let mut seen = CallerStats {
         times: times(),
         failed: 0,
         error: None,

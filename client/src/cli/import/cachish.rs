@@ -17,7 +17,7 @@ use holdfast_proto::input::expand_home;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, de::IgnoredAny};
 
-use super::{Entry, Failure, ImportArguments, Row, Source, Why, entry::Life};
+use super::{Entry, Failure, ImportArguments, Row, SkipReason, Source, entry::Lifetimes};
 use crate::cli::{data::bounded, paths};
 
 /// Where cachish itself keeps them.
@@ -57,7 +57,7 @@ pub(super) fn open(arguments: &CachishArguments) -> Result<Source, Failure> {
     });
     let named: Vec<(String, Option<PathBuf>)> = named.collect();
     let orphans = files.into_keys();
-    let orphans = orphans.map(|name| Ok(Row::skipped(name, Why::Orphaned)));
+    let orphans = orphans.map(|name| Ok(Row::skipped(name, SkipReason::Orphaned)));
     let orphans: Vec<Result<Row, Failure>> = orphans.collect();
     Ok(Source {
         rows_total: Some((named.len() + orphans.len()) as u64),
@@ -115,7 +115,7 @@ fn file_name(path: &str) -> String {
 
 fn item(path: &str, file: Option<PathBuf>) -> Result<Row, Failure> {
     let Some(file) = file else {
-        return Ok(Row::skipped(path, Why::Absent));
+        return Ok(Row::skipped(path, SkipReason::Absent));
     };
     let read = || {
         let open = File::open(&file)?;
@@ -125,13 +125,13 @@ fn item(path: &str, file: Option<PathBuf>) -> Result<Row, Failure> {
     let (value, written_at) = read().map_err(|why| unreadable(&file, why))?;
     if serde_json::from_slice::<IgnoredAny>(&value).is_err() {
         let why = format!("{} is not JSON", file.display());
-        return Ok(Row::skipped(path, Why::Refused(why)));
+        return Ok(Row::skipped(path, SkipReason::Refused(why)));
     }
     Ok(Row::Entry(Entry {
         key: path.strip_prefix('/').unwrap_or(path).into(),
         value: value.into(),
         content_type: "application/json".to_owned(),
-        life: Life::new(Some(written_at), Some(written_at), None),
+        life: Lifetimes::new(Some(written_at), Some(written_at), None),
         made_at: Some(written_at),
         ..Entry::default()
     }))

@@ -18,7 +18,8 @@ use rustls::RootCertStore;
 use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
 use super::{
-    Entry, Failure, ImportArguments, Row, SILENCE_MAX, Source, Url, Why, entry::Life, shown,
+    Entry, Failure, ImportArguments, Row, SILENCE_MAX, SkipReason, Source, Url, entry::Lifetimes,
+    shown,
 };
 use crate::Code;
 
@@ -91,7 +92,7 @@ fn entry(row: &tokio_postgres::Row) -> Result<Row, Error> {
         (Some(value), _) => Row::Entry(Entry {
             key: key.into(),
             value: value.to_owned().into(),
-            life: Life::until(expiry.and_then(instant)),
+            life: Lifetimes::until(expiry.and_then(instant)),
             ..Entry::default()
         }),
         (None, size) => {
@@ -99,7 +100,7 @@ fn entry(row: &tokio_postgres::Row) -> Result<Row, Error> {
                 Some(size) => format!("its value has {size} bytes, more than {VALUE_BYTES_MAX}"),
                 None => "its value is null".to_owned(),
             };
-            Row::skipped(shown(key.as_bytes()), Why::Refused(why))
+            Row::skipped(shown(key.as_bytes()), SkipReason::Refused(why))
         }
     })
 }

@@ -18,14 +18,14 @@ pub(super) struct Entry {
     pub(super) value: Bytes,
     pub(super) content_type: String,
     pub(super) tags: Vec<String>,
-    pub(super) life: Life,
+    pub(super) life: Lifetimes,
     /// When its source had it last, if it only keeps what others have newer.
     pub(super) made_at: Option<SystemTime>,
 }
 
 /// The three instants that `inspect` reports. `None` means never.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Life {
+pub(super) struct Lifetimes {
     fresh_until: Option<SystemTime>,
     stale_until: Option<SystemTime>,
     expires_at: Option<SystemTime>,
@@ -33,7 +33,7 @@ pub(super) struct Life {
     is_relative: bool,
 }
 
-impl Life {
+impl Lifetimes {
     /// Nothing outlasts what follows it.
     pub(super) fn new(
         fresh_until: Option<SystemTime>,
@@ -166,13 +166,13 @@ mod tests {
 
     #[test]
     fn nothing_is_fresh_beyond_its_end() {
-        assert_eq!(Life::until(at(5)), Life::new(at(9), at(7), at(5)));
-        assert_eq!(Life::until(None), Life::default());
-        let kept = Life::new(at(5), at(5), None);
+        assert_eq!(Lifetimes::until(at(5)), Lifetimes::new(at(9), at(7), at(5)));
+        assert_eq!(Lifetimes::until(None), Lifetimes::default());
+        let kept = Lifetimes::new(at(5), at(5), None);
         let from = kept.fresh_until.unwrap();
         assert_eq!(window(from, kept.stale_until), Duration::ZERO);
         assert_eq!(window(from, kept.expires_at), FOREVER);
-        let stale = Life::new(at(5), at(8), at(8));
+        let stale = Lifetimes::new(at(5), at(8), at(8));
         assert_eq!(window(from, stale.stale_until), Duration::from_secs(3));
     }
 }

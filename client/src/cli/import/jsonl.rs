@@ -16,7 +16,7 @@ use holdfast_proto::{input::strip_bom, limits::VALUE_BYTES_MAX};
 use serde::{Deserialize, Deserializer, de::IgnoredAny};
 use tokio::sync::mpsc;
 
-use super::{Entry, Failure, ImportArguments, Row, Source, Why, entry::Life, now};
+use super::{Entry, Failure, ImportArguments, Row, SkipReason, Source, entry::Lifetimes, now};
 use crate::cli::{paths, times::instant};
 
 /// Of the largest value, each byte of which may take six letters.
@@ -127,7 +127,7 @@ fn next_line(input: &mut impl BufRead) -> io::Result<Vec<u8>> {
 fn row(number: usize, line: &[u8]) -> Row {
     match entry(line) {
         Ok(entry) => Row::Entry(entry),
-        Err(why) => Row::skipped(format!("line {number}"), Why::Refused(why)),
+        Err(why) => Row::skipped(format!("line {number}"), SkipReason::Refused(why)),
     }
 }
 
@@ -160,7 +160,7 @@ fn entry(line: &[u8]) -> Result<Entry, String> {
             .or(line.stale_until)
             .or(line.expires_at)
             .is_none();
-    let life = Life::new(
+    let life = Lifetimes::new(
         line.fresh_until.or(fresh_until),
         line.stale_until,
         line.expires_at.or(expires_at),

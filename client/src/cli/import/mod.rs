@@ -36,8 +36,8 @@ use tokio::{
 
 use self::{
     entry::{Entry, is_newer, is_there},
-    tally::Tally,
-    there::Expected,
+    tally::ImportReport,
+    there::ExpectedKeys,
 };
 use super::{
     Outcome,
@@ -110,10 +110,10 @@ enum Row {
 /// An item of the source that is not imported.
 struct Skipped {
     name: String,
-    why: Why,
+    why: SkipReason,
 }
 
-enum Why {
+enum SkipReason {
     Expired,
     /// It has a value, which is to be left alone.
     Present,
@@ -126,7 +126,7 @@ enum Why {
     Refused(String),
 }
 
-enum Fate {
+enum RowOutcome {
     Written(Entry),
     Unchanged(Entry),
     Skipped(Skipped),
@@ -142,13 +142,13 @@ enum Stored {
 struct Import<'a> {
     client: &'a Client,
     how: ImportArguments,
-    pace: Pace,
+    pace: RateLimiter,
     /// Of keys, by their hash.
     turns: Vec<Mutex<()>>,
 }
 
 /// Spaces entries evenly at a given rate.
-struct Pace {
+struct RateLimiter {
     gap: Duration,
     next: Cell<Instant>,
 }
@@ -166,11 +166,11 @@ pub(super) async fn import(
     };
     let import = Import {
         client,
-        pace: Pace::new(how.rate),
+        pace: RateLimiter::new(how.rate),
         turns: (0..TURNS).map(|_| Mutex::default()).collect(),
         how,
     };
-    let mut tally = Tally::new(import.how.dry_run, source.time_zone);
+    let mut tally = ImportReport::new(import.how.dry_run, source.time_zone);
     let bar = bar("importing", source.rows_total);
     let imported = import.all(source.rows, &mut tally, &bar).await;
     bar.finish_and_clear();
@@ -194,7 +194,7 @@ impl Import<'_> {
     async fn all(
         &self,
         rows: BoxStream<'static, Result<Row, Failure>>,
-        tally: &mut Tally,
+        tally: &mut ImportReport,
         bar: &ProgressBar,
     ) -> Result<(), Failure> {
         let room = Arc::new(Semaphore::new(BYTES_IN_FLIGHT));
@@ -209,20 +209,20 @@ impl Import<'_> {
             self.one(row).await
         });
         let mut fates = pin!(fates.buffer_unordered(WRITES_IN_FLIGHT));
-        let mut expected = Expected::default();
+        let mut expected = ExpectedKeys::default();
         while let Some(fate) = fates.try_next().await? {
             tally.read += 1;
             bar.inc(1);
             match fate {
-                Fate::Written(entry) => {
+                RowOutcome::Written(entry) => {
                     tally.written += 1;
                     expected.add(&entry);
                 }
-                Fate::Unchanged(entry) => {
+                RowOutcome::Unchanged(entry) => {
                     tally.unchanged += 1;
                     expected.add(&entry);
                 }
-                Fate::Skipped(skipped) => {
+                RowOutcome::Skipped(skipped) => {
                     self.skip(&skipped, bar)?;
                     tally.skip(&skipped.why);
                 }
@@ -236,28 +236,28 @@ impl Import<'_> {
         Ok(())
     }
 
-    async fn one(&self, row: Row) -> Result<Fate, Failure> {
+    async fn one(&self, row: Row) -> Result<RowOutcome, Failure> {
         let mut entry = match row {
             Row::Entry(entry) => entry,
-            Row::Skipped(skipped) => return Ok(Fate::Skipped(skipped)),
+            Row::Skipped(skipped) => return Ok(RowOutcome::Skipped(skipped)),
         };
         let prefix = self.how.prefix.as_encoded_bytes();
         entry.key.splice(..0, prefix.iter().copied());
         let skipped = |why| {
             let name = shown(&entry.key);
-            Ok(Fate::Skipped(Skipped { name, why }))
+            Ok(RowOutcome::Skipped(Skipped { name, why }))
         };
         if entry.life.end().is_some_and(|end| end <= now()) {
             self.end(&entry).await?;
-            return skipped(Why::Expired);
+            return skipped(SkipReason::Expired);
         }
         match self.store(&entry).await {
-            Ok(Stored::Written) => Ok(Fate::Written(entry)),
-            Ok(Stored::Unchanged) => Ok(Fate::Unchanged(entry)),
-            Ok(Stored::Present) => skipped(Why::Present),
+            Ok(Stored::Written) => Ok(RowOutcome::Written(entry)),
+            Ok(Stored::Unchanged) => Ok(RowOutcome::Unchanged(entry)),
+            Ok(Stored::Present) => skipped(SkipReason::Present),
             // The entry's own fault: the next one may do better.
             Err(error @ (Error::InvalidArgument { .. } | Error::TooLarge { .. })) => {
-                skipped(Why::Refused(error.to_string()))
+                skipped(SkipReason::Refused(error.to_string()))
             }
             Err(error) => Err(error.into()),
         }
@@ -319,7 +319,7 @@ impl Import<'_> {
 }
 
 impl Row {
-    fn skipped(name: impl Into<String>, why: Why) -> Self {
+    fn skipped(name: impl Into<String>, why: SkipReason) -> Self {
         let name = name.into();
         Self::Skipped(Skipped { name, why })
     }
@@ -332,7 +332,7 @@ impl Row {
     }
 }
 
-impl Why {
+impl SkipReason {
     /// By which it is counted.
     fn name(&self) -> &str {
         match self {
@@ -354,7 +354,7 @@ impl Why {
     }
 }
 
-impl fmt::Display for Why {
+impl fmt::Display for SkipReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Expired => f.write_str("it has expired"),
@@ -367,7 +367,7 @@ impl fmt::Display for Why {
     }
 }
 
-impl Pace {
+impl RateLimiter {
     fn new(per_second: Option<u32>) -> Self {
         Self {
             gap: per_second.map_or(Duration::ZERO, |rate| Duration::from_secs(1) / rate),
@@ -450,7 +450,7 @@ mod tests {
     #[tokio::test]
     async fn writes_are_spread_over_the_second() {
         let began = deadline::now();
-        let pace = Pace::new(Some(1_000));
+        let pace = RateLimiter::new(Some(1_000));
         for _ in 0..51 {
             pace.turn().await;
         }

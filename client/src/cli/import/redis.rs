@@ -12,7 +12,8 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_proto::limits::VALUE_BYTES_MAX;
 
 use super::{
-    Entry, Failure, ImportArguments, Row, SILENCE_MAX, Source, Url, Why, entry::Life, now, shown,
+    Entry, Failure, ImportArguments, Row, SILENCE_MAX, SkipReason, Source, Url, entry::Lifetimes,
+    now, shown,
 };
 use crate::{Code, cli::failure::say};
 
@@ -107,8 +108,8 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
     match kind.as_str() {
         "string" => {}
         // It ended since it was scanned.
-        "none" => return Ok(Row::skipped(shown(&key), Why::Expired)),
-        _ => return Ok(Row::skipped(shown(&key), Why::OfType(kind))),
+        "none" => return Ok(Row::skipped(shown(&key), SkipReason::Expired)),
+        _ => return Ok(Row::skipped(shown(&key), SkipReason::OfType(kind))),
     }
     // At one moment, and of a value that is too large not more than shows that.
     let (ttl_ms, value): (i64, Vec<u8>) = pipe()
@@ -123,7 +124,7 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
         .await
         .map_err(failed)?;
     let ends_at = match ttl_ms {
-        -2 => return Ok(Row::skipped(shown(&key), Why::Expired)),
+        -2 => return Ok(Row::skipped(shown(&key), SkipReason::Expired)),
         // However long it takes to be written.
         0.. => now().checked_add(Duration::from_millis(ttl_ms.unsigned_abs())),
         _ => None,
@@ -131,7 +132,7 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
     Ok(Row::Entry(Entry {
         key,
         value: value.into(),
-        life: Life::until(ends_at).relative(),
+        life: Lifetimes::until(ends_at).relative(),
         ..Entry::default()
     }))
 }

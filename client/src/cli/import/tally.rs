@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, io};
 use indicatif::HumanCount;
 use serde::Serialize;
 
-use super::Why;
+use super::SkipReason;
 use crate::cli::output::{Output, OutputFormat, safe};
 
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Tally {
+pub(super) struct ImportReport {
     pub(super) read: u64,
     /// With `dry_run`: what would be.
     pub(super) written: u64,
@@ -26,7 +26,7 @@ pub(super) struct Tally {
     has_lost: bool,
 }
 
-impl Tally {
+impl ImportReport {
     pub(super) fn new(dry_run: bool, time_zone: Option<String>) -> Self {
         Self {
             dry_run,
@@ -35,7 +35,7 @@ impl Tally {
         }
     }
 
-    pub(super) fn skip(&mut self, why: &Why) {
+    pub(super) fn skip(&mut self, why: &SkipReason) {
         *self.skipped.entry(why.name().to_owned()).or_default() += 1;
         self.has_lost |= why.is_loss();
     }

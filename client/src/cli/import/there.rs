@@ -10,14 +10,14 @@ use super::entry::Entry;
 use crate::{Client, Consistency, Error};
 
 #[derive(Debug, Default)]
-pub(super) struct Expected {
+pub(super) struct ExpectedKeys {
     /// By the hash of a key, when it ends: milliseconds since 1970.
     keys: HashMap<u64, u64>,
     /// What all of them begin with.
     prefix: Option<Vec<u8>>,
 }
 
-impl Expected {
+impl ExpectedKeys {
     pub(super) fn add(&mut self, entry: &Entry) {
         let end = entry.life.end().map_or(u64::MAX, millis);
         self.keys.insert(content_hash(&entry.key), end);
@@ -65,7 +65,7 @@ fn millis(at: SystemTime) -> u64 {
 mod tests {
     use holdfast_proto::v1;
 
-    use super::{super::entry::Life, *};
+    use super::{super::entry::Lifetimes, *};
     use crate::test_support::{Node, client, token};
 
     #[tokio::test]
@@ -83,11 +83,11 @@ mod tests {
             ..Default::default()
         }]);
         let now = SystemTime::UNIX_EPOCH;
-        let mut expected = Expected::default();
+        let mut expected = ExpectedKeys::default();
         for (key, end) in [("a", None), ("b", None), ("c", Some(now))] {
             expected.add(&Entry {
                 key: key.into(),
-                life: Life::until(end),
+                life: Lifetimes::until(end),
                 ..Entry::default()
             });
         }
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn only_what_all_keys_begin_with_is_looked_through() {
-        let mut expected = Expected::default();
+        let mut expected = ExpectedKeys::default();
         for (key, prefix) in [("user/17", "user/17"), ("user/18", "user/1"), ("v", "")] {
             expected.add(&Entry {
                 key: key.into(),

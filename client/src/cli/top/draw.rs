@@ -233,7 +233,7 @@ mod tests {
 
     use super::{super::Sample, *};
     use crate::{
-        cli::top::metrics::Counted,
+        cli::top::metrics::NodeCounters,
         test_support::operators::{node, status, upstream},
         transport::deadline::now,
     };
@@ -271,11 +271,11 @@ mod tests {
                 )),
                 answers: vec![(
                     "127.0.0.1:7402".to_owned(),
-                    Ok(Counted {
+                    Ok(NodeCounters {
                         requests: 1_200.0 * second as f64,
                         fresh: 1_000.0 * second as f64,
                         miss: 2.0 * second as f64,
-                        ..Counted::default()
+                        ..NodeCounters::default()
                     }),
                 )],
             });

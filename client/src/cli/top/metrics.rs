@@ -27,7 +27,7 @@ pub(super) struct Metrics {
 
 /// A node's counters since it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Counted {
+pub(super) struct NodeCounters {
     /// Requests of clients, all of them.
     pub(super) requests: f64,
     /// Those without an answer.
@@ -71,7 +71,7 @@ impl Metrics {
     }
 
     /// By the nodes' addresses, in the order they were given.
-    pub(super) async fn read(&self) -> Vec<(String, Result<Counted, String>)> {
+    pub(super) async fn read(&self) -> Vec<(String, Result<NodeCounters, String>)> {
         let read = self.pages.iter().map(|page| async move {
             let address = page.authority().map(ToString::to_string);
             let counted = tokio::time::timeout(TIMEOUT, self.read_page(page)).await;
@@ -81,7 +81,7 @@ impl Metrics {
         join_all(read).await
     }
 
-    async fn read_page(&self, page: &Uri) -> Result<Counted, String> {
+    async fn read_page(&self, page: &Uri) -> Result<NodeCounters, String> {
         let answer = self.client.get(page.clone()).await;
         let answer = answer.map_err(|error| last_cause(&error))?;
         if !answer.status().is_success() {
@@ -89,11 +89,11 @@ impl Metrics {
         }
         let body = Limited::new(answer.into_body(), PAGE_BYTES_MAX);
         let body = body.collect().await.map_err(|error| error.to_string())?;
-        Ok(Counted::on(&String::from_utf8_lossy(&body.to_bytes())))
+        Ok(NodeCounters::on(&String::from_utf8_lossy(&body.to_bytes())))
     }
 }
 
-impl Counted {
+impl NodeCounters {
     /// Of a page in Prometheus' text format.
     fn on(page: &str) -> Self {
         let mut counted = Self::default();
@@ -160,7 +160,7 @@ holdfast_refresh_overdue_of_another_kind{shard="1"} 5
 
     #[test]
     fn a_page_says_how_a_node_answers() {
-        let counted = Counted {
+        let counted = NodeCounters {
             requests: 112.0,
             failed: 2.0,
             fresh: 90.0,
@@ -169,8 +169,8 @@ holdfast_refresh_overdue_of_another_kind{shard="1"} 5
             miss: 1.0,
             overdue: 9.0,
         };
-        assert_eq!(Counted::on(PAGE), counted);
-        assert_eq!(Counted::on("<html>"), Counted::default());
+        assert_eq!(NodeCounters::on(PAGE), counted);
+        assert_eq!(NodeCounters::on("<html>"), NodeCounters::default());
     }
 
     #[test]
@@ -202,7 +202,7 @@ holdfast_refresh_overdue_of_another_kind{shard="1"} 5
         });
         let pages = [&address, "127.0.0.1:1"].map(|address| page(address).unwrap());
         let read = Metrics::new(pages.to_vec()).read().await;
-        assert_eq!(read[0], (address, Ok(Counted::on(PAGE))));
+        assert_eq!(read[0], (address, Ok(NodeCounters::on(PAGE))));
         assert!(read[1].1.is_err(), "{read:?}");
     }
 }

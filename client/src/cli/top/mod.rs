@@ -24,8 +24,8 @@ use ratatui::DefaultTerminal;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use self::{
-    metrics::{Counted, Metrics},
-    screen::{Next, Screen},
+    metrics::{Metrics, NodeCounters},
+    screen::{KeyAction, Screen},
 };
 use super::{Outcome, failure::Failure};
 use crate::{Client, ClusterStatus, Error, Upstream, transport::deadline::now};
@@ -50,7 +50,7 @@ struct Sources<'c> {
 struct Sample {
     began: Instant,
     cluster: Result<(ClusterStatus, Vec<Upstream>), Error>,
-    answers: Vec<(String, Result<Counted, String>)>,
+    answers: Vec<(String, Result<NodeCounters, String>)>,
 }
 
 pub(super) async fn top(client: &Client, arguments: TopArguments) -> Result<Outcome, Failure> {
@@ -87,7 +87,7 @@ async fn watch(sources: &Sources<'_>, terminal: &mut DefaultTerminal) -> io::Res
         terminal.draw(|frame| draw::draw(&screen, now(), frame))?;
         tokio::select! {
             event = events.next() => match event {
-                Some(Ok(Event::Key(key))) if screen.press(key) == Next::Quit => return Ok(()),
+                Some(Ok(Event::Key(key))) if screen.press(key) == KeyAction::Quit => return Ok(()),
                 // A new size, too, is only drawn.
                 Some(Ok(_)) => {}
                 Some(Err(error)) => return Err(error),

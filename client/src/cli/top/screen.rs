@@ -5,7 +5,7 @@ use std::{cmp::Ordering, collections::HashMap, time::Duration};
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use tokio::time::Instant;
 
-use super::{Sample, metrics::Counted};
+use super::{Sample, metrics::NodeCounters};
 use crate::{
     BreakerState, ClusterStatus, NodeStatus, ShardStatus, Upstream, UpstreamAtNode, UpstreamState,
     cli::{
@@ -35,7 +35,7 @@ pub(super) struct Screen {
     /// When what is shown was asked for.
     pub(super) seen_at: Option<Instant>,
     revisions: Rates,
-    counted: HashMap<String, (Instant, Counted)>,
+    counted: HashMap<String, (Instant, NodeCounters)>,
 }
 
 pub(super) struct Table {
@@ -62,7 +62,7 @@ pub(super) struct Cell {
 
 /// The action that follows a key press.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum KeyAction {
     Draw,
     Quit,
 }
@@ -175,15 +175,15 @@ impl Screen {
         }
     }
 
-    pub(super) fn press(&mut self, key: KeyEvent) -> Next {
+    pub(super) fn press(&mut self, key: KeyEvent) -> KeyAction {
         if key.kind == KeyEventKind::Release {
-            return Next::Draw;
+            return KeyAction::Draw;
         }
         let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
         match key.code {
-            KeyCode::Char('c') if is_control => return Next::Quit,
-            KeyCode::Char('q') => return Next::Quit,
-            KeyCode::Esc if !self.shows_help => return Next::Quit,
+            KeyCode::Char('c') if is_control => return KeyAction::Quit,
+            KeyCode::Char('q') => return KeyAction::Quit,
+            KeyCode::Esc if !self.shows_help => return KeyAction::Quit,
             KeyCode::Char('?' | 'h') => self.shows_help = !self.shows_help,
             _ if self.shows_help => self.shows_help = false,
             KeyCode::Tab => self.turn_focus(1),
@@ -197,7 +197,7 @@ impl Screen {
             KeyCode::Down => self.tables[self.focus].order_by(true),
             _ => {}
         }
-        Next::Draw
+        KeyAction::Draw
     }
 
     /// To the next table that has something in it.
@@ -252,7 +252,7 @@ impl Screen {
     fn answers(
         &mut self,
         address: String,
-        counted: Result<Counted, String>,
+        counted: Result<NodeCounters, String>,
         at: Instant,
     ) -> Vec<Cell> {
         let now = match counted {
@@ -267,7 +267,7 @@ impl Screen {
             }
         };
         let before = self.counted.insert(address.clone(), (at, now));
-        let rate = |of: fn(&Counted) -> f64| {
+        let rate = |of: fn(&NodeCounters) -> f64| {
             let (then, before) = before.as_ref()?;
             per_second(of(&now) - of(before), at.duration_since(*then))
         };
@@ -472,7 +472,7 @@ mod tests {
         cells.collect()
     }
 
-    fn press(screen: &mut Screen, code: KeyCode) -> Next {
+    fn press(screen: &mut Screen, code: KeyCode) -> KeyAction {
         screen.press(KeyEvent::from(code))
     }
 
@@ -492,7 +492,7 @@ mod tests {
     #[test]
     fn requests_are_counted_between_two_pages_of_a_node() {
         let (mut screen, at) = (Screen::new(), now());
-        let mut take = |seconds, counted: Result<Counted, String>| {
+        let mut take = |seconds, counted: Result<NodeCounters, String>| {
             screen.take(Sample {
                 answers: vec![("a:7402".to_owned(), counted)],
                 ..sample(at + Duration::from_secs(seconds), status())
@@ -500,9 +500,9 @@ mod tests {
             column(&screen.tables[3], "FRESH")
         };
         let fresh = |fresh| {
-            Ok(Counted {
+            Ok(NodeCounters {
                 fresh,
-                ..Counted::default()
+                ..NodeCounters::default()
             })
         };
         assert_eq!(take(0, fresh(100.0)), ["-"]);
@@ -545,13 +545,13 @@ mod tests {
         let mut screen = Screen::new();
         press(&mut screen, KeyCode::Char('?'));
         assert!(screen.shows_help);
-        assert_eq!(press(&mut screen, KeyCode::Esc), Next::Draw);
+        assert_eq!(press(&mut screen, KeyCode::Esc), KeyAction::Draw);
         assert!(!screen.shows_help);
         press(&mut screen, KeyCode::Char('?'));
         let interrupt = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
-        assert_eq!(screen.press(interrupt), Next::Quit);
-        assert_eq!(press(&mut screen, KeyCode::Char('c')), Next::Draw);
-        assert_eq!(press(&mut screen, KeyCode::Char('q')), Next::Quit);
+        assert_eq!(screen.press(interrupt), KeyAction::Quit);
+        assert_eq!(press(&mut screen, KeyCode::Char('c')), KeyAction::Draw);
+        assert_eq!(press(&mut screen, KeyCode::Char('q')), KeyAction::Quit);
     }
 
     #[test]

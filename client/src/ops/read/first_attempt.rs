@@ -8,37 +8,37 @@ use tokio::time::{Instant, Timeout};
 use tonic::{Response, Status};
 
 use crate::{
-    client::Shared,
+    client::ClientInner,
     error::Error,
     transport::{
-        call::{Begun, Patience},
+        call::{InFlightRead, RetryPolicy},
         deadline::Deadline,
-        exchange::{Asked, Outcome, Replied, Sent},
+        exchange::{CallOutcome, CallReply, Dispatch, PendingReply},
         node::Node,
     },
     types::{answer, answer::Found},
 };
 
 /// A Get that was sent to the nearest node.
-pub(crate) struct QuickGet {
+pub(crate) struct FirstAttempt {
     node: Arc<Node>,
     generation: u64,
-    asked: Asked,
+    asked: PendingReply,
     at: Instant,
     /// How long to wait for the reply before the general path takes over.
     wait: Duration,
 }
 
-impl QuickGet {
+impl FirstAttempt {
     /// Sends the Get. Returns `None`, without sending, if the general path is required.
     pub(crate) fn send(
-        shared: &Arc<Shared>,
+        shared: &Arc<ClientInner>,
         request: impl FnOnce() -> v1::GetRequest,
         deadline: Deadline,
     ) -> Option<Self> {
         shared.members.follow(shared);
         // Only the general path checks the replica's lag.
-        if shared.patience.lag_max.is_some() {
+        if shared.retry_policy.lag_max.is_some() {
             return None;
         }
         let (node, connected) = shared.routes.nearest()?;
@@ -48,10 +48,10 @@ impl QuickGet {
         }
         // The deadline has only just started, so the clock need not be read again.
         let (at, left) = (deadline.began(), deadline.total());
-        let Sent::Shared(asked) = connected.wire.share(Call::Get(request()), left) else {
+        let Dispatch::Batched(asked) = connected.wire.share(Call::Get(request()), left) else {
             return None;
         };
-        let hedging = shared.patience.hedging.as_ref();
+        let hedging = shared.retry_policy.hedging.as_ref();
         let wait = hedging.map_or(left, |hedging| hedging.delay());
         Some(Self {
             node,
@@ -63,7 +63,7 @@ impl QuickGet {
     }
 
     /// Waits up to `wait` for the reply, which stays pending after a timeout.
-    pub(crate) fn reply(&mut self) -> Timeout<&mut Asked> {
+    pub(crate) fn reply(&mut self) -> Timeout<&mut PendingReply> {
         tokio::time::timeout_at(self.at + self.wait, &mut self.asked)
     }
 
@@ -72,23 +72,23 @@ impl QuickGet {
     #[inline]
     pub(crate) fn finish(
         &mut self,
-        reply: Outcome,
-        patience: &Patience,
+        reply: CallOutcome,
+        retry_policy: &RetryPolicy,
     ) -> Option<Result<Found, Error>> {
-        let Ok(Replied::Answer(answer, position)) = reply else {
-            self.asked.give_back(reply);
+        let Ok(CallReply::Answer(answer, position)) = reply else {
+            self.asked.put_back(reply);
             return None;
         };
         let took = position.came_at.saturating_duration_since(self.at);
         self.node.answered(took);
-        if let Some(hedging) = &patience.hedging {
+        if let Some(hedging) = &retry_policy.hedging {
             hedging.took(took);
         }
-        patience.budget.earn();
+        retry_policy.budget.earn();
         Some(answer::found(answer, &position))
     }
 
-    pub(crate) fn into_begun(self) -> Begun<v1::GetResponse> {
+    pub(crate) fn into_in_flight(self) -> InFlightRead<v1::GetResponse> {
         let reply = async move {
             let (metadata, reply, extensions) = self.asked.await?.into_response().into_parts();
             match reply {
@@ -96,7 +96,7 @@ impl QuickGet {
                 _ => Err(Status::internal("the reply does not match the request")),
             }
         };
-        Begun {
+        InFlightRead {
             node: self.node,
             generation: self.generation,
             at: self.at,

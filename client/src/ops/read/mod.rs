@@ -1,6 +1,6 @@
 //! Request builders for Get, BatchGet and Inspect.
 
-pub(crate) mod first_attempt;
+mod first_attempt;
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use holdfast_proto::{Revision, Token, limits::BATCH_KEYS_MAX, reason, v1};
 use crate::{
     client::Client,
     error::Error,
-    ops::read::first_attempt::QuickGet,
+    ops::read::first_attempt::FirstAttempt,
     transport::{deadline::Deadline, stub::timed},
     types::{
         answer::{Batch, Consistency, Found, Inspection},
@@ -26,7 +26,7 @@ pub struct Get {
     client: Client,
     key: Bytes,
     options: ReadOptions,
-    demand: Demand,
+    demand: GetOptions,
 }
 
 /// Whether a miss waits for the fetch. Defaults to the setting of the key's policy.
@@ -39,7 +39,7 @@ pub enum FetchOnMiss {
 
 /// The options that only a Get has.
 #[derive(Debug, Clone, Copy, Default)]
-struct Demand {
+struct GetOptions {
     max_age: Option<Duration>,
     only_if_cached: bool,
     no_cache: bool,
@@ -91,7 +91,7 @@ impl Get {
             client,
             key,
             options: ReadOptions::default(),
-            demand: Demand::default(),
+            demand: GetOptions::default(),
         }
     }
 
@@ -158,34 +158,34 @@ impl Get {
             options.encoded_token_for(client),
             client.deadline(options.timeout),
         );
-        let mut quick = QuickGet::send(&client.shared, || self.request(&token), deadline);
+        let mut quick = FirstAttempt::send(&client.shared, || self.request(&token), deadline);
         if let Some(quick) = &mut quick
             && let Ok(reply) = quick.reply().await
-            && let Some(found) = quick.finish(reply, &client.shared.patience)
+            && let Some(found) = quick.finish(reply, &client.shared.retry_policy)
         {
             return found.inspect(|found| client.see(&found.token));
         }
-        self.send_patiently(token, deadline, quick).await
+        self.send_with_retries(token, deadline, quick).await
     }
 
     /// Continues with retries and hedging. Boxed and not inlined, so that the fast path's future
     /// and stack frame stay small.
     #[inline(never)]
-    fn send_patiently(
+    fn send_with_retries(
         &self,
         token: Bytes,
         deadline: Deadline,
-        quick: Option<QuickGet>,
+        quick: Option<FirstAttempt>,
     ) -> BoxFuture<'_, Result<Found, Error>> {
         Box::pin(async move {
-            let (client, begun) = (&self.client, quick.map(QuickGet::into_begun));
+            let (client, begun) = (&self.client, quick.map(FirstAttempt::into_in_flight));
             let response = client
                 .read(deadline, begun, |wire, left| {
                     wire.get(self.request(&token), left)
                 })
                 .await;
             let sent = Token::decode(&token).ok().flatten();
-            let found = Found::from_wire(client.session_of(sent, response)?)?;
+            let found = Found::from_wire(client.reset_session_if_rejected(sent, response)?)?;
             client.see(&found.token);
             Ok(found)
         })
@@ -275,7 +275,10 @@ impl BatchGet {
             let request = timed(request.clone(), left);
             async move { channel.cache().batch_get(request).await }
         });
-        let batch = Batch::from_wire(client.session_of(token, response.await)?, asked)?;
+        let batch = Batch::from_wire(
+            client.reset_session_if_rejected(token, response.await)?,
+            asked,
+        )?;
         client.see(&batch.token);
         Ok(batch)
     }
@@ -334,7 +337,7 @@ impl Inspect {
             async move { channel.cache().inspect(request).await }
         });
         let response = Box::pin(response).await;
-        let inspection = Inspection::from_wire(client.session_of(token, response)?)?;
+        let inspection = Inspection::from_wire(client.reset_session_if_rejected(token, response)?)?;
         client.see(&inspection.token);
         Ok(inspection)
     }
@@ -407,7 +410,7 @@ impl ReadOptions {
 impl Client {
     /// Discards the session token if the node reports that it predates a restore or is ahead of the
     /// cluster. Otherwise every later session read would fail too.
-    pub(crate) fn session_of<T>(
+    pub(crate) fn reset_session_if_rejected<T>(
         &self,
         sent: Option<Token>,
         outcome: Result<T, Error>,
