@@ -23,11 +23,12 @@ impl Session {
     /// Returns the token encoded for a read, or no bytes if it is empty.
     pub(crate) fn encoded(&self) -> Bytes {
         let SessionState { token, encoded } = &mut *self.0.lock();
-        match token.is_empty() {
-            true => Bytes::new(),
-            false => encoded
+        if token.is_empty() {
+            Bytes::new()
+        } else {
+            encoded
                 .get_or_insert_with(|| token.encode_for_read())
-                .clone(),
+                .clone()
         }
     }
 

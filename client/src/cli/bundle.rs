@@ -88,9 +88,10 @@ pub(super) async fn bundle(
         let files = had.files.len();
         output.line(&format!("{}  {files} files", file.display()))?;
     }
-    Ok(match is_whole {
-        true => Outcome::Ok,
-        false => Outcome::Degraded,
+    Ok(if is_whole {
+        Outcome::Ok
+    } else {
+        Outcome::Degraded
     })
 }
 
@@ -218,9 +219,10 @@ fn as_directory(name: &str) -> String {
         _ => '_',
     };
     let name: String = name.chars().map(safe).collect();
-    match name.trim_matches('.').is_empty() {
-        true => "_".to_owned(),
-        false => name,
+    if name.trim_matches('.').is_empty() {
+        "_".to_owned()
+    } else {
+        name
     }
 }
 

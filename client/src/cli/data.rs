@@ -599,9 +599,10 @@ fn served_by(replica: &Replica) -> String {
     let lag = replica
         .lag
         .map_or_else(|| "unknown".to_owned(), output::time);
-    let stale = match replica.stale {
-        true => ", behind the requested position",
-        false => "",
+    let stale = if replica.stale {
+        ", behind the requested position"
+    } else {
+        ""
     };
     format!(
         "node {} ({}{region}), revision {}, lag {lag}{stale}",

@@ -72,9 +72,10 @@ pub(super) async fn export(
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
     let ExportCommand::Jsonl(arguments) = command;
-    let consistency = match arguments.local {
-        true => Consistency::Local,
-        false => Consistency::Linearizable,
+    let consistency = if arguments.local {
+        Consistency::Local
+    } else {
+        Consistency::Linearizable
     };
     let scan = client
         .scan()

@@ -154,12 +154,11 @@ async fn get(
             output.fields(&fields)?;
         }
     }
-    Ok(match answer.is_hit() || id.is_some() {
-        true => Outcome::Ok,
-        false => {
-            say(&format!("miss: {}", shown(&key)));
-            Outcome::Miss
-        }
+    Ok(if answer.is_hit() || id.is_some() {
+        Outcome::Ok
+    } else {
+        say(&format!("miss: {}", shown(&key)));
+        Outcome::Miss
     })
 }
 

@@ -289,9 +289,10 @@ impl Replacement {
             let problems = new.problems.join("; ");
             return Step::Wait(format!("`{}` has not caught up yet: {problems}", self.new));
         }
-        match votes_enough || new.learner_only {
-            true => Step::Done(new.id),
-            false => Step::Vote,
+        if votes_enough || new.learner_only {
+            Step::Done(new.id)
+        } else {
+            Step::Vote
         }
     }
 

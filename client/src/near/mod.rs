@@ -266,12 +266,11 @@ impl NearCache {
         // Use a separate session. A session that saw every response would always be ahead of the
         // watch, and could never use a cached entry.
         let get = self.client.session().get(key);
-        let found = match seen.is_empty() {
-            true => get.await?,
-            false => {
-                let found = get.token(seen.clone()).await;
-                self.client.reset_session_if_rejected(Some(seen), found)?
-            }
+        let found = if seen.is_empty() {
+            get.await?
+        } else {
+            let found = get.token(seen.clone()).await;
+            self.client.reset_session_if_rejected(Some(seen), found)?
         };
         if let Some(fill) = fill {
             fill.finish(&found, asked_at);
@@ -346,9 +345,10 @@ impl NearCacheInner {
 /// but one that has to restart may.
 async fn follow(shared: Weak<NearCacheInner>, client: Client) {
     while let Some(near) = shared.upgrade() {
-        let scope = match near.prefix.is_empty() {
-            true => Scope::All,
-            false => Scope::Prefix(near.prefix.clone()),
+        let scope = if near.prefix.is_empty() {
+            Scope::All
+        } else {
+            Scope::Prefix(near.prefix.clone())
         };
         let mut watch = client
             .watch_many(scope)

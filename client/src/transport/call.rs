@@ -272,9 +272,10 @@ impl<'a> Call<'a> {
 
     /// Connects, leaving half of the remaining time for other nodes if there are any.
     async fn connect(&self, node: &Node) -> Result<Connected, Error> {
-        let limit = match self.routes.has_other(self.kind, &self.tried) {
-            true => self.deadline.left() / 2,
-            false => self.deadline.left(),
+        let limit = if self.routes.has_other(self.kind, &self.tried) {
+            self.deadline.left() / 2
+        } else {
+            self.deadline.left()
         };
         let connected = node
             .connected(limit.min(self.routes.connect_timeout()))
@@ -294,9 +295,10 @@ impl<'a> Call<'a> {
         let left = self.deadline.left();
         // A read gives an unresponsive node half of its time. A mutation waits, because giving up
         // would turn the node's "not applied" into "unknown".
-        let limit = match !mutation && self.routes.has_other(self.kind, &self.tried) {
-            true => left / 2,
-            false => left,
+        let limit = if !mutation && self.routes.has_other(self.kind, &self.tried) {
+            left / 2
+        } else {
+            left
         };
         match tokio::time::timeout(limit, reply).await {
             Ok(Ok(response)) => {

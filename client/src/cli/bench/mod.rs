@@ -317,13 +317,14 @@ fn write_hdr(measured: &Measured, path: &PathBuf) -> Result<(), Failure> {
         for step in measured.times.iter_quantiles(5) {
             count += step.count_since_last_iteration();
             let (value, quantile) = (step.value_iterated_to() as f64 / 1e6, step.quantile());
-            match quantile < 1.0 {
-                true => writeln!(
+            if quantile < 1.0 {
+                writeln!(
                     file,
                     "{value:12.3} {quantile:2.12} {count:10} {:14.2}",
                     1.0 / (1.0 - quantile)
-                )?,
-                false => writeln!(file, "{value:12.3} {quantile:2.12} {count:10}")?,
+                )?
+            } else {
+                writeln!(file, "{value:12.3} {quantile:2.12} {count:10}")?
             }
         }
         let (mean, deviation) = (measured.times.mean() / 1e6, measured.times.stdev() / 1e6);

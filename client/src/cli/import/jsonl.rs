@@ -71,9 +71,10 @@ pub(super) fn open(arguments: &JsonlArguments) -> Result<Source, Failure> {
         what: name.clone(),
         why,
     };
-    let input: Box<dyn io::Read + Send> = match arguments.file.as_os_str() == "-" {
-        true => Box::new(io::stdin()),
-        false => Box::new(File::open(&arguments.file).map_err(&unreadable)?),
+    let input: Box<dyn io::Read + Send> = if arguments.file.as_os_str() == "-" {
+        Box::new(io::stdin())
+    } else {
+        Box::new(File::open(&arguments.file).map_err(&unreadable)?)
     };
     let lines = stream::unfold(lines(input), |mut lines| async {
         let line = lines.recv().await?;
@@ -147,9 +148,10 @@ fn entry(line: &[u8]) -> Result<Entry, String> {
     let now = now();
     let fresh_until = line.ttl_ms.and_then(|ttl| {
         let ttl_ms = Duration::from_millis(ttl.unsigned_abs());
-        match ttl < 0 {
-            true => now.checked_sub(ttl_ms),
-            false => now.checked_add(ttl_ms),
+        if ttl < 0 {
+            now.checked_sub(ttl_ms)
+        } else {
+            now.checked_add(ttl_ms)
         }
     });
     let expires_in = line.expires_in_ms.map(Duration::from_millis);

@@ -184,9 +184,10 @@ pub(super) async fn import(
         return Err(failure);
     }
     tally.print(output)?;
-    Ok(match tally.is_whole() {
-        true => Outcome::Ok,
-        false => Outcome::Degraded,
+    Ok(if tally.is_whole() {
+        Outcome::Ok
+    } else {
+        Outcome::Degraded
     })
 }
 
@@ -291,12 +292,13 @@ impl Import<'_> {
         }
         self.pace.turn().await;
         let set = entry.set(self.client, &found);
-        match self.how.if_absent {
-            false => set.await?,
-            true => match set.if_absent().await {
+        if self.how.if_absent {
+            match set.if_absent().await {
                 Err(Error::Conflict { .. }) => return Ok(Stored::Present),
                 stored => stored?,
-            },
+            }
+        } else {
+            set.await?
         };
         Ok(Stored::Written)
     }
@@ -396,9 +398,10 @@ impl fmt::Debug for Url {
 
 /// As a node would. Only keys with a policy may have larger values than most.
 fn check_size(entry: &Entry, has_policy: bool) -> Result<(), Error> {
-    let most = match has_policy {
-        true => VALUE_BYTES_MAX,
-        false => VALUE_BYTES_DEFAULT,
+    let most = if has_policy {
+        VALUE_BYTES_MAX
+    } else {
+        VALUE_BYTES_DEFAULT
     };
     let size = entry.value.len();
     if size <= most {

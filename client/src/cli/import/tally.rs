@@ -46,9 +46,10 @@ impl ImportReport {
 
     /// `1,234 read, 1,230 written, 4 skipped (3 expired, 1 list)`
     pub(super) fn sentence(&self) -> String {
-        let written = match self.dry_run {
-            true => "to be written",
-            false => "written",
+        let written = if self.dry_run {
+            "to be written"
+        } else {
+            "written"
         };
         let mut said = format!(
             "{} read, {} {written}",

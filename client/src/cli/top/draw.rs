@@ -106,9 +106,10 @@ fn draw_table(table: &Table, has_focus: bool, area: Rect, frame: &mut Frame<'_>)
     });
     let header = columns.iter().enumerate().map(|(index, column)| {
         let name = Line::from(column.name).alignment(alignment(column));
-        match has_focus && index == table.order.0 {
-            true => name.style(Style::new().add_modifier(Modifier::REVERSED)),
-            false => name,
+        if has_focus && index == table.order.0 {
+            name.style(Style::new().add_modifier(Modifier::REVERSED))
+        } else {
+            name
         }
     });
     let widths = columns.iter().map(|column| match column.width {

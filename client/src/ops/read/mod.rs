@@ -376,9 +376,10 @@ impl ReadOptions {
     }
 
     pub(crate) fn on_behind(&self) -> i32 {
-        match self.serve_behind {
-            true => v1::OnBehind::Serve.into(),
-            false => v1::OnBehind::Unspecified.into(),
+        if self.serve_behind {
+            v1::OnBehind::Serve.into()
+        } else {
+            v1::OnBehind::Unspecified.into()
         }
     }
 
