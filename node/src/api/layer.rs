@@ -140,7 +140,9 @@ where
 
     fn call(&mut self, mut request: http::Request<B>) -> Self::Future {
         let at_once = |answer: http::Response<Body>| -> Self::Future {
-            Box::pin(std::future::ready(Ok(answer.map(Leaving::at_once))))
+            Box::pin(std::future::ready(Ok(
+                answer.map(|body| Leaving::new(body, None))
+            )))
         };
         let (method, talk) = match self.door.take(&mut request) {
             Ok(taken) => taken,
@@ -189,10 +191,7 @@ async fn answered(
     if let Some(code) = ended {
         operation.ended(code, "");
     }
-    Ok(answer.map(|body| Leaving {
-        body,
-        operation: Some(operation),
-    }))
+    Ok(answer.map(|body| Leaving::new(body, Some(operation))))
 }
 
 /// Who shows two shows none that can be read.
@@ -249,13 +248,13 @@ where
 impl<B> Arriving<B> {
     fn step_aside(&mut self) {
         let is_bounded = self.operation.method().kind != Kind::Endless;
-        let place = self.operation.call().place().filter(|_| is_bounded);
+        let place = self.operation.call().permit().filter(|_| is_bounded);
         self.is_aside = self.is_aside || place.is_some_and(Permit::step_aside);
     }
 
     fn step_back(&mut self) {
         if std::mem::take(&mut self.is_aside)
-            && let Some(place) = self.operation.call().place()
+            && let Some(place) = self.operation.call().permit()
         {
             place.step_back();
         }
@@ -269,19 +268,16 @@ impl<B> Drop for Arriving<B> {
 }
 
 impl Leaving {
-    /// An answer to what was never under way.
-    pub(super) fn at_once(body: Body) -> Self {
-        Self {
-            body,
-            operation: None,
-        }
+    /// Wraps the body of a response. `operation` is `None` if the request never waited.
+    pub(super) fn new(body: Body, operation: Option<Arc<Operation>>) -> Self {
+        Self { body, operation }
     }
 
     fn taken(&self, bytes: Bytes) -> Bytes {
         let Some(operation) = self.operation.clone() else {
             return bytes;
         };
-        let place = operation.call().place();
+        let place = operation.call().permit();
         Bytes::from_owner(Taking {
             _room: place.and_then(|place| place.answered(bytes.len())),
             _operation: operation,

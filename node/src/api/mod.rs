@@ -18,25 +18,17 @@ pub(crate) mod members;
 pub mod peer;
 pub mod ready;
 
+mod dispatch;
 mod json;
 mod layer;
 pub(crate) mod resp;
 
-use std::{
-    sync::Arc,
-    task::{Context, Poll},
-};
+use std::task::{Context, Poll};
 
 use ::http::{Request, header::CONTENT_TYPE};
-use holdfast_proto::{
-    reason,
-    v1::{self, batch_get_result},
-};
 
 pub(crate) use self::layer::{AtOnce, Door, Operated, OperationLayer, Talk, authorization_of};
 use tower::Service;
-
-use crate::{cache::Cache, error::Error, request::Operation};
 
 /// How every content type of gRPC begins.
 const GRPC: &[u8] = b"application/grpc";
@@ -70,24 +62,4 @@ where
             false => self.http.call(request),
         }
     }
-}
-
-/// Answers a batch, and has the audit know which of its keys were refused.
-async fn batch_get(
-    cache: &Cache,
-    operation: &Arc<Operation>,
-    request: &v1::BatchGetRequest,
-) -> Result<v1::BatchGetResponse, Error> {
-    let read = || cache.batch_get(request.clone(), operation.call());
-    let response = operation.run_read(read).await?;
-    let results = request.keys.iter().zip(&response.results);
-    let refused = results.filter(|(_, result)| is_refusal(result));
-    operation.refused_each(&refused.map(|(key, _)| key).collect::<Vec<_>>());
-    Ok(response)
-}
-
-/// Of who asks, not of what is asked.
-fn is_refusal(result: &v1::BatchGetResult) -> bool {
-    matches!(&result.result, Some(batch_get_result::Result::Error(error))
-        if [reason::PERMISSION_DENIED, reason::UNAUTHENTICATED].contains(&&*error.reason))
 }

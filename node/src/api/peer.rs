@@ -23,6 +23,7 @@ use tonic::{Extensions, Request, Response, Status, Streaming, metadata::Metadata
 
 use crate::{
     cache::{Cache, ConsistencyParams, FetchOptions},
+    error::Error,
     refresh::{Answers, Refresher, Report},
     request::{
         ForPeer, Operation, Operations,
@@ -33,11 +34,6 @@ use crate::{
 
 /// How long a stream's first message may take.
 const FIRST_WITHIN: Duration = Duration::from_secs(2);
-
-/// What clients ask of other nodes that this one answers.
-const GET: &str = "/holdfast.v1.CacheService/Get";
-const BATCH_GET: &str = "/holdfast.v1.CacheService/BatchGet";
-const SET: &str = "/holdfast.v1.CacheService/Set";
 
 /// The service that peers call.
 pub struct PeerServer {
@@ -71,13 +67,13 @@ impl PeerServer {
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
-        (method, subject): (&'static str, Subject),
+        (method, subject): (&'static Method, Subject),
         header: Option<&Header>,
-    ) -> Arc<Operation> {
+    ) -> Result<Arc<Operation>, Error> {
         let client = metadata.get(ForPeer::CLIENT_HEADER);
         let client = client.and_then(|client| client.to_str().ok());
         self.operations.begin_for_peer(ForPeer {
-            method: Method::of(method),
+            method: method,
             subject,
             via: header.map_or(0, |header| header.from),
             client: client.unwrap_or_default().to_owned(),
@@ -156,8 +152,8 @@ impl RefreshService for PeerServer {
         let set = message
             .set
             .ok_or_else(|| Status::invalid_argument("the request contains no Set"))?;
-        let asked = (SET, set.subject());
-        let operation = self.begin(&metadata, &extensions, asked, header);
+        let asked = (Method::SET, set.subject());
+        let operation = self.begin(&metadata, &extensions, asked, header)?;
         let set = self.cache.set_for_peer(set, operation.call());
         let set = operation.run(Box::pin(set)).await?;
         Ok(Response::new(ForwardSetResponse {
@@ -187,10 +183,10 @@ impl RefreshService for PeerServer {
             )));
         }
         let asked = match &*message.keys {
-            [key] => (GET, Subject::Key(key.clone())),
-            keys => (BATCH_GET, Subject::Keys(keys.len())),
+            [key] => (Method::GET, Subject::Key(key.clone())),
+            keys => (Method::BATCH_GET, Subject::Keys(keys.len())),
         };
-        let operation = self.begin(&metadata, &extensions, asked, header);
+        let operation = self.begin(&metadata, &extensions, asked, header)?;
         let level = ConsistencyParams {
             consistency: message.consistency,
             token: message.token.clone(),

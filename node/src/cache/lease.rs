@@ -79,6 +79,7 @@ enum Maker {
 }
 
 /// An answer may take two reads: both are for the same lease.
+#[inline]
 pub(crate) fn name_lease(request: &mut v1::GetRequest) {
     if request.lease && request.request_id.is_none() {
         request.request_id = Some(v1::RequestId {
@@ -90,6 +91,7 @@ pub(crate) fn name_lease(request: &mut v1::GetRequest) {
 }
 
 /// Of a Get without `lease`.
+#[inline]
 pub(super) fn check_without(request: &v1::GetRequest) -> Result<(), Error> {
     let fields = [
         ("lease_timeout", request.lease_timeout.is_some()),
@@ -362,17 +364,9 @@ impl Cache {
             self.metrics.lease("lost");
             return Err(lost().with_leader(self.leader_elsewhere(replica)));
         }
-        let written = self.written(&peers, replica, outcome)?;
+        let written = self.acknowledger(&peers, replica, &revisions)(outcome)?;
         self.metrics.lease("completed");
-        let response = v1::CompleteLeaseResponse {
-            version: written.revision,
-            replica: Some(written.replica),
-            token: written.token.with_other_shards(&revisions).encode(),
-        };
-        Ok(Acknowledged {
-            response,
-            leader: written.leader,
-        })
+        Ok(written.into())
     }
 
     /// The next reader may make the value, after a failure in a while.
@@ -418,20 +412,12 @@ impl Cache {
         if let Some((revision, existed)) = ended {
             outcome = outcome::Result::Done(peer::Done { revision, existed }).into();
         }
-        let written = self.written(&peers, replica, outcome)?;
+        let written = self.acknowledger(&peers, replica, &revisions)(outcome)?;
         self.metrics.lease(match request.failed {
             true => "failed",
             false => "abandoned",
         });
-        let response = v1::AbandonLeaseResponse {
-            existed: written.existed,
-            replica: Some(written.replica),
-            token: written.token.with_other_shards(&revisions).encode(),
-        };
-        Ok(Acknowledged {
-            response,
-            leader: written.leader,
-        })
+        Ok(written.into())
     }
 }
 

@@ -39,10 +39,11 @@ use crate::{
 pub(crate) use self::{
     lease::name_lease,
     read::{
-        lookup::Glance,
+        Lookup, PendingRead, ReadBatch,
         options::{ConsistencyParams, FetchOptions},
     },
     times::FOREVER_SECONDS,
+    write::{Mutation, WriteOrder, Written},
 };
 pub use self::{read::scan::ScanStream, watch::WatchStream};
 

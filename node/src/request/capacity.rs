@@ -93,8 +93,8 @@ struct Held {
 pub(crate) struct Permit {
     load: Arc<Load>,
     kind: Kind,
-    /// That it is for.
-    operations: usize,
+    /// How many requests hold this permit together.
+    operations: AtomicUsize,
     number: u64,
     caller: Option<Caller>,
     request_bytes: AtomicUsize,
@@ -183,32 +183,7 @@ impl Load {
         timeout: Duration,
         caller: Option<Caller>,
     ) -> Result<Permit, Full> {
-        self.admit_together(kind, 1, timeout, caller)
-    }
-
-    /// One place for so many that came together, of the size of theirs.
-    pub(crate) fn admit_together(
-        self: &Arc<Self>,
-        kind: Kind,
-        operations: usize,
-        timeout: Duration,
-        caller: Option<Caller>,
-    ) -> Result<Permit, Full> {
-        let is_write_or_read = matches!(kind, Kind::Read | Kind::Write);
-        if is_write_or_read && self.request_bytes.is_full() {
-            return Err(self.request_bytes.refuse());
-        }
-        let room = self.room(kind);
-        let has = caller.as_ref().map_or(0, Caller::operations);
-        if !room.take(operations, has) {
-            self.end_the_overdue();
-            if !room.take(operations, has) {
-                return Err(room.refuse());
-            }
-        }
-        if let Some(caller) = &caller {
-            caller.operations_began(operations);
-        }
+        self.take_slot(kind, caller.as_ref())?;
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         if let Some(caller) = caller.clone().filter(|_| kind != Kind::Endless) {
             let until = self.clock.monotonic() + timeout + TAKING_MAX;
@@ -219,13 +194,32 @@ impl Load {
         Ok(Permit {
             load: self.clone(),
             kind,
-            operations,
+            operations: AtomicUsize::new(1),
             number,
             caller,
             request_bytes: AtomicUsize::new(0),
             answer: Mutex::default(),
             parked: AtomicUsize::new(0),
         })
+    }
+
+    fn take_slot(&self, kind: Kind, caller: Option<&Caller>) -> Result<(), Full> {
+        let is_write_or_read = matches!(kind, Kind::Read | Kind::Write);
+        if is_write_or_read && self.request_bytes.is_full() {
+            return Err(self.request_bytes.refuse());
+        }
+        let room = self.room(kind);
+        let has = caller.map_or(0, Caller::operations);
+        if !room.take(1, has) {
+            self.end_the_overdue();
+            if !room.take(1, has) {
+                return Err(room.refuse());
+            }
+        }
+        if let Some(caller) = caller {
+            caller.operations_began(1);
+        }
+        Ok(())
     }
 
     fn list(&self, number: u64) -> &Mutex<HashMap<u64, Held>> {
@@ -319,6 +313,17 @@ impl Room {
 }
 
 impl Permit {
+    /// Extends the permit to one more request.
+    pub(super) fn grow(&self) -> Result<(), Full> {
+        self.load.take_slot(self.kind, self.caller.as_ref())?;
+        self.operations.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn operations(&self) -> usize {
+        self.operations.load(Ordering::Relaxed)
+    }
+
     /// So many more bytes of the request have come.
     pub(crate) fn request_came(&self, bytes: usize) -> Result<(), Full> {
         let room = &self.load.request_bytes;
@@ -356,18 +361,18 @@ impl Permit {
 
     pub(crate) fn step_back(&self) {
         if self.parked.fetch_sub(1, Ordering::Relaxed) == 1 {
-            self.load.room(self.kind).take_anyway(self.operations);
-            self.load.waiting.give(self.operations);
+            self.load.room(self.kind).take_anyway(self.operations());
+            self.load.waiting.give(self.operations());
         }
     }
 
     fn leave(&self) -> Result<(), Full> {
         if self.parked.fetch_add(1, Ordering::Relaxed) == 0 {
-            if !self.load.waiting.take(self.operations, 0) {
+            if !self.load.waiting.take(self.operations(), 0) {
                 self.parked.fetch_sub(1, Ordering::Relaxed);
                 return Err(self.load.waiting.refuse());
             }
-            self.load.room(self.kind).give(self.operations);
+            self.load.room(self.kind).give(self.operations());
         }
         Ok(())
     }
@@ -433,9 +438,9 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         self.load.request_bytes.give(*self.request_bytes.get_mut());
-        self.load.room(self.kind).give(self.operations);
+        self.load.room(self.kind).give(self.operations());
         if let Some(caller) = &self.caller {
-            caller.operations_ended(self.operations);
+            caller.operations_ended(self.operations());
             self.load.list(self.number).lock().remove(&self.number);
         }
     }

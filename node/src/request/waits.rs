@@ -33,7 +33,7 @@ pub(crate) struct Waiting {
 pub(crate) fn waiting_for(why: &'static str) -> Waiting {
     let operation = CURRENT.try_with(Arc::clone).ok();
     let since = operation.map(|operation| {
-        let now = operation.clock.monotonic();
+        let now = operation.clock().monotonic();
         (operation, now)
     });
     Waiting {
@@ -53,7 +53,7 @@ impl Waiting {
 /// Tells another node for whom it is asked.
 pub(crate) fn name_client(metadata: &mut MetadataMap) {
     let _ = CURRENT.try_with(|operation| {
-        let client = operation.call.principal.name();
+        let client = operation.call.principal().name();
         if let Ok(client) = MetadataValue::try_from(client)
             && !client.is_empty()
         {
@@ -68,11 +68,8 @@ pub(super) async fn measured<T>(operation: Arc<Operation>, work: impl Future<Out
 }
 
 impl Waits {
-    /// `miss 102 ms, commit 3 ms`; empty if nothing was waited for.
-    pub(super) fn summary(&self) -> String {
-        let waits = self.0.lock();
-        let one = |(why, time): &(&str, Duration)| format!("{why} {} ms", time.as_millis());
-        waits.iter().map(one).collect::<Vec<_>>().join(", ")
+    pub(super) fn take(&self) -> Vec<(&'static str, Duration)> {
+        std::mem::take(&mut self.0.lock())
     }
 }
 
@@ -83,7 +80,7 @@ impl Drop for Waiting {
         let Some((operation, since)) = &self.since else {
             return;
         };
-        let took = operation.clock.monotonic().saturating_sub(*since);
+        let took = operation.clock().monotonic().saturating_sub(*since);
         let mut waits = operation.waits.0.lock();
         match waits.iter_mut().find(|(why, _)| *why == self.why) {
             // Keys of a batch wait side by side.

@@ -168,6 +168,13 @@ impl Kind {
 }
 
 impl Method {
+    pub(crate) const GET: &'static Self = &METHODS[0];
+    pub(crate) const BATCH_GET: &'static Self = &METHODS[1];
+    pub(crate) const SET: &'static Self = &METHODS[2];
+    pub(crate) const TOUCH: &'static Self = &METHODS[3];
+    pub(crate) const DELETE: &'static Self = &METHODS[4];
+    pub(crate) const INVALIDATE: &'static Self = &METHODS[5];
+
     /// By its gRPC path.
     pub fn of(path: &str) -> &'static Self {
         let (last, named) = METHODS.split_last().expect("the table is not empty");
@@ -248,5 +255,22 @@ mod tests {
             let changes = [Kind::Write, Kind::Operator].contains(&method.kind);
             assert_eq!(method.is_mutation, changes, "{method:?}");
         }
+    }
+
+    #[test]
+    fn constants_point_at_their_methods() {
+        use Method as M;
+        let constants = [
+            M::GET,
+            M::BATCH_GET,
+            M::SET,
+            M::TOUCH,
+            M::DELETE,
+            M::INVALIDATE,
+        ];
+        assert_eq!(
+            constants.map(|method| method.name),
+            ["Get", "BatchGet", "Set", "Touch", "Delete", "Invalidate"]
+        );
     }
 }

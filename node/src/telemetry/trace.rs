@@ -54,11 +54,6 @@ pub(crate) enum Trace {
 /// Work in its trace.
 pub(crate) type Within<F> = Either<Instrumented<F>, TaskLocalFuture<HeaderValue, F>>;
 
-/// Whether a request with these headers may be in a trace, or begin one.
-pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
-    SAMPLING.get().is_some() || headers.contains_key(&TRACEPARENT)
-}
-
 impl Trace {
     /// Of a client's request, which begins a trace if it comes without one.
     pub(crate) fn of_client(headers: &HeaderMap, span: impl FnOnce() -> Span) -> Self {
@@ -108,6 +103,14 @@ impl Trace {
         match Self::here() {
             Self::Recorded(_) => Self::Recorded(span()),
             elsewhere => elsewhere,
+        }
+    }
+
+    /// Returns the span if the trace is recorded on this node.
+    pub(crate) fn span(&self) -> Option<&Span> {
+        match self {
+            Self::Recorded(span) => Some(span),
+            Self::Outside | Self::PassedOn(_) => None,
         }
     }
 

@@ -1,9 +1,8 @@
-//! Writes: proposed here if this node leads, else forwarded once. What became of a write is said
-//! exactly: `applied: no` only where it is certain.
+//! Proposes writes if this node leads, and forwards them to the leader otherwise. An error reports
+//! a command as not applied only if that is certain.
 
 use std::time::Duration;
 
-use futures::future::join_all;
 use holdfast_proto::{
     peer::{Command, Outcome, ProposeRequest, command::Op, commit_fetch},
     v1::RequestId,
@@ -16,7 +15,133 @@ use crate::{
     runtime::{clock::Deadline, task},
 };
 
-/// Of one that carries a value: a full disk refuses those alone.
+impl Replica {
+    /// Writes one command, as a batch of one.
+    pub async fn write(
+        &self,
+        op: Op,
+        request_id: Option<RequestId>,
+        deadline: &Deadline,
+    ) -> Result<Outcome, WriteError> {
+        only(self.write_batch(vec![(op, request_id)], deadline).await)
+    }
+
+    /// Writes at most `ENTRY_COMMANDS_MAX` commands in order, and returns their outcomes. Waits for a
+    /// leader until the deadline. Retries only if no command was applied, which keeps the order.
+    pub async fn write_batch(
+        &self,
+        commands: Vec<(Op, Option<RequestId>)>,
+        deadline: &Deadline,
+    ) -> Outcomes {
+        let commands: Vec<Command> = commands.into_iter().map(command).collect();
+        let mut last = None;
+        while !deadline.has_passed() {
+            if let Some(leader) = self.leader() {
+                let outcomes = self.send(leader, commands.clone(), deadline).await;
+                if !is_retryable(&outcomes) {
+                    return outcomes;
+                }
+                last = Some(outcomes);
+            }
+            self.next_leader(deadline).await;
+        }
+        last.unwrap_or_else(|| vec![Err(WriteError::NoLeader); commands.len()])
+    }
+
+    /// Makes a single attempt of [`write_batch`](Self::write_batch).
+    #[doc(hidden)]
+    pub async fn write_together(
+        &self,
+        commands: Vec<(Op, Option<RequestId>)>,
+        deadline: &Deadline,
+    ) -> Outcomes {
+        let commands: Vec<Command> = commands.into_iter().map(command).collect();
+        match self.leader() {
+            Some(leader) => self.send(leader, commands, deadline).await,
+            None => vec![Err(WriteError::NoLeader); commands.len()],
+        }
+    }
+
+    /// Proposes one command on this node. Fails unless this node leads.
+    pub(crate) async fn propose_here(
+        &self,
+        command: Command,
+        timeout: Duration,
+    ) -> Result<Outcome, WriteError> {
+        only(self.propose_together(vec![command], timeout).await)
+    }
+
+    /// Proposes commands on this node, in one log entry. A full disk refuses those that store a value.
+    pub(crate) async fn propose_together(
+        &self,
+        mut commands: Vec<Command>,
+        timeout: Duration,
+    ) -> Outcomes {
+        if !commands.iter().any(has_value) || !self.disk_full() {
+            return self.proposer.propose(commands, timeout).await;
+        }
+        let refused: Vec<bool> = commands.iter().map(has_value).collect();
+        commands.retain(|command| !has_value(command));
+        let mut outcomes = Vec::new();
+        if !commands.is_empty() {
+            outcomes = self.proposer.propose(commands, timeout).await;
+        }
+        for (position, _) in refused.iter().enumerate().filter(|(_, refused)| **refused) {
+            outcomes.insert(position, Err(WriteError::DiskFull));
+        }
+        outcomes
+    }
+
+    async fn send(&self, leader: Leader, commands: Vec<Command>, deadline: &Deadline) -> Outcomes {
+        if leader.is_self {
+            return self.propose_together(commands, deadline.left()).await;
+        }
+        // Older leaders lack the batch RPC, and it has no field for a trace context.
+        if self.takes_many() && task::request_span().is_none() {
+            return self.forwarder.forward(commands, deadline.left()).await;
+        }
+        let mut outcomes = Vec::with_capacity(commands.len());
+        for command in commands {
+            // Boxed to keep the future of the usual write small.
+            outcomes.push(Box::pin(self.forward_one(leader, command, deadline)).await);
+        }
+        outcomes
+    }
+
+    async fn forward_one(
+        &self,
+        leader: Leader,
+        command: Command,
+        deadline: &Deadline,
+    ) -> Result<Outcome, WriteError> {
+        let header = self.peers.header(leader.id, self.shard);
+        let request = ProposeRequest {
+            header: None,
+            command: Some(command),
+        };
+        let response = self
+            .peers
+            .call_until(header, deadline, request, self.forwarder.deposed(leader))
+            .await
+            .map_err(|error| forward::failure(&error))?;
+        forward::outcome(response)
+    }
+}
+
+/// Returns whether no command reached a log, and the next leader might accept one of them.
+fn is_retryable(outcomes: &Outcomes) -> bool {
+    let is_absent = |outcome: &Result<Outcome, WriteError>| {
+        outcome.as_ref().is_err_and(WriteError::not_applied)
+    };
+    let needs_leader = |outcome: &Result<Outcome, WriteError>| {
+        matches!(
+            outcome,
+            Err(WriteError::NotLeader { .. } | WriteError::NoQuorum | WriteError::Unreachable)
+        )
+    };
+    outcomes.iter().all(is_absent) && outcomes.iter().any(needs_leader)
+}
+
 fn has_value(command: &Command) -> bool {
     match &command.op {
         Some(Op::Set(_) | Op::CompleteLease(_)) => true,
@@ -27,113 +152,7 @@ fn has_value(command: &Command) -> bool {
     }
 }
 
-impl Replica {
-    /// Proposes a command, here or through the leader, and says what it came to. A forwarded
-    /// command is forwarded once.
-    pub async fn write(
-        &self,
-        op: Op,
-        request_id: Option<RequestId>,
-        deadline: &Deadline,
-    ) -> Result<Outcome, WriteError> {
-        let command = command(op, request_id);
-        let mut last = WriteError::NoLeader;
-        while !deadline.has_passed() {
-            let outcome = match self.leader() {
-                None => {
-                    self.next_leader(deadline).await;
-                    continue;
-                }
-                Some(leader) if leader.is_self => {
-                    self.propose_here(command.clone(), deadline.left()).await
-                }
-                // Boxed, so that a write at the leader does not carry its size.
-                Some(leader) => Box::pin(self.forward(leader, command.clone(), deadline)).await,
-            };
-            match outcome {
-                // Certain not to be in a log, whoever leads now or next may have it.
-                Err(
-                    error @ (WriteError::NotLeader { .. }
-                    | WriteError::NoQuorum
-                    | WriteError::Unreachable),
-                ) => last = error,
-                outcome => return outcome,
-            }
-            self.next_leader(deadline).await;
-        }
-        Err(last)
-    }
-
-    /// Proposes commands that came together, and says what each came to. Tries nothing twice: who is told
-    /// that his was not applied may `write` it. No more than `ENTRY_COMMANDS_MAX`.
-    pub async fn write_together(
-        &self,
-        commands: Vec<(Op, Option<RequestId>)>,
-        deadline: &Deadline,
-    ) -> Outcomes {
-        let commands: Vec<Command> = commands
-            .into_iter()
-            .map(|(op, request_id)| command(op, request_id))
-            .collect();
-        match self.leader() {
-            Some(leader) if leader.is_self => {
-                self.propose_together(commands, deadline.left()).await
-            }
-            Some(_) if self.takes_many() => self.forwarder.forward(commands, deadline.left()).await,
-            _ => vec![Err(WriteError::NoLeader); commands.len()],
-        }
-    }
-
-    /// Proposes here, whether this node leads or not: only a leader gets an outcome.
-    pub(crate) async fn propose_here(
-        &self,
-        command: Command,
-        timeout: Duration,
-    ) -> Result<Outcome, WriteError> {
-        if has_value(&command) && self.disk_full() {
-            return Err(WriteError::DiskFull);
-        }
-        only(self.proposer.propose(vec![command], timeout).await)
-    }
-
-    /// The same of several, in one log entry.
-    pub(crate) async fn propose_together(
-        &self,
-        commands: Vec<Command>,
-        timeout: Duration,
-    ) -> Outcomes {
-        if commands.iter().any(has_value) && self.disk_full() {
-            let commands = commands.into_iter();
-            return join_all(commands.map(|command| self.propose_here(command, timeout))).await;
-        }
-        self.proposer.propose(commands, timeout).await
-    }
-
-    async fn forward(
-        &self,
-        leader: Leader,
-        command: Command,
-        deadline: &Deadline,
-    ) -> Result<Outcome, WriteError> {
-        // One that is traced goes by itself, with its trace.
-        if self.takes_many() && task::request_span().is_none() {
-            return only(self.forwarder.forward(vec![command], deadline.left()).await);
-        }
-        let header = self.peers.header(leader.id, self.shard);
-        let question = ProposeRequest {
-            header: None,
-            command: Some(command),
-        };
-        let response = self
-            .peers
-            .call_until(header, deadline, question, self.forwarder.deposed(leader))
-            .await
-            .map_err(|error| forward::failure(&error))?;
-        forward::outcome(response)
-    }
-}
-
-fn command(op: Op, request_id: Option<RequestId>) -> Command {
+fn command((op, request_id): (Op, Option<RequestId>)) -> Command {
     Command {
         request_id,
         caller: String::new(),
@@ -141,7 +160,6 @@ fn command(op: Op, request_id: Option<RequestId>) -> Command {
     }
 }
 
-/// Of one command.
 fn only(outcomes: Outcomes) -> Result<Outcome, WriteError> {
     let nothing = || Err(WriteError::Unknown("no outcome was reported".into()));
     outcomes.into_iter().next().unwrap_or_else(nothing)

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
 
 use super::{exchange::Exchange, taken};
 use crate::{
-    api::{authorization_of, batch_get},
+    api::{authorization_of, dispatch::batch_get},
     cache::{Acknowledged, Cache, name_lease},
     net::Caller,
     request::{ClientSession, Operations},
@@ -163,13 +163,13 @@ impl CacheService for CacheServer {
         request: Request<Streaming<v1::ExchangeRequest>>,
     ) -> Result<Response<Exchange>, Status> {
         let caller = request.extensions().get::<Caller>().cloned();
-        let asker = ClientSession::new(
+        let client = ClientSession::new(
             caller.clone(),
             authorization_of(request.metadata().as_ref()),
         );
         let (operation, messages) = taken(request)?;
         let (cache, operations) = (self.cache.clone(), self.operations.clone());
-        let exchange = Exchange::new(cache, operations, operation, asker, caller, messages);
+        let exchange = Exchange::new(cache, operations, operation, client, caller, messages);
         Ok(Response::new(exchange))
     }
 }

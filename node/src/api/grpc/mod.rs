@@ -43,6 +43,6 @@ fn taken<T: ClientRequest>(request: Request<T>) -> Result<(Arc<Operation>, T), S
         )
     })?;
     let request = request.into_inner();
-    operation.asks(&request)?;
+    operation.authorize(&request)?;
     Ok((operation, request))
 }

@@ -1,8 +1,5 @@
-//! The usual Get as a call of its own: its request is there whole, now or in a moment, and memory has the
-//! answer. It is answered while it is taken in, without the ways that all else needs.
-//!
-//! Promises the answer that the method would give. What comes slowly, is not at once there or not
-//! permitted goes on to the method as it came, and is bounded there.
+//! Frames a unary Get without tonic, which costs more than the lookup itself. A request that is
+//! compressed, malformed or slow to arrive goes to tonic untouched, and takes the same read path there.
 
 use std::{
     collections::VecDeque,
@@ -15,18 +12,25 @@ use std::{
 };
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use holdfast_proto::v1;
 use http::{HeaderMap, HeaderName, HeaderValue, Version, header::CONTENT_TYPE};
 use http_body::{Body, Frame, SizeHint};
 use prost::Message as _;
 use tonic::{Status, metadata::GRPC_CONTENT_TYPE};
 use tower::{Layer, Service};
 
+use super::Grpc;
 use crate::{
-    api::{authorization_of, layer::Leaving},
+    api::{
+        Talk as _, authorization_of,
+        dispatch::{self, Reader},
+        layer::Leaving,
+    },
     cache::Cache,
+    error::Error,
     net::Caller,
-    request::Operations,
-    telemetry::{methods::Method, trace},
+    request::{Operation, Operations},
+    telemetry::{methods::Method, request, trace::Trace},
 };
 
 const GET: &str = "/holdfast.v1.CacheService/Get";
@@ -80,36 +84,53 @@ impl GetLayer {
         request.uri().path() == GET
             && request.version() == Version::HTTP_2
             && !headers.contains_key(&GRPC_ENCODING)
-            && !trace::is_wanted(headers)
     }
 
-    /// Of a request whose body was read.
-    fn answer<B>(&self, request: &http::Request<Read<B>>) -> Option<http::Response<Leaving>>
+    /// Serves the request if its message has arrived and can be decoded.
+    fn answer<B>(&self, request: &http::Request<Read<B>>) -> Option<Answering>
     where
         B: Body<Data = Bytes> + Unpin,
     {
-        let message = request.body().message()?;
-        let caller = request.extensions().get::<Caller>();
-        let authorization = authorization_of(request.headers());
-        let method = Method::of(GET);
-        let mut at_once = self.operations.at_once_for(caller, authorization, method)?;
-        let asked = holdfast_proto::v1::GetRequest::decode(message).ok()?;
-        let mut glance = self.cache.glance();
-        let answer = at_once.answer(&asked, || glance.get(&asked))?;
-        let (replica, token) = glance.position()?;
-        let response = holdfast_proto::v1::GetResponse {
-            answer: Some(answer),
-            replica: Some(replica),
-            token,
-            lease: None,
+        let get = v1::GetRequest::decode(request.body().message()?).ok()?;
+        let (headers, caller) = (request.headers(), request.extensions().get::<Caller>());
+        let trace = Trace::of_client(headers, || {
+            request::span(Method::GET.rpc().unwrap_or_default())
+        });
+        let admission = self
+            .operations
+            .admission(caller.cloned(), authorization_of(headers));
+        let mut reader = Reader::new(&self.cache, &admission);
+        let response = match reader.get(get, &trace) {
+            Ok(dispatch::Read::Ready(answer)) => reader.response(answer),
+            Ok(dispatch::Read::Pending(get)) => {
+                let (cache, admission) = (self.cache.clone(), admission.clone());
+                let timeout = Grpc.timeout(headers);
+                return Some(Box::pin(trace.within(async move {
+                    Ok(match get.run(&cache, admission, timeout).await {
+                        Ok((response, operation)) => frame(Ok(response), Some(operation)),
+                        Err(error) => frame(Err(error), None),
+                    })
+                })));
+            }
+            Err(error) => Err(error),
         };
-        let body = tonic::body::Body::new(Whole::of(&response));
-        let mut response = http::Response::new(Leaving::at_once(body));
-        response
-            .headers_mut()
-            .insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
-        Some(response)
+        Some(Box::pin(std::future::ready(Ok(frame(response, None)))))
     }
+}
+
+fn frame(
+    response: Result<v1::GetResponse, Error>,
+    operation: Option<Arc<Operation>>,
+) -> http::Response<Leaving> {
+    let response = match response {
+        Ok(response) => {
+            let mut framed = http::Response::new(tonic::body::Body::new(Whole::of(&response)));
+            framed.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+            framed
+        }
+        Err(error) => Grpc.refuse(error),
+    };
+    response.map(|body| Leaving::new(body, operation))
 }
 
 impl<S> Layer<S> for GetLayer {
@@ -157,7 +178,7 @@ where
         let mut now = Context::from_waker(Waker::noop());
         if request.body_mut().poll_whole(&mut now).is_ready() {
             return match self.layer.answer(&request) {
-                Some(answer) => Box::pin(std::future::ready(Ok(answer))),
+                Some(answer) => answer,
                 None => self.inner.call(request),
             };
         }
@@ -168,10 +189,8 @@ where
         Box::pin(async move {
             let whole = poll_fn(|context| request.body_mut().poll_whole(context));
             let _ = tokio::time::timeout(MOMENT, whole).await;
-            match layer.answer(&request) {
-                Some(answer) => Ok(answer),
-                None => inner.call(request).await,
-            }
+            let answer = layer.answer(&request);
+            answer.unwrap_or_else(|| inner.call(request)).await
         })
     }
 }
@@ -237,7 +256,7 @@ where
 }
 
 impl Whole {
-    fn of(response: &holdfast_proto::v1::GetResponse) -> Self {
+    fn of(response: &v1::GetResponse) -> Self {
         let length = response.encoded_len();
         let mut message = Vec::with_capacity(PREFIX_BYTES + length);
         message.put_u8(0);

@@ -96,7 +96,7 @@ pub(super) async fn answer(
         key: key.unwrap_or_else(|| Bytes::copy_from_slice(path.as_bytes())),
         ..Default::default()
     };
-    taken.asks(&request)?;
+    taken.authorize(&request)?;
     if asked.key.is_none() {
         taken.operation.ended(Code::Ok, "MISS");
         return Ok(not_found());

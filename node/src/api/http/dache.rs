@@ -77,7 +77,7 @@ pub(super) async fn answer(
                 target: Some(v1::delete_request::Target::Key(key)),
                 ..Default::default()
             };
-            taken.asks(&request)?;
+            taken.authorize(&request)?;
             let write = answers.cache.delete(request, taken.operation.call());
             taken.operation.run(Box::pin(write)).await?;
             Ok(plain(StatusCode::NO_CONTENT, ""))
@@ -90,7 +90,7 @@ async fn get(answers: &Answers, key: Bytes, taken: &Taken) -> Result<Response<Bo
         key: key.clone(),
         ..Default::default()
     };
-    taken.asks(&request)?;
+    taken.authorize(&request)?;
     let read = || answers.cache.get(request.clone(), taken.operation.call());
     let answer = taken
         .operation
@@ -113,7 +113,7 @@ async fn set(answers: &Answers, key: Bytes, mut taken: Taken) -> Result<Response
         key,
         ..Default::default()
     };
-    taken.asks(&request)?;
+    taken.authorize(&request)?;
     let body = taken.body("value").await?;
     let members = json_body::raw_members(&body)?;
     let value = members.get("value").map(|raw| raw.get());

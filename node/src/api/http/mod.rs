@@ -203,8 +203,8 @@ where
 
 impl Taken {
     /// Whether its client may ask this. Nothing is answered before.
-    fn asks(&self, request: &impl ClientRequest) -> Result<(), Error> {
-        self.operation.asks(request)
+    fn authorize(&self, request: &impl ClientRequest) -> Result<(), Error> {
+        self.operation.authorize(request)
     }
 
     /// All of the body, which `field` names where it is too large.

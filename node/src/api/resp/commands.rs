@@ -1,22 +1,116 @@
-//! Which command means what.
+//! Maps command names to their implementations, and tells which commands can be batched.
 
 use bytes::Bytes;
+use holdfast_proto::v1;
 
-use super::{handshake, keys, multi, reply::Reply, session::Session, strings};
+use super::{
+    handshake,
+    input::CommandKind,
+    keys, multi,
+    parser::Broken,
+    reply::{Refused, Reply},
+    session::{Session, WriteResult},
+    strings,
+};
+use crate::{cache::Mutation, error::Error};
 
-/// Words of an unknown command that are told back, and bytes of them.
+/// How much of an unknown command its error repeats.
 const TOLD_WORDS: usize = 8;
 const TOLD_BYTES: usize = 128;
 
-/// `words` has the command's name first.
-pub(super) async fn answer(session: &mut Session, words: Vec<Bytes>) -> Reply {
-    let _in_flight = session.caller.asks();
+pub(super) enum Command {
+    Read(ReadCommand),
+    Write(WriteCommand),
+    /// A command that runs alone, through [`answer`].
+    Other(CommandKind, Vec<Bytes>),
+    Invalid(Reply),
+    Malformed(Broken),
+}
+
+/// A command that is one Get.
+pub(super) struct ReadCommand {
+    pub(super) key: Bytes,
+    only_if_cached: bool,
+    pub(super) reply: ReadReply,
+}
+
+/// A command that writes without reading first.
+pub(super) struct WriteCommand {
+    pub(super) mutations: Vec<Mutation>,
+    pub(super) reply: WriteReply,
+}
+
+pub(super) type ReadReply = fn(v1::Answer) -> Reply;
+pub(super) type WriteReply = fn(WriteResult) -> Result<Reply, Error>;
+
+impl Command {
+    /// Classifies a command. `words` begins with its name.
+    pub(super) fn of(words: Vec<Bytes>, in_multi: bool) -> Self {
+        if in_multi {
+            return Self::Other(CommandKind::Read, words);
+        }
+        let (name, arguments) = (words[0].to_ascii_uppercase(), &words[1..]);
+        let batched = match strings::batched(&name, arguments) {
+            Ok(None) => keys::batched(&name, arguments),
+            batched => batched,
+        };
+        let kind = match (batched, name.as_slice()) {
+            (Ok(Some(command)), _) => return command,
+            (Err(refused), _) => return Self::Invalid(refused.said(&name)),
+            (
+                Ok(None),
+                b"SET" | b"GETSET" | b"GETEX" | b"GETDEL" | b"INCR" | b"DECR" | b"INCRBY"
+                | b"DECRBY" | b"APPEND" | b"PERSIST",
+            ) => CommandKind::Write,
+            (Ok(None), _) => CommandKind::Read,
+        };
+        Self::Other(kind, words)
+    }
+
+    /// Returns a read that fetches a missing value from its upstream.
+    pub(super) fn get(key: &Bytes, reply: ReadReply) -> Self {
+        Self::Read(ReadCommand {
+            key: key.clone(),
+            only_if_cached: false,
+            reply,
+        })
+    }
+
+    /// Returns a read of what is stored.
+    pub(super) fn look(key: &Bytes, reply: ReadReply) -> Self {
+        Self::Read(ReadCommand {
+            key: key.clone(),
+            only_if_cached: true,
+            reply,
+        })
+    }
+
+    pub(super) fn write(mutations: impl IntoIterator<Item = Mutation>, reply: WriteReply) -> Self {
+        Self::Write(WriteCommand {
+            mutations: mutations.into_iter().collect(),
+            reply,
+        })
+    }
+}
+
+impl ReadCommand {
+    pub(super) fn request(&self) -> v1::GetRequest {
+        v1::GetRequest {
+            key: self.key.clone(),
+            only_if_cached: self.only_if_cached,
+            ..Default::default()
+        }
+    }
+}
+
+/// Runs a command that is not batched. `words` begins with its name.
+pub(super) async fn answer(session: &mut Session, words: &[Bytes]) -> Reply {
     let name = words[0].to_ascii_uppercase();
     if let Some(reply) = multi::intercept(session, &name) {
         return reply;
     }
     let arguments = &words[1..];
-    let answered =
+    let answered: Result<Reply, Refused> =
         match name.as_slice() {
             b"HELLO" | b"AUTH" | b"CLIENT" | b"PING" | b"ECHO" | b"QUIT" | b"SELECT" | b"RESET"
             | b"COMMAND" | b"INFO" | b"READONLY" | b"READWRITE" | b"ROLE" | b"CONFIG"
@@ -29,10 +123,10 @@ pub(super) async fn answer(session: &mut Session, words: Vec<Bytes>) -> Reply {
             | b"DECRBY" | b"APPEND" => strings::answer(session, &name, arguments).await,
             // A browser's, for the page of some site: what follows would be commands of its making.
             b"POST" | b"HOST:" => {
-                session.ends();
+                session.is_closing = true;
                 return Reply::error("ERR this port speaks the Redis protocol, not HTTP");
             }
-            _ => return unknown(&words),
+            _ => return unknown(words),
         };
     answered.unwrap_or_else(|refused| refused.said(&name))
 }

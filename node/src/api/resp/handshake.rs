@@ -4,8 +4,8 @@
 use bytes::Bytes;
 
 use super::{
-    reply::{Protocol, Reply},
-    session::{Refused, Session},
+    reply::{Protocol, Refused, Reply},
+    session::Session,
 };
 
 /// The Redis whose commands these are: clients decide by it what they may ask.
@@ -33,11 +33,11 @@ pub(super) fn answer(
             _ => Err(Refused::Said("ERR DB index is out of range")),
         },
         (b"QUIT", _) => {
-            session.ends();
+            session.is_closing = true;
             Ok(Reply::OK)
         }
         (b"RESET", []) => {
-            session.begins_anew();
+            session.reset();
             Ok(Reply::Simple("RESET"))
         }
         (b"READONLY" | b"READWRITE", []) => Ok(Reply::OK),
@@ -98,7 +98,7 @@ fn hello(session: &mut Session, words: &[Bytes]) -> Result<Reply, Refused> {
     if let Some(password) = password {
         session.authenticate(password).map_err(|_| WRONG_PASSWORD)?;
     }
-    if !session.is_somebody() {
+    if !session.is_authenticated() {
         return Err(Refused::Said(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
         ));

@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_proto::{
-    limits::DEADLINE_DEFAULT,
-    v1::{self, State},
-};
+use holdfast_proto::v1::{self, State};
 
 use super::{
-    reply::Reply,
-    session::{Expiry, Refused, Session},
+    commands::Command,
+    reply::{Refused, Reply},
+    session::{Session, WriteResult},
 };
-use crate::{cache::FOREVER_SECONDS, policy::glob::Glob};
+use crate::{
+    cache::{FOREVER_SECONDS, Mutation},
+    error::Error,
+    policy::glob::Glob,
+};
 
 /// The most that a change waits which somebody else was quicker than, before it is tried again: a random
 /// time, which doubles.
@@ -21,41 +23,25 @@ pub(super) const INVALID_EXPIRE: Refused = Refused::Said("ERR invalid expire tim
 const COUNT: u32 = 10;
 const COUNT_MAX: u64 = 1_000;
 
-pub(super) async fn answer(
-    session: &mut Session,
-    name: &[u8],
-    words: &[Bytes],
-) -> Result<Reply, Refused> {
-    match (name, words) {
-        (b"DEL" | b"UNLINK", [_, ..]) => {
-            let mut deleted = 0;
-            for key in words {
-                deleted += usize::from(session.delete(key).await?);
-            }
-            Ok(Reply::count(deleted))
+/// Returns the command if it is one Get, or writes without reading.
+pub(super) fn batched(name: &[u8], words: &[Bytes]) -> Result<Option<Command>, Refused> {
+    Ok(Some(match (name, words) {
+        (b"EXISTS" | b"TOUCH", [key]) => {
+            Command::look(key, |answer| Reply::Integer(answer.value.is_some().into()))
         }
-        (b"EXISTS" | b"TOUCH", [_, ..]) => {
-            let mut there = 0;
-            for key in words {
-                there += usize::from(session.look(key).await?.value.is_some());
-            }
-            Ok(Reply::count(there))
-        }
-        (b"TYPE", [key]) => Ok(match session.look(key).await?.value {
-            Some(_) => Reply::Simple("string"),
-            None => Reply::Simple("none"),
+        (b"TYPE", [key]) => Command::look(key, |answer| {
+            Reply::Simple(answer.value.map_or("none", |_| "string"))
         }),
-        (b"TTL" | b"PTTL", [key]) => {
-            let answer = session.look(key).await?;
-            let left = answer.expires_in_ms.map(u64::cast_signed);
-            Ok(expiry_reply(name, answer.value.is_some(), left))
-        }
-        (b"EXPIRETIME" | b"PEXPIRETIME", [key]) => {
-            let exists = session.look(key).await?.value.is_some();
-            let entry = session.inspect(key, v1::Consistency::Session).await?.entry;
-            let exists = exists && entry.is_some();
-            let at = entry.and_then(|entry| entry.expires_at).map(millis);
-            Ok(expiry_reply(name, exists, at))
+        (b"TTL", [key]) => Command::look(key, |answer| ttl_reply(b"TTL", &answer)),
+        (b"PTTL", [key]) => Command::look(key, |answer| ttl_reply(b"PTTL", &answer)),
+        (b"DEL" | b"UNLINK", [_, ..]) => {
+            let deletes = words.iter().map(|key| {
+                Mutation::Delete(v1::DeleteRequest {
+                    target: Some(v1::delete_request::Target::Key(key.clone())),
+                    ..Default::default()
+                })
+            });
+            Command::write(deletes, count_reply)
         }
         (b"EXPIRE" | b"PEXPIRE" | b"EXPIREAT" | b"PEXPIREAT", [key, time]) => {
             let time = integer(time)?;
@@ -78,7 +64,32 @@ pub(super) async fn answer(
                 stale_if_error: Some(prost_types::Duration::default()),
                 ..Default::default()
             };
-            Ok(Reply::Integer(i64::from(session.touch(request).await?)))
+            Command::write([Mutation::Touch(request)], count_reply)
+        }
+        _ => return Ok(None),
+    }))
+}
+
+/// Runs a command that [`batched`] does not return.
+pub(super) async fn answer(
+    session: &mut Session,
+    name: &[u8],
+    words: &[Bytes],
+) -> Result<Reply, Refused> {
+    match (name, words) {
+        (b"EXISTS" | b"TOUCH", [_, ..]) => {
+            let mut there = 0;
+            for key in words {
+                there += usize::from(session.look(key).await?.value.is_some());
+            }
+            Ok(Reply::count(there))
+        }
+        (b"EXPIRETIME" | b"PEXPIRETIME", [key]) => {
+            let exists = session.look(key).await?.value.is_some();
+            let entry = session.inspect(key, v1::Consistency::Session).await?.entry;
+            let exists = exists && entry.is_some();
+            let at = entry.and_then(|entry| entry.expires_at).map(millis);
+            Ok(expiry_reply(name, exists, at))
         }
         (b"PERSIST", [key]) => {
             let latest = session.inspect(key, v1::Consistency::Linearizable).await?;
@@ -92,11 +103,20 @@ pub(super) async fn answer(
                 key: key.clone(),
                 ..Default::default()
             };
-            Ok(Reply::Integer(i64::from(session.touch(request).await?)))
+            Ok(Reply::count(session.write(Mutation::Touch(request)).await?))
         }
         (b"SCAN", [cursor, options @ ..]) => scan(session, cursor, options).await,
         _ => Err(Refused::Arguments),
     }
+}
+
+fn count_reply(result: WriteResult) -> Result<Reply, Error> {
+    result.map(Reply::count)
+}
+
+fn ttl_reply(command: &[u8], answer: &v1::Answer) -> Reply {
+    let left = answer.expires_in_ms.map(u64::cast_signed);
+    expiry_reply(command, answer.value.is_some(), left)
 }
 
 /// Formats a time as Redis does: -2 for an absent key, -1 for no expiry, and seconds rounded.
@@ -168,12 +188,12 @@ fn window(
 pub(super) async fn change<T>(
     session: &mut Session,
     key: &Bytes,
-    expiry: Expiry,
+    replace: fn(v1::SetRequest) -> Mutation,
     decide: impl Fn(Option<&Found>) -> Result<(Option<v1::SetRequest>, T), Refused>,
 ) -> Result<T, Refused> {
-    let deadline = session.resp.clock.deadline(DEADLINE_DEFAULT);
     let mut tried = 0;
-    while !deadline.has_passed() {
+    // Even after the deadline, the first two attempts report why the command fails.
+    while tried < 2 || !session.deadline.has_passed() {
         // What is read may be old the first time: then the write is refused.
         let consistency = match tried {
             0 => v1::Consistency::Session,
@@ -221,13 +241,13 @@ pub(super) async fn change<T>(
             ..request
         };
         // A new key has no expiry to keep, and gets the defaults of the leader's policy.
-        let expiry = if found.is_some() {
-            expiry
+        let mutation = if found.is_some() {
+            replace(request)
         } else {
-            Expiry::Replace
+            Mutation::Set(request)
         };
-        match session.set_with(request, expiry).await {
-            Ok(()) => return Ok(outcome),
+        match session.write(mutation).await {
+            Ok(_) => return Ok(outcome),
             Err(error) if error.reason() == holdfast_proto::reason::VERSION_CONFLICT => {}
             Err(error) => return Err(error.into()),
         }

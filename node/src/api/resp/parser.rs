@@ -8,7 +8,10 @@ use holdfast_proto::limits::CLIENT_MESSAGE_BYTES_MAX;
 
 /// A line before a string, or one that is typed.
 const LINE_BYTES_MAX: usize = 64 << 10;
-const WORDS_MAX: i64 = 4_096;
+const WORDS_MAX: i64 = 1 << 18;
+const INLINE_WORDS_MAX: usize = 4_096;
+/// The approximate memory that a word takes besides its bytes.
+const WORD_BYTES: usize = 64;
 /// What is shorter is copied out, so that it does not keep what came with it.
 const COPIED_BYTES: usize = 16 << 10;
 
@@ -87,7 +90,7 @@ impl Parser {
                     let words = line
                         .split(u8::is_ascii_whitespace)
                         .filter(|word| !word.is_empty());
-                    if words.clone().count() > WORDS_MAX as usize {
+                    if words.clone().count() > INLINE_WORDS_MAX {
                         return Err(Broken("too many arguments in inline request"));
                     }
                     let words: Vec<Bytes> = words.map(Bytes::copy_from_slice).collect();
@@ -104,14 +107,17 @@ impl Parser {
         self.left == 0
     }
 
-    /// Whether words follow the one that is coming: how long they are nobody has said.
-    pub(super) fn expects_more(&self) -> bool {
-        self.left > 1
+    /// Returns the memory that the incomplete command takes once its current word has arrived.
+    pub(super) fn bytes_held(&self, buffer: &BytesMut) -> usize {
+        self.bytes.max(buffer.len()) + self.words.len() * WORD_BYTES
     }
 
-    /// Bytes that the buffer will hold before the next step: of the word that is coming.
-    pub(super) fn wants(&self, buffer: &BytesMut) -> usize {
-        self.bytes.max(buffer.len())
+    /// Returns the most memory that it can take. The lengths of later words are not known yet.
+    pub(super) fn bytes_at_most(&self, buffer: &BytesMut) -> usize {
+        match self.left {
+            0 | 1 => self.bytes_held(buffer),
+            left => CLIENT_MESSAGE_BYTES_MAX + (self.words.len() + left) * WORD_BYTES,
+        }
     }
 }
 

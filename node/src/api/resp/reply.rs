@@ -38,6 +38,10 @@ impl Reply {
         Self::Integer(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
+    pub(super) fn is_error(&self) -> bool {
+        matches!(self, Self::Error(_))
+    }
+
     pub(super) fn write(&self, protocol: Protocol, out: &mut BytesMut) {
         match self {
             Self::Simple(text) => line(out, b'+', text),
@@ -75,6 +79,38 @@ fn line(out: &mut BytesMut, kind: u8, text: &str) {
     out.put_u8(kind);
     out.put_slice(text.as_bytes());
     out.put_slice(b"\r\n");
+}
+
+/// Why a command has no answer.
+pub(super) enum Refused {
+    Arguments,
+    /// As Redis says it.
+    Said(&'static str),
+    Rules(Error),
+}
+
+impl From<Error> for Refused {
+    fn from(error: Error) -> Self {
+        Self::Rules(error)
+    }
+}
+
+impl Refused {
+    pub(super) const SYNTAX: Self = Self::Said("ERR syntax error");
+    pub(super) const NO_INTEGER: Self = Self::Said("ERR value is not an integer or out of range");
+
+    pub(super) fn said(self, name: &[u8]) -> Reply {
+        match self {
+            Self::Arguments => {
+                let name = String::from_utf8_lossy(name).to_lowercase();
+                Reply::error(format!(
+                    "ERR wrong number of arguments for '{name}' command"
+                ))
+            }
+            Self::Said(text) => Reply::error(text),
+            Self::Rules(error) => error.into(),
+        }
+    }
 }
 
 /// With the first word that Redis's clients know what to do about.

@@ -1,6 +1,7 @@
-//! One connection: who asks, and what he has seen.
+//! The state of one connection, and the reads and writes that its commands make.
 
 use std::{
+    collections::VecDeque,
     slice,
     sync::{
         Arc,
@@ -9,132 +10,304 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::future::join_all;
-use holdfast_proto::{Token, reason, v1};
+use futures::TryStreamExt as _;
+use holdfast_proto::{Token, limits::DEADLINE_DEFAULT, reason, v1};
+use holdfast_raft::Deadline;
 
 use super::{
-    Resp,
+    Resp, WRITES_IN_FLIGHT_MAX,
+    commands::WriteCommand,
     reply::{Protocol, Reply},
 };
 use crate::{
+    api::dispatch::{self, FinishedGet, Read, Reader, SMALL_VALUE_BYTES, WriteBatch, value_len},
+    cache::{Mutation, WriteOrder},
     error::Error,
     net::Caller,
-    request::{Operation, auth::ClientRequest},
-    telemetry::methods::Method,
+    request::{Admission, ClientSession, Operation, RequestInfo, auth::ClientRequest},
+    telemetry::{methods::Method, trace::Trace},
 };
 
-const SMALL_BYTES: usize = 4 << 10;
+/// The writes of one batch. Two batches fit into the limit of all connections.
+const BATCH_WRITES_MAX: usize = WRITES_IN_FLIGHT_MAX / 2;
 
 static IDS: AtomicU64 = AtomicU64::new(1);
-
-/// How a write treats the key's current expiry.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Expiry {
-    Keep,
-    Replace,
-}
 
 pub(super) struct Session {
     pub(super) resp: Arc<Resp>,
     pub(super) caller: Caller,
     pub(super) protocol: Protocol,
-    /// As the header of this name would have it; `None` before AUTH.
-    authorization: Option<Vec<u8>>,
+    client: ClientSession,
     pub(super) name: Bytes,
     pub(super) id: u64,
-    /// What it has read and written.
+    /// What the connection has read and written.
     token: Token,
+    /// The token of the latest read, and its encoding.
+    read_token: (Token, Bytes),
+    /// The deadline of the running command.
+    pub(super) deadline: Deadline,
     /// True between MULTI and EXEC or DISCARD.
     pub(super) in_multi: bool,
-    is_over: bool,
-    /// Under way until their answers are taken.
-    answered: Vec<Arc<Operation>>,
+    /// The connection closes after the next reply.
+    pub(super) is_closing: bool,
+    /// The operations that hold buffer space for unsent replies.
+    buffered: Vec<Arc<Operation>>,
 }
+
+/// The result of a command's writes: how many of their keys existed, or the first error.
+pub(super) type WriteResult = Result<usize, Error>;
 
 impl Session {
     pub(super) fn new(resp: Arc<Resp>, caller: Caller) -> Self {
         Self {
+            client: ClientSession::new(Some(caller.clone()), None),
+            deadline: resp.clock.deadline(DEADLINE_DEFAULT),
             resp,
             caller,
             protocol: Protocol::Two,
-            authorization: None,
             name: Bytes::new(),
             id: IDS.fetch_add(1, Ordering::Relaxed),
             token: Token::default(),
+            read_token: (Token::default(), Bytes::new()),
             in_multi: false,
-            is_over: false,
-            answered: Vec::new(),
+            is_closing: false,
+            buffered: Vec::new(),
         }
     }
 
-    pub(super) fn protocol(&self) -> Protocol {
-        self.protocol
-    }
-
-    pub(super) fn is_over(&self) -> bool {
-        self.is_over
-    }
-
-    /// The connection ends with this answer.
-    pub(super) fn ends(&mut self) {
-        self.is_over = true;
-    }
-
-    pub(super) fn answers_are_taken(&mut self) {
-        self.answered.clear();
-    }
-
-    /// As a connection that has just begun.
-    pub(super) fn begins_anew(&mut self) {
+    /// Returns to the state of a new connection.
+    pub(super) fn reset(&mut self) {
         self.protocol = Protocol::Two;
-        self.authorization = None;
+        self.client = ClientSession::new(Some(self.caller.clone()), None);
         self.name = Bytes::new();
         self.token = Token::default();
         self.in_multi = false;
     }
 
-    /// Whether its client is one that may do anything at all.
-    pub(super) fn is_somebody(&self) -> bool {
-        self.resp
-            .operations
-            .may_ask(&self.caller, self.authorization.as_deref())
+    pub(super) fn admission(&mut self) -> Admission {
+        self.client.admission(&self.resp.operations)
     }
 
-    /// `password` is a token; whoever it belongs to, his name does not matter.
+    pub(super) fn is_authenticated(&mut self) -> bool {
+        self.admission().is_authenticated()
+    }
+
+    /// Switches to the client whose token is `password`. The attempt is charged like a Get.
     pub(super) fn authenticate(&mut self, password: &[u8]) -> Result<(), Error> {
-        let shown = [b"Bearer ", password].concat();
-        self.resp.operations.authenticate(&self.caller, &shown)?;
-        self.authorization = Some(shown);
+        let authorization = [b"Bearer ", password].concat();
+        let mut client = ClientSession::new(Some(self.caller.clone()), Some(&authorization));
+        client
+            .admission(&self.resp.operations)
+            .charge(Method::GET)?;
+        self.client = client;
         Ok(())
+    }
+
+    /// Releases the buffer space of the replies, which have been sent.
+    pub(super) fn release_buffers(&mut self) {
+        self.buffered.clear();
+    }
+
+    /// Makes later reads at least as new as a response's token.
+    pub(super) fn saw(&mut self, token: &[u8]) {
+        let token = Token::decode(token).ok().flatten().unwrap_or_default();
+        self.token.merge(&session_part(&token));
+    }
+
+    pub(super) fn with_token(&mut self, mut request: v1::GetRequest) -> v1::GetRequest {
+        request.token = self.read_token(Some(slice::from_ref(&request.key)));
+        request
+    }
+
+    /// Reads one key for a command that does not send its value as it is.
+    pub(super) async fn get(&mut self, request: v1::GetRequest) -> Result<v1::Answer, Error> {
+        // One command may read thousands of keys without a wait.
+        tokio::task::coop::consume_budget().await;
+        let (resp, admission) = (self.resp.clone(), self.admission());
+        let get = {
+            let mut reader = Reader::new(&resp.cache, &admission);
+            match reader.get(self.with_token(request), &Trace::Outside)? {
+                Read::Ready(answer) => {
+                    self.saw(&reader.position().unwrap_or_default().1);
+                    return Ok(answer);
+                }
+                Read::Pending(get) => get,
+            }
+        };
+        let (response, _) = get
+            .run(&resp.cache, admission, Some(self.deadline.left()))
+            .await?;
+        self.saw(&response.token);
+        Ok(response.answer.unwrap_or_default())
+    }
+
+    /// Returns the stored entry, without asking an upstream for it.
+    pub(super) async fn look(&mut self, key: &Bytes) -> Result<v1::Answer, Error> {
+        let request = v1::GetRequest {
+            key: key.clone(),
+            only_if_cached: true,
+            ..Default::default()
+        };
+        self.get(request).await
+    }
+
+    /// Completes a pipelined read that had to wait.
+    pub(super) async fn finish_get(
+        &mut self,
+        get: Result<FinishedGet, Error>,
+    ) -> Result<v1::Answer, Error> {
+        let (response, operation) = get?.buffer(&self.resp.cache).await?;
+        self.saw(&response.token);
+        let answer = response.answer.unwrap_or_default();
+        if value_len(&answer) > SMALL_VALUE_BYTES {
+            self.buffered.push(operation);
+        }
+        Ok(answer)
+    }
+
+    pub(super) async fn batch_get(
+        &mut self,
+        keys: &[Bytes],
+    ) -> Result<Vec<v1::BatchGetResult>, Error> {
+        let request = v1::BatchGetRequest {
+            token: self.read_token(Some(keys)),
+            keys: keys.to_vec(),
+            ..Default::default()
+        };
+        let operation = self.begin(Method::BATCH_GET, &request)?;
+        let response = dispatch::batch_get(&self.resp.cache, &operation, &request).await?;
+        self.saw(&response.token);
+        self.buffered.push(operation);
+        Ok(response.results)
+    }
+
+    /// Runs write commands in order, and returns their replies.
+    pub(super) async fn run_writes(&mut self, commands: Vec<WriteCommand>) -> Vec<Reply> {
+        let formats: Vec<_> = commands.iter().map(|command| command.reply).collect();
+        let mutations: Vec<_> = commands
+            .into_iter()
+            .map(|command| command.mutations)
+            .collect();
+        let results = self.write_all(mutations).await;
+        let replies = results.into_iter().zip(formats);
+        replies
+            .map(|(result, format)| format(result).unwrap_or_else(Reply::from))
+            .collect()
+    }
+
+    pub(super) async fn write(&mut self, mutation: Mutation) -> WriteResult {
+        let mut results = self.write_all(vec![vec![mutation]]).await;
+        results.pop().unwrap_or(Ok(0))
+    }
+
+    /// Commits the mutations of several commands in order, in as few batches as they fit into.
+    async fn write_all(&mut self, commands: Vec<Vec<Mutation>>) -> Vec<WriteResult> {
+        let admission = self.admission();
+        let (mut queue, mut results) = (VecDeque::new(), Vec::with_capacity(commands.len()));
+        for (command, mutations) in commands.into_iter().enumerate() {
+            let accepted = dispatch::accept_all(&admission, &mutations);
+            if accepted.is_ok() {
+                queue.extend(mutations.into_iter().map(|mutation| (command, mutation)));
+            }
+            results.push(accepted.map(|()| 0));
+        }
+        while !queue.is_empty() {
+            self.commit_batch(&mut queue, &mut results).await;
+        }
+        results
+    }
+
+    /// Commits the first mutations in `queue`, and adds each result to that of its command.
+    async fn commit_batch(
+        &mut self,
+        queue: &mut VecDeque<(usize, Mutation)>,
+        results: &mut [WriteResult],
+    ) {
+        let (resp, count) = (self.resp.clone(), queue.len().min(BATCH_WRITES_MAX));
+        // After the deadline, the writes go on without slots only to fail at once.
+        let _slots = self
+            .deadline
+            .limit(resp.write_slots.acquire_many(count as u32))
+            .await;
+        let (admission, timeout) = (self.admission(), Some(self.deadline.left()));
+        let (mut batch, mut sent) = (
+            WriteBatch::new(WriteOrder::Sequential),
+            Vec::with_capacity(count),
+        );
+        while sent.len() < count
+            && let Some((command, mutation)) =
+                queue.pop_front_if(|(_, next)| batch.has_room(next, timeout))
+        {
+            let key = mutation.key().unwrap_or_default();
+            match batch.push(&admission, mutation, timeout) {
+                Ok(()) => sent.push((command, key)),
+                Err(error) => add_result(&mut results[command], Err(error)),
+            }
+        }
+        let mut has_committed = false;
+        for ((command, key), result) in sent.into_iter().zip(batch.commit(&resp.cache).await) {
+            match &result {
+                Ok(written) => self.wrote(&key, &written.token),
+                Err(error) => self.saw_conflict(&key, error),
+            }
+            has_committed |= result.is_ok();
+            add_result(
+                &mut results[command],
+                result.map(|written| usize::from(written.existed)),
+            );
+        }
+        if has_committed && !queue.is_empty() {
+            self.deadline = resp.clock.deadline(DEADLINE_DEFAULT);
+        }
+    }
+
+    pub(super) async fn inspect(
+        &mut self,
+        key: &Bytes,
+        consistency: v1::Consistency,
+    ) -> Result<v1::InspectResponse, Error> {
+        let request = v1::InspectRequest {
+            key: key.clone(),
+            consistency: consistency.into(),
+            token: self.read_token(Some(slice::from_ref(key))),
+            ..Default::default()
+        };
+        let operation = self.begin(Method::of("/holdfast.v1.CacheService/Inspect"), &request)?;
+        let read = self.resp.cache.inspect(request, operation.call());
+        operation.run(Box::pin(read)).await
+    }
+
+    /// Returns one page of keys, and the cursor for the next.
+    pub(super) async fn scan(
+        &mut self,
+        request: v1::ScanRequest,
+    ) -> Result<(Vec<Bytes>, Bytes), Error> {
+        let token = self.read_token(None);
+        let request = v1::ScanRequest { token, ..request };
+        let operation = self.begin(Method::of("/holdfast.v1.CacheService/Scan"), &request)?;
+        let page = Box::pin(self.resp.cache.scan(request, operation.call()));
+        let mut messages = operation.run_stream(page).await?;
+        let (mut keys, mut next) = (Vec::new(), Bytes::new());
+        while let Some(message) = messages.try_next().await? {
+            keys.extend(message.entries.into_iter().map(|entry| entry.key));
+            next = message.next_cursor;
+        }
+        Ok((keys, next))
     }
 
     fn begin(
         &mut self,
-        method: &'static str,
+        method: &'static Method,
         request: &impl ClientRequest,
     ) -> Result<Arc<Operation>, Error> {
-        let operation = self.resp.operations.begin(
-            Method::of(method),
-            None,
-            Some(self.caller.clone()),
-            self.authorization.as_deref(),
-        )?;
-        operation.asks(request)?;
-        Ok(operation)
+        let admission = self.admission();
+        admission.accept(method, request)?;
+        let mut operation = Operation::start(admission, method, Some(self.deadline.left()))?;
+        operation.add(RequestInfo::of(method, request), 0)?;
+        Ok(Arc::new(operation))
     }
 
-    /// Until the answer is taken. Small ones are bounded by what is sent at once.
-    fn holds(&mut self, operation: Arc<Operation>, bytes: usize) {
-        if bytes > SMALL_BYTES {
-            self.answered.push(operation);
-        }
-    }
-
-    fn saw(&mut self, token: &[u8]) {
-        self.token.merge(&session_part(token));
-    }
-
-    fn wrote(&mut self, key: &[u8], token: &[u8]) {
+    fn wrote(&mut self, key: &[u8], token: &Token) {
         let token = session_part(token);
         self.token.merge(&token);
         self.resp.acknowledged.record(key, &token);
@@ -147,211 +320,39 @@ impl Session {
             && let Some(Ok(version)) = error.metadata(reason::VERSION).map(str::parse)
             && let Some(token) = self.resp.cache.version_token(key, version)
         {
-            self.wrote(key, &token.encode());
+            self.wrote(key, &token);
         }
     }
 
     /// Returns the token for a read of `keys`, or of any key if `None`.
-    fn read_token(&self, keys: Option<&[Bytes]>) -> Bytes {
+    fn read_token(&mut self, keys: Option<&[Bytes]>) -> Bytes {
         let mut token = self.token.clone();
         match keys {
             Some(keys) => self.resp.acknowledged.cover(keys, &mut token),
             None => self.resp.acknowledged.cover_all(&mut token),
         }
         if token.is_empty() {
-            Bytes::new()
-        } else {
-            token.encode()
+            return Bytes::new();
         }
-    }
-
-    pub(super) async fn get(&mut self, request: v1::GetRequest) -> Result<v1::Answer, Error> {
-        let token = self.read_token(Some(slice::from_ref(&request.key)));
-        let request = v1::GetRequest { token, ..request };
-        let operation = self.begin("/holdfast.v1.CacheService/Get", &request)?;
-        let resp = self.resp.clone();
-        let read = || resp.cache.get(request.clone(), operation.call());
-        let response = operation.run_read(read).await?;
-        self.saw(&response.token);
-        let answer = response.answer.unwrap_or_default();
-        self.holds(operation, answer.value.as_ref().map_or(0, Bytes::len));
-        Ok(answer)
-    }
-
-    /// What is stored, without asking an upstream for it.
-    pub(super) async fn look(&mut self, key: &Bytes) -> Result<v1::Answer, Error> {
-        let held = self.answered.len();
-        let answer = self.get(v1::GetRequest {
-            key: key.clone(),
-            only_if_cached: true,
-            ..Default::default()
-        });
-        let answer = answer.await;
-        // Its value is not sent.
-        self.answered.truncate(held);
-        answer
-    }
-
-    pub(super) async fn batch(
-        &mut self,
-        keys: Vec<Bytes>,
-    ) -> Result<Vec<v1::BatchGetResult>, Error> {
-        let request = v1::BatchGetRequest {
-            token: self.read_token(Some(&keys)),
-            keys,
-            ..Default::default()
-        };
-        let operation = self.begin("/holdfast.v1.CacheService/BatchGet", &request)?;
-        let response = crate::api::batch_get(&self.resp.cache, &operation, &request).await?;
-        self.saw(&response.token);
-        self.holds(operation, usize::MAX);
-        Ok(response.results)
-    }
-
-    pub(super) async fn set(&mut self, request: v1::SetRequest) -> Result<(), Error> {
-        self.set_with(request, Expiry::Replace).await
-    }
-
-    pub(super) async fn set_with(
-        &mut self,
-        request: v1::SetRequest,
-        expiry: Expiry,
-    ) -> Result<(), Error> {
-        let operation = self.begin("/holdfast.v1.CacheService/Set", &request)?;
-        operation.request_came(request.value.len())?;
-        let (cache, key) = (&self.resp.cache, request.key.clone());
-        let write = async {
-            match expiry {
-                Expiry::Keep => cache.set_keeping_ttl(request, operation.call()).await,
-                Expiry::Replace => cache.set(request, operation.call()).await,
-            }
-        };
-        let written = operation.run(Box::pin(write)).await;
-        let written = written.inspect_err(|error| self.saw_conflict(&key, error))?;
-        self.wrote(&key, &written.response.token);
-        Ok(())
-    }
-
-    /// All at once, in no order: none of them is another one's key.
-    pub(super) async fn set_all(&mut self, requests: Vec<v1::SetRequest>) -> Result<(), Error> {
-        let mut writes = Vec::new();
-        for request in requests {
-            let operation = self.begin("/holdfast.v1.CacheService/Set", &request)?;
-            operation.request_came(request.value.len())?;
-            let resp = self.resp.clone();
-            writes.push(async move {
-                let key = request.key.clone();
-                let write = resp.cache.set(request, operation.call());
-                (key, operation.run(Box::pin(write)).await)
-            });
+        if token != self.read_token.0 {
+            let encoded = token.encode();
+            self.read_token = (token, encoded);
         }
-        for (key, written) in join_all(writes).await {
-            self.wrote(&key, &written?.response.token);
-        }
-        Ok(())
-    }
-
-    /// Whether there is a value, which has these times now.
-    pub(super) async fn touch(&mut self, request: v1::TouchRequest) -> Result<bool, Error> {
-        let operation = self.begin("/holdfast.v1.CacheService/Touch", &request)?;
-        let resp = self.resp.clone();
-        let key = request.key.clone();
-        let write = resp.cache.touch(request, operation.call());
-        let written = operation.run(Box::pin(write)).await?;
-        self.wrote(&key, &written.response.token);
-        Ok(written.response.existed)
-    }
-
-    /// Whether there was a value.
-    pub(super) async fn delete(&mut self, key: &Bytes) -> Result<bool, Error> {
-        let request = v1::DeleteRequest {
-            target: Some(v1::delete_request::Target::Key(key.clone())),
-            ..Default::default()
-        };
-        let operation = self.begin("/holdfast.v1.CacheService/Delete", &request)?;
-        let resp = self.resp.clone();
-        let write = resp.cache.delete(request, operation.call());
-        let written = operation.run(Box::pin(write)).await?;
-        self.wrote(key, &written.response.token);
-        Ok(written.response.existed)
-    }
-
-    /// Everything known of a key.
-    pub(super) async fn inspect(
-        &mut self,
-        key: &Bytes,
-        consistency: v1::Consistency,
-    ) -> Result<v1::InspectResponse, Error> {
-        let request = v1::InspectRequest {
-            key: key.clone(),
-            consistency: consistency.into(),
-            token: self.read_token(Some(slice::from_ref(key))),
-            ..Default::default()
-        };
-        let operation = self.begin("/holdfast.v1.CacheService/Inspect", &request)?;
-        let resp = self.resp.clone();
-        let read = resp.cache.inspect(request, operation.call());
-        operation.run(Box::pin(read)).await
-    }
-
-    pub(super) async fn scan(
-        &mut self,
-        request: v1::ScanRequest,
-    ) -> Result<(Vec<Bytes>, Bytes), Error> {
-        use futures::TryStreamExt as _;
-        let token = self.read_token(None);
-        let request = v1::ScanRequest { token, ..request };
-        let operation = self.begin("/holdfast.v1.CacheService/Scan", &request)?;
-        let resp = self.resp.clone();
-        let page = Box::pin(resp.cache.scan(request, operation.call()));
-        let mut messages = operation.run_stream(page).await?;
-        let (mut keys, mut next) = (Vec::new(), Bytes::new());
-        while let Some(message) = messages.try_next().await? {
-            keys.extend(message.entries.into_iter().map(|entry| entry.key));
-            next = message.next_cursor;
-        }
-        Ok((keys, next))
+        self.read_token.1.clone()
     }
 }
 
-/// Decodes a response's token without its watch positions, which RESP never uses.
-fn session_part(encoded: &[u8]) -> Token {
-    let full = Token::decode(encoded).ok().flatten().unwrap_or_default();
+fn add_result(total: &mut WriteResult, more: WriteResult) {
+    if let Ok(existed) = *total {
+        *total = more.map(|more| existed + more);
+    }
+}
+
+/// Returns a token without its watch positions, which RESP never uses.
+fn session_part(full: &Token) -> Token {
     let mut token = Token::new(full.epoch());
     for (shard, revision) in full.seen() {
         token.see(shard, revision);
     }
     token
-}
-
-/// Why a command has no answer.
-pub(super) enum Refused {
-    Arguments,
-    /// As Redis says it.
-    Said(&'static str),
-    Rules(Error),
-}
-
-impl From<Error> for Refused {
-    fn from(error: Error) -> Self {
-        Self::Rules(error)
-    }
-}
-
-impl Refused {
-    pub(super) const SYNTAX: Self = Self::Said("ERR syntax error");
-    pub(super) const NO_INTEGER: Self = Self::Said("ERR value is not an integer or out of range");
-
-    pub(super) fn said(self, name: &[u8]) -> Reply {
-        match self {
-            Self::Arguments => {
-                let name = String::from_utf8_lossy(name).to_lowercase();
-                Reply::error(format!(
-                    "ERR wrong number of arguments for '{name}' command"
-                ))
-            }
-            Self::Said(text) => Reply::error(text),
-            Self::Rules(error) => error.into(),
-        }
-    }
 }

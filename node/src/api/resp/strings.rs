@@ -4,17 +4,22 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use holdfast_proto::{
-    limits::BATCH_BYTES_MAX,
+    limits::{BATCH_BYTES_MAX, BATCH_KEYS_MAX},
     reason,
     v1::{self, batch_get_result},
 };
 
 use super::{
+    commands::{Command, WriteReply},
     keys::{Found, INVALID_EXPIRE, change, duration, end_at, ends_there, instant, integer},
-    reply::Reply,
-    session::{Expiry, Refused, Session},
+    reply::{Refused, Reply},
+    session::{Session, WriteResult},
 };
-use crate::error::{Code, Error};
+use crate::{
+    api::dispatch::value_len,
+    cache::Mutation,
+    error::{Code, Error},
+};
 
 /// What a value's end is.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -35,38 +40,76 @@ struct Options {
     gives_old: bool,
 }
 
-pub(super) async fn answer(
-    session: &mut Session,
-    name: &[u8],
-    words: &[Bytes],
-) -> Result<Reply, Refused> {
-    match (name, words) {
+/// Returns the command if it is one Get, or writes without reading.
+pub(super) fn batched(name: &[u8], words: &[Bytes]) -> Result<Option<Command>, Refused> {
+    let ok_or_null: WriteReply = |result| {
+        Ok(if is_stored(result)? {
+            Reply::OK
+        } else {
+            Reply::Null
+        })
+    };
+    let (key, value, options, reply): (_, _, _, WriteReply) = match (name, words) {
         (b"GET" | b"GETEX", [key]) => {
-            let request = v1::GetRequest {
-                key: key.clone(),
-                ..Default::default()
-            };
-            Ok(bulk(session.get(request).await?.value))
+            return Ok(Some(Command::get(key, |answer| bulk(answer.value))));
         }
         (b"STRLEN", [key]) => {
-            let value = session.look(key).await?.value;
-            Ok(Reply::count(value.map_or(0, |value| value.len())))
+            return Ok(Some(Command::look(key, |answer| {
+                Reply::count(value_len(&answer))
+            })));
         }
-        (b"MGET", [_, ..]) => mget(session, words).await,
-        (b"SET", [key, value, options @ ..]) => {
-            set(session, key, value, Options::parse(options)?).await
+        (b"MSET", [_, _, ..]) if words.len().is_multiple_of(2) => {
+            // The last value of a repeated key counts.
+            let values: BTreeMap<&Bytes, &Bytes> =
+                words.chunks(2).map(|pair| (&pair[0], &pair[1])).collect();
+            let sets = values.into_iter().map(|(key, value)| {
+                Mutation::Set(v1::SetRequest {
+                    key: key.clone(),
+                    value: value.clone(),
+                    ..Default::default()
+                })
+            });
+            return Ok(Some(Command::write(sets, ok_or_null)));
+        }
+        (b"SET", [key, value, options @ ..]) => (key, value, Options::parse(options)?, ok_or_null),
+        (b"SETEX" | b"PSETEX", [key, time, value]) => {
+            let life = Life::lasting(time, name == b"SETEX")?;
+            (key, value, Options::plain(life), ok_or_null)
         }
         (b"SETNX", [key, value]) => {
             let options = Options {
                 if_absent: true,
                 ..Options::plain(Life::Endless)
             };
-            let set = set(session, key, value, options).await?;
-            Ok(Reply::Integer(i64::from(set == Reply::OK)))
+            (key, value, options, |result| {
+                Ok(Reply::Integer(is_stored(result)?.into()))
+            })
         }
-        (b"SETEX" | b"PSETEX", [key, time, value]) => {
-            let life = Life::lasting(time, name == b"SETEX")?;
-            set(session, key, value, Options::plain(life)).await
+        _ => return Ok(None),
+    };
+    if options.if_present || options.gives_old || options.life == Life::KeepTtl {
+        return Ok(None);
+    }
+    let mut request = v1::SetRequest {
+        key: key.clone(),
+        value: value.clone(),
+        if_absent: options.if_absent,
+        ..Default::default()
+    };
+    options.life.of(&mut request)?;
+    Ok(Some(Command::write([Mutation::Set(request)], reply)))
+}
+
+/// Runs a command that [`batched`] does not return.
+pub(super) async fn answer(
+    session: &mut Session,
+    name: &[u8],
+    words: &[Bytes],
+) -> Result<Reply, Refused> {
+    match (name, words) {
+        (b"MGET", [_, ..]) => mget(session, words).await,
+        (b"SET", [key, value, options @ ..]) => {
+            set(session, key, value, Options::parse(options)?).await
         }
         (b"GETSET", [key, value]) => {
             let options = Options {
@@ -74,18 +117,6 @@ pub(super) async fn answer(
                 ..Options::plain(Life::Endless)
             };
             set(session, key, value, options).await
-        }
-        (b"MSET", [_, _, ..]) if words.len().is_multiple_of(2) => {
-            // Of a key that is there twice the last value counts.
-            let values: BTreeMap<&Bytes, &Bytes> =
-                words.chunks(2).map(|pair| (&pair[0], &pair[1])).collect();
-            let sets = values.into_iter().map(|(key, value)| v1::SetRequest {
-                key: key.clone(),
-                value: value.clone(),
-                ..Default::default()
-            });
-            session.set_all(sets.collect()).await?;
-            Ok(Reply::OK)
         }
         (b"GETDEL", [key]) => {
             // A Delete has no conditions; a value that is over at once has.
@@ -97,7 +128,7 @@ pub(super) async fn answer(
                 });
                 Ok((over, bulk(found.map(|found| found.value.clone()))))
             };
-            change(session, key, Expiry::Replace, over).await
+            change(session, key, Mutation::Set, over).await
         }
         (b"GETEX", [key, options @ ..]) => getex(session, key, options).await,
         (b"INCR" | b"DECR", [key]) => add(session, key, if name == b"INCR" { 1 } else { -1 }).await,
@@ -113,9 +144,17 @@ pub(super) async fn answer(
                 let length = Reply::count(request.value.len());
                 Ok((Some(request), length))
             };
-            change(session, key, Expiry::Keep, append).await
+            change(session, key, Mutation::SetKeepingTtl, append).await
         }
         _ => Err(Refused::Arguments),
+    }
+}
+
+/// Returns false if a conditional Set found another value.
+fn is_stored(result: WriteResult) -> Result<bool, Error> {
+    match result {
+        Err(error) if error.reason() == reason::VERSION_CONFLICT => Ok(false),
+        result => result.map(|_| true),
     }
 }
 
@@ -126,16 +165,24 @@ fn bulk(value: Option<Bytes>) -> Reply {
 /// Redis has no per-key errors, so a key is nil only if it has no value. Any other failure fails the
 /// whole command.
 async fn mget(session: &mut Session, keys: &[Bytes]) -> Result<Reply, Refused> {
-    let mut values = Vec::with_capacity(keys.len());
-    for (key, result) in keys.iter().zip(session.batch(keys.to_vec()).await?) {
-        values.push(match result.result {
-            Some(batch_get_result::Result::Answer(answer)) => bulk(answer.value),
-            Some(batch_get_result::Result::Error(error)) => {
-                confirm_absent(session, key, Error::from_key_error(error)).await?;
-                Reply::Null
-            }
-            None => return Err(Error::internal("MGET failed", "a key has no result").into()),
-        });
+    let (mut values, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+    for keys in keys.chunks(BATCH_KEYS_MAX) {
+        for (key, result) in keys.iter().zip(session.batch_get(keys).await?) {
+            values.push(match result.result {
+                Some(batch_get_result::Result::Answer(answer)) => {
+                    bytes += value_len(&answer);
+                    bulk(answer.value)
+                }
+                Some(batch_get_result::Result::Error(error)) => {
+                    confirm_absent(session, key, Error::from_key_error(error)).await?;
+                    Reply::Null
+                }
+                None => return Err(Error::internal("MGET failed", "a key has no result").into()),
+            });
+        }
+        if bytes > BATCH_BYTES_MAX {
+            return Err(mget_too_large().into());
+        }
     }
     Ok(Reply::Array(values))
 }
@@ -143,10 +190,7 @@ async fn mget(session: &mut Session, keys: &[Bytes]) -> Result<Reply, Refused> {
 /// Succeeds if a key whose read failed with `error` has no value, as after a failed fetch on a miss.
 async fn confirm_absent(session: &mut Session, key: &Bytes, error: Error) -> Result<(), Error> {
     match (error.reason(), error.code()) {
-        (reason::TOO_LARGE, _) => Err(Error::too_large(
-            "MGET",
-            format_args!("the values exceed {BATCH_BYTES_MAX} bytes; request fewer keys"),
-        )),
+        (reason::TOO_LARGE, _) => Err(mget_too_large()),
         // An empty or overlong key cannot be stored.
         (reason::INVALID_FIELD, _) => Ok(()),
         (_, Code::PermissionDenied | Code::Unauthenticated) => Err(error),
@@ -157,6 +201,12 @@ async fn confirm_absent(session: &mut Session, key: &Bytes, error: Error) -> Res
     }
 }
 
+fn mget_too_large() -> Error {
+    let message = format!("the values exceed {BATCH_BYTES_MAX} bytes; request fewer keys");
+    Error::too_large("MGET", message)
+}
+
+/// Runs a SET that depends on the current value.
 async fn set(
     session: &mut Session,
     key: &Bytes,
@@ -174,18 +224,6 @@ async fn set(
         ..Default::default()
     };
     life.of(&mut request)?;
-    if !(if_present || gives_old || life == Life::KeepTtl) {
-        let request = v1::SetRequest {
-            key: key.clone(),
-            if_absent,
-            ..request
-        };
-        return match session.set(request).await {
-            Ok(()) => Ok(Reply::OK),
-            Err(error) if error.reason() == reason::VERSION_CONFLICT => Ok(Reply::Null),
-            Err(error) => Err(error.into()),
-        };
-    }
     let decide = |found: Option<&Found>| {
         let is_wanted = if found.is_some() {
             !if_absent
@@ -207,9 +245,9 @@ async fn set(
         Ok((is_wanted.then_some(request), reply))
     };
     let expiry = if life == Life::KeepTtl {
-        Expiry::Keep
+        Mutation::SetKeepingTtl
     } else {
-        Expiry::Replace
+        Mutation::Set
     };
     change(session, key, expiry, decide).await
 }
@@ -237,7 +275,7 @@ async fn getex(session: &mut Session, key: &Bytes, options: &[Bytes]) -> Result<
         life.of(&mut same)?;
         Ok((Some(same), Reply::Bulk(found.value.clone())))
     };
-    change(session, key, Expiry::Replace, decide).await
+    change(session, key, Mutation::Set, decide).await
 }
 
 async fn add(session: &mut Session, key: &Bytes, by: i64) -> Result<Reply, Refused> {
@@ -249,7 +287,7 @@ async fn add(session: &mut Session, key: &Bytes, by: i64) -> Result<Reply, Refus
         request.value = sum.to_string().into();
         Ok((Some(request), Reply::Integer(sum)))
     };
-    change(session, key, Expiry::Keep, decide).await
+    change(session, key, Mutation::SetKeepingTtl, decide).await
 }
 
 impl Life {

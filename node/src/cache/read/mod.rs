@@ -1,12 +1,432 @@
-//! Reads: Get, BatchGet, Scan and Inspect.
+//! The read path. Every Get and BatchGet is a batch of keys that passes through two stages:
+//!
+//! ```text
+//! lookup (synchronous)   memory ─► ready
+//!                           └────► pending: consistency ─► disk ─► upstream
+//! resume (asynchronous)                     └─► leader
+//! ```
+//! A pending key continues from the stage at which it stopped, so it is validated and counted once.
+//! This file has the first stage, and `resume` has the second.
 
-pub(crate) mod answer;
-pub(crate) mod batch;
-pub(crate) mod forward;
-pub(crate) mod get;
-pub(crate) mod inspect;
-pub(crate) mod lookup;
-pub(crate) mod options;
+pub(super) mod answer;
+mod batch_get;
+mod forward;
+mod freshness;
+mod inspect;
+pub(super) mod options;
 pub(crate) mod provenance;
-pub(crate) mod scan;
-pub(crate) mod wait;
+mod resume;
+pub(super) mod scan;
+mod wait;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use holdfast_proto::{Key, Revision, ShardId, Token, timeline::Millis, v1};
+use holdfast_raft::{InMemory, Replica, Seen, Standing};
+
+use self::{
+    options::{ConsistencyParams, FetchOptions, ReadOptions},
+    provenance::{ForwardReason, Provenance},
+    wait::Wait,
+};
+use super::{Cache, lease, with_other};
+use crate::{error::Error, policy::rules::Rules, request::Call};
+
+/// Reads that arrive together. They share one set of policies, and one position in each shard.
+pub(crate) struct ReadBatch {
+    rules: Arc<Rules>,
+    /// The options of the latest read. Consecutive reads mostly have the same session token.
+    options: ReadOptions,
+    /// The revisions of all shards before the first lookup.
+    revisions: Vec<(ShardId, Revision)>,
+    shards: Vec<ShardRead>,
+}
+
+/// The result of the first stage for one Get.
+pub(crate) enum Lookup {
+    Ready(v1::Answer),
+    Pending(PendingRead),
+}
+
+/// A Get that memory cannot answer. [`Cache::resume_get`] continues it.
+pub(crate) enum PendingRead {
+    /// A batch of one.
+    Key(Box<ReadBatch>),
+    /// A Get with `lease`, which may have to write to the log.
+    Lease,
+}
+
+/// The part of a batch that belongs to one shard.
+struct ShardRead {
+    replica: Arc<Replica>,
+    /// Taken before the first lookup, so that a response claims no more than its answers reflect.
+    standing: Standing,
+    now: Millis,
+    /// Whether the leader has other policies than this node. Computed on first use.
+    leader_policies_differ: Option<bool>,
+    pending: Vec<PendingKey>,
+    /// How many keys this replica answers itself.
+    local_keys: usize,
+    /// The replica is behind, and the request accepts that.
+    is_behind: bool,
+    /// The positions of the responses that the leader gave instead.
+    forwarded: Vec<(v1::Replica, Token)>,
+    /// Why neither this replica nor the leader could be read.
+    failure: Option<Error>,
+}
+
+struct PendingKey {
+    /// The key's index in its request.
+    index: usize,
+    key: Key,
+    stage: Stage,
+}
+
+/// What a pending key waits for next.
+enum Stage {
+    /// The replica has to catch up or confirm that it is current.
+    Consistency,
+    /// The entry is on disk, or newer than the batch's position.
+    Storage,
+    Upstream(Box<Wait>, ForwardReason),
+}
+
+impl Cache {
+    pub async fn get(
+        &self,
+        request: v1::GetRequest,
+        call: &Call,
+    ) -> Result<v1::GetResponse, Error> {
+        Ok(self.get_with_provenance(request, call).await?.0)
+    }
+
+    /// Reads like [`Self::get`], and also reports whether the read went to the upstream.
+    pub(crate) async fn get_with_provenance(
+        &self,
+        request: v1::GetRequest,
+        call: &Call,
+    ) -> Result<(v1::GetResponse, Provenance), Error> {
+        let mut batch = self.read_batch();
+        match self.lookup_get(&mut batch, &request)? {
+            Lookup::Ready(answer) => Ok((self.get_response(&batch, answer)?, Provenance::Cache)),
+            Lookup::Pending(read) => Box::pin(self.resume_get(read, &request, call)).await,
+        }
+    }
+
+    pub(crate) fn read_batch(&self) -> ReadBatch {
+        ReadBatch {
+            rules: self.rules.load_full(),
+            options: ReadOptions::default(),
+            revisions: self.shard_revisions(),
+            shards: Vec::new(),
+        }
+    }
+
+    /// Validates a Get and looks it up in memory.
+    #[inline]
+    pub(crate) fn lookup_get(
+        &self,
+        batch: &mut ReadBatch,
+        request: &v1::GetRequest,
+    ) -> Result<Lookup, Error> {
+        if request.lease {
+            return Ok(Lookup::Pending(PendingRead::Lease));
+        }
+        let key = batch.validate(request)?;
+        let answer = self.lookup(batch, 0, key, false)?;
+        Ok(batch.finish_get(answer, request))
+    }
+
+    /// Returns the answer for `key`, or leaves the key pending in its shard. `is_confirmed` means that
+    /// a ReadIndex round has already met the consistency requirement.
+    #[inline]
+    fn lookup(
+        &self,
+        batch: &mut ReadBatch,
+        index: usize,
+        key: Key,
+        is_confirmed: bool,
+    ) -> Result<Option<v1::Answer>, Error> {
+        let replica = self.replica_of(&key)?;
+        let is_same = |shard: &ShardRead| Arc::ptr_eq(&shard.replica, replica);
+        let shard = match batch.shards.iter().position(is_same) {
+            Some(known) => &mut batch.shards[known],
+            None => batch.shards.push_mut(ShardRead::new(replica.clone())),
+        };
+        let required = if is_confirmed {
+            &Seen::Anything
+        } else {
+            &batch.options.seen
+        };
+        let (rules, fetch) = (&*batch.rules, &batch.options.demand);
+        let evaluated = if shard.meets(required) {
+            match replica.read_in_memory(&key) {
+                // Raising the shared position for a newer entry would skip changes to other keys.
+                InMemory::Found(view) if view.version() <= shard.standing.revision => {
+                    self.evaluate(shard, rules, fetch, &key, Some(view))
+                }
+                InMemory::Absent => self.evaluate(shard, rules, fetch, &key, None),
+                InMemory::Found(_) | InMemory::Unknown => Err(Stage::Storage),
+            }
+        } else {
+            Err(Stage::Consistency)
+        };
+        match evaluated {
+            Ok(answer) => Ok(Some(answer)),
+            Err(stage) => {
+                shard.pending.push(PendingKey { index, key, stage });
+                Ok(None)
+            }
+        }
+    }
+
+    /// Builds the response to a Get from its answer and its batch.
+    pub(crate) fn get_response(
+        &self,
+        batch: &ReadBatch,
+        answer: v1::Answer,
+    ) -> Result<v1::GetResponse, Error> {
+        let (replica, token) = self.batch_position(batch)?;
+        Ok(v1::GetResponse {
+            answer: Some(answer),
+            replica: Some(replica),
+            token,
+            lease: None,
+        })
+    }
+
+    /// Returns the replica and the session token for the answers so far. Fails if no shard could be read.
+    pub(crate) fn batch_position(&self, batch: &ReadBatch) -> Result<(v1::Replica, Bytes), Error> {
+        let shards = || batch.shards.iter();
+        let local = shards().filter(|shard| shard.local_keys > 0);
+        let mut local: Vec<_> = local
+            .map(|shard| (&*shard.replica, shard.standing))
+            .collect();
+        let mut forwarded = shards().flat_map(|shard| &shard.forwarded).peekable();
+        if local.is_empty() && forwarded.peek().is_none() {
+            if let Some(error) = shards().find_map(|shard| shard.failure.clone()) {
+                return Err(error);
+            }
+            let first = self.replicas.replicas().next();
+            local.extend(first.map(|first| (&**first, first.standing())));
+        }
+        let (mut position, mut token) = self.position(&*self.peers()?, &local);
+        position.stale = shards().any(|shard| shard.is_behind);
+        if let Some((leader, _)) = forwarded.peek().filter(|_| local.is_empty()) {
+            position = leader.clone();
+        }
+        for (leader, seen) in forwarded {
+            position = with_other(position, leader);
+            token.merge(seen);
+            // The leader may have answered some keys of a shard at a later revision than the others.
+            for (replica, standing) in &local {
+                token.set_watch_start(replica.shard(), standing.revision);
+            }
+        }
+        Ok((position, token.with_other_shards(&batch.revisions).encode()))
+    }
+}
+
+impl ReadBatch {
+    /// Returns the key of a Get, and makes its options the batch's.
+    #[inline]
+    fn validate(&mut self, request: &v1::GetRequest) -> Result<Key, Error> {
+        lease::check_without(request)?;
+        let fetch = FetchOptions::of(request)?;
+        let key = Key::new(request.key.clone()).map_err(|invalid| Error::key("key", invalid))?;
+        if !self.options.level.is_of(request) {
+            self.set_options(ReadOptions::parse(ConsistencyParams::of(request))?);
+        }
+        self.options.demand = fetch.check()?;
+        Ok(key)
+    }
+
+    fn set_options(&mut self, options: ReadOptions) {
+        if Token::is_from_older_near_cache(&options.level.token) {
+            self.revisions.clear();
+        }
+        self.options = options;
+    }
+
+    /// Completes the first stage of a Get. A pending key moves to a batch of its own, so that it
+    /// delays no other Get.
+    #[inline]
+    fn finish_get(&mut self, answer: Option<v1::Answer>, request: &v1::GetRequest) -> Lookup {
+        if let Some(mut answer) = answer {
+            omit_known_value(&mut answer, request);
+            return Lookup::Ready(answer);
+        }
+        let waiting = self
+            .shards
+            .iter_mut()
+            .filter(|shard| !shard.pending.is_empty());
+        Lookup::Pending(PendingRead::Key(Box::new(Self {
+            shards: waiting.map(ShardRead::split_pending).collect(),
+            rules: self.rules.clone(),
+            options: self.options.clone(),
+            revisions: self.revisions.clone(),
+        })))
+    }
+}
+
+impl PendingRead {
+    /// Returns whether the read waits for a ReadIndex round.
+    pub(crate) fn needs_read_index(&self) -> bool {
+        matches!(self, Self::Key(batch) if batch.options.seen == Seen::Everything)
+            && self
+                .pending()
+                .all(|key| matches!(key.stage, Stage::Consistency))
+    }
+
+    /// Returns whether the read waits only for a fetch.
+    pub(crate) fn needs_upstream(&self) -> bool {
+        self.pending()
+            .any(|key| matches!(key.stage, Stage::Upstream(..)))
+    }
+
+    fn shards(&self) -> &[ShardRead] {
+        match self {
+            Self::Key(batch) => &batch.shards,
+            Self::Lease => &[],
+        }
+    }
+
+    fn pending(&self) -> impl Iterator<Item = &PendingKey> {
+        self.shards().iter().flat_map(|shard| &shard.pending)
+    }
+}
+
+impl ShardRead {
+    fn new(replica: Arc<Replica>) -> Self {
+        Self::at(replica.standing(), replica.now(), replica)
+    }
+
+    fn at(standing: Standing, now: Millis, replica: Arc<Replica>) -> Self {
+        Self {
+            replica,
+            standing,
+            now,
+            leader_policies_differ: None,
+            pending: Vec::new(),
+            local_keys: 0,
+            is_behind: false,
+            forwarded: Vec::new(),
+            failure: None,
+        }
+    }
+
+    /// Returns whether the replica meets a requirement, at the position that the response will report.
+    #[inline]
+    fn meets(&self, required: &Seen) -> bool {
+        let is_within = |bound| {
+            let current_at = self.standing.current_at;
+            current_at.is_some_and(|at| self.replica.lag_since(at) <= bound)
+        };
+        self.replica.has_seen(required)
+            && !matches!(required, Seen::Within(bound) if !is_within(*bound))
+    }
+
+    /// Moves the pending keys into a new part at the same position.
+    fn split_pending(&mut self) -> Self {
+        let pending = std::mem::take(&mut self.pending);
+        let is_evaluated = |key: &&PendingKey| matches!(key.stage, Stage::Upstream(..));
+        let local_keys = pending.iter().filter(is_evaluated).count();
+        self.local_keys -= local_keys;
+        Self {
+            pending,
+            local_keys,
+            ..Self::at(self.standing, self.now, self.replica.clone())
+        }
+    }
+}
+
+#[inline]
+fn omit_known_value(answer: &mut v1::Answer, request: &v1::GetRequest) {
+    if answer.stored && request.if_version_not == Some(answer.version) {
+        answer.value = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::v1::{Consistency, GetRequest};
+
+    use super::*;
+    use crate::error::Code;
+
+    fn check(request: GetRequest) -> Result<Key, Error> {
+        let mut batch = ReadBatch {
+            rules: Arc::default(),
+            options: ReadOptions::default(),
+            revisions: Vec::new(),
+            shards: Vec::new(),
+        };
+        batch.validate(&request)
+    }
+
+    fn wrong(change: impl FnOnce(&mut GetRequest)) -> (Code, String) {
+        let mut request = GetRequest {
+            key: "k".into(),
+            ..Default::default()
+        };
+        change(&mut request);
+        let error = check(request).err().unwrap();
+        (error.code(), error.metadata("field").unwrap().to_owned())
+    }
+
+    #[test]
+    fn a_mistake_names_its_field() {
+        assert_eq!(
+            wrong(|get| get.key.clear()),
+            (Code::InvalidArgument, "key".into())
+        );
+        assert_eq!(
+            wrong(|get| get.key = vec![b'k'; 1025].into()),
+            (Code::InvalidArgument, "key".into())
+        );
+        assert_eq!(
+            wrong(|get| get.consistency = 17),
+            (Code::InvalidArgument, "consistency".into())
+        );
+        assert_eq!(
+            wrong(|get| get.consistency = Consistency::Bounded.into()),
+            (Code::InvalidArgument, "max_staleness".into())
+        );
+        assert_eq!(
+            wrong(|get| get.on_behind = 3),
+            (Code::InvalidArgument, "on_behind".into())
+        );
+        assert_eq!(
+            wrong(|get| get.token = "?".into()),
+            (Code::InvalidArgument, "token".into())
+        );
+        assert_eq!(
+            wrong(|get| (get.only_if_cached, get.no_cache) = (true, true)),
+            (Code::InvalidArgument, "no_cache".into())
+        );
+        let negative = prost_types::Duration {
+            seconds: -1,
+            nanos: 0,
+        };
+        assert_eq!(
+            wrong(|get| get.max_age = Some(negative)),
+            (Code::InvalidArgument, "max_age".into())
+        );
+        assert_eq!(
+            wrong(|get| get.fetch_on_miss = 7),
+            (Code::InvalidArgument, "fetch_on_miss".into())
+        );
+    }
+
+    #[test]
+    fn a_key_and_nothing_else_is_enough() {
+        assert!(
+            check(GetRequest {
+                key: "k".into(),
+                ..Default::default()
+            })
+            .is_ok()
+        );
+    }
+}

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use holdfast_proto::{
     Token,
     timeline::Millis,
-    v1::{Consistency, FetchOnMiss, OnBehind},
+    v1::{self, Consistency, FetchOnMiss, OnBehind},
 };
 use holdfast_raft::{Seen, View};
 
@@ -48,7 +48,51 @@ pub(crate) struct FetchOptions {
     pub(crate) fetch_on_miss: FetchOnMiss,
 }
 
+impl Default for ReadOptions {
+    /// Returns the options of a request that sets none.
+    fn default() -> Self {
+        Self {
+            seen: Seen::Anything,
+            serves_behind: false,
+            level: ConsistencyParams::default(),
+            demand: FetchOptions::default(),
+        }
+    }
+}
+
+impl ConsistencyParams {
+    pub(super) fn of(request: &v1::GetRequest) -> Self {
+        Self {
+            consistency: request.consistency,
+            token: request.token.clone(),
+            max_staleness: request.max_staleness,
+            on_behind: request.on_behind,
+        }
+    }
+
+    /// Returns whether `request` has these parameters.
+    #[inline]
+    pub(super) fn is_of(&self, request: &v1::GetRequest) -> bool {
+        self.consistency == request.consistency
+            && self.on_behind == request.on_behind
+            && self.max_staleness == request.max_staleness
+            && self.token == request.token
+    }
+}
+
 impl FetchOptions {
+    #[inline]
+    pub(super) fn of(request: &v1::GetRequest) -> Result<Self, Error> {
+        let max_age = request.max_age.map(|max_age| millis("max_age", max_age));
+        Ok(Self {
+            max_age: max_age.transpose()?,
+            only_if_cached: request.only_if_cached,
+            no_cache: request.no_cache,
+            fetch_on_miss: FetchOnMiss::try_from(request.fetch_on_miss)
+                .map_err(|_| Error::field("fetch_on_miss", "unknown enum value"))?,
+        })
+    }
+
     pub(crate) fn check(self) -> Result<Self, Error> {
         match self.only_if_cached && self.no_cache {
             true => Err(Error::field(

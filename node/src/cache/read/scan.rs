@@ -209,7 +209,9 @@ impl Page {
             self.left -= 1;
             let shown = self.shards[shard].ahead.pop_front();
             if let Some((key, view)) = &shown {
-                self.shards[shard].concurrent.record(key, view.version());
+                self.shards[shard]
+                    .concurrent
+                    .record(key.as_bytes(), view.version());
             }
             self.last_shown = shown.map(|(key, _)| key);
             self.has_moved = true;

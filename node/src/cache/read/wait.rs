@@ -57,30 +57,18 @@ pub(crate) enum Waited {
     NoUpstream,
 }
 
-/// What a read waits for.
-pub(crate) enum Wait<'p> {
-    /// Nothing is stored.
-    ForValue { policy: &'p Policy },
-    /// A better value than this one, for a moment.
-    Softly {
-        live: View,
-        policy: &'p Policy,
-        leave: SoftWait,
-    },
-    /// What the upstream says now, and nothing else.
-    Anew {
-        live: Option<View>,
-        policy: &'p Policy,
-    },
-    /// What the upstream says now, else what is stored.
-    NetworkFirst {
-        live: Option<View>,
-        policy: &'p Policy,
-    },
-    /// The revalidation of a stale value that may be served only if the upstream fails.
-    Revalidation { live: View, policy: &'p Policy },
-    /// By the rules here there is no upstream.
-    NoPolicy,
+/// Why a read waits for the upstream, with the value that is stored meanwhile.
+pub(super) enum Wait {
+    /// No value can be served.
+    Miss,
+    /// The value is past `stale_while_revalidate`. It is served if the fetch is slow.
+    SoftTimeout(View, SoftWait),
+    /// The request rules out the stored value.
+    Refetch(Option<View>),
+    /// The policy asks the upstream first, and falls back to the stored value.
+    NetworkFirst(Option<View>),
+    /// The stale value may be served only if the upstream fails.
+    Revalidation(View),
 }
 
 /// What a reader wants who waits for a fetch.
@@ -99,15 +87,19 @@ impl Cache {
         waiting_for(why)
     }
 
-    pub(crate) async fn wait(&self, asked: KeyRead<'_>, wait: Wait<'_>) -> Result<Waited, Error> {
+    pub(super) async fn wait(
+        &self,
+        asked: KeyRead<'_>,
+        wait: Wait,
+        policy: Option<&Policy>,
+    ) -> Result<Waited, Error> {
+        let Some(policy) = policy else {
+            return self.ask_other_rules(asked).await;
+        };
         match wait {
-            Wait::ForValue { policy } => self.wait_for_value(asked, policy).await,
-            Wait::Softly {
-                live,
-                policy,
-                leave,
-            } => self.wait_softly(asked, live, policy, leave).await,
-            Wait::Anew { live, policy } => {
+            Wait::Miss => self.wait_for_value(asked, policy).await,
+            Wait::SoftTimeout(live, permit) => self.wait_softly(asked, live, policy, permit).await,
+            Wait::Refetch(live) => {
                 let wanted = Wanted {
                     need: Need::Anew,
                     known: live,
@@ -115,16 +107,11 @@ impl Cache {
                 };
                 self.wait_for(asked, policy, &wanted).await
             }
-            Wait::NetworkFirst { live, policy } => {
-                self.fetch_or_fall_back(asked, live, policy).await
-            }
-            Wait::Revalidation { live, .. } if asked.replica.leader().is_none() => {
+            Wait::NetworkFirst(live) => self.fetch_or_fall_back(asked, live, policy).await,
+            Wait::Revalidation(live) if asked.replica.leader().is_none() => {
                 Ok(Waited::Stored(live, FetchStatus::Skipped))
             }
-            Wait::Revalidation { live, policy } => {
-                self.fetch_or_fall_back(asked, Some(live), policy).await
-            }
-            Wait::NoPolicy => self.ask_other_rules(asked).await,
+            Wait::Revalidation(live) => self.fetch_or_fall_back(asked, Some(live), policy).await,
         }
     }
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use holdfast_proto::{Key, Revision, ShardId, Token};
+use holdfast_proto::{Revision, ShardId, Token};
 use holdfast_raft::{Change, Replica, What};
 
 use crate::cache::Cache;
@@ -36,14 +36,6 @@ impl Cache {
             (shard, replica.visible().max(self.acknowledged.get(shard)))
         });
         revisions.collect()
-    }
-
-    /// Like [`Self::shard_revisions`], for a Get that carries the token `session`.
-    pub(crate) fn shard_revisions_for(&self, session: &[u8]) -> Vec<(ShardId, Revision)> {
-        if Token::is_from_older_near_cache(session) {
-            return Vec::new();
-        }
-        self.shard_revisions()
     }
 
     /// Returns a token that requires `version` of `key`.
@@ -84,9 +76,9 @@ impl ConcurrentWrites {
     }
 
     /// Records an entry of the response.
-    pub(crate) fn record(&mut self, key: &Key, version: Revision) {
+    pub(crate) fn record(&mut self, key: &Bytes, version: Revision) {
         if version > self.start {
-            self.versions.insert(key.as_bytes().clone(), version);
+            self.versions.insert(key.clone(), version);
         }
     }
 

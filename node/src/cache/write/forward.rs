@@ -1,10 +1,11 @@
-//! A Set whose key another node leads, and judges by policies of its own: that node forms it.
+//! Forwards Sets to a leader whose policies differ from this node's, as during a rolling change of the
+//! configuration. The leader's policies then decide the value's times and its size limit.
 
-use std::sync::Arc;
+use futures::future::join_all;
+use holdfast_proto::{Token, peer::ForwardSetRequest, reason, v1};
+use holdfast_raft::{CallError, Deadline, Leader, Replica};
 
-use holdfast_proto::{Key, peer::ForwardSetRequest, reason, v1};
-use holdfast_raft::{CallError, Leader, Replica};
-
+use super::{Mutation, WriteOrder, Written, only};
 use crate::{
     cache::{Acknowledged, Cache},
     error::{Error, error_of},
@@ -13,38 +14,82 @@ use crate::{
 };
 
 impl Cache {
-    /// Lets the leader of the key form the Set and write it, if it is another node that is known to
-    /// have other policies; `None` if this node forms it.
-    pub(crate) async fn set_by_leader(
+    /// Commits a Set that another node forwarded. It is not forwarded again.
+    pub(crate) async fn set_for_peer(
         &self,
-        request: &v1::SetRequest,
-        rules: &Rules,
+        request: v1::SetRequest,
         call: &Call,
-    ) -> Result<Option<Acknowledged<v1::SetResponse>>, Error> {
-        let mut last = None;
-        // Whoever is no leader any more, or not reached, did not apply it: the next one judges.
-        while let Some((replica, leader)) = self.judge_of(request, rules) {
-            if let Some(error) = last.take_if(|_| call.deadline.has_passed()) {
-                return Err(error);
-            }
-            // Boxed, so that the usual Set does not carry its size.
-            match Box::pin(self.forward_set(&replica, leader, request, call)).await {
-                Err(error) if error.is_not_applied() && error.reason() == reason::NO_LEADER => {
-                    last = Some(error);
-                    replica.next_leader(&call.deadline).await;
-                }
-                outcome => return outcome.map(Some),
-            }
+    ) -> Result<v1::SetResponse, Error> {
+        let replica = self.replicas.of_key(&request.key);
+        if replica.is_none_or(|replica| replica.leads().is_none()) {
+            return Err(Error::no_leader().not_applied());
         }
-        Ok(None)
+        let rules = self.rules.load_full();
+        let results = self.commit(vec![Mutation::Set(request)], &rules, &call.deadline);
+        only(results.await).map(|written| Acknowledged::<v1::SetResponse>::from(written).response)
     }
 
-    /// Another node that leads the key and is known to have other policies.
-    fn judge_of(&self, request: &v1::SetRequest, rules: &Rules) -> Option<(Arc<Replica>, Leader)> {
-        let key = Key::new(request.key.clone()).ok()?;
-        let replica = self.replica_of(&key).ok()?;
-        let leader = self.refresher.judged_by(replica, rules)?;
-        Some((replica.clone(), leader))
+    /// Returns whether one of the mutations is a Set that must be forwarded.
+    pub(super) fn needs_leader_policies(&self, mutations: &[Mutation], rules: &Rules) -> bool {
+        let mut checked = Vec::new();
+        mutations.iter().any(|mutation| {
+            let Mutation::Set(set) = mutation else {
+                return false;
+            };
+            let replica = self.replicas.of_key(&set.key);
+            let Some(replica) = replica.filter(|replica| !checked.contains(&replica.shard()))
+            else {
+                return false;
+            };
+            checked.push(replica.shard());
+            self.leader_policies_differ(replica, rules)
+        })
+    }
+
+    /// Writes each mutation separately, because the forwarding RPC takes one Set.
+    pub(super) async fn write_each(
+        &self,
+        mutations: Vec<Mutation>,
+        order: WriteOrder,
+        rules: &Rules,
+        deadline: &Deadline,
+    ) -> Vec<Result<Written, Error>> {
+        let mut writes = Vec::with_capacity(mutations.len());
+        for mutation in mutations {
+            writes.push(Box::pin(self.write_or_forward(mutation, rules, deadline)));
+        }
+        if order == WriteOrder::Any {
+            return join_all(writes).await;
+        }
+        let mut results = Vec::with_capacity(writes.len());
+        for write in writes {
+            results.push(write.await);
+        }
+        results
+    }
+
+    async fn write_or_forward(
+        &self,
+        mutation: Mutation,
+        rules: &Rules,
+        deadline: &Deadline,
+    ) -> Result<Written, Error> {
+        while let Mutation::Set(request) = &mutation
+            && let Some(replica) = self.replicas.of_key(&request.key)
+            && let Some(leader) = self.refresher.judged_by(replica, rules)
+        {
+            match self.forward_set(replica, leader, request, deadline).await {
+                // The node was unreachable or no longer leads, so the next leader decides.
+                Err(error) if error.is_not_applied() && error.reason() == reason::NO_LEADER => {
+                    replica.next_leader(deadline).await;
+                    if deadline.has_passed() {
+                        return Err(error);
+                    }
+                }
+                result => return result,
+            }
+        }
+        only(self.commit(vec![mutation], rules, deadline).await)
     }
 
     async fn forward_set(
@@ -52,15 +97,15 @@ impl Cache {
         replica: &Replica,
         leader: Leader,
         request: &v1::SetRequest,
-        call: &Call,
-    ) -> Result<Acknowledged<v1::SetResponse>, Error> {
+        deadline: &Deadline,
+    ) -> Result<Written, Error> {
         let peers = self.peers().map_err(Error::not_applied)?;
-        let question = ForwardSetRequest {
+        let forwarded = ForwardSetRequest {
             header: None,
             set: Some(request.clone()),
         };
         let header = replica.header(leader.id);
-        let answered = peers.call(header, &call.deadline, question).await;
+        let answered = peers.call(header, deadline, forwarded).await;
         let response = answered.map_err(|error| match error {
             CallError::NeverSent(_) => Error::no_leader().not_applied(),
             CallError::Refused(status) => {
@@ -76,8 +121,15 @@ impl Cache {
             )
             .maybe_applied()
         })?;
-        Ok(Acknowledged {
-            response,
+        let token = Token::decode(&response.token);
+        Ok(Written {
+            revision: response.version,
+            // A Set's response does not report it.
+            existed: false,
+            replica: response.replica.unwrap_or_default(),
+            token: token
+                .map_err(|invalid| Error::from(invalid).maybe_applied())?
+                .unwrap_or_default(),
             leader: self.leader_elsewhere(replica),
         })
     }

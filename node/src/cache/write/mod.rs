@@ -1,317 +1,259 @@
-//! The mutations, Set, Touch, Delete and Invalidate: a checked request goes to the leader as one command,
-//! and its outcome becomes an answer.
+//! The write path. Every Set, Touch, Delete and Invalidate is part of a batch, which is validated,
+//! split by shard, and committed as one log entry per shard. The writes to one shard keep their order.
 
-pub(crate) mod batch;
-pub(crate) mod forward;
-pub(crate) mod set;
+mod forward;
+mod mutation;
+pub(super) mod set;
 
 use std::sync::Arc;
 
 use futures::future::join_all;
 use holdfast_proto::{
-    Key, Revision, Token,
+    Key, Revision, ShardId,
     limits::CLIENT_ID_BYTES,
     peer::{AddBarrier, Delete, Invalidate, Outcome, Rejected, command::Op, outcome},
     reason, v1,
 };
-use holdfast_raft::{Deadline, Peers, Replica};
+use holdfast_raft::{Deadline, Peers, Replica, WriteError};
 use tracing::Instrument as _;
 
+pub(crate) use self::mutation::{Mutation, Written};
 use self::set::{CheckedSet, CheckedTouch};
-use super::{Acknowledged, Cache, with_other};
+use super::{Acknowledged, Cache, UNDERSTOOD_WITHIN, target::Target, with_other};
 use crate::{
-    cache::target::Target,
     error::Error,
     policy::rules::Rules,
     request::{Call, waiting_for},
 };
 
-/// What a command that counts came to.
-pub(super) struct Written {
-    pub(super) revision: Revision,
-    pub(super) existed: bool,
-    pub(super) replica: v1::Replica,
-    pub(super) token: Token,
-    pub(super) leader: Option<String>,
+/// Whether the client depends on the order of a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteOrder {
+    Any,
+    Sequential,
 }
 
-impl Written {
-    fn into_set_response(self) -> Acknowledged<v1::SetResponse> {
-        Acknowledged {
-            response: v1::SetResponse {
-                version: self.revision,
-                replica: Some(self.replica),
-                token: self.token.encode(),
-            },
-            leader: self.leader,
-        }
-    }
+/// The commands of a batch, by shard.
+#[derive(Default)]
+struct WritePlan {
+    shards: Vec<ShardWrites>,
+    /// Invalidated keys that have an upstream, after their index in the batch.
+    refreshes: Vec<(usize, Key)>,
 }
 
-/// What an outcome says.
+struct ShardWrites {
+    replica: Arc<Replica>,
+    /// The index in the batch of each command.
+    indexes: Vec<usize>,
+    commands: Vec<(Op, Option<v1::RequestId>)>,
+}
+
+/// The outcome of a command that was applied.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Done {
-    pub(super) revision: Revision,
+struct Done {
+    revision: Revision,
     existed: bool,
 }
 
 impl Cache {
-    /// Replaces a key's value, times and tags, by the policies of whoever leads the key: a node that
-    /// is known to have others lets the leader form it.
+    /// Replaces a key's value, times and tags, by the policies of the key's leader.
     pub async fn set(
         &self,
         request: v1::SetRequest,
         call: &Call,
     ) -> Result<Acknowledged<v1::SetResponse>, Error> {
-        let rules = self.rules.load_full();
-        match self.set_by_leader(&request, &rules, call).await? {
-            Some(acknowledged) => Ok(acknowledged),
-            None => self.set_here(request, &rules, call).await,
-        }
+        self.write_one(Mutation::Set(request), call).await
     }
 
-    /// Replaces a key's value but keeps the expiry it has when the write is applied. The request's own
-    /// times are used for an absent key, and below feature level 8.
-    pub(crate) async fn set_keeping_ttl(
-        &self,
-        request: v1::SetRequest,
-        call: &Call,
-    ) -> Result<Acknowledged<v1::SetResponse>, Error> {
-        let formed = self.form_set(request, &self.rules.load_full());
-        let (replica, mut op, request_id) = formed.map_err(Error::not_applied)?;
-        if let Op::Set(set) = &mut op {
-            set.keep_ttl = true;
-        }
-        let written = self.write_to(replica, op, request_id, &call.deadline);
-        written.await.map(Written::into_set_response)
-    }
-
-    /// A Set that a peer lets this node judge, as the leader of its key.
-    pub(crate) async fn set_for_peer(
-        &self,
-        request: v1::SetRequest,
-        call: &Call,
-    ) -> Result<v1::SetResponse, Error> {
-        let leads = Key::new(request.key.clone()).is_ok_and(|key| {
-            self.replica_of(&key)
-                .is_ok_and(|replica| replica.leads().is_some())
-        });
-        if !leads {
-            return Err(Error::no_leader().not_applied());
-        }
-        let rules = self.rules.load_full();
-        let acknowledged = self.set_here(request, &rules, call).await?;
-        Ok(acknowledged.response)
-    }
-
-    /// The command that a Set is by this node's rules, and where it goes.
-    pub(super) fn form_set(
-        &self,
-        mut request: v1::SetRequest,
-        rules: &Rules,
-    ) -> Result<(&Arc<Replica>, Op, Option<v1::RequestId>), Error> {
-        let request_id = check_request_id(request.request_id.take())?;
-        let set = CheckedSet::check(request)?;
-        let replica = self.replica_of(set.key())?;
-        let policy = rules.policy(set.key());
-        // Only a policy's times depend on them.
-        let (now, random) = policy.map_or((0, 0.0), |_| (replica.now(), rand::random()));
-        let op = set.into_op(policy, now, random)?;
-        Ok((replica, op, request_id))
-    }
-
-    async fn set_here(
-        &self,
-        request: v1::SetRequest,
-        rules: &Rules,
-        call: &Call,
-    ) -> Result<Acknowledged<v1::SetResponse>, Error> {
-        let formed = self.form_set(request, rules);
-        let (replica, op, request_id) = formed.map_err(Error::not_applied)?;
-        let written = self.write_to(replica, op, request_id, &call.deadline);
-        written.await.map(Written::into_set_response)
-    }
-
-    /// Gives the value that a key has new times. It is this node's policies that say what the client
-    /// does not: a Touch carries no value that others would refuse.
+    /// Gives a key's value new times. This node's policies apply, because a Touch carries no value
+    /// that the leader's could refuse.
     pub async fn touch(
         &self,
-        mut request: v1::TouchRequest,
+        request: v1::TouchRequest,
         call: &Call,
     ) -> Result<Acknowledged<v1::TouchResponse>, Error> {
-        let check = || {
-            let request_id = check_request_id(request.request_id.take())?;
-            let touch = CheckedTouch::check(request)?;
-            let replica = self.replica_of(touch.key())?;
-            Ok((touch, replica, request_id))
-        };
-        let (touch, replica, request_id) = check().map_err(Error::not_applied)?;
-        if !self
-            .understood(|| replica.can_touch(), &call.deadline)
-            .await
-        {
-            let message = "a cluster member runs a version that does not support Touch; upgrade every member first";
-            return Err(Error::new(reason::MEMBERSHIP, message).not_applied());
-        }
-        let rules = self.rules.load_full();
-        let policy = rules.policy(touch.key());
-        let op = touch.into_op(policy, replica.now(), rand::random());
-        let written = self.write_to(replica, op, request_id, &call.deadline);
-        let written = written.await?;
-        let response = v1::TouchResponse {
-            existed: written.existed,
-            replica: Some(written.replica),
-            token: written.token.encode(),
-        };
-        Ok(Acknowledged {
-            response,
-            leader: written.leader,
-        })
+        self.write_one(Mutation::Touch(request), call).await
     }
 
-    /// Removes a key, or everything in a scope, and outranks any fetch that began before it.
+    /// Removes a key, or all keys in a scope. A fetch that began earlier cannot undo this.
     pub async fn delete(
         &self,
         request: v1::DeleteRequest,
         call: &Call,
     ) -> Result<Acknowledged<v1::DeleteResponse>, Error> {
-        let (target, request_id) =
-            check(request.target, request.request_id).map_err(Error::not_applied)?;
-        let written = match target {
-            Target::Key(key) => {
-                let op = Op::Delete(Delete {
-                    key: key.as_bytes().clone(),
-                });
-                self.write(&key, op, request_id, &call.deadline).await?
-            }
-            Target::Many(scope) => {
-                let barrier = AddBarrier {
-                    scope: Some(scope.into()),
-                    deletes: true,
-                };
-                self.write_everywhere(barrier, request_id, &call.deadline)
-                    .await?
-            }
-        };
-        let response = v1::DeleteResponse {
-            existed: written.existed,
-            replica: Some(written.replica),
-            token: written.token.encode(),
-        };
-        Ok(Acknowledged {
-            response,
-            leader: written.leader,
-        })
+        self.write_one(Mutation::Delete(request), call).await
     }
 
-    /// A key, or everything in a scope, is stale from now on, still served inside its stale windows,
-    /// and refreshed from its upstream.
+    /// Marks a key, or all keys in a scope, as stale. They are refreshed, and served meanwhile.
     pub async fn invalidate(
         &self,
         request: v1::InvalidateRequest,
         call: &Call,
     ) -> Result<Acknowledged<v1::InvalidateResponse>, Error> {
-        let (target, request_id) =
-            check(request.target, request.request_id).map_err(Error::not_applied)?;
-        let written = match target {
-            Target::Key(key) => self.invalidate_key(&key, request_id, call).await?,
-            Target::Many(scope) => {
-                let barrier = AddBarrier {
-                    scope: Some(scope.into()),
-                    deletes: false,
-                };
-                self.write_everywhere(barrier, request_id, &call.deadline)
-                    .await?
-            }
-        };
-        let response = v1::InvalidateResponse {
-            existed: written.existed,
-            replica: Some(written.replica),
-            token: written.token.encode(),
-        };
-        Ok(Acknowledged {
-            response,
-            leader: written.leader,
-        })
+        self.write_one(Mutation::Invalidate(request), call).await
     }
 
-    async fn invalidate_key(
+    /// Commits at most `ENTRY_COMMANDS_MAX` mutations, and returns their results in order.
+    pub(crate) async fn write_batch(
         &self,
-        key: &Key,
-        request_id: Option<v1::RequestId>,
+        mutations: Vec<Mutation>,
+        order: WriteOrder,
+        deadline: &Deadline,
+    ) -> Vec<Result<Written, Error>> {
+        let rules = self.rules.load_full();
+        if self.needs_leader_policies(&mutations, &rules) {
+            return Box::pin(self.write_each(mutations, order, &rules, deadline)).await;
+        }
+        self.commit(mutations, &rules, deadline).await
+    }
+
+    async fn write_one<T: From<Written>>(
+        &self,
+        mutation: Mutation,
         call: &Call,
-    ) -> Result<Written, Error> {
-        let op = Op::Invalidate(Invalidate {
-            key: key.as_bytes().clone(),
-        });
-        let written = self.write(key, op, request_id, &call.deadline).await?;
-        // There may be no reader for a while, and the first one is to find the new value.
-        if written.existed && self.rules.load().policy(key).is_some() {
-            self.refresher.refresh_invalidated(key);
-        }
-        Ok(written)
+    ) -> Result<T, Error> {
+        let results = self.write_batch(vec![mutation], WriteOrder::Any, &call.deadline);
+        only(results.await).map(T::from)
     }
 
-    async fn write(
+    /// Commits mutations by this node's policies.
+    async fn commit(
         &self,
-        key: &Key,
-        op: Op,
-        request_id: Option<v1::RequestId>,
+        mutations: Vec<Mutation>,
+        rules: &Rules,
         deadline: &Deadline,
-    ) -> Result<Written, Error> {
-        let replica = self.replica_of(key).map_err(Error::not_applied)?;
-        self.write_to(replica, op, request_id, deadline).await
-    }
-
-    /// In every shard: what one of them did not do may have been done by another.
-    async fn write_everywhere(
-        &self,
-        barrier: AddBarrier,
-        request_id: Option<v1::RequestId>,
-        deadline: &Deadline,
-    ) -> Result<Written, Error> {
-        let replicas = self.all_replicas().map_err(Error::not_applied)?;
-        self.all_understand(&replicas, deadline).await?;
-        let writes = replicas.iter().map(|replica| {
-            let op = Op::AddBarrier(barrier.clone());
-            self.write_to(replica, op, request_id.clone(), deadline)
-        });
-        let (mut written, mut failed) = (None::<Written>, None::<Error>);
-        for outcome in join_all(writes).await {
-            match (outcome, &mut written) {
-                (Ok(first), None) => written = Some(first),
-                (Ok(other), Some(all)) => {
-                    all.token.merge(&other.token);
-                    all.replica = with_other(std::mem::take(&mut all.replica), &other.replica);
-                }
-                // Of several the one that is less certain: `no` is said of all or of none.
-                (Err(error), _) if error.is_not_applied() => failed = failed.or(Some(error)),
-                (Err(error), _) => failed = Some(error),
+    ) -> Vec<Result<Written, Error>> {
+        let mut results: Vec<_> = mutations.iter().map(|_| None).collect();
+        let (mut plan, upgraded_by) = (WritePlan::default(), deadline.at_most(UNDERSTOOD_WITHIN));
+        for (index, mutation) in mutations.into_iter().enumerate() {
+            if let Err(error) = self
+                .plan(&mut plan, index, mutation, rules, &upgraded_by)
+                .await
+            {
+                results[index] = Some(Err(error.not_applied()));
             }
         }
-        match (written, failed) {
-            (Some(written), None) => Ok(written),
-            (Some(_), Some(error)) => Err(error.maybe_applied()),
-            (None, failed) => Err(failed.unwrap_or_else(|| Error::not_ready(None).not_applied())),
-        }
-    }
-
-    async fn write_to(
-        &self,
-        replica: &Replica,
-        op: Op,
-        request_id: Option<v1::RequestId>,
-        deadline: &Deadline,
-    ) -> Result<Written, Error> {
-        let peers = self.peers().map_err(Error::not_applied)?;
         let revisions = self.shard_revisions();
-        let outcome = self.proposed(&peers, replica, op, request_id, deadline);
-        let mut written = self.written(&peers, replica, outcome.await?)?;
-        written.token = written.token.with_other_shards(&revisions);
-        Ok(written)
+        let mut commits = Vec::with_capacity(plan.shards.len());
+        for shard in plan.shards {
+            commits.push(self.commit_shard(shard, &revisions, deadline));
+        }
+        for (index, result) in join_all(commits).await.into_iter().flatten() {
+            results[index] = Some(match results[index].take() {
+                Some(other_shards) => combine(other_shards, result),
+                None => result,
+            });
+        }
+        // The next reader should find the new value, however late it comes.
+        for (index, key) in plan.refreshes {
+            if matches!(&results[index], Some(Ok(written)) if written.existed) {
+                self.refresher.refresh_invalidated(&key);
+            }
+        }
+        results.into_iter().map(only).collect()
     }
 
-    /// What a command came to, once a quorum has it.
+    /// Validates a mutation and adds its commands to the plan. Waits only if the cluster's feature level
+    /// is too low for it.
+    async fn plan(
+        &self,
+        plan: &mut WritePlan,
+        index: usize,
+        mutation: Mutation,
+        rules: &Rules,
+        upgraded_by: &Deadline,
+    ) -> Result<(), Error> {
+        let keeps_ttl = matches!(mutation, Mutation::SetKeepingTtl(_));
+        let (target, request_id, deletes) = match mutation {
+            Mutation::Set(mut request) | Mutation::SetKeepingTtl(mut request) => {
+                let request_id = check_request_id(request.request_id.take())?;
+                let set = CheckedSet::check(request)?;
+                let (replica, policy) = (self.replica_of(set.key())?, rules.policy(set.key()));
+                // Only a policy's times depend on the clock and on jitter.
+                let (now, random) = policy.map_or((0, 0.0), |_| (replica.now(), rand::random()));
+                let mut op = set.into_op(policy, now, random)?;
+                if let Op::Set(set) = &mut op {
+                    set.keep_ttl = keeps_ttl;
+                }
+                plan.push(replica, index, op, request_id);
+                return Ok(());
+            }
+            Mutation::Touch(mut request) => {
+                let request_id = check_request_id(request.request_id.take())?;
+                let touch = CheckedTouch::check(request)?;
+                let (replica, policy) = (self.replica_of(touch.key())?, rules.policy(touch.key()));
+                if !self.understood(|| replica.can_touch(), upgraded_by).await {
+                    let message = "a cluster member runs a version that does not support Touch; upgrade every member first";
+                    return Err(Error::new(reason::MEMBERSHIP, message));
+                }
+                let op = touch.into_op(policy, replica.now(), rand::random());
+                plan.push(replica, index, op, request_id);
+                return Ok(());
+            }
+            Mutation::Delete(delete) => (Target::try_from(delete.target)?, delete.request_id, true),
+            Mutation::Invalidate(request) => {
+                (Target::try_from(request.target)?, request.request_id, false)
+            }
+        };
+        let request_id = check_request_id(request_id)?;
+        match target {
+            Target::Key(key) if deletes => {
+                let replica = self.replica_of(&key)?;
+                plan.push(
+                    replica,
+                    index,
+                    Op::Delete(Delete { key: key.into() }),
+                    request_id,
+                );
+            }
+            Target::Key(key) => {
+                let replica = self.replica_of(&key)?;
+                if rules.policy(&key).is_some() {
+                    plan.refreshes.push((index, key.clone()));
+                }
+                plan.push(
+                    replica,
+                    index,
+                    Op::Invalidate(Invalidate { key: key.into() }),
+                    request_id,
+                );
+            }
+            Target::Many(scope) => {
+                let replicas = self.all_replicas()?;
+                self.all_understand(&replicas, upgraded_by).await?;
+                let scope = Some(scope.into());
+                let op = Op::AddBarrier(AddBarrier { scope, deletes });
+                for replica in &replicas {
+                    plan.push(replica, index, op.clone(), request_id.clone());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn commit_shard(
+        &self,
+        shard: ShardWrites,
+        revisions: &[(ShardId, Revision)],
+        deadline: &Deadline,
+    ) -> Vec<(usize, Result<Written, Error>)> {
+        let (replica, indexes) = (&*shard.replica, shard.indexes.into_iter());
+        let peers = match self.peers().map_err(Error::not_applied) {
+            Ok(peers) => peers,
+            Err(error) => return indexes.map(|index| (index, Err(error.clone()))).collect(),
+        };
+        let waiting = waiting_for("commit");
+        let outcomes = replica.write_batch(shard.commands, deadline);
+        let outcomes = outcomes.instrument(waiting.span()).await;
+        let acknowledge = self.acknowledger(&peers, replica, revisions);
+        let results = outcomes.into_iter().map(|outcome| match outcome {
+            Ok(outcome) => acknowledge(outcome),
+            Err(failed) => Err(self.write_error(&peers, replica, failed)),
+        });
+        indexes.zip(results).collect()
+    }
+
+    /// Commits a lease command, whose outcomes differ from a mutation's.
     pub(super) async fn proposed(
         &self,
         peers: &Peers,
@@ -320,43 +262,86 @@ impl Cache {
         request_id: Option<v1::RequestId>,
         deadline: &Deadline,
     ) -> Result<Outcome, Error> {
-        let waits = waiting_for("commit");
-        replica
+        let waiting = waiting_for("commit");
+        let outcome = replica
             .write(op, request_id, deadline)
-            .instrument(waits.span())
+            .instrument(waiting.span());
+        outcome
             .await
-            .map_err(|failed| {
-                let named = failed
-                    .leader()
-                    .and_then(|id| peers.member(id))
-                    .map(|member| member.client_address);
-                Error::from(failed).with_leader(named.or_else(|| self.leader_elsewhere(replica)))
-            })
+            .map_err(|failed| self.write_error(peers, replica, failed))
     }
 
-    /// As its caller is told of it.
-    pub(super) fn written(
-        &self,
+    /// Returns a function that turns the outcomes of one log entry into results. `revisions` are those
+    /// of all shards before the write.
+    pub(super) fn acknowledger<'a>(
+        &'a self,
         peers: &Peers,
         replica: &Replica,
-        outcome: Outcome,
-    ) -> Result<Written, Error> {
+        revisions: &'a [(ShardId, Revision)],
+    ) -> impl Fn(Outcome) -> Result<Written, Error> + use<'a> {
         let leader = self.leader_elsewhere(replica);
-        let Done { revision, existed } =
-            done(outcome).map_err(|error| error.with_leader(leader.clone()))?;
         let (position, _) = self.position(peers, &[(replica, replica.standing())]);
-        let token = self.write_token(peers.identity().epoch, replica.shard(), revision);
-        Ok(Written {
-            revision,
-            existed,
-            replica: position,
-            token,
-            leader,
-        })
+        let (epoch, shard) = (peers.identity().epoch, replica.shard());
+        move |outcome| {
+            let Done { revision, existed } =
+                done(outcome).map_err(|error| error.with_leader(leader.clone()))?;
+            Ok(Written {
+                revision,
+                existed,
+                replica: position.clone(),
+                token: self
+                    .write_token(epoch, shard, revision)
+                    .with_other_shards(revisions),
+                leader: leader.clone(),
+            })
+        }
+    }
+
+    fn write_error(&self, peers: &Peers, replica: &Replica, failed: WriteError) -> Error {
+        let named = failed.leader().and_then(|id| peers.member(id));
+        let named = named.map(|member| member.client_address);
+        Error::from(failed).with_leader(named.or_else(|| self.leader_elsewhere(replica)))
     }
 }
 
-pub(super) fn done(outcome: Outcome) -> Result<Done, Error> {
+impl WritePlan {
+    fn push(&mut self, replica: &Arc<Replica>, index: usize, op: Op, id: Option<v1::RequestId>) {
+        let is_same = |shard: &ShardWrites| Arc::ptr_eq(&shard.replica, replica);
+        let shard = match self.shards.iter().position(is_same) {
+            Some(known) => &mut self.shards[known],
+            None => self.shards.push_mut(ShardWrites {
+                replica: replica.clone(),
+                indexes: Vec::new(),
+                commands: Vec::new(),
+            }),
+        };
+        shard.indexes.push(index);
+        shard.commands.push((op, id));
+    }
+}
+
+/// Combines the results of one mutation in two shards. It is reported as not applied only if it was
+/// applied in neither.
+fn combine(one: Result<Written, Error>, other: Result<Written, Error>) -> Result<Written, Error> {
+    match (one, other) {
+        (Ok(mut one), Ok(other)) => {
+            one.token.merge(&other.token);
+            one.replica = with_other(one.replica, &other.replica);
+            Ok(one)
+        }
+        (Ok(_), Err(error)) | (Err(error), Ok(_)) => Err(error.maybe_applied()),
+        (Err(error), Err(other)) if other.is_not_applied() => Err(error),
+        (Err(_), Err(error)) => Err(error),
+    }
+}
+
+/// Returns the result of a single mutation. It has none if the node has no shards yet.
+fn only(results: impl IntoIterator<Item = Result<Written, Error>>) -> Result<Written, Error> {
+    let result = results.into_iter().next();
+    result.unwrap_or_else(|| Err(Error::not_ready(None).not_applied()))
+}
+
+fn done(outcome: Outcome) -> Result<Done, Error> {
     match outcome.result {
         Some(outcome::Result::Done(done)) => Ok(Done {
             revision: done.revision,
@@ -381,17 +366,6 @@ pub(super) fn refused(rejected: Rejected) -> Error {
         reason::OVERLOADED => error.not_applied(),
         _ => error.maybe_applied(),
     }
-}
-
-/// A Delete or an Invalidate.
-fn check<T>(
-    target: T,
-    request_id: Option<v1::RequestId>,
-) -> Result<(Target, Option<v1::RequestId>), Error>
-where
-    Target: TryFrom<T, Error = Error>,
-{
-    Ok((target.try_into()?, check_request_id(request_id)?))
 }
 
 pub(super) fn check_request_id(

@@ -1,27 +1,19 @@
-//! Exchange over gRPC: many small calls over one stream, each an operation of its own.
+//! Exchange: many small calls over one gRPC stream.
 //!
-//! ```text
-//! message ─► its calls ─► operation ─► cache ─► done at once ──────► next message, with all that is done
-//!                                          └──► waits ─► under way ─┘
-//!                                               LINEARIZABLE ─► rounds, Sets ─► one write
-//! ```
-//! The stream is its own task: it takes calls in while there is room for answers, so that whoever does
-//! not read is not read from either. Promises that a call is permitted, bounded and counted as the
-//! method of its name is, and that a stream that should end loses none. Must never know how a value
-//! is found.
+//! The Gets that arrive together form one read batch, and the writes form one write batch. Replies
+//! are sent as they become ready, in any order. The stream reads calls only while it is polled for
+//! replies, so a client that does not read is not read from.
 
-mod at_once;
 mod read_index;
-mod sets;
 
 use std::{
+    collections::VecDeque,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
-use bytes::Bytes;
 use futures::{
     FutureExt as _, Stream, StreamExt as _, future::BoxFuture, stream::FuturesUnordered,
 };
@@ -30,286 +22,373 @@ use holdfast_proto::{
     v1::{self, exchange_call::Call, exchange_reply::Reply},
 };
 use holdfast_raft::task;
-use prost::Message;
 use tokio::time::Interval;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use self::{
-    at_once::AtOnceGets,
-    read_index::{Get, Rounds},
-    sets::Sets,
-};
+use self::read_index::ReadIndexRounds;
 use crate::{
-    cache::{Acknowledged, Cache, name_lease},
+    api::dispatch::{PendingGet, Read, Reader, SMALL_VALUE_BYTES, WriteBatch, value_len},
+    cache::{Acknowledged, Cache, Mutation, PendingRead, WriteOrder, Written},
     error::{Code, Error},
     net::Caller,
-    request::{ClientSession, Operation, Operations, auth::ClientRequest},
+    request::{Admission, ClientSession, Operation, Operations},
     telemetry::{methods::Method, request, trace::Trace},
 };
 
-/// Calls of one stream that wait for something. Beyond it nothing more is read of it.
-const UNDER_WAY_MAX: usize = 4096;
-/// A message with so many bytes is sent though more is done.
+/// The stream reads no further message while this many calls are unanswered.
+const IN_FLIGHT_MAX: usize = 4096;
+/// A message of this size is sent even if more replies are ready.
 const MESSAGE_BYTES: usize = 64 << 10;
-/// An answer of so many bytes is under way until it is taken; smaller ones are bounded by the
-/// message.
-const SMALL_BYTES: usize = 4 << 10;
-/// A stream on which nothing was asked for so long keeps its connection from being idle.
+/// The approximate size of a reply without its value.
+const REPLY_BYTES: usize = 64;
+/// A stream without calls for this long is asked to end, so that its connection can become idle.
 const IDLE: Duration = Duration::from_secs(30);
 
-/// One stream's calls and answers.
+/// The server's end of one stream.
 pub struct Exchange {
     cache: Arc<Cache>,
     operations: Arc<Operations>,
-    /// The stream's own.
+    /// The operation of the stream itself.
     stream: Arc<Operation>,
-    asker: ClientSession,
+    client: ClientSession,
     messages: Streaming<v1::ExchangeRequest>,
-    /// Of the last message, not begun yet.
+    /// The calls of the latest message that have not begun.
     calls: std::vec::IntoIter<v1::ExchangeCall>,
-    under_way: FuturesUnordered<BoxFuture<'static, Done>>,
-    rounds: Rounds,
-    sets: Sets,
-    /// Of large answers, until they are taken.
-    answered: Vec<Arc<Operation>>,
-    /// It is to be answered though nothing is done.
-    is_asked: bool,
-    /// Its caller sends nothing more.
+    /// The writes that have not been sent to the log, and how to reply to each.
+    writes: (WriteBatch, Vec<(u64, WriteReply)>),
+    rounds: ReadIndexRounds,
+    running: FuturesUnordered<BoxFuture<'static, Vec<Done>>>,
+    done: VecDeque<Done>,
+    /// The calls that have begun and are not in a message yet.
+    in_flight: usize,
+    /// The operations of the large replies in the last message, until the transport takes it.
+    buffered: Vec<Arc<Operation>>,
+    /// The client sent an empty message, to test the stream.
+    is_pinged: bool,
+    /// The client has closed its side.
     is_complete: bool,
-    end: End,
+    closing: Closing,
 }
 
-/// When a stream is asked to end.
-struct End {
-    /// The node stops, or the connection is to go.
-    wanted: BoxFuture<'static, ()>,
-    looks: Interval,
-    /// Something was asked since the last look.
+/// Decides when the client is asked to end the stream.
+struct Closing {
+    /// Resolves when the node stops or the connection is to be closed.
+    requested: BoxFuture<'static, ()>,
+    idle_checks: Interval,
+    /// A call arrived since the last check.
     is_busy: bool,
-    is_said: bool,
+    is_announced: bool,
 }
 
-/// A call that waits for others of its kind.
-struct Gathered<Q> {
+/// The fields that a call has besides its request.
+struct CallHeader {
     id: u64,
-    timeout_ms: u32,
-    request: Q,
+    timeout: Option<Duration>,
+    trace: Trace,
 }
 
-/// An answer, and the operation that it is of, unless that never began.
+/// A reply, with the operation that holds its buffer space.
 struct Done {
     reply: v1::ExchangeReply,
     operation: Option<Arc<Operation>>,
 }
+
+type WriteReply = fn(Written) -> Reply;
 
 impl Exchange {
     pub(super) fn new(
         cache: Arc<Cache>,
         operations: Arc<Operations>,
         stream: Arc<Operation>,
-        asker: ClientSession,
+        client: ClientSession,
         caller: Option<Caller>,
         messages: Streaming<v1::ExchangeRequest>,
     ) -> Self {
-        let end = End::new(cache.stopping().clone(), caller);
         Self {
+            closing: Closing::new(cache.stopping().clone(), caller),
             cache,
             operations,
             stream,
-            asker,
+            client,
             messages,
             calls: Vec::new().into_iter(),
-            under_way: FuturesUnordered::new(),
-            rounds: Rounds::default(),
-            sets: Sets::default(),
-            answered: Vec::new(),
-            is_asked: false,
+            writes: (WriteBatch::new(WriteOrder::Any), Vec::new()),
+            rounds: ReadIndexRounds::default(),
+            running: FuturesUnordered::new(),
+            done: VecDeque::new(),
+            in_flight: 0,
+            buffered: Vec::new(),
+            is_pinged: false,
             is_complete: false,
-            end,
         }
     }
 
-    /// Answers it at once, or lets it go on beside the others: a LINEARIZABLE Get or a Set together with
-    /// those that come with it, unless it is `alone`.
+    /// Answers the Gets of finished ReadIndex rounds. They get a message of their own, because its
+    /// position must be taken after the round.
+    fn poll_confirmed(&mut self, context: &mut Context<'_>) -> Option<v1::ExchangeResponse> {
+        while let Some(mut round) = self.rounds.poll(context) {
+            let cache = self.cache.clone();
+            let mut reader = Reader::after_read_index(&cache, &round.admission);
+            let (mut message, mut bytes) = (v1::ExchangeResponse::default(), 0);
+            while bytes < MESSAGE_BYTES
+                && let Some((header, get)) = round.gets.next()
+            {
+                let read = if round.is_confirmed {
+                    reader.get_confirmed(*get, &header.trace)
+                } else {
+                    Ok(Read::Pending(get))
+                };
+                if let Some(done) = self.continue_get(header, read, &round.admission, context) {
+                    bytes += self.add_reply(&mut message, done);
+                }
+            }
+            set_position(&mut message, reader);
+            self.rounds.put_back(round);
+            if !message.replies.is_empty() {
+                return Some(message);
+            }
+        }
+        None
+    }
+
+    /// Begins new calls and collects finished ones, until the message is full or nothing is ready.
+    fn poll_replies(&mut self, context: &mut Context<'_>) -> Result<v1::ExchangeResponse, Status> {
+        let (cache, admission) = (self.cache.clone(), self.client.admission(&self.operations));
+        let mut reader = Reader::new(&cache, &admission);
+        let (mut message, mut bytes) = (v1::ExchangeResponse::default(), 0);
+        while bytes < MESSAGE_BYTES {
+            // New calls come first, because polling the running ones costs as much as a Get.
+            let done = if let Some(call) = self.calls.next() {
+                self.begin(call, &admission, &mut reader, context)
+            } else if let Some(done) = self.done.pop_front() {
+                Some(done)
+            } else {
+                self.commit_writes(Trace::Outside);
+                if let Poll::Ready(Some(done)) = self.running.poll_next_unpin(context) {
+                    self.done = done.into();
+                } else if !self.poll_calls(context)? {
+                    break;
+                }
+                None
+            };
+            if let Some(done) = done {
+                bytes += self.add_reply(&mut message, done);
+            }
+        }
+        self.commit_writes(Trace::Outside);
+        if self
+            .rounds
+            .start(&cache, &admission, self.operations.clock())
+        {
+            context.waker().wake_by_ref();
+        }
+        set_position(&mut message, reader);
+        Ok(message)
+    }
+
+    /// Takes the client's next message. Returns false if there is none.
+    fn poll_calls(&mut self, context: &mut Context<'_>) -> Result<bool, Status> {
+        if self.is_complete || self.in_flight >= IN_FLIGHT_MAX {
+            return Ok(false);
+        }
+        let Poll::Ready(message) = self.messages.poll_next_unpin(context) else {
+            return Ok(false);
+        };
+        match message.transpose()? {
+            None => self.is_complete = true,
+            Some(message) if message.calls.len() > EXCHANGE_CALLS_MAX => {
+                let message =
+                    format!("too many calls; send at most {EXCHANGE_CALLS_MAX} in one message");
+                return Err(Error::field("calls", message).into());
+            }
+            Some(message) if message.calls.is_empty() => self.is_pinged = true,
+            Some(message) => {
+                self.closing.is_busy = true;
+                self.calls = message.calls.into_iter();
+            }
+        }
+        Ok(true)
+    }
+
+    /// Begins a call, and returns its reply if it needs no wait.
+    #[inline]
     fn begin(
         &mut self,
         call: v1::ExchangeCall,
-        alone: bool,
-        at_once: &mut AtOnceGets<'_>,
+        admission: &Admission,
+        reader: &mut Reader<'_>,
         context: &mut Context<'_>,
     ) -> Option<Done> {
+        self.in_flight += 1;
         let v1::ExchangeCall {
             id,
             timeout_ms,
             traceparent,
             call,
         } = call;
-        let refused = |error| Done::new(id, Err(error), None);
-        let Some(call) = call else {
-            let error = Error::field(
-                "call",
-                "missing, or of a type that Exchange does not support",
-            );
-            return Some(refused(error.not_applied()));
+        let header = |method: &'static Method| CallHeader {
+            id,
+            timeout: (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into())),
+            trace: Trace::of_call(&traceparent, || {
+                request::span(method.rpc().unwrap_or_default())
+            }),
         };
-        let trace = Trace::of_call(&traceparent, || {
-            request::span(method_of(&call).rpc().unwrap_or_default())
-        });
-        let call = match (&trace, call) {
-            (Trace::Outside, Call::Get(request)) => {
-                let is_linearizable = request.consistency == v1::Consistency::Linearizable as i32;
-                if is_linearizable && !alone && at_once.permits(&request, &self.asker) {
-                    self.rounds.gather(Get {
-                        id,
-                        timeout_ms,
-                        request,
-                    });
-                    return None;
-                }
-                if let Some(answer) = at_once.answer(&request, &self.asker) {
-                    return Some(Done::new(id, Ok(Reply::Answer(answer)), None));
-                }
-                Call::Get(request)
+        let (mutation, reply): (_, WriteReply) = match call {
+            Some(Call::Get(request)) => {
+                let header = header(Method::GET);
+                return match reader.get(request, &header.trace) {
+                    Ok(Read::Pending(get))
+                        if get.read().is_some_and(PendingRead::needs_read_index) =>
+                    {
+                        self.rounds.push(header, get);
+                        None
+                    }
+                    read => self.continue_get(header, read, admission, context),
+                };
             }
-            (Trace::Outside, Call::Set(request))
-                if !alone
-                    && self.sets.takes(&request, timeout_ms)
-                    && at_once.takes_write(&request, &self.asker) =>
-            {
-                self.sets.gather(Gathered {
+            Some(Call::Set(set)) => (Mutation::Set(set), |done| Reply::Set(response(done))),
+            Some(Call::Touch(touch)) => {
+                (Mutation::Touch(touch), |done| Reply::Touch(response(done)))
+            }
+            Some(Call::Delete(delete)) => (Mutation::Delete(delete), |done| {
+                Reply::Delete(response(done))
+            }),
+            Some(Call::Invalidate(request)) => (Mutation::Invalidate(request), |done| {
+                Reply::Invalidate(response(done))
+            }),
+            None => {
+                let message = "missing, or of a type that Exchange does not support";
+                return Some(Done::new(
                     id,
-                    timeout_ms,
-                    request,
-                });
-                return None;
+                    Err(Error::field("call", message).not_applied()),
+                ));
             }
-            (_, call) => call,
         };
-        let (method, timeout) = (method_of(&call), Gathered::<Call>::time(timeout_ms));
-        let begun = trace.enter(|| self.operations.begin_for(&mut self.asker, method, timeout));
-        let operation = match begun {
-            Ok(operation) => operation,
-            Err(error) => return Some(refused(error)),
+        let begun = self.begin_write(header(mutation.method()), mutation, reply, admission);
+        begun.err().map(|error| Done::new(id, Err(error)))
+    }
+
+    /// Returns the reply to a Get, or lets the Get wait beside the other calls.
+    #[inline]
+    fn continue_get(
+        &mut self,
+        header: CallHeader,
+        read: Result<Read, Error>,
+        admission: &Admission,
+        context: &mut Context<'_>,
+    ) -> Option<Done> {
+        match read {
+            Ok(Read::Ready(answer)) => Some(Done::new(header.id, Ok(Reply::Answer(answer)))),
+            Ok(Read::Pending(get)) => self.run_get(header, get, admission.clone(), context),
+            Err(error) => Some(Done::new(header.id, Err(error))),
+        }
+    }
+
+    fn run_get(
+        &mut self,
+        header: CallHeader,
+        get: Box<PendingGet>,
+        admission: Admission,
+        context: &mut Context<'_>,
+    ) -> Option<Done> {
+        let (cache, CallHeader { id, timeout, trace }) = (self.cache.clone(), header);
+        let run = async move {
+            vec![match get.run(&cache, admission, timeout).await {
+                Ok((response, operation)) => Done {
+                    operation: Some(operation),
+                    ..Done::new(id, Ok(Reply::Get(Box::new(response))))
+                },
+                Err(error) => Done::new(id, Err(error)),
+            }]
         };
-        let answer = answer(self.cache.clone(), operation, id, call);
-        let mut answer = match trace {
-            Trace::Outside => answer.boxed(),
-            trace => trace.within(answer).boxed(),
-        };
-        match answer.as_mut().poll(context) {
-            Poll::Ready(done) => Some(done),
+        let mut run = trace.within(run).boxed();
+        // A large value that is ready fills this message, which holds back the calls behind it.
+        match run.as_mut().poll(context) {
+            Poll::Ready(mut done) => done.pop(),
             Poll::Pending => {
-                self.under_way.push(answer);
+                self.running.push(run);
                 None
             }
         }
     }
 
-    /// Calls that are begun and not answered.
-    fn waiting(&self) -> usize {
-        self.under_way.len() + self.rounds.len() + self.sets.len()
+    fn begin_write(
+        &mut self,
+        header: CallHeader,
+        mutation: Mutation,
+        reply: WriteReply,
+        admission: &Admission,
+    ) -> Result<(), Error> {
+        let CallHeader { id, timeout, trace } = header;
+        trace.enter(|| admission.accept(mutation.method(), &mutation))?;
+        // A batch runs in one span, so a write with a recorded trace is a batch of one.
+        let is_traced = trace.span().is_some();
+        if is_traced || !self.writes.0.has_room(&mutation, timeout) {
+            self.commit_writes(Trace::Outside);
+        }
+        trace.enter(|| self.writes.0.push(admission, mutation, timeout))?;
+        self.writes.1.push((id, reply));
+        if is_traced {
+            self.commit_writes(trace);
+        }
+        Ok(())
     }
 
-    /// What is done next, as long as something is.
-    fn poll_done(
-        &mut self,
-        at_once: &mut AtOnceGets<'_>,
-        context: &mut Context<'_>,
-    ) -> Result<Option<Done>, Status> {
-        loop {
-            // First all that came: a look at what is under way costs as much as a Get.
-            if let Some(call) = self.calls.next() {
-                if let Some(done) = self.begin(call, false, at_once, context) {
-                    return Ok(Some(done));
-                }
-                continue;
-            }
-            if let Poll::Ready(Some(done)) = self.under_way.poll_next_unpin(context) {
-                return Ok(Some(done));
-            }
-            if let Some(done) = self.sets.poll_done(context) {
-                return Ok(Some(done));
-            }
-            let alone = self.rounds.next_alone();
-            if let Some(call) = alone.or_else(|| self.sets.next_alone()) {
-                if let Some(done) = self.begin(call, true, at_once, context) {
-                    return Ok(Some(done));
-                }
-                continue;
-            }
-            if self.sets.write(&self.cache, &self.operations, &self.asker) {
-                continue;
-            }
-            if self.is_complete || self.waiting() >= UNDER_WAY_MAX {
-                return Ok(None);
-            }
-            let Poll::Ready(message) = self.messages.poll_next_unpin(context) else {
-                return Ok(None);
-            };
-            match message.transpose()? {
-                None => self.is_complete = true,
-                Some(message) if message.calls.len() > EXCHANGE_CALLS_MAX => {
-                    let message =
-                        format!("too many calls; send at most {EXCHANGE_CALLS_MAX} in one message");
-                    return Err(Error::field("calls", message).into());
-                }
-                // Whether the stream works.
-                Some(message) if message.calls.is_empty() => self.is_asked = true,
-                Some(message) => {
-                    self.end.is_busy = true;
-                    self.calls = message.calls.into_iter();
-                }
-            }
+    fn commit_writes(&mut self, trace: Trace) {
+        if self.writes.1.is_empty() {
+            return;
         }
+        let empty = (WriteBatch::new(WriteOrder::Any), Vec::new());
+        let ((batch, replies), cache) = (
+            std::mem::replace(&mut self.writes, empty),
+            self.cache.clone(),
+        );
+        let commit = async move {
+            let results = replies.into_iter().zip(batch.commit(&cache).await);
+            results
+                .map(|((id, reply), result)| Done::of_write(id, result, reply))
+                .collect::<Vec<_>>()
+        };
+        self.running.push(trace.within(commit).boxed());
+    }
+
+    /// Adds a reply to a message, and returns its approximate size.
+    #[inline]
+    fn add_reply(&mut self, message: &mut v1::ExchangeResponse, done: Done) -> usize {
+        let value_bytes = match &done.reply.reply {
+            Some(Reply::Answer(answer)) => value_len(answer),
+            Some(Reply::Get(get)) => get.answer.as_ref().map_or(0, value_len),
+            _ => 0,
+        };
+        if value_bytes > SMALL_VALUE_BYTES {
+            self.buffered.extend(done.operation);
+        }
+        if message.replies.is_empty() {
+            message
+                .replies
+                .reserve(1 + self.calls.len() + self.done.len());
+        }
+        message.replies.push(done.reply);
+        self.in_flight -= 1;
+        REPLY_BYTES + value_bytes
     }
 }
 
 impl Stream for Exchange {
     type Item = Result<v1::ExchangeResponse, Status>;
 
-    fn poll_next(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<v1::ExchangeResponse, Status>>> {
-        // The message before this one was taken.
-        self.answered.clear();
-        let (cache, operations) = (self.cache.clone(), self.operations.clone());
-        let this = &mut *self;
-        let rules = (&cache, &*operations);
-        if let Some(message) = this.rounds.poll(rules, &this.asker, context) {
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        // The transport has taken the previous message.
+        self.buffered.clear();
+        if let Some(message) = self.poll_confirmed(context) {
             return Poll::Ready(Some(Ok(message)));
         }
-        let mut at_once = AtOnceGets::new(&cache, &operations, None);
-        let (mut message, mut bytes) = (v1::ExchangeResponse::default(), 0);
-        while bytes < MESSAGE_BYTES {
-            let Done { reply, operation } = match self.poll_done(&mut at_once, context) {
-                Ok(Some(done)) => done,
-                Ok(None) => break,
-                Err(error) => return Poll::Ready(Some(Err(error))),
-            };
-            let size = reply_bytes(&reply);
-            bytes += size;
-            if size > SMALL_BYTES {
-                self.answered.extend(operation);
-            }
-            if message.replies.is_empty() {
-                // Most that came are answered at once.
-                message.replies.reserve(1 + self.calls.len());
-            }
-            message.replies.push(reply);
-        }
-        if let Some((replica, token)) = at_once.position() {
-            (message.replica, message.token) = (Some(replica), token);
-        }
-        // What was gathered is to begin its round, and what that is for to be looked at.
-        if self.rounds.has_gathered() {
-            context.waker().wake_by_ref();
-        }
-        let is_idle = self.waiting() == 0;
-        message.closing = self.end.poll_said(context, is_idle);
-        let is_asked = std::mem::take(&mut self.is_asked);
-        if is_asked || message.closing || !message.replies.is_empty() {
+        let mut message = self.poll_replies(context)?;
+        let is_idle = self.in_flight == 0;
+        message.closing = self.closing.poll(context, is_idle);
+        let is_pinged = std::mem::take(&mut self.is_pinged);
+        if is_pinged || message.closing || !message.replies.is_empty() {
             return Poll::Ready(Some(Ok(message)));
         }
         if !self.is_complete || !is_idle {
@@ -320,9 +399,9 @@ impl Stream for Exchange {
     }
 }
 
-impl End {
+impl Closing {
     fn new(stopping: CancellationToken, caller: Option<Caller>) -> Self {
-        let wanted = async move {
+        let requested = async move {
             let leaves = async {
                 match &caller {
                     Some(caller) => caller.asked_to_leave().await,
@@ -335,142 +414,60 @@ impl End {
             }
         };
         Self {
-            wanted: wanted.boxed(),
-            looks: task::every(IDLE),
+            requested: requested.boxed(),
+            idle_checks: task::every(IDLE),
             is_busy: true,
-            is_said: false,
+            is_announced: false,
         }
     }
 
-    /// Whether it is to be said now.
-    fn poll_said(&mut self, context: &mut Context<'_>, is_idle: bool) -> bool {
-        if self.is_said {
+    /// Returns true once, when the client should be told.
+    fn poll(&mut self, context: &mut Context<'_>, is_idle: bool) -> bool {
+        if self.is_announced {
             return false;
         }
-        self.is_said = self.wanted.poll_unpin(context).is_ready();
-        while !self.is_said && self.looks.poll_tick(context).is_ready() {
-            self.is_said = is_idle && !std::mem::take(&mut self.is_busy);
+        self.is_announced = self.requested.poll_unpin(context).is_ready();
+        while !self.is_announced && self.idle_checks.poll_tick(context).is_ready() {
+            self.is_announced = is_idle && !std::mem::take(&mut self.is_busy);
         }
-        self.is_said
-    }
-}
-
-impl<Q> Gathered<Q> {
-    /// That its caller gives it, if he says so.
-    fn time(timeout_ms: u32) -> Option<Duration> {
-        let timeout = Duration::from_millis(timeout_ms.into());
-        Some(timeout).filter(|timeout| !timeout.is_zero())
-    }
-
-    /// To be asked by itself, after it has waited so long.
-    fn alone(self, waited: Duration, call: fn(Q) -> Call) -> v1::ExchangeCall {
-        let waited = u32::try_from(waited.as_millis()).unwrap_or(u32::MAX);
-        v1::ExchangeCall {
-            id: self.id,
-            timeout_ms: match self.timeout_ms {
-                0 => 0,
-                millis => millis.saturating_sub(waited).max(1),
-            },
-            traceparent: String::new(),
-            call: Some(call(self.request)),
-        }
+        self.is_announced
     }
 }
 
 impl Done {
     #[inline]
-    fn new(id: u64, reply: Result<Reply, Error>, operation: Option<Arc<Operation>>) -> Self {
-        let reply = reply.unwrap_or_else(|error| Reply::Error(error.into()));
+    fn new(id: u64, reply: Result<Reply, Error>) -> Self {
         let reply = v1::ExchangeReply {
             id,
-            reply: Some(reply),
+            reply: Some(reply.unwrap_or_else(|error| Reply::Error(error.into()))),
             leader: String::new(),
         };
-        Self { reply, operation }
+        Self {
+            reply,
+            operation: None,
+        }
     }
 
-    fn acknowledged<T>(
-        id: u64,
-        written: Result<Acknowledged<T>, Error>,
-        reply: impl FnOnce(T) -> Reply,
-    ) -> Self {
-        let (written, leader) = match written {
-            Ok(Acknowledged { response, leader }) => (Ok(reply(response)), leader),
-            Err(error) => (Err(error), None),
-        };
-        let mut done = Self::new(id, written, None);
+    fn of_write(id: u64, mut result: Result<Written, Error>, reply: WriteReply) -> Self {
+        let leader = result
+            .as_mut()
+            .ok()
+            .and_then(|written| written.leader.take());
+        let mut done = Self::new(id, result.map(reply));
         done.reply.leader = leader.unwrap_or_default();
         done
     }
 }
 
-async fn answer(cache: Arc<Cache>, operation: Arc<Operation>, id: u64, call: Call) -> Done {
-    let to = operation.call();
-    match call {
-        Call::Get(request) => {
-            let response = read(&cache, &operation, request).await;
-            Done::new(id, response.map(Box::new).map(Reply::Get), Some(operation))
-        }
-        Call::Set(request) => {
-            let written = write(&operation, request, |request| cache.set(request, to));
-            Done::acknowledged(id, written.await, Reply::Set)
-        }
-        Call::Touch(request) => {
-            let written = write(&operation, request, |request| cache.touch(request, to));
-            Done::acknowledged(id, written.await, Reply::Touch)
-        }
-        Call::Delete(request) => {
-            let written = write(&operation, request, |request| cache.delete(request, to));
-            Done::acknowledged(id, written.await, Reply::Delete)
-        }
-        Call::Invalidate(request) => {
-            let written = write(&operation, request, |request| cache.invalidate(request, to));
-            Done::acknowledged(id, written.await, Reply::Invalidate)
-        }
-    }
-}
-
-async fn read(
-    cache: &Cache,
-    operation: &Arc<Operation>,
-    mut request: v1::GetRequest,
-) -> Result<v1::GetResponse, Error> {
-    operation.asks(&request)?;
-    name_lease(&mut request);
-    let read = || cache.get(request.clone(), operation.call());
-    operation.run_read(read).await
-}
-
-async fn write<Q: ClientRequest + Message, T, F>(
-    operation: &Arc<Operation>,
-    request: Q,
-    write: impl FnOnce(Q) -> F,
-) -> Result<Acknowledged<T>, Error>
+fn response<T>(written: Written) -> T
 where
-    F: Future<Output = Result<Acknowledged<T>, Error>>,
+    Acknowledged<T>: From<Written>,
 {
-    operation.asks(&request)?;
-    operation.request_came(request.encoded_len())?;
-    operation.run(Box::pin(write(request))).await
+    Acknowledged::from(written).response
 }
 
-fn method_of(call: &Call) -> &'static Method {
-    Method::of(match call {
-        Call::Get(_) => "/holdfast.v1.CacheService/Get",
-        Call::Set(_) => "/holdfast.v1.CacheService/Set",
-        Call::Touch(_) => "/holdfast.v1.CacheService/Touch",
-        Call::Delete(_) => "/holdfast.v1.CacheService/Delete",
-        Call::Invalidate(_) => "/holdfast.v1.CacheService/Invalidate",
-    })
-}
-
-/// Nearly: what a reply has beside a value is small.
-fn reply_bytes(reply: &v1::ExchangeReply) -> usize {
-    const REST: usize = 64;
-    let value = match &reply.reply {
-        Some(Reply::Answer(answer)) => answer.value.as_ref(),
-        Some(Reply::Get(get)) => get.answer.as_ref().and_then(|answer| answer.value.as_ref()),
-        _ => None,
-    };
-    REST + value.map_or(0, Bytes::len)
+fn set_position(message: &mut v1::ExchangeResponse, reader: Reader<'_>) {
+    if let Some((replica, token)) = reader.position() {
+        (message.replica, message.token) = (Some(replica), token);
+    }
 }

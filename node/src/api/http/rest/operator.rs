@@ -11,7 +11,7 @@ use super::{
 use crate::error::Error;
 
 pub(super) async fn cluster(answers: &Answers, taken: Taken) -> Result<Response<Body>, Error> {
-    taken.asks(&v1::StatusRequest {})?;
+    taken.authorize(&v1::StatusRequest {})?;
     let status = Box::pin(async { Ok(answers.replicas.status().await) });
     let status = taken.operation.run(status).await?;
     Ok(json(
@@ -21,7 +21,7 @@ pub(super) async fn cluster(answers: &Answers, taken: Taken) -> Result<Response<
 }
 
 pub(super) async fn upstreams(answers: &Answers, taken: Taken) -> Result<Response<Body>, Error> {
-    taken.asks(&v1::ListRequest {})?;
+    taken.authorize(&v1::ListRequest {})?;
     let list = answers.cache.list_upstreams(taken.operation.call());
     let list = taken.operation.run(Box::pin(list)).await?;
     Ok(json(StatusCode::OK, contract::of("ListResponse", &list)))
@@ -34,8 +34,8 @@ pub(super) async fn pause(
     taken: Taken,
 ) -> Result<Response<Body>, Error> {
     match paused {
-        true => taken.asks(&v1::PauseRequest { name: name.clone() })?,
-        false => taken.asks(&v1::ResumeRequest { name: name.clone() })?,
+        true => taken.authorize(&v1::PauseRequest { name: name.clone() })?,
+        false => taken.authorize(&v1::ResumeRequest { name: name.clone() })?,
     }
     let pause = Box::pin(async {
         let call = taken.operation.call();

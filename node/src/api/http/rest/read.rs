@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     api::{
-        batch_get,
+        dispatch::batch_get,
         http::{
             headers as head,
             headers::{CacheControl, Versions},
@@ -64,7 +64,7 @@ pub(super) async fn get(
     request.key = key.into();
     request.no_cache |= control.no_cache || control.max_age == Some(0);
     request.only_if_cached |= control.only_if_cached;
-    taken.asks(&request)?;
+    taken.authorize(&request)?;
     let read = || read(&answers.cache, &request, &control, taken.operation.call());
     let (response, provenance) = taken.operation.run_read(read).await?;
     let is_head = head.method == Method::HEAD;
@@ -320,7 +320,7 @@ pub(super) async fn batch(answers: &Answers, mut taken: Taken) -> Result<Respons
     let mut fields = taken.object().await?;
     level(&mut fields, &taken.head.headers)?;
     let request: v1::BatchGetRequest = contract::read("BatchGetRequest", fields)?;
-    taken.asks(&request)?;
+    taken.authorize(&request)?;
     let response = batch_get(&answers.cache, &taken.operation, &request).await?;
     Ok(json(
         StatusCode::OK,
@@ -330,7 +330,7 @@ pub(super) async fn batch(answers: &Answers, mut taken: Taken) -> Result<Respons
 
 pub(super) async fn refresh(answers: &Answers, mut taken: Taken) -> Result<Response<Body>, Error> {
     let request: v1::RefreshRequest = contract::read("RefreshRequest", taken.object().await?)?;
-    taken.asks(&request)?;
+    taken.authorize(&request)?;
     let refresh = answers.cache.refresh(request, taken.operation.call());
     let response = taken.operation.run(Box::pin(refresh)).await?;
     Ok(json(
@@ -349,7 +349,7 @@ pub(super) async fn inspect(
     level(&mut fields, &taken.head.headers)?;
     let mut request: v1::InspectRequest = contract::read_query("InspectRequest", fields)?;
     request.key = key.into();
-    taken.asks(&request)?;
+    taken.authorize(&request)?;
     let read = answers.cache.inspect(request, taken.operation.call());
     let response = taken.operation.run(Box::pin(read)).await?;
     Ok(json(

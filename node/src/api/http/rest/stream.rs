@@ -35,7 +35,7 @@ pub(super) async fn scan(answers: &Answers, taken: Taken) -> Result<Response<Bod
     let mut fields = head::query(taken.head.uri.query());
     level(&mut fields, &taken.head.headers)?;
     let request: v1::ScanRequest = contract::read_query("ScanRequest", fields)?;
-    taken.asks(&request)?;
+    taken.authorize(&request)?;
     let keys_only = request.keys_only;
     let page = Box::pin(answers.cache.scan(request, taken.operation.call()));
     let messages = taken.operation.run_stream(page).await?;
@@ -90,7 +90,7 @@ pub(super) async fn watch(answers: &Answers, taken: Taken) -> Result<Response<Bo
         fields.insert("token".into(), last.into());
     }
     let request: v1::WatchRequest = contract::read_query("WatchRequest", fields)?;
-    taken.asks(&request)?;
+    taken.authorize(&request)?;
     let is_reconnect = taken.head.headers.contains_key(LAST_EVENT);
     let watch = answers.cache.watch(request, taken.operation.call());
     let messages = match taken.operation.run_stream(Box::pin(watch)).await {

@@ -72,7 +72,7 @@ pub(super) async fn set(
     }
     request.key = key.into();
     // Judged before the value is taken in.
-    taken.asks(&request)?;
+    taken.authorize(&request)?;
     request.value = taken.body("value").await?;
     let write = answers.cache.set(request, taken.operation.call());
     let written = taken.operation.run(Box::pin(write)).await?;
@@ -128,14 +128,14 @@ async fn deleted(
     request: v1::DeleteRequest,
     taken: &Taken,
 ) -> Result<Acknowledged<v1::DeleteResponse>, Error> {
-    taken.asks(&request)?;
+    taken.authorize(&request)?;
     let write = answers.cache.delete(request, taken.operation.call());
     taken.operation.run(Box::pin(write)).await
 }
 
 pub(super) async fn touch(answers: &Answers, mut taken: Taken) -> Result<Response<Body>, Error> {
     let request: v1::TouchRequest = contract::read("TouchRequest", taken.object().await?)?;
-    taken.asks(&request)?;
+    taken.authorize(&request)?;
     let write = answers.cache.touch(request, taken.operation.call());
     let written = taken.operation.run(Box::pin(write)).await?;
     Ok(json(
@@ -150,7 +150,7 @@ pub(super) async fn invalidate(
 ) -> Result<Response<Body>, Error> {
     let request: v1::InvalidateRequest =
         contract::read("InvalidateRequest", taken.object().await?)?;
-    taken.asks(&request)?;
+    taken.authorize(&request)?;
     let write = answers.cache.invalidate(request, taken.operation.call());
     let written = taken.operation.run(Box::pin(write)).await?;
     Ok(json(

@@ -1,0 +1,332 @@
+//! Joins admission to the read and write paths, for every protocol. A front end translates its
+//! requests, passes them to a [`Reader`] or a [`WriteBatch`], and translates the results.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use holdfast_proto::{
+    limits::{DEADLINE_DEFAULT, ENTRY_COMMANDS_MAX},
+    reason,
+    v1::{self, batch_get_result},
+};
+use prost::Message as _;
+
+use crate::{
+    cache::{Cache, Lookup, Mutation, PendingRead, ReadBatch, WriteOrder, Written, name_lease},
+    error::{Code, Error},
+    request::{Admission, Answered, Operation, Recorder, RequestInfo},
+    telemetry::{methods::Method, trace::Trace},
+};
+
+/// A larger value must reserve space in the response buffers.
+pub(super) const SMALL_VALUE_BYTES: usize = 4 << 10;
+/// The size of a write batch. A larger write is a batch of its own.
+const WRITE_BATCH_BYTES: usize = 256 << 10;
+
+/// Serves the Gets of one admission. A hit needs no future, timer or permit.
+pub(super) struct Reader<'a> {
+    cache: &'a Cache,
+    admission: &'a Admission,
+    batch: ReadBatch,
+    recorder: Recorder<'a>,
+    has_answers: bool,
+}
+
+pub(super) enum Read {
+    /// The Get is answered and recorded. [`Reader::position`] covers it.
+    Ready(v1::Answer),
+    Pending(Box<PendingGet>),
+}
+
+/// A Get that has been charged and validated, and has to wait.
+pub(super) struct PendingGet {
+    request: v1::GetRequest,
+    next: Continuation,
+}
+
+enum Continuation {
+    Read(PendingRead),
+    /// The response is complete, and only needs buffer space.
+    Buffer(Box<v1::GetResponse>),
+}
+
+/// A Get whose read has ended, and whose response has no buffer space yet.
+pub(super) struct FinishedGet {
+    request: v1::GetRequest,
+    operation: Arc<Operation>,
+    result: Result<v1::GetResponse, Error>,
+}
+
+/// Accepted writes that are committed together, under one deadline.
+pub(super) struct WriteBatch {
+    order: WriteOrder,
+    operation: Option<Operation>,
+    mutations: Vec<Mutation>,
+    bytes: usize,
+    /// The shortest timeout of the writes.
+    timeout: Duration,
+}
+
+impl<'a> Reader<'a> {
+    pub(super) fn new(cache: &'a Cache, admission: &'a Admission) -> Self {
+        Self {
+            cache,
+            admission,
+            batch: cache.read_batch(),
+            recorder: admission.recorder(),
+            has_answers: false,
+        }
+    }
+
+    /// Returns a reader for [`Self::get_confirmed`], after a ReadIndex round.
+    pub(super) fn after_read_index(cache: &'a Cache, admission: &'a Admission) -> Self {
+        let mut reader = Self::new(cache, admission);
+        reader.recorder.waited("read_index", admission.elapsed());
+        reader
+    }
+
+    /// Admits a Get and looks it up in memory. An error is already recorded.
+    #[inline]
+    pub(super) fn get(
+        &mut self,
+        mut request: v1::GetRequest,
+        trace: &Trace,
+    ) -> Result<Read, Error> {
+        trace.enter(|| self.admission.accept(Method::GET, &request))?;
+        name_lease(&mut request);
+        let lookup = trace.enter(|| self.cache.lookup_get(&mut self.batch, &request));
+        self.finish(request, lookup, trace)
+    }
+
+    /// Continues a Get that waited for a ReadIndex round.
+    pub(super) fn get_confirmed(&mut self, get: PendingGet, trace: &Trace) -> Result<Read, Error> {
+        let Continuation::Read(read) = get.next else {
+            return Ok(Read::Pending(Box::new(get)));
+        };
+        let lookup = trace.enter(|| {
+            self.cache
+                .lookup_confirmed(&mut self.batch, read, &get.request)
+        });
+        self.finish(get.request, lookup, trace)
+    }
+
+    /// Returns the replica and the session token for all ready answers, if there are any.
+    pub(super) fn position(&self) -> Option<(v1::Replica, Bytes)> {
+        let position = self
+            .has_answers
+            .then(|| self.cache.batch_position(&self.batch));
+        position?.ok()
+    }
+
+    /// Returns a ready answer as a response of its own.
+    pub(super) fn response(&self, answer: v1::Answer) -> Result<v1::GetResponse, Error> {
+        self.cache.get_response(&self.batch, answer)
+    }
+
+    #[inline]
+    fn finish(
+        &mut self,
+        request: v1::GetRequest,
+        lookup: Result<Lookup, Error>,
+        trace: &Trace,
+    ) -> Result<Read, Error> {
+        let info = || RequestInfo::of(Method::GET, &request);
+        let next = match lookup {
+            Ok(Lookup::Ready(answer)) if value_len(&answer) <= SMALL_VALUE_BYTES => {
+                self.has_answers = true;
+                self.recorder.record(
+                    Method::GET,
+                    Code::Ok,
+                    Answered::state(&answer),
+                    trace.span(),
+                    info,
+                );
+                return Ok(Read::Ready(answer));
+            }
+            Ok(Lookup::Ready(answer)) => self
+                .response(answer)
+                .map(Box::new)
+                .map(Continuation::Buffer),
+            Ok(Lookup::Pending(read)) => Ok(Continuation::Read(read)),
+            Err(error) => Err(error),
+        };
+        let next = next.inspect_err(|error| {
+            self.recorder
+                .record(Method::GET, error.code(), "", trace.span(), info);
+        })?;
+        Ok(Read::Pending(Box::new(PendingGet { request, next })))
+    }
+}
+
+impl PendingGet {
+    pub(super) fn key(&self) -> &Bytes {
+        &self.request.key
+    }
+
+    /// Returns what the Get waits for, unless that is only buffer space.
+    pub(super) fn read(&self) -> Option<&PendingRead> {
+        match &self.next {
+            Continuation::Read(read) => Some(read),
+            Continuation::Buffer(_) => None,
+        }
+    }
+
+    /// Completes the Get. The operation holds the response's buffer space until it is dropped.
+    pub(super) async fn run(
+        self: Box<Self>,
+        cache: &Cache,
+        admission: Admission,
+        timeout: Option<Duration>,
+    ) -> Result<(v1::GetResponse, Arc<Operation>), Error> {
+        self.wait(cache, admission, timeout)
+            .await?
+            .buffer(cache)
+            .await
+    }
+
+    /// Does the first half of [`Self::run`], for front ends that send responses in order.
+    pub(super) async fn wait(
+        self: Box<Self>,
+        cache: &Cache,
+        admission: Admission,
+        timeout: Option<Duration>,
+    ) -> Result<FinishedGet, Error> {
+        let Self { request, next } = *self;
+        let mut operation = Operation::start(admission, Method::GET, timeout)?;
+        operation.add(
+            RequestInfo::of(Method::GET, &request),
+            request.encoded_len(),
+        )?;
+        let operation = Arc::new(operation);
+        let result = match next {
+            Continuation::Buffer(response) => Ok(*response),
+            Continuation::Read(read) => {
+                let resumed = Box::pin(cache.resume_get(read, &request, operation.call()));
+                operation.wait(resumed).await.map(|(response, _)| response)
+            }
+        };
+        Ok(FinishedGet {
+            request,
+            operation,
+            result,
+        })
+    }
+}
+
+impl FinishedGet {
+    pub(super) fn is_err(&self) -> bool {
+        self.result.is_err()
+    }
+
+    /// Reserves buffer space for the response, and records the Get.
+    pub(super) async fn buffer(
+        self,
+        cache: &Cache,
+    ) -> Result<(v1::GetResponse, Arc<Operation>), Error> {
+        let Self {
+            request,
+            operation,
+            result,
+        } = self;
+        let again = || cache.get(request, operation.call());
+        let response = operation
+            .run_read_from(std::future::ready(result), again)
+            .await?;
+        Ok((response, operation))
+    }
+}
+
+impl WriteBatch {
+    pub(super) fn new(order: WriteOrder) -> Self {
+        Self {
+            order,
+            operation: None,
+            mutations: Vec::new(),
+            bytes: 0,
+            timeout: DEADLINE_DEFAULT,
+        }
+    }
+
+    /// Returns whether a write fits. Joining a batch shortens its timeout by an eighth at most.
+    pub(super) fn has_room(&self, mutation: &Mutation, timeout: Option<Duration>) -> bool {
+        let timeout = timeout.unwrap_or(DEADLINE_DEFAULT);
+        self.mutations.is_empty()
+            || self.mutations.len() < ENTRY_COMMANDS_MAX
+                && self.bytes + mutation.value_len() <= WRITE_BATCH_BYTES
+                && self.timeout.abs_diff(timeout) <= self.timeout.min(timeout) / 8
+    }
+
+    /// Reserves capacity for a write that `admission` has accepted. An error is already recorded.
+    pub(super) fn push(
+        &mut self,
+        admission: &Admission,
+        mutation: Mutation,
+        timeout: Option<Duration>,
+    ) -> Result<(), Error> {
+        let (method, bytes) = (mutation.method(), mutation.encoded_len());
+        let given = timeout.unwrap_or(DEADLINE_DEFAULT);
+        let operation = match &mut self.operation {
+            Some(operation) if !self.mutations.is_empty() => operation,
+            unused => {
+                self.timeout = given;
+                unused.insert(Operation::start(admission.clone(), method, timeout)?)
+            }
+        };
+        operation.add(RequestInfo::of(method, &mutation), bytes)?;
+        if given < self.timeout {
+            self.timeout = given;
+            operation.set_timeout(timeout);
+        }
+        self.bytes += bytes;
+        self.mutations.push(mutation);
+        Ok(())
+    }
+
+    /// Commits the writes, records them, and returns their results in order.
+    pub(super) async fn commit(self, cache: &Cache) -> Vec<Result<Written, Error>> {
+        let Some(operation) = self.operation.map(Arc::new) else {
+            return Vec::new();
+        };
+        let write = cache.write_batch(self.mutations, self.order, &operation.call().deadline);
+        operation.run_batch(Box::pin(write)).await
+    }
+}
+
+/// Accepts all writes of one command, or none of them.
+pub(super) fn accept_all(admission: &Admission, mutations: &[Mutation]) -> Result<(), Error> {
+    for (index, mutation) in mutations.iter().enumerate() {
+        admission
+            .accept(mutation.method(), mutation)
+            .inspect_err(|_| {
+                let mut recorder = admission.recorder();
+                for accepted in &mutations[..index] {
+                    let info = || RequestInfo::of(accepted.method(), accepted);
+                    recorder.record(accepted.method(), Code::Cancelled, "", None, info);
+                }
+            })?;
+    }
+    Ok(())
+}
+
+/// Runs an authorized BatchGet, and audits the keys that its client may not read.
+pub(super) async fn batch_get(
+    cache: &Cache,
+    operation: &Arc<Operation>,
+    request: &v1::BatchGetRequest,
+) -> Result<v1::BatchGetResponse, Error> {
+    let read = || cache.batch_get(request.clone(), operation.call());
+    let response = operation.run_read(read).await?;
+    let results = request.keys.iter().zip(&response.results);
+    let forbidden = results.filter(|(_, result)| is_forbidden(result));
+    operation.audit_forbidden_keys(&forbidden.map(|(key, _)| key).collect::<Vec<_>>());
+    Ok(response)
+}
+
+pub(super) fn value_len(answer: &v1::Answer) -> usize {
+    answer.value.as_ref().map_or(0, Bytes::len)
+}
+
+fn is_forbidden(result: &v1::BatchGetResult) -> bool {
+    matches!(&result.result, Some(batch_get_result::Result::Error(error))
+        if [reason::PERMISSION_DENIED, reason::UNAUTHENTICATED].contains(&&*error.reason))
+}

@@ -1,0 +1,302 @@
+//! Receives the commands of one connection, and tracks how much of their deadline is left.
+//!
+//! While a command or a reply is slow, the connection reads ahead into a bounded backlog. That tells
+//! when later commands arrived, and unblocks clients that send a whole pipeline before they read.
+
+use std::{collections::VecDeque, future::pending, io, sync::Arc, time::Duration};
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use holdfast_proto::limits::DEADLINE_DEFAULT;
+use holdfast_raft::{Clock, Deadline};
+use tokio::{
+    io::{AsyncReadExt as _, ReadHalf},
+    sync::{OwnedSemaphorePermit, Semaphore},
+};
+
+use super::parser::{Broken, Parser};
+use crate::net::Wire;
+
+/// An incomplete command or a backlog of this size needs no budget, and no authentication.
+const SMALL_BYTES: usize = 64 << 10;
+const READ_BYTES: usize = 16 << 10;
+/// The node's budgets, for large incomplete commands and for backlogs.
+const ALL_COMMANDS_BYTES: usize = 64 << 20;
+const ALL_BACKLOGS_BYTES: usize = 256 << 20;
+/// One connection's backlog, behind a slow command and behind replies that the client does not read.
+const WAITING_BACKLOG_BYTES: usize = 16 << 20;
+const BLOCKED_BACKLOG_BYTES: usize = 64 << 20;
+
+/// The time from the first byte of a command to its last.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// A shorter wait does not read ahead, so that TCP slows down a client that outpaces the node.
+const READ_AHEAD_AFTER: Duration = Duration::from_millis(100);
+/// How long a client with a full backlog may read nothing before its connection is closed.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
+/// Failed writes leave the reads behind them at least this much time, and the other way round.
+const TIMEOUT_MIN: Duration = Duration::from_millis(500);
+
+/// The node's budgets for input, in KiB.
+#[derive(Clone)]
+pub(super) struct InputBudget {
+    commands: Arc<Semaphore>,
+    backlogs: Arc<Semaphore>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CommandKind {
+    Read,
+    Write,
+}
+
+pub(super) struct Input {
+    stream: ReadHalf<Wire>,
+    clock: Clock,
+    budget: InputBudget,
+    buffer: BytesMut,
+    parser: Parser,
+    /// When the commands in `buffer` arrived.
+    arrival: Arrival,
+    /// The budget and the deadline of the incomplete command.
+    command_permit: Option<OwnedSemaphorePermit>,
+    command_deadline: Option<Deadline>,
+    backlog: VecDeque<(Arrival, BytesMut)>,
+    backlog_bytes: usize,
+    backlog_permit: Option<OwnedSemaphorePermit>,
+    /// Reading ahead reached the end of the stream.
+    is_closed: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Arrival {
+    /// Monotonic time.
+    at: Duration,
+    /// The time since then that earlier commands took to fail, by [`CommandKind`].
+    lost: [Duration; 2],
+}
+
+impl InputBudget {
+    pub(super) fn new() -> Self {
+        Self {
+            commands: Arc::new(Semaphore::new(ALL_COMMANDS_BYTES >> 10)),
+            backlogs: Arc::new(Semaphore::new(ALL_BACKLOGS_BYTES >> 10)),
+        }
+    }
+}
+
+impl Input {
+    pub(super) fn new(stream: ReadHalf<Wire>, clock: Clock, budget: InputBudget) -> Self {
+        Self {
+            stream,
+            clock,
+            budget,
+            buffer: BytesMut::new(),
+            parser: Parser::default(),
+            arrival: Arrival::default(),
+            command_permit: None,
+            command_deadline: None,
+            backlog: VecDeque::new(),
+            backlog_bytes: 0,
+            backlog_permit: None,
+            is_closed: false,
+        }
+    }
+
+    /// Returns the next command if it is complete.
+    pub(super) fn next(&mut self) -> Result<Option<Vec<Bytes>>, Broken> {
+        let command = self.parser.next(&mut self.buffer)?;
+        if command.is_some() {
+            (self.command_permit, self.command_deadline) = (None, None);
+        }
+        Ok(command)
+    }
+
+    /// Returns the deadline of the received commands. It counts from their arrival, so timeouts do not add
+    /// up. The time that earlier commands took to succeed does not count, so a long pipeline never expires.
+    pub(super) fn deadline(&self, kind: CommandKind) -> Deadline {
+        self.clock.deadline(self.arrival.timeout(kind))
+    }
+
+    /// Receives more bytes. Returns false if the connection should close.
+    pub(super) async fn receive(&mut self, is_authenticated: impl FnOnce() -> bool) -> bool {
+        let is_partial = !self.buffer.is_empty() || !self.parser.is_between();
+        // The listener limits the time between commands.
+        let mut deadline = None;
+        if is_partial {
+            let start = || self.clock.deadline(COMMAND_TIMEOUT);
+            deadline = Some(self.command_deadline.get_or_insert_with(start).clone());
+        }
+        if self.parser.bytes_held(&self.buffer) > SMALL_BYTES {
+            // The whole command is reserved at once, so that two commands never wait for each other.
+            let more = kib_missing(
+                &self.command_permit,
+                self.parser.bytes_at_most(&self.buffer),
+            );
+            let Some(deadline) = deadline.as_ref().filter(|_| is_authenticated()) else {
+                return false;
+            };
+            let acquire = self.budget.commands.clone().acquire_many_owned(more);
+            let Ok(Ok(permit)) = deadline.limit(acquire).await else {
+                return false;
+            };
+            merge(&mut self.command_permit, permit);
+        }
+        if let Some((arrival, bytes)) = self.backlog.pop_front() {
+            self.buffer.extend_from_slice(&bytes);
+            self.arrival = arrival;
+            self.backlog_bytes -= bytes.len();
+            if self.backlog.is_empty() {
+                (self.backlog, self.backlog_permit) = (VecDeque::new(), None);
+            }
+            return true;
+        }
+        self.buffer.reserve(READ_BYTES);
+        let read = self.stream.read_buf(&mut self.buffer);
+        let read = match deadline {
+            _ if self.is_closed => return false,
+            Some(deadline) => deadline.limit(read).await,
+            None => Ok(read.await),
+        };
+        self.arrival = Arrival::now(&self.clock);
+        matches!(read, Ok(Ok(1..)))
+    }
+
+    /// Runs commands. If they fail, the time that they took counts against the commands behind them.
+    pub(super) async fn run<T>(
+        &mut self,
+        kind: CommandKind,
+        commands: impl Future<Output = T>,
+        has_failed: impl FnOnce(&T) -> bool,
+    ) -> T {
+        let started = self.clock.monotonic();
+        // In an outage, queued commands fail in quick succession, and arrivals must still be timed.
+        let is_late = self.arrival.lost.iter().sum::<Duration>() >= READ_AHEAD_AFTER;
+        let read_ahead = async {
+            if !is_late {
+                tokio::time::sleep(READ_AHEAD_AFTER).await;
+            }
+            self.fill_backlog(WAITING_BACKLOG_BYTES).await;
+            pending().await
+        };
+        let result = tokio::select! {
+            biased;
+            result = commands => result,
+            never = read_ahead => never,
+        };
+        if has_failed(&result) {
+            let now = self.clock.monotonic();
+            let queued = self.backlog.iter_mut().map(|(arrival, _)| arrival);
+            for arrival in queued.chain([&mut self.arrival]) {
+                arrival.lost[kind as usize] += now.saturating_sub(started.max(arrival.at));
+            }
+        }
+        result
+    }
+
+    /// Waits for a write to the client. Fails if the client neither reads nor can send any more.
+    pub(super) async fn send<T>(
+        &mut self,
+        write: impl Future<Output = io::Result<T>>,
+        is_authenticated: impl FnOnce() -> bool,
+    ) -> io::Result<T> {
+        let blocked = async {
+            tokio::time::sleep(READ_AHEAD_AFTER).await;
+            let limit = if is_authenticated() {
+                BLOCKED_BACKLOG_BYTES
+            } else {
+                SMALL_BYTES
+            };
+            self.fill_backlog(limit).await;
+            tokio::time::sleep(BLOCKED_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            written = write => written,
+            () = blocked => {
+                tracing::info!("closing a Redis connection because the client is not reading its replies");
+                Err(io::ErrorKind::TimedOut.into())
+            }
+        }
+    }
+
+    /// Reads ahead, and returns when the backlog is full. Safe to cancel.
+    async fn fill_backlog(&mut self, limit: usize) {
+        while !self.is_closed {
+            let after_read = self.backlog_bytes + READ_BYTES;
+            let more = kib_missing(&self.backlog_permit, after_read.saturating_sub(SMALL_BYTES));
+            match self.budget.backlogs.clone().try_acquire_many_owned(more) {
+                Ok(permit) if after_read <= limit => merge(&mut self.backlog_permit, permit),
+                _ => return,
+            }
+            // The parser's buffer lends its spare capacity.
+            let start = self.buffer.len();
+            self.buffer.reserve(READ_BYTES);
+            let read = self
+                .stream
+                .read_buf(&mut (&mut self.buffer).limit(READ_BYTES))
+                .await;
+            self.is_closed = !matches!(read, Ok(1..));
+            let (now, bytes) = (Arrival::now(&self.clock), &self.buffer[start..]);
+            self.backlog_bytes += bytes.len();
+            match self.backlog.back_mut() {
+                Some((last, chunk))
+                    if now.at < last.at + READ_AHEAD_AFTER
+                        && chunk.len() + bytes.len() <= READ_BYTES =>
+                {
+                    chunk.extend_from_slice(bytes);
+                }
+                _ => self.backlog.push_back((now, bytes.into())),
+            }
+            self.buffer.truncate(start);
+        }
+        pending().await
+    }
+}
+
+impl Arrival {
+    fn now(clock: &Clock) -> Self {
+        Self {
+            at: clock.monotonic(),
+            ..Self::default()
+        }
+    }
+
+    fn timeout(&self, kind: CommandKind) -> Duration {
+        let left = DEADLINE_DEFAULT.saturating_sub(self.lost.iter().sum());
+        left.max(TIMEOUT_MIN.saturating_sub(self.lost[kind as usize]))
+    }
+}
+
+/// Returns how many KiB a permit lacks to cover `bytes`.
+fn kib_missing(permit: &Option<OwnedSemaphorePermit>, bytes: usize) -> u32 {
+    let held = permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+    u32::try_from(bytes.div_ceil(1024).saturating_sub(held)).unwrap_or(u32::MAX)
+}
+
+fn merge(held: &mut Option<OwnedSemaphorePermit>, more: OwnedSemaphorePermit) {
+    match held {
+        Some(held) => held.merge(more),
+        None => *held = Some(more),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failures_use_up_the_timeout_but_leave_the_other_kind_a_minimum() {
+        let timeouts = |reads_ms, writes_ms| {
+            let lost = [reads_ms, writes_ms].map(Duration::from_millis);
+            let arrival = Arrival {
+                lost,
+                ..Arrival::default()
+            };
+            [CommandKind::Read, CommandKind::Write].map(|kind| arrival.timeout(kind).as_millis())
+        };
+        assert_eq!(timeouts(0, 0), [5000, 5000]);
+        assert_eq!(timeouts(1000, 2000), [2000, 2000]);
+        assert_eq!(timeouts(0, 5000), [500, 0]);
+        assert_eq!(timeouts(5000, 0), [0, 500]);
+        assert_eq!(timeouts(500, 5000), [0, 0]);
+    }
+}

@@ -1,0 +1,180 @@
+//! BatchGet, and the reads that other nodes forward to the leader. Each key has its own result.
+
+use bytes::Bytes;
+use holdfast_proto::{
+    Key,
+    limits::{BATCH_BYTES_MAX, BATCH_KEYS_MAX},
+    v1::{self, batch_get_result::Result as KeyResult},
+};
+
+use super::{
+    forward::Hop,
+    options::{ConsistencyParams, FetchOptions, ReadOptions},
+};
+use crate::{cache::Cache, error::Error, request::Call};
+
+impl Cache {
+    pub async fn batch_get(
+        &self,
+        request: v1::BatchGetRequest,
+        call: &Call,
+    ) -> Result<v1::BatchGetResponse, Error> {
+        let consistency = ConsistencyParams {
+            consistency: request.consistency,
+            token: request.token,
+            max_staleness: request.max_staleness,
+            on_behind: request.on_behind,
+        };
+        let options = check(&request.keys, consistency)?;
+        self.read_keys(&request.keys, options, Hop::Allowed, call)
+            .await
+    }
+
+    /// Answers a read that another node forwarded. It is not forwarded again.
+    pub(crate) async fn read_for_peer(
+        &self,
+        keys: Vec<Bytes>,
+        consistency: ConsistencyParams,
+        fetch: FetchOptions,
+        call: &Call,
+    ) -> Result<v1::BatchGetResponse, Error> {
+        let options = check(&keys, consistency)?.with(fetch)?;
+        self.read_keys(&keys, options, Hop::Taken, call).await
+    }
+
+    async fn read_keys(
+        &self,
+        keys: &[Bytes],
+        options: ReadOptions,
+        hop: Hop,
+        call: &Call,
+    ) -> Result<v1::BatchGetResponse, Error> {
+        let mut batch = self.read_batch();
+        batch.set_options(options);
+        let (mut results, mut is_pending) = (Vec::with_capacity(keys.len()), false);
+        for (index, key) in keys.iter().enumerate() {
+            let key = call.principal().check_read(key).and_then(|()| {
+                Key::new(key.clone()).map_err(|invalid| Error::key("keys", invalid))
+            });
+            let result = match key {
+                Ok(key) => self
+                    .lookup(&mut batch, index, key, false)?
+                    .map(KeyResult::Answer),
+                Err(error) => Some(KeyResult::Error(error.into())),
+            };
+            is_pending |= result.is_none();
+            results.push(v1::BatchGetResult { result });
+        }
+        if is_pending {
+            let resumed = Box::pin(self.resume(&mut batch, keys, hop, &call.deadline));
+            for (index, result) in resumed.await {
+                results[index] = slot(match result {
+                    Ok((answer, _)) => KeyResult::Answer(answer),
+                    Err(error) => KeyResult::Error(error.into()),
+                });
+            }
+        }
+        limit_size(&mut results);
+        let (replica, token) = self.batch_position(&batch)?;
+        Ok(v1::BatchGetResponse {
+            results,
+            replica: Some(replica),
+            token,
+        })
+    }
+}
+
+pub(super) fn response_is_full() -> Error {
+    Error::too_large(
+        "keys",
+        format_args!(
+            "the response reached its limit of {BATCH_BYTES_MAX} bytes before this key; request the key again"
+        ),
+    )
+}
+
+fn check(keys: &[Bytes], level: ConsistencyParams) -> Result<ReadOptions, Error> {
+    match keys.len() {
+        0 => Err(Error::field("keys", "at least one key is required")),
+        count if count > BATCH_KEYS_MAX => Err(Error::field(
+            "keys",
+            format_args!("too many keys; send at most {BATCH_KEYS_MAX} in one request"),
+        )),
+        _ => ReadOptions::parse(level),
+    }
+}
+
+fn slot(result: KeyResult) -> v1::BatchGetResult {
+    v1::BatchGetResult {
+        result: Some(result),
+    }
+}
+
+/// Replaces each value that no longer fits into the response with an error.
+fn limit_size(results: &mut [v1::BatchGetResult]) {
+    let mut total = 0;
+    for result in results {
+        let Some(KeyResult::Answer(answer)) = &result.result else {
+            continue;
+        };
+        let size = answer.value.as_ref().map_or(0, Bytes::len);
+        if total + size > BATCH_BYTES_MAX {
+            *result = slot(KeyResult::Error(response_is_full().into()));
+        } else {
+            total += size;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use holdfast_proto::reason;
+
+    use super::*;
+    use crate::error::Code;
+
+    #[test]
+    fn a_batch_has_1_to_1000_keys() {
+        let checked = |count: usize| {
+            check(&vec!["k".into(); count], ConsistencyParams::default())
+                .err()
+                .map(|error| (error.code(), error.metadata("field").map(str::to_owned)))
+        };
+        let mistake = Some((Code::InvalidArgument, Some("keys".to_owned())));
+        assert_eq!(checked(0), mistake);
+        assert_eq!(checked(1), None);
+        assert_eq!(checked(1000), None);
+        assert_eq!(checked(1001), mistake);
+    }
+
+    #[test]
+    fn values_beyond_one_answer_are_refused_one_by_one() {
+        let of = |size: usize| {
+            KeyResult::Answer(v1::Answer {
+                value: Some(vec![0; size].into()),
+                ..Default::default()
+            })
+        };
+        let mut results = [of(BATCH_BYTES_MAX - 10), of(11), of(10), of(1), of(0)].map(slot);
+        limit_size(&mut results);
+        let by_place: Vec<_> = results
+            .into_iter()
+            .map(|result| match result.result.unwrap() {
+                KeyResult::Answer(answer) => Ok(answer.value.unwrap().len()),
+                KeyResult::Error(error) => Err((error.code, error.reason)),
+            })
+            .collect();
+        let refused = Err((Code::ResourceExhausted as i32, reason::TOO_LARGE.to_owned()));
+        assert_eq!(
+            by_place,
+            [
+                Ok(BATCH_BYTES_MAX - 10),
+                refused.clone(),
+                Ok(10),
+                refused,
+                Ok(0)
+            ]
+        );
+    }
+}

@@ -1,0 +1,241 @@
+//! Decides whether a stored entry is served, or what the read waits for.
+//!
+//! | Entry | Result |
+//! |--|--|
+//! | any, with `only_if_cached` | the entry or MISS; no fetch |
+//! | absent or expired | MISS without an upstream; otherwise a wait of up to `hard_timeout`, or PLACEHOLDER |
+//! | fresh or stale | the entry; past its refresh point, the refresher is told |
+//! | stale, with `must-revalidate` | a wait; the entry only if the upstream fails |
+//! | past `stale_while_revalidate` | a wait of up to `soft_timeout` unless the upstream is failing, then the entry |
+
+use std::time::Duration;
+
+use holdfast_proto::{
+    Key,
+    timeline::{Millis, Phase},
+    v1,
+};
+use holdfast_raft::{Replica, View};
+
+use super::{
+    ShardRead, Stage,
+    answer::{self, UpstreamStatus},
+    options::FetchOptions,
+    provenance::{FetchStatus, ForwardReason, Provenance},
+    wait::{KeyRead, Wait, Waited},
+};
+use crate::{
+    cache::Cache,
+    error::Error,
+    policy::{Policy, Read, directives, rules::Rules},
+    refresh::is_due,
+};
+
+/// The result of a read that waited for an upstream.
+pub(super) enum Resolved {
+    Here(v1::Answer),
+    /// The leader answered, because this replica lags or has other policies.
+    Leader(v1::BatchGetResponse),
+}
+
+impl Cache {
+    /// Returns the answer for an entry, or the stage in which the read waits for the upstream.
+    #[inline]
+    pub(super) fn evaluate(
+        &self,
+        shard: &mut ShardRead,
+        rules: &Rules,
+        fetch: &FetchOptions,
+        key: &Key,
+        view: Option<View>,
+    ) -> Result<v1::Answer, Stage> {
+        shard.local_keys += 1;
+        let (now, policy) = (shard.now, rules.policy(key));
+        let phase = view.as_ref().map(|view| view.phase(now));
+        let live = view.filter(|view| view.is_live(now));
+        let is_young = |view: &View| fetch.takes(view, now);
+        if fetch.only_if_cached {
+            return Ok(match live.filter(is_young) {
+                Some(view) => self.shown(key, &view, now, policy),
+                None => answer::miss(self.behind_nothing(key, policy)),
+            });
+        }
+        let is_past_revalidation = phase == Some(Phase::StaleOnError);
+        let wait = match (live, policy) {
+            (None, Some(policy)) if fetch.is_async(policy) => {
+                let refreshing = self.refresher.fetch_behind(key, policy);
+                let status = UpstreamStatus {
+                    refreshing,
+                    ..self.behind_nothing(key, Some(policy))
+                };
+                return Ok(answer::placeholder(policy, status));
+            }
+            (live, Some(_)) if fetch.no_cache => Wait::Refetch(live),
+            (Some(live), Some(_)) if !is_young(&live) => Wait::Refetch(Some(live)),
+            (live, Some(policy)) if policy.read == Read::NetworkFirst => Wait::NetworkFirst(live),
+            (Some(live), Some(policy))
+                if is_past_revalidation && self.must_revalidate(key, &live, policy) =>
+            {
+                Wait::Revalidation(live)
+            }
+            (Some(live), Some(policy))
+                if is_past_revalidation
+                    && let Some(permit) = self.refresher.soft_wait(key, &live, policy) =>
+            {
+                Wait::SoftTimeout(live, permit)
+            }
+            (Some(live), policy) if is_young(&live) => {
+                return Ok(self.serve(key, &live, now, policy));
+            }
+            (_, Some(_)) => Wait::Miss,
+            (_, None) => {
+                let compare = || self.leader_policies_differ(&shard.replica, rules);
+                // The leader's policies may give the key an upstream.
+                if !*shard.leader_policies_differ.get_or_insert_with(compare) {
+                    return Ok(answer::miss(UpstreamStatus::default()));
+                }
+                Wait::Miss
+            }
+        };
+        let reason = match (phase, &wait) {
+            (None, _) => ForwardReason::Miss,
+            (Some(Phase::Fresh), Wait::NetworkFirst(_)) => ForwardReason::Policy,
+            (Some(Phase::Fresh), _) => ForwardReason::Request,
+            (Some(_), _) => ForwardReason::Stale,
+        };
+        Err(Stage::Upstream(Box::new(wait), reason))
+    }
+
+    /// Waits as [`Self::evaluate`] decided, and builds the answer.
+    pub(super) async fn resolve(
+        &self,
+        read: KeyRead<'_>,
+        wait: Wait,
+        reason: ForwardReason,
+    ) -> Result<(Resolved, Provenance), Error> {
+        let (key, policy) = (read.key, read.rules.policy(read.key));
+        let waited = Box::pin(self.wait(read, wait, policy)).await?;
+        let provenance = match &waited {
+            Waited::Stored(_, status) => Provenance::Upstream(reason, *status),
+            Waited::Leader(_) if policy.is_none() => Provenance::Unknown,
+            Waited::Unstored { .. } | Waited::Leader(_) | Waited::Nothing => {
+                Provenance::Upstream(reason, FetchStatus::Succeeded)
+            }
+            Waited::NoUpstream => Provenance::Cache,
+        };
+        let answer = match waited {
+            Waited::Stored(view, FetchStatus::Succeeded) => {
+                // A value can be stale on arrival. That is no error, and no reason to fetch it again.
+                self.refresher.note_read(key, false);
+                let mut answer = self.shown(key, &view, read.replica.now(), policy);
+                if answer.state() == v1::State::StaleOnError {
+                    answer.set_state(v1::State::Stale);
+                }
+                answer
+            }
+            Waited::Stored(view, _) => self.serve(key, &view, read.replica.now(), policy),
+            Waited::Unstored {
+                value,
+                content_type,
+            } => {
+                self.refresher.note_read(key, false);
+                let upstream = policy.map_or("", |policy| &*policy.upstream);
+                answer::unstored(value, content_type, upstream)
+            }
+            Waited::Nothing => answer::miss(self.behind_nothing(key, policy)),
+            Waited::NoUpstream => answer::miss(UpstreamStatus::default()),
+            Waited::Leader(response) => return Ok((Resolved::Leader(response), provenance)),
+        };
+        Ok((Resolved::Here(answer), provenance))
+    }
+
+    /// Returns whether another node leads the shard and is known to have other policies.
+    pub(in crate::cache) fn leader_policies_differ(
+        &self,
+        replica: &Replica,
+        rules: &Rules,
+    ) -> bool {
+        self.refresher.judged_by(replica, rules).is_some()
+    }
+
+    /// Returns whether the origin forbids serving this stale value and is not known to be failing.
+    fn must_revalidate(&self, key: &Key, view: &View, policy: &Policy) -> bool {
+        view.directives()
+            .is_some_and(|stored| directives::must_revalidate(&stored, policy))
+            && view.failure().is_none()
+            && self.refresher.left_alone(key, policy).is_none()
+    }
+
+    /// What the refresher knows of a key with a value, whose refresh point has passed or not.
+    pub(crate) fn behind<'p>(
+        &self,
+        key: &Key,
+        due: bool,
+        policy: Option<&'p Policy>,
+    ) -> UpstreamStatus<'p> {
+        match policy {
+            Some(policy) => UpstreamStatus {
+                upstream: &policy.upstream,
+                refreshing: due && self.refresher.is_refreshing(key, policy),
+                failure: due
+                    .then(|| self.refresher.left_alone(key, policy))
+                    .flatten(),
+            },
+            None => UpstreamStatus::default(),
+        }
+    }
+
+    /// The same of a key without a value.
+    pub(crate) fn behind_nothing<'p>(
+        &self,
+        key: &Key,
+        policy: Option<&'p Policy>,
+    ) -> UpstreamStatus<'p> {
+        match policy {
+            Some(policy) => UpstreamStatus {
+                upstream: &policy.upstream,
+                refreshing: self.refresher.is_refreshing(key, policy),
+                failure: self.refresher.why_absent(key, policy),
+            },
+            None => UpstreamStatus::default(),
+        }
+    }
+
+    /// Answers with what is stored, and lets the refresher know of the read.
+    #[inline]
+    fn serve(&self, key: &Key, view: &View, now: Millis, policy: Option<&Policy>) -> v1::Answer {
+        if let Some(policy) = policy {
+            // While the next attempt is ahead a hint is for nothing.
+            let failure = view.failure();
+            let is_held_back = failure.is_some_and(|failure| now < failure.next_attempt_ms);
+            let due = is_due(view, policy, now);
+            self.refresher.note_read(key, due && !is_held_back);
+        }
+        self.shown(key, view, now, policy)
+    }
+
+    /// What is stored, as it is: nothing follows from having seen it.
+    #[inline]
+    pub(crate) fn shown(
+        &self,
+        key: &Key,
+        view: &View,
+        now: Millis,
+        policy: Option<&Policy>,
+    ) -> v1::Answer {
+        let due = policy.map_or_else(
+            // Made under a lease: its readers are to know.
+            || view.is_due(now),
+            |policy| is_due(view, policy, now),
+        );
+        let fresh_until = view.timeline().fresh_until;
+        if now >= fresh_until {
+            let past = Duration::from_millis(now - fresh_until);
+            self.metrics.served_stale(past);
+        }
+        v1::Answer {
+            refresh_due: due,
+            ..answer::stored(view, now, self.behind(key, due, policy))
+        }
+    }
+}

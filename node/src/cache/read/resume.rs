@@ -1,0 +1,317 @@
+//! The second stage of the read path: waits for consistency, reads the disk, and waits for upstreams.
+//! The pending keys of one shard share one consistency wait and one trip to the disk.
+
+use std::{collections::HashSet, slice, sync::Arc};
+
+use bytes::Bytes;
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, join_all},
+};
+use holdfast_proto::limits::BATCH_BYTES_MAX;
+use holdfast_proto::{Key, Token, reason, v1};
+use holdfast_raft::{Deadline, ReadManyError, Replica, Seen};
+
+use super::{
+    Lookup, PendingKey, PendingRead, ReadBatch, ShardRead, Stage,
+    batch_get::response_is_full,
+    forward::{Hop, Reached},
+    freshness::Resolved,
+    omit_known_value,
+    options::ReadOptions,
+    provenance::Provenance,
+    wait::KeyRead,
+};
+use crate::{
+    cache::{Cache, watch::start::ConcurrentWrites},
+    error::Error,
+    policy::rules::Rules,
+    request::Call,
+};
+
+/// The result for one key, after the key's index in its request.
+type KeyResult = (usize, Result<(v1::Answer, Provenance), Error>);
+
+/// What all pending keys of a batch have in common.
+#[derive(Clone, Copy)]
+struct ReadContext<'a> {
+    rules: &'a Rules,
+    options: &'a ReadOptions,
+    hop: Hop,
+    deadline: &'a Deadline,
+}
+
+impl Cache {
+    /// Continues a Get that [`Self::lookup_get`] left pending.
+    pub(crate) async fn resume_get(
+        &self,
+        read: PendingRead,
+        request: &v1::GetRequest,
+        call: &Call,
+    ) -> Result<(v1::GetResponse, Provenance), Error> {
+        let (mut response, provenance) = match read {
+            PendingRead::Lease => {
+                let leased = Box::pin(self.get_leased(request.clone(), call));
+                (leased.await?, Provenance::Cache)
+            }
+            PendingRead::Key(mut batch) => {
+                let keys = slice::from_ref(&request.key);
+                let mut results = self
+                    .resume(&mut batch, keys, Hop::Allowed, &call.deadline)
+                    .await;
+                let (answer, provenance) = results.pop().ok_or_else(missing_result)?.1?;
+                (self.get_response(&batch, answer)?, provenance)
+            }
+        };
+        if let Some(answer) = &mut response.answer {
+            omit_known_value(answer, request);
+        }
+        Ok((response, provenance))
+    }
+
+    /// Starts one ReadIndex round per shard for LINEARIZABLE Gets that have arrived. If the future
+    /// returns true, [`Self::lookup_confirmed`] may continue them.
+    pub(crate) fn read_index(
+        &self,
+        reads: &[&PendingRead],
+        deadline: Deadline,
+    ) -> BoxFuture<'static, bool> {
+        let mut replicas: Vec<Arc<Replica>> = Vec::new();
+        for shard in reads.iter().flat_map(|read| read.shards()) {
+            if !replicas
+                .iter()
+                .any(|known| Arc::ptr_eq(known, &shard.replica))
+            {
+                replicas.push(shard.replica.clone());
+            }
+        }
+        self.metrics.reads_waited("read_index", reads.len() as u64);
+        let rounds = replicas.into_iter().map(|replica| {
+            let deadline = deadline.clone();
+            async move {
+                let round = replica.wait_until_seen(&Seen::Everything, deadline.left(), &deadline);
+                // A replica that has not caught up since it joined forwards its reads.
+                !replica.must_catch_up() && round.await.is_ok()
+            }
+        });
+        let rounds = join_all(rounds);
+        async { !rounds.await.contains(&false) }.boxed()
+    }
+
+    /// Continues a Get after [`Self::read_index`], in a batch that was created after the round.
+    pub(crate) fn lookup_confirmed(
+        &self,
+        batch: &mut ReadBatch,
+        read: PendingRead,
+        request: &v1::GetRequest,
+    ) -> Result<Lookup, Error> {
+        let PendingRead::Key(mut read) = read else {
+            return Ok(Lookup::Pending(read));
+        };
+        let pending = read.shards.iter_mut().find_map(|shard| shard.pending.pop());
+        let key = pending.ok_or_else(missing_result)?.key;
+        batch.set_options(read.options);
+        let answer = self.lookup(batch, 0, key, true)?;
+        Ok(batch.finish_get(answer, request))
+    }
+
+    /// Returns the results of the batch's pending keys, in no order. `keys` are all requested keys.
+    pub(super) async fn resume(
+        &self,
+        batch: &mut ReadBatch,
+        keys: &[Bytes],
+        hop: Hop,
+        deadline: &Deadline,
+    ) -> Vec<KeyResult> {
+        let context = ReadContext {
+            rules: &batch.rules,
+            options: &batch.options,
+            hop,
+            deadline,
+        };
+        let mut shards = Vec::new();
+        for shard in batch
+            .shards
+            .iter_mut()
+            .filter(|shard| !shard.pending.is_empty())
+        {
+            shards.push(Box::pin(async move {
+                let mut results = Vec::with_capacity(shard.pending.len());
+                self.resume_consistency(shard, context, &mut results).await;
+                self.resume_storage(shard, context, &mut results).await;
+                self.resume_upstream(shard, context, &mut results).await;
+                shard.advance(keys, &results);
+                results
+            }));
+        }
+        join_all(shards).await.into_iter().flatten().collect()
+    }
+
+    async fn resume_consistency(
+        &self,
+        shard: &mut ShardRead,
+        context: ReadContext<'_>,
+        results: &mut Vec<KeyResult>,
+    ) {
+        let (indexes, keys) = shard.take_pending(|stage| matches!(stage, Stage::Consistency));
+        if keys.is_empty() {
+            return;
+        }
+        let ReadContext {
+            options,
+            hop,
+            deadline,
+            ..
+        } = context;
+        let error = match self
+            .reach(&shard.replica, &keys, options, hop, deadline)
+            .await
+        {
+            Ok(Reached::Leader(response)) => {
+                let answers = shard.take_forwarded(response, Provenance::Unknown);
+                return results.extend(indexes.into_iter().zip(answers));
+            }
+            Ok(reached) => {
+                shard.is_behind = matches!(reached, Reached::Behind);
+                if shard.local_keys == 0 {
+                    shard.standing = shard.replica.standing();
+                }
+                let next = |(index, key)| PendingKey {
+                    index,
+                    key,
+                    stage: Stage::Storage,
+                };
+                return shard
+                    .pending
+                    .extend(indexes.into_iter().zip(keys).map(next));
+            }
+            Err(error) => error,
+        };
+        // An upstream's failure concerns its keys, not the shard.
+        if error.metadata(reason::UPSTREAM).is_none() {
+            shard.failure = Some(error.clone());
+        }
+        results.extend(indexes.into_iter().map(|index| (index, Err(error.clone()))));
+    }
+
+    async fn resume_storage(
+        &self,
+        shard: &mut ShardRead,
+        context: ReadContext<'_>,
+        results: &mut Vec<KeyResult>,
+    ) {
+        let (indexes, keys) = shard.take_pending(|stage| matches!(stage, Stage::Storage));
+        if keys.is_empty() {
+            return;
+        }
+        let views = shard.replica.read_many(&keys, BATCH_BYTES_MAX).await;
+        shard.now = shard.replica.now();
+        let (rules, fetch) = (context.rules, &context.options.demand);
+        for ((index, key), view) in indexes.into_iter().zip(keys).zip(views) {
+            match view.map(|view| self.evaluate(shard, rules, fetch, &key, view)) {
+                Ok(Ok(answer)) => results.push((index, Ok((answer, Provenance::Cache)))),
+                Ok(Err(stage)) => shard.pending.push(PendingKey { index, key, stage }),
+                Err(ReadManyError::OverBound) => results.push((index, Err(response_is_full()))),
+                Err(ReadManyError::Disk(error)) => results.push((index, Err(Error::disk(&error)))),
+            }
+        }
+    }
+
+    async fn resume_upstream(
+        &self,
+        shard: &mut ShardRead,
+        context: ReadContext<'_>,
+        results: &mut Vec<KeyResult>,
+    ) {
+        let replica = &shard.replica;
+        let mut waits = Vec::with_capacity(shard.pending.len());
+        for PendingKey { index, key, stage } in std::mem::take(&mut shard.pending) {
+            let Stage::Upstream(wait, reason) = stage else {
+                results.push((index, Err(missing_result())));
+                continue;
+            };
+            waits.push(async move {
+                let read = KeyRead {
+                    key: &key,
+                    replica,
+                    controls: context.options,
+                    rules: context.rules,
+                    hop: context.hop,
+                    deadline: context.deadline,
+                };
+                (index, self.resolve(read, *wait, reason).await)
+            });
+        }
+        let resolved = join_all(waits).await;
+        for (index, resolved) in resolved {
+            let result = resolved.and_then(|(resolved, provenance)| match resolved {
+                Resolved::Here(answer) => Ok((answer, provenance)),
+                Resolved::Leader(response) => {
+                    shard.local_keys -= 1;
+                    let mut answers = shard.take_forwarded(response, provenance);
+                    answers.pop().ok_or_else(missing_result)?
+                }
+            });
+            results.push((index, result));
+        }
+    }
+}
+
+impl ShardRead {
+    /// Removes the keys that are at a stage, and returns them with their indexes.
+    fn take_pending(&mut self, is_at: fn(&Stage) -> bool) -> (Vec<usize>, Vec<Key>) {
+        let taken = self.pending.extract_if(.., |pending| is_at(&pending.stage));
+        taken.map(|pending| (pending.index, pending.key)).unzip()
+    }
+
+    /// Keeps the position of the leader's response, and returns its results.
+    fn take_forwarded(
+        &mut self,
+        response: v1::BatchGetResponse,
+        provenance: Provenance,
+    ) -> Vec<Result<(v1::Answer, Provenance), Error>> {
+        let token = match Token::decode(&response.token) {
+            Ok(token) => token.unwrap_or_default(),
+            Err(invalid) => return vec![Err(invalid.into()); response.results.len()],
+        };
+        self.forwarded
+            .push((response.replica.unwrap_or_default(), token));
+        let convert = |result: v1::BatchGetResult| match result.result {
+            Some(v1::batch_get_result::Result::Answer(answer)) => Ok((answer, provenance)),
+            Some(v1::batch_get_result::Result::Error(error)) => Err(Error::from_key_error(error)),
+            None => Err(missing_result()),
+        };
+        response.results.into_iter().map(convert).collect()
+    }
+
+    /// Advances the position over the writes that `results` already show, such as their own fetches.
+    fn advance(&mut self, keys: &[Bytes], results: &[KeyResult]) {
+        let before = self.standing.revision;
+        let newer = results.iter().filter_map(|(index, result)| {
+            let version = result.as_ref().ok()?.0.version;
+            (version > before).then_some((&keys[*index], version))
+        });
+        let newer: Vec<_> = newer.collect();
+        let reflected = match (keys, newer.as_slice()) {
+            (_, []) => return,
+            ([_], [(_, version)]) => *version,
+            _ => {
+                let requested: HashSet<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+                // A repeated key may have two different results.
+                if requested.len() < keys.len() {
+                    return;
+                }
+                let mut concurrent = ConcurrentWrites::after(before);
+                for (key, version) in newer {
+                    concurrent.record(key, version);
+                }
+                concurrent.watch_start(&self.replica, |key| requested.contains(key))
+            }
+        };
+        self.standing = self.standing.showing(reflected);
+    }
+}
+
+fn missing_result() -> Error {
+    Error::internal("a key in the batch has no result", "the result is missing")
+}

@@ -1,0 +1,111 @@
+//! The requests that the write path takes, and the result that it returns for each.
+
+use bytes::Bytes;
+use holdfast_proto::{Revision, Token, v1};
+use prost::Message as _;
+
+use crate::{
+    cache::Acknowledged,
+    request::auth::{ClientRequest, Permission, Subject},
+    telemetry::methods::Method,
+};
+
+#[derive(Debug)]
+pub(crate) enum Mutation {
+    Set(v1::SetRequest),
+    /// Keeps the expiry that the key has when the write is applied. The request's own times are used
+    /// for an absent key, and below feature level 8.
+    SetKeepingTtl(v1::SetRequest),
+    Touch(v1::TouchRequest),
+    Delete(v1::DeleteRequest),
+    Invalidate(v1::InvalidateRequest),
+}
+
+/// A committed mutation.
+pub(crate) struct Written {
+    pub(crate) revision: Revision,
+    pub(crate) existed: bool,
+    pub(crate) replica: v1::Replica,
+    pub(crate) token: Token,
+    /// The leader's client address, if another node leads.
+    pub(crate) leader: Option<String>,
+}
+
+/// Evaluates `$body` for the request of whichever variant.
+macro_rules! with_request {
+    ($mutation:expr, $request:ident => $body:expr) => {
+        match $mutation {
+            Mutation::Set($request) | Mutation::SetKeepingTtl($request) => $body,
+            Mutation::Touch($request) => $body,
+            Mutation::Delete($request) => $body,
+            Mutation::Invalidate($request) => $body,
+        }
+    };
+}
+
+impl Mutation {
+    pub(crate) fn method(&self) -> &'static Method {
+        match self {
+            Self::Set(_) | Self::SetKeepingTtl(_) => Method::SET,
+            Self::Touch(_) => Method::TOUCH,
+            Self::Delete(_) => Method::DELETE,
+            Self::Invalidate(_) => Method::INVALIDATE,
+        }
+    }
+
+    /// Returns the key, unless the mutation has a tag, a prefix or all keys as its target.
+    pub(crate) fn key(&self) -> Option<Bytes> {
+        match self.subject() {
+            Subject::Key(key) => Some(key),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn value_len(&self) -> usize {
+        match self {
+            Self::Set(set) | Self::SetKeepingTtl(set) => set.value.len(),
+            _ => 0,
+        }
+    }
+
+    pub(crate) fn encoded_len(&self) -> usize {
+        with_request!(self, request => request.encoded_len())
+    }
+}
+
+impl ClientRequest for Mutation {
+    fn permission(&self) -> Permission<'_> {
+        with_request!(self, request => request.permission())
+    }
+
+    fn subject(&self) -> Subject {
+        with_request!(self, request => request.subject())
+    }
+}
+
+/// Converts a result into a response whose first field is `$field`.
+macro_rules! response {
+    ($($response:ident: $field:ident = $source:ident;)+) => {$(
+        impl From<Written> for Acknowledged<v1::$response> {
+            fn from(written: Written) -> Self {
+                Self {
+                    response: v1::$response {
+                        $field: written.$source,
+                        replica: Some(written.replica),
+                        token: written.token.encode(),
+                    },
+                    leader: written.leader,
+                }
+            }
+        }
+    )+};
+}
+
+response! {
+    SetResponse: version = revision;
+    TouchResponse: existed = existed;
+    DeleteResponse: existed = existed;
+    InvalidateResponse: existed = existed;
+    CompleteLeaseResponse: version = revision;
+    AbandonLeaseResponse: existed = existed;
+}

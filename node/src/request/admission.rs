@@ -1,0 +1,386 @@
+//! Admits requests and records their outcomes in metrics, traces, the request log and the audit log.
+
+use std::{sync::Arc, time::Duration};
+
+use holdfast_raft::task;
+use tokio_util::sync::CancellationToken;
+use tracing::Span;
+
+use super::{
+    Operation, Operations,
+    auth::{Access, ClientRequest, Credentials, Permission, Principal, Subject},
+    log::Summary,
+};
+use crate::{
+    error::{Code, Error},
+    net::Caller,
+    telemetry::{
+        methods::{Kind, Method},
+        request, trace,
+    },
+};
+
+/// The client of one or more requests that arrived together.
+#[derive(Debug, Clone)]
+pub(crate) struct Admission {
+    pub(super) operations: Arc<Operations>,
+    pub(super) principal: Arc<Principal>,
+    /// Set if the credentials are invalid. Every request then fails with this error.
+    rejected: Option<Error>,
+    pub(super) caller: Option<Caller>,
+    /// The node that admitted the request and forwarded it here.
+    pub(super) via: Option<u64>,
+    /// Monotonic time.
+    arrived: Duration,
+}
+
+/// The credentials of a connection or stream. They are verified once, and again after the access
+/// rules change.
+#[derive(Debug)]
+pub(crate) struct ClientSession {
+    caller: Option<Caller>,
+    /// The value of an `Authorization` header.
+    authorization: Option<Vec<u8>>,
+    verified: Option<(Arc<Access>, Arc<Principal>)>,
+}
+
+/// A request that another node admitted and forwarded.
+#[derive(Debug)]
+pub(crate) struct ForPeer {
+    pub(crate) method: &'static Method,
+    pub(crate) subject: Subject,
+    /// The forwarding node.
+    pub(crate) via: u64,
+    /// The client's name. Only the peer listener reads it from a header.
+    pub(crate) client: String,
+    pub(crate) caller: Option<Caller>,
+    pub(crate) timeout: Duration,
+}
+
+/// What the logs show of a request.
+#[derive(Debug)]
+pub(crate) struct RequestInfo {
+    pub(super) method: &'static Method,
+    subject: Subject,
+    /// Whether the request may change something, and so is audited if an admin sends it.
+    is_change: bool,
+}
+
+/// Records the outcomes of requests that finish together. Updates the metrics when it is dropped.
+pub(crate) struct Recorder<'a> {
+    admission: &'a Admission,
+    /// What the requests waited for, as the request log shows it.
+    pub(super) waited: Vec<(&'static str, Duration)>,
+    logs_success: bool,
+    counts: Vec<(&'static Method, &'static str, Code, u64)>,
+}
+
+impl Operations {
+    /// Identifies the client of a request. `authorization` is the value of that header.
+    pub(crate) fn admission(
+        self: &Arc<Self>,
+        caller: Option<Caller>,
+        authorization: Option<&[u8]>,
+    ) -> Admission {
+        let credentials = Credentials::of(caller.as_ref(), authorization);
+        let identified = self.access.load().identify(&credentials);
+        Admission::new(self, caller, identified)
+    }
+
+    /// Admits and starts a request whose body has not been read yet. The handler must call
+    /// [`Operation::authorize`].
+    pub(crate) fn begin(
+        self: &Arc<Self>,
+        method: &'static Method,
+        timeout: Option<Duration>,
+        caller: Option<Caller>,
+        authorization: Option<&[u8]>,
+    ) -> Result<Arc<Operation>, Error> {
+        // Taken first, so that a change right after the client is identified is not missed.
+        let access_changed = (method.kind == Kind::Endless)
+            .then(|| CancellationToken::clone(&self.access_changed.load()));
+        // Health checks and reflection reveal no keys, and need no credentials.
+        let admission = if method.is_ours() {
+            self.admission(caller, authorization)
+        } else {
+            Admission::new(self, caller, Ok(Arc::default()))
+        };
+        admission.charge(method)?;
+        let mut operation = Operation::start(admission, method, timeout)?;
+        operation.call.access_changed = access_changed;
+        operation.add(RequestInfo::unread(method, Subject::None), 0)?;
+        Ok(Arc::new(operation))
+    }
+
+    /// Starts a forwarded request. The forwarding node has charged it and counts it.
+    pub(crate) fn begin_for_peer(
+        self: &Arc<Self>,
+        request: ForPeer,
+    ) -> Result<Arc<Operation>, Error> {
+        let principal = Arc::new(Principal::judged_elsewhere(request.client));
+        let admission = Admission {
+            via: Some(request.via),
+            ..Admission::new(self, request.caller, Ok(principal))
+        };
+        let mut operation = Operation::start(admission, request.method, Some(request.timeout))?;
+        operation.add(RequestInfo::unread(request.method, request.subject), 0)?;
+        Ok(Arc::new(operation))
+    }
+
+    /// Records a request that is refused before its client is identified.
+    pub(crate) fn refuse_unidentified(
+        self: &Arc<Self>,
+        method: &'static Method,
+        caller: Option<&Caller>,
+        error: Error,
+    ) -> Error {
+        let admission = Admission::new(self, caller.cloned(), Ok(Arc::default()));
+        admission.refuse(method, Subject::None, error)
+    }
+}
+
+impl ClientSession {
+    pub(crate) fn new(caller: Option<Caller>, authorization: Option<&[u8]>) -> Self {
+        Self {
+            caller,
+            authorization: authorization.map(<[u8]>::to_vec),
+            verified: None,
+        }
+    }
+
+    /// Returns the admission for the requests that arrive now.
+    pub(crate) fn admission(&mut self, operations: &Arc<Operations>) -> Admission {
+        let access = operations.access.load();
+        let identified = match &self.verified {
+            Some((by, principal)) if Arc::ptr_eq(by, &access) => Ok(principal.clone()),
+            _ => {
+                let credentials =
+                    Credentials::of(self.caller.as_ref(), self.authorization.as_deref());
+                let identified = access.identify(&credentials);
+                let principal = identified.as_ref().ok().cloned();
+                self.verified = principal.map(|principal| (Arc::clone(&access), principal));
+                identified
+            }
+        };
+        Admission::new(operations, self.caller.clone(), identified)
+    }
+}
+
+impl Admission {
+    fn new(
+        operations: &Arc<Operations>,
+        caller: Option<Caller>,
+        identified: Result<Arc<Principal>, Error>,
+    ) -> Self {
+        let (principal, rejected) = match identified {
+            Ok(principal) => (principal, None),
+            Err(error) => (Arc::default(), Some(error)),
+        };
+        Self {
+            operations: operations.clone(),
+            principal,
+            rejected,
+            caller,
+            via: None,
+            arrived: operations.clock.monotonic(),
+        }
+    }
+
+    /// Charges one request and checks its permission. A refusal is recorded here.
+    #[inline]
+    pub(crate) fn accept(
+        &self,
+        method: &'static Method,
+        request: &impl ClientRequest,
+    ) -> Result<(), Error> {
+        self.charge(method)?;
+        let permitted = self.principal.check(&request.permission());
+        permitted.map_err(|error| self.refuse(method, request.subject(), error))
+    }
+
+    /// Charges one request to the rate limit. A refusal is recorded here.
+    #[inline]
+    pub(crate) fn charge(&self, method: &'static Method) -> Result<(), Error> {
+        let charged = match &self.rejected {
+            Some(error) => Err(error.clone()),
+            None => self.principal.take_turn(self.arrived),
+        };
+        charged.map_err(|error| self.refuse(method, Subject::None, error))
+    }
+
+    /// Returns whether the client may send any request at all. Charges and records nothing.
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.rejected.is_none() && self.principal.check(&Permission::ReadEach).is_ok()
+    }
+
+    pub(crate) fn recorder(&self) -> Recorder<'_> {
+        Recorder {
+            admission: self,
+            waited: Vec::new(),
+            logs_success: self.operations.log.wants(true, self.elapsed()),
+            counts: Vec::new(),
+        }
+    }
+
+    /// Returns the time since the requests arrived.
+    pub(crate) fn elapsed(&self) -> Duration {
+        let now = self.operations.clock.monotonic();
+        now.saturating_sub(self.arrived)
+    }
+
+    /// Records a request that will not run.
+    #[cold]
+    pub(super) fn refuse(&self, method: &'static Method, subject: Subject, error: Error) -> Error {
+        if matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied) {
+            self.audit_refusal(method, &subject, &error);
+        }
+        let (span, info) = (task::request_span(), RequestInfo::unread(method, subject));
+        self.recorder()
+            .record(method, error.code(), "", Some(&span), || info);
+        not_applied(method, error)
+    }
+
+    pub(super) fn audit_refusal(&self, method: &'static Method, subject: &Subject, error: &Error) {
+        let summary = self.summary(method, subject, error.code());
+        self.operations
+            .log
+            .refused(self.arrived + summary.took, &summary, error);
+    }
+
+    fn summary<'a>(
+        &'a self,
+        method: &'static Method,
+        subject: &'a Subject,
+        code: Code,
+    ) -> Summary<'a> {
+        Summary {
+            method,
+            client: self.principal.name(),
+            via: self.via,
+            caller: self.caller.as_ref(),
+            subject: Some(subject),
+            state: "",
+            code: code.name(),
+            took: self.elapsed(),
+            waited: String::new(),
+            trace_id: None,
+        }
+    }
+}
+
+impl ForPeer {
+    pub(crate) const CLIENT_HEADER: &'static str = "holdfast-client";
+}
+
+impl RequestInfo {
+    pub(crate) fn of(method: &'static Method, request: &impl ClientRequest) -> Self {
+        Self {
+            method,
+            subject: request.subject(),
+            is_change: match request.permission() {
+                Permission::Read(_) | Permission::ReadEach => false,
+                Permission::Write(_) | Permission::WriteMany(_) | Permission::Lease(_) => true,
+                Permission::Admin => method.is_mutation,
+            },
+        }
+    }
+
+    /// Describes a request that has not been authorized on this node.
+    pub(super) fn unread(method: &'static Method, subject: Subject) -> Self {
+        Self {
+            method,
+            subject,
+            is_change: false,
+        }
+    }
+
+    pub(super) fn into_subject(self) -> Subject {
+        self.subject
+    }
+}
+
+impl Recorder<'_> {
+    /// Notes a wait that all of the requests shared.
+    pub(crate) fn waited(&mut self, reason: &'static str, time: Duration) {
+        self.waited.push((reason, time));
+    }
+
+    /// Records one request. `state` is empty unless the response has one. `info` is called only if a
+    /// log may need it.
+    #[inline]
+    pub(crate) fn record(
+        &mut self,
+        method: &'static Method,
+        code: Code,
+        state: &'static str,
+        span: Option<&Span>,
+        info: impl FnOnce() -> RequestInfo,
+    ) {
+        // The forwarding node counts a forwarded request, and owns its span.
+        if self.admission.via.is_none() {
+            self.count(method, state, code);
+            if let Some(span) = span {
+                request::ended(span, code, state);
+            }
+        }
+        if code != Code::Ok || self.logs_success || self.admission.principal.is_admin() {
+            self.log(&info(), code, state, span);
+        }
+    }
+
+    #[inline]
+    fn count(&mut self, method: &'static Method, state: &'static str, code: Code) {
+        let same = self.counts.iter_mut().find(|counted| {
+            std::ptr::eq(counted.0, method) && counted.1 == state && counted.2 == code
+        });
+        match same {
+            Some(counted) => counted.3 += 1,
+            None => self.counts.push((method, state, code, 1)),
+        }
+    }
+
+    fn log(&self, request: &RequestInfo, code: Code, state: &'static str, span: Option<&Span>) {
+        let (admission, log) = (self.admission, &self.admission.operations.log);
+        let is_audited = request.is_change && admission.principal.is_admin();
+        // The duration of an endless stream says nothing.
+        let is_logged = request.method.kind != Kind::Endless
+            && (self.logs_success || code != Code::Ok && log.wants(false, Duration::ZERO));
+        if !is_audited && !is_logged {
+            return;
+        }
+        let wait = |(reason, time): &(&str, Duration)| format!("{reason} {} ms", time.as_millis());
+        let summary = Summary {
+            state,
+            waited: self.waited.iter().map(wait).collect::<Vec<_>>().join(", "),
+            trace_id: span.and_then(trace::id),
+            ..admission.summary(request.method, &request.subject, code)
+        };
+        if is_audited {
+            log.done(&summary);
+        }
+        if is_logged {
+            log.request(admission.arrived + summary.took, summary);
+        }
+    }
+}
+
+impl Drop for Recorder<'_> {
+    fn drop(&mut self) {
+        if self.counts.is_empty() {
+            return;
+        }
+        let (metrics, took) = (&self.admission.operations.metrics, self.admission.elapsed());
+        for &(method, state, code, count) in &self.counts {
+            metrics.requests(method, state, code, took, count);
+        }
+    }
+}
+
+/// Marks the error of a request that has not run. Only mutations report that.
+pub(super) fn not_applied(method: &Method, error: Error) -> Error {
+    if method.is_mutation {
+        error.not_applied()
+    } else {
+        error
+    }
+}

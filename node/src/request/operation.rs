@@ -1,0 +1,722 @@
+//! Requests in flight: their capacity, their deadline, and the buffers for their responses.
+
+use std::{
+    iter,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    task::Poll,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use holdfast_proto::{
+    limits::{DEADLINE_DEFAULT, FETCH_TIMEOUT_MAX, SCAN_MESSAGE_BYTES},
+    reason,
+};
+use holdfast_raft::{Clock, Deadline, task};
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+use tracing::Span;
+
+use super::{
+    Answered,
+    admission::{Admission, RequestInfo, not_applied},
+    auth::{ClientRequest, Principal, Subject},
+    capacity::{Full, Permit, STALLED},
+    waits::{self, Waits},
+};
+use crate::{
+    error::{Code, Error},
+    telemetry::methods::{Kind, Method},
+};
+
+/// The share of a client's timeout that is reserved for sending the response, and its maximum.
+const RESERVE_SHARE: u32 = 8;
+const RESERVE_MAX: Duration = Duration::from_millis(50);
+/// No request takes longer than the longest fetch.
+const TIMEOUT_MAX: Duration = FETCH_TIMEOUT_MAX;
+/// An operator's change continues without its request, so the request need not hold a permit long.
+const OPERATOR_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// How many forbidden keys of one BatchGet get a line of their own in the audit log.
+const AUDITED_KEYS_MAX: usize = 10;
+
+/// One request in flight, or one batch of writes. Holds its capacity until it is dropped.
+///
+/// ```text
+/// 0                           handler's   response's  client's deadline
+/// |------------------------------|-----------|---------|
+///                                | reserve/2 | reserve/2
+/// ```
+/// The handler's deadline is before the client's, so that its response, which says whether a write
+/// was applied, still arrives. If the handler overruns, the outcome is reported as unknown.
+#[derive(Debug)]
+pub struct Operation {
+    admission: Admission,
+    method: &'static Method,
+    /// The requests whose outcomes have not been recorded yet.
+    requests: Mutex<Vec<RequestInfo>>,
+    respond_by: Deadline,
+    request_is_complete: AtomicBool,
+    /// The bytes charged to the client's limit on bytes in flight.
+    held: AtomicUsize,
+    span: Span,
+    pub(super) waits: Waits,
+    pub(super) call: Call,
+}
+
+/// The part of an [`Operation`] that its handler uses.
+#[derive(Debug, Clone)]
+pub struct Call {
+    pub deadline: Deadline,
+    principal: Arc<Principal>,
+    pub(super) access_changed: Option<CancellationToken>,
+    /// `None` for a forwarded request, which holds capacity on the forwarding node.
+    permit: Option<Arc<Permit>>,
+}
+
+impl Operation {
+    /// Reserves capacity for one request, which the caller must [`add`](Self::add). `timeout` counts
+    /// from the request's arrival. A refusal is recorded here.
+    pub(crate) fn start(
+        admission: Admission,
+        method: &'static Method,
+        timeout: Option<Duration>,
+    ) -> Result<Self, Error> {
+        let timeout = bounded(method, timeout);
+        let mut permit = None;
+        if admission.via.is_none() {
+            let held_for = match method.kind {
+                Kind::Transfer => STALLED,
+                _ => timeout,
+            };
+            let load = &admission.operations.load;
+            match load.admit(method.kind, held_for, admission.caller.clone()) {
+                Ok(admitted) => permit = Some(Arc::new(admitted)),
+                Err(Full) => return Err(admission.refuse(method, Subject::None, too_many())),
+            }
+        }
+        let (deadline, respond_by) = deadlines(&admission, timeout);
+        Ok(Self {
+            method,
+            requests: Mutex::default(),
+            respond_by,
+            request_is_complete: AtomicBool::new(false),
+            held: AtomicUsize::new(0),
+            span: task::request_span(),
+            waits: Waits::default(),
+            call: Call {
+                deadline,
+                principal: admission.principal.clone(),
+                access_changed: None,
+                permit,
+            },
+            admission,
+        })
+    }
+
+    /// Adds an accepted request of `bytes`, and reserves its capacity. A refusal is recorded here.
+    pub(crate) fn add(&mut self, request: RequestInfo, bytes: usize) -> Result<(), Error> {
+        let is_first = self.requests.get_mut().is_empty();
+        let permit = self.call.permit().filter(|_| !is_first);
+        let admitted = permit
+            .map_or(Ok(()), Permit::grow)
+            .map_err(|Full| too_many());
+        if let Err(error) = admitted.and_then(|()| self.request_came(bytes)) {
+            let method = request.method;
+            return Err(self.admission.refuse(method, request.into_subject(), error));
+        }
+        self.requests.get_mut().push(request);
+        Ok(())
+    }
+
+    /// Replaces the timeout that the operation was started with.
+    pub(crate) fn set_timeout(&mut self, timeout: Option<Duration>) {
+        (self.call.deadline, self.respond_by) =
+            deadlines(&self.admission, bounded(self.method, timeout));
+    }
+
+    /// Checks the permission for a request that was started before its body was read.
+    pub(crate) fn authorize(&self, request: &impl ClientRequest) -> Result<(), Error> {
+        let (info, permitted) = match self.call.principal.check(&request.permission()) {
+            Ok(()) => (RequestInfo::of(self.method, request), Ok(())),
+            Err(error) => {
+                let subject = request.subject();
+                let error = self.audit_refusal(&subject, error);
+                (RequestInfo::unread(self.method, subject), Err(error))
+            }
+        };
+        if let Some(unread) = self.requests.lock().first_mut() {
+            *unread = info;
+        }
+        permitted
+    }
+
+    /// Refuses an anonymous caller whom no request body could entitle to this method.
+    pub(crate) fn require_credentials(&self) -> Result<(), Error> {
+        let principal = &self.call.principal;
+        let checked = principal.require_credentials(self.method.is_mutation);
+        checked.map_err(|error| self.audit_refusal(&Subject::None, error))
+    }
+
+    /// Audits the forbidden keys of a BatchGet: the first few by name, the others as a count.
+    pub(crate) fn audit_forbidden_keys(&self, keys: &[&Bytes]) {
+        let first = keys.first().map(|key| self.call.principal.check_read(key));
+        let Some(Err(error)) = first else {
+            return;
+        };
+        let (named, more) = keys.split_at(keys.len().min(AUDITED_KEYS_MAX));
+        let named = named.iter().map(|&key| Subject::Key(key.clone()));
+        let more = (!more.is_empty()).then_some(Subject::Keys(more.len()));
+        for subject in named.chain(more) {
+            self.admission.audit_refusal(self.method, &subject, &error);
+        }
+    }
+
+    pub(crate) fn method(&self) -> &'static Method {
+        self.method
+    }
+
+    pub(crate) fn call(&self) -> &Call {
+        &self.call
+    }
+
+    /// Runs `work` until the deadline, and records its result.
+    pub(crate) async fn run<T: Answered>(
+        self: &Arc<Self>,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let result = self.wait(work).await;
+        match &result {
+            Ok(response) => self.ended(Code::Ok, response.state()),
+            Err(error) => self.ended(error.code(), ""),
+        }
+        result
+    }
+
+    /// Runs a batch. `work` returns one result for each added request, in order.
+    pub(crate) async fn run_batch<T>(
+        self: &Arc<Self>,
+        work: impl Future<Output = Vec<Result<T, Error>>>,
+    ) -> Vec<Result<T, Error>> {
+        let count = self.requests.lock().len();
+        let results = match self.wait(async { Ok(work.await) }).await {
+            Ok(results) => results,
+            Err(error) => (0..count).map(|_| Err(error.clone())).collect(),
+        };
+        let code =
+            |result: &Result<T, Error>| result.as_ref().map_or_else(Error::code, |_| Code::Ok);
+        self.record(results.iter().map(code), "");
+        results
+    }
+
+    /// Runs a read, and reserves buffer space for its response.
+    pub(crate) async fn run_read<T, F>(self: &Arc<Self>, read: impl Fn() -> F) -> Result<T, Error>
+    where
+        T: Answered,
+        F: Future<Output = Result<T, Error>>,
+    {
+        self.run_read_from(Box::pin(read()), read).await
+    }
+
+    /// Like [`run_read`](Self::run_read), for a read that has begun. If the response buffers are full,
+    /// the response is dropped and read `again` once there is space. Otherwise clients that do not
+    /// read could pin any amount of memory.
+    pub(crate) async fn run_read_from<T, F>(
+        self: &Arc<Self>,
+        read: impl Future<Output = Result<T, Error>>,
+        again: impl FnOnce() -> F,
+    ) -> Result<T, Error>
+    where
+        T: Answered,
+        F: Future<Output = Result<T, Error>>,
+    {
+        let buffered = async {
+            let response = read.await?;
+            let (permit, bytes) = (self.call.permit(), response.bytes());
+            self.hold(bytes)?;
+            let Some(permit) = permit.filter(|permit| permit.try_answer(bytes).is_err()) else {
+                return Ok(response);
+            };
+            drop(response);
+            let full = |Full| self.overloaded("response buffers are full; retry later");
+            let space = permit.room_for_answer(bytes, &self.call.deadline);
+            Box::pin(space).await.map_err(full)?;
+            let response = Box::pin(again()).await?;
+            let more = response.bytes().saturating_sub(bytes);
+            permit.try_answer(more).map(|()| response).map_err(full)
+        };
+        self.run(Box::pin(buffered)).await
+    }
+
+    /// Runs a request with a streaming response, and records it when the stream ends.
+    pub(crate) async fn run_stream<T: Answered + Send + 'static>(
+        self: &Arc<Self>,
+        work: impl Future<Output = Result<BoxStream<'static, Result<T, Error>>, Error>>,
+    ) -> Result<BoxStream<'static, Result<T, Error>>, Error> {
+        self.request_has_come();
+        // An endless stream would hold these bytes for ever.
+        if self.method.kind != Kind::Endless {
+            self.hold(SCAN_MESSAGE_BYTES)?;
+        }
+        let begun = self.wait(work).await;
+        let parts = begun.inspect_err(|error| self.ended(error.code(), ""))?;
+        let operation = self.clone();
+        let taken = stream::unfold(Some((parts, operation)), |state| async {
+            let (mut parts, operation) = state?;
+            match operation.next_part(&mut parts).await {
+                Some(Ok(part)) => Some((Ok(part), Some((parts, operation)))),
+                Some(Err(error)) => {
+                    operation.ended(error.code(), "");
+                    Some((Err(error), None))
+                }
+                None => {
+                    operation.ended(Code::Ok, "");
+                    None
+                }
+            }
+        });
+        Ok(taken.boxed())
+    }
+
+    /// Reserves capacity before it reads, so that nothing is read for a client that has stopped reading.
+    async fn next_part<T: Answered>(
+        &self,
+        parts: &mut BoxStream<'static, Result<T, Error>>,
+    ) -> Option<Result<T, Error>> {
+        let Some(permit) = self.call.permit() else {
+            return parts.next().await;
+        };
+        // Transfers are few, have no deadline, and keep only a few messages in memory.
+        if self.method.kind == Kind::Transfer {
+            permit.goes_on();
+            return parts.next().await;
+        }
+        let full = |Full| self.overloaded("response buffers are full; retry later");
+        // Endless streams are mostly idle and share their events, so they reserve nothing in advance.
+        if self.method.kind == Kind::Endless {
+            let part = parts.next().await?;
+            let bytes = part.as_ref().map_or(0, Answered::bytes);
+            if permit.try_answer(bytes).is_ok() {
+                return Some(part);
+            }
+            let patience = self.clock().deadline(STALLED);
+            let room = permit.room_for_answer(bytes, &patience).await;
+            return Some(part.and_then(|part| room.map(|()| part).map_err(full)));
+        }
+        let room = permit.room_for_answer(SCAN_MESSAGE_BYTES, &self.call.deadline);
+        if let Err(error) = room.await.map_err(full) {
+            return Some(Err(error));
+        }
+        let part = parts.next().await?;
+        let bytes = part.as_ref().map_or(0, Answered::bytes);
+        drop(permit.answered(SCAN_MESSAGE_BYTES.saturating_sub(bytes)));
+        let more = permit.try_answer(bytes.saturating_sub(SCAN_MESSAGE_BYTES));
+        Some(part.and_then(|part| more.map(|()| part).map_err(full)))
+    }
+
+    /// Runs `work` until the deadline, without recording its result.
+    pub(crate) async fn wait<T>(
+        self: &Arc<Self>,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        self.request_has_come();
+        let work = waits::measured(self.clone(), self.parked_while_pending(work));
+        self.in_time(work).await.unwrap_or_else(Err)
+    }
+
+    /// Like [`in_time`](Self::in_time), and also applies the request timeout to the request's body.
+    pub(crate) async fn in_time_with_request<T>(
+        &self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Error> {
+        let mut work = std::pin::pin!(work);
+        let timeout = self.admission.operations.timeouts.load().request_timeout;
+        let request_by = self.clock().deadline(timeout);
+        if self.method.kind != Kind::Endless && request_by.is_before(&self.respond_by) {
+            match request_by.limit(work.as_mut()).await {
+                Ok(done) => return Ok(done),
+                Err(_) if self.request_is_complete.load(Ordering::Relaxed) => {}
+                Err(_) => {
+                    let message = "timed out waiting for the complete request";
+                    return Err(not_applied(
+                        self.method,
+                        Error::new(reason::DEADLINE, message),
+                    ));
+                }
+            }
+        }
+        self.in_time(work).await
+    }
+
+    /// Fails if `work` is not done before the response is due.
+    async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+        self.respond_by.limit(work).await.map_err(|_| {
+            if self.method.is_mutation {
+                Error::deadline().maybe_applied()
+            } else {
+                Error::deadline()
+            }
+        })
+    }
+
+    /// Notes that the whole request has been received.
+    pub(crate) fn request_has_come(&self) {
+        self.request_is_complete.store(true, Ordering::Relaxed);
+    }
+
+    /// Reserves capacity for `bytes` more of the request.
+    pub(crate) fn request_came(&self, bytes: usize) -> Result<(), Error> {
+        // The messages of an endless stream do not accumulate.
+        if bytes == 0 || self.method.kind == Kind::Endless {
+            return Ok(());
+        }
+        self.hold(bytes)?;
+        let permit = self.call.permit();
+        let reserved = permit.map_or(Ok(()), |permit| permit.request_came(bytes));
+        reserved.map_err(|Full| self.overloaded("request buffers are full; retry later"))
+    }
+
+    /// Records the outcome. Only the first call has an effect.
+    pub(crate) fn ended(&self, code: Code, state: &'static str) {
+        self.record(iter::repeat(code), state);
+    }
+
+    pub(super) fn clock(&self) -> &Clock {
+        &self.admission.operations.clock
+    }
+
+    fn record(&self, codes: impl Iterator<Item = Code>, state: &'static str) {
+        let requests = std::mem::take(&mut *self.requests.lock());
+        if requests.is_empty() {
+            return;
+        }
+        let mut recorder = self.admission.recorder();
+        recorder.waited = self.waits.take();
+        for (request, code) in requests.into_iter().zip(codes) {
+            recorder.record(request.method, code, state, Some(&self.span), || request);
+        }
+    }
+
+    /// Moves a read that waits into the pool of waiting requests, so that it cannot keep out reads
+    /// that memory answers.
+    async fn parked_while_pending<T>(
+        &self,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let mut work = std::pin::pin!(work);
+        if let Poll::Ready(done) = futures::poll!(work.as_mut()) {
+            return done;
+        }
+        let permit = self
+            .call
+            .permit()
+            .filter(|_| self.method.kind == Kind::Read);
+        let parked = permit.map(Permit::park).transpose();
+        let _parked =
+            parked.map_err(|Full| self.overloaded("too many requests are waiting; retry later"))?;
+        work.await
+    }
+
+    /// Charges `bytes` to the client's limit on bytes in flight, until the operation is dropped.
+    fn hold(&self, bytes: usize) -> Result<(), Error> {
+        let principal = &self.call.principal;
+        let held = self.held.load(Ordering::Relaxed);
+        if !principal.budget().hold(held, bytes) {
+            let message = format!(
+                "client `{}` reached its limit on bytes in flight; retry later",
+                principal.name()
+            );
+            return Err(not_applied(
+                self.method,
+                Error::new(reason::RATE_LIMITED, message),
+            ));
+        }
+        self.held.fetch_add(bytes, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn audit_refusal(&self, subject: &Subject, error: Error) -> Error {
+        self.admission.audit_refusal(self.method, subject, &error);
+        not_applied(self.method, error)
+    }
+
+    fn overloaded(&self, message: &str) -> Error {
+        not_applied(self.method, Error::new(reason::OVERLOADED, message))
+    }
+}
+
+impl Drop for Operation {
+    fn drop(&mut self) {
+        // Takes effect only if the client went away before the response.
+        self.ended(Code::Cancelled, "");
+        self.call.principal.budget().give(*self.held.get_mut());
+    }
+}
+
+impl Call {
+    pub(crate) fn principal(&self) -> &Arc<Principal> {
+        &self.principal
+    }
+
+    /// Returns a token that is cancelled when the access rules change. Only endless streams have one.
+    pub(crate) fn until_access_changes(&self) -> Option<CancellationToken> {
+        self.access_changed.clone()
+    }
+
+    pub(crate) fn permit(&self) -> Option<&Permit> {
+        self.permit.as_deref()
+    }
+}
+
+fn bounded(method: &Method, timeout: Option<Duration>) -> Duration {
+    let longest = match method.kind {
+        Kind::Operator => OPERATOR_TIMEOUT_MAX,
+        _ => TIMEOUT_MAX,
+    };
+    // No client waits on the default, so the handler gets all of it.
+    timeout
+        .unwrap_or(DEADLINE_DEFAULT + RESERVE_MAX)
+        .min(longest)
+}
+
+/// Returns the deadlines of the handler and of the response.
+fn deadlines(admission: &Admission, timeout: Duration) -> (Deadline, Deadline) {
+    let reserve = (timeout / RESERVE_SHARE).min(RESERVE_MAX);
+    let left = timeout.saturating_sub(admission.elapsed());
+    let before = |margin| {
+        admission
+            .operations
+            .clock
+            .deadline(left.saturating_sub(margin))
+    };
+    (before(reserve), before(reserve / 2))
+}
+
+fn too_many() -> Error {
+    Error::new(
+        reason::OVERLOADED,
+        "too many requests are in flight; retry later",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::v1;
+
+    use holdfast_raft::Clock;
+
+    use super::*;
+    use crate::{
+        request::{Limits, Operations},
+        telemetry::metrics::Metrics,
+    };
+
+    const GET: &str = "/holdfast.v1.CacheService/Get";
+    const SET: &str = "/holdfast.v1.CacheService/Set";
+
+    fn operations(reads: usize) -> (Arc<Operations>, Arc<Metrics>) {
+        let metrics = Arc::new(Metrics::new());
+        let limits = Limits {
+            reads,
+            ..Limits::default()
+        };
+        let operations = Operations::new(limits, metrics.clone(), Clock::system());
+        (operations, metrics)
+    }
+
+    fn begin(
+        operations: &Arc<Operations>,
+        path: &str,
+        timeout: Option<Duration>,
+    ) -> Arc<Operation> {
+        operations
+            .begin(Method::of(path), timeout, None, None)
+            .unwrap()
+    }
+
+    fn part() -> v1::ScanResponse {
+        v1::ScanResponse::default()
+    }
+
+    fn answer(state: v1::State) -> v1::GetResponse {
+        v1::GetResponse {
+            answer: Some(v1::Answer {
+                state: state.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn the_rules_are_given_a_little_less_than_the_caller_has() {
+        let (operations, _) = operations(10);
+        let given = |timeout| begin(&operations, GET, timeout).call().deadline.left();
+        let about = |timeout: Duration| timeout - timeout / 10..=timeout;
+        let millis = Duration::from_millis;
+        assert!(about(millis(750)).contains(&given(Some(millis(800)))));
+        assert!(about(millis(70)).contains(&given(Some(millis(80)))));
+        assert!(about(DEADLINE_DEFAULT).contains(&given(None)));
+        assert_eq!(given(Some(Duration::ZERO)), Duration::ZERO);
+        assert!(given(Some(Duration::MAX)) <= TIMEOUT_MAX);
+        let promote = begin(
+            &operations,
+            "/holdfast.v1.ClusterService/Promote",
+            Some(Duration::MAX),
+        );
+        assert!(promote.call().deadline.left() <= OPERATOR_TIMEOUT_MAX);
+    }
+
+    #[tokio::test]
+    async fn each_operation_is_counted_once_by_how_it_ended() {
+        let (operations, metrics) = operations(1);
+        let counted = |state, code| metrics.requests_counted("Get", state, code);
+
+        let operation = begin(&operations, GET, None);
+        let refused = operations
+            .begin(Method::of(GET), None, None, None)
+            .unwrap_err();
+        assert_eq!(refused.reason(), reason::OVERLOADED);
+        assert_eq!(counted("ERROR", Code::ResourceExhausted), 1);
+        let stale = async { Ok(answer(v1::State::StaleOnError)) };
+        operation.run(stale).await.unwrap();
+        operation.ended(Code::Internal, "");
+        drop(operation);
+        assert_eq!(counted("STALE_ON_ERROR", Code::Ok), 1);
+
+        let operation = begin(&operations, GET, None);
+        let failed = async { Err::<v1::GetResponse, _>(Error::no_leader()) };
+        operation.run(failed).await.unwrap_err();
+        drop(operation);
+        assert_eq!(counted("ERROR", Code::Unavailable), 1);
+
+        drop(begin(&operations, GET, None));
+        assert_eq!(counted("ERROR", Code::Cancelled), 1);
+        for other in [Code::Internal, Code::DeadlineExceeded] {
+            assert_eq!(counted("ERROR", other), 0);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stream_is_counted_when_its_last_part_is_taken() {
+        let (operations, metrics) = operations(10);
+        let scan = "/holdfast.v1.CacheService/Scan";
+        let counted = |state, code| metrics.requests_counted("Scan", state, code);
+        let parts =
+            |parts: Vec<Result<v1::ScanResponse, Error>>| async { Ok(stream::iter(parts).boxed()) };
+
+        let operation = begin(&operations, scan, None);
+        let mut whole = operation.run_stream(parts(vec![Ok(part())])).await.unwrap();
+        assert!(matches!(whole.next().await, Some(Ok(_))));
+        assert_eq!(counted("", Code::Ok), 0);
+        assert!(whole.next().await.is_none());
+        assert_eq!(counted("", Code::Ok), 1);
+
+        let operation = begin(&operations, scan, None);
+        let broken = operation.run_stream(parts(vec![Ok(part()), Err(Error::deadline())]));
+        let broken: Vec<_> = broken.await.unwrap().collect().await;
+        assert_eq!(
+            (broken.len(), counted("ERROR", Code::DeadlineExceeded)),
+            (2, 1)
+        );
+
+        let operation = begin(&operations, scan, None);
+        let left = operation.run_stream(parts(vec![Ok(part())])).await.unwrap();
+        drop((left, operation));
+        assert_eq!(counted("ERROR", Code::Cancelled), 1);
+    }
+
+    #[tokio::test]
+    async fn rules_that_do_not_answer_are_answered_for() {
+        let (operations, _) = operations(10);
+        for (path, applied) in [(SET, Some("unknown")), (GET, None)] {
+            let operation = begin(&operations, path, Some(Duration::from_millis(40)));
+            let never = std::future::pending::<Result<v1::GetResponse, Error>>();
+            let error = operation.run(never).await.unwrap_err();
+            assert_eq!(
+                (error.reason(), error.metadata(reason::APPLIED)),
+                (reason::DEADLINE, applied)
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_read_that_waits_keeps_out_no_read_that_need_not() {
+        let (operations, _) = operations(1);
+        let reads = operations.load().room(Kind::Read);
+        let operation = begin(&operations, GET, None);
+        let (fetched, fetch) = tokio::sync::oneshot::channel::<()>();
+        let waits = tokio::spawn(async move {
+            let fetch = async {
+                let _ = fetch.await;
+                Ok(answer(v1::State::Fresh))
+            };
+            operation.run(fetch).await.map(|_| ())
+        });
+        while operations.load().waiting().taken() == 0 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(reads.taken(), 0);
+        let hit = begin(&operations, GET, None);
+        hit.run(async { Ok(answer(v1::State::Fresh)) })
+            .await
+            .unwrap();
+        drop(hit);
+        fetched.send(()).unwrap();
+        waits.await.unwrap().unwrap();
+        assert_eq!((reads.taken(), operations.load().waiting().taken()), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn an_answer_without_room_is_let_go_and_read_again_when_there_is_some() {
+        let limits = Limits {
+            answer_bytes: 1 << 20,
+            ..Limits::default()
+        };
+        let operations = Operations::new(limits, Arc::new(Metrics::new()), Clock::system());
+        let reads = std::cell::Cell::new(0);
+        let read = || {
+            reads.set(reads.get() + 1);
+            async {
+                let mut large = answer(v1::State::Fresh);
+                large.answer.as_mut().unwrap().value = Some(vec![7; 1 << 19].into());
+                Ok(large)
+            }
+        };
+        let first = begin(&operations, GET, None);
+        first.run_read(read).await.unwrap();
+        assert_eq!(reads.get(), 1);
+
+        let late = begin(&operations, GET, Some(Duration::from_millis(100)));
+        let refused = late.run_read(read).await.unwrap_err();
+        assert_eq!((refused.reason(), reads.get()), (reason::OVERLOADED, 2));
+
+        let second = begin(&operations, GET, None);
+        let waits = second.run_read(read);
+        let frees = async {
+            tokio::task::yield_now().await;
+            drop(first);
+        };
+        let (answered, ()) = tokio::join!(waits, frees);
+        answered.unwrap();
+        assert_eq!(reads.get(), 4);
+    }
+
+    #[test]
+    fn a_refused_write_was_not_applied() {
+        let (operations, _) = operations(10);
+        let writes = Limits::default().writes;
+        let _all: Vec<_> = (0..writes).map(|_| begin(&operations, SET, None)).collect();
+        let refused = operations
+            .begin(Method::of(SET), None, None, None)
+            .unwrap_err();
+        assert_eq!(refused.metadata(reason::APPLIED), Some("no"));
+        assert!(operations.begin(Method::of(GET), None, None, None).is_ok());
+    }
+}
