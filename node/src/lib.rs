@@ -29,9 +29,6 @@ pub mod upstream;
 
 mod cli;
 mod compat;
-#[cfg(test)]
-#[path = "../../tests/golden/compare.rs"]
-mod golden;
 
 pub use cli::main;
 #[doc(hidden)]

@@ -326,7 +326,7 @@ mod tests {
             }],
             may_be_behind: true,
         };
-        let kept = crate::golden::golden("client/image.1", &image(&header));
+        let kept = crate::test_support::golden("client/image.1", &image(&header));
         assert_eq!(check(kept.as_slice()).unwrap(), header);
     }
 }

@@ -17,12 +17,12 @@ pub mod timeout;
 pub mod tls;
 
 mod generated;
-#[cfg(test)]
-#[path = "../../tests/golden/compare.rs"]
-mod golden;
 mod key;
 mod scope;
 mod shard;
+#[cfg(any(test, feature = "test-support"))]
+#[doc(hidden)]
+pub mod test_support;
 mod token;
 mod upstream_state;
 

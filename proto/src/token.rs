@@ -311,7 +311,7 @@ mod tests {
             seen: [(0, 300), (7, 1)].into_iter().collect(),
             hints: Vec::new(),
         };
-        let kept = crate::golden::golden("client/token.1", &token.encode());
+        let kept = crate::test_support::golden("client/token.1", &token.encode());
         assert_eq!(Token::decode(&kept), Ok(Some(token)));
     }
 

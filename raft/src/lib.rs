@@ -25,9 +25,6 @@ mod backup;
 mod cluster;
 mod consensus;
 mod error;
-#[cfg(test)]
-#[path = "../../tests/golden/compare.rs"]
-mod golden;
 mod replica;
 mod replicas;
 mod runtime;

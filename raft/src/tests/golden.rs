@@ -5,12 +5,11 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use holdfast_proto::{Scope, peer, v1};
+use holdfast_proto::{Scope, peer, test_support::golden, v1};
 use peer::{command::Op, commit_fetch::Result as Fetch};
 use prost::Message;
 
 use crate::{
-    golden::golden,
     state::{hash, record, record::DueKind},
     storage::{Family, LogMark},
 };

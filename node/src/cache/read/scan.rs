@@ -514,7 +514,8 @@ mod tests {
 
     #[test]
     fn a_cursor_of_every_version_is_read() {
-        let kept = crate::golden::golden("client/cursor.1", &encode_cursor(b"user/7"));
+        let kept =
+            holdfast_proto::test_support::golden("client/cursor.1", &encode_cursor(b"user/7"));
         assert_eq!(decode_cursor(kept.into()).unwrap(), "user/7");
     }
 

@@ -138,7 +138,7 @@ fn damaged(what: String) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden::golden;
+    use holdfast_proto::test_support::golden;
 
     fn holding(generations: &[u64]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();

@@ -255,7 +255,7 @@ fn decode(slot: &[u8]) -> Option<Slot> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden::golden;
+    use holdfast_proto::test_support::golden;
 
     fn created(home: &Path) -> SyncedFile {
         SyncedFile::create(home, 0, []).unwrap();

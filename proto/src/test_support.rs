@@ -1,19 +1,16 @@
-//! Holds what is encoded today to the files beside this one: what nodes have on disk and say to each
-//! other, one file for each format and version.
+//! Compares today's encoders with the files in `tests/golden`, one per format and version.
 //!
-//! A name ends in its version: the feature level or the format that the newest of its fields came
-//! with. Files are hexadecimal (`xxd -r -p` makes them bytes again). Each crate that writes a format
-//! compares it in its own unit tests; that every file is compared is a tidy rule.
+//! A file name ends in the feature level or format of its newest field. The files are hexadecimal
+//! (`xxd -r -p` decodes them). Each crate compares its formats in its own unit tests.
 
 use std::{fs, io, path::Path};
 
 const BYTES_A_LINE: usize = 32;
 
-/// What the file of this name holds, for today's decoder. Fails if `written`, what today's encoder
-/// made of the same, is anything else. `make golden` writes files that are missing, and no other.
-pub(crate) fn golden(name: &str, written: &[u8]) -> Vec<u8> {
-    // cargo says it at run time too: a binary that was built in another checkout reads the one it
-    // runs for.
+/// Returns the bytes of a golden file, and panics unless they equal `written`. `make golden` writes
+/// missing files and changes no other.
+pub fn golden(name: &str, written: &[u8]) -> Vec<u8> {
+    // A binary that was built in another checkout must read the files of this one.
     let own = std::env::var("CARGO_MANIFEST_DIR");
     let own = own.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
     let path = Path::new(&own).join("../tests/golden").join(name);
