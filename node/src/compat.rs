@@ -1,10 +1,10 @@
-//! The paths that were public in release d655ef6. New code uses the paths on the right.
+//! The paths that were public in release d655ef6. New code uses the paths on the left.
 
 pub use crate::{
     api::{diagnosis, peer as peers, ready},
     cli::dev,
-    net::{self as serve, tls},
-    policy::{accept as wanted, glob, rules},
+    net as serve,
+    policy::{glob, rules},
     request::{self as operation, auth as access},
     server as node,
     telemetry::{methods, metrics},
@@ -13,4 +13,20 @@ pub use crate::{
 
 pub mod doors {
     pub use crate::{api::grpc, config::Cachish};
+}
+
+pub mod tls {
+    pub use crate::net::tls::{ListenerTls as Accepted, *};
+}
+
+pub mod wanted {
+    pub use crate::policy::accept::{AcceptRules as Wanted, PreviousValue as Before, *};
+}
+
+/// Former names in modules that have not moved. Each of those modules re-exports its own.
+pub(crate) mod renamed {
+    pub use crate::upstream::{
+        CacheDirectives as Said, FetchParams as Question, batches::BatchKey as Wanted,
+        http::auth::hawk::ResponseSigning as Answers,
+    };
 }

@@ -23,6 +23,7 @@
 
 mod backup;
 mod cluster;
+mod compat;
 mod consensus;
 mod error;
 mod replica;
@@ -48,9 +49,11 @@ pub use cluster::{
     membership_server::MembershipServer,
     replica_server::ReplicaServer,
 };
+#[doc(hidden)]
+pub use compat::*;
 pub use consensus::{leadership::Leader, log::LogKept, proposer::queue::Outcomes};
 pub use error::{ChangeError, ReadError, ReadManyError, WriteError};
-pub use replica::{Inspected, Replica, Seen, Standing};
+pub use replica::{Inspected, ReadPosition, ReadRequirement, Replica};
 pub use replicas::{OpenError, Replicas};
 pub use runtime::{
     clock::{Clock, Deadline},
@@ -60,8 +63,8 @@ pub use runtime::{
 #[doc(hidden)]
 pub use state::HotPaths;
 pub use state::{
-    Applied, BarrierCount, Change, Compacted, FeedPosition, InMemory, KeyChange, KeyLease,
-    MemoryUse, Part, Scanned, Shown, View, What,
+    Applied, BarrierCount, Change, ChangeKind, Compacted, FeedPosition, InMemory, KeyChange,
+    KeyLease, MemoryUse, Part, ScanContent, Scanned, View,
 };
 pub use storage::{Budget, Engine, Family, StateBatch, StateStore, Stores};
 pub use transport::{CallError, Encrypted, Identity, PeerLinks, PeerView, Peers};

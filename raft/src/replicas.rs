@@ -32,7 +32,7 @@ use crate::{
         replica_server::ReplicaServer,
         tasks::NodeMaintenance,
     },
-    consensus::{election::timeouts::SharedPace, log::SharedLog, snapshot},
+    consensus::{election::timeouts::SharedTimeouts, log::SharedLog, snapshot},
     error::ChangeError,
     replica::{Replica, ReplicaParts},
     runtime::{
@@ -383,7 +383,7 @@ impl Replicas {
         if let Some(dir) = self.local.durable_dir() {
             peers.acknowledged().read(dir)?;
         }
-        let pace = Arc::new(SharedPace::default());
+        let pace = Arc::new(SharedTimeouts::default());
         let mut replicas = Vec::new();
         for shard in 0..cluster.shards.max(1) {
             let parts = ReplicaParts {

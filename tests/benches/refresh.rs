@@ -27,7 +27,9 @@ use anyhow::ensure;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use holdfast_client::{Client, State};
-use holdfast_node::upstream::{Content, FetchFailed, Fetched, Question, Said, Source, Value};
+use holdfast_node::upstream::{
+    CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, Value,
+};
 use holdfast_proto::peer::Validators;
 use holdfast_tests::cluster::{Cluster, Place, Programs, Setup, http_get, sum_of};
 use tokio::{
@@ -287,7 +289,10 @@ enum By {
 struct Unchanging;
 
 impl Source for Unchanging {
-    fn fetch<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
+    fn fetch<'a>(
+        &'a self,
+        question: FetchParams<'a>,
+    ) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
         let value = || Value {
             body: Bytes::from_static(VALUE),
             content_type: String::new(),
@@ -297,7 +302,7 @@ impl Source for Unchanging {
                 Some(_) => Content::Unchanged,
                 None => Content::Value(value()),
             },
-            said: Said::default(),
+            said: CacheDirectives::default(),
             validators: Some(Validators {
                 etag: "\"1\"".into(),
                 ..Default::default()

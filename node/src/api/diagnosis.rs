@@ -8,18 +8,18 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use holdfast_proto::{limits::SCAN_MESSAGE_BYTES, v1::DiagnoseResponse};
 
-use crate::{api::admin::Shown, config::Config, telemetry};
+use crate::{api::admin::AdminState, config::Config, telemetry};
 
 /// The source of one node's debug bundle.
 pub struct Diagnosis {
     name: String,
-    shown: Arc<Shown>,
+    shown: Arc<AdminState>,
     /// The configuration in effect, redacted.
     config: ArcSwap<String>,
 }
 
 impl Diagnosis {
-    pub(crate) fn new(config: &Config, shown: Arc<Shown>) -> Arc<Self> {
+    pub(crate) fn new(config: &Config, shown: Arc<AdminState>) -> Arc<Self> {
         Arc::new(Self {
             name: config.node.name.clone(),
             shown,

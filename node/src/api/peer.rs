@@ -24,7 +24,7 @@ use tonic::{Extensions, Request, Response, Status, Streaming, metadata::Metadata
 use crate::{
     cache::{Cache, ConsistencyParams, FetchOptions},
     error::Error,
-    refresh::{Answers, Refresher, Report},
+    refresh::{FetchResponseStream, ReadReport, Refresher},
     request::{
         ForPeer, Operation, Operations,
         auth::{ClientRequest as _, Subject},
@@ -96,12 +96,12 @@ impl PeerServer {
 
 #[tonic::async_trait]
 impl RefreshService for PeerServer {
-    type FetchStream = Answers;
+    type FetchStream = FetchResponseStream;
 
     async fn fetch(
         &self,
         request: Request<Streaming<FetchRequest>>,
-    ) -> Result<Response<Answers>, Status> {
+    ) -> Result<Response<FetchResponseStream>, Status> {
         let mut questions = request.into_inner();
         let first = tokio::time::timeout(FIRST_WITHIN, questions.message()).await;
         let first = first.map_err(|_| Status::deadline_exceeded("the stream has no header"))??;
@@ -125,7 +125,7 @@ impl RefreshService for PeerServer {
             due_at_ms,
         } = request.into_inner();
         let replica = self.checked(header.as_ref())?;
-        let report = Report {
+        let report = ReadReport {
             read: checked_reads(read, &read_at_ms)?,
             due: checked_reads(due, &due_at_ms)?,
         };

@@ -23,7 +23,7 @@ mod write;
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{Key, Token, v1};
-use holdfast_raft::{Deadline, Peers, Replica, Replicas, Standing};
+use holdfast_raft::{Deadline, Peers, ReadPosition, Replica, Replicas};
 use tokio_util::sync::CancellationToken;
 
 use self::watch::start::AcknowledgedRevisions;
@@ -176,7 +176,11 @@ impl Cache {
     /// Who answers, and what the answer reflects: each replica with how far it was before the
     /// look-ups, so that the revision is no more and the lag no less than what they show. Call after
     /// them: then the token claims no less than they showed, and a watch from it starts before them.
-    fn position(&self, peers: &Peers, replicas: &[(&Replica, Standing)]) -> (v1::Replica, Token) {
+    fn position(
+        &self,
+        peers: &Peers,
+        replicas: &[(&Replica, ReadPosition)],
+    ) -> (v1::Replica, Token) {
         let identity = peers.identity();
         let mut token = Token::new(identity.epoch);
         for (replica, _) in replicas {

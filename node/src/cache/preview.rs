@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use holdfast_proto::{Key, timeline::Phase, v1};
-use holdfast_raft::{Replica, Scanned, Shown, View};
+use holdfast_raft::{Replica, ScanContent, Scanned, View};
 
 use super::{
     Cache,
@@ -43,7 +43,7 @@ impl Previewed {
     async fn part(&self, replica: &Replica, from: Bytes) -> io::Result<Scanned> {
         let Self::Target(Target::Key(key)) = self else {
             let prefix = self.prefix();
-            return replica.scan(prefix, from, ROWS, Shown::Records).await;
+            return replica.scan(prefix, from, ROWS, ScanContent::Records).await;
         };
         let found = replica.peek(key).await?;
         Ok(Scanned {

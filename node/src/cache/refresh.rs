@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use holdfast_proto::{Key, Revision, ShardId, limits::FETCH_TIMEOUT_MAX, reason, v1};
-use holdfast_raft::{Deadline, Replica, Shown};
+use holdfast_raft::{Deadline, Replica, ScanContent};
 
 use super::{
     Cache,
@@ -75,7 +75,7 @@ impl Keys {
                 continue;
             };
             let now = replica.now();
-            let part = replica.scan(self.target.prefix(), from, ROWS, Shown::Records);
+            let part = replica.scan(self.target.prefix(), from, ROWS, ScanContent::Records);
             let part = part.await.map_err(|error| Error::disk(&error))?;
             self.from = part.next;
             let wanted = part.entries.into_iter().filter(|(key, view)| {

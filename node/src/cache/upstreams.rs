@@ -12,25 +12,25 @@ use holdfast_proto::{
 use holdfast_raft::Replica;
 
 use super::Cache;
-use crate::{error::Error, refresh::Standing, request::Call};
+use crate::{error::Error, refresh::GateState, request::Call};
 
 /// A node that does not answer is left out.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// What the breaker is called, and when an open one lets a call through again.
-fn shown(standing: Standing) -> (BreakerState, Option<Millis>) {
+fn shown(standing: GateState) -> (BreakerState, Option<Millis>) {
     match standing {
-        Standing::Open { until } => (BreakerState::Open, Some(until)),
-        Standing::HalfOpen => (BreakerState::HalfOpen, None),
-        Standing::Closed | Standing::Paused => (BreakerState::Closed, None),
+        GateState::Open { until } => (BreakerState::Open, Some(until)),
+        GateState::HalfOpen => (BreakerState::HalfOpen, None),
+        GateState::Closed | GateState::Paused => (BreakerState::Closed, None),
     }
 }
 
-fn badness(standing: &Standing) -> u8 {
+fn badness(standing: &GateState) -> u8 {
     match standing {
-        Standing::Open { .. } => 2,
-        Standing::HalfOpen => 1,
-        Standing::Closed | Standing::Paused => 0,
+        GateState::Open { .. } => 2,
+        GateState::HalfOpen => 1,
+        GateState::Closed | GateState::Paused => 0,
     }
 }
 

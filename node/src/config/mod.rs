@@ -44,7 +44,7 @@ pub use self::{
     layers::Overrides,
 };
 use crate::{
-    net::{self, tls::Accepted},
+    net::{self, tls::ListenerTls},
     policy::Policies,
     request::{Logging, auth::Access},
     upstream::{Limits, Spec, secret::Secrets},
@@ -180,10 +180,10 @@ pub struct Security {
 /// The TLS configuration of each listener; `None` means plaintext.
 #[derive(Debug, Clone, Default)]
 pub struct Tls {
-    pub client: Option<Accepted>,
+    pub client: Option<ListenerTls>,
     /// The configurations for accepting and for dialling peers.
-    pub peer: Option<(Accepted, Arc<Encrypted>)>,
-    pub admin: Option<Accepted>,
+    pub peer: Option<(ListenerTls, Arc<Encrypted>)>,
+    pub admin: Option<ListenerTls>,
 }
 
 /// Graceful shutdown settings.
@@ -239,7 +239,7 @@ impl Config {
     /// Returns the non-loopback listeners that admit anyone, including those that are permissive
     /// during a migration to TLS.
     pub fn open_to_all(&self) -> impl Iterator<Item = SocketAddr> {
-        let is_encrypted = |tls: Option<&Accepted>| tls.is_some_and(|tls| !tls.or_plain);
+        let is_encrypted = |tls: Option<&ListenerTls>| tls.is_some_and(|tls| !tls.or_plain);
         let Tls {
             client,
             peer,

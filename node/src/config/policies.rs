@@ -18,7 +18,7 @@ use crate::{
     policy::{
         ExplicitSettings, FetchOnMiss, OnNotFound, OriginHeaders, Policies, Policy, Priority, Read,
         Refresh,
-        accept::{MediaRange, OnEmpty, Wanted},
+        accept::{AcceptRules, MediaRange, OnEmpty},
         default_retry_base,
         glob::Glob,
     },
@@ -382,7 +382,7 @@ fn check_max_value_bytes(
     }
 }
 
-fn wanted(fields: &mut Fields<'_>, default: &Policy) -> Wanted {
+fn wanted(fields: &mut Fields<'_>, default: &Policy) -> AcceptRules {
     let name = fields.full("accept");
     let problems = fields.problems;
     let parse = |Located { value, place }: Located<String>| {
@@ -413,7 +413,7 @@ fn wanted(fields: &mut Fields<'_>, default: &Policy) -> Wanted {
             ("error", OnEmpty::Error),
         ],
     );
-    Wanted {
+    AcceptRules {
         accept,
         on_empty: on_empty.map_or(default.wanted.on_empty, |set| set.value),
     }

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::net::{
     tls,
-    tls::{Accepted, ClientAuth, Identity, NamePattern, read_identity, read_roots},
+    tls::{ClientAuth, Identity, ListenerTls, NamePattern, read_identity, read_roots},
 };
 
 pub(super) const TLS: SectionKeys = SectionKeys {
@@ -62,7 +62,7 @@ pub(super) fn tls(mut fields: Fields<'_>) -> (Tls, Vec<PathBuf>) {
             &[b"http/1.1"],
             client
                 .as_ref()
-                .map_or(ClientAuth::NotRequested, Accepted::deferred_clients),
+                .map_or(ClientAuth::NotRequested, ListenerTls::deferred_clients),
             &mut files,
         )
     });
@@ -82,7 +82,7 @@ fn listener(
     protocols: &[&[u8]],
     without_ca: ClientAuth,
     paths: &mut Vec<PathBuf>,
-) -> Option<Accepted> {
+) -> Option<ListenerTls> {
     let or_plain = is_permissive(&mut fields);
     let required = fields.choice(
         "client_certificates",
@@ -114,7 +114,7 @@ fn listener(
 fn peer(
     mut fields: Fields<'_>,
     paths: &mut Vec<PathBuf>,
-) -> Option<(Accepted, Arc<holdfast_raft::Encrypted>)> {
+) -> Option<(ListenerTls, Arc<holdfast_raft::Encrypted>)> {
     let or_plain = is_permissive(&mut fields);
     let (had_ca, had_names) = (fields.has("ca"), fields.has("allowed_names"));
     let had_identity = fields.has("cert") || fields.has("key");

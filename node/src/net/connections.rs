@@ -29,8 +29,8 @@ use rustls::pki_types::CertificateDer;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
-use super::encryption::{self, Wire};
-use crate::net::tls::{Accepted, Certificate};
+use super::encryption::{self, MaybeTlsStream};
+use crate::net::tls::{Certificate, ListenerTls};
 
 /// The minimum interval between handshake warnings, since rejected clients retry indefinitely.
 const WARN_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ const AGE_JITTER: f64 = 0.1;
 
 /// The limits and timeouts of one listener.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Terms {
+pub(crate) struct ListenerLimits {
     pub(crate) connections_max: usize,
     /// Connections are refused once the process has this many descriptors open.
     pub(crate) descriptors_max: u64,
@@ -63,10 +63,10 @@ pub(crate) struct Terms {
 pub(crate) struct Connections {
     /// The name in logs and metrics, such as `client`.
     listener: &'static str,
-    terms: ArcSwap<Terms>,
+    terms: ArcSwap<ListenerLimits>,
     clock: Clock,
     /// `None` for plaintext.
-    tls: ArcSwapOption<Accepted>,
+    tls: ArcSwapOption<ListenerTls>,
     open: Mutex<HashMap<u64, Arc<ConnectionState>>>,
     accepted: AtomicU64,
     refused: AtomicU64,
@@ -145,7 +145,7 @@ pub(super) struct TrackedBody<B> {
     _in_flight: InFlight,
 }
 
-impl Terms {
+impl ListenerLimits {
     /// Permissive limits that tests override as needed.
     #[cfg(test)]
     pub(crate) const LOOSE: Self = Self {
@@ -161,7 +161,7 @@ impl Terms {
 }
 
 impl Connections {
-    pub(crate) fn new(listener: &'static str, terms: Terms, clock: Clock) -> Arc<Self> {
+    pub(crate) fn new(listener: &'static str, terms: ListenerLimits, clock: Clock) -> Arc<Self> {
         Arc::new(Self {
             listener,
             terms: ArcSwap::from_pointee(terms),
@@ -177,18 +177,18 @@ impl Connections {
     }
 
     /// Replaces the limits. They also apply to open connections, except for negotiated settings.
-    pub(crate) fn allow(&self, terms: Terms) {
+    pub(crate) fn allow(&self, terms: ListenerLimits) {
         self.terms.store(Arc::new(terms));
     }
 
-    pub(super) fn terms(&self) -> Arc<Terms> {
+    pub(super) fn terms(&self) -> Arc<ListenerLimits> {
         self.terms.load_full()
     }
 
     /// Sets TLS for new connections. If plaintext is no longer accepted, open plaintext connections
     /// are shut down so that their clients reconnect with TLS.
-    pub(crate) fn encrypt(&self, tls: Option<Accepted>) {
-        let takes_plain = |tls: Option<&Accepted>| tls.is_none_or(|tls| tls.or_plain);
+    pub(crate) fn encrypt(&self, tls: Option<ListenerTls>) {
+        let takes_plain = |tls: Option<&ListenerTls>| tls.is_none_or(|tls| tls.or_plain);
         let takes_it_still = takes_plain(tls.as_ref());
         let before = self.tls.swap(tls.map(Arc::new));
         if takes_plain(before.as_deref()) && !takes_it_still {
@@ -212,7 +212,7 @@ impl Connections {
         &self,
         stream: TcpStream,
         address: SocketAddr,
-    ) -> Option<(Wire, RemoteEndpoint)> {
+    ) -> Option<(MaybeTlsStream, RemoteEndpoint)> {
         // Otherwise a small response waits for the ACK of the previous one.
         let _ = stream.set_nodelay(true);
         let tls = self.tls.load_full();
@@ -222,7 +222,7 @@ impl Connections {
                     address,
                     certificate,
                     chain: encryption::chain(&wire).to_vec(),
-                    is_encrypted: matches!(wire, Wire::Right(_)),
+                    is_encrypted: matches!(wire, MaybeTlsStream::Right(_)),
                 };
                 Some((wire, remote))
             }
@@ -343,12 +343,12 @@ fn idlest<'a>(
 }
 
 impl ConnectionState {
-    fn sweep_action(&self, terms: &Terms) -> SweepAction {
+    fn sweep_action(&self, terms: &ListenerLimits) -> SweepAction {
         self.action_for_inactivity(terms)
             .max(self.action_for_age(terms))
     }
 
-    fn action_for_age(&self, terms: &Terms) -> SweepAction {
+    fn action_for_age(&self, terms: &ListenerLimits) -> SweepAction {
         let Some((most, grace)) = terms.age else {
             return SweepAction::Keep;
         };
@@ -368,7 +368,7 @@ impl ConnectionState {
         }
     }
 
-    fn action_for_inactivity(&self, terms: &Terms) -> SweepAction {
+    fn action_for_inactivity(&self, terms: &ListenerLimits) -> SweepAction {
         let inactive = self.inactive();
         if self.in_flight.load(Ordering::Relaxed) > 0 {
             return match terms.busy {
@@ -540,12 +540,12 @@ impl<B: Body<Data = Bytes> + Unpin> Body for TrackedBody<B> {
 mod tests {
     use super::*;
 
-    const TERMS: Terms = Terms {
+    const TERMS: ListenerLimits = ListenerLimits {
         connections_max: 2,
         descriptors_max: 100,
         idle: Duration::from_secs(300),
         busy: Some(Duration::from_secs(60)),
-        ..Terms::LOOSE
+        ..ListenerLimits::LOOSE
     };
 
     fn connections() -> (Arc<Connections>, Clock) {
@@ -603,7 +603,7 @@ mod tests {
         let caller = connected(&connections);
         let _request = InFlight::of(caller.clone());
         clock.advance(minute * 8 / 10);
-        let aging = Terms {
+        let aging = ListenerLimits {
             busy: None,
             age: Some((minute, minute)),
             ..TERMS
@@ -635,7 +635,7 @@ mod tests {
             SweepAction::Close,
             "nobody asks for so long"
         );
-        let endless = Terms {
+        let endless = ListenerLimits {
             busy: None,
             ..TERMS
         };

@@ -7,18 +7,18 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 
-use crate::net::tls::{Accepted, Certificate};
+use crate::net::tls::{Certificate, ListenerTls};
 
 /// The first byte of every TLS connection: the content type of a handshake record.
 const HANDSHAKE: u8 = 22;
 
-pub(crate) type Wire = Either<TcpStream, TlsStream<TcpStream>>;
+pub(crate) type MaybeTlsStream = Either<TcpStream, TlsStream<TcpStream>>;
 
 /// Returns the stream and the client's certificate, if it presented one.
 pub(super) async fn accept(
     stream: TcpStream,
-    tls: Option<&Accepted>,
-) -> io::Result<(Wire, Option<Certificate>)> {
+    tls: Option<&ListenerTls>,
+) -> io::Result<(MaybeTlsStream, Option<Certificate>)> {
     let Some(tls) = tls else {
         return Ok((Either::Left(stream), None));
     };
@@ -34,7 +34,7 @@ pub(super) async fn accept(
 }
 
 /// Returns the certificate chain that the client presented, leaf first.
-pub(super) fn chain(wire: &Wire) -> &[CertificateDer<'static>] {
+pub(super) fn chain(wire: &MaybeTlsStream) -> &[CertificateDer<'static>] {
     match wire {
         Either::Left(_) => &[],
         Either::Right(stream) => stream.get_ref().1.peer_certificates().unwrap_or_default(),

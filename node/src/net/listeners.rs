@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use holdfast_raft::Clock;
 
-use super::{Connections, Limits, Terms};
+use super::{Connections, Limits, ListenerLimits};
 use crate::net::resources;
 
 /// Each member opens a handful of connections.
@@ -50,11 +50,11 @@ impl Listeners {
 
 /// Returns the limits of the client, peer and admin listeners. A fifth of the descriptors is
 /// reserved for storage and for connections to peers and upstreams.
-fn terms(limits: &Limits) -> [Terms; 3] {
+fn terms(limits: &Limits) -> [ListenerLimits; 3] {
     let descriptors = resources::descriptors_max();
     let share =
         |most: usize, part| most.min(usize::try_from(descriptors / part).unwrap_or(usize::MAX));
-    let client = Terms {
+    let client = ListenerLimits {
         connections_max: share(limits.max_connections, 2),
         descriptors_max: descriptors / 5 * 4,
         streams_max: limits.max_concurrent_streams,
@@ -66,14 +66,14 @@ fn terms(limits: &Limits) -> [Terms; 3] {
             .max_connection_age
             .map(|age| (age, limits.max_connection_age_grace)),
     };
-    let peer = Terms {
+    let peer = ListenerLimits {
         connections_max: share(PEERS_MAX, 8),
         streams_max: PEER_STREAMS_MAX,
         idle: IDLE_TIMEOUT,
         age: None,
         ..client
     };
-    let admin = Terms {
+    let admin = ListenerLimits {
         connections_max: share(ADMINS_MAX, 16),
         busy: Some(ADMIN_TIMEOUT),
         ..peer

@@ -34,8 +34,8 @@ use tracing::Instrument as _;
 use self::connections::InFlight;
 pub use self::limits::Limits;
 pub(crate) use self::{
-    connections::{Caller, Connections, Terms},
-    encryption::Wire,
+    connections::{Caller, Connections, ListenerLimits},
+    encryption::MaybeTlsStream,
     listeners::Listeners,
 };
 
@@ -213,7 +213,7 @@ pub(crate) async fn serve<S, B>(
 pub(crate) async fn accept<F>(
     listener: TcpListener,
     connections: Arc<Connections>,
-    speak: impl Fn(Wire, Caller, CancellationToken) -> F + Clone + Send + 'static,
+    speak: impl Fn(MaybeTlsStream, Caller, CancellationToken) -> F + Clone + Send + 'static,
     (drain, close): (CancellationToken, CancellationToken),
 ) where
     F: Future<Output = ()> + Send,
@@ -267,7 +267,7 @@ pub(crate) async fn accept<F>(
 
 /// Serves HTTP on one connection until it ends.
 async fn connection<S, B>(
-    stream: Wire,
+    stream: MaybeTlsStream,
     builder: auto::Builder<TokioExecutor>,
     caller: Caller,
     service: S,
@@ -321,7 +321,7 @@ async fn connection<S, B>(
     }
 }
 
-fn builder(protocol: Protocol, terms: &Terms) -> auto::Builder<TokioExecutor> {
+fn builder(protocol: Protocol, terms: &ListenerLimits) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     // hyper's header timeout also covers the time between requests. Clients may idle for longer, so
     // for them a partial header counts as idle time.
@@ -360,7 +360,7 @@ mod tests {
     use tokio_rustls::TlsConnector;
 
     use super::*;
-    use crate::net::{tls, tls::Accepted};
+    use crate::net::{tls, tls::ListenerTls};
 
     fn loopback(port: u16) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], port))
@@ -388,10 +388,10 @@ mod tests {
         );
     }
 
-    const TERMS: Terms = Terms {
+    const TERMS: ListenerLimits = ListenerLimits {
         connections_max: 2,
         idle: Duration::from_secs(60),
-        ..Terms::LOOSE
+        ..ListenerLimits::LOOSE
     };
     const WINDOWS: Http2Windows = Http2Windows {
         stream: 1 << 20,
@@ -520,7 +520,7 @@ mod tests {
     }
 
     /// A certificate of its own for this listener, and who trusts it.
-    fn encrypted(or_plain: bool) -> (Accepted, TlsConnector) {
+    fn encrypted(or_plain: bool) -> (ListenerTls, TlsConnector) {
         let directory = tempfile::tempdir().unwrap();
         let file = |name: &str, text: String| {
             let file = directory.path().join(name);

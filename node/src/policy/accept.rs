@@ -9,7 +9,7 @@ use crate::upstream::Value;
 
 /// A policy's conditions for storing a fetched value.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Wanted {
+pub struct AcceptRules {
     pub accept: Accept,
     pub on_empty: OnEmpty,
 }
@@ -39,14 +39,18 @@ pub struct MediaRange {
 
 /// The stored, still servable value that a fetched one would replace.
 #[derive(Debug, Clone, Copy)]
-pub struct Before<'a> {
+pub struct PreviousValue<'a> {
     pub content_type: &'a str,
     pub origin: Origin,
     pub is_empty: bool,
 }
 
-impl Wanted {
-    pub fn judge(&self, value: &Value, before: Option<Before<'_>>) -> Result<(), FailureClass> {
+impl AcceptRules {
+    pub fn judge(
+        &self,
+        value: &Value,
+        before: Option<PreviousValue<'_>>,
+    ) -> Result<(), FailureClass> {
         let is_unwanted = value.body.is_empty()
             && match self.on_empty {
                 OnEmpty::Store => false,
@@ -65,7 +69,7 @@ impl Wanted {
 }
 
 impl Accept {
-    fn takes(&self, content_type: &str, before: Option<Before<'_>>) -> bool {
+    fn takes(&self, content_type: &str, before: Option<PreviousValue<'_>>) -> bool {
         let essence = essence(content_type);
         if !self.0.is_empty() {
             return self.0.iter().any(|range| range.matches(&essence));
@@ -107,7 +111,7 @@ impl MediaRange {
 }
 
 /// A client's Set may omit the content type. A fetched value without one is taken not to be HTML.
-fn may_become_html(before: Before<'_>) -> bool {
+fn may_become_html(before: PreviousValue<'_>) -> bool {
     let is_unsaid = before.content_type.is_empty() && before.origin != Origin::Fetched;
     is_unsaid || is_html(&essence(before.content_type))
 }
@@ -138,8 +142,8 @@ mod tests {
         }
     }
 
-    fn before(content_type: &str, origin: Origin) -> Before<'_> {
-        Before {
+    fn before(content_type: &str, origin: Origin) -> PreviousValue<'_> {
+        PreviousValue {
             content_type,
             origin,
             is_empty: false,
@@ -148,8 +152,8 @@ mod tests {
 
     #[test]
     fn without_accept_html_never_replaces_what_was_not_html() {
-        let judged = |content_type: &str, before: Option<Before<'_>>| {
-            Wanted::default().judge(&value("<h1>log in", content_type), before)
+        let judged = |content_type: &str, before: Option<PreviousValue<'_>>| {
+            AcceptRules::default().judge(&value("<h1>log in", content_type), before)
         };
         let unwanted = Err(FailureClass::ContentType);
         for html in [
@@ -176,14 +180,14 @@ mod tests {
 
     #[test]
     fn accept_names_what_is_a_value() {
-        let accept = |ranges: &[&str]| Wanted {
+        let accept = |ranges: &[&str]| AcceptRules {
             accept: ranges
                 .iter()
                 .map(|text| MediaRange::parse(text).unwrap())
                 .collect(),
             ..Default::default()
         };
-        let takes = |wanted: &Wanted, content_type: &str| {
+        let takes = |wanted: &AcceptRules, content_type: &str| {
             let before = before("text/html", Origin::Fetched);
             wanted
                 .judge(&value("x", content_type), Some(before))
@@ -210,8 +214,8 @@ mod tests {
 
     #[test]
     fn an_empty_body_is_a_value_unless_the_policy_says_otherwise() {
-        let judged = |on_empty, body, before: Option<Before<'_>>| {
-            let wanted = Wanted {
+        let judged = |on_empty, body, before: Option<PreviousValue<'_>>| {
+            let wanted = AcceptRules {
                 on_empty,
                 ..Default::default()
             };
@@ -225,7 +229,7 @@ mod tests {
         ] {
             assert_eq!(judged(on_empty, "", Some(old)), over_a_value);
             assert_eq!(judged(on_empty, "", None), on_a_miss);
-            let empty = Before {
+            let empty = PreviousValue {
                 is_empty: true,
                 ..old
             };

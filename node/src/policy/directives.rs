@@ -9,10 +9,10 @@
 use holdfast_proto::peer::{CacheControl, Directives};
 
 use super::{ExplicitSettings, OriginHeaders, Policy, millis};
-use crate::upstream::{Said, directives::interpret};
+use crate::upstream::{CacheDirectives, directives::interpret};
 
 /// Converts the times given by a source that does not speak HTTP.
-pub(crate) fn from_said(said: &Said) -> Directives {
+pub(crate) fn from_said(said: &CacheDirectives) -> Directives {
     let control = CacheControl {
         max_age_ms: said.lifetime.map(millis),
         stale_while_revalidate_ms: said.stale_while_revalidate.map(millis),
@@ -44,7 +44,7 @@ pub(crate) fn resolve(
     directives: &Directives,
     policy: &Policy,
     explicit: ExplicitSettings,
-) -> Said {
+) -> CacheDirectives {
     let mut said = interpret(directives, explicit);
     if said.stale_while_revalidate.is_none() && !explicit.stale_while_revalidate {
         let default_ms = policy.stale_while_revalidate.as_millis();

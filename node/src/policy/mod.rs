@@ -22,11 +22,11 @@ use holdfast_proto::{
 pub(crate) use crate::upstream::directives::{ExplicitSettings, millis};
 use crate::{
     policy::{
-        accept::Wanted,
+        accept::AcceptRules,
         glob::{Captures, Glob},
         prefix_index::PrefixIndex,
     },
-    upstream::{Said, secret::Secrets, template::TextTemplate},
+    upstream::{CacheDirectives, secret::Secrets, template::TextTemplate},
 };
 
 /// A refresh starts at least this many average fetch latencies before the value goes stale, to
@@ -94,7 +94,7 @@ pub struct Policy {
     pub retry_multiplier: f64,
     pub retry_cap: Duration,
     /// Which fetched values are accepted.
-    pub wanted: Wanted,
+    pub wanted: AcceptRules,
     /// A larger fetched value goes to its waiters and is not stored.
     pub max_value_bytes: u64,
     /// Logs show a hash of each key instead of the key.
@@ -297,7 +297,7 @@ impl Policy {
             retry_base: None,
             retry_multiplier: 1.5,
             retry_cap: 60 * SECOND,
-            wanted: Wanted::default(),
+            wanted: AcceptRules::default(),
             max_value_bytes: VALUE_BYTES_DEFAULT as u64,
             redact_keys: false,
             tags: Vec::new(),
@@ -322,7 +322,7 @@ impl Policy {
     /// `after_miss` means that nothing was stored before.
     pub fn lifetime(
         &self,
-        said: &Said,
+        said: &CacheDirectives,
         random: f64,
         usual_fetch: Duration,
         after_miss: bool,
@@ -384,12 +384,12 @@ impl Policy {
     }
 
     /// Drops the cache directives if the policy ignores them. Expiry at the source always applies.
-    pub fn heeded(&self, said: Said) -> Said {
+    pub fn heeded(&self, said: CacheDirectives) -> CacheDirectives {
         match self.origin {
             OriginHeaders::Honour => said,
-            OriginHeaders::Ignore => Said {
+            OriginHeaders::Ignore => CacheDirectives {
                 ends_in: said.ends_in,
-                ..Said::default()
+                ..CacheDirectives::default()
             },
         }
     }
@@ -480,8 +480,8 @@ mod tests {
         }
     }
 
-    fn unsaid() -> Said {
-        Said::default()
+    fn unsaid() -> CacheDirectives {
+        CacheDirectives::default()
     }
 
     #[test]
@@ -565,7 +565,7 @@ mod tests {
     fn what_ends_at_its_origin_is_served_no_longer_fresh_or_stale() {
         let policy = policy("*");
         let life = |seconds| {
-            let said = Said {
+            let said = CacheDirectives {
                 ends_in: Some(Duration::from_secs(seconds)),
                 ..unsaid()
             };
@@ -591,7 +591,7 @@ mod tests {
             ..policy("*")
         };
         for ends_in_ms in [50, 2_000, 100_000] {
-            let said = policy.heeded(Said {
+            let said = policy.heeded(CacheDirectives {
                 ends_in: Some(Duration::from_millis(ends_in_ms)),
                 ..unsaid()
             });
@@ -606,7 +606,7 @@ mod tests {
     #[test]
     fn value_expired_by_age_is_neither_fresh_nor_refetched_at_once() {
         const NOW: Millis = 1_000_000;
-        let said = Said {
+        let said = CacheDirectives {
             lifetime: Some(60 * SECOND),
             age: 70 * SECOND,
             stale_while_revalidate: Some(30 * SECOND),

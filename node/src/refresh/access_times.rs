@@ -40,12 +40,12 @@ pub(crate) struct AccessTimes {
 
 /// The keys that a follower reports to its leader, with their read times.
 #[derive(Debug, Default)]
-pub(crate) struct Report {
+pub(crate) struct ReadReport {
     pub(crate) read: Vec<(Key, Millis)>,
     pub(crate) due: Vec<(Key, Millis)>,
 }
 
-impl Report {
+impl ReadReport {
     pub(crate) fn is_empty(&self) -> bool {
         self.read.is_empty() && self.due.is_empty()
     }
@@ -155,7 +155,7 @@ impl AccessTimes {
     }
 
     /// Requeues an undelivered report, as far as capacity allows.
-    pub(crate) fn put_back(&self, report: Report) {
+    pub(crate) fn put_back(&self, report: ReadReport) {
         for (key, at) in report.due {
             let mut stripe = self.stripes[KeyHash::of(&key).stripe()].lock();
             stripe.due.insert_if_room(key, at);
@@ -187,8 +187,8 @@ impl AccessTimes {
     }
 
     /// Drains the due keys and, if `all` is set, the read keys too.
-    pub(crate) fn take_report(&self, all: bool) -> Report {
-        let mut report = Report::default();
+    pub(crate) fn take_report(&self, all: bool) -> ReadReport {
+        let mut report = ReadReport::default();
         for stripe in &self.stripes {
             let mut stripe = stripe.lock();
             report.due.extend(stripe.due.0.drain());
@@ -319,11 +319,11 @@ mod tests {
         let unique: HashMap<_, _> = all.read.iter().cloned().collect();
         assert_eq!(unique.len(), all.read.len());
         assert!(marks.take_report(true).read.is_empty());
-        marks.put_back(Report {
+        marks.put_back(ReadReport {
             read: all.read.clone(),
             due: soon.due,
         });
-        marks.put_back(Report {
+        marks.put_back(ReadReport {
             read: all.read,
             due: Vec::new(),
         });

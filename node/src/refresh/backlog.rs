@@ -11,7 +11,7 @@ use holdfast_raft::Replica;
 
 use super::{
     Refresher,
-    breaker::Standing,
+    breaker::GateState,
     fetch::queue::{FetchQueue, UpstreamBacklog},
 };
 
@@ -69,7 +69,7 @@ impl Refresher {
     }
 
     /// Returns the state of an upstream's breaker in a shard.
-    pub(crate) fn breaker(&self, upstream: &str, replica: &Replica) -> Standing {
+    pub(crate) fn breaker(&self, upstream: &str, replica: &Replica) -> GateState {
         let record = replica.upstream(upstream);
         let gate = &self.queue(upstream).gate;
         gate.breaker_state(record.as_ref(), replica.now())

@@ -44,7 +44,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::{
-    access_times::Report, breaker::Standing, fetch::queue::SoftWait, remote::server::Answers,
+    access_times::ReadReport, breaker::GateState, fetch::queue::SoftWait,
+    remote::server::FetchResponseStream,
 };
 use self::{
     access_times::{AccessTimes, KeyHash, own_key},

@@ -457,7 +457,7 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::net::{Connections, Terms};
+    use crate::net::{Connections, ListenerLimits};
 
     const LIMITS: Limits = Limits {
         reads: 32,
@@ -478,7 +478,7 @@ mod tests {
     }
 
     fn callers(count: usize) -> Vec<Caller> {
-        let connections = Connections::new("test", Terms::LOOSE, Clock::system());
+        let connections = Connections::new("test", ListenerLimits::LOOSE, Clock::system());
         let admit = || connections.admit(1, &CancellationToken::new()).unwrap();
         (0..count).map(|_| admit()).collect()
     }

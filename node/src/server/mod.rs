@@ -40,7 +40,7 @@ use self::{
 use crate::{
     api::{
         Door, Doors, Operated, OperationLayer,
-        admin::{AdminService, DataPolicy, GuardedFrontEnd, Shown},
+        admin::{AdminService, AdminState, DataPolicy, GuardedFrontEnd},
         diagnosis::Diagnosis,
         grpc,
         http::{Answers, Http, cachish::Items},
@@ -171,7 +171,7 @@ struct NodeComponents {
     metrics: Arc<Metrics>,
     listeners: Arc<Listeners>,
     operations: Arc<Operations>,
-    shown: Arc<Shown>,
+    shown: Arc<AdminState>,
     diagnosis: Arc<Diagnosis>,
     cachish: Arc<Items>,
     rules: CurrentRules,
@@ -258,7 +258,7 @@ impl Node {
         };
         security.apply(&config, rules.load_full());
         warn_of_risks(&config, engine);
-        let shown = Arc::new(Shown {
+        let shown = Arc::new(AdminState {
             refresher: refresher.clone(),
             metrics: metrics.clone(),
             replicas: replicas.clone(),

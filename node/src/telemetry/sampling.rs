@@ -18,7 +18,7 @@ pub(super) struct Sampling {
 
 /// Fields of a `traceparent`: `00-<trace id>-<span id>-<flags>` (W3C Trace Context §3.2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Said {
+pub(super) struct TraceParent {
     /// The random half of the trace ID (§2.2.2 of level 2).
     id_low: u64,
     pub(super) is_recorded: bool,
@@ -58,7 +58,7 @@ impl Sampling {
         })
     }
 
-    pub(super) fn takes(self, said: Option<Said>) -> bool {
+    pub(super) fn takes(self, said: Option<TraceParent>) -> bool {
         match said {
             Some(said) if self.follows_caller => said.is_recorded,
             Some(said) => said.id_low >> 1 < self.share,
@@ -67,7 +67,7 @@ impl Sampling {
     }
 }
 
-impl Said {
+impl TraceParent {
     /// Parses only the fields that sampling needs. Propagation parses the whole header.
     pub(super) fn of(traceparent: &HeaderValue) -> Option<Self> {
         let number = |digits: Range<usize>| {
@@ -85,8 +85,8 @@ impl Said {
 mod tests {
     use super::*;
 
-    fn said(traceparent: &'static str) -> Option<Said> {
-        Said::of(&HeaderValue::from_static(traceparent))
+    fn said(traceparent: &'static str) -> Option<TraceParent> {
+        TraceParent::of(&HeaderValue::from_static(traceparent))
     }
 
     #[test]
@@ -114,7 +114,7 @@ mod tests {
         // The trace's id decides where its caller does not: for all alike.
         let half = Sampling::parse("traceidratio", Some("0.5")).unwrap();
         let of = |id_low| {
-            Some(Said {
+            Some(TraceParent {
                 id_low,
                 is_recorded: false,
             })

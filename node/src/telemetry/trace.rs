@@ -24,7 +24,7 @@ use tonic::metadata::{MetadataKey, MetadataMap};
 use tracing::{Instrument as _, Span, instrument::Instrumented};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
-use super::sampling::{Said, Sampling};
+use super::sampling::{Sampling, TraceParent};
 
 /// A longer value in a message is ignored: parsing can allocate 16 times its size.
 const TRACEPARENT_BYTES_MAX: usize = 512;
@@ -57,7 +57,7 @@ pub(crate) type Within<F> = Either<Instrumented<F>, TaskLocalFuture<HeaderValue,
 impl Trace {
     /// Of a client's request, which begins a trace if it comes without one.
     pub(crate) fn of_client(headers: &HeaderMap, span: impl FnOnce() -> Span) -> Self {
-        let said = headers.get(&TRACEPARENT).and_then(Said::of);
+        let said = headers.get(&TRACEPARENT).and_then(TraceParent::of);
         let is_recorded = SAMPLING.get().is_some_and(|sampling| sampling.takes(said));
         Self::begin(headers, is_recorded, span)
     }
@@ -72,7 +72,7 @@ impl Trace {
 
     /// Of what another node asks: recorded if it is there.
     pub(crate) fn of_peer(headers: &HeaderMap, span: impl FnOnce() -> Span) -> Self {
-        let said = headers.get(&TRACEPARENT).and_then(Said::of);
+        let said = headers.get(&TRACEPARENT).and_then(TraceParent::of);
         let is_recorded = said.is_some_and(|said| said.is_recorded) && SAMPLING.get().is_some();
         Self::begin(headers, is_recorded, span)
     }

@@ -19,8 +19,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::{
-    Bounds, ChangeEvent, Content, FetchFailed, Fetched, Limits, Parts, Question, Source, cause,
+    Bounds, ChangeEvent, Content, FetchFailed, FetchParams, Fetched, Limits, Parts, Source, cause,
 };
+#[doc(hidden)]
+pub use crate::compat::renamed::Wanted;
 
 /// Multiplies the batch wait for background refreshes, which can afford to wait for a fuller batch.
 const BACKGROUND_WAIT_FACTOR: u32 = 5;
@@ -31,7 +33,7 @@ pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
     /// caller, such as the trace context. Dropping the future cancels the call.
     fn fetch_batch<'a>(
         &'a self,
-        wanted: &'a [Wanted],
+        wanted: &'a [BatchKey],
         headers: &'a HeaderMap,
     ) -> BoxFuture<'a, Result<Vec<Result<Fetched, FetchFailed>>, FetchFailed>>;
 
@@ -48,7 +50,7 @@ pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
 
 /// One key of a batch.
 #[derive(Debug, Clone)]
-pub struct Wanted {
+pub struct BatchKey {
     pub key: Key,
     /// The parts of the key that the policy's pattern captured.
     pub captures: Vec<Bytes>,
@@ -85,7 +87,7 @@ struct QueueState {
 
 #[derive(Debug)]
 struct QueuedFetch {
-    wanted: Wanted,
+    wanted: BatchKey,
     headers: HeaderMap,
     /// When this fetch stops waiting for the batch to fill.
     flush_at: Duration,
@@ -95,8 +97,8 @@ struct QueuedFetch {
 /// The result for one key. A failure carries its cause, since it crosses to another task.
 type KeyResult = Result<Fetched, (FetchFailed, String)>;
 
-impl Wanted {
-    fn of(question: Question<'_>) -> Self {
+impl BatchKey {
+    fn of(question: FetchParams<'_>) -> Self {
         let captures = question.captures.iter();
         Self {
             key: question.key.clone(),
@@ -121,10 +123,13 @@ impl<S: BatchSource> Batches<S> {
 }
 
 impl<S: BatchSource> Source for Batches<S> {
-    fn fetch<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
+    fn fetch<'a>(
+        &'a self,
+        question: FetchParams<'a>,
+    ) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
         let queue = &self.0;
         Box::pin(async move {
-            let wanted = Wanted::of(question);
+            let wanted = BatchKey::of(question);
             if queue.limits.batch.keys == 1 {
                 // The fetch timeout starts once the permit is held. The semaphore is never closed.
                 let _call = queue.calls.acquire().await.ok();
@@ -159,7 +164,7 @@ impl<S: BatchSource> BatchQueue<S> {
     /// Queues a fetch and returns the receiver for its result.
     fn join(
         self: &Arc<Self>,
-        wanted: Wanted,
+        wanted: BatchKey,
         headers: HeaderMap,
         wait_factor: u32,
     ) -> oneshot::Receiver<KeyResult> {
@@ -266,7 +271,7 @@ impl<S: BatchSource> BatchQueue<S> {
     /// Calls the source, enforcing the timeout, the size limit and one result per key.
     async fn ask(
         &self,
-        wanted: &[Wanted],
+        wanted: &[BatchKey],
         headers: &HeaderMap,
     ) -> Result<Vec<Result<Fetched, FetchFailed>>, FetchFailed> {
         let deadline = self.clock.deadline(self.bounds.fetch_timeout);
@@ -307,7 +312,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
-    use crate::upstream::{Batch, Rate, Said, Shared, Value};
+    use crate::upstream::{Batch, CacheDirectives, Rate, Shared, Value};
 
     /// Answers each key with itself, but for `bad/…`, and counts its calls.
     #[derive(Debug, Default)]
@@ -330,20 +335,20 @@ mod tests {
     impl BatchSource for Arc<Echo> {
         fn fetch_batch<'a>(
             &'a self,
-            wanted: &'a [Wanted],
+            wanted: &'a [BatchKey],
             _: &'a HeaderMap,
         ) -> BoxFuture<'a, Result<Vec<Result<Fetched, FetchFailed>>, FetchFailed>> {
             self.calls.fetch_add(1, Ordering::SeqCst);
             self.largest.fetch_max(wanted.len(), Ordering::SeqCst);
             let _counts = Counts(self.ended.clone());
-            let answer = |wanted: &Wanted| match wanted.key.starts_with(b"bad/") {
+            let answer = |wanted: &BatchKey| match wanted.key.starts_with(b"bad/") {
                 true => Err(FailureClass::Malformed.into()),
                 false => Ok(Fetched {
                     content: Content::Value(Value {
                         body: wanted.key.as_bytes().clone(),
                         content_type: String::new(),
                     }),
-                    said: Said::default(),
+                    said: CacheDirectives::default(),
                     validators: None,
                 }),
             };
@@ -384,7 +389,7 @@ mod tests {
 
     async fn fetch(batches: &Batches<Arc<Echo>>, key: &str) -> Result<Bytes, FetchFailed> {
         let key = Key::new(key.to_owned()).unwrap();
-        let question = Question {
+        let question = FetchParams {
             key: &key,
             captures: &[],
             headers: &HeaderMap::new(),

@@ -7,7 +7,7 @@ use holdfast_proto::{
     timeline::{FOREVER, Millis},
 };
 
-use super::Said;
+use super::CacheDirectives;
 
 /// The settings that a policy or `policy_defaults` sets explicitly. An explicit value takes
 /// precedence over the upstream in cases where the built-in default does not.
@@ -19,7 +19,7 @@ pub(crate) struct ExplicitSettings {
 }
 
 /// Returns the times that the directives dictate. `None` leaves a time to the policy.
-pub(crate) fn interpret(directives: &Directives, explicit: ExplicitSettings) -> Said {
+pub(crate) fn interpret(directives: &Directives, explicit: ExplicitSettings) -> CacheDirectives {
     let control = directives.cache_control.unwrap_or_default();
     // `Expires` counts from `Date`, so the origin's clock need not be right.
     let expires_in = match (directives.expires_ms, directives.date_ms) {
@@ -34,7 +34,7 @@ pub(crate) fn interpret(directives: &Directives, explicit: ExplicitSettings) -> 
     } else {
         (control.stale_while_revalidate_ms, control.stale_if_error_ms)
     };
-    Said {
+    CacheDirectives {
         lifetime: control.max_age_ms.or(expires_in).map(Duration::from_millis),
         stale_while_revalidate: while_revalidate
             .or(fallback(explicit.stale_while_revalidate))
@@ -43,7 +43,7 @@ pub(crate) fn interpret(directives: &Directives, explicit: ExplicitSettings) -> 
             .or(fallback(explicit.stale_if_error))
             .map(Duration::from_millis),
         ends_in: directives.ends_in_ms.map(Duration::from_millis),
-        ..Said::default()
+        ..CacheDirectives::default()
     }
 }
 

@@ -9,7 +9,7 @@ use holdfast_proto::{peer::Validators, v1::FailureClass};
 #[derive(Debug, Clone, PartialEq)]
 pub struct Fetched {
     pub content: Content,
-    pub said: Said,
+    pub said: CacheDirectives,
     /// Validators for a later conditional fetch.
     pub validators: Option<Validators>,
 }
@@ -30,7 +30,7 @@ pub struct Value {
 
 /// Caching instructions that an upstream returns with a value. The default has none.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Said {
+pub struct CacheDirectives {
     pub lifetime: Option<Duration>,
     /// The value's age when it was sent.
     pub age: Duration,

@@ -60,10 +60,12 @@ use self::{
     tls::SystemRoots,
 };
 pub use self::{
-    fetched::{Content, FetchFailed, Fetched, Said, Value},
+    fetched::{CacheDirectives, Content, FetchFailed, Fetched, Value},
     limits::{Batch, Bounds, BreakerSettings, Limits, Rate},
     pointer::Pointer,
 };
+#[doc(hidden)]
+pub use crate::compat::renamed::{Question, Said};
 use crate::upstream::secret::Secrets;
 
 /// The configuration of an upstream, by kind.
@@ -114,11 +116,17 @@ pub struct Parts<'p> {
 /// Fetches values, one key at a time.
 pub trait Source: fmt::Debug + Send + Sync {
     /// Fetches one key within the kind's [`Bounds`]. Dropping the future cancels the call.
-    fn fetch<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>>;
+    fn fetch<'a>(
+        &'a self,
+        question: FetchParams<'a>,
+    ) -> BoxFuture<'a, Result<Fetched, FetchFailed>>;
 
     /// Fetches like [`Self::fetch`], and also returns the response's HTTP cache directives, which are
-    /// more detailed than [`Said`]. Sources that do not speak HTTP return `None`.
-    fn fetch_with_directives<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, FetchResult> {
+    /// more detailed than [`CacheDirectives`]. Sources that do not speak HTTP return `None`.
+    fn fetch_with_directives<'a>(
+        &'a self,
+        question: FetchParams<'a>,
+    ) -> BoxFuture<'a, FetchResult> {
         Box::pin(async move { Ok((self.fetch(question).await?, None)) })
     }
 
@@ -156,7 +164,7 @@ pub type FetchResult = Result<(Fetched, Option<Directives>), FetchFailed>;
 
 /// The parameters of one fetch.
 #[derive(Debug, Clone, Copy)]
-pub struct Question<'q> {
+pub struct FetchParams<'q> {
     pub key: &'q Key,
     /// The parts of the key that the policy's pattern captured.
     pub captures: &'q [&'q [u8]],
@@ -220,7 +228,7 @@ impl Spec {
     }
 }
 
-impl<'q> Question<'q> {
+impl<'q> FetchParams<'q> {
     pub fn of(
         key: &'q Key,
         captures: &'q [&'q [u8]],
@@ -348,12 +356,12 @@ impl Upstream {
     }
 
     /// See [`Source::fetch_with_directives`].
-    pub(crate) async fn fetch_with_directives(&self, question: Question<'_>) -> FetchResult {
+    pub(crate) async fn fetch_with_directives(&self, question: FetchParams<'_>) -> FetchResult {
         self.source.fetch_with_directives(question).await
     }
 
     /// See [`Source::fetch`].
-    pub async fn fetch(&self, question: Question<'_>) -> Result<Fetched, FetchFailed> {
+    pub async fn fetch(&self, question: FetchParams<'_>) -> Result<Fetched, FetchFailed> {
         self.source.fetch(question).await
     }
 }

@@ -18,7 +18,7 @@ use crate::{
         snapshot,
         snapshot::{Checkpoint, STALLED, read_chunk},
     },
-    replica::{Replica, Seen},
+    replica::{ReadRequirement, Replica},
     runtime::{clock::Clock, task::Tasks},
     transport::Identity,
 };
@@ -131,7 +131,11 @@ impl SnapshotExport {
     async fn catch_up(&self) -> bool {
         let deadline = self.clock.deadline(READ_INDEX_TIMEOUT);
         let seen = self.replicas.iter().map(|replica| {
-            let seen = replica.wait_until_seen(&Seen::Everything, READ_INDEX_TIMEOUT, &deadline);
+            let seen = replica.wait_until_seen(
+                &ReadRequirement::Everything,
+                READ_INDEX_TIMEOUT,
+                &deadline,
+            );
             Box::pin(seen)
         });
         join_all(seen).await.iter().all(Result::is_ok)

@@ -25,8 +25,8 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::{
     cluster::local::LocalNode,
     consensus::{
-        election::campaign::voting_past_leases,
-        read_index::leader_proof::Word,
+        election::campaign::vote_request_bypassing_lease,
+        read_index::leader_proof::VoterAck,
         state_machine::{SnapshotData, snapshot_meta},
         types::{Types, entry_from, log_id_from, log_id_to, vote_from, vote_to},
     },
@@ -90,7 +90,7 @@ fn fatal(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("this replica has stopped: {error}"))
 }
 
-fn missing(missing: crate::consensus::types::Missing) -> Status {
+fn missing(missing: crate::consensus::types::MissingField) -> Status {
     Status::invalid_argument(missing.to_string())
 }
 
@@ -188,7 +188,9 @@ impl ReplicaService for ReplicaServer {
             VoteResponse::new(campaign.vote(), campaign.last_log_id(), false)
         } else {
             campaign.promise(&candidate, last);
-            let asked = replica.raft().vote(voting_past_leases(candidate, last));
+            let asked = replica
+                .raft()
+                .vote(vote_request_bypassing_lease(candidate, last));
             asked.await.map_err(fatal)?
         };
         Ok(Response::new(wire::VoteResponse {
@@ -366,7 +368,7 @@ impl ReplicaService for ReplicaServer {
             let message = message?;
             Ok(propose(server.replica(message.header.as_ref())?, message))
         }));
-        let answers = proposals.buffer_unordered(proposals::UNDER_WAY_MAX);
+        let answers = proposals.buffer_unordered(proposals::IN_FLIGHT_MAX);
         Ok(Response::new(
             answers.map(Ok).chain(refusal.map(Err)).boxed(),
         ))
@@ -381,10 +383,12 @@ impl ReplicaService for ReplicaServer {
         let replica = self.replica(header)?;
         // A voter that may have lost log entries cannot confirm leadership, just as it cannot vote.
         let voter = header.filter(|header| self.raft_replica(Some(header)).is_ok());
-        let word = voter.zip(message.voted_in).map(|(header, voted_in)| Word {
-            voter: header.from,
-            voted_in,
-        });
+        let word = voter
+            .zip(message.voted_in)
+            .map(|(header, voted_in)| VoterAck {
+                voter: header.from,
+                voted_in,
+            });
         let arrived_at = replica.monotonic();
         let index = replica.read_index_for_peer(word).await;
         let held = replica.monotonic().saturating_sub(arrived_at);

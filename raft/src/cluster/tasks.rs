@@ -80,7 +80,7 @@ impl NodeMaintenance {
     /// Gives up leadership if the disk hangs or has no space for the log, because such a leader cannot
     /// commit. Peer traffic is suspended until the disk accepts writes again. Local reads continue.
     async fn guard_stalled_disk(&self, opened: &OpenReplicas) {
-        let out_of_room = self.space.is_out_of_room();
+        let out_of_room = self.space.is_out_of_space();
         let stalled = out_of_room || self.log.stalled_for() > STALL;
         if stalled == opened.peers.is_stalled() {
             return;
@@ -195,7 +195,7 @@ impl NodeMaintenance {
                 .collect::<Vec<_>>(),
         );
         let added_up = task::blocking(move || -> io::Result<u64> {
-            log.keep_note()?;
+            log.sync_positions()?;
             states.iter().try_fold(
                 log.disk_bytes()?,
                 |sum, state| Ok(sum + state.disk_bytes()?),

@@ -16,9 +16,9 @@ const INDEXES_KEPT: usize = 16;
 
 /// The latest majority hash that this node found as leader, which it sends to followers.
 #[derive(Default)]
-pub(crate) struct Agreed(ArcSwapOption<StateHash>);
+pub(crate) struct MajorityHash(ArcSwapOption<StateHash>);
 
-impl Agreed {
+impl MajorityHash {
     pub(crate) fn set(&self, agreed: Option<StateHash>) {
         self.0.store(agreed.map(std::sync::Arc::new));
     }
@@ -30,20 +30,20 @@ impl Agreed {
 
 /// The result of comparing the voters' hashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum HashVerdict {
     /// A majority of the voters has this hash.
-    Agreed(StateHash),
+    MajorityHash(StateHash),
     /// All voters reported, and no hash has a majority.
     Split { index: u64 },
 }
 
 /// The hashes reported to a leader during one term.
 #[derive(Default)]
-pub(crate) struct Judge {
+pub(crate) struct HashTally {
     reports: BTreeMap<u64, BTreeMap<u64, StateHash>>,
 }
 
-impl Judge {
+impl HashTally {
     pub(crate) fn hear(&mut self, voter: u64, hash: StateHash) {
         self.reports
             .entry(hash.index)
@@ -55,7 +55,7 @@ impl Judge {
     }
 
     /// Returns the verdict at the newest index that has one.
-    pub(crate) fn verdict(&self, voters: &[u64]) -> Option<Verdict> {
+    pub(crate) fn verdict(&self, voters: &[u64]) -> Option<HashVerdict> {
         self.reports
             .values()
             .rev()
@@ -63,7 +63,7 @@ impl Judge {
     }
 }
 
-fn judge(reports: &BTreeMap<u64, StateHash>, voters: &[u64]) -> Option<Verdict> {
+fn judge(reports: &BTreeMap<u64, StateHash>, voters: &[u64]) -> Option<HashVerdict> {
     let heard: Vec<&StateHash> = voters
         .iter()
         .filter_map(|voter| reports.get(voter))
@@ -73,12 +73,12 @@ fn judge(reports: &BTreeMap<u64, StateHash>, voters: &[u64]) -> Option<Verdict> 
         same > voters.len() / 2
     };
     if let Some(agreed) = heard.iter().find(has_majority) {
-        return Some(Verdict::Agreed(**agreed));
+        return Some(HashVerdict::MajorityHash(**agreed));
     }
     let first = heard.first()?;
     let comparable = heard.iter().all(|hash| hash.version == first.version);
     let all = heard.len() == voters.len();
-    (all && comparable).then_some(Verdict::Split { index: first.index })
+    (all && comparable).then_some(HashVerdict::Split { index: first.index })
 }
 
 #[cfg(test)]
@@ -93,8 +93,8 @@ mod tests {
         }
     }
 
-    fn verdict(voters: &[u64], reports: &[(u64, StateHash)]) -> Option<Verdict> {
-        let mut judge = Judge::default();
+    fn verdict(voters: &[u64], reports: &[(u64, StateHash)]) -> Option<HashVerdict> {
+        let mut judge = HashTally::default();
         reports
             .iter()
             .for_each(|&(voter, hash)| judge.hear(voter, hash));
@@ -108,7 +108,7 @@ mod tests {
             let reports = [1, 2, 3].map(|voter| (voter, if voter == odd { wrong } else { right }));
             assert_eq!(
                 verdict(&[1, 2, 3], &reports),
-                Some(Verdict::Agreed(right)),
+                Some(HashVerdict::MajorityHash(right)),
                 "{odd} is odd"
             );
         }
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn without_a_majority_nobody_is_right() {
         let (one, other, third) = (hash(256, 1, 1), hash(256, 2, 1), hash(256, 3, 1));
-        let split = Some(Verdict::Split { index: 256 });
+        let split = Some(HashVerdict::Split { index: 256 });
         assert_eq!(verdict(&[1, 2], &[(1, one), (2, other)]), split);
         assert_eq!(
             verdict(&[1, 2, 3], &[(1, one), (2, other), (3, third)]),
@@ -147,7 +147,7 @@ mod tests {
         ];
         assert_eq!(
             verdict(&[1, 2, 3], &reports),
-            Some(Verdict::Agreed(hash(256, 1, 1)))
+            Some(HashVerdict::MajorityHash(hash(256, 1, 1)))
         );
     }
 }

@@ -25,9 +25,9 @@ use super::{
     },
 };
 use crate::{
-    consensus::{snapshot, snapshot::Scratch},
+    consensus::{snapshot, snapshot::ScratchDir},
     runtime::{events::Events, task},
-    state::{Committed, Install, State},
+    state::{Committed, InstallMode, State},
 };
 
 /// A batch ends with the entry that reaches either limit. The limits amortise a write, let readers
@@ -40,7 +40,7 @@ pub(crate) enum SnapshotData {
     /// The live state. Files are created when it is sent.
     Promise(Arc<State>),
     /// Received files, verified and synced. They are removed unless they are installed.
-    Received { dir: Scratch, bytes: u64 },
+    Received { dir: ScratchDir, bytes: u64 },
 }
 
 pub(crate) struct StateMachine {
@@ -134,7 +134,7 @@ impl RaftStateMachine<Types> for StateMachine {
             SnapshotData::Promise(source) => (self.snapshots.copy(source).await?, 0),
         };
         let state = self.state.clone();
-        let record = task::blocking(move || state.install(dir.path(), Install::Newer))
+        let record = task::blocking(move || state.install(dir.path(), InstallMode::Newer))
             .await
             .map_err(io::Error::other)??;
         if let Some(meta) = snapshot_meta(&record)? {
@@ -166,7 +166,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     async fn build_snapshot(
         &mut self,
     ) -> io::Result<openraft::type_config::alias::SnapshotOf<Types, SnapshotData>> {
-        let is_level = self.state.is_level_with_log();
+        let is_level = self.state.log_has_caught_up();
         let state = self.state.clone();
         let record = task::blocking(move || {
             // Read the record first, so that the flush covers at least that much.

@@ -94,7 +94,7 @@ pub(crate) struct EntryOutcomes(pub(crate) Vec<Outcome>);
 /// A peer message lacks a required field.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error("a peer message lacks its {0}")]
-pub(crate) struct Missing(pub(crate) &'static str);
+pub(crate) struct MissingField(pub(crate) &'static str);
 
 pub(crate) fn log_id_from(id: peer::LogId) -> LogId {
     LogId::new(CommittedLeaderId::new(id.term), id.index)
@@ -107,9 +107,9 @@ pub(crate) fn log_id_to(id: &LogId) -> peer::LogId {
     }
 }
 
-pub(crate) fn vote_from(vote: Option<peer::Vote>) -> Result<Vote, Missing> {
-    let vote = vote.ok_or(Missing("vote"))?;
-    let voted_for = vote.voted_for.ok_or(Missing("vote's candidate"))?;
+pub(crate) fn vote_from(vote: Option<peer::Vote>) -> Result<Vote, MissingField> {
+    let vote = vote.ok_or(MissingField("vote"))?;
+    let voted_for = vote.voted_for.ok_or(MissingField("vote's candidate"))?;
     Ok(Vote {
         leader_id: LeaderId {
             term: vote.term,
@@ -127,7 +127,7 @@ pub(crate) fn vote_to(vote: &Vote) -> peer::Vote {
     }
 }
 
-pub(crate) fn membership_from(membership: peer::Membership) -> Result<Membership, Missing> {
+pub(crate) fn membership_from(membership: peer::Membership) -> Result<Membership, MissingField> {
     let configs: Vec<BTreeSet<NodeId>> = membership
         .configs
         .into_iter()
@@ -138,7 +138,7 @@ pub(crate) fn membership_from(membership: peer::Membership) -> Result<Membership
         .into_iter()
         .map(|node| (node.id, node.member.unwrap_or_default()))
         .collect();
-    Membership::new(configs, nodes).map_err(|_| Missing("membership's members"))
+    Membership::new(configs, nodes).map_err(|_| MissingField("membership's members"))
 }
 
 pub(crate) fn membership_to(membership: &Membership) -> peer::Membership {
@@ -160,8 +160,8 @@ pub(crate) fn membership_to(membership: &Membership) -> peer::Membership {
     }
 }
 
-pub(crate) fn entry_from(entry: peer::Entry) -> Result<Entry, Missing> {
-    let log_id = log_id_from(entry.log_id.ok_or(Missing("entry's log id"))?);
+pub(crate) fn entry_from(entry: peer::Entry) -> Result<Entry, MissingField> {
+    let log_id = log_id_from(entry.log_id.ok_or(MissingField("entry's log id"))?);
     let payload = match entry.payload {
         None => Payload::Blank,
         Some(peer::entry::Payload::Commands(bytes)) => Payload::Normal(bytes.into()),

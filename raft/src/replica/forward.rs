@@ -21,7 +21,10 @@ use tokio::sync::{mpsc, watch};
 use crate::{
     consensus::{
         leadership::{Leader, LeaderClock},
-        proposer::queue::{Commands, MANY_COMMANDS, Outcomes, Pending, Taken, tell_all, tell_each},
+        proposer::queue::{
+            CommandQueue, MANY_COMMANDS, Outcomes, PendingProposal, ProposalBatch, fail_all,
+            respond_each,
+        },
     },
     error::WriteError,
     runtime::{
@@ -30,7 +33,7 @@ use crate::{
     },
     transport::{
         CallError, Peers,
-        proposals::{Proposals, UNDER_WAY_MAX},
+        proposals::{IN_FLIGHT_MAX, ProposalStream},
     },
 };
 
@@ -56,7 +59,7 @@ pub(super) struct LeaderRoute {
 }
 
 pub(super) struct Forwarder {
-    queue: Commands,
+    queue: CommandQueue,
     route: LeaderRoute,
 }
 
@@ -65,12 +68,12 @@ struct OpenStream {
     to: Leader,
     /// On the monotonic clock.
     at: Duration,
-    stream: Arc<Proposals>,
+    stream: Arc<ProposalStream>,
 }
 
 impl Forwarder {
     pub(super) fn start(tasks: &Tasks, route: LeaderRoute) -> Self {
-        let (queue, waiting) = Commands::new();
+        let (queue, waiting) = CommandQueue::new();
         tasks.essential("forwarder", forward_all(route.clone(), waiting));
         Self { queue, route }
     }
@@ -86,7 +89,7 @@ impl Forwarder {
 }
 
 /// Sends queued writes until every handle to the queue is dropped.
-async fn forward_all(route: LeaderRoute, mut waiting: mpsc::Receiver<Pending>) {
+async fn forward_all(route: LeaderRoute, mut waiting: mpsc::Receiver<PendingProposal>) {
     let mut in_flight = FuturesUnordered::new();
     let mut gap = pin!(tokio::time::sleep(Duration::ZERO));
     let (mut held_back, mut opened) = (None, None);
@@ -107,17 +110,17 @@ async fn forward_all(route: LeaderRoute, mut waiting: mpsc::Receiver<Pending>) {
                 },
             },
         };
-        while !in_flight.is_empty() && (!gap.is_elapsed() || in_flight.len() >= UNDER_WAY_MAX) {
+        while !in_flight.is_empty() && (!gap.is_elapsed() || in_flight.len() >= IN_FLIGHT_MAX) {
             tokio::select! {
                 _ = in_flight.next() => {}
                 () = gap.as_mut(), if !gap.is_elapsed() => {}
             }
         }
-        let mut taken = Taken::all(first, &mut waiting);
+        let mut taken = ProposalBatch::all(first, &mut waiting);
         held_back = taken.next.take();
         let leader = *leaders.borrow();
         let Some(leader) = leader.filter(|leader| !leader.is_self) else {
-            tell_all(taken.callers, &WriteError::NotLeader { leader: None });
+            fail_all(taken.callers, &WriteError::NotLeader { leader: None });
             continue;
         };
         // All callers have cancelled.
@@ -134,19 +137,28 @@ async fn forward_all(route: LeaderRoute, mut waiting: mpsc::Receiver<Pending>) {
 
 impl LeaderRoute {
     /// Returns the stream to `leader` if it is ready. Opens one for later messages if needed.
-    fn stream(&self, opened: &mut Option<OpenStream>, leader: Leader) -> Option<Arc<Proposals>> {
+    fn stream(
+        &self,
+        opened: &mut Option<OpenStream>,
+        leader: Leader,
+    ) -> Option<Arc<ProposalStream>> {
         let now = self.clock.monotonic();
         opened.take_if(|opened| opened.to != leader || now >= opened.at + STREAM_AGE);
         let OpenStream { stream, .. } = opened.get_or_insert_with(|| OpenStream {
             to: leader,
             at: now,
-            stream: Proposals::open(self.peers.clone(), self.shard, leader.id).into(),
+            stream: ProposalStream::open(self.peers.clone(), self.shard, leader.id).into(),
         });
         stream.is_open().then(|| stream.clone())
     }
 
-    async fn forward(&self, taken: Taken, leader: Leader, stream: Option<Arc<Proposals>>) {
-        let Taken {
+    async fn forward(
+        &self,
+        taken: ProposalBatch,
+        leader: Leader,
+        stream: Option<Arc<ProposalStream>>,
+    ) {
+        let ProposalBatch {
             commands, callers, ..
         } = taken;
         // The leader does not propose commands whose callers have timed out.
@@ -160,8 +172,8 @@ impl LeaderRoute {
             None => Box::pin(self.call(commands, leader, &deadline)).await,
         };
         match results {
-            Ok(results) => tell_each(callers, results.into_iter().map(outcome), unanswered),
-            Err(error) => tell_all(callers, &failure(&error)),
+            Ok(results) => respond_each(callers, results.into_iter().map(outcome), unanswered),
+            Err(error) => fail_all(callers, &failure(&error)),
         }
     }
 

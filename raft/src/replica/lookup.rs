@@ -10,7 +10,7 @@ use super::Replica;
 use crate::{
     error::ReadManyError,
     runtime::task,
-    state::{InMemory, KeyLease, Scanned, Shown, View, record::DueKind},
+    state::{InMemory, KeyLease, ScanContent, Scanned, View, record::DueKind},
 };
 
 /// Everything that a replica stores for a key.
@@ -115,7 +115,7 @@ impl Replica {
         }
         if self
             .state
-            .fenced_from_outside(key, tags.iter().map(String::as_str))
+            .external_fence(key, tags.iter().map(String::as_str))
             > revision
         {
             return true;
@@ -166,7 +166,7 @@ impl Replica {
         prefix: Bytes,
         from: Bytes,
         limit: usize,
-        shown: Shown,
+        shown: ScanContent,
     ) -> io::Result<Scanned> {
         let state = self.state.clone();
         disk(move || state.scan(&prefix, &from, limit, shown)).await

@@ -31,14 +31,14 @@ use tokio::sync::watch;
 
 use self::forward::Forwarder;
 pub(crate) use self::open::ReplicaParts;
-pub use self::{lookup::Inspected, read::Seen};
+pub use self::{lookup::Inspected, read::ReadRequirement};
 use crate::{
     consensus::{
         RaftHandle,
-        election::{campaign::Campaign, timeouts::Pace},
+        election::{campaign::Campaign, timeouts::RaftTimeouts},
         leadership::{Leader, LeaderClock, replication_monitor::ReplicationMonitor},
         log::{LogKept, ShardLog, pins::LogPins},
-        majority_hash::Agreed,
+        majority_hash::MajorityHash,
         proposer::Proposer,
         read_index::{ReadRounds, leader_proof::LeaderProof},
         snapshot,
@@ -59,14 +59,14 @@ const LIFE_CHECK_EVERY: Duration = Duration::from_millis(100);
 /// A lower bound on a replica's position. Take it before the lookup, because the response may not
 /// reflect entries that are applied later.
 #[derive(Debug, Clone, Copy)]
-pub struct Standing {
+pub struct ReadPosition {
     pub revision: Revision,
     /// The monotonic time at which the replica last had every acknowledged write, or `None` if that
     /// was never confirmed.
     pub current_at: Option<Duration>,
 }
 
-impl Standing {
+impl ReadPosition {
     /// Raises the revision to `version`, for a response that waited for that version.
     pub fn showing(self, version: Revision) -> Self {
         Self {
@@ -110,7 +110,7 @@ pub struct Replica {
     diverged: Arc<AtomicBool>,
     /// On the leader: no majority of the voters has the same state.
     split: AtomicBool,
-    agreed: Arc<Agreed>,
+    agreed: Arc<MajorityHash>,
     /// The leader's latest decision on full disks, made here or received in a heartbeat.
     refuses_values: Arc<AtomicBool>,
     tasks: Tasks,
@@ -262,8 +262,8 @@ impl Replica {
     }
 
     /// Returns the position that every lookup starting now is guaranteed to reflect.
-    pub fn standing(&self) -> Standing {
-        Standing {
+    pub fn standing(&self) -> ReadPosition {
+        ReadPosition {
             revision: self.state.applied().revision,
             current_at: self.current_at(),
         }
@@ -287,7 +287,7 @@ impl Replica {
     }
 
     /// Returns the current heartbeat and election timeouts.
-    pub fn pace(&self) -> Pace {
+    pub fn pace(&self) -> RaftTimeouts {
         self.leader_clock.pace()
     }
 

@@ -18,10 +18,10 @@ use super::{
 use crate::{
     consensus::{
         self, RaftHandle,
-        election::{campaign::Campaign, timeouts::SharedPace},
+        election::{campaign::Campaign, timeouts::SharedTimeouts},
         leadership::{LeaderClock, replication_monitor::ReplicationMonitor},
         log::{LogKept, ShardLog, SharedLog, pins::LogPins},
-        majority_hash::Agreed,
+        majority_hash::MajorityHash,
         network::Network,
         proposer::Proposer,
         read_index::{ReadRounds, leader_proof::LeaderProof},
@@ -30,7 +30,7 @@ use crate::{
     },
     runtime::{clock::Clock, events::Events, task::Tasks},
     state::{State, owner},
-    storage::{Lost, Stores},
+    storage::{LostWrites, Stores},
     transport::Peers,
 };
 
@@ -41,7 +41,7 @@ pub(crate) struct ReplicaParts {
     pub(crate) stores: Stores,
     pub(crate) log: SharedLog,
     pub(crate) peers: Arc<Peers>,
-    pub(crate) pace: Arc<SharedPace>,
+    pub(crate) pace: Arc<SharedTimeouts>,
     pub(crate) snapshots: Arc<snapshot::Sender>,
     pub(crate) events: Arc<dyn Events>,
     pub(crate) memory_bytes_max: u64,
@@ -74,7 +74,7 @@ impl Replica {
         let (state, mut log) = opened.await.map_err(io::Error::other)??;
         log.heal(state.applied_record().last_applied).await?;
         let keep_from = Arc::new(AtomicU64::new(0));
-        let agreed = Arc::new(Agreed::default());
+        let agreed = Arc::new(MajorityHash::default());
         let refuses_values = Arc::new(AtomicBool::new(false));
         let leader_clock = Arc::new(LeaderClock::new(
             shard,
@@ -191,7 +191,7 @@ impl Replica {
 async fn lost_log(
     raft: &RaftHandle,
     log: &ShardLog,
-    lost: Lost,
+    lost: LostWrites,
     shard: ShardId,
     node_id: u64,
 ) -> io::Result<()> {

@@ -7,14 +7,14 @@ use holdfast_proto::{Revision, Token};
 
 use super::Replica;
 use crate::{
-    consensus::read_index::leader_proof::{Unproven, Word},
+    consensus::read_index::leader_proof::{ReadIndexError, VoterAck},
     error::ReadError,
     runtime::clock::Deadline,
 };
 
 /// The writes that a replica must have applied before it serves a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Seen {
+pub enum ReadRequirement {
     /// No requirement.
     Anything,
     /// Every write that the session has seen.
@@ -27,15 +27,15 @@ pub enum Seen {
 
 impl Replica {
     /// Returns true if this replica meets the requirement without waiting.
-    pub fn has_seen(&self, seen: &Seen) -> bool {
+    pub fn has_seen(&self, seen: &ReadRequirement) -> bool {
         let has_seen = match seen {
-            Seen::Anything => true,
-            Seen::Token(token) => {
+            ReadRequirement::Anything => true,
+            ReadRequirement::Token(token) => {
                 token.epoch() == self.peers.identity().epoch
                     && token.revision(self.shard) <= self.state.applied().revision
             }
-            Seen::Within(most) => self.is_current_within(*most),
-            Seen::Everything => false,
+            ReadRequirement::Within(most) => self.is_current_within(*most),
+            ReadRequirement::Everything => false,
         };
         has_seen && !self.must_catch_up()
     }
@@ -44,18 +44,20 @@ impl Replica {
     /// revision, or for confirmation that the replica is current, before the read fails as behind.
     pub async fn wait_until_seen(
         &self,
-        seen: &Seen,
+        seen: &ReadRequirement,
         patience: Duration,
         deadline: &Deadline,
     ) -> Result<(), ReadError> {
         match seen {
-            Seen::Anything => Ok(()),
-            Seen::Token(token) => {
+            ReadRequirement::Anything => Ok(()),
+            ReadRequirement::Token(token) => {
                 self.wait_for_token(token, &deadline.at_most(patience))
                     .await
             }
-            Seen::Within(most) => self.wait_until_current(*most, patience, deadline).await,
-            Seen::Everything => self.wait_for_everything(deadline).await,
+            ReadRequirement::Within(most) => {
+                self.wait_until_current(*most, patience, deadline).await
+            }
+            ReadRequirement::Everything => self.wait_for_everything(deadline).await,
         }
     }
 
@@ -148,8 +150,8 @@ impl Replica {
                 Err(_) => return Err(last),
                 Ok(None) => return Err(ReadError::Overloaded),
                 Ok(Some(Ok(index))) => return self.wait_for_index(index, deadline).await,
-                Ok(Some(Err(Unproven::NoLeader))) => last = ReadError::NoLeader,
-                Ok(Some(Err(Unproven::NoQuorum))) => last = ReadError::NoQuorum,
+                Ok(Some(Err(ReadIndexError::NoLeader))) => last = ReadError::NoLeader,
+                Ok(Some(Err(ReadIndexError::NoQuorum))) => last = ReadError::NoQuorum,
             }
             self.next_leader(deadline).await;
         }
@@ -184,13 +186,16 @@ impl Replica {
     }
 
     /// Confirms this node's leadership with a quorum and returns the read index.
-    pub(crate) async fn confirm_leadership(&self) -> Result<u64, Unproven> {
+    pub(crate) async fn confirm_leadership(&self) -> Result<u64, ReadIndexError> {
         self.proof.prove(|agreed| agreed.is_quorum(None)).await
     }
 
     /// Returns the read index for a peer's reads, sharing a round with other reads.
-    pub(crate) async fn read_index_for_peer(&self, word: Option<Word>) -> Result<u64, Unproven> {
+    pub(crate) async fn read_index_for_peer(
+        &self,
+        word: Option<VoterAck>,
+    ) -> Result<u64, ReadIndexError> {
         let joined = self.read_rounds.join_for_peer(word).await;
-        joined.unwrap_or(Err(Unproven::NoQuorum))
+        joined.unwrap_or(Err(ReadIndexError::NoQuorum))
     }
 }

@@ -29,11 +29,11 @@ pub struct Change {
     /// Log time.
     pub at: Millis,
     pub cause: ChangeCause,
-    pub what: What,
+    pub what: ChangeKind,
 }
 
 #[derive(Debug)]
-pub enum What {
+pub enum ChangeKind {
     Key(KeyChange),
     /// The keys that one sweep removed.
     Keys(Box<[KeyChange]>),
@@ -191,9 +191,9 @@ impl Change {
     fn bytes(&self) -> usize {
         size_of::<Self>()
             + match &self.what {
-                What::Key(key) => key.bytes(),
-                What::Keys(keys) => keys.iter().map(KeyChange::bytes).sum(),
-                What::Scope { scope, .. } => match scope {
+                ChangeKind::Key(key) => key.bytes(),
+                ChangeKind::Keys(keys) => keys.iter().map(KeyChange::bytes).sum(),
+                ChangeKind::Scope { scope, .. } => match scope {
                     Scope::All => 0,
                     Scope::Prefix(prefix) => prefix.len(),
                     Scope::Tag(tag) => tag.len(),
@@ -204,9 +204,9 @@ impl Change {
     /// Returns the changed keys; empty for a change to a scope.
     pub fn keys(&self) -> &[KeyChange] {
         match &self.what {
-            What::Key(key) => std::slice::from_ref(key),
-            What::Keys(keys) => keys,
-            What::Scope { .. } => &[],
+            ChangeKind::Key(key) => std::slice::from_ref(key),
+            ChangeKind::Keys(keys) => keys,
+            ChangeKind::Scope { .. } => &[],
         }
     }
 }

@@ -20,9 +20,9 @@ pub(crate) const VERSION: u32 = 1;
 
 /// The XOR of all record hashes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Sum(pub(crate) u64);
+pub(crate) struct HashSum(pub(crate) u64);
 
-impl Sum {
+impl HashSum {
     /// Adds a record's hash if it is absent, or removes it if it is present.
     pub(crate) fn toggle(&mut self, record: u64) {
         self.0 ^= record;

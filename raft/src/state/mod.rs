@@ -50,11 +50,11 @@ use tokio::sync::watch;
 pub use self::{
     barriers::BarrierCount,
     bench_support::HotPaths,
-    feed::{Change, Compacted, FeedPosition, KeyChange, Part, What},
+    feed::{Change, ChangeKind, Compacted, FeedPosition, KeyChange, Part},
     leases::KeyLease,
     read::{
         InMemory,
-        scan::{Scanned, Shown},
+        scan::{ScanContent, Scanned},
         view::View,
     },
 };
@@ -66,7 +66,7 @@ use self::{
     memory::Memory,
     write::{Writer, applied_of},
 };
-pub(crate) use self::{read::OldBarrier, write::Install};
+pub(crate) use self::{read::OldBarrier, write::InstallMode};
 use crate::storage::{StateStore, Stores};
 
 /// A replica's applied position. A read that starts now sees everything up to it.
@@ -298,7 +298,7 @@ impl State {
     }
 
     /// Returns whether the log has reached the state; false while a snapshot is ahead of it.
-    pub(crate) fn is_level_with_log(&self) -> bool {
+    pub(crate) fn log_has_caught_up(&self) -> bool {
         self.applied().index <= self.passed_index.load(Ordering::Acquire)
     }
 

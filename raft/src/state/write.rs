@@ -13,7 +13,7 @@ use super::{
     Applied, Generation, PublishedState, State,
     apply::{clients::ClientTable, error::ApplyError},
     hash,
-    hash::Sum,
+    hash::HashSum,
     record,
     record::FEATURE_LEVEL,
 };
@@ -30,7 +30,7 @@ pub(super) struct Writer {
 
 /// Whether a snapshot advances a state or replaces a diverged one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Install {
+pub(crate) enum InstallMode {
     /// The snapshot's revision must not be lower than the state's.
     Newer,
     /// The state's revision is unreliable; the snapshot's log index must not be lower.
@@ -58,7 +58,7 @@ impl State {
     pub(crate) fn install(
         self: &Arc<Self>,
         dir: &Path,
-        install: Install,
+        install: InstallMode,
     ) -> io::Result<Arc<AppliedRecord>> {
         let mut writer = self.writer.lock();
         let here = applied_of(&writer.published.applied);
@@ -67,8 +67,8 @@ impl State {
             .read_checkpoint(dir, Family::System, record::APPLIED)?;
         let there = applied_of(&decoded(there)?);
         let goes_back = match install {
-            Install::Newer => there.revision < here.revision,
-            Install::Repair => there.index < here.index,
+            InstallMode::Newer => there.revision < here.revision,
+            InstallMode::Repair => there.index < here.index,
         };
         if goes_back {
             return Err(io::Error::new(
@@ -125,7 +125,7 @@ impl Writer {
         }
         // The stored sum follows another version's definition.
         if applied.hash_version != hash::VERSION {
-            applied.hash_sum = Sum::of(store)?.0;
+            applied.hash_sum = HashSum::of(store)?.0;
         }
         let roster = store.get(Family::System, record::ROSTER)?;
         let roster = roster

@@ -79,14 +79,14 @@ pub trait LogStore: Send + Sync + 'static {
 
     /// Reports whether the shard's log was found, at this or an earlier start, to lack acknowledged
     /// entries, votes or other changes. The report persists until it is cleared.
-    fn lost(&self, shard: ShardId) -> Option<Lost>;
+    fn lost(&self, shard: ShardId) -> Option<LostWrites>;
 
     /// Durably clears the report of [`LogStore::lost`] once the shard has recovered.
-    fn made_good(&self, shard: ShardId) -> io::Result<()>;
+    fn clear_lost(&self, shard: ShardId) -> io::Result<()>;
 
     /// Syncs the positions that [`LogStore::lost`] relies on, which otherwise survive a kill but
     /// not a power loss. Slow: call it periodically, on a background thread.
-    fn keep_note(&self) -> io::Result<()>;
+    fn sync_positions(&self) -> io::Result<()>;
 
     /// Returns the bytes on disk for all shards, or the bytes held by the memory engine.
     fn disk_bytes(&self) -> io::Result<u64>;
@@ -138,7 +138,7 @@ pub type Scan<'a> = Box<dyn Iterator<Item = io::Result<(Bytes, Bytes)>> + Send +
 
 /// A report that a log has lost acknowledged writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Lost {
+pub struct LostWrites {
     /// The last index that the log had acknowledged.
     pub acknowledged: u64,
 }

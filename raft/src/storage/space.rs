@@ -30,7 +30,7 @@ const BALLAST_BYTES_MAX: u64 = 64 << 20;
 
 /// A measurement of disk usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Fill {
+pub(crate) struct DiskUsage {
     /// The size of the log and the states.
     pub(crate) used_bytes: u64,
     /// Usage in thousandths of the tighter limit; 1,000 or more is full.
@@ -45,7 +45,7 @@ pub(crate) struct DiskSpace {
     ballast: Option<Ballast>,
     max_bytes: u64,
     used_bytes: AtomicU64,
-    is_out_of_room: AtomicBool,
+    is_out_of_space: AtomicBool,
 }
 
 struct Ballast {
@@ -64,7 +64,7 @@ impl DiskSpace {
             ballast,
             max_bytes,
             used_bytes: AtomicU64::new(0),
-            is_out_of_room: AtomicBool::new(false),
+            is_out_of_space: AtomicBool::new(false),
         })
     }
 
@@ -75,19 +75,19 @@ impl DiskSpace {
 
     /// Measures free space. Deletes the ballast if the disk is full, and recreates it when there is
     /// space again. Blocks, so call it off the async threads.
-    pub(crate) fn measure(&self) -> io::Result<Fill> {
+    pub(crate) fn measure(&self) -> io::Result<DiskUsage> {
         let used_bytes = self.used_bytes.load(Ordering::Relaxed);
         let Some(ballast) = &self.ballast else {
             return Ok(usage(used_bytes, self.max_bytes, None));
         };
         let room = ballast.adjust()?;
-        self.is_out_of_room.store(room.is_out(), Ordering::Relaxed);
+        self.is_out_of_space.store(room.is_out(), Ordering::Relaxed);
         Ok(usage(used_bytes, self.max_bytes, Some(room)))
     }
 
     /// Returns whether the ballast is gone and less than half of its space remains.
-    pub(crate) fn is_out_of_room(&self) -> bool {
-        self.is_out_of_room.load(Ordering::Relaxed)
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        self.is_out_of_space.load(Ordering::Relaxed)
     }
 
     /// Returns the bytes available for new values, such as a snapshot's.
@@ -128,7 +128,7 @@ impl FreeSpace {
     }
 }
 
-fn usage(used_bytes: u64, max_bytes: u64, room: Option<FreeSpace>) -> Fill {
+fn usage(used_bytes: u64, max_bytes: u64, room: Option<FreeSpace>) -> DiskUsage {
     let of_bound = |bound: u64| match bound {
         0 => 1000,
         bound => {
@@ -140,7 +140,7 @@ fn usage(used_bytes: u64, max_bytes: u64, room: Option<FreeSpace>) -> Fill {
         0 => 1000,
         left => of_bound(used_bytes.saturating_add(left)),
     };
-    Fill {
+    DiskUsage {
         used_bytes,
         used_permille: of_bound(max_bytes).max(by_file_system),
         file_system_is_full: for_values == 0,
@@ -301,7 +301,7 @@ mod tests {
         let fill = space.measure().unwrap();
         let aside = fs::metadata(home.path().join(FILE)).unwrap().len();
         assert!(aside >= RESERVE_BYTES_MIN, "{aside}");
-        assert!(!fill.file_system_is_full && !space.is_out_of_room());
+        assert!(!fill.file_system_is_full && !space.is_out_of_space());
         assert!(space.room_bytes().unwrap() > 0);
     }
 }

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use holdfast_proto::peer::{Command, Set, command::Op, outcome::Result as Came};
 
 use super::group::{Node, formed, patience, set, stop, value, write_on};
-use crate::{CallError, Replica, transport::proposals::Proposals};
+use crate::{CallError, Replica, transport::proposals::ProposalStream};
 
 async fn until(what: &str, is_so: impl Fn() -> bool) {
     let deadline = patience();
@@ -29,9 +29,9 @@ async fn forwarding() -> (Vec<Node>, usize, Arc<Replica>) {
     (nodes, leader, follower)
 }
 
-async fn stream_to(nodes: &[Node], leader: usize) -> Proposals {
+async fn stream_to(nodes: &[Node], leader: usize) -> ProposalStream {
     let peers = nodes[(leader + 1) % 3].replicas().peers().unwrap();
-    let stream = Proposals::open(peers, 0, nodes[leader].replica().node_id());
+    let stream = ProposalStream::open(peers, 0, nodes[leader].replica().node_id());
     until("the stream is accepted", || stream.is_open()).await;
     stream
 }

@@ -152,7 +152,7 @@ fn the_state() {
 #[test]
 fn the_hash_of_a_state() {
     assert_eq!(hash::VERSION, 1, "a new version has files of its own");
-    let at_rest = hash::Sum(7).at(&applied_record(), &roster());
+    let at_rest = hash::HashSum(7).at(&applied_record(), &roster());
     for (name, hash) in [
         (
             "state/hash-entry.1",

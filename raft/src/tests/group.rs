@@ -19,7 +19,7 @@ use tonic::body::Body;
 use tower::util::MapRequestLayer;
 
 use crate::{
-    Clock, Deadline, LogKept, Membership, Options, Replica, Replicas, Seen,
+    Clock, Deadline, LogKept, Membership, Options, ReadRequirement, Replica, Replicas,
     consensus::types::{Types, log_id_from, vote_from},
     storage::{Budget, Engine, Stores},
 };
@@ -308,7 +308,11 @@ async fn three_nodes_form_replicate_fail_over_and_restart() {
     token.see(0, revision_1);
     for node in &nodes {
         node.replica()
-            .wait_until_seen(&Seen::Token(token.clone()), PATIENCE, &patience())
+            .wait_until_seen(
+                &ReadRequirement::Token(token.clone()),
+                PATIENCE,
+                &patience(),
+            )
             .await
             .expect("seen");
         assert_eq!(
@@ -324,7 +328,7 @@ async fn three_nodes_form_replicate_fail_over_and_restart() {
     let other = (leader + 2) % 3;
     nodes[other]
         .replica()
-        .wait_until_seen(&Seen::Everything, PATIENCE, &patience())
+        .wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
         .await
         .expect("linearizable on a follower");
     assert_eq!(
@@ -339,7 +343,7 @@ async fn three_nodes_form_replicate_fail_over_and_restart() {
     nodes[leader].start().await;
     nodes[leader]
         .replica()
-        .wait_until_seen(&Seen::Everything, PATIENCE, &patience())
+        .wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
         .await
         .expect("caught up");
     assert_eq!(
@@ -367,7 +371,7 @@ async fn three_nodes_form_replicate_fail_over_and_restart() {
     }
     nodes[0]
         .replica()
-        .wait_until_seen(&Seen::Everything, PATIENCE, &patience())
+        .wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
         .await
         .expect("a quorum again");
     assert_eq!(value(&nodes[0].replica(), "greeting"), None);
@@ -415,7 +419,7 @@ async fn five_empty_nodes_that_expect_three_form_no_cluster_and_a_fourth_joins_o
     nodes[3].member().await;
     let joined = nodes[3].replica();
     joined
-        .wait_until_seen(&Seen::Everything, PATIENCE, &patience())
+        .wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
         .await
         .expect("the new node is level");
     assert_eq!(joined.peers_identity().node_id, 4);
@@ -503,7 +507,7 @@ async fn a_leader_that_a_quorum_has_left_proves_nothing() {
             let leader = leader_of(&nodes).await;
             let replica = nodes[leader].replica();
             let seen = replica
-                .wait_until_seen(&Seen::Everything, PATIENCE, &patience())
+                .wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
                 .await;
             seen.expect("somebody leads");
             if replica

@@ -15,7 +15,7 @@ use tonic::Code;
 use super::group::{
     Node, PATIENCE, free_address, leader_of, nodes, patience, set, value, write_on,
 };
-use crate::{Membership, Seen, storage::Stores, transport::Acknowledged};
+use crate::{Membership, ReadRequirement, storage::Stores, transport::Acknowledged};
 
 async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let waited = async {
@@ -214,7 +214,7 @@ async fn when_all_have_moved_they_find_each_other_through_discover() {
     leader_of(&nodes).await;
     for node in &nodes {
         let read = node.replica();
-        read.wait_until_seen(&Seen::Everything, PATIENCE, &patience())
+        read.wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
             .await
             .expect("linearizable");
         assert_eq!(value(&read, "k").as_deref(), Some(b"v".as_slice()));
@@ -393,7 +393,7 @@ async fn a_member_of_which_nothing_survives_comes_back_by_itself_while_a_quorum_
     .await;
     nodes[lost]
         .replica()
-        .wait_until_seen(&Seen::Everything, PATIENCE, &patience())
+        .wait_until_seen(&ReadRequirement::Everything, PATIENCE, &patience())
         .await
         .expect("level");
     assert_eq!(

@@ -7,7 +7,7 @@ use futures::FutureExt as _;
 use holdfast_proto::peer::{ProposeRequest, SetPace, command::Op};
 
 use super::group::{formed, patience, set};
-use crate::{CallError, ReadError, Seen, WriteError};
+use crate::{CallError, ReadError, ReadRequirement, WriteError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_whose_leader_cannot_be_reached_was_not_applied() {
@@ -64,7 +64,7 @@ async fn a_bounded_read_does_not_wait_for_a_leader_that_has_been_silent_for_as_l
     // The length of the silence is what is tested: a longer one changes nothing.
     tokio::time::sleep(WAIT * 10).await;
 
-    let (seen, deadline) = (Seen::Within(WAIT), patience());
+    let (seen, deadline) = (ReadRequirement::Within(WAIT), patience());
     let read = replica
         .wait_until_seen(&seen, WAIT, &deadline)
         .now_or_never();

@@ -46,7 +46,7 @@ use tower::Service;
 
 use super::{
     Peers,
-    channel::{Purpose, dial},
+    channel::{ChannelPurpose, dial},
     dial::PeerLinks,
     pacing::PeerChannel,
 };
@@ -73,7 +73,7 @@ pub enum CallError {
 /// A unary peer request, with its response type and channel.
 pub trait PeerRpc: Sized + Send + 'static {
     type Reply: Send;
-    const PURPOSE: Purpose;
+    const PURPOSE: ChannelPurpose;
 
     fn send(
         request: Request<Self>,
@@ -91,7 +91,7 @@ macro_rules! peer_rpcs {
     ($($message:ident => $reply:ident by $client:ident::$method:ident over $purpose:ident;)*) => {$(
         impl PeerRpc for $message {
             type Reply = $reply;
-            const PURPOSE: Purpose = Purpose::$purpose;
+            const PURPOSE: ChannelPurpose = ChannelPurpose::$purpose;
 
             async fn send(
                 request: Request<Self>,
@@ -188,7 +188,9 @@ impl Peers {
             let unknown = format!("node {to} is not a known member");
             return Err(CallError::NeverSent(unknown));
         };
-        let channel = self.channels.to(&member.peer_address, Purpose::Fetch);
+        let channel = self
+            .channels
+            .to(&member.peer_address, ChannelPurpose::Fetch);
         let mut client = RefreshServiceClient::new(channel)
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
@@ -239,7 +241,7 @@ impl Peers {
 }
 
 /// Calls a node that need not be a member, over a new connection.
-pub(crate) async fn ask_stranger<Q: PeerRpc>(
+pub(crate) async fn call_address<Q: PeerRpc>(
     address: &str,
     links: &Arc<PeerLinks>,
     deadline: &Deadline,
@@ -404,7 +406,7 @@ mod tests {
     async fn ask(address: &str, timeout: Duration) -> CallError {
         let deadline = Clock::system().deadline(timeout);
         let asked =
-            ask_stranger(address, &Arc::default(), &deadline, HelloRequest::default()).await;
+            call_address(address, &Arc::default(), &deadline, HelloRequest::default()).await;
         asked.expect_err("nobody answers there")
     }
 

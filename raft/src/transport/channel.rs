@@ -20,7 +20,7 @@ const WINDOW_BYTES: u32 = 16 << 20;
 /// Selects a channel, so that heartbeats and votes never queue behind appends, and neither queues
 /// behind a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Purpose {
+pub enum ChannelPurpose {
     Append,
     /// Writes that a follower forwards to its leader.
     Forward,
@@ -35,7 +35,7 @@ pub(super) struct Channels {
     runtime: Handle,
     links: Arc<PeerLinks>,
     clock: Clock,
-    open: Mutex<HashMap<(String, Purpose), PeerChannel>>,
+    open: Mutex<HashMap<(String, ChannelPurpose), PeerChannel>>,
 }
 
 impl Channels {
@@ -49,30 +49,33 @@ impl Channels {
         }
     }
 
-    pub(super) fn to(&self, address: &str, purpose: Purpose) -> PeerChannel {
+    pub(super) fn to(&self, address: &str, purpose: ChannelPurpose) -> PeerChannel {
         let mut open = self.open.lock();
         if let Some(channel) = open.get(&(address.to_owned(), purpose)) {
             return channel.clone();
         }
         let channel = match purpose {
-            Purpose::Fetch => dial(address, &self.links),
-            Purpose::Append | Purpose::Forward | Purpose::Control | Purpose::Bulk => {
+            ChannelPurpose::Fetch => dial(address, &self.links),
+            ChannelPurpose::Append
+            | ChannelPurpose::Forward
+            | ChannelPurpose::Control
+            | ChannelPurpose::Bulk => {
                 let _entered = self.runtime.enter();
                 dial(address, &self.links)
             }
         };
         let channel = match purpose {
-            Purpose::Append | Purpose::Forward | Purpose::Bulk => {
+            ChannelPurpose::Append | ChannelPurpose::Forward | ChannelPurpose::Bulk => {
                 PeerChannel::paced(channel, self.clock.clone())
             }
-            Purpose::Control | Purpose::Fetch => PeerChannel::unpaced(channel),
+            ChannelPurpose::Control | ChannelPurpose::Fetch => PeerChannel::unpaced(channel),
         };
         open.insert((address.to_owned(), purpose), channel.clone());
         channel
     }
 
     #[cfg(test)]
-    pub(super) fn used_for(&self) -> Vec<Purpose> {
+    pub(super) fn used_for(&self) -> Vec<ChannelPurpose> {
         self.open
             .lock()
             .keys()

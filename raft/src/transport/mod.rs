@@ -36,7 +36,7 @@ pub use self::{
     call::CallError,
     dial::{Encrypted, PeerLinks},
 };
-pub(crate) use self::{call::ask_stranger, channel::Purpose};
+pub(crate) use self::{call::call_address, channel::ChannelPurpose};
 use self::{channel::Channels, pacing::PeerChannel};
 
 pub(crate) use self::{
@@ -47,7 +47,7 @@ use self::{roster::PeerRejection, round_trips::RoundTrips};
 use crate::{
     runtime::{clock::Clock, events::Events},
     state::{State, record::FEATURE_LEVEL},
-    storage::space::Fill,
+    storage::space::DiskUsage,
 };
 
 /// The version of the peer protocol.
@@ -411,7 +411,7 @@ impl Peers {
         self.sync_ms.store(ms, Ordering::Relaxed);
     }
 
-    pub(crate) fn set_disk(&self, fill: Fill) {
+    pub(crate) fn set_disk(&self, fill: DiskUsage) {
         self.disk_used_bytes
             .store(fill.used_bytes, Ordering::Relaxed);
         self.disk_used_permille
@@ -437,14 +437,14 @@ impl Peers {
     // ---- channels ----
 
     #[cfg(test)]
-    pub(crate) fn open_channels(&self) -> Vec<Purpose> {
+    pub(crate) fn open_channels(&self) -> Vec<ChannelPurpose> {
         self.channels.used_for()
     }
 
     pub(crate) fn replica_client(
         &self,
         address: &str,
-        purpose: Purpose,
+        purpose: ChannelPurpose,
     ) -> ReplicaServiceClient<PeerChannel> {
         ReplicaServiceClient::new(self.channels.to(address, purpose))
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
@@ -493,7 +493,7 @@ mod tests {
             unjudged.message().contains("has not verified"),
             "{unjudged}"
         );
-        peers.roster().was_judged_by(1, 1);
+        peers.roster().mark_verified_by(1, 1);
         assert!(peers.check_raft(Some(&good)).is_ok());
         for (header, why) in [
             (

@@ -22,16 +22,16 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::Status;
 
 use super::{
-    CallError, Peers, Purpose,
+    CallError, ChannelPurpose, Peers,
     call::{SendState, classify_failure},
 };
 use crate::runtime::{clock::Deadline, task};
 
 /// The limit on a stream's messages in flight: enough for the longest round trip between nodes.
-pub(crate) const UNDER_WAY_MAX: usize = 64;
+pub(crate) const IN_FLIGHT_MAX: usize = 64;
 
 /// A proposal stream, which ends when this is dropped.
-pub(crate) struct Proposals {
+pub(crate) struct ProposalStream {
     shared: Arc<Shared>,
     queue: mpsc::Sender<Queued>,
     _reader: AbortOnDropHandle<()>,
@@ -57,7 +57,7 @@ struct Queued {
     waiting: ResultSender,
 }
 
-impl Proposals {
+impl ProposalStream {
     /// Opens the stream in the background. [`Self::is_open`] tells when the leader has accepted it.
     pub(crate) fn open(peers: Arc<Peers>, shard: ShardId, leader: u64) -> Self {
         let shared = Arc::new(Shared {
@@ -68,7 +68,7 @@ impl Proposals {
             ended: CancellationToken::new(),
             waiting: Mutex::default(),
         });
-        let (queue, queued) = mpsc::channel(UNDER_WAY_MAX);
+        let (queue, queued) = mpsc::channel(IN_FLIGHT_MAX);
         let reader = task::spawn(shared.clone().run(queued));
         Self {
             shared,
@@ -131,7 +131,7 @@ impl Shared {
         address: &str,
         queued: mpsc::Receiver<Queued>,
     ) -> Result<(), Status> {
-        let mut client = self.peers.replica_client(address, Purpose::Forward);
+        let mut client = self.peers.replica_client(address, ChannelPurpose::Forward);
         let accepted = client.stream_propose(self.clone().messages(queued)).await?;
         self.is_accepted.store(true, Ordering::Relaxed);
         let mut answers = accepted.into_inner();

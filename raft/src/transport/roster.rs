@@ -243,7 +243,7 @@ impl Roster {
     }
 
     /// Records that a member's session has verified this node.
-    pub(crate) fn was_judged_by(&self, id: u64, session: u64) {
+    pub(crate) fn mark_verified_by(&self, id: u64, session: u64) {
         self.known.lock().met.entry(id).or_default().verified_by = Some(session);
     }
 
@@ -378,7 +378,7 @@ mod tests {
             Err(PeerRejection::NotVerified)
         );
         assert_eq!(roster.to_greet(1).len(), 1);
-        roster.was_judged_by(2, 7);
+        roster.mark_verified_by(2, 7);
         assert_eq!(roster.check_verified(&from(2, 7)), Ok(()));
         assert!(roster.to_greet(1).is_empty());
         // It started again, and knows nothing of this node.

@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::future::join_all;
 use holdfast_node::upstream::http::auth::AuthSpec;
-use holdfast_node::upstream::http::auth::hawk::{Answers, Hawk};
+use holdfast_node::upstream::http::auth::hawk::{Hawk, ResponseSigning};
 use holdfast_node::upstream::http::auth::oauth2::{OAuth2, SecretIn};
 use holdfast_node::upstream::http::{Http, HttpSpec};
 use holdfast_node::upstream::{FetchFailed, Shared};
@@ -276,7 +276,7 @@ fn payload(content_type: &str, body: &[u8]) -> String {
     STANDARD.encode(digest::digest(&digest::SHA256, &text))
 }
 
-fn signing(origin: &Origin, answers: Answers) -> HttpSpec {
+fn signing(origin: &Origin, answers: ResponseSigning) -> HttpSpec {
     HttpSpec {
         auth: Some(AuthSpec::Hawk(Hawk {
             id: "me".to_owned(),
@@ -312,7 +312,10 @@ async fn an_answer_whose_signature_is_wrong_is_none() {
                 None => answer,
             }
         }));
-        for (answers, is_taken) in [(Answers::Any, by_any), (Answers::Signed, by_signed)] {
+        for (answers, is_taken) in [
+            (ResponseSigning::Any, by_any),
+            (ResponseSigning::Signed, by_signed),
+        ] {
             let http = build_with(signing(&origin, answers), &Shared::new(Clock::system()));
             let fetched = fetch_by(&http).await.map_err(|failed| failed.class);
             let fetched = fetched.map(|value| value.body);
@@ -346,7 +349,7 @@ async fn a_clock_that_is_off_is_corrected_once_if_the_origin_proves_its_time() {
             Answer::status(401).header("www-authenticate", said)
         }));
     };
-    let http = build_with(signing(&origin, Answers::Any), &Shared::new(clock));
+    let http = build_with(signing(&origin, ResponseSigning::Any), &Shared::new(clock));
     respond("another");
     assert_eq!(failure(&http).await.status, 401);
     assert_eq!(origin.calls(), 1, "anybody could have said that");

@@ -14,7 +14,7 @@ use crate::{
     api::{AtOnce, Door, Talk as _, authorization_of},
     config::{Config, Listen},
     error::Error,
-    net::{Caller, tls::Accepted},
+    net::{Caller, tls::ListenerTls},
     request::{
         Operations,
         auth::{Access, Credentials},
@@ -25,7 +25,7 @@ use crate::{
 /// The settings that decide who may use data routes. Replaced on reload.
 pub(crate) struct DataPolicy {
     listen: Listen,
-    client_tls: Option<Accepted>,
+    client_tls: Option<ListenerTls>,
     access: Arc<Access>,
 }
 

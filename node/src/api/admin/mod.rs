@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// The components that probes and metrics report on.
-pub(crate) struct Shown {
+pub(crate) struct AdminState {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) readiness: Arc<Readiness>,
@@ -55,7 +55,7 @@ pub(crate) struct AdminService<D> {
 }
 
 impl<D> AdminService<D> {
-    pub(crate) fn new(shown: Arc<Shown>, door: D) -> Self {
+    pub(crate) fn new(shown: Arc<AdminState>, door: D) -> Self {
         Self {
             own: router(shown),
             door,
@@ -86,17 +86,17 @@ where
     }
 }
 
-fn router(shown: Arc<Shown>) -> Router {
+fn router(shown: Arc<AdminState>) -> Router {
     Router::new()
         .route("/livez", get(|| async { "alive" }))
         .route(
             "/readyz",
-            get(|State(shown): State<Arc<Shown>>| async move { probe(&shown.readiness.to_read()) }),
+            get(|State(shown): State<Arc<AdminState>>| async move { probe(&shown.readiness.to_read()) }),
         )
         .route(
             "/readyz/write",
             get(
-                |State(shown): State<Arc<Shown>>| async move { probe(&shown.readiness.to_write()) },
+                |State(shown): State<Arc<AdminState>>| async move { probe(&shown.readiness.to_write()) },
             ),
         )
         .route("/metrics", get(scrape))
@@ -114,14 +114,14 @@ fn probe(checks: &Checks) -> Response {
     (status, format!("{checks}\n")).into_response()
 }
 
-async fn scrape(State(shown): State<Arc<Shown>>) -> Response {
+async fn scrape(State(shown): State<Arc<AdminState>>) -> Response {
     match shown.scrape().await {
         Some(text) => ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
         None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }
 
-impl Shown {
+impl AdminState {
     /// Renders the `/metrics` response.
     pub(crate) async fn scrape(self: Arc<Self>) -> Option<String> {
         // Sizes are read from the disk.

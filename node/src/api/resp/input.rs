@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use super::parser::{Broken, Parser};
-use crate::net::Wire;
+use crate::net::MaybeTlsStream;
 
 /// An incomplete command or a backlog of this size needs no budget, and no authentication.
 const SMALL_BYTES: usize = 64 << 10;
@@ -49,7 +49,7 @@ pub(super) enum CommandKind {
 }
 
 pub(super) struct Input {
-    stream: ReadHalf<Wire>,
+    stream: ReadHalf<MaybeTlsStream>,
     clock: Clock,
     budget: InputBudget,
     buffer: BytesMut,
@@ -84,7 +84,7 @@ impl InputBudget {
 }
 
 impl Input {
-    pub(super) fn new(stream: ReadHalf<Wire>, clock: Clock, budget: InputBudget) -> Self {
+    pub(super) fn new(stream: ReadHalf<MaybeTlsStream>, clock: Clock, budget: InputBudget) -> Self {
         Self {
             stream,
             clock,

@@ -30,7 +30,7 @@ use self::{
 };
 use crate::{
     cache::Cache,
-    net::{Caller, Wire},
+    net::{Caller, MaybeTlsStream},
     request::Operations,
 };
 
@@ -65,7 +65,7 @@ impl Resp {
     /// Serves one connection until it ends.
     pub(crate) async fn speak(
         self: Arc<Self>,
-        stream: Wire,
+        stream: MaybeTlsStream,
         caller: Caller,
         drain: CancellationToken,
     ) {

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     api::dispatch::{FinishedGet, PendingGet, Read, Reader},
     cache::PendingRead,
-    net::{Caller, Wire},
+    net::{Caller, MaybeTlsStream},
     telemetry::trace::Trace,
 };
 
@@ -34,7 +34,7 @@ pub(super) struct Pipeline {
     input: Input,
     /// The command that ended the previous batch.
     peeked: Option<Command>,
-    stream: WriteHalf<Wire>,
+    stream: WriteHalf<MaybeTlsStream>,
     output: BytesMut,
 }
 
@@ -46,7 +46,7 @@ enum HeldReply {
 }
 
 impl Pipeline {
-    pub(super) fn new(resp: Arc<Resp>, stream: Wire, caller: Caller) -> Self {
+    pub(super) fn new(resp: Arc<Resp>, stream: MaybeTlsStream, caller: Caller) -> Self {
         let (reader, stream) = tokio::io::split(stream);
         Self {
             input: Input::new(reader, resp.clock.clone(), resp.input_budget.clone()),

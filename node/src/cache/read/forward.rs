@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{Key, peer::ReadRequest, reason, v1};
-use holdfast_raft::{CallError, Deadline, Leader, ReadError, Replica, Seen};
+use holdfast_raft::{CallError, Deadline, Leader, ReadError, ReadRequirement, Replica};
 use tracing::{Instrument as _, Span};
 
 use super::options::ReadOptions;
@@ -116,13 +116,17 @@ impl Cache {
         deadline: &Deadline,
     ) -> Result<(), ReadError> {
         let waits = match &controls.seen {
-            Seen::Anything => return Ok(()),
-            Seen::Token(token) if token.revision(replica.shard()) > replica.applied().revision => {
+            ReadRequirement::Anything => return Ok(()),
+            ReadRequirement::Token(token)
+                if token.revision(replica.shard()) > replica.applied().revision =>
+            {
                 Some(self.waits_for("token"))
             }
-            Seen::Token(_) => None,
-            Seen::Within(_) if replica.has_seen(&controls.seen) => return Ok(()),
-            Seen::Within(_) | Seen::Everything => Some(self.waits_for("read_index")),
+            ReadRequirement::Token(_) => None,
+            ReadRequirement::Within(_) if replica.has_seen(&controls.seen) => return Ok(()),
+            ReadRequirement::Within(_) | ReadRequirement::Everything => {
+                Some(self.waits_for("read_index"))
+            }
         };
         replica
             .wait_until_seen(&controls.seen, self.settings.session_wait, deadline)

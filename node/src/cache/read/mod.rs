@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_proto::{Key, Revision, ShardId, Token, timeline::Millis, v1};
-use holdfast_raft::{InMemory, Replica, Seen, Standing};
+use holdfast_raft::{InMemory, ReadPosition, ReadRequirement, Replica};
 
 use self::{
     options::{ConsistencyParams, FetchOptions, ReadOptions},
@@ -61,7 +61,7 @@ pub(crate) enum PendingRead {
 struct ShardRead {
     replica: Arc<Replica>,
     /// Taken before the first lookup, so that a response claims no more than its answers reflect.
-    standing: Standing,
+    standing: ReadPosition,
     now: Millis,
     /// Whether the leader has other policies than this node. Computed on first use.
     leader_policies_differ: Option<bool>,
@@ -155,7 +155,7 @@ impl Cache {
             None => batch.shards.push_mut(ShardRead::new(replica.clone())),
         };
         let required = if is_confirmed {
-            &Seen::Anything
+            &ReadRequirement::Anything
         } else {
             &batch.options.seen
         };
@@ -273,7 +273,7 @@ impl ReadBatch {
 impl PendingRead {
     /// Returns whether the read waits for a ReadIndex round.
     pub(crate) fn needs_read_index(&self) -> bool {
-        matches!(self, Self::Key(batch) if batch.options.seen == Seen::Everything)
+        matches!(self, Self::Key(batch) if batch.options.seen == ReadRequirement::Everything)
             && self
                 .pending()
                 .all(|key| matches!(key.stage, Stage::Consistency))
@@ -302,7 +302,7 @@ impl ShardRead {
         Self::at(replica.standing(), replica.now(), replica)
     }
 
-    fn at(standing: Standing, now: Millis, replica: Arc<Replica>) -> Self {
+    fn at(standing: ReadPosition, now: Millis, replica: Arc<Replica>) -> Self {
         Self {
             replica,
             standing,
@@ -318,13 +318,13 @@ impl ShardRead {
 
     /// Returns whether the replica meets a requirement, at the position that the response will report.
     #[inline]
-    fn meets(&self, required: &Seen) -> bool {
+    fn meets(&self, required: &ReadRequirement) -> bool {
         let is_within = |bound| {
             let current_at = self.standing.current_at;
             current_at.is_some_and(|at| self.replica.lag_since(at) <= bound)
         };
         self.replica.has_seen(required)
-            && !matches!(required, Seen::Within(bound) if !is_within(*bound))
+            && !matches!(required, ReadRequirement::Within(bound) if !is_within(*bound))
     }
 
     /// Moves the pending keys into a new part at the same position.

@@ -8,7 +8,7 @@ use holdfast_proto::{
     timeline::Millis,
     v1::{self, Consistency, FetchOnMiss, OnBehind},
 };
-use holdfast_raft::{Seen, View};
+use holdfast_raft::{ReadRequirement, View};
 
 use crate::{
     cache::times::millis,
@@ -19,7 +19,7 @@ use crate::{
 /// How much a read must have seen, and what becomes of it where that cannot be.
 #[derive(Debug, Clone)]
 pub(crate) struct ReadOptions {
-    pub(crate) seen: Seen,
+    pub(crate) seen: ReadRequirement,
     /// A replica that is behind shall answer all the same.
     pub(crate) serves_behind: bool,
     /// As the caller gave it, to pass on.
@@ -52,7 +52,7 @@ impl Default for ReadOptions {
     /// Returns the options of a request that sets none.
     fn default() -> Self {
         Self {
-            seen: Seen::Anything,
+            seen: ReadRequirement::Anything,
             serves_behind: false,
             level: ConsistencyParams::default(),
             demand: FetchOptions::default(),
@@ -148,15 +148,15 @@ impl ReadOptions {
         let session = Token::decode(token)?;
         let seen = match named {
             Consistency::Unspecified | Consistency::Session => {
-                session.map_or(Seen::Anything, Seen::Token)
+                session.map_or(ReadRequirement::Anything, ReadRequirement::Token)
             }
-            Consistency::Local => Seen::Anything,
-            Consistency::Bounded => Seen::Within(bound(max_staleness)?),
+            Consistency::Local => ReadRequirement::Anything,
+            Consistency::Bounded => ReadRequirement::Within(bound(max_staleness)?),
             Consistency::Linearizable if on_behind == OnBehind::Serve => {
                 let message = "SERVE cannot be combined with LINEARIZABLE consistency";
                 return Err(Error::field("on_behind", message));
             }
-            Consistency::Linearizable => Seen::Everything,
+            Consistency::Linearizable => ReadRequirement::Everything,
         };
         Ok(Self {
             seen,
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn a_session_without_a_token_takes_what_is_there() {
-        assert_eq!(parse(0, b"").unwrap().seen, Seen::Anything);
+        assert_eq!(parse(0, b"").unwrap().seen, ReadRequirement::Anything);
         let token = {
             let mut token = Token::new(7);
             token.see(0, 12);
@@ -223,19 +223,19 @@ mod tests {
         };
         for consistency in [Consistency::Unspecified, Consistency::Session] {
             let controls = parse(consistency.into(), &token.encode()).unwrap();
-            assert_eq!(controls.seen, Seen::Token(token.clone()));
+            assert_eq!(controls.seen, ReadRequirement::Token(token.clone()));
         }
         assert_eq!(
             parse(Consistency::Local.into(), &token.encode())
                 .unwrap()
                 .seen,
-            Seen::Anything
+            ReadRequirement::Anything
         );
         assert_eq!(
             parse(Consistency::Linearizable.into(), &token.encode())
                 .unwrap()
                 .seen,
-            Seen::Everything
+            ReadRequirement::Everything
         );
     }
 
@@ -267,9 +267,12 @@ mod tests {
         let seen = |level| checked(level).unwrap().seen;
         assert_eq!(
             seen(bounded(1, 500_000_000)),
-            Seen::Within(Duration::from_millis(1500))
+            ReadRequirement::Within(Duration::from_millis(1500))
         );
-        assert_eq!(seen(bounded(0, 1)), Seen::Within(Duration::from_millis(1)));
+        assert_eq!(
+            seen(bounded(0, 1)),
+            ReadRequirement::Within(Duration::from_millis(1))
+        );
         let wrong = (Code::InvalidArgument, Some("max_staleness".to_owned()));
         let unbounded = ConsistencyParams {
             max_staleness: None,

@@ -10,7 +10,7 @@ use futures::{
 };
 use holdfast_proto::limits::BATCH_BYTES_MAX;
 use holdfast_proto::{Key, Token, reason, v1};
-use holdfast_raft::{Deadline, ReadManyError, Replica, Seen};
+use holdfast_raft::{Deadline, ReadManyError, ReadRequirement, Replica};
 
 use super::{
     Lookup, PendingKey, PendingRead, ReadBatch, ShardRead, Stage,
@@ -89,7 +89,11 @@ impl Cache {
         let rounds = replicas.into_iter().map(|replica| {
             let deadline = deadline.clone();
             async move {
-                let round = replica.wait_until_seen(&Seen::Everything, deadline.left(), &deadline);
+                let round = replica.wait_until_seen(
+                    &ReadRequirement::Everything,
+                    deadline.left(),
+                    &deadline,
+                );
                 // A replica that has not caught up since it joined forwards its reads.
                 !replica.must_catch_up() && round.await.is_ok()
             }

@@ -15,7 +15,7 @@ use holdfast_proto::{
     timeline::Millis,
     v1,
 };
-use holdfast_raft::{Deadline, InMemory, ReadError, Replica, Shown, Standing, View};
+use holdfast_raft::{Deadline, InMemory, ReadError, ReadPosition, Replica, ScanContent, View};
 
 use super::{
     answer,
@@ -51,7 +51,7 @@ struct Checked {
     prefix: Bytes,
     from: Bytes,
     limit: u32,
-    shown: Shown,
+    shown: ScanContent,
     with_entries: bool,
     controls: ReadOptions,
 }
@@ -61,7 +61,7 @@ struct Page {
     cache: Arc<Cache>,
     rules: Arc<Rules>,
     prefix: Bytes,
-    shown: Shown,
+    shown: ScanContent,
     with_entries: bool,
     /// A replica is behind what was asked for.
     stale: bool,
@@ -82,7 +82,7 @@ struct Page {
 struct ShardRows {
     replica: Arc<Replica>,
     /// Before its first row was read.
-    standing: Standing,
+    standing: ReadPosition,
     concurrent: ConcurrentWrites,
     ahead: VecDeque<(Key, View)>,
     /// Where reading goes on; `None` after the last row.
@@ -321,7 +321,7 @@ impl Page {
 impl ShardRows {
     /// Reads once if nothing is ahead. What was read may all be gone again: only where the rows end
     /// does the shard.
-    async fn read_ahead(&mut self, prefix: &Bytes, shown: Shown) -> Result<(), Error> {
+    async fn read_ahead(&mut self, prefix: &Bytes, shown: ScanContent) -> Result<(), Error> {
         if !self.ahead.is_empty() {
             return Ok(());
         }
@@ -329,8 +329,8 @@ impl ShardRows {
             return Ok(());
         };
         let limit = match shown {
-            Shown::Records => KEYS_AHEAD,
-            Shown::Values => self.rows,
+            ScanContent::Records => KEYS_AHEAD,
+            ScanContent::Values => self.rows,
         };
         let read = self.replica.scan(prefix.clone(), from, limit, shown).await;
         let read = read.map_err(|error| Error::disk(&error))?;
@@ -419,9 +419,9 @@ fn check(request: v1::ScanRequest) -> Result<Checked, Error> {
         from,
         limit,
         shown: if keys_only {
-            Shown::Records
+            ScanContent::Records
         } else {
-            Shown::Values
+            ScanContent::Values
         },
         with_entries,
         controls: ReadOptions::parse(ConsistencyParams {

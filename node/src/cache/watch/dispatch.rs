@@ -12,7 +12,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use holdfast_proto::{Revision, Scope, ShardId};
-use holdfast_raft::{Change, Compacted, Events, FeedPosition, Replica, What, task::Tasks};
+use holdfast_raft::{Change, ChangeKind, Compacted, Events, FeedPosition, Replica, task::Tasks};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -267,10 +267,10 @@ impl Watching {
 
     fn is_concerned(&self, change: &Change) -> bool {
         match &change.what {
-            What::Scope { scope, .. } => {
+            ChangeKind::Scope { scope, .. } => {
                 self.shard.may_concern(&self.target, scope, change.revision)
             }
-            What::Key(_) | What::Keys(_) => change
+            ChangeKind::Key(_) | ChangeKind::Keys(_) => change
                 .keys()
                 .iter()
                 .any(|changed| self.target.has(changed.key(), changed.tags())),

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use holdfast_proto::{Key, Revision, Scope};
-use holdfast_raft::{Change, KeyChange, What};
+use holdfast_raft::{Change, ChangeKind, KeyChange};
 use tokio::sync::Notify;
 
 use crate::cache::target::Target;
@@ -140,14 +140,14 @@ impl Interests {
         woken: &mut Vec<Arc<Notify>>,
     ) {
         match &change.what {
-            What::Scope { scope, .. } => {
+            ChangeKind::Scope { scope, .. } => {
                 for watcher in self.watchers.values_mut() {
                     if covers(&watcher.target, scope) {
                         watcher.mark(change.revision, woken);
                     }
                 }
             }
-            What::Key(_) | What::Keys(_) => {
+            ChangeKind::Key(_) | ChangeKind::Keys(_) => {
                 for changed in change.keys() {
                     self.note_key(changed, change.revision, woken);
                 }
@@ -239,7 +239,7 @@ mod tests {
             revision,
             at: 0,
             cause: ChangeCause::Barrier,
-            what: What::Scope {
+            what: ChangeKind::Scope {
                 scope: Scope::All,
                 deletes: false,
             },

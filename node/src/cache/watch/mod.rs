@@ -29,7 +29,8 @@ use holdfast_proto::{
     v1::{self, watch_event},
 };
 use holdfast_raft::{
-    Change, Compacted, KeyChange, ReadError, Replica, Seen, Shown, Standing, View, What,
+    Change, ChangeKind, Compacted, KeyChange, ReadError, ReadPosition, ReadRequirement, Replica,
+    ScanContent, View,
 };
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -155,7 +156,7 @@ impl Cache {
         if !first_state {
             for replica in &replicas {
                 check_has_leader(replica)?;
-                if let Seen::Token(token) = &mut required {
+                if let ReadRequirement::Token(token) = &mut required {
                     token.see(replica.shard(), token.watch_start(replica.shard()));
                 }
             }
@@ -170,7 +171,7 @@ impl Cache {
         let mut is_compacted = false;
         for replica in replicas {
             let begin = match &controls.seen {
-                Seen::Token(token) if !first_state => {
+                ReadRequirement::Token(token) if !first_state => {
                     Begin::After(token.watch_start(replica.shard()))
                 }
                 _ => Begin::Now,
@@ -235,7 +236,12 @@ impl Cache {
 
     /// This replica is as far as the token. One that is level with its leader and is not never will
     /// be.
-    async fn has_seen(&self, replica: &Replica, seen: &Seen, call: &Call) -> Result<(), Error> {
+    async fn has_seen(
+        &self,
+        replica: &Replica,
+        seen: &ReadRequirement,
+        call: &Call,
+    ) -> Result<(), Error> {
         self.has_caught_up(replica)?;
         let patience = self.settings.session_wait;
         let reached = replica.wait_until_seen(seen, patience, &call.deadline);
@@ -258,7 +264,7 @@ impl Watch {
             self.check_goes_on()?;
             self.asked.rules = self.cache.rules.load_full();
             // Before anything is read: what is told is no older.
-            let standings: Vec<Standing> = self.replicas().map(Replica::standing).collect();
+            let standings: Vec<ReadPosition> = self.replicas().map(Replica::standing).collect();
             let mut message = Message::default();
             for n in 0..self.shards.len() {
                 let turn = (self.turn + n) % self.shards.len();
@@ -307,7 +313,7 @@ impl Watch {
     fn message(
         &mut self,
         message: Message,
-        standings: &[Standing],
+        standings: &[ReadPosition],
     ) -> Result<v1::WatchResponse, Error> {
         let peers = self.cache.peers()?;
         let mut token = Token::new(peers.identity().epoch);
@@ -317,7 +323,7 @@ impl Watch {
             token.see(shard.replica.shard(), revision);
             // What is not told yet may be older than what is.
             let is_all = revision >= standing.revision;
-            let standing = Standing {
+            let standing = ReadPosition {
                 revision,
                 current_at: standing.current_at.filter(|_| is_all),
             };
@@ -389,8 +395,8 @@ impl Watched {
             return Ok(());
         }
         let (rows, shown) = match asked.wanted {
-            Wanted::Values => (first_state.rows, Shown::Values),
-            Wanted::Changes => (ROWS, Shown::Records),
+            Wanted::Values => (first_state.rows, ScanContent::Values),
+            Wanted::Changes => (ROWS, ScanContent::Records),
         };
         let read = self.replica.scan(asked.target.prefix(), from, rows, shown);
         let read = read.await.map_err(disk)?;
@@ -413,11 +419,11 @@ impl Watched {
         let replica = &self.replica;
         let read = self.changes.read(|change| {
             match &change.what {
-                What::Scope { scope, deletes } => {
+                ChangeKind::Scope { scope, deletes } => {
                     let event = asked.scope(replica, change, scope, *deletes);
                     event.into_iter().for_each(|event| message.push(event));
                 }
-                What::Key(_) | What::Keys(_) => {
+                ChangeKind::Key(_) | ChangeKind::Keys(_) => {
                     for changed in change.keys() {
                         // What lies ahead of the scan will be found as it is then.
                         let is_ahead = scanned.is_some_and(|from| changed.key() >= &from[..]);

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use holdfast_proto::{Revision, ShardId, Token};
-use holdfast_raft::{Change, Replica, What};
+use holdfast_raft::{Change, ChangeKind, Replica};
 
 use crate::cache::Cache;
 
@@ -90,7 +90,7 @@ impl ConcurrentWrites {
     ) -> Revision {
         let newest = self.versions.values().copied().max().unwrap_or(self.start);
         let is_reflected = |change: &Change| {
-            !matches!(change.what, What::Scope { .. })
+            !matches!(change.what, ChangeKind::Scope { .. })
                 && change.keys().iter().all(|changed| {
                     let version = self.versions.get(changed.key());
                     version.is_some_and(|&version| version >= change.revision)

@@ -17,7 +17,7 @@ use crate::{
     cache::times::{instant, millis},
     error::Error,
     policy::Policy,
-    upstream::Said,
+    upstream::CacheDirectives,
 };
 
 /// A Set whose fields are within the contract's limits.
@@ -306,7 +306,7 @@ impl Life {
 }
 
 fn policy_lifetime(life: Life, policy: &Policy, now: Millis, random: f64, made: Made) -> Lifetime {
-    let unsaid = Said::default();
+    let unsaid = CacheDirectives::default();
     let Made { took, after_miss } = made;
     let ttl = match life {
         // A value that never goes stale is refreshed as often as the policy's own.
@@ -503,7 +503,7 @@ mod tests {
     #[test]
     fn a_set_on_a_key_with_an_upstream_gets_a_full_lifetime() {
         let policy = policy(1 << 20);
-        let full = policy.lifetime(&Said::default(), 0.0, Duration::ZERO, false);
+        let full = policy.lifetime(&CacheDirectives::default(), 0.0, Duration::ZERO, false);
         assert_eq!((full.fresh_ms, full.refresh_after_ms), (60_000, 48_000));
         assert_eq!(life(|_| (), Some(&policy)), full);
         let named = life(

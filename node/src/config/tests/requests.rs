@@ -3,7 +3,7 @@
 use http::Method;
 
 use super::{refusals::refused, *};
-use crate::upstream::http::auth::{AuthSpec, hawk::Answers};
+use crate::upstream::http::auth::{AuthSpec, hawk::ResponseSigning};
 
 const POST: &str = "method: POST\n      headers: {content-type: application/json}\n      body:";
 
@@ -224,7 +224,7 @@ fn who_asks_is_said_in_one_way_and_never_with_a_secret_inline() {
         "`sha1` is not valid; expected `sha256`",
     );
     match right(&hawk("id: a, verify: true")).auth {
-        Some(AuthSpec::Hawk(hawk)) => assert_eq!(hawk.answers, Answers::Signed),
+        Some(AuthSpec::Hawk(hawk)) => assert_eq!(hawk.answers, ResponseSigning::Signed),
         other => panic!("{other:?}"),
     }
 }

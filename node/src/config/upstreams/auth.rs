@@ -13,7 +13,7 @@ use crate::{
     upstream::{
         http::auth::{
             AuthSpec,
-            hawk::{Answers, Hawk},
+            hawk::{Hawk, ResponseSigning},
             oauth2::{OAuth2, SecretIn},
         },
         template::UrlTemplate,
@@ -150,8 +150,8 @@ fn hawk(mut fields: Fields<'_>, secrets: &DeclaredSecrets) -> Option<Hawk> {
     let algorithms = [("sha256", SHA256), ("sha384", SHA384), ("sha512", SHA512)];
     let algorithm = fields.choice("algorithm", &algorithms);
     let answers = match fields.boolean("verify") {
-        Some(true) => Answers::Signed,
-        _ => Answers::Any,
+        Some(true) => ResponseSigning::Signed,
+        _ => ResponseSigning::Any,
     };
     Some(Hawk {
         id: id?,

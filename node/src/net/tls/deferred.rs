@@ -1,7 +1,7 @@
 //! Requests a client certificate during the handshake and defers the trust decision.
 //!
 //! The admin listener uses this so that a scraper with an unrelated certificate can still connect.
-//! The handshake only proves possession of the key: the chain must pass [`super::Accepted::trusts`]
+//! The handshake only proves possession of the key: the chain must pass [`super::ListenerTls::trusts`]
 //! before it identifies a client.
 
 use std::sync::Arc;

@@ -30,7 +30,7 @@ pub use self::{
 
 /// The TLS configuration of one listener.
 #[derive(Debug, Clone)]
-pub struct Accepted {
+pub struct ListenerTls {
     pub(crate) server: Arc<ServerConfig>,
     /// Whether plaintext is accepted too, for a cluster that is migrating to or from TLS.
     pub(crate) or_plain: bool,
@@ -57,7 +57,7 @@ pub(crate) fn for_clients(
     clients: ClientAuth,
     protocols: &[&[u8]],
     or_plain: bool,
-) -> Result<Accepted, String> {
+) -> Result<ListenerTls, String> {
     let verifier: Arc<dyn ClientCertVerifier> = match clients {
         ClientAuth::Deferred(verifier) => Arc::new(DeferredVerifier(verifier)),
         ClientAuth::NotRequested => WebPkiClientVerifier::no_client_auth(),
@@ -73,10 +73,10 @@ pub(crate) fn for_clients(
                 .map_err(|error| error.to_string())?
         }
     };
-    Accepted::new(identity, verifier, protocols, or_plain)
+    ListenerTls::new(identity, verifier, protocols, or_plain)
 }
 
-impl Accepted {
+impl ListenerTls {
     /// Returns whether this listener would accept a client's certificate chain.
     pub(crate) fn trusts(&self, chain: &[CertificateDer<'_>]) -> bool {
         let Some((leaf, intermediates)) = chain.split_first() else {

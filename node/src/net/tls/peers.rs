@@ -18,7 +18,7 @@ use rustls::{
     },
 };
 
-use super::{Accepted, Certificate, Identity, NamePattern, provider};
+use super::{Certificate, Identity, ListenerTls, NamePattern, provider};
 
 const PROTOCOL: &[u8] = b"h2";
 
@@ -40,7 +40,7 @@ pub(crate) fn between_peers(
     roots: Arc<RootCertStore>,
     allowed: Vec<NamePattern>,
     or_plain: bool,
-) -> Result<(Accepted, Arc<Encrypted>), String> {
+) -> Result<(ListenerTls, Arc<Encrypted>), String> {
     let verifier = Arc::new(PeerVerifier {
         as_client: WebPkiClientVerifier::builder_with_provider(roots.clone(), provider())
             .build()
@@ -49,7 +49,7 @@ pub(crate) fn between_peers(
         allowed,
     });
     verifier.check_own(identity)?;
-    let accepted = Accepted::new(identity, verifier.clone(), &[PROTOCOL], or_plain)?;
+    let accepted = ListenerTls::new(identity, verifier.clone(), &[PROTOCOL], or_plain)?;
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .and_then(|builder| {

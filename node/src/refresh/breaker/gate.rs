@@ -12,7 +12,7 @@ use holdfast_raft::View;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    AdmittedCall, Breaker, BreakerVerdict, ProbeCounter, Standing,
+    AdmittedCall, Breaker, BreakerVerdict, GateState, ProbeCounter,
     failures::{Failure, FailureTracker, RecordedFailure},
     indicates_outage,
     window::CallStats,
@@ -120,9 +120,9 @@ impl UpstreamGate {
         now: Millis,
     ) -> Option<Failure> {
         let next_attempt_ms = match self.state(record, now) {
-            Standing::Closed | Standing::HalfOpen => return None,
-            Standing::Open { until } => until,
-            Standing::Paused => now + PAUSED_RETRY_MS,
+            GateState::Closed | GateState::HalfOpen => return None,
+            GateState::Open { until } => until,
+            GateState::Paused => now + PAUSED_RETRY_MS,
         };
         Some(refused(record, now, next_attempt_ms))
     }
@@ -135,29 +135,29 @@ impl UpstreamGate {
     /// Like `suspended`, but also returns a failure while the breaker is half open.
     pub(crate) fn left_alone(&self, record: &UpstreamRecord, now: Millis) -> Option<Failure> {
         let next_attempt_ms = match self.state(Some(record), now) {
-            Standing::Closed => return None,
-            Standing::Open { until } => until,
-            Standing::HalfOpen => now,
-            Standing::Paused => now + PAUSED_RETRY_MS,
+            GateState::Closed => return None,
+            GateState::Open { until } => until,
+            GateState::HalfOpen => now,
+            GateState::Paused => now + PAUSED_RETRY_MS,
         };
         Some(refused(Some(record), now, next_attempt_ms))
     }
 
     /// Returns the replicated state. The breaker counts only if this node is configured with one.
-    pub(crate) fn state(&self, record: Option<&UpstreamRecord>, now: Millis) -> Standing {
+    pub(crate) fn state(&self, record: Option<&UpstreamRecord>, now: Millis) -> GateState {
         state(record, self.breaker().is_some(), now)
     }
 
     /// Like `state`, but ignores a pause.
-    pub(crate) fn breaker_state(&self, record: Option<&UpstreamRecord>, now: Millis) -> Standing {
+    pub(crate) fn breaker_state(&self, record: Option<&UpstreamRecord>, now: Millis) -> GateState {
         breaker_state(record, self.breaker().is_some(), now)
     }
 
     /// Like `state`, but includes the leader's own last verdict, which is replicated a moment
     /// later, or never if leadership is lost first.
-    pub(crate) fn local_state(&self, record: Option<&UpstreamRecord>, now: Millis) -> Standing {
+    pub(crate) fn local_state(&self, record: Option<&UpstreamRecord>, now: Millis) -> GateState {
         match (self.state(record, now), self.open_until(record, now)) {
-            (Standing::Closed | Standing::HalfOpen, Some(until)) => Standing::Open { until },
+            (GateState::Closed | GateState::HalfOpen, Some(until)) => GateState::Open { until },
             (state, _) => state,
         }
     }
@@ -177,7 +177,7 @@ impl UpstreamGate {
     pub(crate) fn has_probe(&self, record: Option<&UpstreamRecord>, now: Millis) -> bool {
         let settings = self.breaker();
         match (state(record, settings.is_some(), now), settings) {
-            (Standing::HalfOpen, Some(settings)) => self.probes.may_begin(&settings),
+            (GateState::HalfOpen, Some(settings)) => self.probes.may_begin(&settings),
             _ => true,
         }
     }
@@ -290,19 +290,19 @@ impl UpstreamGate {
     }
 }
 
-fn state(record: Option<&UpstreamRecord>, has_breaker: bool, now: Millis) -> Standing {
+fn state(record: Option<&UpstreamRecord>, has_breaker: bool, now: Millis) -> GateState {
     if record.is_some_and(|record| record.paused) {
-        Standing::Paused
+        GateState::Paused
     } else {
         breaker_state(record, has_breaker, now)
     }
 }
 
-fn breaker_state(record: Option<&UpstreamRecord>, has_breaker: bool, now: Millis) -> Standing {
+fn breaker_state(record: Option<&UpstreamRecord>, has_breaker: bool, now: Millis) -> GateState {
     if has_breaker {
-        Standing::of_breaker(record, now)
+        GateState::of_breaker(record, now)
     } else {
-        Standing::Closed
+        GateState::Closed
     }
 }
 
@@ -354,18 +354,18 @@ mod tests {
             failing_since_ms: 0,
         };
         let state = |paused| gate.state(Some(&record(paused)), 1_000);
-        assert_eq!(state(false), Standing::Closed);
-        assert_eq!(state(true), Standing::Paused);
+        assert_eq!(state(false), GateState::Closed);
+        assert_eq!(state(true), GateState::Paused);
         gate.set_breaker(Some(BreakerSettings::DEFAULT));
-        let open = Standing::Open { until: 9_000 };
+        let open = GateState::Open { until: 9_000 };
         assert_eq!(state(false), open);
-        assert_eq!(state(true), Standing::Paused);
+        assert_eq!(state(true), GateState::Paused);
         // An operator sees both.
         assert_eq!(gate.breaker_state(Some(&record(true)), 1_000), open);
         gate.set_breaker(None);
         assert_eq!(
             gate.breaker_state(Some(&record(true)), 1_000),
-            Standing::Closed
+            GateState::Closed
         );
     }
 

@@ -35,7 +35,7 @@ use crate::upstream::{BreakerSettings, FetchFailed};
 
 /// The replicated state of an upstream: paused, or the state of its circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum GateState {
     Closed,
     Paused,
     Open { until: Millis },
@@ -97,7 +97,7 @@ struct FailingKeys {
 #[derive(Debug, Default)]
 pub(crate) struct ProbeCounter(AtomicU32);
 
-impl Standing {
+impl GateState {
     /// Returns the breaker's state, ignoring a pause.
     pub(crate) fn of_breaker(record: Option<&UpstreamRecord>, now: Millis) -> Self {
         match record.map_or(0, |record| record.probe_at_ms) {
@@ -490,13 +490,13 @@ mod tests {
             probe_at_ms,
             failing_since_ms: 0,
         };
-        let standing = |record: UpstreamRecord| Standing::of_breaker(Some(&record), 1_000);
-        assert_eq!(Standing::of_breaker(None, 1_000), Standing::Closed);
-        assert_eq!(standing(record(true, 0)), Standing::Closed);
-        let open = Standing::Open { until: 1_001 };
+        let standing = |record: UpstreamRecord| GateState::of_breaker(Some(&record), 1_000);
+        assert_eq!(GateState::of_breaker(None, 1_000), GateState::Closed);
+        assert_eq!(standing(record(true, 0)), GateState::Closed);
+        let open = GateState::Open { until: 1_001 };
         assert_eq!(standing(record(false, 1_001)), open);
         assert_eq!(standing(record(true, 1_001)), open);
-        assert_eq!(standing(record(false, 1_000)), Standing::HalfOpen);
+        assert_eq!(standing(record(false, 1_000)), GateState::HalfOpen);
     }
 
     #[test]

@@ -39,7 +39,7 @@ use super::{
 };
 use crate::{
     policy::{
-        ExplicitSettings, Matched, OnNotFound, Policy, accept::Before, directives, millis,
+        ExplicitSettings, Matched, OnNotFound, Policy, accept::PreviousValue, directives, millis,
         rules::Rules,
     },
     refresh::{
@@ -48,7 +48,7 @@ use crate::{
         is_due,
     },
     telemetry::trace,
-    upstream::{Content, FetchFailed, Question, Said, Upstream, Value, cause},
+    upstream::{CacheDirectives, Content, FetchFailed, FetchParams, Upstream, Value, cause},
 };
 
 /// A flight gives up on a key that changes during each of this many attempts.
@@ -451,7 +451,7 @@ impl Refresher {
             .map(|known| tags::marked(&known, &of_policy));
         let (began, asked_at) = (self.clock.monotonic(), round.flight.replica.now());
         round.flight.called();
-        let call = upstream.fetch_with_directives(Question {
+        let call = upstream.fetch_with_directives(FetchParams {
             key,
             captures: matched.captures.as_slice(),
             headers: &headers,
@@ -483,7 +483,7 @@ impl Refresher {
             .filter(|_| fetched.content == Content::Unchanged)
             .and_then(View::directives);
         let directives = directives::merge(inherited.unwrap_or_default(), received);
-        let mut said = round.policy.heeded(Said {
+        let mut said = round.policy.heeded(CacheDirectives {
             // A timeline cannot begin before the epoch, and the excess would count as freshness.
             age: fetched.said.age.min(Duration::from_millis(asked_at)),
             no_store: fetched.said.no_store,
@@ -655,7 +655,7 @@ impl Refresher {
 /// The result of an upstream call, after applying the policy.
 struct CallResult {
     body: FetchedBody,
-    said: Said,
+    said: CacheDirectives,
     /// `None` if the cluster cannot store them yet.
     directives: Option<Box<Directives>>,
     validators: Option<Validators>,
@@ -682,7 +682,7 @@ impl CallResult {
     fn nothing(tags: Vec<String>, took: Duration) -> Self {
         Self {
             body: FetchedBody::Nothing,
-            said: Said::default(),
+            said: CacheDirectives::default(),
             directives: None,
             validators: None,
             tags,
@@ -961,8 +961,8 @@ fn is_same(stored: &View, value: &Value) -> bool {
         && stored.content_hash() == content_hash(&value.body)
 }
 
-fn before(live: &View) -> Before<'_> {
-    Before {
+fn before(live: &View) -> PreviousValue<'_> {
+    PreviousValue {
         content_type: live.content_type(),
         origin: live.origin(),
         is_empty: live.size_bytes() == 0,

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{Key, Revision};
-use holdfast_raft::{Deadline, Leader, Replica, Seen};
+use holdfast_raft::{Deadline, Leader, ReadRequirement, Replica};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -207,7 +207,7 @@ impl JoinRequest<'_> {
         let proven = self
             .replica
             .wait_until_seen(
-                &Seen::Everything,
+                &ReadRequirement::Everything,
                 CONFIRM_TIMEOUT,
                 &self.replica.deadline(CONFIRM_TIMEOUT),
             )

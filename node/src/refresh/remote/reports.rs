@@ -14,7 +14,7 @@ use crate::{
     policy::Refresh,
     refresh::{
         LastReport, Refresher,
-        access_times::{KeyHash, Report},
+        access_times::{KeyHash, ReadReport},
         fetch::queue::FetchCause,
     },
 };
@@ -50,14 +50,14 @@ impl Refresher {
     }
 
     /// Handles a follower's report, truncated to the size limit of one message.
-    pub(crate) fn reads_reported(self: &Arc<Self>, mut report: Report) {
+    pub(crate) fn reads_reported(self: &Arc<Self>, mut report: ReadReport) {
         report.read.truncate(KEYS_MAX);
         report.due.truncate(KEYS_MAX);
         self.apply_report(report);
     }
 
     /// Records reported reads, and refreshes the keys that are due.
-    pub(crate) fn apply_report(self: &Arc<Self>, report: Report) {
+    pub(crate) fn apply_report(self: &Arc<Self>, report: ReadReport) {
         let rules = self.rules.load();
         let hear = |(key, read_at): &(Key, Millis), due: bool| {
             let (Some(replica), Some(policy)) = (self.replicas.of_key(key), rules.policy(key))
@@ -142,8 +142,8 @@ impl Refresher {
         });
     }
 
-    fn by_shard(&self, report: Report) -> BTreeMap<ShardId, Report> {
-        let mut by_shard: BTreeMap<ShardId, Report> = BTreeMap::new();
+    fn by_shard(&self, report: ReadReport) -> BTreeMap<ShardId, ReadReport> {
+        let mut by_shard: BTreeMap<ShardId, ReadReport> = BTreeMap::new();
         let shard_of = |key: &Key| self.replicas.of_key(key).map(|replica| replica.shard());
         for read in report.read {
             let shard = shard_of(&read.0).unwrap_or_default();
@@ -156,7 +156,7 @@ impl Refresher {
         by_shard
     }
 
-    pub(crate) async fn report(self: &Arc<Self>, shard: ShardId, report: Report) {
+    pub(crate) async fn report(self: &Arc<Self>, shard: ShardId, report: ReadReport) {
         let Some(replica) = self.replicas.replica(shard) else {
             return;
         };
@@ -212,7 +212,7 @@ impl Refresher {
     }
 }
 
-impl Report {
+impl ReadReport {
     fn request(&self) -> ReportReadsRequest {
         let keys = |read: &[(Key, Millis)]| {
             let keys = read.iter().map(|(key, _)| key.as_bytes().clone());
@@ -230,16 +230,16 @@ impl Report {
 }
 
 /// Splits a report into bounded messages, due keys first.
-fn messages(report: Report) -> impl Iterator<Item = Report> {
+fn messages(report: ReadReport) -> impl Iterator<Item = ReadReport> {
     let cut = |read: Vec<(Key, Millis)>| {
         let parts = read.chunks(KEYS_MAX).map(<[_]>::to_vec);
         parts.collect::<Vec<_>>()
     };
-    let due = cut(report.due).into_iter().map(|due| Report {
+    let due = cut(report.due).into_iter().map(|due| ReadReport {
         read: Vec::new(),
         due,
     });
-    due.chain(cut(report.read).into_iter().map(|read| Report {
+    due.chain(cut(report.read).into_iter().map(|read| ReadReport {
         read,
         due: Vec::new(),
     }))

@@ -35,7 +35,7 @@ use crate::{
 /// Buffered responses per stream. Each may carry a value.
 const RESPONSE_BUFFER: usize = 16;
 
-pub(crate) type Answers = ReceiverStream<Result<FetchResponse, Status>>;
+pub(crate) type FetchResponseStream = ReceiverStream<Result<FetchResponse, Status>>;
 
 /// The leader's end of one follower's stream.
 struct FollowerStream {
@@ -54,7 +54,7 @@ impl Refresher {
         replica: Arc<Replica>,
         first: FetchRequest,
         questions: Streaming<FetchRequest>,
-    ) -> Answers {
+    ) -> FetchResponseStream {
         let (answers, stream) = mpsc::channel(RESPONSE_BUFFER);
         let follower = FollowerStream {
             refresher: self.clone(),

@@ -24,7 +24,7 @@ use crate::{
     refresh::{
         Refresher,
         backlog::DueBacklog,
-        breaker::{BreakerVerdict, Standing},
+        breaker::{BreakerVerdict, GateState},
         fetch::{
             outcome::Need,
             queue::{FetchCause, FetchQueue},
@@ -204,13 +204,13 @@ impl Refresher {
             let name = queue.upstream();
             let record = replica.upstream(name);
             let retries = match queue.gate.local_state(record.as_ref(), now) {
-                Standing::Paused | Standing::Open { .. } => {
+                GateState::Paused | GateState::Open { .. } => {
                     watch
                         .held
                         .insert(name.clone(), SuspendedUpstream::since(now));
                     continue;
                 }
-                Standing::HalfOpen => {
+                GateState::HalfOpen => {
                     let held = watch.held.entry(name.clone());
                     let held = held.or_insert_with(|| SuspendedUpstream::since(now));
                     if watch.overdue.is_done() && held.takes_turn(now) {
@@ -218,7 +218,7 @@ impl Refresher {
                     }
                     PROBES_PER_POLL
                 }
-                Standing::Closed => {
+                GateState::Closed => {
                     if watch.held.remove(name).is_some() {
                         watch.overdue.rescan(0, now);
                     }
@@ -285,7 +285,7 @@ impl Refresher {
         let record = replica.upstream(&policy.upstream);
         let queue = self.queue(&policy.upstream);
         let state = queue.gate.local_state(record.as_ref(), now);
-        matches!(state, Standing::Paused | Standing::Open { .. })
+        matches!(state, GateState::Paused | GateState::Open { .. })
     }
 
     fn refresh_if_due(self: &Arc<Self>, rules: &Rules, replica: &Arc<Replica>, key: &Key) {

@@ -17,7 +17,7 @@ use holdfast_proto::{
     timeline::{Millis, after},
     v1::Origin,
 };
-use holdfast_raft::{Replica, Shown, View, task};
+use holdfast_raft::{Replica, ScanContent, View, task};
 
 use crate::{
     policy::{Policies, directives, rules::Rules},
@@ -96,7 +96,12 @@ impl Refresher {
                 }
                 for _ in 0..PAGE_ATTEMPTS {
                     let page = replica
-                        .scan(prefix.clone(), from.clone(), PAGE_ENTRIES, Shown::Records)
+                        .scan(
+                            prefix.clone(),
+                            from.clone(),
+                            PAGE_ENTRIES,
+                            ScanContent::Records,
+                        )
                         .await?;
                     next = page.next;
                     match self.extend(replica, &page.entries, history).await? {

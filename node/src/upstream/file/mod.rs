@@ -27,8 +27,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use self::changes::TrackedFiles;
 use super::{
-    Bounds, ChangeEvent, Content, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Question,
-    Said, Source,
+    Bounds, CacheDirectives, ChangeEvent, Content, FetchFailed, FetchParams, Fetched,
+    InvalidUpstream, Kind, Parts, Source,
     bodies::{BodyBudget, BodyWorkers, UNBUDGETED_BYTES},
     body,
 };
@@ -115,7 +115,7 @@ impl Kind for FileSpec {
 }
 
 impl FileSource {
-    async fn read(&self, question: &Question<'_>) -> Result<Fetched, FetchFailed> {
+    async fn read(&self, question: &FetchParams<'_>) -> Result<Fetched, FetchFailed> {
         let filled = self.spec.path.fill(question.key, question.captures);
         let path = filled.map_err(|reason| {
             tracing::debug!(%reason, "fetch refused");
@@ -141,7 +141,7 @@ impl FileSource {
         };
         Ok(Fetched {
             content,
-            said: Said::default(),
+            said: CacheDirectives::default(),
             validators: (!self.is_recent(&stamp)).then_some(validators),
         })
     }
@@ -203,7 +203,10 @@ impl FileSource {
 }
 
 impl Source for FileSource {
-    fn fetch<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
+    fn fetch<'a>(
+        &'a self,
+        question: FetchParams<'a>,
+    ) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
         Box::pin(async move {
             let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
             let fetched = deadline.limit(self.read(&question)).await;

@@ -46,7 +46,7 @@ use self::{
 };
 use super::{
     Bounds, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Source,
-    batches::{BatchSource, Batches, Wanted},
+    batches::{BatchKey, BatchSource, Batches},
     cause,
     tls::Tls,
 };
@@ -211,7 +211,7 @@ impl Loader {
     /// Returns one result per key, in order.
     fn load_all<'a>(
         &'a self,
-        wanted: &'a [Wanted],
+        wanted: &'a [BatchKey],
         context: &'a CallContext,
     ) -> BoxFuture<'a, Vec<KeyResult>> {
         let load = async move {
@@ -229,7 +229,7 @@ impl Loader {
         load.boxed()
     }
 
-    async fn load(&self, wanted: &Wanted, context: &CallContext) -> KeyResult {
+    async fn load(&self, wanted: &BatchKey, context: &CallContext) -> KeyResult {
         let question = KeyRequest::of(wanted, self.config_hash);
         let loaded = self.call(question.request.clone(), context, |mut client, request| {
             async move { client.load(request).await }.boxed()
@@ -243,7 +243,11 @@ impl Loader {
     }
 
     /// Calls LoadBatch. Returns `None` if the batch must be split.
-    async fn load_batch(&self, wanted: &[Wanted], context: &CallContext) -> Option<Vec<KeyResult>> {
+    async fn load_batch(
+        &self,
+        wanted: &[BatchKey],
+        context: &CallContext,
+    ) -> Option<Vec<KeyResult>> {
         if self.clock.monotonic_ms() < self.without_batches_until.load(Ordering::Relaxed) {
             return None;
         }
@@ -330,7 +334,7 @@ impl Loader {
 impl BatchSource for Loader {
     fn fetch_batch<'a>(
         &'a self,
-        wanted: &'a [Wanted],
+        wanted: &'a [BatchKey],
         headers: &'a HeaderMap,
     ) -> BoxFuture<'a, Result<Vec<KeyResult>, FetchFailed>> {
         let mut context = CallContext {

@@ -18,7 +18,7 @@ use tonic_types::StatusExt as _;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::KeyResult;
-use crate::upstream::{Content, FetchFailed, Fetched, Said, Value, batches::Wanted};
+use crate::upstream::{CacheDirectives, Content, FetchFailed, Fetched, Value, batches::BatchKey};
 
 /// Longer etags are ignored, because one is stored with each entry.
 const ETAG_BYTES_MAX: usize = 256;
@@ -32,7 +32,7 @@ pub(super) struct KeyRequest {
 
 impl KeyRequest {
     /// `config_hash` is the same for all keys of a loader.
-    pub(super) fn of(wanted: &Wanted, config_hash: u64) -> Self {
+    pub(super) fn of(wanted: &BatchKey, config_hash: u64) -> Self {
         let captures = wanted.captures.iter();
         let source = captures.fold(config_hash, |seed, part| xxh3_64_with_seed(part, seed));
         let known = wanted.known.as_ref();
@@ -67,12 +67,12 @@ impl KeyRequest {
         let etag = Some(response.etag).filter(|etag| (1..=ETAG_BYTES_MAX).contains(&etag.len()));
         Ok(Fetched {
             content,
-            said: Said {
+            said: CacheDirectives {
                 lifetime: response.ttl.map(duration),
                 stale_while_revalidate: response.stale_while_revalidate.map(duration),
                 stale_if_error: response.stale_if_error.map(duration),
                 tags: response.tags,
-                ..Said::default()
+                ..CacheDirectives::default()
             },
             validators: etag.map(|etag| Validators {
                 etag,
@@ -168,7 +168,7 @@ mod tests {
 
     fn question(captures: &[&'static str], known: Option<&Validators>) -> KeyRequest {
         let captures = captures.iter().map(|&part| part.into()).collect();
-        let wanted = Wanted {
+        let wanted = BatchKey {
             key: Key::new("user/7").unwrap(),
             captures,
             known: known.cloned(),
@@ -298,8 +298,8 @@ mod tests {
         assert_eq!(c.unwrap().into_value().unwrap().body, "of c");
     }
 
-    fn wanted(key: &str) -> Wanted {
-        Wanted {
+    fn wanted(key: &str) -> BatchKey {
+        BatchKey {
             key: Key::new(key.to_owned()).unwrap(),
             captures: Vec::new(),
             known: None,

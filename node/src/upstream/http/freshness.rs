@@ -9,7 +9,7 @@ use holdfast_proto::peer::{self, Directives, Validators};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use crate::upstream::{
-    Said,
+    CacheDirectives,
     directives::{ExplicitSettings, interpret, millis},
 };
 
@@ -19,8 +19,8 @@ const SECONDS_MAX: u64 = 1 << 31;
 const VALIDATOR_BYTES_MAX: usize = 256;
 
 /// Returns the response's caching instructions, before any policy is applied.
-pub(super) fn parse(headers: &HeaderMap) -> Said {
-    Said {
+pub(super) fn parse(headers: &HeaderMap) -> CacheDirectives {
+    CacheDirectives {
         age: age(headers),
         no_store: CacheControl::of(headers).no_store,
         ..interpret(&cache_directives(headers), ExplicitSettings::default())
@@ -218,11 +218,11 @@ mod tests {
         headers
     }
 
-    fn said(pairs: &[(&str, &str)]) -> Said {
+    fn said(pairs: &[(&str, &str)]) -> CacheDirectives {
         super::parse(&headers(pairs))
     }
 
-    fn control(line: &str) -> Said {
+    fn control(line: &str) -> CacheDirectives {
         said(&[("cache-control", line)])
     }
 
@@ -232,10 +232,10 @@ mod tests {
 
     #[test]
     fn an_answer_without_a_word_says_nothing() {
-        assert_eq!(said(&[]), Said::default());
+        assert_eq!(said(&[]), CacheDirectives::default());
         assert_eq!(
             control("public, immutable, private, foo=\"a, max-age=7\""),
-            Said::default()
+            CacheDirectives::default()
         );
     }
 

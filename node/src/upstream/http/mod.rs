@@ -60,8 +60,8 @@ pub use self::{
 };
 pub use super::tls::Tls;
 use super::{
-    Content, FetchFailed, FetchResult, Fetched, Parts, Question, Source, bodies::BodyWorkers, body,
-    coding::Coding,
+    Content, FetchFailed, FetchParams, FetchResult, Fetched, Parts, Source, bodies::BodyWorkers,
+    body, coding::Coding,
 };
 use crate::upstream::{
     secret::Secrets,
@@ -178,7 +178,7 @@ impl Http {
 
     /// Tries the URLs in order, those that failed recently last. Each gets an equal share of the
     /// remaining time.
-    async fn fetch_with_failover(&self, question: &Question<'_>) -> FetchResult {
+    async fn fetch_with_failover(&self, question: &FetchParams<'_>) -> FetchResult {
         let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
         if let Some(auth) = &self.auth {
             // Get credentials first, so that an issuer's outage does not mark a URL as down.
@@ -212,8 +212,8 @@ impl Http {
         result
     }
 
-    async fn fetch_url(&self, template: &UrlTemplate, question: &Question<'_>) -> FetchResult {
-        let &Question {
+    async fn fetch_url(&self, template: &UrlTemplate, question: &FetchParams<'_>) -> FetchResult {
+        let &FetchParams {
             key,
             captures,
             headers: extra_headers,
@@ -467,11 +467,17 @@ impl Http {
 }
 
 impl Source for Http {
-    fn fetch<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
+    fn fetch<'a>(
+        &'a self,
+        question: FetchParams<'a>,
+    ) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
         Box::pin(async move { Ok(self.fetch_with_directives(question).await?.0) })
     }
 
-    fn fetch_with_directives<'a>(&'a self, question: Question<'a>) -> BoxFuture<'a, FetchResult> {
+    fn fetch_with_directives<'a>(
+        &'a self,
+        question: FetchParams<'a>,
+    ) -> BoxFuture<'a, FetchResult> {
         Box::pin(async move {
             let fetched = self.fetch_with_failover(&question).await;
             if let Err(failed) = &fetched {

@@ -46,9 +46,9 @@ pub use self::{
     statement::{InvalidStatement, Statement},
 };
 use super::{
-    Bounds, ChangeEvent, Content, FetchFailed, Fetched, InvalidUpstream, Kind, Limits, Parts, Said,
-    Source,
-    batches::{BatchSource, Batches, Wanted},
+    Bounds, CacheDirectives, ChangeEvent, Content, FetchFailed, Fetched, InvalidUpstream, Kind,
+    Limits, Parts, Source,
+    batches::{BatchKey, BatchSource, Batches},
     tls::Tls,
 };
 use crate::upstream::{
@@ -187,7 +187,7 @@ impl Postgres {
     }
 
     /// Returns `None` if the key cannot be converted into parameters.
-    fn question<'w>(&self, place: usize, wanted: &'w Wanted) -> Option<KeyQuery<'w>> {
+    fn question<'w>(&self, place: usize, wanted: &'w BatchKey) -> Option<KeyQuery<'w>> {
         let captures: Vec<&[u8]> = wanted.captures.iter().map(|capture| &**capture).collect();
         let none = Secrets::default();
         let fill = |param: &TextTemplate| {
@@ -260,7 +260,7 @@ impl Postgres {
 impl BatchSource for Postgres {
     fn fetch_batch<'a>(
         &'a self,
-        wanted: &'a [Wanted],
+        wanted: &'a [BatchKey],
         _: &'a HeaderMap,
     ) -> BoxFuture<'a, Result<Vec<Result<Fetched, FetchFailed>>, FetchFailed>> {
         Box::pin(async move {
@@ -321,7 +321,7 @@ impl KeyQuery<'_> {
     fn fetched(&self, content: Content) -> Fetched {
         Fetched {
             content,
-            said: Said::default(),
+            said: CacheDirectives::default(),
             validators: self.version.clone().map(|etag| Validators {
                 etag,
                 last_modified: String::new(),

@@ -27,8 +27,9 @@ use tokio_rustls::TlsConnector;
 pub use self::connection::{Address, InvalidAddress};
 use self::connection::{Dialer, Server};
 use super::{
-    Bounds, Content, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Said, Source, Value,
-    batches::{BatchSource, Batches, Wanted},
+    Bounds, CacheDirectives, Content, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Source,
+    Value,
+    batches::{BatchKey, BatchSource, Batches},
     bodies::{BodyBudget, UNBUDGETED_BYTES},
     tls::Tls,
 };
@@ -172,7 +173,7 @@ impl Redis {
     }
 
     /// Fetches in at most two round trips. The first returns short values and the lengths of the rest.
-    async fn fetch(&self, wanted: &[Wanted]) -> Result<Vec<KeyResult>, FetchFailed> {
+    async fn fetch(&self, wanted: &[BatchKey]) -> Result<Vec<KeyResult>, FetchFailed> {
         let mut answers = vec![Err(FailureClass::Refused.into()); wanted.len()];
         let share = (UNBUDGETED_BYTES / wanted.len().max(1) as u64).max(1);
         let asked = wanted.iter().enumerate().filter_map(|(place, wanted)| {
@@ -203,7 +204,7 @@ impl Redis {
         Ok(answers)
     }
 
-    fn name_of(&self, wanted: &Wanted) -> Option<Vec<u8>> {
+    fn name_of(&self, wanted: &BatchKey) -> Option<Vec<u8>> {
         let captures: Vec<&[u8]> = wanted.captures.iter().map(|part| &**part).collect();
         let filled = self
             .key
@@ -283,9 +284,9 @@ impl Redis {
                 body: Bytes::from(found.prefix),
                 content_type: String::new(),
             }),
-            said: Said {
+            said: CacheDirectives {
                 ends_in,
-                ..Said::default()
+                ..CacheDirectives::default()
             },
             validators: None,
         }
@@ -313,7 +314,7 @@ impl Redis {
 impl BatchSource for Redis {
     fn fetch_batch<'a>(
         &'a self,
-        wanted: &'a [Wanted],
+        wanted: &'a [BatchKey],
         _: &'a HeaderMap,
     ) -> BoxFuture<'a, Result<Vec<KeyResult>, FetchFailed>> {
         Box::pin(self.fetch(wanted))

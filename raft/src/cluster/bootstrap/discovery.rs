@@ -9,7 +9,7 @@ use holdfast_proto::peer::{HelloRequest, HelloResponse, IdentityRecord, NodeStat
 use super::DiscoveredNode;
 use crate::{
     cluster::local::LocalNode,
-    transport::{CallError, ask_stranger},
+    transport::{CallError, call_address},
 };
 
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_millis(700);
@@ -75,7 +75,7 @@ async fn ask(
     timeout: Duration,
 ) -> Result<HelloResponse, CallError> {
     let deadline = local.clock().deadline(timeout);
-    ask_stranger(address, &local.options().peer_links, &deadline, hello).await
+    call_address(address, &local.options().peer_links, &deadline, hello).await
 }
 
 /// Builds the request that describes this node.

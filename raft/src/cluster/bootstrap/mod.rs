@@ -31,7 +31,7 @@ use crate::{
         local::{LocalNode, Membership},
     },
     runtime::clock::Deadline,
-    transport::ask_stranger,
+    transport::call_address,
 };
 
 const HELLO_EVERY: Duration = Duration::from_millis(150);
@@ -174,7 +174,7 @@ impl Bootstrap {
         request: AcceptRequest,
     ) -> bool {
         let (links, to) = (&self.local.options().peer_links, address.to_string());
-        let Ok(answer) = ask_stranger(&to, links, deadline, request).await else {
+        let Ok(answer) = call_address(&to, links, deadline, request).await else {
             return false;
         };
         if !answer.accepted {
@@ -242,7 +242,7 @@ impl Bootstrap {
         };
         let deadline = self.local.clock().deadline(JOIN_TIMEOUT);
         let links = &self.local.options().peer_links;
-        let answer = ask_stranger(address, links, &deadline, request).await;
+        let answer = call_address(address, links, &deadline, request).await;
         answer.ok()?.result
     }
 

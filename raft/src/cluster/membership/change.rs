@@ -19,7 +19,7 @@ use super::{
 use crate::{
     cluster::{bootstrap::discovery, local::LocalNode},
     error::{ChangeError, WriteError},
-    replica::{Replica, Seen},
+    replica::{ReadRequirement, Replica},
     runtime::clock::Deadline,
     transport::{CallError, Peers},
 };
@@ -436,7 +436,7 @@ fn changed(id: u64) -> ChangeOutcome {
 async fn wait_for_read_index(first: &Replica) -> Result<(), ChangeError> {
     first
         .wait_until_seen(
-            &Seen::Everything,
+            &ReadRequirement::Everything,
             CHANGE_TIMEOUT,
             &first.deadline(CHANGE_TIMEOUT),
         )

@@ -170,7 +170,7 @@ impl HelloExchange {
             }
         }
         match answer.standing() {
-            Standing::Member => roster.was_judged_by(member.id, answer.session),
+            Standing::Member => roster.mark_verified_by(member.id, answer.session),
             Standing::Unspecified => {}
             standing => {
                 let reason = format!("{} (reports `{}`)", answer.standing_reason, member.name);

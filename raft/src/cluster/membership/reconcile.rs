@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     cluster::local::{LocalNode, OpenReplicas},
-    replica::{Replica, Seen},
+    replica::{ReadRequirement, Replica},
 };
 
 /// The timeout of one step.
@@ -95,7 +95,7 @@ pub(super) fn group_of(group: &Replica) -> GroupMembership {
 async fn reconcile(first: &Replica, group: &Replica) {
     // This node's replica of shard 0 may lag, and acting on a stale roster could undo a change.
     let deadline = first.deadline(RECONCILE_TIMEOUT);
-    let seen = first.wait_until_seen(&Seen::Everything, RECONCILE_TIMEOUT, &deadline);
+    let seen = first.wait_until_seen(&ReadRequirement::Everything, RECONCILE_TIMEOUT, &deadline);
     if seen.await.is_err() {
         return;
     }

@@ -21,7 +21,7 @@ use holdfast_proto::{
 use openraft::{ServerState, raft::VoteRequest, type_config::async_runtime::watch::WatchReceiver};
 use parking_lot::Mutex;
 
-use super::{Candidate, ElectionRole, ElectionTimer, timeouts::Pace};
+use super::{Candidate, ElectionRole, ElectionTimer, timeouts::RaftTimeouts};
 use crate::{
     consensus::{
         RaftHandle,
@@ -111,7 +111,7 @@ impl Campaign {
     // ---- campaigning ----
 
     /// Campaigns whenever the election timeout expires.
-    pub(crate) async fn stand_when_due(&self) {
+    pub(crate) async fn run_election_timer(&self) {
         let mut leader_counts_for = Duration::ZERO;
         loop {
             let looked_at = self.leader_clock.monotonic();
@@ -143,12 +143,12 @@ impl Campaign {
 
     /// Returns the cluster's timeouts, or longer ones if local measurements call for them: a
     /// cluster without a leader cannot update its timeouts.
-    fn own_pace(&self) -> Pace {
+    fn own_pace(&self) -> RaftTimeouts {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let voters = metrics.membership_config.voter_ids();
         let farthest = voters.map(|id| self.peers.round_trip(id)).max();
-        let own = Pace::new(self.peers.sync_time(), farthest.unwrap_or_default());
+        let own = RaftTimeouts::new(self.peers.sync_time(), farthest.unwrap_or_default());
         self.leader_clock.pace().max(own)
     }
 
@@ -175,7 +175,7 @@ impl Campaign {
     }
 
     /// Runs a pre-vote, and starts an election if it succeeds. Fails if the replica has stopped.
-    async fn campaign(&self, pace: Pace) -> Result<(), ()> {
+    async fn campaign(&self, pace: RaftTimeouts) -> Result<(), ()> {
         let me = Candidate {
             last_log_id: self.log.last_id(),
             id: self.peers.identity().node_id,
@@ -212,7 +212,12 @@ impl Campaign {
 
     /// Returns whether a quorum grants the pre-vote, and the newest vote that a refusing voter has
     /// cast in the requested term or later.
-    async fn pre_vote(&self, me: Candidate, voters: &Voters, pace: Pace) -> (bool, Option<Vote>) {
+    async fn pre_vote(
+        &self,
+        me: Candidate,
+        voters: &Voters,
+        pace: RaftTimeouts,
+    ) -> (bool, Option<Vote>) {
         let term = self.raft.metrics().borrow_watched().current_term + 1;
         let vote = Vote {
             leader_id: LeaderId {
@@ -263,7 +268,7 @@ impl Campaign {
         voter: u64,
         address: &str,
         request: PreVoteRequest,
-        pace: Pace,
+        pace: RaftTimeouts,
     ) -> Option<(u64, PreVoteResponse)> {
         let header = self.peers.header(voter, self.shard);
         let deadline = self.leader_clock.deadline(pace.pre_vote_timeout());
@@ -300,7 +305,7 @@ impl Campaign {
     /// Adopts a newer vote, as openraft does when it loses an election, so that the next pre-vote
     /// is for an unused term.
     async fn adopt(&self, vote: Vote) -> Result<(), ()> {
-        let request = voting_past_leases(vote, self.log.last_id());
+        let request = vote_request_bypassing_lease(vote, self.log.last_id());
         self.raft.vote(request).await.map(|_| ()).map_err(|_| ())
     }
 
@@ -358,7 +363,7 @@ impl Campaign {
 
 /// Builds a vote request that bypasses openraft's lease, which is far longer than ours. The caller
 /// has already checked ours.
-pub(crate) fn voting_past_leases(vote: Vote, last: Option<LogId>) -> VoteRequest<Types> {
+pub(crate) fn vote_request_bypassing_lease(vote: Vote, last: Option<LogId>) -> VoteRequest<Types> {
     let mut request = VoteRequest::new(vote, last);
     request.leadership_transfer = true;
     request

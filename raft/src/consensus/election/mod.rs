@@ -15,7 +15,7 @@ pub(crate) mod timeouts;
 
 use std::time::Duration;
 
-use self::timeouts::Pace;
+use self::timeouts::RaftTimeouts;
 use super::types::LogId;
 
 /// The maximum number of times that the wait for an election doubles.
@@ -69,7 +69,7 @@ impl ElectionTimer {
         &mut self,
         now: Duration,
         situation: ElectionRole,
-        pace: Pace,
+        pace: RaftTimeouts,
         jitter: f64,
     ) -> bool {
         let from = match situation {
@@ -94,7 +94,7 @@ impl ElectionTimer {
 
     /// Extends the timer once after a process pause. The leader may not have been silent: its
     /// messages may be waiting, or it may have been paused too.
-    pub(crate) fn on_pause(&mut self, now: Duration, pace: Pace, jitter: f64) {
+    pub(crate) fn on_pause(&mut self, now: Duration, pace: RaftTimeouts, jitter: f64) {
         if !std::mem::replace(&mut self.has_waited_anew, true) {
             self.next = Some(now + pace.heartbeat() + pace.election(jitter));
         }
@@ -102,7 +102,12 @@ impl ElectionTimer {
 
     /// Promises this voter to `candidate` for one election. Returns false if it is already promised
     /// to another.
-    pub(crate) fn promise(&mut self, now: Duration, candidate: Candidate, pace: Pace) -> bool {
+    pub(crate) fn promise(
+        &mut self,
+        now: Duration,
+        candidate: Candidate,
+        pace: RaftTimeouts,
+    ) -> bool {
         let is_kept =
             |kept: &VotePromise| kept.candidate.id != candidate.id && !kept.gives_way_to(candidate);
         if self.promised(now).as_ref().is_some_and(is_kept) {
@@ -113,7 +118,7 @@ impl ElectionTimer {
     }
 
     /// Starts a pre-vote, during which this replica is promised to itself.
-    pub(crate) fn start_pre_vote(&mut self, now: Duration, me: Candidate, pace: Pace) {
+    pub(crate) fn start_pre_vote(&mut self, now: Duration, me: Candidate, pace: RaftTimeouts) {
         self.promised = Some(VotePromise {
             candidate: me,
             until: now + pace.pre_vote_timeout() * 2,
@@ -127,7 +132,7 @@ impl ElectionTimer {
     }
 
     /// Records a failed pre-vote.
-    pub(crate) fn on_refused(&mut self, now: Duration, pace: Pace, jitter: f64) {
+    pub(crate) fn on_refused(&mut self, now: Duration, pace: RaftTimeouts, jitter: f64) {
         if self.may_campaign() {
             self.promised = None;
         }
@@ -135,7 +140,13 @@ impl ElectionTimer {
     }
 
     /// Records the start of an election, and delays the next until this one has timed out.
-    pub(crate) fn start_election(&mut self, now: Duration, me: Candidate, pace: Pace, jitter: f64) {
+    pub(crate) fn start_election(
+        &mut self,
+        now: Duration,
+        me: Candidate,
+        pace: RaftTimeouts,
+        jitter: f64,
+    ) {
         let least = pace.vote_timeout();
         let patience = (least * 2u32.pow(self.lost.min(DOUBLINGS_MAX))).min(least.max(BACKOFF_MAX));
         self.lost = self.lost.saturating_add(1);
@@ -180,13 +191,13 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    fn slow() -> Pace {
-        Pace::new(at(400), Duration::ZERO)
+    fn slow() -> RaftTimeouts {
+        RaftTimeouts::new(at(400), Duration::ZERO)
     }
 
     #[test]
     fn a_replica_stands_only_after_its_leaders_lease_and_a_wait() {
-        let (mut election, pace) = (ElectionTimer::default(), Pace::default());
+        let (mut election, pace) = (ElectionTimer::default(), RaftTimeouts::default());
         let follows = |until| ElectionRole::Follows { until: at(until) };
         let mut due = |now, situation| election.is_due(at(now), situation, pace, 0.5);
         assert!(!due(0, follows(300)));
@@ -201,7 +212,7 @@ mod tests {
 
     #[test]
     fn who_may_not_stand_or_leads_never_does() {
-        let (mut election, pace) = (ElectionTimer::default(), Pace::default());
+        let (mut election, pace) = (ElectionTimer::default(), RaftTimeouts::default());
         for situation in [ElectionRole::Bystander, ElectionRole::Leads] {
             assert!(!election.is_due(at(0), situation, pace, 0.0));
             assert!(!election.is_due(at(100_000), situation, pace, 0.0));
@@ -212,7 +223,7 @@ mod tests {
 
     #[test]
     fn who_was_away_waits_once_more_for_its_leader() {
-        let (mut election, pace) = (ElectionTimer::default(), Pace::default());
+        let (mut election, pace) = (ElectionTimer::default(), RaftTimeouts::default());
         let until = at(300);
         let follows = ElectionRole::Follows { until };
         assert!(!election.is_due(at(100), follows, pace, 0.0));
@@ -250,7 +261,7 @@ mod tests {
 
     #[test]
     fn a_candidate_waits_twice_as_long_after_each_lost_election() {
-        let (mut election, pace) = (ElectionTimer::default(), Pace::default());
+        let (mut election, pace) = (ElectionTimer::default(), RaftTimeouts::default());
         let mut now = at(0);
         let mut waits = Vec::new();
         for _ in 0..6 {

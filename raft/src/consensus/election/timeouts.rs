@@ -32,19 +32,19 @@ const SHRINK_AFTER: Duration = Duration::from_secs(30);
 
 /// The measurements from which all Raft timeouts derive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Pace {
+pub struct RaftTimeouts {
     pub sync: Duration,
     pub round_trip: Duration,
 }
 
-impl std::fmt::Display for Pace {
+impl std::fmt::Display for RaftTimeouts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (sync, round_trip) = (self.sync.as_millis(), self.round_trip.as_millis());
         write!(f, "disk sync {sync} ms, round trip {round_trip} ms")
     }
 }
 
-impl Pace {
+impl RaftTimeouts {
     pub fn new(sync: Duration, round_trip: Duration) -> Self {
         Self {
             sync: sync.min(SYNC_MAX),
@@ -104,12 +104,12 @@ impl Pace {
     }
 
     /// Returns `least` plus an allowance for a response that waits for a disk.
-    pub(crate) fn answer_timeout(self, least: Duration) -> Duration {
+    pub(crate) fn response_timeout(self, least: Duration) -> Duration {
         least + self.sync * 4 + self.round_trip * 4
     }
 }
 
-impl From<SetPace> for Pace {
+impl From<SetPace> for RaftTimeouts {
     fn from(set: SetPace) -> Self {
         Self::new(
             Duration::from_millis(set.sync_ms.into()),
@@ -118,8 +118,8 @@ impl From<SetPace> for Pace {
     }
 }
 
-impl From<Pace> for SetPace {
-    fn from(pace: Pace) -> Self {
+impl From<RaftTimeouts> for SetPace {
+    fn from(pace: RaftTimeouts) -> Self {
         Self {
             sync_ms: millis(pace.sync),
             round_trip_ms: millis(pace.round_trip),
@@ -129,13 +129,13 @@ impl From<Pace> for SetPace {
 
 /// The timeouts that all replicas of a node share. Shard 0 sets them.
 #[derive(Debug, Default)]
-pub(crate) struct SharedPace {
+pub(crate) struct SharedTimeouts {
     sync_ms: AtomicU32,
     round_trip_ms: AtomicU32,
 }
 
-impl SharedPace {
-    pub(crate) fn get(&self) -> Pace {
+impl SharedTimeouts {
+    pub(crate) fn get(&self) -> RaftTimeouts {
         SetPace {
             sync_ms: self.sync_ms.load(Ordering::Relaxed),
             round_trip_ms: self.round_trip_ms.load(Ordering::Relaxed),
@@ -143,7 +143,7 @@ impl SharedPace {
         .into()
     }
 
-    pub(crate) fn set(&self, pace: Pace) {
+    pub(crate) fn set(&self, pace: RaftTimeouts) {
         let SetPace {
             sync_ms,
             round_trip_ms,
@@ -156,14 +156,19 @@ impl SharedPace {
 /// Decides when measurements call for new timeouts. They grow at once and shrink only after a long
 /// period of low measurements, so they do not oscillate.
 #[derive(Debug, Default)]
-pub(crate) struct Governor {
+pub(crate) struct TimeoutTuner {
     sync_less_since: Option<Duration>,
     round_trip_less_since: Option<Duration>,
 }
 
-impl Governor {
+impl TimeoutTuner {
     /// Returns the timeouts to propose, if they should change.
-    pub(crate) fn adjust(&mut self, now: Duration, pace: Pace, measured: Pace) -> Option<Pace> {
+    pub(crate) fn adjust(
+        &mut self,
+        now: Duration,
+        pace: RaftTimeouts,
+        measured: RaftTimeouts,
+    ) -> Option<RaftTimeouts> {
         let sync = if measured.sync < SYNC_NOISE {
             Duration::ZERO
         } else {
@@ -174,7 +179,7 @@ impl Governor {
         } else {
             measured.round_trip
         };
-        let next = Pace::new(
+        let next = RaftTimeouts::new(
             adjusted(now, pace.sync, sync, &mut self.sync_less_since),
             adjusted(
                 now,
@@ -223,8 +228,8 @@ fn millis(duration: Duration) -> u32 {
 mod tests {
     use super::*;
 
-    fn pace(sync_ms: u64, round_trip_ms: u64) -> Pace {
-        Pace::new(
+    fn pace(sync_ms: u64, round_trip_ms: u64) -> RaftTimeouts {
+        RaftTimeouts::new(
             Duration::from_millis(sync_ms),
             Duration::from_millis(round_trip_ms),
         )
@@ -275,7 +280,7 @@ mod tests {
 
     #[test]
     fn the_pace_slows_at_once_and_quickens_late() {
-        let mut governor = Governor::default();
+        let mut governor = TimeoutTuner::default();
         let at = Duration::from_secs;
         assert_eq!(governor.adjust(at(1), pace(0, 0), pace(19, 40)), None);
         let slower = governor.adjust(at(2), pace(0, 0), pace(150, 80));

@@ -23,7 +23,7 @@ use self::{
     replica_time::ReplicaTime,
 };
 use super::{
-    election::timeouts::{Pace, SharedPace},
+    election::timeouts::{RaftTimeouts, SharedTimeouts},
     quorum::Quorum,
     rcu::Rcu,
 };
@@ -60,7 +60,7 @@ pub(crate) struct LeaderContact {
 impl LeaderContact {
     /// Returns until when this replica refuses other candidates. A leader that has long been
     /// without a quorum stops blocking them, even if its messages arrive here.
-    fn until(&self, pace: Pace) -> Duration {
+    fn until(&self, pace: RaftTimeouts) -> Duration {
         let kept_by = self.quorum_at.unwrap_or(self.first_at).max(self.first_at);
         (self.at + pace.lease()).min(kept_by + pace.abandoned_after())
     }
@@ -72,7 +72,7 @@ pub(crate) struct LeaderClock {
     clock: Clock,
     state: Arc<State>,
     peers: Arc<Peers>,
-    pace: Arc<SharedPace>,
+    pace: Arc<SharedTimeouts>,
     lease: Lease,
     heard: Mutex<Option<LeaderContact>>,
     time: Rcu<ReplicaTime>,
@@ -88,7 +88,7 @@ impl LeaderClock {
         clock: Clock,
         state: Arc<State>,
         peers: Arc<Peers>,
-        pace: Arc<SharedPace>,
+        pace: Arc<SharedTimeouts>,
     ) -> Self {
         let time = ReplicaTime::new(state.applied().log_time, clock.monotonic());
         Self {
@@ -149,7 +149,7 @@ impl LeaderClock {
 
     // ---- timeouts ----
 
-    pub(crate) fn pace(&self) -> Pace {
+    pub(crate) fn pace(&self) -> RaftTimeouts {
         self.pace.get()
     }
 
@@ -239,7 +239,7 @@ impl LeaderClock {
     }
 
     /// Discards the lag proofs, after the state was replaced by one that may be older.
-    pub(crate) fn begin_anew(&self) {
+    pub(crate) fn reset_lag(&self) {
         self.lag.forget();
     }
 

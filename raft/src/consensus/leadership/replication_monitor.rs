@@ -8,7 +8,7 @@ use std::{collections::HashMap, time::Duration};
 
 use parking_lot::Mutex;
 
-use crate::consensus::{election::timeouts::Pace, quorum::Quorum};
+use crate::consensus::{election::timeouts::RaftTimeouts, quorum::Quorum};
 
 /// Long enough to detect a dead connection, replace it, and see the new one carry data.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,7 +53,12 @@ impl ReplicationMonitor {
     }
 
     /// Takes a sample, and returns whether replication is stalled.
-    pub(crate) fn observe(&self, sample: &ReplicationSample, now: Duration, pace: Pace) -> bool {
+    pub(crate) fn observe(
+        &self,
+        sample: &ReplicationSample,
+        now: Duration,
+        pace: RaftTimeouts,
+    ) -> bool {
         let mut observed = self.0.lock();
         // Time in a partition does not count: the lease covers that.
         if observed.term != sample.term || !sample.is_connected && observed.stalled_at.is_none() {
@@ -71,7 +76,7 @@ impl ReplicationMonitor {
         }
         let progress_of = |voter| Some(observed.followers.get(&voter)?.at);
         let progress_at = sample.quorum.latest(progress_of).unwrap_or(now);
-        let is_stalled = now > progress_at + pace.answer_timeout(STALL_TIMEOUT);
+        let is_stalled = now > progress_at + pace.response_timeout(STALL_TIMEOUT);
         observed.stalled_at = is_stalled.then_some(now);
         is_stalled
     }
@@ -114,7 +119,11 @@ mod tests {
     }
 
     fn stalls(monitor: &ReplicationMonitor, sample: ReplicationSample, second: u64) -> bool {
-        monitor.observe(&sample, Duration::from_secs(second), Pace::default())
+        monitor.observe(
+            &sample,
+            Duration::from_secs(second),
+            RaftTimeouts::default(),
+        )
     }
 
     #[test]

@@ -215,8 +215,8 @@ impl SharedLog {
     }
 
     /// Makes the record of synced positions durable. Blocks, so keep it off the async threads.
-    pub(crate) fn keep_note(&self) -> io::Result<()> {
-        self.inner.store()?.keep_note()
+    pub(crate) fn sync_positions(&self) -> io::Result<()> {
+        self.inner.store()?.sync_positions()
     }
 
     pub(crate) fn disk_bytes(&self) -> io::Result<u64> {

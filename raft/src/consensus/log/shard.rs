@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::{LogKept, PURGE_SHARE, ShardLog, stored_entry, thread::Write};
 use crate::{
     consensus::types::{Entry, LogId, entry_bytes, log_id_from},
-    storage::Lost,
+    storage::LostWrites,
 };
 
 impl ShardLog {
@@ -50,7 +50,7 @@ impl ShardLog {
     }
 
     /// Serializes purges, which would otherwise overwrite each other's retention bound.
-    pub(crate) async fn purge_alone(&self) -> tokio::sync::MutexGuard<'_, ()> {
+    pub(crate) async fn lock_purge(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.purging.lock().await
     }
 
@@ -108,20 +108,20 @@ impl ShardLog {
     }
 
     /// Returns the acknowledged entries that this log has lost. The loss is reported across
-    /// restarts until [`ShardLog::made_good`]. It does not include the vote, which was restored.
+    /// restarts until [`ShardLog::clear_lost`]. It does not include the vote, which was restored.
     ///
     /// Until then the replica must neither vote nor campaign: a leader elected with its vote may
     /// lack entries that its acknowledgement committed. The loss is repaired once the replica has
     /// applied a read index obtained after this start. That leader was elected without this
     /// replica, or before the loss, and so has every committed entry.
-    pub(crate) fn lost_acknowledged(&self) -> io::Result<Option<Lost>> {
+    pub(crate) fn lost_acknowledged(&self) -> io::Result<Option<LostWrites>> {
         Ok(self.log.inner.store()?.lost(self.shard))
     }
 
     /// Clears the loss that [`ShardLog::lost_acknowledged`] reports.
-    pub(crate) async fn made_good(&self) -> io::Result<()> {
+    pub(crate) async fn clear_lost(&self) -> io::Result<()> {
         let (store, shard) = (self.log.inner.store()?, self.shard);
-        crate::runtime::task::blocking(move || store.made_good(shard))
+        crate::runtime::task::blocking(move || store.clear_lost(shard))
             .await
             .map_err(io::Error::other)?
     }

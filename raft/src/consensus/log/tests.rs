@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::*;
 use crate::{
     consensus::types::{CommittedLeaderId, Payload, entry_bytes, log_id_to},
-    storage::{LogBatch, Lost, Stores},
+    storage::{LogBatch, LostWrites, Stores},
 };
 
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -68,16 +68,16 @@ impl LogStore for Counting {
         self.store.mark(shard, mark)
     }
 
-    fn lost(&self, shard: ShardId) -> Option<Lost> {
+    fn lost(&self, shard: ShardId) -> Option<LostWrites> {
         self.store.lost(shard)
     }
 
-    fn made_good(&self, shard: ShardId) -> io::Result<()> {
-        self.store.made_good(shard)
+    fn clear_lost(&self, shard: ShardId) -> io::Result<()> {
+        self.store.clear_lost(shard)
     }
 
-    fn keep_note(&self) -> io::Result<()> {
-        self.store.keep_note()
+    fn sync_positions(&self) -> io::Result<()> {
+        self.store.sync_positions()
     }
 
     fn disk_bytes(&self) -> io::Result<u64> {

@@ -49,13 +49,13 @@ use crate::{
     consensus::{
         leadership::{LeaderClock, replication_monitor::ReplicationMonitor},
         log::pins::LogPins,
-        majority_hash::Agreed,
+        majority_hash::MajorityHash,
         state_machine::SnapshotData,
         types::{Types, Vote, entry_to, log_id_from, log_id_to, vote_from, vote_to},
     },
     state::State,
     transport::{
-        CallError, Peers, Purpose,
+        CallError, ChannelPurpose, Peers,
         call::MemberRpc,
         pacing::{PeerChannel, Upload},
         packed,
@@ -95,7 +95,7 @@ pub(crate) struct Network {
     pub(crate) leader_clock: Arc<LeaderClock>,
     pub(crate) pins: LogPins,
     pub(crate) monitor: Arc<ReplicationMonitor>,
-    pub(crate) agreed: Arc<Agreed>,
+    pub(crate) agreed: Arc<MajorityHash>,
     pub(crate) refuses_values: Arc<AtomicBool>,
 }
 
@@ -126,21 +126,21 @@ impl RaftNetworkFactory<Types> for Network {
             network: self.clone(),
             target,
             address: member.peer_address.clone(),
-            purpose: Purpose::Append,
+            purpose: ChannelPurpose::Append,
             heartbeats: Arc::new(Semaphore::new(HEARTBEATS_MAX)),
         }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, member: &Member) -> PeerClient {
         PeerClient {
-            purpose: Purpose::Control,
+            purpose: ChannelPurpose::Control,
             ..self.new_client(target, member).await
         }
     }
 
     async fn new_snapshot_client(&mut self, target: u64, member: &Member) -> PeerClient {
         PeerClient {
-            purpose: Purpose::Bulk,
+            purpose: ChannelPurpose::Bulk,
             ..self.new_client(target, member).await
         }
     }
@@ -150,7 +150,7 @@ pub(crate) struct PeerClient {
     network: Network,
     target: u64,
     address: String,
-    purpose: Purpose,
+    purpose: ChannelPurpose,
     /// Limits the heartbeats in flight.
     heartbeats: Arc<Semaphore>,
 }
@@ -184,7 +184,7 @@ impl PeerClient {
 
     fn client(
         &self,
-        purpose: Purpose,
+        purpose: ChannelPurpose,
     ) -> wire::replica_service_client::ReplicaServiceClient<PeerChannel> {
         self.network.peers.replica_client(&self.address(), purpose)
     }
@@ -212,7 +212,7 @@ impl PeerClient {
         self.network
             .leader_clock
             .pace()
-            .answer_timeout(CALL_TIMEOUT)
+            .response_timeout(CALL_TIMEOUT)
     }
 
     /// Sends one append as a unary call. It runs in its own task, because openraft drops the call
@@ -318,7 +318,7 @@ impl PeerClient {
         let sent = snapshots
             .send(
                 state,
-                self.client(Purpose::Bulk),
+                self.client(ChannelPurpose::Bulk),
                 Some(self.network.header(self.target, None)),
                 vote,
                 install_timeout,
@@ -369,9 +369,9 @@ impl RaftNetworkV2<Types> for PeerClient {
             self.open()?;
             // openraft's heartbeat worker sends one request per stream and waits for it, so return
             // by the time the next heartbeat is due.
-            if self.purpose == Purpose::Control {
+            if self.purpose == ChannelPurpose::Control {
                 let pace = self.network.leader_clock.pace();
-                let answer = self.append(&first, pace.answer_timeout(HEARTBEAT_TIMEOUT));
+                let answer = self.append(&first, pace.response_timeout(HEARTBEAT_TIMEOUT));
                 let late = |_| RPCError::Network(NetworkError::from_string("the response is late"));
                 let answer = tokio::time::timeout(pace.heartbeat(), answer)
                     .await
@@ -486,7 +486,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         const FIRST: Duration = Duration::from_millis(20);
         const LAST: Duration = Duration::from_millis(500);
         const LAST_SNAPSHOT: Duration = Duration::from_secs(2);
-        let longest = if self.purpose == Purpose::Bulk {
+        let longest = if self.purpose == ChannelPurpose::Bulk {
             LAST_SNAPSHOT
         } else {
             LAST
@@ -577,7 +577,7 @@ impl PeerClient {
                     .network
                     .leader_clock
                     .pace()
-                    .answer_timeout(STREAM_STALLED)
+                    .response_timeout(STREAM_STALLED)
             {
                 return Err(RPCError::Network(NetworkError::from_string(
                     "the peer does not respond to appends",

@@ -48,7 +48,7 @@ impl PeerClient {
                 leader_commit: None,
             };
             let response = self
-                .append(&empty, pace.answer_timeout(HEARTBEAT_TIMEOUT))
+                .append(&empty, pace.response_timeout(HEARTBEAT_TIMEOUT))
                 .await?;
             Rpc::Ok((length, response.into_stream_result(last, last)))
         });

@@ -390,7 +390,10 @@ async fn votes_never_wait_behind_appends() {
     let _ = client
         .transfer_leader(TransferLeaderRequest::new(vote(), 2, None), option)
         .await;
-    assert_eq!(pair.network.peers.open_channels(), [Purpose::Control]);
+    assert_eq!(
+        pair.network.peers.open_channels(),
+        [ChannelPurpose::Control]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -21,7 +21,10 @@ use openraft::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use self::{
-    queue::{Caller, Commands, MANY_COMMANDS, Outcomes, Pending, Taken, tell_all, tell_each},
+    queue::{
+        Caller, CommandQueue, MANY_COMMANDS, Outcomes, PendingProposal, ProposalBatch, fail_all,
+        respond_each,
+    },
     spans::{EntrySpans, SpanHandle},
 };
 use super::{RaftHandle, leadership::LeaderClock, types, types::Types};
@@ -40,11 +43,11 @@ const WINDOW_BYTES: usize = 16 << 20;
 const WINDOW: u32 = 1 << 12;
 
 #[derive(Clone)]
-pub(crate) struct Proposer(Commands);
+pub(crate) struct Proposer(CommandQueue);
 
 impl Proposer {
     pub(crate) fn start(tasks: &Tasks, raft: RaftHandle, leader_clock: Arc<LeaderClock>) -> Self {
-        let (commands, waiting) = Commands::new();
+        let (commands, waiting) = CommandQueue::new();
         let answering = tasks.clone();
         let run = propose_all(raft, leader_clock, waiting, answering);
         tasks.essential("proposer", run);
@@ -66,7 +69,7 @@ impl Proposer {
 async fn propose_all(
     raft: RaftHandle,
     leader_clock: Arc<LeaderClock>,
-    mut waiting: mpsc::Receiver<Pending>,
+    mut waiting: mpsc::Receiver<PendingProposal>,
     answering: Tasks,
 ) {
     let window = Arc::new(Semaphore::new(WINDOW as usize));
@@ -84,7 +87,7 @@ async fn propose_all(
         let Ok(mut taken) = window.clone().acquire_many_owned(share).await else {
             return;
         };
-        let entry = Taken::all(first, &mut waiting);
+        let entry = ProposalBatch::all(first, &mut waiting);
         held_back = entry.next;
         if let Some(more) = share_of_bytes(entry.bytes).checked_sub(share) {
             let Ok(more) = window.clone().acquire_many_owned(more).await else {
@@ -124,7 +127,7 @@ async fn propose(
     answering: &Tasks,
 ) {
     if !may_propose(raft, leader_clock, &commands) {
-        tell_all(callers, &WriteError::NoQuorum);
+        fail_all(callers, &WriteError::NoQuorum);
         return;
     }
     let entry = LogEntry {
@@ -141,7 +144,7 @@ async fn propose(
     let proposed = raft.client_write_ff(commands, Some(responder)).await;
     // openraft's core never received it.
     if proposed.is_err() {
-        tell_all(callers, &WriteError::Stopped);
+        fail_all(callers, &WriteError::Stopped);
         return;
     }
     let answer = async move {
@@ -151,16 +154,16 @@ async fn propose(
             Ok(Ok(response)) => {
                 // Entries that arrived as part of a replacement state have no outcomes.
                 let unknown = || WriteError::Unknown("this replica's state was replaced".into());
-                tell_each(callers, response.data.0.into_iter().map(Ok), unknown);
+                respond_each(callers, response.data.0.into_iter().map(Ok), unknown);
             }
-            Ok(Err(ClientWriteError::ForwardToLeader(forward))) => tell_all(
+            Ok(Err(ClientWriteError::ForwardToLeader(forward))) => fail_all(
                 callers,
                 &WriteError::NotLeader {
                     leader: leader_of(&forward),
                 },
             ),
-            Ok(Err(other)) => tell_all(callers, &WriteError::Unknown(other.to_string())),
-            Err(_) => tell_all(
+            Ok(Err(other)) => fail_all(callers, &WriteError::Unknown(other.to_string())),
+            Err(_) => fail_all(
                 callers,
                 &WriteError::Unknown("this replica has stopped".into()),
             ),

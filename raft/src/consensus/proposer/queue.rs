@@ -29,14 +29,14 @@ type CommandSlot = Arc<Mutex<Vec<Command>>>;
 pub type Outcomes = Vec<Result<Outcome, WriteError>>;
 
 #[derive(Clone)]
-pub(crate) struct Commands {
-    queue: mpsc::Sender<Pending>,
+pub(crate) struct CommandQueue {
+    queue: mpsc::Sender<PendingProposal>,
     /// One permit per queued command.
     room: Arc<Semaphore>,
 }
 
 /// One caller's queued commands, which stay together.
-pub(crate) struct Pending {
+pub(crate) struct PendingProposal {
     slot: CommandSlot,
     caller: Caller,
     room: OwnedSemaphorePermit,
@@ -52,18 +52,18 @@ pub(crate) struct Caller {
 }
 
 /// The commands for one log entry or forwarded message.
-pub(crate) struct Taken {
+pub(crate) struct ProposalBatch {
     pub(crate) commands: Vec<Command>,
     pub(crate) callers: Vec<Caller>,
     pub(crate) bytes: usize,
     /// The longest timeout among the callers.
     pub(crate) timeout: Duration,
     /// The first proposal that did not fit.
-    pub(crate) next: Option<Pending>,
+    pub(crate) next: Option<PendingProposal>,
 }
 
-impl Commands {
-    pub(crate) fn new() -> (Self, mpsc::Receiver<Pending>) {
+impl CommandQueue {
+    pub(crate) fn new() -> (Self, mpsc::Receiver<PendingProposal>) {
         let (queue, commands) = mpsc::channel(QUEUE);
         let room = Arc::new(Semaphore::new(QUEUE));
         (Self { queue, room }, commands)
@@ -84,7 +84,7 @@ impl Commands {
         };
         let slot = Arc::new(Mutex::new(commands));
         let (done, outcomes) = oneshot::channel();
-        let pending = Pending {
+        let pending = PendingProposal {
             slot: slot.clone(),
             caller: Caller {
                 done,
@@ -112,9 +112,12 @@ impl Commands {
     }
 }
 
-impl Taken {
+impl ProposalBatch {
     /// Takes queued commands up to the limits of an entry. Empty if all were withdrawn.
-    pub(crate) fn all(first: Pending, waiting: &mut mpsc::Receiver<Pending>) -> Self {
+    pub(crate) fn all(
+        first: PendingProposal,
+        waiting: &mut mpsc::Receiver<PendingProposal>,
+    ) -> Self {
         let mut taken = Self {
             commands: Vec::new(),
             callers: Vec::new(),
@@ -124,7 +127,7 @@ impl Taken {
         };
         let mut next = Some(first);
         while let Some(pending) = next.take() {
-            let Pending { slot, caller, room } = pending;
+            let PendingProposal { slot, caller, room } = pending;
             let mut commands = slot.lock();
             let size: usize = commands.iter().map(Command::encoded_len).sum();
             let count = taken.commands.len();
@@ -132,7 +135,7 @@ impl Taken {
                 taken.bytes + size > ENTRY_BYTES_MAX || count + commands.len() > ENTRY_COMMANDS_MAX;
             if count > 0 && is_full {
                 drop(commands);
-                taken.next = Some(Pending { slot, caller, room });
+                taken.next = Some(PendingProposal { slot, caller, room });
                 break;
             }
             if !commands.is_empty() {
@@ -152,7 +155,7 @@ impl Taken {
 }
 
 /// Sends each caller its outcomes. `missing` supplies the error for commands without one.
-pub(crate) fn tell_each(
+pub(crate) fn respond_each(
     callers: Vec<Caller>,
     mut outcomes: impl Iterator<Item = Result<Outcome, WriteError>>,
     missing: impl Fn() -> WriteError,
@@ -165,8 +168,8 @@ pub(crate) fn tell_each(
     }
 }
 
-pub(crate) fn tell_all(callers: Vec<Caller>, error: &WriteError) {
-    tell_each(callers, std::iter::empty(), || error.clone());
+pub(crate) fn fail_all(callers: Vec<Caller>, error: &WriteError) {
+    respond_each(callers, std::iter::empty(), || error.clone());
 }
 
 #[cfg(test)]
@@ -177,7 +180,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_sets_out_together_waits_as_long_as_its_most_patient_caller() {
-        let (commands, mut waiting) = Commands::new();
+        let (commands, mut waiting) = CommandQueue::new();
         let one = || vec![Command::default()];
         let wait = |seconds| commands.outcomes_of(one(), Duration::from_secs(seconds));
         let mut callers = [1, 3, 2].map(|seconds| Box::pin(wait(seconds)));
@@ -185,14 +188,14 @@ mod tests {
             assert!(caller.now_or_never().is_none());
         }
         let first = waiting.recv().await.unwrap();
-        let taken = Taken::all(first, &mut waiting);
+        let taken = ProposalBatch::all(first, &mut waiting);
         assert_eq!(taken.commands.len(), 3);
         assert_eq!(taken.timeout, Duration::from_secs(3));
     }
 
     #[tokio::test]
     async fn each_caller_has_the_outcomes_of_his_own_commands() {
-        let (commands, mut waiting) = Commands::new();
+        let (commands, mut waiting) = CommandQueue::new();
         let patience = Duration::from_secs(60);
         let ask = |count| commands.outcomes_of(vec![Command::default(); count], patience);
         let mut callers = [2, 1, ENTRY_COMMANDS_MAX].map(|count| Box::pin(ask(count)));
@@ -203,13 +206,13 @@ mod tests {
         let too_many = commands.outcomes_of(vec![Command::default(); QUEUE], patience);
         assert_eq!(too_many.await[0], Err(WriteError::Overloaded));
         let first = waiting.recv().await.unwrap();
-        let taken = Taken::all(first, &mut waiting);
+        let taken = ProposalBatch::all(first, &mut waiting);
         assert_eq!(taken.commands.len(), 3);
         assert!(taken.next.is_some(), "the third caller's do not fit");
         assert_eq!(commands.waiting(), ENTRY_COMMANDS_MAX);
 
         let told = [Ok(Outcome::default()), Err(WriteError::DiskFull)];
-        tell_each(taken.callers, told.into_iter(), || WriteError::Stopped);
+        respond_each(taken.callers, told.into_iter(), || WriteError::Stopped);
         let [two, one, _] = callers;
         assert!(matches!(two.await[..], [Ok(_), Err(WriteError::DiskFull)]));
         assert!(matches!(one.await[..], [Err(WriteError::Stopped)]));
@@ -217,12 +220,12 @@ mod tests {
 
     #[tokio::test]
     async fn what_was_not_taken_in_time_never_sets_out() {
-        let (commands, mut waiting) = Commands::new();
+        let (commands, mut waiting) = CommandQueue::new();
         let outcomes = commands.outcomes_of(vec![Command::default(); 2], Duration::from_millis(1));
         let not_taken = [WriteError::DeadlineBefore, WriteError::DeadlineBefore];
         let outcomes = outcomes.await.into_iter().map(Result::unwrap_err);
         assert!(outcomes.eq(not_taken));
         let first = waiting.recv().await.unwrap();
-        assert!(Taken::all(first, &mut waiting).commands.is_empty());
+        assert!(ProposalBatch::all(first, &mut waiting).commands.is_empty());
     }
 }

@@ -47,7 +47,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a ReadIndex round failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Unproven {
+pub(crate) enum ReadIndexError {
     #[error("the shard has no leader")]
     NoLeader,
     #[error("the leader cannot reach a quorum")]
@@ -64,7 +64,7 @@ pub(crate) struct LeaderProof {
 
 /// The acknowledgement that a voter includes in its own ReadIndex request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Word {
+pub(crate) struct VoterAck {
     pub(crate) voter: u64,
     /// The voter has voted in no later term.
     pub(crate) voted_in: u64,
@@ -81,7 +81,7 @@ pub(crate) struct RoundAcks {
 
 impl RoundAcks {
     /// Returns true if the acknowledgements, together with `word`, form a quorum.
-    pub(crate) fn is_quorum(&self, word: Option<Word>) -> bool {
+    pub(crate) fn is_quorum(&self, word: Option<VoterAck>) -> bool {
         match word.filter(|word| word.voted_in <= self.term && !self.by.contains(&word.voter)) {
             None => self.quorum.is_reached(&self.by),
             Some(word) => {
@@ -99,7 +99,7 @@ impl LeaderProof {
     }
 
     pub(crate) fn round_timeout(&self) -> Duration {
-        self.leader_clock.pace().answer_timeout(ROUND_TIMEOUT)
+        self.leader_clock.pace().response_timeout(ROUND_TIMEOUT)
     }
 
     /// Returns the index that must be applied before serving a read that arrived before this call.
@@ -107,16 +107,16 @@ impl LeaderProof {
     pub(crate) async fn prove(
         &self,
         is_enough: impl FnMut(&RoundAcks) -> bool,
-    ) -> Result<u64, Unproven> {
+    ) -> Result<u64, ReadIndexError> {
         tokio::time::timeout(self.round_timeout(), self.ask_voters(is_enough))
             .await
-            .unwrap_or(Err(Unproven::NoQuorum))
+            .unwrap_or(Err(ReadIndexError::NoQuorum))
     }
 
     /// Requests a read index from the leader, on a replica that does not lead.
-    pub(crate) async fn ask_leader(&self) -> Result<u64, Unproven> {
+    pub(crate) async fn ask_leader(&self) -> Result<u64, ReadIndexError> {
         let began = self.leader_clock.monotonic();
-        let heard = self.leader_clock.heard().ok_or(Unproven::NoLeader)?;
+        let heard = self.leader_clock.heard().ok_or(ReadIndexError::NoLeader)?;
         let request = ReadIndexRequest {
             header: None,
             voted_in: self.voted_in().await,
@@ -126,7 +126,7 @@ impl LeaderProof {
         let deadline = self.peers.clock().deadline(within);
         let sent_at = self.leader_clock.monotonic();
         let call = self.peers.call(header, &deadline, request);
-        let response = call.await.map_err(|_| Unproven::NoLeader)?;
+        let response = call.await.map_err(|_| ReadIndexError::NoLeader)?;
         let took = self.leader_clock.monotonic().saturating_sub(sent_at);
         self.peers
             .measured(heard.leader, took, response.header.as_ref());
@@ -136,7 +136,7 @@ impl LeaderProof {
                 self.leader_clock.catch_up_to(response.log_time_ms);
                 Ok(log_id.index)
             }
-            _ => Err(Unproven::NoQuorum),
+            _ => Err(ReadIndexError::NoQuorum),
         }
     }
 
@@ -156,14 +156,14 @@ impl LeaderProof {
     async fn ask_voters(
         &self,
         mut is_enough: impl FnMut(&RoundAcks) -> bool,
-    ) -> Result<u64, Unproven> {
+    ) -> Result<u64, ReadIndexError> {
         let began = self.leader_clock.monotonic();
         let me = self.peers.identity().node_id;
         // Read the vote before the read index: if this node leads a later term by then, a quorum
         // rejects the earlier vote.
         let vote = self.raft.metrics().borrow_watched().vote;
         if !vote.is_committed() || vote.leader_id.voted_for != me {
-            return Err(Unproven::NoLeader);
+            return Err(ReadIndexError::NoLeader);
         }
         // Within its lease openraft responds at once, so this only fetches the commit index.
         let option = LinearizerOption::new(None, true).with_wait_timeout(self.round_timeout());
@@ -171,11 +171,11 @@ impl LeaderProof {
             .raft
             .get_read_linearizer(option)
             .await
-            .map_err(|_| Unproven::NoQuorum)?;
+            .map_err(|_| ReadIndexError::NoQuorum)?;
 
         // After a restart, log time is the last stamp until the voters' clocks account for the downtime.
         if !self.leader_clock.synchronize() {
-            return Err(Unproven::NoQuorum);
+            return Err(ReadIndexError::NoQuorum);
         }
 
         // Read the voters after the read index: if other voters elected a leader before the read,
@@ -194,7 +194,7 @@ impl LeaderProof {
             .filter_map(|voter| Some(self.ask(voter, addresses.get(&voter)?, vote)))
             .collect();
         while !is_enough(&agreed) {
-            let answer = answers.next().await.ok_or(Unproven::NoQuorum)?;
+            let answer = answers.next().await.ok_or(ReadIndexError::NoQuorum)?;
             agreed.by.extend(answer);
         }
         // The requesters' own acknowledgements predate this round, so they do not count here.
@@ -246,8 +246,8 @@ mod tests {
         }
     }
 
-    fn word(voter: u64, voted_in: u64) -> Option<Word> {
-        Some(Word { voter, voted_in })
+    fn word(voter: u64, voted_in: u64) -> Option<VoterAck> {
+        Some(VoterAck { voter, voted_in })
     }
 
     #[test]

@@ -16,7 +16,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::sync::{mpsc, oneshot};
 
-use self::leader_proof::{LeaderProof, Unproven, Word};
+use self::leader_proof::{LeaderProof, ReadIndexError, VoterAck};
 use crate::runtime::task::Tasks;
 
 /// The maximum number of reads waiting for a round.
@@ -34,7 +34,7 @@ pub(crate) struct ReadRounds {
 
 struct PendingRead {
     origin: ReadOrigin,
-    done: oneshot::Sender<Result<u64, Unproven>>,
+    done: oneshot::Sender<Result<u64, ReadIndexError>>,
 }
 
 /// Where a read came from.
@@ -42,7 +42,7 @@ struct PendingRead {
 enum ReadOrigin {
     Local,
     /// A peer that considers this node the leader, possibly with its own acknowledgement.
-    Peer(Option<Word>),
+    Peer(Option<VoterAck>),
 }
 
 impl ReadRounds {
@@ -77,16 +77,19 @@ impl ReadRounds {
     }
 
     /// Joins a round for a local read. Returns `None` if the queue is full or the replica stops.
-    pub(crate) async fn join(&self) -> Option<Result<u64, Unproven>> {
+    pub(crate) async fn join(&self) -> Option<Result<u64, ReadIndexError>> {
         self.wait(ReadOrigin::Local).await
     }
 
     /// Joins a round for a peer. The request is not forwarded if this node does not lead.
-    pub(crate) async fn join_for_peer(&self, word: Option<Word>) -> Option<Result<u64, Unproven>> {
+    pub(crate) async fn join_for_peer(
+        &self,
+        word: Option<VoterAck>,
+    ) -> Option<Result<u64, ReadIndexError>> {
         self.wait(ReadOrigin::Peer(word)).await
     }
 
-    async fn wait(&self, origin: ReadOrigin) -> Option<Result<u64, Unproven>> {
+    async fn wait(&self, origin: ReadOrigin) -> Option<Result<u64, ReadIndexError>> {
         let (done, result) = oneshot::channel();
         self.queue.try_send(PendingRead { origin, done }).ok()?;
         result.await.ok()
@@ -107,7 +110,7 @@ async fn round(proof: &LeaderProof, mut waiting: Vec<PendingRead>) {
             .await
     } else {
         let by_peers = waiting.extract_if(.., |one| matches!(one.origin, ReadOrigin::Peer(_)));
-        by_peers.for_each(|one| one.tell(Err(Unproven::NoLeader)));
+        by_peers.for_each(|one| one.tell(Err(ReadIndexError::NoLeader)));
         if waiting.is_empty() {
             return;
         }
@@ -118,7 +121,7 @@ async fn round(proof: &LeaderProof, mut waiting: Vec<PendingRead>) {
 
 impl PendingRead {
     /// Sends the result, unless the caller has gone.
-    fn tell(self, result: Result<u64, Unproven>) {
+    fn tell(self, result: Result<u64, ReadIndexError>) {
         let _ = self.done.send(result);
     }
 }

@@ -94,7 +94,7 @@ pub(crate) struct Sender {
 
 /// A point-in-time copy of a state, as files.
 pub(crate) struct Checkpoint {
-    pub(crate) dir: Scratch,
+    pub(crate) dir: ScratchDir,
     pub(crate) applied: AppliedRecord,
     /// The checksums are not filled in.
     pub(crate) files: Vec<SnapshotFile>,
@@ -102,15 +102,15 @@ pub(crate) struct Checkpoint {
 
 /// A directory that is removed on drop. Move it into any blocking task that writes to it: the task
 /// continues when its caller is cancelled, and would otherwise leave files behind.
-pub(crate) struct Scratch(PathBuf);
+pub(crate) struct ScratchDir(PathBuf);
 
-impl Scratch {
+impl ScratchDir {
     pub(crate) fn path(&self) -> &Path {
         &self.0
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         let dir = std::mem::take(&mut self.0);
         // This may delete gigabytes, so keep it off the async threads.
@@ -158,8 +158,8 @@ impl Sender {
         })
     }
 
-    fn scratch(&self, what: &str) -> Scratch {
-        Scratch(self.scratch.join(format!(
+    fn scratch(&self, what: &str) -> ScratchDir {
+        ScratchDir(self.scratch.join(format!(
             "{what}-{}",
             self.serial.fetch_add(1, Ordering::Relaxed)
         )))
@@ -282,7 +282,7 @@ impl Sender {
     }
 
     /// Creates a checkpoint of the state for a local install.
-    pub(crate) async fn copy(&self, state: Arc<State>) -> io::Result<Scratch> {
+    pub(crate) async fn copy(&self, state: Arc<State>) -> io::Result<ScratchDir> {
         let scratch = self.scratch("copy");
         task::blocking(move || state.checkpoint(scratch.path()).map(|()| scratch))
             .await
@@ -294,7 +294,7 @@ impl Sender {
         &self,
         header: &SnapshotHeader,
         parts: &mut Streaming<InstallSnapshotRequest>,
-    ) -> Result<(Scratch, AppliedRecord, u64), SnapshotError> {
+    ) -> Result<(ScratchDir, AppliedRecord, u64), SnapshotError> {
         if header.format != FORMAT {
             return Err(SnapshotError::Unusable(format!(
                 "it has format {}, but this version reads {FORMAT}",

@@ -21,14 +21,14 @@ use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 
 use crate::{
     consensus::{
-        majority_hash::{Judge, Verdict},
-        snapshot::Scratch,
+        majority_hash::{HashTally, HashVerdict},
+        snapshot::ScratchDir,
         types::vote_to,
     },
     replica::Replica,
     runtime::task::every,
-    state::Install,
-    transport::Purpose,
+    state::InstallMode,
+    transport::ChannelPurpose,
 };
 
 const JUDGE_EVERY: Duration = Duration::from_millis(200);
@@ -48,7 +48,7 @@ impl Replica {
 
     pub(crate) async fn judge_states(self: Arc<Self>) {
         let mut every = every(JUDGE_EVERY);
-        let mut judging: Option<(u64, Judge)> = None;
+        let mut judging: Option<(u64, HashTally)> = None;
         loop {
             every.tick().await;
             let leader = self.leader().filter(|leader| leader.is_self);
@@ -62,7 +62,7 @@ impl Replica {
                 .as_ref()
                 .is_none_or(|(term, _)| *term != leader.term)
             {
-                judging = Some((leader.term, Judge::default()));
+                judging = Some((leader.term, HashTally::default()));
             }
             if let Some((_, judge)) = &mut judging {
                 self.judge(judge).await;
@@ -73,7 +73,7 @@ impl Replica {
         }
     }
 
-    async fn judge(&self, judge: &mut Judge) {
+    async fn judge(&self, judge: &mut HashTally) {
         let me = self.peers.identity().node_id;
         let voters = self.voters();
         let reports = voters.iter().filter(|&&voter| voter != me);
@@ -88,14 +88,14 @@ impl Replica {
             }
         }
         match judge.verdict(&voters) {
-            Some(Verdict::Agreed(agreed)) => {
+            Some(HashVerdict::MajorityHash(agreed)) => {
                 self.split.store(false, Ordering::Relaxed);
                 self.agreed.set(Some(agreed));
                 if self.compare(agreed) {
                     let _ = self.hand_over(None).await;
                 }
             }
-            Some(Verdict::Split { index }) => {
+            Some(HashVerdict::Split { index }) => {
                 self.agreed.set(None);
                 if !self.split.swap(true, Ordering::Relaxed) {
                     tracing::error!(
@@ -183,7 +183,7 @@ impl Replica {
             let vote = self.raft.metrics().borrow_watched().vote;
             let client = self
                 .peers
-                .replica_client(&member.peer_address, Purpose::Bulk);
+                .replica_client(&member.peer_address, ChannelPurpose::Bulk);
             let header = Some(self.header(id));
             let sent = self
                 .snapshots
@@ -199,15 +199,15 @@ impl Replica {
     }
 
     /// Replaces the local state with the leader's, and keeps a copy of the old one for diagnosis.
-    pub(crate) async fn repair(&self, dir: Scratch) -> std::io::Result<()> {
+    pub(crate) async fn repair(&self, dir: ScratchDir) -> std::io::Result<()> {
         if let Err(error) = self.snapshots.set_aside(self.state.clone()).await {
             tracing::warn!(%error, shard = self.shard, "cannot keep a copy of the diverged state");
         }
         let state = self.state.clone();
-        crate::runtime::task::blocking(move || state.install(dir.path(), Install::Repair))
+        crate::runtime::task::blocking(move || state.install(dir.path(), InstallMode::Repair))
             .await
             .map_err(std::io::Error::other)??;
-        self.leader_clock.begin_anew();
+        self.leader_clock.reset_lag();
         // In this order, so that a newly detected divergence pauses apply again.
         self.state.hold(false);
         self.diverged.store(false, Ordering::Release);

@@ -17,7 +17,7 @@ use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 use super::Replica;
 use crate::{
     consensus::{
-        election::timeouts::{Governor, Pace},
+        election::timeouts::{RaftTimeouts, TimeoutTuner},
         leadership::{Leader, replication_monitor::ReplicationSample},
         quorum::Quorum,
     },
@@ -42,7 +42,7 @@ impl Replica {
             replica.campaign.send_heartbeats().await;
         });
         self.duty("replica.stand", |replica| async move {
-            replica.campaign.stand_when_due().await;
+            replica.campaign.run_election_timer().await;
         });
         self.duty("replica.monitor", Self::monitor_replication);
         self.duty("replica.pace", Self::keep_pace);
@@ -144,7 +144,7 @@ impl Replica {
         {
             // The replica has applied a read index that a leader confirmed after it started.
             if self.log_is_short() {
-                if let Err(error) = self.log.made_good().await {
+                if let Err(error) = self.log.clear_lost().await {
                     tracing::warn!(%error, shard = self.shard, "cannot record that the log is complete again");
                     return;
                 }
@@ -214,11 +214,11 @@ impl Replica {
     /// they change.
     async fn keep_pace(self: Arc<Self>) {
         let mut every = every(PACE_EVERY);
-        let mut governor = Governor::default();
+        let mut governor = TimeoutTuner::default();
         loop {
             every.tick().await;
             if self.shard != 0 || !self.raft.is_leader() {
-                governor = Governor::default();
+                governor = TimeoutTuner::default();
                 continue;
             }
             let (now, pace) = (self.clock.monotonic(), self.leader_clock.pace());
@@ -229,15 +229,15 @@ impl Replica {
                     caller: String::new(),
                     op: Some(Op::SetPace(next.into())),
                 };
-                let timeout = pace.max(next).answer_timeout(PACE_EVERY);
+                let timeout = pace.max(next).response_timeout(PACE_EVERY);
                 let _ = self.propose_here(set, timeout).await;
             }
         }
     }
 
     /// Returns the timeouts for the slowest disk and longest round trip among the live voters.
-    fn measured_pace(&self, now: Duration) -> Pace {
-        let own = Pace::new(self.peers.sync_time(), Duration::ZERO);
+    fn measured_pace(&self, now: Duration) -> RaftTimeouts {
+        let own = RaftTimeouts::new(self.peers.sync_time(), Duration::ZERO);
         let me = self.peers.identity().node_id;
         self.voters()
             .into_iter()
@@ -245,8 +245,8 @@ impl Replica {
             .filter_map(|voter| {
                 let view = self.peers.view(self.shard, voter)?;
                 let is_there = now.saturating_sub(view.heard_at) < MEASURE_COUNTS_FOR;
-                is_there.then(|| Pace::new(view.sync_time, self.peers.round_trip(voter)))
+                is_there.then(|| RaftTimeouts::new(view.sync_time, self.peers.round_trip(voter)))
             })
-            .fold(own, Pace::max)
+            .fold(own, RaftTimeouts::max)
     }
 }

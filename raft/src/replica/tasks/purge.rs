@@ -23,7 +23,7 @@ impl Replica {
         let mut every = every(PURGE_EVERY);
         loop {
             every.tick().await;
-            let _alone = self.log.purge_alone().await;
+            let _alone = self.log.lock_purge().await;
             let kept = self.log.keep_from(self.log_kept).min(self.applied().index);
             let keep_from = self.pins.keep_from(kept);
             if self.log.is_worth_purging(keep_from, self.log_kept) {
@@ -35,7 +35,7 @@ impl Replica {
     /// Purges all applied entries, except those that a follower needs after its snapshot. If the
     /// disk is full, purges those too, and the follower gets another snapshot.
     pub(crate) async fn purge_for_space(&self) {
-        let _alone = self.log.purge_alone().await;
+        let _alone = self.log.lock_purge().await;
         let applied = self.applied().index;
         let keep_from = if self.disk_full() {
             applied

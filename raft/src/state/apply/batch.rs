@@ -22,9 +22,9 @@ use crate::{
     state::{
         Generation, barriers,
         barriers::{BarrierCount, BarrierCover, Barriers, ChangedBarriers},
-        feed::{Change, KeyChange, What},
+        feed::{Change, ChangeKind, KeyChange},
         hash,
-        hash::Sum,
+        hash::HashSum,
         leases::{ChangedLeases, Leases},
         memory::{Entry, Lookup, Memory},
         record,
@@ -116,7 +116,7 @@ impl<'a> ApplyBatch<'a> {
             barriers,
             leases,
             clients,
-            effects: BatchEffects::new(Sum(applied.hash_sum)),
+            effects: BatchEffects::new(HashSum(applied.hash_sum)),
             applied,
             entries: HashMap::default(),
             tombstones: HashMap::default(),
@@ -518,7 +518,7 @@ impl ApplyBatch<'_> {
     }
 
     /// Queues a change for the feed. Every command that takes a revision then calls this once.
-    pub(crate) fn emit_change(&mut self, cause: ChangeCause, what: What) {
+    pub(crate) fn emit_change(&mut self, cause: ChangeCause, what: ChangeKind) {
         self.events.push(Change {
             revision: self.applied.revision,
             at: self.applied.log_time_ms,
@@ -535,7 +535,7 @@ impl ApplyBatch<'_> {
         old: Option<&ExistingEntry>,
     ) {
         let changed = self.key_change(key, old);
-        self.emit_change(cause, What::Key(changed));
+        self.emit_change(cause, ChangeKind::Key(changed));
     }
 
     pub(crate) fn key_change(&self, key: &Key, old: Option<&ExistingEntry>) -> KeyChange {

@@ -1,17 +1,17 @@
 //! The store writes of an apply batch, and the state hash that results from them.
 
 use crate::{
-    state::{hash::Sum, memory::Entry, record},
+    state::{hash::HashSum, memory::Entry, record},
     storage::{Family, Record, StateBatch},
 };
 
 pub(crate) struct BatchEffects {
     pub(crate) batch: StateBatch,
-    pub(crate) sum: Sum,
+    pub(crate) sum: HashSum,
 }
 
 impl BatchEffects {
-    pub(crate) fn new(sum: Sum) -> Self {
+    pub(crate) fn new(sum: HashSum) -> Self {
         Self {
             batch: StateBatch::default(),
             sum,

@@ -38,7 +38,7 @@ use self::{
 use super::{
     BarrierCount, Committed, CommittedPayload, Generation, State, barriers,
     barriers::BarrierStamp,
-    feed::What,
+    feed::ChangeKind,
     hash,
     record::{FEATURE_LEVEL, FORMAT},
     write::Writer,
@@ -688,7 +688,7 @@ impl ApplyBatch<'_> {
             events.push(self.key_change(&key, Some(&old)));
             self.keep_fence(&key, old.record.changed, old.record.changed_at_ms)?;
         }
-        self.emit_change(ChangeCause::Sweep, What::Keys(events.into()));
+        self.emit_change(ChangeCause::Sweep, ChangeKind::Keys(events.into()));
         Ok(self.done(true))
     }
 
@@ -713,7 +713,7 @@ impl ApplyBatch<'_> {
             barriers::invalidate(&mut barrier, by, self.applied.settled_revision);
         }
         self.put_barrier(scope.clone(), Some(barrier));
-        let what = What::Scope {
+        let what = ChangeKind::Scope {
             scope: own_scope(scope),
             deletes,
         };

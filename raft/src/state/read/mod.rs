@@ -120,7 +120,7 @@ impl State {
 
     /// Returns the revision that fences fetches of a key apart from its entry and tombstone: that
     /// of the newest matching barrier, or the shard-wide fence.
-    pub(crate) fn fenced_from_outside<'a>(
+    pub(crate) fn external_fence<'a>(
         &self,
         key: &'a Key,
         tags: impl IntoIterator<Item = &'a str>,
@@ -138,7 +138,7 @@ impl State {
         let lease = self.generation.load().leases.get(key)?;
         let tags = entry.map_or_else(Tags::default, View::tags);
         let changed = entry.map_or(0, View::changed);
-        let changed = changed.max(self.fenced_from_outside(key, tags));
+        let changed = changed.max(self.external_fence(key, tags));
         (changed <= lease.record().revision).then_some(lease)
     }
 

@@ -18,7 +18,7 @@ const SCAN_ROWS: usize = 4_096;
 
 /// Whether a scan returns values or only records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shown {
+pub enum ScanContent {
     Records,
     Values,
 }
@@ -54,16 +54,16 @@ impl State {
         prefix: &[u8],
         from: &[u8],
         limit: usize,
-        shown: Shown,
+        shown: ScanContent,
     ) -> io::Result<Scanned> {
         let generation = self.generation();
         let (rows, next) = generation.rows(prefix, from, limit)?;
         let entries = match shown {
-            Shown::Records => rows
+            ScanContent::Records => rows
                 .into_iter()
                 .filter_map(ScanRow::without_value)
                 .collect(),
-            Shown::Values => generation.values(rows)?,
+            ScanContent::Values => generation.values(rows)?,
         };
         Ok(Scanned { entries, next })
     }

@@ -13,7 +13,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    state::{barriers::EARLIER_MAX, hash::Sum, record::DueKind},
+    state::{barriers::EARLIER_MAX, hash::HashSum, record::DueKind},
     storage::Family,
 };
 
@@ -139,7 +139,10 @@ async fn what_is_in_the_scope_is_stale_or_gone_at_once_and_nothing_else_is() {
                 };
                 assert_eq!(phase(&state, key, 2_000), wanted, "{key}: {scope}");
             }
-            let shown = state.scan(b"", b"", 10, Shown::Records).unwrap().entries;
+            let shown = state
+                .scan(b"", b"", 10, ScanContent::Records)
+                .unwrap()
+                .entries;
             let shown: Vec<_> = shown
                 .iter()
                 .map(|(key, view)| (key.clone(), view.phase(2_000)))
@@ -600,7 +603,7 @@ proptest! {
             }
             prop_assert_eq!(state.applied().revision, model.revision);
             let kept = state.applied_record().hash_sum;
-            prop_assert_eq!(kept, Sum::of(state.generation().store.as_ref()).unwrap().0);
+            prop_assert_eq!(kept, HashSum::of(state.generation().store.as_ref()).unwrap().0);
         }
         // However it is cut into runs, and though nothing is settled meanwhile by a look.
         same.apply(&log).unwrap();

@@ -39,8 +39,8 @@ fn told(state: &State, after: Revision) -> Vec<String> {
             position = change.revision;
             let cause = change.cause.as_str_name().replace("CHANGE_CAUSE_", "");
             let what = match &change.what {
-                What::Scope { scope, deletes } => format!("{scope}, deletes: {deletes}"),
-                What::Key(_) | What::Keys(_) => {
+                ChangeKind::Scope { scope, deletes } => format!("{scope}, deletes: {deletes}"),
+                ChangeKind::Key(_) | ChangeKind::Keys(_) => {
                     let keys = change.keys().iter().map(|changed| {
                         let key = String::from_utf8_lossy(changed.key());
                         let tags: Vec<_> = changed.tags().collect();
@@ -154,7 +154,7 @@ async fn a_repaired_state_passes_over_what_it_has_and_tells_its_followers() {
     let dir = tempfile::tempdir().unwrap();
     let files = dir.path().join("checkpoint");
     right.checkpoint(&files).unwrap();
-    wrong.install(&files, Install::Repair).unwrap();
+    wrong.install(&files, InstallMode::Repair).unwrap();
     assert_eq!(wrong.applied(), ahead);
     // A snapshot does not say what led to it.
     let restarted = FeedPosition {
@@ -164,7 +164,7 @@ async fn a_repaired_state_passes_over_what_it_has_and_tells_its_followers() {
     assert_eq!(*changes.borrow_and_update(), restarted);
     let compacted = wrong.changes_after(ahead.revision - 1).unwrap_err();
     assert_eq!(compacted.oldest, ahead.revision);
-    assert!(!wrong.is_level_with_log(), "the log is one entry behind");
+    assert!(!wrong.log_has_caught_up(), "the log is one entry behind");
 
     // The log brings what the snapshot had: it happens once.
     let log_id = LogId {
@@ -182,12 +182,12 @@ async fn a_repaired_state_passes_over_what_it_has_and_tells_its_followers() {
     let payload = CommittedPayload::Commands(prost::Message::encode_to_vec(&entry).into());
     wrong.apply(&[Committed { log_id, payload }]).unwrap();
     assert_eq!(wrong.applied(), ahead);
-    assert!(wrong.is_level_with_log());
+    assert!(wrong.log_has_caught_up());
 
     // What is behind takes the place of nothing.
     let behind = empty();
     applied(&behind, 1, 1_000, set("a"));
     let files = dir.path().join("behind");
     behind.checkpoint(&files).unwrap();
-    assert!(wrong.install(&files, Install::Repair).is_err());
+    assert!(wrong.install(&files, InstallMode::Repair).is_err());
 }

@@ -5,7 +5,7 @@ use holdfast_proto::v1::RequestId;
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::hash::Sum;
+use crate::state::hash::HashSum;
 
 fn op() -> impl Strategy<Value = peer::command::Op> {
     use peer::command::Op;
@@ -83,7 +83,7 @@ fn entries(commands: Vec<(peer::command::Op, u64, u64, u64)>) -> Vec<Committed> 
 
 fn sum(state: &State) -> (u64, u64) {
     let kept = state.applied_record().hash_sum;
-    let records = Sum::of(state.generation().store.as_ref()).unwrap().0;
+    let records = HashSum::of(state.generation().store.as_ref()).unwrap().0;
     (kept, records)
 }
 

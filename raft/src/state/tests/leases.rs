@@ -13,7 +13,7 @@ use holdfast_proto::{
 use proptest::prelude::*;
 
 use super::*;
-use crate::state::{InMemory, View, hash::Sum};
+use crate::state::{InMemory, View, hash::HashSum};
 
 const LIFETIME: peer::Lifetime = peer::Lifetime {
     fresh_ms: 1_000,
@@ -375,7 +375,7 @@ proptest! {
                 }
                 Step::Set | Step::Delete | Step::Invalidate | Step::InvalidateAll => (has, rests_until) = (None, 0),
             }
-            let sum = Sum::of(state.generation().store.as_ref()).unwrap().0;
+            let sum = HashSum::of(state.generation().store.as_ref()).unwrap().0;
             prop_assert_eq!(sum, state.applied_record().hash_sum);
         }
     }

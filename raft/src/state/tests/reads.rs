@@ -142,13 +142,15 @@ async fn reads_of_a_stored_entry_count_as_hits_or_misses_of_memory() {
 async fn a_scan_goes_on_behind_rows_that_have_gone_since() {
     let state = empty();
     counted(&state, 1 << 20, &["a", "b", "c"]);
-    let first = state.scan(b"", b"", 2, Shown::Values).unwrap();
+    let first = state.scan(b"", b"", 2, ScanContent::Values).unwrap();
     assert_eq!(
         (first.entries.len(), first.next),
         (0, Some(after(b"b"))),
         "the rows go on behind those that are gone"
     );
-    let last = state.scan(b"", &after(b"b"), 2, Shown::Values).unwrap();
+    let last = state
+        .scan(b"", &after(b"b"), 2, ScanContent::Values)
+        .unwrap();
     assert_eq!((last.entries.len(), last.next), (0, None));
 }
 
@@ -159,7 +161,7 @@ async fn a_scan_of_keys_reads_no_values_and_one_of_values_reads_each_once() {
         applied(&state, 1, 1_000, set(key));
     }
     let store = counted(&state, 1 << 20, &[]);
-    let keys = state.scan(b"", b"", 10, Shown::Records).unwrap();
+    let keys = state.scan(b"", b"", 10, ScanContent::Records).unwrap();
     assert_eq!(keys.entries.len(), 3);
     assert!(keys.entries.iter().all(|(_, view)| view.value().is_none()));
     assert_eq!(
@@ -168,7 +170,7 @@ async fn a_scan_of_keys_reads_no_values_and_one_of_values_reads_each_once() {
         "the rows of the scan say all"
     );
 
-    let values = state.scan(b"", b"", 10, Shown::Values).unwrap();
+    let values = state.scan(b"", b"", 10, ScanContent::Values).unwrap();
     let values: Vec<_> = values
         .entries
         .iter()
@@ -183,7 +185,7 @@ async fn a_scan_of_keys_reads_no_values_and_one_of_values_reads_each_once() {
     // What is in memory is not read again.
     let before = store.reads(Family::Value);
     state.get(&Key::new("b").unwrap()).unwrap();
-    state.scan(b"", b"", 10, Shown::Values).unwrap();
+    state.scan(b"", b"", 10, ScanContent::Values).unwrap();
     assert_eq!(store.reads(Family::Value) - before, 1 + 2);
 }
 
@@ -206,14 +208,14 @@ async fn a_scan_passes_what_a_barrier_deleted_without_reading_its_values() {
     let store = counted(&state, 1, &[]);
     applied(&state, 1, 2_000, delete_under("a"));
 
-    let first = state.scan(b"", b"", 16, Shown::Values).unwrap();
+    let first = state.scan(b"", b"", 16, ScanContent::Values).unwrap();
     assert_eq!(
         (first.entries.len(), first.next),
         (0, Some(after(b"a4095"))),
         "it goes on within one call, and not for ever"
     );
     assert_eq!(store.reads(Family::Value), 0);
-    let last = state.scan(b"", &after(b"a4095"), 16, Shown::Values);
+    let last = state.scan(b"", &after(b"a4095"), 16, ScanContent::Values);
     let last = last.unwrap();
     assert_eq!((last.entries.len(), last.next), (1, None));
     assert_eq!(store.reads(Family::Value), 1);
@@ -227,7 +229,7 @@ async fn a_scan_ends_though_barriers_are_retired_all_the_while() {
     }
     let store = counted(&state, 1 << 20, &[]);
     store.retiring.set(Arc::downgrade(&state)).unwrap();
-    let all = state.scan(b"", b"", 4_096, Shown::Records).unwrap();
+    let all = state.scan(b"", b"", 4_096, ScanContent::Records).unwrap();
     assert_eq!((all.entries.len(), all.next), (1_000, None));
     assert!(store.scanned.load(Ordering::Relaxed) < 1_100);
 }

@@ -288,7 +288,7 @@ async fn a_fetch_that_outlives_what_fences_it_is_not_stored() {
     let key = holdfast_proto::Key::new("k").unwrap();
     assert!(state.tombstone(&key).unwrap().is_none(), "it is swept");
     // Nor is it shown to anybody.
-    assert_eq!(state.fenced_from_outside(&key, []), 1);
+    assert_eq!(state.external_fence(&key, []), 1);
     assert!(fenced(applied(&state, 1, HOUR, fetched(0, "old"))));
     assert!(!fenced(applied(&state, 1, HOUR, fetched(1, "v"))));
 

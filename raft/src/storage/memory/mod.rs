@@ -15,7 +15,7 @@ use holdfast_proto::ShardId;
 use parking_lot::{Mutex, RwLock};
 
 use super::{
-    Family, LogBatch, LogChange, LogMark, LogStore, Lost, Scan, StateBatch, StateChange,
+    Family, LogBatch, LogChange, LogMark, LogStore, LostWrites, Scan, StateBatch, StateChange,
     StateStore, durable,
 };
 
@@ -201,15 +201,15 @@ impl LogStore for MemoryLog {
         Ok(self.look(shard, |log| log.marks.get(&mark).cloned()))
     }
 
-    fn lost(&self, _shard: ShardId) -> Option<Lost> {
+    fn lost(&self, _shard: ShardId) -> Option<LostWrites> {
         None
     }
 
-    fn made_good(&self, _shard: ShardId) -> io::Result<()> {
+    fn clear_lost(&self, _shard: ShardId) -> io::Result<()> {
         Ok(())
     }
 
-    fn keep_note(&self) -> io::Result<()> {
+    fn sync_positions(&self) -> io::Result<()> {
         Ok(())
     }
 

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use holdfast_proto::ShardId;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::storage::{Lost, durable};
+use crate::storage::{LostWrites, durable};
 
 pub(super) const FILE: &str = "SYNCED";
 const FORMAT: u8 = 1;
@@ -135,13 +135,13 @@ impl SyncedFile {
         sequences.max().unwrap_or(0)
     }
 
-    pub(super) fn lost(&self, shard: ShardId) -> Option<Lost> {
+    pub(super) fn lost(&self, shard: ShardId) -> Option<LostWrites> {
         let acknowledged = self.shards.get(&shard)?.lost?;
-        Some(Lost { acknowledged })
+        Some(LostWrites { acknowledged })
     }
 
     /// Durably clears a shard's loss, once the writes are recovered or no longer matter.
-    pub(super) fn made_good(&mut self, shard: ShardId) -> io::Result<()> {
+    pub(super) fn clear_lost(&mut self, shard: ShardId) -> io::Result<()> {
         match self.shards.get_mut(&shard) {
             Some(mark) if mark.lost.is_some() => mark.lost = None,
             _ => return Ok(()),
@@ -295,17 +295,17 @@ mod tests {
         let mut synced = reopened(home.path());
         assert_eq!(synced.compare(11).unwrap(), [(1, vote)]);
         assert_eq!(synced.lost(0), None, "the other shard lost nothing");
-        assert_eq!(synced.lost(1), Some(Lost { acknowledged: 7 }));
+        assert_eq!(synced.lost(1), Some(LostWrites { acknowledged: 7 }));
 
         synced.advance(20, [(1, at(3))]).unwrap();
         let mut synced = reopened(home.path());
         assert_eq!(synced.compare(20).unwrap(), []);
         assert_eq!(
             synced.lost(1),
-            Some(Lost { acknowledged: 7 }),
+            Some(LostWrites { acknowledged: 7 }),
             "writes do not hide it"
         );
-        synced.made_good(1).unwrap();
+        synced.clear_lost(1).unwrap();
         assert_eq!(reopened(home.path()).lost(1), None);
     }
 
@@ -333,7 +333,7 @@ mod tests {
 
         let mut synced = reopened(home.path());
         synced.compare(9).unwrap();
-        assert_eq!(synced.lost(0), Some(Lost { acknowledged: 1 }));
+        assert_eq!(synced.lost(0), Some(LostWrites { acknowledged: 1 }));
 
         synced.file.write_all_at(&[0xFF; 30], 0).unwrap();
         synced.file.write_all_at(&[0xFF; 30], SLOT_BYTES).unwrap();

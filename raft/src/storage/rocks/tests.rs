@@ -7,7 +7,9 @@ use bytes::Bytes;
 use tempfile::TempDir;
 
 use super::RocksDisk;
-use crate::storage::{Budget, Family, LogBatch, LogMark, LogStore, Lost, StateBatch, StateStore};
+use crate::storage::{
+    Budget, Family, LogBatch, LogMark, LogStore, LostWrites, StateBatch, StateStore,
+};
 
 fn disk(at: &Path) -> RocksDisk {
     RocksDisk::new(at, Budget::default()).unwrap()
@@ -118,7 +120,7 @@ fn a_torn_tail_of_the_log_is_cut_off() {
 
     let log = disk(image.path()).open_log().unwrap();
     assert_eq!(log.last(0).unwrap(), Some((99, entry(99, 1000))));
-    assert_eq!(log.lost(0), Some(Lost { acknowledged: 100 }));
+    assert_eq!(log.lost(0), Some(LostWrites { acknowledged: 100 }));
     put_log(&*log, 100, 101, 10);
     assert_eq!(log.bounds(0).unwrap(), Some((1, 101)));
 }
@@ -173,7 +175,7 @@ fn a_log_that_lost_what_it_had_acknowledged_says_so_and_has_its_vote_again() {
     drop(cut);
     for _ in 0..2 {
         let log = disk(image.path()).open_log().unwrap();
-        assert_eq!(log.lost(0), Some(Lost { acknowledged: 60 }));
+        assert_eq!(log.lost(0), Some(LostWrites { acknowledged: 60 }));
         assert_eq!(log.lost(1), None, "the other shard lost nothing");
         let vote = log.mark(0, LogMark::Vote).unwrap();
         assert_eq!(vote, Some(Bytes::from_static(b"the last vote")));
@@ -181,7 +183,7 @@ fn a_log_that_lost_what_it_had_acknowledged_says_so_and_has_its_vote_again() {
         put_log(&*log, 61, 70, 10);
     }
     let log = disk(image.path()).open_log().unwrap();
-    log.made_good(0).unwrap();
+    log.clear_lost(0).unwrap();
     drop(log);
     assert_eq!(disk(image.path()).open_log().unwrap().lost(0), None);
 }
@@ -281,7 +283,7 @@ fn interrupted_migration_completes_and_guards_the_old_entries() {
     let [from, to] = [&home, &emptied].map(|dir| dir.path().join("log/SYNCED"));
     fs::copy(from, to).unwrap();
     let log = disk(emptied.path()).open_log().unwrap();
-    assert_eq!(log.lost(0), Some(Lost { acknowledged: 50 }));
+    assert_eq!(log.lost(0), Some(LostWrites { acknowledged: 50 }));
     assert_eq!(log.mark(0, LogMark::Vote).unwrap().unwrap(), "mark");
 }
 
@@ -298,7 +300,7 @@ fn a_log_whose_files_are_gone_has_lost_them() {
         }
     }
     let log = disk(home.path()).open_log().unwrap();
-    assert_eq!(log.lost(0), Some(Lost { acknowledged: 50 }));
+    assert_eq!(log.lost(0), Some(LostWrites { acknowledged: 50 }));
 }
 
 #[test]

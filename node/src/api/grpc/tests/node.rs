@@ -28,7 +28,7 @@ use tonic::{
 use crate::{
     api::{
         OperationLayer,
-        admin::Shown,
+        admin::AdminState,
         diagnosis::Diagnosis,
         grpc::{GetLayer, Grpc, cache_service, cluster_service},
         peer::peer_service,
@@ -201,7 +201,7 @@ impl Node {
             metrics.clone(),
         );
         let operations = Operations::new(Limits::default(), metrics.clone(), clock.clone());
-        let shown = Shown {
+        let shown = AdminState {
             metrics: metrics.clone(),
             replicas: replicas.clone(),
             readiness: Readiness::new(replicas.clone()),

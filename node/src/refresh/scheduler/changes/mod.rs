@@ -146,8 +146,8 @@ mod tests {
         policy::Policies,
         refresh::test_support::{Node, Origin, key, policy},
         upstream::{
-            Content, Embedded, FetchFailed, Fetched, Limits, Question, Said, Shared, Source, Spec,
-            Upstreams, Value,
+            CacheDirectives, Content, Embedded, FetchFailed, FetchParams, Fetched, Limits, Shared,
+            Source, Spec, Upstreams, Value,
         },
     };
 
@@ -159,14 +159,14 @@ mod tests {
     }
 
     impl Source for Telling {
-        fn fetch<'a>(&'a self, _: Question<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
+        fn fetch<'a>(&'a self, _: FetchParams<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
             let call = self.calls.fetch_add(1, Ordering::SeqCst) + 1;
             let fetched = Fetched {
                 content: Content::Value(Value {
                     body: call.to_string().into(),
                     content_type: String::new(),
                 }),
-                said: Said::default(),
+                said: CacheDirectives::default(),
                 validators: None,
             };
             Box::pin(std::future::ready(Ok(fetched)))

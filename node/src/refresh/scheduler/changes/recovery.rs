@@ -15,14 +15,14 @@ use holdfast_proto::{
     timeline::{Millis, Phase},
     v1::{FailureClass, Origin},
 };
-use holdfast_raft::{Replica, Shown, View};
+use holdfast_raft::{Replica, ScanContent, View};
 use tokio::sync::Notify;
 
 use super::CONCURRENT_INVALIDATIONS;
 use crate::{
     policy::{Policy, rules::Rules},
     refresh::{
-        Failure, FetchOutcome, Need, Refresher, Standing,
+        Failure, FetchOutcome, GateState, Need, Refresher,
         fetch::queue::{FetchCause, FetchQueue, FlightRequest},
     },
 };
@@ -180,7 +180,7 @@ impl GapRecovery {
         while let Some(from) = next {
             let page = match self
                 .replica
-                .scan(prefix.clone(), from, PAGE_ROWS, Shown::Records)
+                .scan(prefix.clone(), from, PAGE_ROWS, ScanContent::Records)
                 .await
             {
                 Ok(page) => page,
@@ -270,7 +270,7 @@ impl GapRecovery {
             .gate
             .local_state(record.as_ref(), self.replica.now());
         self.replica.leads() != Some(end.term)
-            || matches!(state, Standing::Paused | Standing::Open { .. })
+            || matches!(state, GateState::Paused | GateState::Open { .. })
     }
 
     /// Returns disjoint prefixes that cover all keys of the upstream.

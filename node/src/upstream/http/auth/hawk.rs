@@ -24,6 +24,8 @@ use http::{
 use url::Url;
 
 use super::secret;
+#[doc(hidden)]
+pub use crate::compat::renamed::Answers;
 use crate::upstream::{
     Parts,
     http::{InvalidHttp, freshness::directives, request::OriginRequest},
@@ -40,12 +42,12 @@ pub struct Hawk {
     /// The name of a secret.
     pub key: String,
     pub algorithm: DigestAlgorithm,
-    pub answers: Answers,
+    pub answers: ResponseSigning,
 }
 
 /// Whether responses must be signed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answers {
+pub enum ResponseSigning {
     /// Accepts unsigned responses, but verifies a signature if there is one.
     Any,
     Signed,
@@ -54,7 +56,7 @@ pub enum Answers {
 pub(in crate::upstream::http) struct Signer {
     credentials: Credentials,
     algorithm: DigestAlgorithm,
-    answers: Answers,
+    answers: ResponseSigning,
     clock: Clock,
     /// How far the origin's clock is ahead of ours.
     ahead_ms: AtomicI64,
@@ -116,7 +118,7 @@ impl Signer {
     }
 
     pub(super) fn wants_signed(&self) -> bool {
-        self.answers == Answers::Signed
+        self.answers == ResponseSigning::Signed
     }
 
     /// Adopts the origin's time from a rejection, if the timestamp is signed with the shared key.
@@ -152,8 +154,8 @@ impl SignedRequest {
     pub(super) fn check(&self, answer: &HeaderMap) -> Result<Option<SignedBody>, FailureClass> {
         let Some(said) = answer.get(SERVER_AUTHORIZATION) else {
             return match self.signer.answers {
-                Answers::Any => Ok(None),
-                Answers::Signed => Err(FailureClass::Malformed),
+                ResponseSigning::Any => Ok(None),
+                ResponseSigning::Signed => Err(FailureClass::Malformed),
             };
         };
         let said = said.to_str().ok().and_then(hawk);

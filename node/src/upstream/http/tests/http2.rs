@@ -96,7 +96,7 @@ impl Http2 {
 async fn fetch(http: &Http) -> Result<Bytes, FailureClass> {
     let key = Key::new("a-key-of-nobodys-business").unwrap();
     let fetched = http
-        .fetch(Question::of(&key, &[], &HeaderMap::new(), None))
+        .fetch(FetchParams::of(&key, &[], &HeaderMap::new(), None))
         .await;
     fetched
         .map(|fetched| fetched.into_value().unwrap().body)

@@ -53,7 +53,7 @@ async fn upstream() -> Http {
 async fn fetch(http: &Http, bytes: u64) -> usize {
     let key = Key::new(bytes.to_string()).unwrap();
     let fetched = http
-        .fetch(Question::of(&key, &[], &HeaderMap::new(), None))
+        .fetch(FetchParams::of(&key, &[], &HeaderMap::new(), None))
         .await;
     fetched.unwrap().into_value().unwrap().body.len()
 }

@@ -210,7 +210,7 @@ async fn fetch_by_tls(host: &str, tls: Tls, is_mutual: bool) -> Result<Value, Fe
     let server = std::thread::spawn(move || answer_by_tls(listener, is_mutual));
     let http = built(spec, &Arc::default()).unwrap();
     let fetched = http
-        .fetch(Question::of(
+        .fetch(FetchParams::of(
             &Key::new("k").unwrap(),
             &[],
             &HeaderMap::new(),

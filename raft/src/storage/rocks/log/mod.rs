@@ -31,7 +31,7 @@ use super::{
     synced::{SyncedChange, SyncedFile},
     waiting::{SpaceWaiter, is_no_space},
 };
-use crate::storage::{LogBatch, LogChange, LogMark, LogStore, Lost, durable, poison::Poison};
+use crate::storage::{LogBatch, LogChange, LogMark, LogStore, LostWrites, durable, poison::Poison};
 
 const MARK: u8 = 0;
 const ENTRY: u8 = 1;
@@ -284,15 +284,15 @@ impl LogStore for RocksLog {
         Ok(record.map(Bytes::from))
     }
 
-    fn lost(&self, shard: ShardId) -> Option<Lost> {
+    fn lost(&self, shard: ShardId) -> Option<LostWrites> {
         self.writer.lock().synced.lost(shard)
     }
 
-    fn made_good(&self, shard: ShardId) -> io::Result<()> {
-        self.writer.lock().synced.made_good(shard)
+    fn clear_lost(&self, shard: ShardId) -> io::Result<()> {
+        self.writer.lock().synced.clear_lost(shard)
     }
 
-    fn keep_note(&self) -> io::Result<()> {
+    fn sync_positions(&self) -> io::Result<()> {
         // Do not wait for the writer: if it is blocked on a full disk, there is nothing to sync.
         match self.writer.try_lock() {
             None => Ok(()),
