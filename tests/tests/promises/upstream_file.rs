@@ -14,8 +14,8 @@ use holdfast_client::State;
 use holdfast_node::{
     template::PathTemplate,
     upstream::{
-        Bounds, Content, FetchFailed, Fetched, Kind as _, Limits, Parts, Question, Shared, Source,
-        file::FileSpec,
+        Bounds, Content, FetchFailed, FetchParams, Fetched, Kind as _, Limits, Parts, Shared,
+        Source, file::FileSpec,
     },
 };
 use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
@@ -56,7 +56,7 @@ async fn fetch(
 ) -> Result<Fetched, FetchFailed> {
     let key = Key::new(format!("flag/{name}")).unwrap();
     let (captures, headers) = ([name.as_bytes()], HeaderMap::new());
-    let question = Question::of(&key, &captures, &headers, known);
+    let question = FetchParams::of(&key, &captures, &headers, known);
     files.fetch(question).await
 }
 

@@ -16,7 +16,8 @@ use holdfast_node::secret::{Secret, Secrets};
 use holdfast_node::template::{TextTemplate, UrlTemplate};
 use holdfast_node::upstream::http::{Http, HttpSpec, Unframed};
 use holdfast_node::upstream::{
-    Bounds, Content, FetchFailed, Limits, Parts, Question, Said, Shared, Source as _, Spec, Value,
+    Bounds, CacheDirectives, Content, FetchFailed, FetchParams, Limits, Parts, Shared, Source as _,
+    Spec, Value,
 };
 use holdfast_proto::Key;
 use holdfast_proto::peer::Validators;
@@ -91,7 +92,7 @@ pub(crate) async fn fetch(spec: HttpSpec) -> Result<Value, FetchFailed> {
 pub(crate) async fn fetch_by(http: &Http) -> Result<Value, FetchFailed> {
     let key = Key::new("user/7").unwrap();
     let fetched = http
-        .fetch(Question::of(&key, &[b"7"], &HeaderMap::new(), None))
+        .fetch(FetchParams::of(&key, &[b"7"], &HeaderMap::new(), None))
         .await;
     fetched.map(|fetched| fetched.into_value().expect("a value"))
 }
@@ -153,7 +154,7 @@ async fn the_configured_headers_and_the_callers_are_sent() {
         HeaderValue::from_static("00-1-2-01"),
     )]);
     build(spec)
-        .fetch(Question::of(
+        .fetch(FetchParams::of(
             &Key::new("k").unwrap(),
             &["é".as_bytes()],
             &extra,
@@ -177,7 +178,7 @@ async fn cookies_are_not_kept() {
     ));
     let http = build(spec(&origin.url("/")));
     for _ in 0..2 {
-        http.fetch(Question::of(
+        http.fetch(FetchParams::of(
             &Key::new("k").unwrap(),
             &[],
             &HeaderMap::new(),
@@ -737,7 +738,7 @@ async fn a_key_that_makes_no_request_causes_no_call() {
         ("k\n", "a"),
     ] {
         let failed = http
-            .fetch(Question::of(
+            .fetch(FetchParams::of(
                 &Key::new(key).unwrap(),
                 &[capture.as_bytes()],
                 &HeaderMap::new(),
@@ -748,7 +749,7 @@ async fn a_key_that_makes_no_request_causes_no_call() {
         assert_eq!(failed.class, FailureClass::Refused, "{key:?} {capture:?}");
     }
     assert_eq!(origin.calls(), 0);
-    http.fetch(Question::of(
+    http.fetch(FetchParams::of(
         &Key::new("k").unwrap(),
         &[b"a/b"],
         &HeaderMap::new(),
@@ -771,7 +772,7 @@ async fn a_failure_says_nothing_of_the_upstream() {
     spec.headers = headers(&[("authorization", "Bearer ${secret:token}")]);
     let http = build(spec);
     let failed = http
-        .fetch(Question::of(
+        .fetch(FetchParams::of(
             &Key::new("user/7").unwrap(),
             &[b"7"],
             &HeaderMap::new(),
@@ -796,7 +797,7 @@ async fn an_origin_counts_what_it_is_asked() {
         .map(|key| {
             let http = http.clone();
             tokio::spawn(async move {
-                http.fetch(Question::of(
+                http.fetch(FetchParams::of(
                     &Key::new(key).unwrap(),
                     &[],
                     &HeaderMap::new(),
@@ -845,7 +846,8 @@ async fn an_origin_is_asked_whether_its_value_is_still_the_same() {
     let (key, none) = (Key::new("user/7").unwrap(), HeaderMap::new());
     let ask = async |spec: &HttpSpec, known: Option<&Validators>| {
         let http = build(spec.clone());
-        http.fetch(Question::of(&key, &[b"7"], &none, known)).await
+        http.fetch(FetchParams::of(&key, &[b"7"], &none, known))
+            .await
     };
     let sent = || {
         let headers = origin.last_request().unwrap().headers;
@@ -885,9 +887,9 @@ async fn what_an_origin_says_of_its_value_comes_with_it() {
     let http = build(spec(&origin.url("/")));
     let key = Key::new("k").unwrap();
     let fetched = http
-        .fetch(Question::of(&key, &[], &HeaderMap::new(), None))
+        .fetch(FetchParams::of(&key, &[], &HeaderMap::new(), None))
         .await;
-    let said = Said {
+    let said = CacheDirectives {
         lifetime: Some(Duration::from_secs(7)),
         age: Duration::from_secs(3),
         stale_if_error: Some(Duration::from_secs(9)),

@@ -12,7 +12,7 @@ use anyhow::{Context, ensure};
 use futures::{StreamExt, future::join_all};
 use holdfast_node::{
     config::Config,
-    upstream::{Content, FetchFailed, Fetched, Parts, Question, Shared, Source},
+    upstream::{Content, FetchFailed, FetchParams, Fetched, Parts, Shared, Source},
 };
 use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use holdfast_raft::Clock;
@@ -109,7 +109,7 @@ async fn ask(
     let key = Key::new([b"user/", captured].concat()).unwrap();
     let headers = HeaderMap::new();
     source
-        .fetch(Question::of(&key, &[captured], &headers, known))
+        .fetch(FetchParams::of(&key, &[captured], &headers, known))
         .await
 }
 

@@ -3,7 +3,7 @@
 
 use holdfast_node::template::{BodyTemplate, UrlTemplate};
 use holdfast_node::upstream::http::{HttpSpec, Verb};
-use holdfast_node::upstream::{Question, Source as _};
+use holdfast_node::upstream::{FetchParams, Source as _};
 use holdfast_proto::Key;
 use holdfast_proto::v1::FailureClass;
 use holdfast_tests::origin::{Answer, Behaviour, Origin};
@@ -37,7 +37,7 @@ async fn a_body_is_sent_with_what_the_key_holds_escaped() {
     let key = Key::new("k").unwrap();
     let capture = br#"7", "admin": "1"#;
     let echoed = http
-        .fetch(Question::of(&key, &[capture], &none, None))
+        .fetch(FetchParams::of(&key, &[capture], &none, None))
         .await
         .unwrap()
         .into_value()
@@ -72,7 +72,7 @@ async fn a_key_that_the_body_cannot_hold_causes_no_call() {
     let (key, none) = (Key::new("k").unwrap(), HeaderMap::new());
     for capture in ["x", "1, \"admin\": 1"] {
         let captures = [capture.as_bytes()];
-        let asked = http.fetch(Question::of(&key, &captures, &none, None));
+        let asked = http.fetch(FetchParams::of(&key, &captures, &none, None));
         assert_eq!(asked.await.unwrap_err().class, FailureClass::Refused);
     }
     assert_eq!(origin.calls(), 0);
@@ -135,11 +135,13 @@ async fn nobody_asks_by_post_whether_a_value_is_the_same() {
     origin.respond(Behaviour::Answer(answer));
     let (key, none) = (Key::new("user/7").unwrap(), HeaderMap::new());
     let by_get = build(spec(&origin.url("/")));
-    let known = by_get.fetch(Question::of(&key, &[b"7"], &none, None)).await;
+    let known = by_get
+        .fetch(FetchParams::of(&key, &[b"7"], &none, None))
+        .await;
     let known = known.unwrap().validators.unwrap();
     let by_post = build(posts(&origin.url("/"), "[]"));
     let captures = [&b"7"[..]];
-    let fetched = by_post.fetch(Question::of(&key, &captures, &none, Some(&known)));
+    let fetched = by_post.fetch(FetchParams::of(&key, &captures, &none, Some(&known)));
     assert_eq!(fetched.await.unwrap().validators, None);
     let sent = origin.last_request().unwrap().headers;
     assert!(!sent.contains_key("if-none-match"), "{sent:?}");
