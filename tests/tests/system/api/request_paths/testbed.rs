@@ -1,0 +1,264 @@
+//! The cluster for the table, and the measurement of a run's effects on the node that serves it.
+
+use std::{collections::BTreeMap, fmt::Write as _, iter, time::Duration};
+
+use anyhow::{Context as _, bail, ensure};
+use holdfast_proto::{
+    reason,
+    v1::{self, Consistency, State},
+};
+use holdfast_tests::{
+    cluster::{Cluster, Setup, sum_of, until},
+    origin::{Answer, Behaviour, Origin},
+    wire::WireError,
+};
+use serde_json::Value;
+
+use super::{Caller, Effect, Effects, Key, LogMode, Request, Run, describe, routes::GrpcClient};
+use crate::{api::security::hash, processes, users};
+
+const LEADER: usize = 0;
+const SHARDS: u32 = 3;
+/// The level at which followers forward batches of writes, and Touch is available.
+const FEATURE_LEVEL: u32 = 8;
+/// Each client's rate-limit tokens. They refill at one per hour.
+const BURST: i64 = 12;
+const OPERATOR: &str = "operator";
+/// Other methods, such as the Exchange stream itself, can end at any time.
+const METHODS: [&str; 5] = ["Get", "BatchGet", "Set", "Delete", "Touch"];
+/// The pause after a run. It keeps the request log below its limit of 200 lines per second, and
+/// attributes anything that is recorded just after the response to the right run.
+const PAUSE: Duration = Duration::from_millis(25);
+
+/// Three processes: a leader of every shard, and one follower per log mode.
+pub(super) struct Testbed {
+    cluster: Cluster,
+    leader: GrpcClient,
+    _origin: Origin,
+}
+
+struct NodeSnapshot {
+    /// `holdfast_requests_total` by labels.
+    requests: BTreeMap<String, usize>,
+    stale_served: f64,
+    log: String,
+}
+
+impl Testbed {
+    /// Starts a cluster that has the clients of `runs`.
+    pub(super) async fn start(runs: &[Run]) -> anyhow::Result<Self> {
+        let origin = Origin::start().await?;
+        origin.respond(Behaviour::compute(|path, _| {
+            if path.starts_with("/absent") {
+                Answer::status(404)
+            } else {
+                Answer::text("fetched")
+            }
+        }));
+        let setup = Setup {
+            token: OPERATOR.into(),
+            ..processes().in_memory().shards(SHARDS).resp()
+        };
+        let policies = users(&origin, "", ", ttl: 1h, max_value_bytes: 1KiB");
+        let mut cluster = setup
+            .extra(format!("{policies}\n{}", auth(runs)?))
+            .configure()?;
+        for (mode, value) in [(LogMode::Errors, "errors"), (LogMode::On, "on")] {
+            let file = cluster.config_file(follower(mode));
+            let logging = format!("logging: {{requests: {value}, slow: 1min}}\n");
+            std::fs::write(file, std::fs::read_to_string(file)? + &logging)?;
+        }
+        for node in 0..cluster.len() {
+            // The request log needs the default log filter.
+            cluster.start_with(node, &["env", "-u", "RUST_LOG"]).await?;
+        }
+        for node in 0..cluster.len() {
+            cluster.ready(node).await?;
+        }
+        cluster.until_level(FEATURE_LEVEL).await?;
+        until("one node leads every shard", async || {
+            let led = cluster.metric(LEADER, "holdfast_is_leader", &[]).await;
+            if led.is_ok_and(|led| led == f64::from(SHARDS)) {
+                return true;
+            }
+            let client = cluster.client(LEADER);
+            let _ = client
+                .cluster()
+                .transfer_leader(Some(cluster.name(LEADER)))
+                .await;
+            false
+        })
+        .await?;
+        Ok(Self {
+            leader: GrpcClient::new(&cluster, LEADER, OPERATOR),
+            cluster,
+            _origin: origin,
+        })
+    }
+
+    pub(super) async fn stop(self) -> anyhow::Result<()> {
+        self.cluster.stop().await
+    }
+
+    /// Performs a run and returns all of its effects except the charges.
+    pub(super) async fn observe(&self, run: &Run) -> anyhow::Result<Effects> {
+        let node = follower(run.mode);
+        for request in &run.requests {
+            self.seed(node, request).await?;
+        }
+        let mut client = run.route.connect(&self.cluster, node, &run.client).await?;
+        let before = self.snapshot(node).await?;
+        let responses = client.send(&run.requests).await?;
+        tokio::time::sleep(PAUSE).await;
+        let after = self.snapshot(node).await?;
+
+        let mut stored = Vec::new();
+        for write in run.writes() {
+            let answer = cached(&self.leader, &write.key, Consistency::Linearizable).await?;
+            let expiry = answer.expires_in_ms.map_or("", |_| ", expiring");
+            stored.push(describe(answer.value.as_deref()) + expiry);
+        }
+        let mut counters = Vec::new();
+        for (labels, count) in after.requests {
+            let delta = count - before.requests.get(&labels).unwrap_or(&0);
+            counters.extend(iter::repeat_n(labels, delta));
+        }
+        let stale = after.stale_served - before.stale_served;
+        let log = &after.log[before.log.len()..];
+        let audit = log_lines(log, "audit", ["message", "method", "client", "key", "code"]);
+        let requests = log_lines(log, "request", ["method", "client", "key", "state", "code"]);
+        Ok(Effects::from([
+            (Effect::Responses, responses),
+            (Effect::StoredValues, stored),
+            (Effect::RequestCounters, counters),
+            (Effect::StaleServed, vec![stale.to_string()]),
+            (Effect::AuditLog, audit),
+            (Effect::RequestLog, requests),
+        ]))
+    }
+
+    /// Returns how many rate-limit tokens the run's client has consumed, by using up the rest.
+    pub(super) async fn charges(&self, run: &Run) -> anyhow::Result<i64> {
+        let client = GrpcClient::new(&self.cluster, follower(run.mode), &run.client);
+        for remaining in 0..=BURST {
+            let probe = client.request(v1::InspectRequest {
+                key: "public/probe".into(),
+                ..Default::default()
+            });
+            if let Err(status) = client.stub().inspect(probe).await {
+                ensure!(
+                    WireError::of(&status).reason == reason::RATE_LIMITED,
+                    "{status}"
+                );
+                return Ok(BURST - remaining);
+            }
+        }
+        bail!("`{}` is not rate limited", run.client)
+    }
+
+    /// Stores the key's initial value, and waits until `node` serves it in the intended state.
+    async fn seed(&self, node: usize, request: &Request) -> anyhow::Result<()> {
+        let (value, state) = match request.before {
+            Key::Fresh => ("old".to_owned(), State::Fresh),
+            Key::Stale => ("old".to_owned(), State::Stale),
+            Key::LargeFresh => ("x".repeat(5000), State::Fresh),
+            Key::LargeStale => ("x".repeat(5000), State::Stale),
+            _ => return Ok(()),
+        };
+        let mut set = v1::SetRequest {
+            key: request.key.clone().into(),
+            value: value.into(),
+            ..Default::default()
+        };
+        if state == State::Stale {
+            set.ttl = Some(Duration::from_millis(1).try_into()?);
+            set.stale_while_revalidate = Some(Duration::from_secs(3600).try_into()?);
+        }
+        self.leader.stub().set(self.leader.request(set)).await?;
+        let follower = GrpcClient::new(&self.cluster, node, OPERATOR);
+        until("the follower has the initial value", async || {
+            let answer = cached(&follower, &request.key, Consistency::Local).await;
+            answer.is_ok_and(|answer| answer.state() == state)
+        })
+        .await
+    }
+
+    async fn snapshot(&self, node: usize) -> anyhow::Result<NodeSnapshot> {
+        let (status, page) = self.cluster.admin(node, "/metrics").await?;
+        ensure!(status == 200, "/metrics responded with {status}");
+        let mut requests = BTreeMap::new();
+        for line in page.lines() {
+            if let Some(series) = line.strip_prefix("holdfast_requests_total{")
+                && let Some((labels, count)) = series.split_once("} ")
+                && METHODS.contains(&labels.split('"').nth(1).unwrap_or_default())
+            {
+                requests.insert(labels.to_owned(), count.parse()?);
+            }
+        }
+        Ok(NodeSnapshot {
+            requests,
+            stale_served: sum_of(&page, "holdfast_stale_served_seconds_count", &[]),
+            log: self.cluster.log_of(node),
+        })
+    }
+}
+
+fn follower(mode: LogMode) -> usize {
+    match mode {
+        LogMode::Errors => 1,
+        LogMode::On => 2,
+    }
+}
+
+/// Returns the `auth` section. Its public keys let an anonymous caller open an Exchange stream.
+fn auth(runs: &[Run]) -> anyhow::Result<String> {
+    let mut auth = format!(
+        "auth:\n  public: {{read: ['public/*']}}\n  clients:\n    \
+         {OPERATOR}: {{token_sha256: ['{}'], read: ['*'], write: ['*'], admin: true}}\n",
+        hash(OPERATOR)
+    );
+    for run in runs.iter().filter(|run| run.caller != Caller::Anonymous) {
+        writeln!(
+            auth,
+            "    {}: {{token_sha256: ['{}'], read: {keys}, write: {keys}, admin: {}, rate: 1/h, burst: {BURST}}}",
+            run.client,
+            hash(&run.client),
+            run.caller == Caller::Admin,
+            keys = "['plain/*', 'user/*']",
+        )?;
+    }
+    Ok(auth)
+}
+
+/// Reads a key without fetching it.
+async fn cached(
+    client: &GrpcClient,
+    key: &str,
+    consistency: Consistency,
+) -> anyhow::Result<v1::Answer> {
+    let request = client.request(v1::GetRequest {
+        key: key.to_owned().into(),
+        consistency: consistency.into(),
+        only_if_cached: true,
+        ..Default::default()
+    });
+    let response = client.stub().get(request).await?.into_inner();
+    response.answer.context("a Get has no answer")
+}
+
+/// Returns the given fields of each log line with this target, sorted.
+fn log_lines(log: &str, target: &str, fields: [&str; 5]) -> Vec<String> {
+    let mut lines: Vec<String> = log
+        .lines()
+        .filter_map(|line| serde_json::from_str::<Value>(line).ok())
+        .filter(|event| event["target"] == target)
+        .filter(|event| METHODS.iter().any(|method| event["method"] == *method))
+        .map(|event| {
+            fields
+                .map(|field| event[field].as_str().unwrap_or("?"))
+                .join("|")
+        })
+        .collect();
+    lines.sort();
+    lines
+}

@@ -1,0 +1,6 @@
+//! The Rust and Python client libraries.
+
+#[cfg(feature = "rocksdb")]
+pub(crate) mod library;
+pub(crate) mod python;
+pub(crate) mod released_api;

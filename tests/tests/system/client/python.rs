@@ -1,0 +1,31 @@
+//! The Python client, held to its own tests against the server of this build. They begin clusters of
+//! their own; what they test is theirs to know.
+
+use std::{env, path::Path, process::Command};
+
+use crate::{
+    PROGRAMS,
+    tools::{outcome, tool},
+};
+
+/// Python itself, with what the client and a loader need.
+pub(crate) fn python() -> Command {
+    tool("python")
+}
+
+#[test]
+fn the_python_client_passes_its_tests() {
+    // cargo says it at run time too: a binary that was built in another checkout reads the one it
+    // runs for.
+    let own = env::var("CARGO_MANIFEST_DIR");
+    let own = own.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
+    let mut pytest = tool("pytest");
+    pytest
+        .current_dir(Path::new(&own).join("../client/python"))
+        .env("HOLDFASTD", PROGRAMS.holdfastd)
+        .env("PYTHONDONTWRITEBYTECODE", "1");
+    match outcome(&mut pytest) {
+        Ok(passed) => println!("{passed}"),
+        Err(failed) => panic!("{failed}"),
+    }
+}

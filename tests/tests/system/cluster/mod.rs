@@ -1,0 +1,16 @@
+//! Bootstrap, membership, elections and rolling changes.
+
+pub(crate) mod bootstrap;
+pub(crate) mod bootstrap_peers;
+pub(crate) mod busy_threads;
+pub(crate) mod clocks;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod failover;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod health;
+pub(crate) mod high_latency;
+pub(crate) mod membership;
+pub(crate) mod removal;
+pub(crate) mod rolling_configuration;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod rolling_restarts;

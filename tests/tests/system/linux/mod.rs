@@ -1,0 +1,14 @@
+//! Suites that need Linux: namespaces, `/proc`, `LD_PRELOAD` or the whole loopback range.
+
+#[cfg(target_os = "linux")]
+pub(crate) mod abusive_clients;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod disks;
+#[cfg(target_os = "linux")]
+pub(crate) mod dns;
+#[cfg(target_os = "linux")]
+pub(crate) mod regions;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod slow_disks;
+#[cfg(target_os = "linux")]
+pub(crate) mod unread_responses;

@@ -1,0 +1,98 @@
+//! The promises, each held to by real servers. One binary, so that the workspace is linked once.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on must stop")]
+
+mod api;
+mod cli;
+mod client;
+mod cluster;
+mod external;
+mod guarantees;
+mod linux;
+mod operations;
+mod refresh;
+mod storage;
+mod tidy;
+#[path = "../deploy/tools.rs"]
+mod tools;
+mod upstream;
+
+use anyhow::Context as _;
+use holdfast_client::{Client, Found};
+use holdfast_tests::{
+    cluster::{Cluster, Place, Programs, Setup, until},
+    origin::Origin,
+};
+#[cfg(feature = "rocksdb")]
+use rand::{SeedableRng, rngs::StdRng};
+
+/// What is built with the tests, never a stale one.
+const PROGRAMS: Programs = Programs {
+    holdfastd: env!("CARGO_BIN_EXE_holdfastd-under-test"),
+    holdfast: env!("CARGO_BIN_EXE_holdfast-under-test"),
+};
+
+/// Three nodes in this process.
+fn in_process() -> Setup {
+    Setup::new(PROGRAMS, Place::InProcess)
+}
+
+/// Three nodes in this process that all understand everything, with this of configuration.
+async fn cluster(extra: String) -> anyhow::Result<Cluster> {
+    let cluster = in_process().extra(extra).start().await?;
+    cluster.until_level(3).await?;
+    Ok(cluster)
+}
+
+/// Upstream `users` behind the keys `user/*`, with this of the upstream and of the policy.
+fn users(origin: &Origin, upstream: &str, policy: &str) -> String {
+    let url = origin.url("/{1}");
+    format!(
+        "upstreams: {{users: {{http: {{url: \"{url}\"}}{upstream}}}}}\npolicies: [{{match: \"user/*\", upstream: users, ttl_jitter: 0{policy}}}]"
+    )
+}
+
+/// What a read finds once it is stored. Where a commit takes longer than a reader waits for it, the
+/// first ones are given the value without a version or a lifetime.
+async fn stored(client: &Client, key: &str) -> anyhow::Result<Found> {
+    let mut read = None;
+    until(&format!("`{key}` is stored"), async || {
+        let found = client.get(key).await;
+        let has_ended = found.as_ref().map_or(true, |found| found.answer.stored);
+        read = Some(found);
+        has_ended
+    })
+    .await?;
+    Ok(read.context("a read")??)
+}
+
+/// Three nodes as child processes.
+fn processes() -> Setup {
+    Setup::new(PROGRAMS, Place::Processes)
+}
+
+/// A number that the environment may set.
+fn from_environment<N: std::str::FromStr>(name: &str) -> Option<N> {
+    std::env::var(name).ok().map(|text| {
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name}={text} is no number"))
+    })
+}
+
+/// What is random in a test is the same again with the seed that it prints.
+fn seed() -> u64 {
+    let seed = from_environment("HOLDFAST_SEED").unwrap_or_else(rand::random);
+    println!("HOLDFAST_SEED={seed}");
+    seed
+}
+
+#[cfg(feature = "rocksdb")]
+fn seeded() -> StdRng {
+    StdRng::seed_from_u64(seed())
+}
+
+/// A random number below a bound, with a seed that is printed.
+#[cfg(feature = "rocksdb")]
+fn seeded_below(bound: usize) -> usize {
+    rand::RngExt::random_range(&mut seeded(), 0..bound)
+}

@@ -1,0 +1,12 @@
+//! Durability, snapshots, backups and stored formats.
+
+#[cfg(feature = "rocksdb")]
+pub(crate) mod backup;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod divergence;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod durability;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod snapshots;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod stored_releases;
