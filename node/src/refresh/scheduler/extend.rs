@@ -20,8 +20,9 @@ use holdfast_proto::{
 use holdfast_raft::{Replica, ScanContent, View, task};
 
 use crate::{
-    policy::{Policies, directives, rules::Rules},
+    policy::{Policies, rules::Rules},
     refresh::Refresher,
+    upstream::directives::interpret,
 };
 
 const EXTENDS_SINCE_LEVEL: u32 = 8;
@@ -215,7 +216,7 @@ impl PolicyHistory {
         let stored = timeline.stale_if_error;
         let window = if let Some(recorded) = view.directives() {
             let policy = self.current.of(key)?;
-            let said = policy.heeded(directives::interpret(&recorded, self.current.explicit(key)));
+            let said = policy.heeded(interpret(&recorded, self.current.explicit(key)));
             if said.stale_if_error.is_some() {
                 return None;
             }

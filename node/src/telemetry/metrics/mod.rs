@@ -100,14 +100,14 @@ pub struct Metrics {
     commits: Family<OutcomeLabel, Counter>,
     leases: Family<OutcomeLabel, Counter>,
     stale_served: Histogram,
-    log_written: Counter,
-    log_sync_duration: Histogram,
-    tasks_panicked: Family<TaskLabel, Counter>,
-    leader_changes: Family<ShardLabel, Counter>,
-    snapshots_sent: Family<ShardLabel, Counter>,
-    snapshot_bytes_sent: Family<ShardLabel, Counter>,
-    snapshots_installed: Family<ShardLabel, Counter>,
-    snapshot_bytes_installed: Family<ShardLabel, Counter>,
+    pub(crate) log_written: Counter,
+    pub(crate) log_sync_duration: Histogram,
+    pub(crate) tasks_panicked: Family<TaskLabel, Counter>,
+    pub(crate) leader_changes: Family<ShardLabel, Counter>,
+    pub(crate) snapshots_sent: Family<ShardLabel, Counter>,
+    pub(crate) snapshot_bytes_sent: Family<ShardLabel, Counter>,
+    pub(crate) snapshots_installed: Family<ShardLabel, Counter>,
+    pub(crate) snapshot_bytes_installed: Family<ShardLabel, Counter>,
     config_reloads: Family<OutcomeLabel, Counter>,
     config_reload_failed: Gauge,
     insecure: Gauge,
@@ -137,8 +137,8 @@ struct OutcomeLabel {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct TaskLabel {
-    task: &'static str,
+pub(crate) struct TaskLabel {
+    pub(crate) task: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -244,13 +244,8 @@ impl Metrics {
         self.upstreams.of(upstream)
     }
 
-    /// Records a finished operation. `state` is the response's state, or empty if it has none. A
-    /// failed operation counts as `ERROR`.
-    pub(crate) fn request(&self, method: &Method, state: &'static str, code: Code, took: Duration) {
-        self.requests(method, state, code, took, 1);
-    }
-
-    /// Records `count` operations with the same outcome and duration.
+    /// Records `count` requests with the same outcome and duration. `state` is the response's state, or
+    /// empty if it has none. A failed request counts as `ERROR`.
     pub(crate) fn requests(
         &self,
         method: &Method,
@@ -470,12 +465,12 @@ mod tests {
     fn requests_are_counted_by_method_state_and_code() {
         let metrics = Metrics::new();
         let get = Method::of("/holdfast.v1.CacheService/Get");
-        metrics.request(get, "FRESH", Code::Ok, Duration::from_micros(80));
-        metrics.request(get, "FRESH", Code::Ok, Duration::from_micros(80));
-        metrics.request(get, "MISS", Code::Ok, Duration::from_millis(80));
-        metrics.request(get, "", Code::Unavailable, Duration::ZERO);
+        metrics.requests(get, "FRESH", Code::Ok, Duration::from_micros(80), 1);
+        metrics.requests(get, "FRESH", Code::Ok, Duration::from_micros(80), 1);
+        metrics.requests(get, "MISS", Code::Ok, Duration::from_millis(80), 1);
+        metrics.requests(get, "", Code::Unavailable, Duration::ZERO, 1);
         let watch = Method::of("/grpc.health.v1.Health/Watch");
-        metrics.request(watch, "", Code::Ok, Duration::ZERO);
+        metrics.requests(watch, "", Code::Ok, Duration::ZERO, 1);
         let text = text(&metrics);
         for line in [
             r#"holdfast_requests_total{method="Get",state="FRESH",code="OK"} 2"#,
@@ -520,7 +515,7 @@ mod tests {
         let metrics = Metrics::new();
         for i in 0..100 {
             let made_up = Method::of(&format!("/made.up/Method{i}"));
-            metrics.request(made_up, "", Code::Unimplemented, Duration::ZERO);
+            metrics.requests(made_up, "", Code::Unimplemented, Duration::ZERO, 1);
         }
         let text = text(&metrics);
         let line =
