@@ -3,6 +3,7 @@
 
 pub(crate) mod connection;
 mod consistency;
+mod pipelines;
 
 use std::{net::SocketAddr, process::Command, time::Duration};
 

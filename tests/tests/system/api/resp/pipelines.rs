@@ -1,0 +1,404 @@
+//! Pipelines and commands with many keys: they are batched, keep their order, and never stall.
+
+use std::{collections::HashMap, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use holdfast_client::Consistency;
+use holdfast_tests::{
+    cluster::{Cluster, until},
+    origin::{Answer, Behaviour, Gate, Origin},
+};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    connection::{RespConnection, RespReply},
+    node,
+};
+use crate::{api::security::hash, in_process, processes, seed, users};
+
+/// The limit for an exchange that would otherwise hang.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+async fn connect(cluster: &Cluster, node: usize) -> anyhow::Result<RespConnection> {
+    RespConnection::open(cluster.addresses(node).resp).await
+}
+
+fn bulk(value: impl ToString) -> RespReply {
+    RespReply::Bulk(value.to_string())
+}
+
+fn count(count: usize) -> RespReply {
+    RespReply::Integer(count.try_into().unwrap())
+}
+
+fn error(message: &str) -> RespReply {
+    RespReply::Error(message.to_owned())
+}
+
+/// Returns `key:0 key:1 ...`.
+fn keys(count: usize) -> String {
+    let keys: Vec<String> = (0..count).map(|n| format!("key:{n}")).collect();
+    keys.join(" ")
+}
+
+/// Returns `key:0 0 key:1 1 ...`.
+fn pairs(count: usize) -> String {
+    let pairs: Vec<String> = (0..count).map(|n| format!("key:{n} {n}")).collect();
+    pairs.join(" ")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelined_writes_share_log_entries() -> anyhow::Result<()> {
+    const KEYS: usize = 300;
+    const ENTRIES_MAX: f64 = 30.0;
+    let cluster = node("").await?;
+    let mut connection = connect(&cluster, 0).await?;
+    let applied_index = async || cluster.metric(0, "holdfast_applied_index", &[]).await;
+
+    let start = applied_index().await?;
+    let sets: Vec<String> = (0..KEYS).map(|n| format!("SET key:{n} {n}")).collect();
+    assert_eq!(connection.pipeline(&sets).await?, vec![RespReply::Ok; KEYS]);
+    let after_sets = applied_index().await?;
+    let deleted = connection.call(&format!("DEL {}", keys(KEYS))).await?;
+    assert_eq!(deleted, count(KEYS));
+    let after_del = applied_index().await?;
+
+    let (set_entries, del_entries) = (after_sets - start, after_del - after_sets);
+    ensure!(after_del > start, "the applied index did not advance");
+    ensure!(
+        set_entries <= ENTRIES_MAX && del_entries <= ENTRIES_MAX,
+        "{KEYS} SETs took {set_entries} log entries, and a DEL of {KEYS} keys took {del_entries}"
+    );
+    cluster.stop().await
+}
+
+/// A sequential Redis for the commands of [`random_command`]. No TTL elapses during the test.
+#[derive(Default)]
+struct SequentialModel(HashMap<String, String>);
+
+impl SequentialModel {
+    fn apply(&mut self, command: &str) -> RespReply {
+        let words: Vec<&str> = command.split(' ').collect();
+        match words[..] {
+            ["SET", key, _, "NX"] if self.0.contains_key(key) => RespReply::Nil,
+            ["SET", key, value] | ["SET", key, value, "NX"] | ["SETEX", key, _, value] => {
+                self.0.insert(key.to_owned(), value.to_owned());
+                RespReply::Ok
+            }
+            ["SET", ..] => error("ERR syntax error"),
+            ["DEL", ref keys @ ..] => {
+                count(keys.iter().filter_map(|key| self.0.remove(*key)).count())
+            }
+            ["EXPIRE", key, "0"] => count(self.0.remove(key).is_some().into()),
+            ["EXPIRE", key, _] => count(self.0.contains_key(key).into()),
+            ["GET", key] => self.get(key),
+            ["GET"] => error("ERR wrong number of arguments for 'get' command"),
+            ["EXISTS", ref keys @ ..] => {
+                count(keys.iter().filter(|key| self.0.contains_key(**key)).count())
+            }
+            ["STRLEN", key] => count(self.0.get(key).map_or(0, String::len)),
+            ["MGET", ref keys @ ..] => {
+                RespReply::Array(keys.iter().map(|key| self.get(key)).collect())
+            }
+            ["INCR", key] => match self.0.get(key).map_or(Ok(0), |value| value.parse::<i64>()) {
+                Ok(value) => {
+                    self.0.insert(key.to_owned(), (value + 1).to_string());
+                    RespReply::Integer(value + 1)
+                }
+                Err(_) => error("ERR value is not an integer or out of range"),
+            },
+            _ => unreachable!("the model does not support `{command}`"),
+        }
+    }
+
+    fn get(&self, key: &str) -> RespReply {
+        self.0.get(key).map_or(RespReply::Nil, bulk)
+    }
+}
+
+fn random_command(rng: &mut StdRng) -> String {
+    let [a, b, c] = [(); 3].map(|()| format!("key:{}", rng.random_range(0..6)));
+    let value: u32 = rng.random_range(0..100_000);
+    match rng.random_range(0..20) {
+        0..=2 => format!("SET {a} {value}"),
+        3 => format!("SET {a} text-{value}"),
+        4 | 5 => format!("SET {a} {value} NX"),
+        6 => format!("SETEX {a} 3600 {value}"),
+        7 => format!("DEL {a}"),
+        8 => format!("DEL {a} {b} {c}"),
+        9 => format!("EXPIRE {a} 3600"),
+        10 => format!("EXPIRE {a} 0"),
+        11..=13 => format!("GET {a}"),
+        14 => format!("EXISTS {a} {b} {c}"),
+        15 => format!("STRLEN {a}"),
+        16 => format!("MGET {a} {b} {c}"),
+        17 => format!("INCR {a}"),
+        18 => format!("SET {a} {value} NX XX"),
+        _ => "GET".to_owned(),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn random_pipelines_match_a_sequential_model() -> anyhow::Result<()> {
+    let mut rng = StdRng::seed_from_u64(seed());
+    let cluster = in_process().in_memory().shards(3).resp().start().await?;
+    cluster.until_level(8).await?;
+    let mut connection = connect(&cluster, cluster.follower().await?).await?;
+    let mut model = SequentialModel::default();
+    for round in 0..15 {
+        let commands: Vec<String> = (0..100).map(|_| random_command(&mut rng)).collect();
+        let replies = timeout(STALL_TIMEOUT, connection.pipeline(&commands)).await??;
+        for (index, (command, reply)) in commands.iter().zip(replies).enumerate() {
+            let sent = &commands[..=index];
+            assert_eq!(
+                reply,
+                model.apply(command),
+                "round {round}, last of {sent:?}"
+            );
+        }
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deadlines_of_failing_writes_do_not_add_up() -> anyhow::Result<()> {
+    /// Between one and two default deadlines of 5 s.
+    const LIMIT: Duration = Duration::from_secs(9);
+    let mut cluster = in_process().in_memory().resp().start().await?;
+    let survivor = cluster.follower().await?;
+    let mut connection = connect(&cluster, survivor).await?;
+    let replies = connection.pipeline(&["SET kept value", "GET kept"]).await?;
+    assert_eq!(replies, [RespReply::Ok, bulk("value")]);
+    for node in (0..3).filter(|&node| node != survivor) {
+        cluster.stop_node(node).await?;
+    }
+    until("the node has no quorum", async || {
+        matches!(cluster.admin(survivor, "/readyz/write").await, Ok((503, _)))
+    })
+    .await?;
+
+    let check = async |commands: Vec<String>| {
+        let mut connection = connect(&cluster, survivor).await?;
+        let replies = timeout(LIMIT, connection.pipeline(&commands)).await;
+        let replies = replies.with_context(|| format!("not answered within {LIMIT:?}"))??;
+        for (command, reply) in commands.iter().zip(replies) {
+            let is_expected = if command.starts_with("GET") {
+                reply == bulk("value")
+            } else {
+                matches!(reply, RespReply::Error(_))
+            };
+            ensure!(is_expected, "`{command}` returned {reply:?}");
+        }
+        Ok(())
+    };
+    let get = || "GET kept".to_owned();
+    let interleaved =
+        (0..5).flat_map(|n| [format!("SET a:{n} 1"), get(), format!("DEL b:{n}"), get()]);
+    let sets = (0..2000).map(|n| format!("SET c:{n} 1")).chain([get()]);
+    let (interleaved, sets) = tokio::join!(check(interleaved.collect()), check(sets.collect()));
+    let results = [interleaved, sets].map(|result| result.map_err(|error| error.to_string()));
+    assert_eq!(
+        results,
+        [Ok(()), Ok(())],
+        "interleaved commands, and 2,000 SETs"
+    );
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_accept_thousands_of_keys() -> anyhow::Result<()> {
+    const STORED: usize = 2500;
+    const KEYS: usize = 5000;
+    let cluster = in_process()
+        .in_memory()
+        .nodes(1, 1)
+        .shards(3)
+        .resp()
+        .start()
+        .await?;
+    let mut connection = connect(&cluster, 0).await?;
+    let values = (0..KEYS).map(|n| if n < STORED { bulk(n) } else { RespReply::Nil });
+    for (name, arguments, expected) in [
+        ("MSET", pairs(STORED), RespReply::Ok),
+        ("MGET", keys(KEYS), RespReply::Array(values.collect())),
+        ("EXISTS", keys(KEYS), count(STORED)),
+        ("DEL", keys(KEYS), count(STORED)),
+        ("EXISTS", keys(KEYS), count(0)),
+    ] {
+        let command = format!("{name} {arguments}");
+        let reply = timeout(STALL_TIMEOUT, connection.call(&command)).await;
+        let reply = reply.context(name)?.context(name)?;
+        ensure!(
+            reply == expected,
+            "{name} returned {:.200}",
+            format!("{reply:?}")
+        );
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn long_pipeline_is_answered_when_the_client_reads_last() -> anyhow::Result<()> {
+    const GETS: usize = 150_000;
+    let cluster = node("").await?;
+    let mut connection = connect(&cluster, 0).await?;
+    let (key, value) = ("k".repeat(60), "v".repeat(200));
+    assert_eq!(
+        connection.call(&format!("SET {key} {value}")).await?,
+        RespReply::Ok
+    );
+
+    let get = format!("GET {key}");
+    let sent = timeout(STALL_TIMEOUT, connection.send(&vec![get.as_str(); GETS])).await;
+    sent.context("the server stopped reading the pipeline")??;
+    let replies = timeout(STALL_TIMEOUT, connection.receive(GETS)).await;
+    let replies = replies.context("the server stopped replying")??;
+    let expected = bulk(value);
+    assert_eq!(replies.iter().find(|reply| **reply != expected), None);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelined_misses_are_fetched_concurrently() -> anyhow::Result<()> {
+    const KEYS: u64 = 10;
+    /// Below the default deadline, after which a sequential server would start the next fetch.
+    const LIMIT: Duration = Duration::from_secs(4);
+    let (origin, gate) = (Origin::start().await?, Gate::closed());
+    origin.respond(Behaviour::compute(|path, _| Answer::text(path.to_owned())).after(&gate));
+    let cluster = node(&users(
+        &origin,
+        ", fetch_timeout: 20s",
+        ", hard_timeout: 20s",
+    ))
+    .await?;
+    let mut connection = connect(&cluster, 0).await?;
+
+    let gets: Vec<String> = (0..KEYS).map(|n| format!("GET user/{n}")).collect();
+    connection.send(&gets).await?;
+    let reached = timeout(LIMIT, origin.reached(KEYS)).await;
+    reached
+        .with_context(|| format!("the upstream saw {} of {KEYS} requests", origin.calls()))??;
+    gate.open();
+    let replies = timeout(STALL_TIMEOUT, connection.receive(gets.len())).await??;
+    let expected: Vec<RespReply> = (0..KEYS).map(|n| bulk(format!("/{n}"))).collect();
+    assert_eq!(replies, expected);
+    cluster.stop().await
+}
+
+/// Sends `SET key 0`, `SET key 1` and so on, without waiting for the replies.
+struct SequenceWriter {
+    connection: RespConnection,
+    sent: usize,
+    replies: Vec<RespReply>,
+}
+
+impl SequenceWriter {
+    /// Sends several small pipelines with pauses, so that the server forms separate batches.
+    async fn send(&mut self, pipelines: usize) -> anyhow::Result<()> {
+        for pipeline in 0..pipelines {
+            if pipeline > 0 {
+                sleep(Duration::from_millis(2)).await;
+            }
+            let values = self.sent..self.sent + 20;
+            self.sent = values.end;
+            let sets: Vec<String> = values.map(|value| format!("SET key {value}")).collect();
+            self.connection.send(&sets).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads the outstanding replies, and checks the key's value against them.
+    async fn check(&mut self, cluster: &Cluster, node: usize) -> anyhow::Result<()> {
+        let checked = self.replies.len();
+        let replies =
+            timeout(STALL_TIMEOUT, self.connection.receive(self.sent - checked)).await??;
+        self.replies.extend(replies);
+        let acknowledged = self
+            .replies
+            .iter()
+            .rposition(|reply| *reply == RespReply::Ok);
+        let acknowledged = acknowledged.filter(|last| *last >= checked);
+        let acknowledged = acknowledged.context("no SET of this round was acknowledged")?;
+
+        let client = cluster.client(node);
+        let found = client
+            .get("key")
+            .consistency(Consistency::Linearizable)
+            .await?;
+        let value: usize = found.value_str().context("the key has no value")?.parse()?;
+        // Other error prefixes, such as CLUSTERDOWN, promise that the write was not applied.
+        let is_unknown = matches!(&self.replies[value], RespReply::Error(message) if message.starts_with("ERR "));
+        ensure!(
+            value == acknowledged || (value > acknowledged && is_unknown),
+            "SET {acknowledged} was acknowledged last, but the value is from SET {value}, which returned {:?}",
+            self.replies[value]
+        );
+        Ok(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelined_sets_keep_their_order_across_leader_changes() -> anyhow::Result<()> {
+    let mut cluster = processes().in_memory().resp().start().await?;
+    cluster.until_level(8).await?;
+    let follower = cluster.follower().await?;
+    let mut writer = SequenceWriter {
+        connection: connect(&cluster, follower).await?,
+        sent: 0,
+        replies: Vec::new(),
+    };
+
+    // Each pipeline ends around the leader change, so that no later SET hides a reordered retry.
+    for pipelines in [2, 4, 8, 16] {
+        let leader = cluster.leader_of(&[0, 1, 2]).await?;
+        let next = (0..3).find(|node| ![leader, follower].contains(node));
+        let client = cluster.client(leader);
+        let transfer = client
+            .cluster()
+            .transfer_leader(next.map(|node| cluster.name(node)));
+        writer.send(1).await?;
+        let (sent, transferred) = tokio::join!(writer.send(pipelines), transfer);
+        sent?;
+        transferred?;
+        writer.check(&cluster, follower).await?;
+    }
+
+    let leader = cluster.leader_of(&[0, 1, 2]).await?;
+    ensure!(leader != follower, "the writer's node became the leader");
+    writer.send(2).await?;
+    cluster.kill(leader)?;
+    writer.send(10).await?;
+    writer.check(&cluster, follower).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mset_with_a_forbidden_key_writes_nothing() -> anyhow::Result<()> {
+    let mut setup = in_process().in_memory().nodes(1, 1).resp().extra(format!(
+        "auth: {{clients: {{app: {{token_sha256: ['{}'], read: ['*'], write: ['key:*', 'marker'], admin: true}}}}}}",
+        hash("app-token")
+    ));
+    setup.token = "app-token".into();
+    let cluster = setup.start().await?;
+    let mut connection = connect(&cluster, 0).await?;
+    assert_eq!(connection.call("AUTH app-token").await?, RespReply::Ok);
+
+    // The larger command does not fit in one log entry. The forbidden key also sorts last.
+    for allowed in [3, 2000] {
+        let reply = connection
+            .call(&format!("MSET {} other 1", pairs(allowed)))
+            .await?;
+        ensure!(
+            matches!(&reply, RespReply::Error(message) if message.starts_with("NOPERM")),
+            "{reply:?}"
+        );
+        // A write that the MSET had started would commit before this one.
+        assert_eq!(connection.call("SET marker 1").await?, RespReply::Ok);
+        let found = connection
+            .call(&format!("EXISTS {} other", keys(allowed)))
+            .await?;
+        assert_eq!(found, count(0));
+    }
+    cluster.stop().await
+}
