@@ -323,7 +323,7 @@ fn can_be_bound(port: u16) -> bool {
 
 /// A test that fails is shown with its steps, and with what nodes in this process complain of.
 fn log_to_the_test() {
-    let steps_and_warnings = EnvFilter::new("warn,promises=info,upgrade=info");
+    let steps_and_warnings = EnvFilter::new("warn,system=info,upgrade=info");
     let logged = tracing_subscriber::fmt()
         .with_env_filter(steps_and_warnings)
         .with_test_writer();

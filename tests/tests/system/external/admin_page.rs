@@ -40,7 +40,7 @@ async fn every_view_opens_and_what_is_stored_stays_text() -> anyhow::Result<()> 
     python
         .arg(concat!(
             env!("CARGO_MANIFEST_DIR"),
-            "/tests/promises/admin_page.py"
+            "/tests/system/external/admin_page.py"
         ))
         .arg(format!("http://{}", cluster.addresses(0).admin))
         .arg(pictures.path());

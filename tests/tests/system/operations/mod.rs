@@ -12,6 +12,7 @@ pub(crate) mod tracing;
 
 use std::{net::SocketAddr, time::Duration};
 
+use ::tracing::info;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -27,7 +28,6 @@ use tonic_health::pb::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
 use tonic_reflection::pb::v1 as reflection;
-use tracing::info;
 
 use crate::{in_process, processes};
 

@@ -219,7 +219,7 @@ async fn no_proxy_and_no_netrc_is_taken_from_the_environment() {
     let mut child = tokio::process::Command::new(std::env::current_exe().unwrap());
     child.args([
         "--exact",
-        "upstream_http::no_proxy_and_no_netrc_is_taken_from_the_environment",
+        "upstream::http::no_proxy_and_no_netrc_is_taken_from_the_environment",
     ]);
     child
         .env(URL, origin.url("/"))
