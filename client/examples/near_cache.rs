@@ -4,7 +4,11 @@ use std::{error::Error, time::Duration};
 
 use holdfast_client::Client;
 
-pub(crate) async fn run(client: Client) -> Result<(), Box<dyn Error>> {
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let endpoints = std::env::var("HOLDFAST_ENDPOINTS").unwrap_or("127.0.0.1:7400".into());
+    let client = Client::builder().endpoints(endpoints.split(',')).build()?;
+
     client.set("flag/checkout", "old").await?;
     let flags = client
         .near_cache()
@@ -27,10 +31,4 @@ pub(crate) async fn run(client: Client) -> Result<(), Box<dyn Error>> {
         Some(b"new") => Ok(()),
         other => Err(format!("read an outdated value: {other:?}").into()),
     }
-}
-
-#[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let endpoints = std::env::var("HOLDFAST_ENDPOINTS").unwrap_or("127.0.0.1:7400".into());
-    run(Client::builder().endpoints(endpoints.split(',')).build()?).await
 }

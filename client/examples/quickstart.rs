@@ -4,7 +4,11 @@ use std::{error::Error, time::Duration};
 
 use holdfast_client::{Client, Lookup};
 
-pub(crate) async fn run(client: Client) -> Result<(), Box<dyn Error>> {
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let endpoints = std::env::var("HOLDFAST_ENDPOINTS").unwrap_or("127.0.0.1:7400".into());
+    let client = Client::builder().endpoints(endpoints.split(',')).build()?;
+
     let stored = client
         .set("example/greeting", "hello")
         .ttl(Duration::from_secs(60))
@@ -23,10 +27,4 @@ pub(crate) async fn run(client: Client) -> Result<(), Box<dyn Error>> {
         .await?;
     client.delete("example/greeting").await?;
     Ok(())
-}
-
-#[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let endpoints = std::env::var("HOLDFAST_ENDPOINTS").unwrap_or("127.0.0.1:7400".into());
-    run(Client::builder().endpoints(endpoints.split(',')).build()?).await
 }

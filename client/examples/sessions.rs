@@ -5,7 +5,11 @@ use std::error::Error;
 
 use holdfast_client::Client;
 
-pub(crate) async fn run(client: Client) -> Result<(), Box<dyn Error>> {
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let endpoints = std::env::var("HOLDFAST_ENDPOINTS").unwrap_or("127.0.0.1:7400".into());
+    let client = Client::builder().endpoints(endpoints.split(',')).build()?;
+
     let header = take_order(&client.session()).await?;
     let status = show_order(&client, &header).await?;
     println!("the order is {status}");
@@ -24,10 +28,4 @@ async fn show_order(shop: &Client, header: &str) -> Result<String, Box<dyn Error
     let user = shop.continue_session(header)?;
     let found = user.get("example/order/7").await?;
     Ok(found.value_str().unwrap_or("unknown").to_owned())
-}
-
-#[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let endpoints = std::env::var("HOLDFAST_ENDPOINTS").unwrap_or("127.0.0.1:7400".into());
-    run(Client::builder().endpoints(endpoints.split(',')).build()?).await
 }

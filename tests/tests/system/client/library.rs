@@ -13,22 +13,12 @@ use std::{
 use anyhow::{Context as _, ensure};
 use holdfast_client::{Client, Consistency, Member};
 use holdfast_raft::Clock;
-use holdfast_tests::cluster::{Cluster, until};
+use holdfast_tests::cluster::{Cluster, PATIENCE, until};
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
+use tokio::{process::Command, task::JoinSet, time::timeout};
 use tracing::info;
 
 use crate::{in_process, processes};
-
-#[allow(dead_code, reason = "its `main` is for `cargo run --example`")]
-#[path = "../../../../client/examples/near_cache.rs"]
-mod near_cache;
-#[allow(dead_code, reason = "its `main` is for `cargo run --example`")]
-#[path = "../../../../client/examples/quickstart.rs"]
-mod quickstart;
-#[allow(dead_code, reason = "its `main` is for `cargo run --example`")]
-#[path = "../../../../client/examples/sessions.rs"]
-mod sessions;
 
 const REGIONS: [&str; 4] = ["eu", "eu", "us", "us"];
 const READERS_A_REGION: usize = 8;
@@ -259,12 +249,24 @@ async fn a_near_cache_answers_nothing_older_than_it_claims() -> anyhow::Result<(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_examples_do_what_they_say() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
-    let said = |error: Box<dyn std::error::Error>| anyhow::anyhow!("{error}");
-    quickstart::run(cluster.client_of_all())
-        .await
-        .map_err(said)?;
-    sessions::run(cluster.client_of_all()).await.map_err(said)?;
-    near_cache::run(cluster.client_of_all()).await.map_err(said)
+    let endpoints: Vec<String> = (0..cluster.len())
+        .map(|node| cluster.addresses(node).client.to_string())
+        .collect();
+    for example in [
+        env!("CARGO_BIN_EXE_quickstart-example"),
+        env!("CARGO_BIN_EXE_sessions-example"),
+        env!("CARGO_BIN_EXE_near-cache-example"),
+    ] {
+        let mut command = Command::new(example);
+        command
+            .env("HOLDFAST_ENDPOINTS", endpoints.join(","))
+            .kill_on_drop(true);
+        let output = timeout(PATIENCE, command.output())
+            .await
+            .context(example)??;
+        ensure!(output.status.success(), "{example}: {output:?}");
+    }
+    cluster.stop().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
