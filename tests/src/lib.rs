@@ -12,6 +12,7 @@ pub mod reads;
 pub mod servers;
 pub mod slow_disk;
 pub mod stalls;
+pub mod tools;
 pub mod web;
 pub mod wire;
 pub mod writes;

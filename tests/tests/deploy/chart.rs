@@ -3,12 +3,10 @@
 
 use std::{fs, path::Path, process::Command, sync::LazyLock};
 
+use holdfast_tests::tools::{outcome, tool};
 use serde_json::Value;
 
-use crate::{
-    at, read,
-    tools::{outcome, tool},
-};
+use crate::{at, read};
 
 const CHART: &str = "deploy/helm/holdfast";
 const CASES: &str = "deploy/helm/ci";

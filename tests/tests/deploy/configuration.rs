@@ -9,6 +9,7 @@ use std::{
     process::Command,
 };
 
+use holdfast_tests::tools::outcome;
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -18,7 +19,6 @@ use crate::{
     chart::{NAMESPACE, RELEASE, RENDERED, Rendered, render},
     manifests::{Pod, list, pods, text},
     read,
-    tools::outcome,
 };
 
 /// Everything that holdfastd may be told by `config`, each with a change.

@@ -3,10 +3,9 @@
 
 use std::{collections::BTreeSet, fs};
 
-use crate::{
-    chart::RENDERED,
-    tools::{outcome, tool},
-};
+use holdfast_tests::tools::{outcome, tool};
+
+use crate::chart::RENDERED;
 
 const OLDEST: u32 = 29;
 

@@ -8,6 +8,7 @@ use holdfast_client::{Client, Tls};
 use holdfast_raft::Clock;
 use holdfast_tests::{
     cluster::until,
+    tools::outcome,
     writes::{Writes, Written},
 };
 use tokio::task::JoinSet;
@@ -17,7 +18,6 @@ use crate::{
     chart::{NAMESPACE, RELEASE, Rendered},
     configuration::Authority,
     kubelet::{Kubernetes, inside},
-    tools::outcome,
 };
 
 const VALUES: &str = "production";

@@ -13,7 +13,6 @@ mod kubernetes;
 mod lifecycle;
 mod manifests;
 mod notes;
-mod tools;
 
 use std::path::PathBuf;
 

@@ -9,12 +9,12 @@ use std::{
     thread,
 };
 
+use holdfast_tests::tools::outcome;
 use serde_json::{Value, json};
 
 use crate::{
     HOLDFAST,
     chart::{NAMESPACE, RELEASE, RENDERED, Rendered, helm, values},
-    tools::outcome,
 };
 
 /// Group and version, kind, and its name in paths.

@@ -13,8 +13,6 @@ mod operations;
 mod refresh;
 mod storage;
 mod tidy;
-#[path = "../deploy/tools.rs"]
-mod tools;
 mod upstream;
 
 use anyhow::Context as _;

@@ -9,7 +9,7 @@ use std::{
     thread,
 };
 
-use crate::tools::outcome;
+use holdfast_tests::tools::outcome;
 
 /// Set in the process that is inside.
 const INSIDE: &str = "HOLDFAST_TEST_INSIDE";

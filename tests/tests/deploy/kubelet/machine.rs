@@ -9,8 +9,10 @@ use std::{
     process::Command,
 };
 
+use holdfast_tests::tools::outcome;
+
 use super::DOMAIN;
-use crate::{HOLDFAST, HOLDFASTD, chart::NAMESPACE, tools::outcome};
+use crate::{HOLDFAST, HOLDFASTD, chart::NAMESPACE};
 
 /// Where pods reach the machine, and its DNS.
 pub(super) const OWN: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);

@@ -8,16 +8,13 @@ use holdfast_raft::task::blocking;
 use holdfast_tests::{
     cluster::{Cluster, until},
     origin::{Behaviour, Origin},
+    tools::{outcome, tool},
     web::{Web, header, json},
 };
 use http::{Method, Response, StatusCode};
 use serde_json::json as object;
 
-use crate::{
-    in_process, stored,
-    tools::{outcome, tool},
-    users,
-};
+use crate::{in_process, stored, users};
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -3,10 +3,9 @@
 
 use std::{env, path::Path, process::Command};
 
-use crate::{
-    PROGRAMS,
-    tools::{outcome, tool},
-};
+use holdfast_tests::tools::{outcome, tool};
+
+use crate::PROGRAMS;
 
 /// Python itself, with what the client and a loader need.
 pub(crate) fn python() -> Command {

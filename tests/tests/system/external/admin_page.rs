@@ -5,15 +5,12 @@ use holdfast_raft::task::blocking;
 use holdfast_tests::{
     cluster::http_get,
     origin::{Behaviour, Origin},
+    tools::{outcome, tool},
     web::{Web, header},
 };
 use http::Method;
 
-use crate::{
-    in_process,
-    tools::{outcome, tool},
-    users,
-};
+use crate::{in_process, users};
 
 const SCRIPT: &str =
     "<img src=x onerror=document.title='owned'><script>document.title='owned'</script>";

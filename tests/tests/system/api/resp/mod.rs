@@ -16,6 +16,7 @@ use holdfast_raft::task::blocking;
 use holdfast_tests::{
     cluster::{Cluster, Setup},
     origin::{Answer, Behaviour, Origin},
+    tools::{outcome, tool},
 };
 use redis::AsyncCommands as _;
 use tokio::{
@@ -23,12 +24,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::{
-    api::security::hash,
-    in_process, stored,
-    tools::{outcome, tool},
-    users,
-};
+use crate::{api::security::hash, in_process, stored, users};
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -1,4 +1,4 @@
-//! Programs that are not ours. One that is missing fails the test and says how it comes here.
+//! Runs third-party programs. A missing one fails the test, with a hint on how to install it.
 
 use std::{
     env,
@@ -6,8 +6,8 @@ use std::{
     process::{Command, Output},
 };
 
-/// From where `.ci/prepare tools` puts it, else from `PATH`.
-pub(super) fn tool(name: &str) -> Command {
+/// Finds a program where `.ci/prepare tools` installs it, or else in `PATH`.
+pub fn tool(name: &str) -> Command {
     let target = env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
     let usual = env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache/holdfast-target"));
     let prepared = target
@@ -22,8 +22,8 @@ pub(super) fn tool(name: &str) -> Command {
     Command::new(found.unwrap_or_else(|| panic!("{name} is missing: run `sh .ci/prepare tools`")))
 }
 
-/// What it printed, or why it failed.
-pub(super) fn outcome(command: &mut Command) -> Result<String, String> {
+/// Returns the command's standard output, or all of its output if it fails.
+pub fn outcome(command: &mut Command) -> Result<String, String> {
     let Output {
         status,
         stdout,
@@ -31,7 +31,8 @@ pub(super) fn outcome(command: &mut Command) -> Result<String, String> {
     } = command
         .output()
         .unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    let [stdout, stderr] = [stdout, stderr].map(|text| String::from_utf8(text).unwrap());
+    let [stdout, stderr] =
+        [stdout, stderr].map(|text| String::from_utf8(text).expect("output is UTF-8"));
     if status.success() {
         Ok(stdout)
     } else {
