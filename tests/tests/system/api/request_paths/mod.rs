@@ -6,58 +6,13 @@
 mod routes;
 mod testbed;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::{Context as _, ensure};
 use holdfast_proto::reason;
 use holdfast_tests::cluster::PATIENCE;
 
 use self::{routes::Route, testbed::Testbed};
-
-/// Rows, routes, log modes and effects; every combination of the four differs from the table.
-type Differences = (
-    &'static [&'static str],
-    &'static [Route],
-    &'static [LogMode],
-    &'static [Effect],
-);
-
-/// Server bugs. The test fails if one of them disappears or another one appears.
-const KNOWN_DIFFERENCES: &[Differences] = &[
-    // An invalid batched Set is charged twice.
-    (
-        &["Set of an invalid key", "oversize Set", "mixed writes"],
-        &[Route::Exchange],
-        &[LogMode::Errors],
-        &[Effect::Charges],
-    ),
-    // A denied request is counted and logged as CANCELLED.
-    (
-        &[
-            "denied key",
-            "no credentials",
-            "denied Set",
-            "Set without credentials",
-        ],
-        &[Route::Exchange, Route::Resp],
-        &[LogMode::Errors, LogMode::On],
-        &[Effect::RequestCounters, Effect::RequestLog],
-    ),
-    // A stale value above 4 KiB is read twice.
-    (
-        &["large stale hit"],
-        &[Route::Unary, Route::Exchange],
-        &[LogMode::Errors],
-        &[Effect::StaleServed],
-    ),
-    // A key that is not in memory restarts the BatchGet.
-    (
-        &["mixed reads"],
-        &[Route::BatchGet],
-        &[LogMode::Errors, LogMode::On],
-        &[Effect::StaleServed],
-    ),
-];
 
 #[rustfmt::skip]
 const TABLE: &[Row] = {
@@ -203,21 +158,6 @@ async fn every_route_has_the_same_effects() -> anyhow::Result<()> {
     let (mut differences, more) =
         tokio::try_join!(compare(&testbed, &errors), compare(&testbed, &on))?;
     differences.extend(more);
-
-    let mut known = BTreeSet::new();
-    for &(rows, routes, modes, effects) in KNOWN_DIFFERENCES {
-        for run in errors.iter().chain(&on) {
-            if rows.contains(&run.row) && routes.contains(&run.route) && modes.contains(&run.mode) {
-                known.extend(effects.iter().map(|&effect| run.label(effect)));
-            }
-        }
-    }
-    for label in known {
-        match differences.remove(&label) {
-            Some(difference) => println!("known difference: {label}: {difference}"),
-            None => _ = differences.insert(label, "remove it from KNOWN_DIFFERENCES".to_owned()),
-        }
-    }
 
     let report: Vec<String> = differences
         .iter()
@@ -372,7 +312,8 @@ impl Run {
     }
 
     fn logged_key<'r>(&self, request: &'r Request) -> &'r str {
-        // Unary gRPC refuses an anonymous write before it decodes the message.
+        // Unary gRPC refuses an anonymous write before it decodes the message. The testbed has
+        // public keys, so an anonymous Get is always decoded first, however late its body arrives.
         if self.route == Route::Unary && self.caller == Caller::Anonymous && request.op != Op::Get {
             return "";
         }
