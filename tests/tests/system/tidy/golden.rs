@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use super::source::{none, root, sources};
+use super::source::{assert_none, root, sources};
 
 #[test]
 fn every_golden_file_is_compared() {
@@ -14,17 +14,17 @@ fn every_golden_file_is_compared() {
         let named = format!("\"{file}\"");
         !sources.iter().any(|source| source.text.contains(&named))
     });
-    none("a golden file that nothing reads", files);
+    assert_none("a golden file that nothing reads", files);
 }
 
-/// By their paths from `tests/golden`, without what is no data.
+/// Collects the paths of all files, relative to `tests/golden`.
 fn collect(dir: &Path, from: &str, files: &mut Vec<String>) {
     for entry in fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();
         let name = entry.file_name().into_string().unwrap();
         if entry.path().is_dir() {
             collect(&entry.path(), &format!("{from}{name}/"), files);
-        } else if !name.ends_with(".rs") {
+        } else {
             files.push(format!("{from}{name}"));
         }
     }

@@ -1,63 +1,65 @@
-//! The design's invariants of absence, held to by reading the workspace: which crate may know
-//! which, what may be named where, and what every file has or has not. Knows no node and no
-//! network.
+//! Checks the repository's own files for rules that clippy and cargo-deny cannot express: layering,
+//! naming and leftovers. These tests start no node.
 
 mod golden;
+mod layers;
 mod manifests;
 mod source;
 
-use source::{Found, Source, none, sources, texts};
+use source::{Source, Violation, assert_none, has_word, sources, texts};
 
 #[test]
 fn rocksdb_is_named_only_in_the_store() {
-    const ENGINE: [&str; 1] = ["raft/src/store/"];
-    let outside = others().into_iter().filter(|source| !source.is_in(&ENGINE));
-    none(
-        "the storage engine is named outside raft/src/store",
+    const ENGINE: [&str; 1] = ["raft/src/storage/"];
+    let outside = sources_outside_tidy()
+        .into_iter()
+        .filter(|source| !source.is_in(&ENGINE));
+    assert_none(
+        "the storage engine is named outside raft/src/storage",
         outside.flat_map(|source| source.uses_crate("rocksdb")),
     );
 }
 
 #[test]
 fn openraft_stays_behind_the_replica() {
-    const BEHIND: [&str; 5] = [
-        "raft/src/agreement/",
-        "raft/src/peer/",
-        "raft/src/tests/",
-        "raft/src/membership/",
+    const ALLOWED: [&str; 5] = [
+        "raft/src/cluster/membership/",
+        "raft/src/cluster/replica_server.rs",
+        "raft/src/consensus/",
         "raft/src/replica/",
+        "raft/src/tests/",
     ];
-    let outside = others().into_iter().filter(|source| !source.is_in(&BEHIND));
-    none(
-        "openraft is used outside agreement and peer",
+    let outside = sources_outside_tidy()
+        .into_iter()
+        .filter(|source| !source.is_in(&ALLOWED));
+    assert_none(
+        "openraft is used outside the modules that integrate it",
         outside.flat_map(|source| source.uses_crate("openraft")),
     );
 }
 
-/// What is `pub` is reachable from outside the crate: the lint `unreachable_pub` sees to that.
+/// The `unreachable_pub` lint ensures that every `pub` item is part of the public API.
 #[test]
 fn nothing_of_openraft_is_in_the_public_api() {
     let raft = sources()
         .into_iter()
         .filter(|source| source.is_in(&["raft/src/"]));
-    none(
+    assert_none(
         "a public signature names a type of openraft",
         raft.flat_map(|source| {
             let mut of_openraft = source.imports_of("openraft");
             of_openraft.push("openraft".to_owned());
-            source.found_in(source.public_signatures(), |signature| {
-                of_openraft
-                    .iter()
-                    .any(|name| source::names(signature, name))
+            source.find_in(source.public_signatures(), |signature| {
+                of_openraft.iter().any(|name| has_word(signature, name))
             })
         }),
     );
 }
 
-/// The records and the clients' outcomes are a part of what commands mean.
+/// Every replica must compute the same state, so `apply` and its records are deterministic.
 #[test]
 fn apply_knows_no_clock_no_chance_and_no_files() {
-    const FOREIGN: [&str; 10] = [
+    const IMPURE: [&str; 10] = [
         "Clock",
         "SystemTime",
         "Instant",
@@ -69,36 +71,43 @@ fn apply_knows_no_clock_no_chance_and_no_files() {
         "tokio",
         "tonic",
     ];
-    let apply = ["apply", "clients", "record"]
-        .map(|name| Source::read(&format!("raft/src/state/{name}.rs")));
-    let knows = |line: &str| FOREIGN.iter().any(|word| source::names(line, word));
-    none(
-        "apply is a pure function of state, command and stamp",
-        apply.iter().flat_map(|source| source.found(knows)),
+    let apply: Vec<Source> = sources()
+        .into_iter()
+        .filter(|source| source.is_in(&["raft/src/state/apply/"]))
+        .chain([Source::read("raft/src/state/record.rs")])
+        .collect();
+    assert!(apply.len() > 2, "raft/src/state/apply has moved");
+    let is_banned = |line: &str| IMPURE.iter().any(|word| has_word(line, word));
+    assert_none(
+        "apply is a pure function of state, command and timestamp",
+        apply
+            .iter()
+            .flat_map(|source| source.find_outside_tests(is_banned)),
     );
 }
 
-/// What covers an entry from outside its record is settled in one place, for every reader.
+/// A record alone does not show the barriers that cover it. Raft applies them when it builds a
+/// `View`, so that all readers agree.
 #[test]
 fn the_node_judges_no_bare_record() {
-    let knows = |line: &str| {
+    let is_banned = |line: &str| {
         ["EntryRecord", "Timeline"]
             .iter()
-            .any(|word| source::names(line, word))
+            .any(|word| has_word(line, word))
     };
-    none(
-        "the node is given views, which raft has settled",
+    assert_none(
+        "the node must read entries through `View`",
         sources()
             .iter()
             .filter(|source| source.is_in(&["node/src/"]) && !source.is_test())
-            .flat_map(|source| source.found_outside_tests(knows)),
+            .flat_map(|source| source.find_outside_tests(is_banned)),
     );
 }
 
 #[test]
 fn every_file_says_what_it_is_for() {
-    none(
-        "a file opens with `//!`: what it is for, what it promises, what it must never know",
+    assert_none(
+        "a file must start with a `//!` module doc",
         sources()
             .iter()
             .filter(|source| !source.text.starts_with("//! "))
@@ -108,59 +117,51 @@ fn every_file_says_what_it_is_for() {
 
 #[test]
 fn no_file_is_a_place_for_anything() {
-    const ANYTHING: [&str; 10] = [
+    const VAGUE: [&str; 10] = [
         "util", "utils", "common", "helper", "helpers", "manager", "misc", "shared", "stuff",
         "lib2",
     ];
-    let is_one = |source: &Source| {
+    let is_vague = |source: &Source| {
         source
             .path
             .split(['/', '.', '_'])
-            .any(|part| ANYTHING.contains(&part))
+            .any(|part| VAGUE.contains(&part))
     };
-    none(
-        "a file is named after what it does",
+    assert_none(
+        "a file must be named after its job",
         sources()
             .iter()
-            .filter(|source| is_one(source))
+            .filter(|source| is_vague(source))
             .map(Source::whole),
     );
 }
 
 #[test]
 fn nothing_is_left_unfinished() {
-    const UNFINISHED: [&str; 4] = ["todo!(", "unimplemented!(", "dbg!(", "#[ignore"];
     const MARKS: [&str; 4] = ["TODO", "FIXME", "XXX", "HACK"];
-    let is_left = |line: &str| {
-        UNFINISHED.iter().any(|left| line.contains(left))
-            || MARKS.iter().any(|mark| source::names(line, mark))
-    };
-    none(
-        "nothing is half done or switched off",
-        others()
+    let is_left =
+        |line: &str| line.contains("#[ignore") || MARKS.iter().any(|mark| has_word(line, mark));
+    assert_none(
+        "unfinished work or an ignored test",
+        sources_outside_tidy()
             .iter()
-            .flat_map(|source| source.found_anywhere(is_left)),
+            .flat_map(|source| source.find(is_left)),
     );
 }
 
-/// Clippy says the same, but not to who runs the tests only.
+/// The client's examples are exempt: the system tests include them to run them against a cluster.
 #[test]
-fn only_tests_unwrap() {
-    let is_unwrap = |line: &str| line.contains(".unwrap()") || line.contains(".unwrap_err()");
-    let crates = sources().into_iter().filter(|source| {
-        source.is_in(&[
-            "proto/src/",
-            "raft/src/",
-            "postgres/src/",
-            "node/src/",
-            "client/src/",
-        ])
-    });
-    none(
-        "an unwrap outside tests",
-        crates
-            .filter(|source| !source.is_test())
-            .flat_map(|source| source.found_outside_tests(is_unwrap)),
+fn no_path_attribute_leaves_its_crate() {
+    assert_none(
+        "a `#[path]` attribute points outside its crate",
+        sources().iter().flat_map(|source| {
+            let depth = source.path.matches('/').count();
+            source.find(|line| {
+                line.trim_start().starts_with("#[path")
+                    && line.matches("../").count() >= depth
+                    && !line.contains("/client/examples/")
+            })
+        }),
     );
 }
 
@@ -168,32 +169,30 @@ fn only_tests_unwrap() {
 fn no_file_names_a_place_on_somebodys_machine() {
     const PLACES: [&str; 4] = ["/home/", "/root/", "/Users/", "/work/"];
     let names_one = |line: &str| PLACES.iter().any(|place| line.contains(place));
-    let texts = texts().into_iter().filter(|source| !is_own(source));
-    none(
+    let texts = texts().into_iter().filter(|source| !is_tidy(source));
+    assert_none(
         "a path that only one machine has",
-        texts.flat_map(|source| source.found_anywhere(names_one)),
+        texts.flat_map(|source| source.find(names_one)),
     );
 }
 
-/// The guarantees of `docs/consistency.md` by their numbers: `p4_…` is a test of P4.
+/// Each numbered guarantee in `docs/consistency.md` has a test: `p4_…` tests P4.
 #[test]
 fn every_promise_is_the_name_of_a_test() {
     const PROMISES: std::ops::RangeInclusive<u32> = 1..=10;
     let tests: Vec<Source> = sources()
         .into_iter()
-        .filter(|source| source.is_in(&["tests/tests/promises/"]) && !is_own(source))
+        .filter(|source| source.is_in(&["tests/tests/system/"]) && !is_tidy(source))
         .collect();
-    let names = |promise: &u32| {
+    let has_test = |promise: &u32| {
         let begins = [format!("async fn p{promise}_"), format!("fn p{promise}_")];
         let is_named = |line: &str| begins.iter().any(|begin| line.starts_with(begin));
-        tests
-            .iter()
-            .any(|source| !source.found_anywhere(is_named).is_empty())
+        tests.iter().any(|source| !source.find(is_named).is_empty())
     };
-    none(
-        "a promise without a test that has its number",
+    assert_none(
+        "a guarantee has no test with its number",
         PROMISES
-            .filter(|promise| !names(promise))
+            .filter(|promise| !has_test(promise))
             .map(|promise| format!("P{promise}")),
     );
 }
@@ -217,26 +216,26 @@ fn the_default_configuration_is_the_one_that_is_deployed() {
     );
 }
 
-/// The words that are looked for stand in these files.
-fn is_own(source: &Source) -> bool {
-    source.is_in(&["tests/tests/promises/tidy"])
+/// Returns whether the file belongs to these checks, which contain the words that they ban.
+fn is_tidy(source: &Source) -> bool {
+    source.is_in(&["tests/tests/system/tidy"])
 }
 
-fn others() -> Vec<Source> {
+fn sources_outside_tidy() -> Vec<Source> {
     sources()
         .into_iter()
-        .filter(|source| !is_own(source))
+        .filter(|source| !is_tidy(source))
         .collect()
 }
 
 #[test]
 fn the_scan_finds_what_it_looks_for() {
-    let text = "//! For this.\n\nuse openraft::{\n    Vote, raft::{LogId as Id},\n};\n\n// a.unwrap()\npub fn first(\n    vote: Vote,\n) -> u8 {\n    a.unwrap()\n}\n\n#[cfg(test)]\nmod tests {\n    b.unwrap()\n}\n";
+    let text = "//! For this.\n\nuse openraft::{\n    Vote, raft::{LogId as Id},\n};\n\n// a.unwrap()\npub fn first(\n    vote: Vote,\n) -> u8 {\n    a.unwrap()\n}\n\n#[cfg(test)]\nmod tests {\n    b.unwrap()\n}\n\nconst C: u8 = c.unwrap();\n";
     let source = Source {
         path: "raft/src/some.rs".into(),
         text: text.into(),
     };
-    let lines = |found: Vec<Found>| {
+    let lines = |found: Vec<Violation>| {
         found
             .into_iter()
             .map(|found| found.line)
@@ -246,27 +245,21 @@ fn the_scan_finds_what_it_looks_for() {
     assert_eq!(lines(source.uses_crate("openraft")), [3]);
     assert_eq!(
         lines(
-            source.found_in(source.public_signatures(), |signature| source::names(
+            source.find_in(source.public_signatures(), |signature| has_word(
                 signature, "Vote"
             ))
         ),
         [8]
     );
     assert_eq!(
-        lines(source.found_outside_tests(|line| line.contains(".unwrap()"))),
-        [11]
+        lines(source.find_outside_tests(|line| line.contains(".unwrap()"))),
+        [11, 19]
     );
     assert_eq!(
-        lines(source.found(|line| line.contains(".unwrap()"))),
-        [11, 16]
-    );
-    assert_eq!(
-        lines(source.found_anywhere(|line| line.contains(".unwrap()"))),
-        [7, 11, 16]
+        lines(source.find(|line| line.contains(".unwrap()"))),
+        [7, 11, 16, 19]
     );
     assert!(
-        source::names("a Vote!", "Vote")
-            && !source::names("Votes", "Vote")
-            && !source::names("pre_Vote", "Vote")
+        has_word("a Vote!", "Vote") && !has_word("Votes", "Vote") && !has_word("pre_Vote", "Vote")
     );
 }

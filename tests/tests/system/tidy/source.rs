@@ -1,5 +1,5 @@
-//! The workspace's own files, and where in them something is found. Reads lines, not syntax: enough
-//! for what is formatted by rustfmt, and easy to see through.
+//! Reads and searches the workspace's files. Matches lines instead of parsing, which is enough for
+//! code that rustfmt has formatted.
 
 use std::{
     fmt::{self, Display},
@@ -7,22 +7,22 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const CRATES: [&str; 6] = ["proto", "raft", "postgres", "node", "client", "tests"];
-/// Far fewer than there are; a scan that finds less has looked in the wrong place.
+pub(super) const CRATES: [&str; 6] = ["proto", "raft", "postgres", "node", "client", "tests"];
+/// A scan that finds fewer Rust files has searched the wrong directory.
 const SOURCES_MIN: usize = 100;
 
-/// One file, by its path from the workspace's root.
+/// A text file. Its path is relative to the workspace root.
 #[derive(Debug, Clone)]
 pub(super) struct Source {
     pub(super) path: String,
     pub(super) text: String,
 }
 
-/// A line that ought not to be.
+/// A line or file that breaks a rule.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct Violation {
     path: String,
-    /// From 1; 0 is the whole file.
+    /// Starts at 1; 0 means the whole file.
     pub(super) line: usize,
     text: String,
 }
@@ -37,11 +37,11 @@ impl Source {
         }
     }
 
-    pub(super) fn is_in(&self, places: &[&str]) -> bool {
-        places.iter().any(|place| self.path.starts_with(place))
+    pub(super) fn is_in(&self, prefixes: &[&str]) -> bool {
+        prefixes.iter().any(|prefix| self.path.starts_with(prefix))
     }
 
-    /// A file that only tests are made of: a module that its parent declares under `#[cfg(test)]`.
+    /// Returns whether this module or one of its ancestors is declared under `#[cfg(test)]`.
     pub(super) fn is_test(&self) -> bool {
         let mut path = Path::new(&self.path);
         while let (Some(dir), Some(stem)) = (path.parent(), path.file_stem()) {
@@ -62,44 +62,50 @@ impl Source {
         false
     }
 
-    pub(super) fn whole(&self) -> Found {
-        Found {
+    pub(super) fn whole(&self) -> Violation {
+        Violation {
             path: self.path.clone(),
             line: 0,
             text: String::new(),
         }
     }
 
-    /// In any line, comments too.
-    pub(super) fn found_anywhere(&self, is_wrong: impl Fn(&str) -> bool) -> Vec<Found> {
-        self.found_in(self.lines(), is_wrong)
+    /// Searches all lines, including comments.
+    pub(super) fn find(&self, is_wrong: impl Fn(&str) -> bool) -> Vec<Violation> {
+        self.find_in(self.lines(), is_wrong)
     }
 
-    /// In lines of code.
-    pub(super) fn found(&self, is_wrong: impl Fn(&str) -> bool) -> Vec<Found> {
-        self.found_in(self.code(), is_wrong)
+    /// Searches the lines that are neither comments nor test code.
+    pub(super) fn find_outside_tests(&self, is_wrong: impl Fn(&str) -> bool) -> Vec<Violation> {
+        self.find_in(self.non_test_code(), is_wrong)
     }
 
-    /// In lines of code before the file's module of tests, which comes last.
-    pub(super) fn found_outside_tests(&self, is_wrong: impl Fn(&str) -> bool) -> Vec<Found> {
-        let tests = self
-            .text
-            .find("\n#[cfg(test)]\nmod tests {")
-            .map_or(usize::MAX, |at| self.text[..at].lines().count());
-        self.found_in(
-            self.code().filter(move |(line, _)| *line <= tests),
-            is_wrong,
-        )
+    /// Returns the numbered lines of code, without `#[cfg(test)]` items.
+    pub(super) fn non_test_code(&self) -> impl Iterator<Item = (usize, String)> {
+        let mut test_indent = None;
+        self.code().filter(move |(_, line)| {
+            let text = line.trim_start();
+            let indent = Some(line.len() - text.len());
+            if test_indent.is_none() {
+                if !text.starts_with("#[cfg(test)]") && !text.starts_with("#[cfg(all(test,") {
+                    return true;
+                }
+                test_indent = indent;
+            } else if test_indent == indent && text.ends_with([';', '}', ',']) {
+                test_indent = None;
+            }
+            false
+        })
     }
 
-    pub(super) fn found_in(
+    pub(super) fn find_in(
         &self,
         lines: impl IntoIterator<Item = (usize, String)>,
         is_wrong: impl Fn(&str) -> bool,
-    ) -> Vec<Found> {
+    ) -> Vec<Violation> {
         let wrong = lines.into_iter().filter(|(_, text)| is_wrong(text));
         wrong
-            .map(|(line, text)| Found {
+            .map(|(line, text)| Violation {
                 path: self.path.clone(),
                 line,
                 text: text.trim().to_owned(),
@@ -107,17 +113,17 @@ impl Source {
             .collect()
     }
 
-    /// Lines that name something of a crate.
-    pub(super) fn uses_crate(&self, name: &str) -> Vec<Found> {
+    /// Finds the lines of code that refer to the crate `name`.
+    pub(super) fn uses_crate(&self, name: &str) -> Vec<Violation> {
         let (path, import) = (format!("{name}::"), format!("use {name};"));
-        self.found(|line| {
+        self.find_in(self.code(), |line| {
             line.match_indices(&path)
                 .any(|(at, _)| !line[..at].ends_with(is_word))
                 || line.contains(&import)
         })
     }
 
-    /// The types that `use name::…;` brings in.
+    /// Returns the types that `use name::…;` imports.
     pub(super) fn imports_of(&self, name: &str) -> Vec<String> {
         let uses = self.statements(|line| {
             line.starts_with(&format!("use {name}::"))
@@ -135,14 +141,14 @@ impl Source {
             .collect()
     }
 
-    /// What is declared `pub` to everyone, each from its line to its body or end.
+    /// Returns the `pub` declarations, without their bodies.
     pub(super) fn public_signatures(&self) -> Vec<(usize, String)> {
         self.statements(|line| {
             line.trim_start().starts_with("pub ") && !line.trim_start().starts_with("pub use")
         })
     }
 
-    /// From a line that begins one to the first `;`, `{` at a line's end, or `,` of a field.
+    /// Joins each line that `begins` accepts with those after it, up to a `;` or a body.
     fn statements(&self, begins: impl Fn(&str) -> bool) -> Vec<(usize, String)> {
         let code: Vec<(usize, String)> = self.code().collect();
         let starts = (0..code.len()).filter(|&at| begins(&code[at].1));
@@ -181,7 +187,7 @@ impl Source {
     }
 }
 
-impl Display for Found {
+impl Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.line {
             0 => write!(f, "  {}", self.path),
@@ -190,8 +196,8 @@ impl Display for Found {
     }
 }
 
-/// cargo says it at run time too: a binary that was built in another checkout reads the one it runs
-/// for.
+/// Returns the workspace root. Prefers the run-time variable, so that a binary built in another
+/// checkout reads this one.
 pub(super) fn root() -> PathBuf {
     let own = std::env::var("CARGO_MANIFEST_DIR")
         .unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
@@ -201,7 +207,7 @@ pub(super) fn root() -> PathBuf {
         .to_owned()
 }
 
-/// All Rust files.
+/// Returns all Rust files.
 pub(super) fn sources() -> Vec<Source> {
     let sources: Vec<Source> = texts()
         .into_iter()
@@ -216,7 +222,7 @@ pub(super) fn sources() -> Vec<Source> {
     sources
 }
 
-/// All files of text: the root's own, the crates', deploy's and the tools'.
+/// Returns the text files of the root directory, the crates, `deploy`, `docs` and CI.
 pub(super) fn texts() -> Vec<Source> {
     let mut texts = Vec::new();
     for entry in fs::read_dir(root()).expect("the workspace can be read") {
@@ -240,20 +246,20 @@ pub(super) fn texts() -> Vec<Source> {
     texts
 }
 
-/// Whether a line has this word, and not only as a part of another.
-pub(super) fn names(line: &str, word: &str) -> bool {
+/// Returns whether `line` contains `word` as a whole word.
+pub(super) fn has_word(line: &str, word: &str) -> bool {
     line.match_indices(word).any(|(at, _)| {
         !line[..at].ends_with(is_word) && !line[at + word.len()..].starts_with(is_word)
     })
 }
 
-/// Fails with all that was found.
-pub(super) fn none<T: Display>(rule: &str, found: impl IntoIterator<Item = T>) {
+/// Panics with `rule` and the list of violations, unless there are none.
+pub(super) fn assert_none<T: Display>(rule: &str, found: impl IntoIterator<Item = T>) {
     let found: Vec<String> = found.into_iter().map(|found| found.to_string()).collect();
     assert!(found.is_empty(), "{rule}:\n{}", found.join("\n"));
 }
 
-fn is_word(letter: char) -> bool {
+pub(super) fn is_word(letter: char) -> bool {
     letter.is_alphanumeric() || letter == '_'
 }
 
@@ -268,7 +274,7 @@ fn collect(dir: &Path, texts: &mut Vec<Source>) {
     }
 }
 
-/// Nothing for what is no text.
+/// Returns `None` unless the file is UTF-8 text.
 fn text_of(path: &Path) -> Option<Source> {
     let text = fs::read_to_string(path).ok()?;
     Some(Source {
