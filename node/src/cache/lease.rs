@@ -1,13 +1,13 @@
-//! Leases, for values that only applications can make: of all who find none, or one that is due, one
-//! is told to make the next.
+//! Leases, for values that applications compute. Of all readers that find a key absent or due for
+//! refresh, one is told to compute the next value.
 //!
 //! ```text
-//! good          answered from memory, as any Get
-//! due           the log says who makes the next one; all have what is stored meanwhile
-//! nothing       the same, and the others wait for the value (async: PLACEHOLDER), until their deadline
+//! not due   served from memory, like any Get
+//! due       the log picks the holder; all readers get the stored value meanwhile
+//! absent    the log picks the holder; the others wait until their deadline (async: PLACEHOLDER)
 //! ```
-//! Where this replica knows who has the lease, the log is not asked. Whether a value is taken is for
-//! the log to say alone. Must never know what makes a value.
+//! No command is proposed if this replica already knows the holder. Only the log decides whether a
+//! computed value is accepted.
 
 use std::time::Duration;
 
@@ -31,8 +31,8 @@ use super::{
     },
     times::millis,
     write::{
-        check_request_id, refused,
-        set::{CheckedSet, Made},
+        check_request_id, rejection_error,
+        set::{CheckedSet, Computation},
     },
 };
 use crate::{
@@ -42,43 +42,43 @@ use crate::{
     request::Call,
 };
 
-/// How long who has a value waits for the log to say who makes the next one: an election and some.
-const LOG_PATIENCE: Duration = Duration::from_secs(1);
-/// Before the log is asked again whether a lease has ended that is over by this replica's time.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
-/// The largest integer that every reader of JSON has exactly.
+/// How long a reader that has a value waits for the log to pick a holder: enough for an election.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delay before proposing again for a lease that has expired by this replica's clock.
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The largest integer that every JSON parser represents exactly.
 const ID_MAX: u64 = (1 << 53) - 1;
-/// The longest time for which nobody tries again.
+/// The longest backoff after a failure.
 const RETRY_AFTER_MAX: Millis = 86_400_000;
 
-/// A Get with `lease`, checked.
-struct Asked<'r> {
+/// A validated Get with `lease`.
+struct LeaseRequest<'r> {
     key: Key,
-    controls: ReadOptions,
-    /// What the lease is called if the caller wins it.
+    options: ReadOptions,
+    /// The lease's id if the caller wins it.
     id: u64,
     timeout_ms: Millis,
     policy: &'r Policy,
     is_async: bool,
 }
 
-/// Who makes the next value of a key that has none, or one that is due.
-enum Maker {
-    /// Somebody was faster: there is a good one.
+/// The client that computes the next value of a key that is absent or due.
+enum LeaseHolder {
+    /// Another client has already stored a value that is not due.
     Nobody,
     Caller {
         until: Millis,
     },
     Other {
         until: Millis,
-        /// Who had it last failed: nobody has it until then.
+        /// The last holder failed, and no client gets the lease before `until`.
         failure: Option<Failure>,
     },
-    /// The log did not say.
+    /// The log could not decide.
     Unavailable(Error),
 }
 
-/// An answer may take two reads: both are for the same lease.
+/// Gives a lease request an id if it has none. A response may take two reads, which must share a lease.
 #[inline]
 pub(crate) fn name_lease(request: &mut v1::GetRequest) {
     if request.lease && request.request_id.is_none() {
@@ -90,9 +90,9 @@ pub(crate) fn name_lease(request: &mut v1::GetRequest) {
     }
 }
 
-/// Of a Get without `lease`.
+/// Rejects lease fields on a Get without `lease`.
 #[inline]
-pub(super) fn check_without(request: &v1::GetRequest) -> Result<(), Error> {
+pub(super) fn reject_lease_fields(request: &v1::GetRequest) -> Result<(), Error> {
     let fields = [
         ("lease_timeout", request.lease_timeout.is_some()),
         ("request_id", request.request_id.is_some()),
@@ -103,31 +103,31 @@ pub(super) fn check_without(request: &v1::GetRequest) -> Result<(), Error> {
     }
 }
 
-// ---- who makes the next value ----
+// ---- acquiring a lease ----
 
 impl Cache {
-    /// As `get`, and the caller may be told to make the next value.
+    /// Reads like `get`, and may grant the caller the lease.
     pub(super) async fn get_leased(
         &self,
         request: v1::GetRequest,
         call: &Call,
     ) -> Result<v1::GetResponse, Error> {
         let rules = self.rules.load_full();
-        let asked = Asked::check(request, &rules)?;
-        let (replica, deadline) = (self.replica_of(&asked.key)?, &call.deadline);
+        let request = LeaseRequest::check(request, &rules)?;
+        let (replica, deadline) = (self.replica_of(&request.key)?, &call.deadline);
         if replica.must_catch_up() {
             let why = "this replica has not caught up since it joined; retry on another node";
             return Err(Error::not_ready(Some(why.to_owned())));
         }
-        let seen = &asked.controls.seen;
-        let seen = replica.wait_until_seen(seen, deadline.left(), deadline);
-        seen.await
-            .map_err(|error| self.sent_to_leader(replica, error.into()))?;
+        let requirement = &request.options.requirement;
+        let wait = replica.wait_until_seen(requirement, deadline.left(), deadline);
+        wait.await
+            .map_err(|error| self.with_leader_hint(replica, error.into()))?;
         let revisions = self.shard_revisions();
-        let standing = replica.standing();
-        let (answer, lease) = self.answer_leased(&asked, replica, deadline).await?;
-        let standing = standing.showing(answer.version);
-        let (position, token) = self.position(&*self.peers()?, &[(replica, standing)]);
+        let read_position = replica.standing();
+        let (answer, lease) = self.answer_leased(&request, replica, deadline).await?;
+        let read_position = read_position.showing(answer.version);
+        let (position, token) = self.position(&*self.peers()?, &[(replica, read_position)]);
         Ok(v1::GetResponse {
             answer: Some(answer),
             replica: Some(position),
@@ -138,52 +138,56 @@ impl Cache {
 
     async fn answer_leased(
         &self,
-        asked: &Asked<'_>,
+        request: &LeaseRequest<'_>,
         replica: &Replica,
         deadline: &Deadline,
     ) -> Result<(v1::Answer, Option<v1::Lease>), Error> {
-        // Begins when somebody else is found to have the lease.
-        let mut patience = None::<Deadline>;
-        // By log time, which counts.
-        let mut is_good = false;
+        // Starts when another client is found to hold the lease.
+        let mut wait_deadline = None::<Deadline>;
+        // Set once the log, whose time is authoritative, finds the value not due.
+        let mut is_current = false;
         loop {
             let now = replica.now();
-            let view = replica.read(&asked.key).await;
+            let view = replica.read(&request.key).await;
             let view = view.map_err(|error| Error::disk(&error))?;
             let live = view.filter(|view| view.is_live(now));
             if let Some(view) = &live
-                && (is_good || now < view.timeline().due_at())
+                && (is_current || now < view.timeline().due_at())
             {
-                return Ok((self.shown(&asked.key, view, now, None), None));
+                return Ok((self.stored_answer(&request.key, view, now, None), None));
             }
-            let maker = self.maker(asked, replica, live.as_ref(), deadline).await;
+            let lease_holder = self
+                .lease_holder(request, replica, live.as_ref(), deadline)
+                .await;
             let lease = |state: LeaseState, id, until: Millis| v1::Lease {
                 state: state.into(),
                 id,
                 expires_in_ms: until.saturating_sub(now),
             };
-            let (lease, failure) = match (maker, &live) {
-                (Maker::Nobody, _) if deadline.has_passed() => return Err(Error::deadline()),
-                (Maker::Nobody, _) => {
-                    is_good = true;
+            let (lease, failure) = match (lease_holder, &live) {
+                (LeaseHolder::Nobody, _) if deadline.has_passed() => return Err(Error::deadline()),
+                (LeaseHolder::Nobody, _) => {
+                    is_current = true;
                     continue;
                 }
-                (Maker::Caller { until }, _) => {
+                (LeaseHolder::Caller { until }, _) => {
                     self.metrics.lease("won");
-                    (lease(LeaseState::Won, asked.id, until), None)
+                    (lease(LeaseState::Won, request.id, until), None)
                 }
-                (Maker::Unavailable(error), None) => return Err(error),
-                (Maker::Unavailable(_), Some(_)) => (lease(LeaseState::Unavailable, 0, now), None),
-                (Maker::Other { until, failure }, live) => {
-                    let patience = patience.get_or_insert_with(|| match live {
+                (LeaseHolder::Unavailable(error), None) => return Err(error),
+                (LeaseHolder::Unavailable(_), Some(_)) => {
+                    (lease(LeaseState::Unavailable, 0, now), None)
+                }
+                (LeaseHolder::Other { until, failure }, live) => {
+                    let wait_deadline = wait_deadline.get_or_insert_with(|| match live {
                         None => deadline.clone(),
                         Some(view) if view.phase(now) == Phase::StaleOnError => {
-                            deadline.at_most(asked.policy.soft_timeout)
+                            deadline.at_most(request.policy.soft_timeout)
                         }
                         Some(_) => deadline.at_most(Duration::ZERO),
                     });
-                    if !asked.is_async && failure.is_none() && !patience.has_passed() {
-                        self.wait_for_end(asked, replica, live.as_ref(), patience)
+                    if !request.is_async && failure.is_none() && !wait_deadline.has_passed() {
+                        self.wait_for_end(request, replica, live.as_ref(), wait_deadline)
                             .await;
                         continue;
                     }
@@ -192,7 +196,7 @@ impl Cache {
                 }
             };
             let refreshing = lease.state() == LeaseState::Held && failure.is_none();
-            let behind = UpstreamStatus {
+            let status = UpstreamStatus {
                 refreshing,
                 failure,
                 ..UpstreamStatus::default()
@@ -201,81 +205,87 @@ impl Cache {
                 Some(view) => v1::Answer {
                     refresh_due: true,
                     refreshing,
-                    ..self.shown(&asked.key, view, now, None)
+                    ..self.stored_answer(&request.key, view, now, None)
                 },
-                None if asked.is_async && lease.state() == LeaseState::Held => {
-                    answer::placeholder(asked.policy, behind)
+                None if request.is_async && lease.state() == LeaseState::Held => {
+                    answer::placeholder(request.policy, status)
                 }
-                None => answer::miss(behind),
+                None => answer::miss(status),
             };
             return Ok((answer, Some(lease)));
         }
     }
 
-    /// By what this replica knows, or else by the log's word.
-    async fn maker(
+    /// Returns the holder that this replica knows, or else proposes to acquire the lease.
+    async fn lease_holder(
         &self,
-        asked: &Asked<'_>,
+        request: &LeaseRequest<'_>,
         replica: &Replica,
         live: Option<&View>,
         deadline: &Deadline,
-    ) -> Maker {
+    ) -> LeaseHolder {
         let now = replica.now();
-        let known = replica.lease(&asked.key, live);
+        let known = replica.lease(&request.key, live);
         if let Some(lease) = known.filter(|lease| now < lease.until()) {
             let (until, failure) = (lease.until(), lease.failure().copied().map(Failure::from));
-            return match lease.id() == asked.id && failure.is_none() {
-                true => Maker::Caller { until },
-                false => Maker::Other { until, failure },
+            return if lease.id() == request.id && failure.is_none() {
+                LeaseHolder::Caller { until }
+            } else {
+                LeaseHolder::Other { until, failure }
             };
         }
-        let patience = match live {
-            Some(_) => deadline.at_most(LOG_PATIENCE),
+        let wait_deadline = match live {
+            Some(_) => deadline.at_most(ACQUIRE_TIMEOUT),
             None => deadline.clone(),
         };
-        match self.acquire(asked, replica, &patience).await {
-            Ok(outcome::Result::Won(Leased { until_ms, .. })) => Maker::Caller { until: until_ms },
+        match self.acquire(request, replica, &wait_deadline).await {
+            Ok(outcome::Result::Won(Leased { until_ms, .. })) => {
+                LeaseHolder::Caller { until: until_ms }
+            }
             Ok(outcome::Result::Held(Leased { until_ms, index })) => {
-                // Then this replica knows it too: who waits sees its end.
-                let _ = replica.wait_for_index(index, &patience).await;
-                let lease = replica.lease(&asked.key, live);
-                Maker::Other {
+                // Apply the lease locally, so that a waiter sees it end.
+                let _ = replica.wait_for_index(index, &wait_deadline).await;
+                let lease = replica.lease(&request.key, live);
+                LeaseHolder::Other {
                     until: until_ms,
                     failure: lease.and_then(|lease| lease.failure().copied().map(Failure::from)),
                 }
             }
             Ok(outcome::Result::Unchanged(at)) => {
-                // Here in a moment.
-                let _ = replica.wait_for_revision(at.revision, &patience).await;
-                Maker::Nobody
+                // The value is committed, and about to be applied here.
+                let _ = replica.wait_for_revision(at.revision, &wait_deadline).await;
+                LeaseHolder::Nobody
             }
-            Ok(other) => Maker::Unavailable(Error::internal(
+            Ok(other) => LeaseHolder::Unavailable(Error::internal(
                 "a lease request produced an unexpected outcome",
                 format!("{other:?}"),
             )),
-            Err(error) => Maker::Unavailable(error),
+            Err(error) => LeaseHolder::Unavailable(error),
         }
     }
 
     async fn acquire(
         &self,
-        asked: &Asked<'_>,
+        request: &LeaseRequest<'_>,
         replica: &Replica,
-        patience: &Deadline,
+        wait_deadline: &Deadline,
     ) -> Result<outcome::Result, Error> {
-        if !self.understood(|| replica.has_leases(), patience).await {
+        if !self
+            .wait_for_feature(|| replica.has_leases(), wait_deadline)
+            .await
+        {
             let message = "a cluster member runs a version that does not support leases; upgrade every member first";
             return Err(Error::new(reason::MEMBERSHIP, message));
         }
         let op = Op::AcquireLease(AcquireLease {
-            key: asked.key.as_bytes().clone(),
-            id: asked.id,
-            timeout_ms: asked.timeout_ms,
+            key: request.key.as_bytes().clone(),
+            id: request.id,
+            timeout_ms: request.timeout_ms,
         });
         let peers = self.peers()?;
-        let outcome = self.proposed(&peers, replica, op, None, patience);
+        let outcome = self.propose(&peers, replica, op, None, wait_deadline);
         match outcome.await?.result {
-            Some(outcome::Result::Rejected(rejected)) => Err(refused(rejected)),
+            Some(outcome::Result::Rejected(rejected)) => Err(rejection_error(rejected)),
             Some(result) => Ok(result),
             None => Err(Error::internal(
                 "a lease request produced no outcome",
@@ -284,40 +294,40 @@ impl Cache {
         }
     }
 
-    /// Until the lease is over in any way, or patience is.
+    /// Waits until the lease ends for any reason, or `wait_deadline` passes.
     async fn wait_for_end(
         &self,
-        asked: &Asked<'_>,
+        request: &LeaseRequest<'_>,
         replica: &Replica,
         live: Option<&View>,
-        patience: &Deadline,
+        wait_deadline: &Deadline,
     ) {
-        let waits = self.waits_for("lease");
+        let waits = self.start_wait("lease");
         let now = replica.now();
         let ended = async {
-            match replica.lease(&asked.key, live) {
+            match replica.lease(&request.key, live) {
                 Some(lease) if now < lease.until() => {
                     let left = Duration::from_millis(lease.until() - now);
-                    let _ = patience.at_most(left).limit(lease.ended()).await;
+                    let _ = wait_deadline.at_most(left).limit(lease.ended()).await;
                 }
-                _ => tokio::time::sleep(LOOK_AGAIN.min(patience.left())).await,
+                _ => tokio::time::sleep(EXPIRY_POLL_INTERVAL.min(wait_deadline.left())).await,
             }
         };
         ended.instrument(waits.span()).await;
     }
 }
 
-// ---- what becomes of it ----
+// ---- completing and abandoning a lease ----
 
 impl Cache {
-    /// Stores the value that a lease was for, unless the key changed meanwhile.
+    /// Stores the value computed under a lease, unless the key has changed since the grant.
     pub async fn complete_lease(
         &self,
         request: v1::CompleteLeaseRequest,
         call: &Call,
     ) -> Result<Acknowledged<v1::CompleteLeaseResponse>, Error> {
         let rules = self.rules.load_full();
-        let form = || {
+        let build_command = || {
             let v1::CompleteLeaseRequest {
                 key,
                 lease_id,
@@ -347,36 +357,36 @@ impl Cache {
             let now = replica.now();
             let lease = replica.lease(&key, None);
             let took = lease.map_or(0, |lease| now.saturating_sub(lease.given_at()));
-            let made = Made {
+            let computation = Computation {
                 took: Duration::from_millis(took),
                 after_miss: matches!(replica.in_memory(&key), InMemory::Absent),
             };
             let policy = rules.leased(&key);
-            let op = set.into_completion(lease_id, policy, now, rand::random(), made)?;
+            let op = set.into_completion(lease_id, policy, now, rand::random(), computation)?;
             Ok((replica, op, request_id))
         };
-        let (replica, op, request_id) = form().map_err(Error::not_applied)?;
+        let (replica, op, request_id) = build_command().map_err(Error::not_applied)?;
         let peers = self.peers().map_err(Error::not_applied)?;
         let revisions = self.shard_revisions();
-        let outcome = self.proposed(&peers, replica, op, request_id, &call.deadline);
+        let outcome = self.propose(&peers, replica, op, request_id, &call.deadline);
         let outcome = outcome.await?;
         if matches!(outcome.result, Some(outcome::Result::Fenced(_))) {
             self.metrics.lease("lost");
-            return Err(lost().with_leader(self.leader_elsewhere(replica)));
+            return Err(lost().with_leader(self.remote_leader_address(replica)));
         }
         let written = self.acknowledger(&peers, replica, &revisions)(outcome)?;
         self.metrics.lease("completed");
         Ok(written.into())
     }
 
-    /// The next reader may make the value, after a failure in a while.
+    /// Releases a lease to the next reader; after a failure, only once a backoff has passed.
     pub async fn abandon_lease(
         &self,
         request: v1::AbandonLeaseRequest,
         call: &Call,
     ) -> Result<Acknowledged<v1::AbandonLeaseResponse>, Error> {
         let rules = self.rules.load_full();
-        let form = || {
+        let build_command = || {
             let request_id = check_request_id(request.request_id)?;
             let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
             let retry_after = request
@@ -399,10 +409,10 @@ impl Cache {
             });
             Ok((replica, op, request_id))
         };
-        let (replica, op, request_id) = form().map_err(Error::not_applied)?;
+        let (replica, op, request_id) = build_command().map_err(Error::not_applied)?;
         let peers = self.peers().map_err(Error::not_applied)?;
         let revisions = self.shard_revisions();
-        let outcome = self.proposed(&peers, replica, op, request_id, &call.deadline);
+        let outcome = self.propose(&peers, replica, op, request_id, &call.deadline);
         let mut outcome = outcome.await?;
         let ended = match outcome.result {
             Some(outcome::Result::Unchanged(at)) => Some((at.revision, true)),
@@ -413,9 +423,10 @@ impl Cache {
             outcome = outcome::Result::Done(peer::Done { revision, existed }).into();
         }
         let written = self.acknowledger(&peers, replica, &revisions)(outcome)?;
-        self.metrics.lease(match request.failed {
-            true => "failed",
-            false => "abandoned",
+        self.metrics.lease(if request.failed {
+            "failed"
+        } else {
+            "abandoned"
         });
         Ok(written.into())
     }
@@ -427,7 +438,7 @@ fn lost() -> Error {
     Error::new(reason::LEASE_LOST, message).not_applied()
 }
 
-/// One more, and how long nobody tries again: as after a fetch that failed.
+/// Builds the next failure record, with the same backoff as a failed fetch.
 fn failure(
     replica: &Replica,
     key: &Key,
@@ -453,7 +464,7 @@ fn failure(
     }
 }
 
-impl<'r> Asked<'r> {
+impl<'r> LeaseRequest<'r> {
     fn check(request: v1::GetRequest, rules: &'r Rules) -> Result<Self, Error> {
         let others = [
             ("max_staleness", request.max_staleness.is_some()),
@@ -466,7 +477,7 @@ impl<'r> Asked<'r> {
             return Err(Error::field(field, "cannot be combined with `lease`"));
         }
         let fetch_on_miss = FetchOnMiss::try_from(request.fetch_on_miss);
-        let demand = FetchOptions {
+        let fetch = FetchOptions {
             fetch_on_miss: fetch_on_miss
                 .map_err(|_| Error::field("fetch_on_miss", "unknown enum value"))?,
             ..FetchOptions::default()
@@ -482,7 +493,7 @@ impl<'r> Asked<'r> {
                 timeout => timeout,
             },
         };
-        let named = match check_request_id(request.request_id)? {
+        let hash = match check_request_id(request.request_id)? {
             Some(id) => content_hash(&[&id.client[..], &id.seq.to_be_bytes()].concat()),
             None => rand::random(),
         };
@@ -495,16 +506,16 @@ impl<'r> Asked<'r> {
             return Err(Error::field("lease", message));
         }
         let policy = rules.leased(&key);
-        let level = ConsistencyParams {
+        let params = ConsistencyParams {
             consistency: request.consistency,
             token: request.token,
             ..ConsistencyParams::default()
         };
         Ok(Self {
-            controls: ReadOptions::parse(level)?,
-            id: (named & ID_MAX).max(1),
+            options: ReadOptions::parse(params)?,
+            id: (hash & ID_MAX).max(1),
             timeout_ms,
-            is_async: demand.is_async(policy),
+            is_async: fetch.is_async(policy),
             policy,
             key,
         })
@@ -523,7 +534,9 @@ mod tests {
             ..Default::default()
         };
         change(&mut request);
-        let error = Asked::check(request, &Rules::default()).err().unwrap();
+        let error = LeaseRequest::check(request, &Rules::default())
+            .err()
+            .unwrap();
         assert_eq!(error.code(), Code::InvalidArgument);
         error.metadata("field").unwrap().to_owned()
     }
@@ -548,7 +561,7 @@ mod tests {
         let field = |change: fn(&mut v1::GetRequest)| {
             let mut request = v1::GetRequest::default();
             change(&mut request);
-            let error = check_without(&request).err()?;
+            let error = reject_lease_fields(&request).err()?;
             error.metadata("field").map(str::to_owned)
         };
         assert_eq!(field(|_| ()), None);
@@ -562,7 +575,8 @@ mod tests {
     #[test]
     fn a_request_has_one_lease() {
         let rules = Rules::default();
-        let id = |request: &v1::GetRequest| Asked::check(request.clone(), &rules).unwrap().id;
+        let id =
+            |request: &v1::GetRequest| LeaseRequest::check(request.clone(), &rules).unwrap().id;
         let mut request = v1::GetRequest {
             key: "k".into(),
             lease: true,

@@ -1,14 +1,12 @@
-//! The rules of reading and writing that all doors share: each way to read has a file, what changes
-//! something is in `write`, what a read waits for in `wait`, and what follows changes in `watch`.
+//! The read, write and watch operations that all protocol front ends share.
 //!
 //! ```text
-//! door ─► cache ─► raft (state, proposals)          every request
-//!               └► refresh ─► upstream              a miss, or a stale value past its window
+//! api ─► cache ─► raft (state, proposals)          every request
+//!              └► refresh ─► upstream              a miss, or a stale value past its window
 //! ```
-//! A request is checked once, here, before anything happens; a
-//! read of a value inside its stale window waits for memory only, or for one disk read; every
-//! answer says what it is and who gave it; every failed mutation says whether it was applied. Must
-//! never know HTTP, gRPC transports, log entries, or how a value is fetched.
+//! A request is validated once, here, before it has any effect. A read of a value inside its stale
+//! window waits for at most one disk read. Every response reports its freshness and the replica that
+//! served it. Every failed mutation reports whether it was applied.
 
 mod lease;
 mod preview;
@@ -28,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::watch::start::AcknowledgedRevisions;
 use crate::{
-    cache::watch::dispatch::Watches,
+    cache::watch::dispatch::WatchDispatcher,
     error::{Code, Error},
     policy::rules::CurrentRules,
     refresh::Refresher,
@@ -47,18 +45,18 @@ pub(crate) use self::{
 };
 pub use self::{read::scan::ScanStream, watch::WatchStream};
 
-/// How long a cluster that has just formed may take to find out what all its members understand.
-const UNDERSTOOD_WITHIN: Duration = Duration::from_secs(3);
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+/// How long a newly bootstrapped cluster may take to learn its members' feature level.
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
+const FEATURE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What an operator may choose about reading and writing.
+/// Operator settings for reads and writes.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
-    /// How long a replica waits for what a session has seen before it asks the leader.
+    /// How long a replica waits to reach a session token before it forwards the read to the leader.
     pub session_wait: Duration,
 }
 
-/// A mutation that a quorum has on disk, and where the next one goes best.
+/// The response to a mutation that is durable on a quorum, with a leader hint for the next one.
 #[derive(Debug)]
 pub struct Acknowledged<T> {
     pub response: T,
@@ -68,13 +66,13 @@ pub struct Acknowledged<T> {
 
 impl<T> Answered for Acknowledged<T> {}
 
-/// The cache as its doors see it. One per node.
+/// The entry point for all protocol front ends. One per node.
 pub struct Cache {
     replicas: Arc<Replicas>,
     rules: CurrentRules,
     refresher: Arc<Refresher>,
     settings: Settings,
-    watches: Watches,
+    watches: WatchDispatcher,
     acknowledged: AcknowledgedRevisions,
     metrics: Arc<Metrics>,
 }
@@ -92,18 +90,18 @@ impl Cache {
             rules,
             refresher,
             settings,
-            watches: Watches::new(metrics.clone()),
+            watches: WatchDispatcher::new(metrics.clone()),
             acknowledged: AcknowledgedRevisions::new(),
             metrics,
         })
     }
 
-    /// Ends every watch: who watches goes on elsewhere.
+    /// Ends every watch. Clients resume on another node.
     pub async fn stop(&self) {
         self.watches.stop().await;
     }
 
-    /// Cancelled when that begins.
+    /// Returns a token that is cancelled when [`Self::stop`] begins.
     pub(crate) fn stopping(&self) -> &CancellationToken {
         self.watches.stopping()
     }
@@ -121,7 +119,7 @@ impl Cache {
             .ok_or_else(|| Error::not_ready(self.replicas.why_retired()))
     }
 
-    /// Of every shard: what asks for all keys cannot leave one out.
+    /// Returns the replica of every shard. Fails if one is missing.
     fn all_replicas(&self) -> Result<Vec<Arc<Replica>>, Error> {
         let shards = 0..self.replicas.shards();
         let replica = |shard| self.replicas.replica(shard);
@@ -130,34 +128,35 @@ impl Cache {
             .collect()
     }
 
-    /// What is for more than one key, and whether an upstream is asked, is written only once every
-    /// member of these shards understands it: after a start or an upgrade that takes a moment.
-    async fn all_understand(
+    /// Waits until every member of these shards supports barriers, which multi-key mutations and
+    /// upstream pauses require. This takes a moment after a start or an upgrade.
+    async fn require_barriers(
         &self,
         replicas: &[Arc<Replica>],
         deadline: &Deadline,
     ) -> Result<(), Error> {
-        let all_do = || replicas.iter().all(|replica| replica.has_barriers());
-        match self.understood(all_do, deadline).await {
-            true => Ok(()),
-            false => Err(Error::old_members().not_applied()),
+        let is_supported = || replicas.iter().all(|replica| replica.has_barriers());
+        if self.wait_for_feature(is_supported, deadline).await {
+            Ok(())
+        } else {
+            Err(Error::old_members().not_applied())
         }
     }
 
-    /// Whether all members are found to understand something, now or in a moment.
-    async fn understood(&self, all_do: impl Fn() -> bool, deadline: &Deadline) -> bool {
-        let patience = deadline.at_most(UNDERSTOOD_WITHIN);
-        while !all_do() {
-            if patience.has_passed() {
+    /// Polls `is_supported` for up to `FEATURE_LEVEL_TIMEOUT`, and returns whether it became true.
+    async fn wait_for_feature(&self, is_supported: impl Fn() -> bool, deadline: &Deadline) -> bool {
+        let wait_deadline = deadline.at_most(FEATURE_LEVEL_TIMEOUT);
+        while !is_supported() {
+            if wait_deadline.has_passed() {
                 return false;
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(FEATURE_POLL_INTERVAL).await;
         }
         true
     }
 
-    /// The client address of the node that leads, if it is another one.
-    fn leader_elsewhere(&self, replica: &Replica) -> Option<String> {
+    /// Returns the leader's client address, if another node leads.
+    fn remote_leader_address(&self, replica: &Replica) -> Option<String> {
         let leader = replica.leader().filter(|leader| !leader.is_self)?;
         self.replicas
             .peers()?
@@ -165,17 +164,17 @@ impl Cache {
             .map(|member| member.client_address)
     }
 
-    /// Where an error of one shard sends its caller.
-    fn sent_to_leader(&self, replica: &Replica, error: Error) -> Error {
+    /// Adds the shard's leader to an UNAVAILABLE error.
+    fn with_leader_hint(&self, replica: &Replica, error: Error) -> Error {
         match error.code() {
-            Code::Unavailable => error.with_leader(self.leader_elsewhere(replica)),
+            Code::Unavailable => error.with_leader(self.remote_leader_address(replica)),
             _ => error,
         }
     }
 
-    /// Who answers, and what the answer reflects: each replica with how far it was before the
-    /// look-ups, so that the revision is no more and the lag no less than what they show. Call after
-    /// them: then the token claims no less than they showed, and a watch from it starts before them.
+    /// Builds a response's replica info and token. Each position must be taken before the lookups, so
+    /// that the revision is not overstated nor the lag understated. Call this after the lookups: the
+    /// token then covers all that they returned, and a watch from it starts before them.
     fn position(
         &self,
         peers: &Peers,
@@ -186,12 +185,14 @@ impl Cache {
         for (replica, _) in replicas {
             token.see(replica.shard(), replica.visible());
         }
-        for (replica, standing) in replicas {
-            token.set_watch_start(replica.shard(), standing.revision);
+        for (replica, read_position) in replicas {
+            token.set_watch_start(replica.shard(), read_position.revision);
         }
         let lag = replicas
             .iter()
-            .map(|(replica, standing)| standing.current_at.map(|at| replica.lag_since(at)))
+            .map(|(replica, read_position)| {
+                read_position.current_at.map(|at| replica.lag_since(at))
+            })
             .try_fold(Duration::ZERO, |most, lag| Some(most.max(lag?)));
         let replica = v1::Replica {
             node_id: identity.node_id,
@@ -202,10 +203,10 @@ impl Cache {
                 .into(),
             revision: replicas
                 .iter()
-                .map(|(_, standing)| standing.revision)
+                .map(|(_, read_position)| read_position.revision)
                 .min()
                 .unwrap_or(0),
-            // Never less than it is.
+            // Round up, so that the lag is never understated.
             replica_lag_ms: lag
                 .map(|lag| u64::try_from(lag.as_micros().div_ceil(1000)).unwrap_or(u64::MAX)),
             stale: false,
@@ -214,8 +215,8 @@ impl Cache {
     }
 }
 
-/// Who answered, where part of the answer is another one's: no younger than either.
-fn with_other(replica: v1::Replica, other: &v1::Replica) -> v1::Replica {
+/// Merges the info of two replicas that each served part of a response, keeping the worse lag.
+fn merge_replica_info(replica: v1::Replica, other: &v1::Replica) -> v1::Replica {
     let lags = replica.replica_lag_ms.zip(other.replica_lag_ms);
     v1::Replica {
         replica_lag_ms: lags.map(|(one, other)| one.max(other)),

@@ -1,5 +1,5 @@
-//! Preview: what an Invalidate, a Delete or a policy would be for. Reads the records of all entries
-//! that may be, part by part, counts as no read and changes nothing.
+//! Preview: counts the entries that an Invalidate, a Delete or a policy would match. It scans records
+//! in chunks, does not count as a read, and changes nothing.
 
 use std::{io, sync::Arc};
 
@@ -12,17 +12,17 @@ use super::{
     read::options::{ConsistencyParams, ReadOptions},
 };
 use crate::{
-    cache::target::{Previewed, Target},
+    cache::target::{PreviewTarget, Target},
     error::Error,
     request::Call,
 };
 
-/// Entries named as examples.
-const EXAMPLES: usize = 10;
-/// Records of one read.
-const ROWS: usize = 4_096;
+/// The maximum number of example keys in a response.
+const EXAMPLES_MAX: usize = 10;
+/// Records per storage read.
+const SCAN_ROWS: usize = 4_096;
 
-impl Previewed {
+impl PreviewTarget {
     fn has(&self, key: &Key, view: &View) -> bool {
         match self {
             Self::Target(target) => target.has(key, view.tags()),
@@ -30,7 +30,7 @@ impl Previewed {
         }
     }
 
-    /// What all its keys begin with.
+    /// Returns the prefix that all matching keys share.
     fn prefix(&self) -> Bytes {
         match self {
             Self::Target(target) => target.prefix(),
@@ -38,12 +38,14 @@ impl Previewed {
         }
     }
 
-    /// Entries that may be of what it is for, from `from` on. One key is looked up: many may begin
-    /// with it.
-    async fn part(&self, replica: &Replica, from: Bytes) -> io::Result<Scanned> {
+    /// Reads the next chunk of candidates, starting at `from`. A single key is looked up instead,
+    /// because it may be the prefix of many others.
+    async fn chunk(&self, replica: &Replica, from: Bytes) -> io::Result<Scanned> {
         let Self::Target(Target::Key(key)) = self else {
             let prefix = self.prefix();
-            return replica.scan(prefix, from, ROWS, ScanContent::Records).await;
+            return replica
+                .scan(prefix, from, SCAN_ROWS, ScanContent::Records)
+                .await;
         };
         let found = replica.peek(key).await?;
         Ok(Scanned {
@@ -53,21 +55,20 @@ impl Previewed {
     }
 }
 
-/// What was counted so far.
 #[derive(Default)]
-struct Count {
+struct PreviewTotals {
     entries: u64,
     fresh: u64,
     size_bytes: u64,
     examples: Vec<Bytes>,
 }
 
-impl Count {
+impl PreviewTotals {
     fn add(&mut self, key: &Key, view: &View, phase: Phase) {
         self.entries += 1;
         self.fresh += u64::from(phase == Phase::Fresh);
         self.size_bytes += view.size_bytes();
-        if self.examples.len() < EXAMPLES {
+        if self.examples.len() < EXAMPLES_MAX {
             self.examples.push(key.as_bytes().clone());
         }
     }
@@ -79,8 +80,8 @@ impl Cache {
         request: v1::PreviewRequest,
         call: &Call,
     ) -> Result<v1::PreviewResponse, Error> {
-        let previewed = Previewed::try_from(request.target)?;
-        let controls = ReadOptions::parse(ConsistencyParams {
+        let previewed = PreviewTarget::try_from(request.target)?;
+        let options = ReadOptions::parse(ConsistencyParams {
             consistency: request.consistency,
             token: request.token,
             max_staleness: request.max_staleness,
@@ -88,30 +89,36 @@ impl Cache {
         })?;
         let peers = self.peers()?;
         let replicas = self.all_replicas()?;
-        let mut count = Count::default();
-        let mut standings = Vec::with_capacity(replicas.len());
+        let mut count = PreviewTotals::default();
+        let mut read_positions = Vec::with_capacity(replicas.len());
         let mut stale = false;
         for replica in &replicas {
-            stale |= !self.seen_here(replica, &controls, &call.deadline).await?;
-            standings.push(replica.standing());
+            stale |= !self
+                .wait_for_local_read(replica, &options, &call.deadline)
+                .await?;
+            read_positions.push(replica.standing());
             let now = replica.now();
             let mut from = Some(previewed.prefix());
             while let Some(next) = from {
                 if call.deadline.has_passed() {
                     return Err(Error::deadline());
                 }
-                let part = previewed.part(replica, next).await;
-                let part = part.map_err(|error| Error::disk(&error))?;
-                for (key, view) in &part.entries {
+                let chunk = previewed.chunk(replica, next).await;
+                let chunk = chunk.map_err(|error| Error::disk(&error))?;
+                for (key, view) in &chunk.entries {
                     let phase = view.phase(now);
                     if phase != Phase::Expired && previewed.has(key, view) {
                         count.add(key, view, phase);
                     }
                 }
-                from = part.next;
+                from = chunk.next;
             }
         }
-        let positions: Vec<_> = replicas.iter().map(Arc::as_ref).zip(standings).collect();
+        let positions: Vec<_> = replicas
+            .iter()
+            .map(Arc::as_ref)
+            .zip(read_positions)
+            .collect();
         let (replica, token) = self.position(&peers, &positions);
         Ok(v1::PreviewResponse {
             entries: count.entries,

@@ -1,4 +1,4 @@
-//! Refresh: what is stored is fetched anew because somebody says so, be it fresh or not.
+//! Refresh: refetches stored entries on request, whether or not they are fresh.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,14 +21,13 @@ use crate::{
     request::Call,
 };
 
-/// Keys that are waited for at a time.
-const AT_ONCE: usize = 64;
-/// Records of one read.
-const ROWS: usize = 4_096;
+/// The maximum number of fetches that one request has in flight.
+const FETCH_CONCURRENCY: usize = 64;
+/// Records per storage read.
+const SCAN_ROWS: usize = 4_096;
 
-/// What came of it so far.
 #[derive(Default)]
-struct Count {
+struct RefreshTotals {
     keys: u64,
     refreshed: u64,
     failed: u64,
@@ -37,7 +36,7 @@ struct Count {
     committed: BTreeMap<ShardId, Revision>,
 }
 
-impl Count {
+impl RefreshTotals {
     fn add(&mut self, (shard, outcome): (ShardId, FetchOutcome)) {
         match outcome {
             FetchOutcome::Committed { revision } => {
@@ -55,17 +54,17 @@ impl Count {
     }
 }
 
-/// Part by part, so that however many there are, few are held.
-struct Keys {
+/// Scans a target's keys in chunks, so that memory use is bounded.
+struct KeyScanner {
     cache: Arc<Cache>,
     target: Target,
-    /// Those that are still to be read, the last one first, and where.
+    /// The shards still to scan. The last is the current one, and continues at `from`.
     left: Vec<Arc<Replica>>,
     from: Option<Bytes>,
 }
 
-impl Keys {
-    /// The next ones that have an upstream and are stored; `None` at the end.
+impl KeyScanner {
+    /// Returns the next stored keys that have an upstream, or `None` at the end.
     async fn next(&mut self) -> Result<Option<Vec<Key>>, Error> {
         let rules = self.cache.rules.load_full();
         while let Some(replica) = self.left.last().cloned() {
@@ -75,15 +74,15 @@ impl Keys {
                 continue;
             };
             let now = replica.now();
-            let part = replica.scan(self.target.prefix(), from, ROWS, ScanContent::Records);
-            let part = part.await.map_err(|error| Error::disk(&error))?;
-            self.from = part.next;
-            let wanted = part.entries.into_iter().filter(|(key, view)| {
+            let chunk = replica.scan(self.target.prefix(), from, SCAN_ROWS, ScanContent::Records);
+            let chunk = chunk.await.map_err(|error| Error::disk(&error))?;
+            self.from = chunk.next;
+            let matching = chunk.entries.into_iter().filter(|(key, view)| {
                 view.is_live(now)
                     && self.target.has(key, view.tags())
                     && rules.policy(key).is_some()
             });
-            return Ok(Some(wanted.map(|(key, _)| key).collect()));
+            return Ok(Some(matching.map(|(key, _)| key).collect()));
         }
         Ok(None)
     }
@@ -98,30 +97,35 @@ impl Cache {
         let target = Target::try_from(request.target)?;
         let peers = self.peers()?;
         let replicas = self.all_replicas()?;
-        let controls = ReadOptions::parse(ConsistencyParams::default())?;
+        let options = ReadOptions::parse(ConsistencyParams::default())?;
         for replica in &replicas {
-            self.seen_here(replica, &controls, &call.deadline).await?;
+            self.wait_for_local_read(replica, &options, &call.deadline)
+                .await?;
         }
-        let standings: Vec<_> = replicas.iter().map(|replica| replica.standing()).collect();
+        let read_positions: Vec<_> = replicas.iter().map(|replica| replica.standing()).collect();
         let deadline = &call.deadline;
         let count = match target {
             Target::Key(key) => self.refresh_one(key, request.wait, deadline).await?,
             target if request.wait => {
-                let mut count = Count::default();
+                let mut count = RefreshTotals::default();
                 let mut keys = self.keys(target)?;
-                while let Some(part) = keys.next().await? {
+                while let Some(chunk) = keys.next().await? {
                     if deadline.has_passed() {
                         return Err(Error::deadline());
                     }
-                    count.keys += part.len() as u64;
-                    self.fetch_all(part, deadline, |outcome| count.add(outcome))
+                    count.keys += chunk.len() as u64;
+                    self.fetch_all(chunk, deadline, |outcome| count.add(outcome))
                         .await;
                 }
                 count
             }
-            target => self.refresh_behind(target, deadline).await?,
+            target => self.refresh_in_background(target, deadline).await?,
         };
-        let positions: Vec<_> = replicas.iter().map(Arc::as_ref).zip(standings).collect();
+        let positions: Vec<_> = replicas
+            .iter()
+            .map(Arc::as_ref)
+            .zip(read_positions)
+            .collect();
         let (replica, mut token) = self.position(&peers, &positions);
         for (shard, revision) in count.committed {
             token.see(shard, revision);
@@ -142,61 +146,65 @@ impl Cache {
         key: Key,
         wait: bool,
         deadline: &Deadline,
-    ) -> Result<Count, Error> {
+    ) -> Result<RefreshTotals, Error> {
         if self.rules.load().policy(&key).is_none() {
             let message = "no policy matches this key, so it has no upstream to refresh from";
             return Err(Error::field("key", message));
         }
-        let mut count = Count {
+        let mut count = RefreshTotals {
             keys: 1,
-            ..Count::default()
+            ..RefreshTotals::default()
         };
         if wait {
-            count.add(self.clone().fetch_anew(key, deadline.clone()).await);
+            count.add(self.clone().refetch(key, deadline.clone()).await);
         } else {
             let (this, deadline) = (self.clone(), self.long_deadline());
-            self.run_behind(async move {
-                this.fetch_anew(key, deadline).await;
+            self.run_in_background(async move {
+                this.refetch(key, deadline).await;
             })?;
         }
         Ok(count)
     }
 
-    /// Counts now; the fetches go on when the caller is gone.
-    async fn refresh_behind(
+    /// Counts the keys, then fetches them in a task that outlives the request.
+    async fn refresh_in_background(
         self: &Arc<Self>,
         target: Target,
         deadline: &Deadline,
-    ) -> Result<Count, Error> {
-        let mut count = Count::default();
+    ) -> Result<RefreshTotals, Error> {
+        let mut count = RefreshTotals::default();
         let mut counted = self.keys(target.clone())?;
-        while let Some(part) = counted.next().await? {
+        while let Some(chunk) = counted.next().await? {
             if deadline.has_passed() {
                 return Err(Error::deadline());
             }
-            count.keys += part.len() as u64;
+            count.keys += chunk.len() as u64;
         }
         let (this, mut keys) = (self.clone(), self.keys(target)?);
-        self.run_behind(async move {
-            while let Ok(Some(part)) = keys.next().await {
-                this.fetch_all(part, &this.long_deadline(), |_| {}).await;
+        self.run_in_background(async move {
+            while let Ok(Some(chunk)) = keys.next().await {
+                this.fetch_all(chunk, &this.long_deadline(), |_| {}).await;
             }
         })?;
         Ok(count)
     }
 
-    fn run_behind(&self, work: impl Future<Output = ()> + Send + 'static) -> Result<(), Error> {
-        match self.refresher.run_behind(work) {
-            true => Ok(()),
-            false => Err(Error::new(
+    fn run_in_background(
+        &self,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<(), Error> {
+        if self.refresher.run_behind(work) {
+            Ok(())
+        } else {
+            Err(Error::new(
                 reason::OVERLOADED,
                 "too many background refreshes are in flight; retry later",
-            )),
+            ))
         }
     }
 
-    fn keys(self: &Arc<Self>, target: Target) -> Result<Keys, Error> {
-        Ok(Keys {
+    fn keys(self: &Arc<Self>, target: Target) -> Result<KeyScanner, Error> {
+        Ok(KeyScanner {
             cache: self.clone(),
             from: Some(target.prefix()),
             target,
@@ -204,22 +212,22 @@ impl Cache {
         })
     }
 
-    /// A few at a time.
+    /// Fetches `keys`, at most `FETCH_CONCURRENCY` at a time.
     async fn fetch_all(
         self: &Arc<Self>,
         keys: Vec<Key>,
         deadline: &Deadline,
         mut ended: impl FnMut((ShardId, FetchOutcome)),
     ) {
-        let fetches = stream::iter(keys).map(|key| self.clone().fetch_anew(key, deadline.clone()));
-        let mut outcomes = fetches.buffer_unordered(AT_ONCE);
+        let fetches = stream::iter(keys).map(|key| self.clone().refetch(key, deadline.clone()));
+        let mut outcomes = fetches.buffer_unordered(FETCH_CONCURRENCY);
         while let Some(outcome) = outcomes.next().await {
             ended(outcome);
         }
     }
 
-    /// With the key's shard.
-    async fn fetch_anew(self: Arc<Self>, key: Key, deadline: Deadline) -> (ShardId, FetchOutcome) {
+    /// Fetches a key, and returns its shard with the outcome.
+    async fn refetch(self: Arc<Self>, key: Key, deadline: Deadline) -> (ShardId, FetchOutcome) {
         let rules = self.rules.load_full();
         let outcome = match rules.policy(&key) {
             Some(policy) => {

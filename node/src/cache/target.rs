@@ -1,4 +1,4 @@
-//! What an Invalidate, a Delete, a preview of them or a Watch is for: one key, or many.
+//! The target of an Invalidate, Delete, Refresh, Preview or Watch: one key, or a scope of keys.
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -17,15 +17,15 @@ pub(crate) enum Target {
     Many(Scope),
 }
 
-/// What a preview is for: a target, or what a policy would match.
+/// The target of a Preview, which may also be a policy's pattern.
 #[derive(Debug)]
-pub(crate) enum Previewed {
+pub(crate) enum PreviewTarget {
     Target(Target),
     Match(Glob),
 }
 
-/// As requests name it.
-enum Named {
+/// A target before validation.
+enum RawTarget {
     Key(Bytes),
     Tag(String),
     Prefix(Bytes),
@@ -33,24 +33,24 @@ enum Named {
 }
 
 impl Target {
-    fn check(named: Named) -> Result<Self, Error> {
+    fn check(raw: RawTarget) -> Result<Self, Error> {
         let many = |field, scope: Result<Scope, InvalidScope>| {
             scope
                 .map(Self::Many)
                 .map_err(|invalid| Error::field(field, invalid))
         };
-        match named {
-            Named::Key(key) => Key::new(key)
+        match raw {
+            RawTarget::Key(key) => Key::new(key)
                 .map(Self::Key)
                 .map_err(|invalid| Error::key("key", invalid)),
-            Named::Tag(tag) => many("tag", Scope::tag(tag)),
-            Named::Prefix(prefix) => many("prefix", Scope::prefix(prefix)),
-            Named::All(true) => Ok(Self::Many(Scope::All)),
-            Named::All(false) => Err(Error::field("all", "must be true when set")),
+            RawTarget::Tag(tag) => many("tag", Scope::tag(tag)),
+            RawTarget::Prefix(prefix) => many("prefix", Scope::prefix(prefix)),
+            RawTarget::All(true) => Ok(Self::Many(Scope::All)),
+            RawTarget::All(false) => Err(Error::field("all", "must be true when set")),
         }
     }
 
-    /// Whether an entry with these tags is one of what it is for.
+    /// Returns whether the target includes an entry with this key and these tags.
     pub(crate) fn has<T: AsRef<str>>(&self, key: &[u8], tags: impl IntoIterator<Item = T>) -> bool {
         match self {
             Self::Key(own) => **own == *key,
@@ -58,7 +58,7 @@ impl Target {
         }
     }
 
-    /// What all its keys begin with.
+    /// Returns the prefix that all matching keys share.
     pub(crate) fn prefix(&self) -> Bytes {
         match self {
             Self::Key(key) => key.as_bytes().clone(),
@@ -74,10 +74,10 @@ impl TryFrom<Option<delete_request::Target>> for Target {
     fn try_from(target: Option<delete_request::Target>) -> Result<Self, Error> {
         use delete_request::Target as From;
         Self::check(match target.ok_or_else(missing)? {
-            From::Key(key) => Named::Key(key),
-            From::Tag(tag) => Named::Tag(tag),
-            From::Prefix(prefix) => Named::Prefix(prefix),
-            From::All(all) => Named::All(all),
+            From::Key(key) => RawTarget::Key(key),
+            From::Tag(tag) => RawTarget::Tag(tag),
+            From::Prefix(prefix) => RawTarget::Prefix(prefix),
+            From::All(all) => RawTarget::All(all),
         })
     }
 }
@@ -88,10 +88,10 @@ impl TryFrom<Option<invalidate_request::Target>> for Target {
     fn try_from(target: Option<invalidate_request::Target>) -> Result<Self, Error> {
         use invalidate_request::Target as From;
         Self::check(match target.ok_or_else(missing)? {
-            From::Key(key) => Named::Key(key),
-            From::Tag(tag) => Named::Tag(tag),
-            From::Prefix(prefix) => Named::Prefix(prefix),
-            From::All(all) => Named::All(all),
+            From::Key(key) => RawTarget::Key(key),
+            From::Tag(tag) => RawTarget::Tag(tag),
+            From::Prefix(prefix) => RawTarget::Prefix(prefix),
+            From::All(all) => RawTarget::All(all),
         })
     }
 }
@@ -102,10 +102,10 @@ impl TryFrom<Option<refresh_request::Target>> for Target {
     fn try_from(target: Option<refresh_request::Target>) -> Result<Self, Error> {
         use refresh_request::Target as From;
         Self::check(match target.ok_or_else(missing)? {
-            From::Key(key) => Named::Key(key),
-            From::Tag(tag) => Named::Tag(tag),
-            From::Prefix(prefix) => Named::Prefix(prefix),
-            From::All(all) => Named::All(all),
+            From::Key(key) => RawTarget::Key(key),
+            From::Tag(tag) => RawTarget::Tag(tag),
+            From::Prefix(prefix) => RawTarget::Prefix(prefix),
+            From::All(all) => RawTarget::All(all),
         })
     }
 }
@@ -116,27 +116,27 @@ impl TryFrom<Option<watch_request::Target>> for Target {
     fn try_from(target: Option<watch_request::Target>) -> Result<Self, Error> {
         use watch_request::Target as From;
         Self::check(match target.ok_or_else(missing)? {
-            From::Key(key) => Named::Key(key),
-            From::Tag(tag) => Named::Tag(tag),
-            From::Prefix(prefix) => Named::Prefix(prefix),
-            From::All(all) => Named::All(all),
+            From::Key(key) => RawTarget::Key(key),
+            From::Tag(tag) => RawTarget::Tag(tag),
+            From::Prefix(prefix) => RawTarget::Prefix(prefix),
+            From::All(all) => RawTarget::All(all),
         })
     }
 }
 
-impl TryFrom<Option<preview_request::Target>> for Previewed {
+impl TryFrom<Option<preview_request::Target>> for PreviewTarget {
     type Error = Error;
 
     fn try_from(target: Option<preview_request::Target>) -> Result<Self, Error> {
         use preview_request::Target as From;
         let target = match target.ok_or_else(missing)? {
-            From::Key(key) => Named::Key(key),
-            From::Tag(tag) => Named::Tag(tag),
-            From::Prefix(prefix) => Named::Prefix(prefix),
-            From::All(all) => Named::All(all),
+            From::Key(key) => RawTarget::Key(key),
+            From::Tag(tag) => RawTarget::Tag(tag),
+            From::Prefix(prefix) => RawTarget::Prefix(prefix),
+            From::All(all) => RawTarget::All(all),
             From::Match(text) => {
-                let refused = |error: GlobError| Error::field("match", error);
-                return Glob::parse(&text).map(Self::Match).map_err(refused);
+                let invalid = |error: GlobError| Error::field("match", error);
+                return Glob::parse(&text).map(Self::Match).map_err(invalid);
             }
         };
         Target::check(target).map(Self::Target)
@@ -181,10 +181,10 @@ mod tests {
     #[test]
     fn a_preview_takes_what_a_policy_takes() {
         use preview_request::Target as From;
-        let error = Previewed::try_from(Some(From::Match("a[".into()))).unwrap_err();
+        let error = PreviewTarget::try_from(Some(From::Match("a[".into()))).unwrap_err();
         assert_eq!(error.metadata("field"), Some("match"));
-        assert!(Previewed::try_from(Some(From::Match("a/*".into()))).is_ok());
-        let error = Previewed::try_from(Some(From::All(false))).unwrap_err();
+        assert!(PreviewTarget::try_from(Some(From::Match("a/*".into()))).is_ok());
+        let error = PreviewTarget::try_from(Some(From::All(false))).unwrap_err();
         assert_eq!(error.metadata("field"), Some("all"));
     }
 }

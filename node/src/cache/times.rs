@@ -1,13 +1,13 @@
-//! Protobuf's durations and instants as milliseconds, checked.
+//! Validates protobuf durations and timestamps, and converts them to milliseconds.
 
 use holdfast_proto::timeline::{FOREVER, Millis};
 
 use crate::error::Error;
 
-/// As many seconds as protobuf allows a duration: 10,000 years. It stands for ever.
+/// The longest protobuf duration, 10,000 years. It means "forever".
 pub(crate) const FOREVER_SECONDS: i64 = 315_576_000_000;
 
-/// What is above nothing and below a millisecond is one.
+/// Converts a duration, rounding up to whole milliseconds.
 pub(super) fn millis(
     field: &'static str,
     duration: prost_types::Duration,
@@ -29,7 +29,7 @@ pub(super) fn millis(
 }
 
 pub(super) fn instant(field: &'static str, at: prost_types::Timestamp) -> Result<Millis, Error> {
-    /// The last second of the year 9999, as far as protobuf goes.
+    /// The last second of the year 9999, protobuf's limit.
     const SECONDS_MAX: i64 = 253_402_300_799;
     let prost_types::Timestamp { seconds, nanos } = at;
     if !(0..=SECONDS_MAX).contains(&seconds) || !(0..=999_999_999).contains(&nanos) {

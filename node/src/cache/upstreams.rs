@@ -1,4 +1,4 @@
-//! Upstreams as operators see them, and whether they are asked at all.
+//! Lists, pauses and resumes upstreams for operators.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,20 +14,20 @@ use holdfast_raft::Replica;
 use super::Cache;
 use crate::{error::Error, refresh::GateState, request::Call};
 
-/// A node that does not answer is left out.
+/// A node that does not respond in time is left out.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// What the breaker is called, and when an open one lets a call through again.
-fn shown(standing: GateState) -> (BreakerState, Option<Millis>) {
-    match standing {
+/// Returns the breaker's API state and, if it is open, the time of the next probe.
+fn breaker_status(gate: GateState) -> (BreakerState, Option<Millis>) {
+    match gate {
         GateState::Open { until } => (BreakerState::Open, Some(until)),
         GateState::HalfOpen => (BreakerState::HalfOpen, None),
         GateState::Closed | GateState::Paused => (BreakerState::Closed, None),
     }
 }
 
-fn badness(standing: &GateState) -> u8 {
-    match standing {
+fn severity(gate: &GateState) -> u8 {
+    match gate {
         GateState::Open { .. } => 2,
         GateState::HalfOpen => 1,
         GateState::Closed | GateState::Paused => 0,
@@ -50,16 +50,16 @@ impl Cache {
             })
             .collect();
         for (name, listed) in &mut upstreams {
-            let standings = replicas
+            let gates = replicas
                 .iter()
                 .map(|replica| self.refresher.breaker(name, replica));
-            let Some(worst) = standings.max_by_key(badness) else {
+            let Some(worst) = gates.max_by_key(severity) else {
                 continue;
             };
             listed.paused = replicas
                 .iter()
                 .any(|replica| replica.upstream(name).is_some_and(|record| record.paused));
-            let (breaker, probe_at) = shown(worst);
+            let (breaker, probe_at) = breaker_status(worst);
             listed.breaker = breaker.into();
             listed.probe_at = probe_at.and_then(timestamp);
         }
@@ -109,19 +109,19 @@ impl Cache {
         let deadline = call.deadline.at_most(REPORT_TIMEOUT);
         let me = peers.identity().node_id;
         let others = peers.members().into_iter().filter(|member| member.id != me);
-        let asked = others.map(|member| {
+        let calls = others.map(|member| {
             let header = replica.header(member.id);
             let (peers, deadline) = (&peers, &deadline);
             async move {
-                let question = ReportUpstreamsRequest::default();
-                let answer = peers.call(header, deadline, question).await;
-                (member.id, answer.ok().map(|answer| answer.upstreams))
+                let request = ReportUpstreamsRequest::default();
+                let response = peers.call(header, deadline, request).await;
+                (member.id, response.ok().map(|response| response.upstreams))
             }
         });
-        Ok(join_all(asked).await)
+        Ok(join_all(calls).await)
     }
 
-    /// In every shard; whoever does not know what came of it repeats it.
+    /// Pauses or resumes an upstream in every shard. Safe to retry if the outcome is unknown.
     pub async fn pause_upstream(
         &self,
         name: String,
@@ -129,7 +129,7 @@ impl Cache {
         call: &Call,
     ) -> Result<(), Error> {
         let replicas = self.all_replicas().map_err(Error::not_applied)?;
-        // One that is configured no more may be resumed all the same.
+        // An upstream that was removed from the configuration can still be resumed.
         let is_known = self.rules.load().upstream(&name).is_some()
             || replicas
                 .iter()
@@ -138,7 +138,7 @@ impl Cache {
             let message = format_args!("no upstream `{name}` is configured on this node");
             return Err(Error::field("name", message).not_applied());
         }
-        self.all_understand(&replicas, &call.deadline).await?;
+        self.require_barriers(&replicas, &call.deadline).await?;
         let writes = replicas.iter().map(|replica| {
             let op = Op::PauseUpstream(PauseUpstream {
                 upstream: name.clone(),

@@ -1,5 +1,5 @@
-//! What an answer says of one key: a pure function of what is stored, the instant it is judged by
-//! and what is known of its upstream.
+//! Builds the answer for one key, as a pure function of the stored entry, the time and the status of
+//! its upstream.
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -10,20 +10,20 @@ use holdfast_raft::View;
 
 use crate::{policy::Policy, refresh::Failure};
 
-/// What stands behind a key.
+/// The state of a key's upstream, as an answer reports it.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct UpstreamStatus<'a> {
     /// Empty if there is no upstream.
     pub(crate) upstream: &'a str,
     pub(crate) refreshing: bool,
-    /// Why nobody asks the upstream, though the key is due; of a key without a value also why its last
-    /// fetch brought none.
+    /// Why the upstream is not called although the key is due. For a key without a value, also why its
+    /// last fetch produced none.
     pub(crate) failure: Option<Failure>,
 }
 
-/// A stored value at an instant.
+/// Builds the answer for a stored value at `now`.
 #[inline]
-pub(crate) fn stored(view: &View, now: Millis, behind: UpstreamStatus<'_>) -> v1::Answer {
+pub(crate) fn stored(view: &View, now: Millis, status: UpstreamStatus<'_>) -> v1::Answer {
     v1::Answer {
         value: view.value(),
         state: state_of(view, now).into(),
@@ -31,21 +31,21 @@ pub(crate) fn stored(view: &View, now: Millis, behind: UpstreamStatus<'_>) -> v1
         age_ms: view.timeline().age(now),
         ttl_ms: view.timeline().ttl(now),
         expires_in_ms: view.timeline().expires_in(now),
-        refresh_due: !behind.upstream.is_empty() && view.is_due(now),
-        refreshing: behind.refreshing,
+        refresh_due: !status.upstream.is_empty() && view.is_due(now),
+        refreshing: status.refreshing,
         stored: true,
-        upstream: behind.upstream.to_owned(),
+        upstream: status.upstream.to_owned(),
         last_error: view
             .failure()
             .map(Failure::from)
-            .or(behind.failure)
+            .or(status.failure)
             .map(last_error)
             .map(Box::new),
         content_type: view.content_type().to_owned(),
     }
 }
 
-/// A fetched value that could not be stored: good for this answer and no longer.
+/// Builds the answer for a fetched value that could not be stored. Its TTL is 0.
 pub(crate) fn unstored(value: Bytes, content_type: String, upstream: &str) -> v1::Answer {
     v1::Answer {
         value: Some(value),
@@ -59,27 +59,26 @@ pub(crate) fn unstored(value: Bytes, content_type: String, upstream: &str) -> v1
     }
 }
 
-pub(crate) fn miss(behind: UpstreamStatus<'_>) -> v1::Answer {
+pub(crate) fn miss(status: UpstreamStatus<'_>) -> v1::Answer {
     v1::Answer {
         state: v1::State::Miss.into(),
-        refreshing: behind.refreshing,
-        upstream: behind.upstream.to_owned(),
-        last_error: behind.failure.map(last_error).map(Box::new),
+        refreshing: status.refreshing,
+        upstream: status.upstream.to_owned(),
+        last_error: status.failure.map(last_error).map(Box::new),
         ..Default::default()
     }
 }
 
-/// Nothing is stored yet, and nobody waits.
-pub(crate) fn placeholder(policy: &Policy, behind: UpstreamStatus<'_>) -> v1::Answer {
+/// Builds the answer for a miss that does not wait for its fetch.
+pub(crate) fn placeholder(policy: &Policy, status: UpstreamStatus<'_>) -> v1::Answer {
     v1::Answer {
         value: policy.placeholder.clone(),
         state: v1::State::Placeholder.into(),
-        ..miss(behind)
+        ..miss(status)
     }
 }
 
-/// An expired value is shown only to those who waited for its fetch and got it late: stale is what
-/// it is then.
+/// Reports an expired value as STALE. Only a reader that waited for its fetch can be served one.
 fn state_of(view: &View, now: Millis) -> v1::State {
     match view.phase(now) {
         _ if view.is_negative() => v1::State::Negative,
@@ -90,12 +89,12 @@ fn state_of(view: &View, now: Millis) -> v1::State {
 }
 
 pub(crate) fn last_error(failure: Failure) -> v1::LastError {
-    // Where nobody asked, nothing failed at an instant.
-    let was_asked = failure.count > 0;
+    // Without an attempt there is no time of failure.
+    let was_attempted = failure.count > 0;
     v1::LastError {
         class: failure.class.into(),
         status: failure.status,
-        at: was_asked.then(|| timestamp(failure.at_ms)).flatten(),
+        at: was_attempted.then(|| timestamp(failure.at_ms)).flatten(),
         count: failure.count,
         next_attempt: timestamp(failure.next_attempt_ms),
     }
@@ -113,7 +112,7 @@ mod tests {
     use super::*;
     use crate::policy::glob::Glob;
 
-    const BEHIND: UpstreamStatus<'_> = UpstreamStatus {
+    const STATUS: UpstreamStatus<'_> = UpstreamStatus {
         upstream: "profiles",
         refreshing: false,
         failure: None,
@@ -139,7 +138,7 @@ mod tests {
     }
 
     fn at(now: Millis) -> (v1::State, u64, Option<i64>, Option<u64>, bool) {
-        let answer = stored(&view(), now, BEHIND);
+        let answer = stored(&view(), now, STATUS);
         (
             answer.state(),
             answer.age_ms,
@@ -186,7 +185,7 @@ mod tests {
             1_500,
             UpstreamStatus {
                 refreshing: true,
-                ..BEHIND
+                ..STATUS
             },
         );
         assert_eq!(answer.value.as_deref(), Some(b"value".as_slice()));
@@ -241,22 +240,22 @@ mod tests {
             failure: Some(failure),
             ..record()
         };
-        let answer = stored(&View::with_value(&record, b"value"), 2_600, BEHIND);
-        let told = answer.last_error.unwrap();
+        let answer = stored(&View::with_value(&record, b"value"), 2_600, STATUS);
+        let error = answer.last_error.unwrap();
         assert_eq!((answer.age_ms, answer.value.is_some()), (1_600, true));
         assert_eq!(
-            (told.class(), told.status, told.count),
+            (error.class(), error.status, error.count),
             (FailureClass::Status, 503, 4)
         );
         assert_eq!(
-            told.at,
+            error.at,
             Some(Timestamp {
                 seconds: 2,
                 nanos: 500_000_000
             })
         );
         assert_eq!(
-            told.next_attempt,
+            error.next_attempt,
             Some(Timestamp {
                 seconds: 61,
                 nanos: 250_000_000
@@ -276,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_miss_has_no_value_and_says_why() {
-        let answer = miss(BEHIND);
+        let answer = miss(STATUS);
         assert_eq!(
             (answer.state(), answer.value, answer.version),
             (v1::State::Miss, None, 0)
@@ -291,15 +290,15 @@ mod tests {
                 at_ms: 1_000,
                 next_attempt_ms: 2_000,
             }),
-            ..BEHIND
+            ..STATUS
         };
         let policy = Policy::new(Glob::default(), "profiles");
         for answer in [miss(failed(3)), placeholder(&policy, failed(3))] {
-            let told = answer.last_error.unwrap();
-            assert_eq!((told.class(), told.count), (FailureClass::Connect, 3));
-            assert!(told.at.is_some() && !answer.refreshing);
+            let error = answer.last_error.unwrap();
+            assert_eq!((error.class(), error.count), (FailureClass::Connect, 3));
+            assert!(error.at.is_some() && !answer.refreshing);
         }
-        let not_asked = miss(failed(0)).last_error.unwrap();
-        assert!(not_asked.at.is_none() && not_asked.next_attempt.is_some());
+        let not_attempted = miss(failed(0)).last_error.unwrap();
+        assert!(not_attempted.at.is_none() && not_attempted.next_attempt.is_some());
     }
 }

@@ -39,7 +39,7 @@ impl Cache {
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
         let options = check(&keys, consistency)?.with(fetch)?;
-        self.read_keys(&keys, options, Hop::Taken, call).await
+        self.read_keys(&keys, options, Hop::Forwarded, call).await
     }
 
     async fn read_keys(
@@ -93,14 +93,14 @@ pub(super) fn response_is_full() -> Error {
     )
 }
 
-fn check(keys: &[Bytes], level: ConsistencyParams) -> Result<ReadOptions, Error> {
+fn check(keys: &[Bytes], params: ConsistencyParams) -> Result<ReadOptions, Error> {
     match keys.len() {
         0 => Err(Error::field("keys", "at least one key is required")),
         count if count > BATCH_KEYS_MAX => Err(Error::field(
             "keys",
             format_args!("too many keys; send at most {BATCH_KEYS_MAX} in one request"),
         )),
-        _ => ReadOptions::parse(level),
+        _ => ReadOptions::parse(params),
     }
 }
 

@@ -1,5 +1,5 @@
-//! Where a read is answered: on this replica once it has seen enough, else on the leader, over one
-//! hop and never further. Where neither can, it says so, or is served from behind if it takes that.
+//! Routes a read: to this replica once it is consistent enough, or else to the leader, over at most
+//! one hop. If neither can serve it, the read fails, or is served stale if the request allows that.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,10 +14,10 @@ use crate::{
     request::Waiting,
 };
 
-/// How long a read that only the leader can answer waits for there to be one: an election and some.
-const LEADER_PATIENCE: Duration = Duration::from_secs(1);
-/// What is said where there is nobody to ask, and of no answer that somebody gave.
-const NOBODY_ANSWERS: [&str; 5] = [
+/// How long a read that needs the leader waits for one: enough for an election.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Reasons that mean that no node could serve the read, as opposed to an error that a node served.
+const UNAVAILABLE_REASONS: [&str; 5] = [
     reason::NO_LEADER,
     reason::NO_QUORUM,
     reason::BEHIND,
@@ -25,159 +25,160 @@ const NOBODY_ANSWERS: [&str; 5] = [
     reason::DEADLINE,
 ];
 
-/// Whether a read may go on to the leader.
+/// Whether a read may be forwarded to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hop {
     Allowed,
-    /// It came from a peer that took this node for the leader.
-    Taken,
+    /// A peer already forwarded it to this node as the leader.
+    Forwarded,
 }
 
-/// Who answers.
-pub(crate) enum Reached {
-    /// This replica, now: it has seen what the read asks for.
-    Here,
-    /// This replica, now: it is behind, and the read takes that.
-    Behind,
-    /// The leader has answered.
+/// The node that serves a read.
+pub(crate) enum ReadRoute {
+    /// This replica, which meets the consistency requirement.
+    Local,
+    /// This replica, which is behind; the request allows that.
+    LocalStale,
+    /// The leader, with its response.
     Leader(v1::BatchGetResponse),
 }
 
 impl Cache {
-    /// Waits until this replica may answer, or lets the leader answer `keys`. Does nothing for a
-    /// read that takes what is there.
-    pub(crate) async fn reach(
+    /// Waits until this replica may serve the read, or forwards `keys` to the leader. Does nothing for
+    /// a read without a consistency requirement.
+    pub(crate) async fn route_read(
         &self,
         replica: &Arc<Replica>,
         keys: &[Key],
-        controls: &ReadOptions,
+        options: &ReadOptions,
         hop: Hop,
         deadline: &Deadline,
-    ) -> Result<Reached, Error> {
+    ) -> Result<ReadRoute, Error> {
         if replica.must_catch_up() {
-            if hop == Hop::Taken {
+            if hop == Hop::Forwarded {
                 return Err(Error::new(
                     reason::NOT_READY,
                     "this replica has not caught up since it joined; retry on another node",
                 ));
             }
-            let reached = self.reach_leader(replica, keys, controls, LEADER_PATIENCE, deadline);
-            return Box::pin(reached).await;
+            let route = self.route_to_leader(replica, keys, options, LEADER_TIMEOUT, deadline);
+            return Box::pin(route).await;
         }
-        // Who takes what is here is answered while he still waits, and not after an election.
-        let (deadline, patience) = match controls.serves_behind {
-            true => (&deadline.at_most(deadline.left() * 3 / 4), Duration::ZERO),
-            false => (deadline, LEADER_PATIENCE),
+        // A read that accepts stale data is served before its deadline, without awaiting an election.
+        let (deadline, leader_timeout) = if options.allows_stale {
+            (&deadline.at_most(deadline.left() * 3 / 4), Duration::ZERO)
+        } else {
+            (deadline, LEADER_TIMEOUT)
         };
-        let behind = match self.wait_here(replica, controls, deadline).await {
-            Ok(()) => return Ok(Reached::Here),
+        let behind = match self.wait_locally(replica, options, deadline).await {
+            Ok(()) => return Ok(ReadRoute::Local),
             Err(error) => error,
         };
-        let reached = match behind {
+        let route = match behind {
             ReadError::Behind { wanted, .. } if is_led_here(replica) => {
-                let patience = deadline.at_most(LEADER_PATIENCE);
-                match replica.wait_until_level(wanted, &patience).await {
-                    Ok(()) => Ok(Reached::Here),
-                    Err(error) => Err(self.sent_to_leader(replica, error.into())),
+                let leader_timeout = deadline.at_most(LEADER_TIMEOUT);
+                match replica.wait_until_level(wanted, &leader_timeout).await {
+                    Ok(()) => Ok(ReadRoute::Local),
+                    Err(error) => Err(self.with_leader_hint(replica, error.into())),
                 }
             }
             ReadError::Behind { .. } if hop == Hop::Allowed => {
-                let reached = self.reach_leader(replica, keys, controls, patience, deadline);
-                Box::pin(reached).await
+                let route = self.route_to_leader(replica, keys, options, leader_timeout, deadline);
+                Box::pin(route).await
             }
-            _ => Err(self.sent_to_leader(replica, behind.clone().into())),
+            _ => Err(self.with_leader_hint(replica, behind.clone().into())),
         };
-        reached.or_else(|error| self.without_leader(replica, controls, behind, error))
+        route.or_else(|error| self.without_leader(replica, options, behind, error))
     }
 
-    /// This replica is behind, and nobody else could answer.
+    /// Handles a read for which this replica is behind and forwarding failed.
     fn without_leader(
         &self,
         replica: &Replica,
-        controls: &ReadOptions,
+        options: &ReadOptions,
         behind: ReadError,
         error: Error,
-    ) -> Result<Reached, Error> {
+    ) -> Result<ReadRoute, Error> {
         let is_behind = matches!(behind, ReadError::Behind { .. } | ReadError::TooOld { .. });
-        if !is_behind || !NOBODY_ANSWERS.contains(&error.reason()) {
+        if !is_behind || !UNAVAILABLE_REASONS.contains(&error.reason()) {
             return Err(error);
         }
-        match controls.serves_behind {
-            true => Ok(Reached::Behind),
-            // Another node may have it, though nobody leads.
-            false => Err(self.sent_to_leader(replica, behind.into())),
+        if options.allows_stale {
+            Ok(ReadRoute::LocalStale)
+        } else {
+            // Another node may be far enough, even without a leader.
+            Err(self.with_leader_hint(replica, behind.into()))
         }
     }
 
-    async fn wait_here(
+    async fn wait_locally(
         &self,
         replica: &Replica,
-        controls: &ReadOptions,
+        options: &ReadOptions,
         deadline: &Deadline,
     ) -> Result<(), ReadError> {
-        let waits = match &controls.seen {
+        let waits = match &options.requirement {
             ReadRequirement::Anything => return Ok(()),
             ReadRequirement::Token(token)
                 if token.revision(replica.shard()) > replica.applied().revision =>
             {
-                Some(self.waits_for("token"))
+                Some(self.start_wait("token"))
             }
             ReadRequirement::Token(_) => None,
-            ReadRequirement::Within(_) if replica.has_seen(&controls.seen) => return Ok(()),
+            ReadRequirement::Within(_) if replica.has_seen(&options.requirement) => return Ok(()),
             ReadRequirement::Within(_) | ReadRequirement::Everything => {
-                Some(self.waits_for("read_index"))
+                Some(self.start_wait("read_index"))
             }
         };
         replica
-            .wait_until_seen(&controls.seen, self.settings.session_wait, deadline)
+            .wait_until_seen(&options.requirement, self.settings.session_wait, deadline)
             .instrument(waits.as_ref().map_or_else(Span::none, Waiting::span))
             .await
     }
 
-    /// This replica cannot answer: whoever leads does, unless this replica comes level before there
-    /// is a leader, for which it waits with so much `patience`.
-    async fn reach_leader(
+    /// Forwards a read to the leader, unless this replica catches up first. Waits up to `leader_timeout`
+    /// for a leader to be elected.
+    async fn route_to_leader(
         &self,
         replica: &Arc<Replica>,
         keys: &[Key],
-        controls: &ReadOptions,
-        patience: Duration,
+        options: &ReadOptions,
+        leader_timeout: Duration,
         deadline: &Deadline,
-    ) -> Result<Reached, Error> {
-        let give_up = deadline.at_most(patience);
+    ) -> Result<ReadRoute, Error> {
+        let election_deadline = deadline.at_most(leader_timeout);
         loop {
             let failed = match replica.leader().filter(|leader| !leader.is_self) {
                 Some(leader) => tokio::select! {
-                    asked = self.ask(replica, leader, keys, controls, deadline) => match asked {
-                        Ok(response) => return Ok(Reached::Leader(response)),
-                        // It does not answer: perhaps it is gone and another one comes.
+                    result = self.forward_read(replica, leader, keys, options, deadline) => match result {
+                        Ok(response) => return Ok(ReadRoute::Leader(response)),
+                        // The leader is unreachable, and another may be elected.
                         Err(error) if error.reason() == reason::NO_LEADER => error,
                         Err(error) => return Err(error),
                     },
-                    // A leader that hangs must not keep a replica from answering that has come
-                    // level by itself.
-                    () = self.level(replica, controls, deadline) => return Ok(Reached::Here),
-                    // Nor the caller until his time is up, where the way to it is cut.
+                    // A hung leader must not block a replica that has caught up meanwhile.
+                    () = self.caught_up(replica, options, deadline) => return Ok(ReadRoute::Local),
+                    // Nor may a partitioned leader hold the client until its deadline.
                     () = replica.leader_is_gone(leader) => Error::no_leader(),
                 },
                 None => Error::no_leader(),
             };
-            if give_up.has_passed() {
-                return Err(self.sent_to_leader(replica, failed));
+            if election_deadline.has_passed() {
+                return Err(self.with_leader_hint(replica, failed));
             }
             tokio::select! {
-                () = self.level(replica, controls, deadline) => return Ok(Reached::Here),
-                () = replica.next_leader(&give_up) => {}
+                () = self.caught_up(replica, options, deadline) => return Ok(ReadRoute::Local),
+                () = replica.next_leader(&election_deadline) => {}
             }
         }
     }
 
-    /// Resolves when this replica has seen enough; never, if it does not in time or has not caught
-    /// up since it joined.
-    async fn level(&self, replica: &Replica, controls: &ReadOptions, deadline: &Deadline) {
+    /// Resolves when this replica meets the requirement. Never resolves if that takes too long, or if
+    /// the replica has not caught up since it joined.
+    async fn caught_up(&self, replica: &Replica, options: &ReadOptions, deadline: &Deadline) {
         if replica.must_catch_up()
             || replica
-                .wait_until_seen(&controls.seen, deadline.left(), deadline)
+                .wait_until_seen(&options.requirement, deadline.left(), deadline)
                 .await
                 .is_err()
         {
@@ -185,32 +186,32 @@ impl Cache {
         }
     }
 
-    /// The leader's answer to a read.
-    pub(crate) async fn ask(
+    /// Sends a read to the leader.
+    pub(crate) async fn forward_read(
         &self,
         replica: &Replica,
         leader: Leader,
         keys: &[Key],
-        controls: &ReadOptions,
+        options: &ReadOptions,
         deadline: &Deadline,
     ) -> Result<v1::BatchGetResponse, Error> {
         let peers = self.peers()?;
         let header = replica.header(leader.id);
-        let question = ReadRequest {
+        let request = ReadRequest {
             header: None,
             keys: keys.iter().map(|key| key.as_bytes().clone()).collect(),
-            consistency: controls.level.consistency,
-            token: controls.level.token.clone(),
-            max_staleness: controls.level.max_staleness,
-            on_behind: controls.level.on_behind,
-            max_age_ms: controls.demand.max_age,
-            only_if_cached: controls.demand.only_if_cached,
-            no_cache: controls.demand.no_cache,
-            fetch_on_miss: controls.demand.fetch_on_miss.into(),
+            consistency: options.params.consistency,
+            token: options.params.token.clone(),
+            max_staleness: options.params.max_staleness,
+            on_behind: options.params.on_behind,
+            max_age_ms: options.fetch.max_age,
+            only_if_cached: options.fetch.only_if_cached,
+            no_cache: options.fetch.no_cache,
+            fetch_on_miss: options.fetch.fetch_on_miss.into(),
         };
-        let waits = self.waits_for("forwarded");
+        let waits = self.start_wait("forwarded");
         let response = peers
-            .call(header, deadline, question)
+            .call(header, deadline, request)
             .instrument(waits.span())
             .await
             .map_err(|error| match error {

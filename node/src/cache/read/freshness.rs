@@ -22,7 +22,7 @@ use super::{
     answer::{self, UpstreamStatus},
     options::FetchOptions,
     provenance::{FetchStatus, ForwardReason, Provenance},
-    wait::{KeyRead, Wait, Waited},
+    wait::{KeyRead, Wait, WaitOutcome},
 };
 use crate::{
     cache::Cache,
@@ -33,7 +33,7 @@ use crate::{
 
 /// The result of a read that waited for an upstream.
 pub(super) enum Resolved {
-    Here(v1::Answer),
+    Local(v1::Answer),
     /// The leader answered, because this replica lags or has other policies.
     Leader(v1::BatchGetResponse),
 }
@@ -53,11 +53,11 @@ impl Cache {
         let (now, policy) = (shard.now, rules.policy(key));
         let phase = view.as_ref().map(|view| view.phase(now));
         let live = view.filter(|view| view.is_live(now));
-        let is_young = |view: &View| fetch.takes(view, now);
+        let is_young = |view: &View| fetch.accepts_age(view, now);
         if fetch.only_if_cached {
             return Ok(match live.filter(is_young) {
-                Some(view) => self.shown(key, &view, now, policy),
-                None => answer::miss(self.behind_nothing(key, policy)),
+                Some(view) => self.stored_answer(key, &view, now, policy),
+                None => answer::miss(self.absent_upstream_status(key, policy)),
             });
         }
         let is_past_revalidation = phase == Some(Phase::StaleOnError);
@@ -66,7 +66,7 @@ impl Cache {
                 let refreshing = self.refresher.fetch_behind(key, policy);
                 let status = UpstreamStatus {
                     refreshing,
-                    ..self.behind_nothing(key, Some(policy))
+                    ..self.absent_upstream_status(key, Some(policy))
                 };
                 return Ok(answer::placeholder(policy, status));
             }
@@ -114,27 +114,27 @@ impl Cache {
         reason: ForwardReason,
     ) -> Result<(Resolved, Provenance), Error> {
         let (key, policy) = (read.key, read.rules.policy(read.key));
-        let waited = Box::pin(self.wait(read, wait, policy)).await?;
-        let provenance = match &waited {
-            Waited::Stored(_, status) => Provenance::Upstream(reason, *status),
-            Waited::Leader(_) if policy.is_none() => Provenance::Unknown,
-            Waited::Unstored { .. } | Waited::Leader(_) | Waited::Nothing => {
+        let outcome = Box::pin(self.wait(read, wait, policy)).await?;
+        let provenance = match &outcome {
+            WaitOutcome::Stored(_, status) => Provenance::Upstream(reason, *status),
+            WaitOutcome::Leader(_) if policy.is_none() => Provenance::Unknown,
+            WaitOutcome::Unstored { .. } | WaitOutcome::Leader(_) | WaitOutcome::Absent => {
                 Provenance::Upstream(reason, FetchStatus::Succeeded)
             }
-            Waited::NoUpstream => Provenance::Cache,
+            WaitOutcome::NoUpstream => Provenance::Cache,
         };
-        let answer = match waited {
-            Waited::Stored(view, FetchStatus::Succeeded) => {
+        let answer = match outcome {
+            WaitOutcome::Stored(view, FetchStatus::Succeeded) => {
                 // A value can be stale on arrival. That is no error, and no reason to fetch it again.
                 self.refresher.note_read(key, false);
-                let mut answer = self.shown(key, &view, read.replica.now(), policy);
+                let mut answer = self.stored_answer(key, &view, read.replica.now(), policy);
                 if answer.state() == v1::State::StaleOnError {
                     answer.set_state(v1::State::Stale);
                 }
                 answer
             }
-            Waited::Stored(view, _) => self.serve(key, &view, read.replica.now(), policy),
-            Waited::Unstored {
+            WaitOutcome::Stored(view, _) => self.serve(key, &view, read.replica.now(), policy),
+            WaitOutcome::Unstored {
                 value,
                 content_type,
             } => {
@@ -142,11 +142,11 @@ impl Cache {
                 let upstream = policy.map_or("", |policy| &*policy.upstream);
                 answer::unstored(value, content_type, upstream)
             }
-            Waited::Nothing => answer::miss(self.behind_nothing(key, policy)),
-            Waited::NoUpstream => answer::miss(UpstreamStatus::default()),
-            Waited::Leader(response) => return Ok((Resolved::Leader(response), provenance)),
+            WaitOutcome::Absent => answer::miss(self.absent_upstream_status(key, policy)),
+            WaitOutcome::NoUpstream => answer::miss(UpstreamStatus::default()),
+            WaitOutcome::Leader(response) => return Ok((Resolved::Leader(response), provenance)),
         };
-        Ok((Resolved::Here(answer), provenance))
+        Ok((Resolved::Local(answer), provenance))
     }
 
     /// Returns whether another node leads the shard and is known to have other policies.
@@ -166,8 +166,8 @@ impl Cache {
             && self.refresher.left_alone(key, policy).is_none()
     }
 
-    /// What the refresher knows of a key with a value, whose refresh point has passed or not.
-    pub(crate) fn behind<'p>(
+    /// Returns the upstream status of a key that has a value. `due` means past its refresh point.
+    pub(crate) fn upstream_status<'p>(
         &self,
         key: &Key,
         due: bool,
@@ -185,8 +185,8 @@ impl Cache {
         }
     }
 
-    /// The same of a key without a value.
-    pub(crate) fn behind_nothing<'p>(
+    /// Returns the upstream status of a key that has no value.
+    pub(crate) fn absent_upstream_status<'p>(
         &self,
         key: &Key,
         policy: Option<&'p Policy>,
@@ -201,22 +201,22 @@ impl Cache {
         }
     }
 
-    /// Answers with what is stored, and lets the refresher know of the read.
+    /// Builds the answer for a stored entry, and reports the read to the refresher.
     #[inline]
     fn serve(&self, key: &Key, view: &View, now: Millis, policy: Option<&Policy>) -> v1::Answer {
         if let Some(policy) = policy {
-            // While the next attempt is ahead a hint is for nothing.
+            // A refresh hint is useless during backoff.
             let failure = view.failure();
             let is_held_back = failure.is_some_and(|failure| now < failure.next_attempt_ms);
             let due = is_due(view, policy, now);
             self.refresher.note_read(key, due && !is_held_back);
         }
-        self.shown(key, view, now, policy)
+        self.stored_answer(key, view, now, policy)
     }
 
-    /// What is stored, as it is: nothing follows from having seen it.
+    /// Builds the answer for a stored entry without triggering a refresh.
     #[inline]
-    pub(crate) fn shown(
+    pub(crate) fn stored_answer(
         &self,
         key: &Key,
         view: &View,
@@ -224,7 +224,7 @@ impl Cache {
         policy: Option<&Policy>,
     ) -> v1::Answer {
         let due = policy.map_or_else(
-            // Made under a lease: its readers are to know.
+            // Readers of a value computed under a lease need to know when it is due.
             || view.is_due(now),
             |policy| is_due(view, policy, now),
         );
@@ -235,7 +235,7 @@ impl Cache {
         }
         v1::Answer {
             refresh_due: due,
-            ..answer::stored(view, now, self.behind(key, due, policy))
+            ..answer::stored(view, now, self.upstream_status(key, due, policy))
         }
     }
 }

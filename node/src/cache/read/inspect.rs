@@ -1,5 +1,5 @@
-//! Inspect: everything known of a key and why, without side effects: no use counted, no hint given,
-//! no fetch begun.
+//! Inspect: reports and explains the state of a key. It has no side effects: it does not count as a
+//! read, send a refresh hint or start a fetch.
 
 use std::time::Duration;
 
@@ -24,16 +24,16 @@ use crate::{
     request::Call,
 };
 
-/// What `why` tells from.
-struct Known<'a> {
+/// The input to `explain`.
+struct KeyFacts<'a> {
     view: Option<&'a View>,
     tombstone: Option<&'a TombstoneRecord>,
     policy: Option<&'a Policy>,
-    /// Of the policy's upstream.
+    /// The record of the policy's upstream.
     upstream: Option<&'a UpstreamRecord>,
-    /// Of the key itself.
+    /// The key's own failure, as opposed to its upstream's.
     failure: Option<Failure>,
-    /// On this node, since it started.
+    /// The last read on this node since it started.
     read_at: Option<Millis>,
     refreshing: bool,
     now: Millis,
@@ -46,72 +46,74 @@ impl Cache {
         call: &Call,
     ) -> Result<v1::InspectResponse, Error> {
         let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
-        let controls = ReadOptions::parse(ConsistencyParams {
+        let options = ReadOptions::parse(ConsistencyParams {
             consistency: request.consistency,
             token: request.token,
             max_staleness: request.max_staleness,
             on_behind: request.on_behind,
         })?;
         let replica = self.replica_of(&key)?;
-        let stale = !self.seen_here(replica, &controls, &call.deadline).await?;
+        let stale = !self
+            .wait_for_local_read(replica, &options, &call.deadline)
+            .await?;
 
         let revisions = self.shard_revisions();
-        let standing = replica.standing();
+        let read_position = replica.standing();
         let inspected = replica.inspect(&key).await;
         let Inspected {
             view,
             in_memory,
             tombstone,
         } = inspected.map_err(|error| Error::disk(&error))?;
-        let standing = standing.showing(view.as_ref().map_or(0, View::version));
+        let read_position = read_position.showing(view.as_ref().map_or(0, View::version));
         let now = replica.now();
         let rules = self.rules.load_full();
         let matched = rules.matched(&key);
         let policy = matched.as_ref().map(|matched| matched.policy);
         let live = view.as_ref().filter(|view| view.is_live(now));
-        let behind = match live {
-            None => self.behind_nothing(&key, policy),
+        let status = match live {
+            None => self.absent_upstream_status(&key, policy),
             Some(view) => {
-                let behind = self.behind(&key, true, policy);
-                let failure = behind.failure.filter(|_| view.is_due(now));
-                UpstreamStatus { failure, ..behind }
+                let status = self.upstream_status(&key, true, policy);
+                let failure = status.failure.filter(|_| view.is_due(now));
+                UpstreamStatus { failure, ..status }
             }
         };
         let own_failure = match live {
-            // An entry that has ended may still say why it was not refreshed.
+            // An expired entry may still record why it was not refreshed.
             None => {
-                let of_absent = behind.failure.filter(|failure| failure.count > 0);
+                let of_absent = status.failure.filter(|failure| failure.count > 0);
                 let logged = || view.as_ref().and_then(View::failure).map(Failure::from);
                 of_absent.or_else(logged)
             }
             Some(view) => view.failure().map(Failure::from),
         };
         let answer = live.map_or_else(
-            || answer::miss(behind),
+            || answer::miss(status),
             |view| v1::Answer {
                 value: None,
-                ..answer::stored(view, now, behind)
+                ..answer::stored(view, now, status)
             },
         );
         let upstream = policy.and_then(|policy| replica.upstream(&policy.upstream));
-        let known = Known {
+        let facts = KeyFacts {
             view: view.as_ref(),
             tombstone: tombstone.as_ref(),
             policy,
             upstream: upstream.as_ref(),
             failure: own_failure,
             read_at: self.refresher.read_at(&key),
-            refreshing: behind.refreshing,
+            refreshing: status.refreshing,
             now,
         };
         let lease = replica.lease(&key, live);
-        let lease = lease.and_then(|lease| leased(&lease, now));
-        let (position, token) = self.position(&*self.peers()?, &[(replica, standing)]);
+        let lease = lease.and_then(|lease| describe_lease(&lease, now));
+        let (position, token) = self.position(&*self.peers()?, &[(replica, read_position)]);
         Ok(v1::InspectResponse {
             answer: Some(answer),
             replica: Some(v1::Replica { stale, ..position }),
             token: token.with_other_shards(&revisions).encode(),
-            why: why(&known).into_iter().chain(lease).collect(),
+            why: explain(&facts).into_iter().chain(lease).collect(),
             shard: replica.shard(),
             slot: Slot::of(&key).0.into(),
             now: timestamp(now),
@@ -148,44 +150,44 @@ pub(crate) fn stored_entry(view: &View, in_memory: bool) -> v1::StoredEntry {
         in_memory,
         etag: view
             .validators()
-            .map_or_else(String::new, |known| known.etag),
+            .map_or_else(String::new, |validators| validators.etag),
         last_modified: view
             .validators()
-            .map_or_else(String::new, |known| known.last_modified),
+            .map_or_else(String::new, |validators| validators.last_modified),
         kept_until: timestamp(timeline.kept_until()),
         fetched_by: view.fetched_by(),
     }
 }
 
-/// In words for people, the most telling first.
-fn why(known: &Known<'_>) -> Vec<String> {
+/// Explains a key's state in sentences, the most important first.
+fn explain(facts: &KeyFacts<'_>) -> Vec<String> {
     let mut why = Vec::new();
-    match known.view {
+    match facts.view {
         Some(view) => {
-            why.push(phase(view, known.now));
-            why.push(origin(view, known.policy.is_some()).to_owned());
-            if let Some(policy) = known.policy
-                && view.is_live(known.now)
+            why.push(phase(view, facts.now));
+            why.push(origin(view, facts.policy.is_some()).to_owned());
+            if let Some(policy) = facts.policy
+                && view.is_live(facts.now)
             {
-                why.push(refresh(view, policy, known));
+                why.push(refresh(view, policy, facts));
             }
         }
         None => why.push("nothing is stored".into()),
     }
-    why.extend(known.failure.map(|failure| {
+    why.extend(facts.failure.map(|failure| {
         let class = class_name(failure.class);
         let status = if failure.status == 0 { String::new() } else { format!(" {}", failure.status) };
-        let next = until(known.now, failure.next_attempt_ms);
+        let next = until(facts.now, failure.next_attempt_ms);
         format!("the last {} fetches failed, most recently with {class}{status}; the next attempt is due {next}", failure.count)
     }));
-    if let Some(tombstone) = known.tombstone {
-        let kept = until(known.now, tombstone.expires_at_ms);
+    if let Some(tombstone) = facts.tombstone {
+        let kept = until(facts.now, tombstone.expires_at_ms);
         why.push(format!(
             "deleted or invalidated at revision {}; fetches that started earlier cannot restore it (the tombstone expires {kept})",
             tombstone.revision
         ));
     }
-    why.push(match (known.policy, known.refreshing) {
+    why.push(match (facts.policy, facts.refreshing) {
         (Some(policy), false) => format!(
             "policy `{}` fetches this key from upstream `{}`",
             policy.pattern.as_str(),
@@ -199,17 +201,17 @@ fn why(known: &Known<'_>) -> Vec<String> {
         (None, _) => "no policy matches: only clients change this key".into(),
     });
     why.extend(
-        known
+        facts
             .upstream
-            .and_then(|record| not_asked(record, known.now)),
+            .and_then(|record| describe_upstream(record, facts.now)),
     );
     why
 }
 
-/// Who makes the next value.
-fn leased(lease: &KeyLease, now: Millis) -> Option<String> {
+/// Describes a lease, unless it has ended.
+fn describe_lease(lease: &KeyLease, now: Millis) -> Option<String> {
     let ends = until(now, lease.until());
-    let told = match lease.failure() {
+    let text = match lease.failure() {
         None => {
             format!("a client holds the lease to compute the next value; the lease ends {ends}")
         }
@@ -217,11 +219,11 @@ fn leased(lease: &KeyLease, now: Millis) -> Option<String> {
             "the lease holder failed to compute a value; another client can take the lease {ends}"
         ),
     };
-    (now < lease.until()).then_some(told)
+    (now < lease.until()).then_some(text)
 }
 
-/// Why the upstream is left alone.
-fn not_asked(record: &UpstreamRecord, now: Millis) -> Option<String> {
+/// Describes why the upstream is not being called.
+fn describe_upstream(record: &UpstreamRecord, now: Millis) -> Option<String> {
     let name = &record.name;
     Some(match record.probe_at_ms {
         _ if record.paused => {
@@ -259,9 +261,9 @@ fn phase(view: &View, now: Millis) -> String {
     }
 }
 
-fn refresh(view: &View, policy: &Policy, known: &Known<'_>) -> String {
-    let (timeline, now) = (view.timeline(), known.now);
-    let is_read = known.read_at.is_some_and(|at| at >= timeline.fetched_at);
+fn refresh(view: &View, policy: &Policy, facts: &KeyFacts<'_>) -> String {
+    let (timeline, now) = (view.timeline(), facts.now);
+    let is_read = facts.read_at.is_some_and(|at| at >= timeline.fetched_at);
     match view.is_due(now) {
         true if policy.refresh == Refresh::Always => {
             "past its refresh point: the leader will refresh it as soon as possible".into()
@@ -328,9 +330,9 @@ mod tests {
 
     use super::*;
 
-    fn told(record: &EntryRecord, now: Millis) -> Vec<String> {
+    fn explained(record: &EntryRecord, now: Millis) -> Vec<String> {
         let view = View::from(record.clone());
-        why(&Known {
+        explain(&KeyFacts {
             view: Some(&view),
             tombstone: None,
             policy: None,
@@ -353,23 +355,23 @@ mod tests {
             origin: Origin::Fetched.into(),
             ..Default::default()
         };
-        assert_eq!(told(&record, 1_500)[0], "fresh; the TTL ends in 500ms");
+        assert_eq!(explained(&record, 1_500)[0], "fresh; the TTL ends in 500ms");
         assert_eq!(
-            told(&record, 2_500)[0],
+            explained(&record, 2_500)[0],
             "stale; still served until stale_while_revalidate ends in 500ms"
         );
-        assert!(told(&record, 3_500)[0].starts_with("past stale_while_revalidate"));
-        assert!(told(&record, 5_000)[0].ends_with("removed by a later sweep"));
+        assert!(explained(&record, 3_500)[0].starts_with("past stale_while_revalidate"));
+        assert!(explained(&record, 5_000)[0].ends_with("removed by a later sweep"));
         let kept = EntryRecord {
             keep_ms: 2_000,
             ..record.clone()
         };
-        assert!(told(&kept, 5_000)[0].contains("retention ends in 2s"));
+        assert!(explained(&kept, 5_000)[0].contains("retention ends in 2s"));
         let negative = EntryRecord {
             is_negative: true,
             ..record
         };
-        assert!(told(&negative, 1_500)[1].contains("does not exist"));
+        assert!(explained(&negative, 1_500)[1].contains("does not exist"));
         let plain = EntryRecord {
             fresh_until_ms: FOREVER,
             refresh_at_ms: FOREVER,
@@ -377,7 +379,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            told(&plain, 1),
+            explained(&plain, 1),
             [
                 "fresh; never expires",
                 "a client set the value",
@@ -400,7 +402,7 @@ mod tests {
             failure: Some(failure),
             ..Default::default()
         };
-        let lines = told(&record, 1_000);
+        let lines = explained(&record, 1_000);
         assert!(
             lines.contains(&"the last 4 fetches failed, most recently with STATUS 503; the next attempt is due in 2s".to_owned()),
             "{lines:?}"
@@ -410,7 +412,7 @@ mod tests {
             revision: 12,
             expires_at_ms: 601_000,
         };
-        let lines = why(&Known {
+        let lines = explain(&KeyFacts {
             view: None,
             tombstone: Some(&tombstone),
             policy: None,

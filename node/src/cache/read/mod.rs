@@ -30,7 +30,7 @@ use self::{
     provenance::{ForwardReason, Provenance},
     wait::Wait,
 };
-use super::{Cache, lease, with_other};
+use super::{Cache, lease, merge_replica_info};
 use crate::{error::Error, policy::rules::Rules, request::Call};
 
 /// Reads that arrive together. They share one set of policies, and one position in each shard.
@@ -61,7 +61,7 @@ pub(crate) enum PendingRead {
 struct ShardRead {
     replica: Arc<Replica>,
     /// Taken before the first lookup, so that a response claims no more than its answers reflect.
-    standing: ReadPosition,
+    read_position: ReadPosition,
     now: Millis,
     /// Whether the leader has other policies than this node. Computed on first use.
     leader_policies_differ: Option<bool>,
@@ -157,13 +157,13 @@ impl Cache {
         let required = if is_confirmed {
             &ReadRequirement::Anything
         } else {
-            &batch.options.seen
+            &batch.options.requirement
         };
-        let (rules, fetch) = (&*batch.rules, &batch.options.demand);
+        let (rules, fetch) = (&*batch.rules, &batch.options.fetch);
         let evaluated = if shard.meets(required) {
             match replica.read_in_memory(&key) {
                 // Raising the shared position for a newer entry would skip changes to other keys.
-                InMemory::Found(view) if view.version() <= shard.standing.revision => {
+                InMemory::Found(view) if view.version() <= shard.read_position.revision => {
                     self.evaluate(shard, rules, fetch, &key, Some(view))
                 }
                 InMemory::Absent => self.evaluate(shard, rules, fetch, &key, None),
@@ -201,7 +201,7 @@ impl Cache {
         let shards = || batch.shards.iter();
         let local = shards().filter(|shard| shard.local_keys > 0);
         let mut local: Vec<_> = local
-            .map(|shard| (&*shard.replica, shard.standing))
+            .map(|shard| (&*shard.replica, shard.read_position))
             .collect();
         let mut forwarded = shards().flat_map(|shard| &shard.forwarded).peekable();
         if local.is_empty() && forwarded.peek().is_none() {
@@ -217,11 +217,11 @@ impl Cache {
             position = leader.clone();
         }
         for (leader, seen) in forwarded {
-            position = with_other(position, leader);
+            position = merge_replica_info(position, leader);
             token.merge(seen);
             // The leader may have answered some keys of a shard at a later revision than the others.
-            for (replica, standing) in &local {
-                token.set_watch_start(replica.shard(), standing.revision);
+            for (replica, read_position) in &local {
+                token.set_watch_start(replica.shard(), read_position.revision);
             }
         }
         Ok((position, token.with_other_shards(&batch.revisions).encode()))
@@ -232,18 +232,18 @@ impl ReadBatch {
     /// Returns the key of a Get, and makes its options the batch's.
     #[inline]
     fn validate(&mut self, request: &v1::GetRequest) -> Result<Key, Error> {
-        lease::check_without(request)?;
+        lease::reject_lease_fields(request)?;
         let fetch = FetchOptions::of(request)?;
         let key = Key::new(request.key.clone()).map_err(|invalid| Error::key("key", invalid))?;
-        if !self.options.level.is_of(request) {
+        if !self.options.params.is_of(request) {
             self.set_options(ReadOptions::parse(ConsistencyParams::of(request))?);
         }
-        self.options.demand = fetch.check()?;
+        self.options.fetch = fetch.check()?;
         Ok(key)
     }
 
     fn set_options(&mut self, options: ReadOptions) {
-        if Token::is_from_older_near_cache(&options.level.token) {
+        if Token::is_from_older_near_cache(&options.params.token) {
             self.revisions.clear();
         }
         self.options = options;
@@ -273,7 +273,7 @@ impl ReadBatch {
 impl PendingRead {
     /// Returns whether the read waits for a ReadIndex round.
     pub(crate) fn needs_read_index(&self) -> bool {
-        matches!(self, Self::Key(batch) if batch.options.seen == ReadRequirement::Everything)
+        matches!(self, Self::Key(batch) if batch.options.requirement == ReadRequirement::Everything)
             && self
                 .pending()
                 .all(|key| matches!(key.stage, Stage::Consistency))
@@ -302,10 +302,10 @@ impl ShardRead {
         Self::at(replica.standing(), replica.now(), replica)
     }
 
-    fn at(standing: ReadPosition, now: Millis, replica: Arc<Replica>) -> Self {
+    fn at(read_position: ReadPosition, now: Millis, replica: Arc<Replica>) -> Self {
         Self {
             replica,
-            standing,
+            read_position,
             now,
             leader_policies_differ: None,
             pending: Vec::new(),
@@ -320,7 +320,7 @@ impl ShardRead {
     #[inline]
     fn meets(&self, required: &ReadRequirement) -> bool {
         let is_within = |bound| {
-            let current_at = self.standing.current_at;
+            let current_at = self.read_position.current_at;
             current_at.is_some_and(|at| self.replica.lag_since(at) <= bound)
         };
         self.replica.has_seen(required)
@@ -336,7 +336,7 @@ impl ShardRead {
         Self {
             pending,
             local_keys,
-            ..Self::at(self.standing, self.now, self.replica.clone())
+            ..Self::at(self.read_position, self.now, self.replica.clone())
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a read asks for beside its keys, checked.
+//! Validates the consistency and fetch options of a read.
 
 use std::time::Duration;
 
@@ -16,18 +16,18 @@ use crate::{
     policy::{self, Policy},
 };
 
-/// How much a read must have seen, and what becomes of it where that cannot be.
+/// The validated options of a read.
 #[derive(Debug, Clone)]
 pub(crate) struct ReadOptions {
-    pub(crate) seen: ReadRequirement,
-    /// A replica that is behind shall answer all the same.
-    pub(crate) serves_behind: bool,
-    /// As the caller gave it, to pass on.
-    pub(crate) level: ConsistencyParams,
-    pub(crate) demand: FetchOptions,
+    pub(crate) requirement: ReadRequirement,
+    /// Whether a replica that is behind may serve the read anyway.
+    pub(crate) allows_stale: bool,
+    /// The original parameters, for forwarding to the leader.
+    pub(crate) params: ConsistencyParams,
+    pub(crate) fetch: FetchOptions,
 }
 
-/// The same as a request names it.
+/// The consistency fields of a request, before validation.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ConsistencyParams {
     pub(crate) consistency: i32,
@@ -36,14 +36,14 @@ pub(crate) struct ConsistencyParams {
     pub(crate) on_behind: i32,
 }
 
-/// What a read takes for an answer, and what it starts where there is none.
+/// Which stored values a read accepts, and when it fetches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct FetchOptions {
-    /// No older value will do.
+    /// The maximum age of an acceptable value.
     pub(crate) max_age: Option<Millis>,
-    /// Nobody is asked or waited for, nor has anything refreshed.
+    /// Never fetch, wait for a fetch, or trigger a refresh.
     pub(crate) only_if_cached: bool,
-    /// The upstream is asked whatever is stored.
+    /// Fetch regardless of what is stored.
     pub(crate) no_cache: bool,
     pub(crate) fetch_on_miss: FetchOnMiss,
 }
@@ -52,10 +52,10 @@ impl Default for ReadOptions {
     /// Returns the options of a request that sets none.
     fn default() -> Self {
         Self {
-            seen: ReadRequirement::Anything,
-            serves_behind: false,
-            level: ConsistencyParams::default(),
-            demand: FetchOptions::default(),
+            requirement: ReadRequirement::Anything,
+            allows_stale: false,
+            params: ConsistencyParams::default(),
+            fetch: FetchOptions::default(),
         }
     }
 }
@@ -94,23 +94,24 @@ impl FetchOptions {
     }
 
     pub(crate) fn check(self) -> Result<Self, Error> {
-        match self.only_if_cached && self.no_cache {
-            true => Err(Error::field(
+        if self.only_if_cached && self.no_cache {
+            Err(Error::field(
                 "no_cache",
                 "set at most one of `only_if_cached` and `no_cache`",
-            )),
-            false => Ok(self),
+            ))
+        } else {
+            Ok(self)
         }
     }
 
-    /// Whether a value is young enough.
-    pub(crate) fn takes(&self, view: &View, now: Millis) -> bool {
+    /// Returns whether a value satisfies `max_age`.
+    pub(crate) fn accepts_age(&self, view: &View, now: Millis) -> bool {
         self.max_age
             .is_none_or(|max_age| view.timeline().age(now) <= max_age)
     }
 
-    /// Whether a miss is answered before its fetch has ended. Who wants the upstream's word waits for
-    /// it, unless the same request says otherwise.
+    /// Returns whether a miss is answered before its fetch ends. A `no_cache` read waits unless the
+    /// request itself sets ASYNC.
     pub(crate) fn is_async(&self, policy: &Policy) -> bool {
         match self.fetch_on_miss {
             FetchOnMiss::Unspecified => {
@@ -123,14 +124,14 @@ impl FetchOptions {
 }
 
 impl ReadOptions {
-    pub(crate) fn parse(level: ConsistencyParams) -> Result<Self, Error> {
+    pub(crate) fn parse(params: ConsistencyParams) -> Result<Self, Error> {
         let ConsistencyParams {
             consistency,
             ref token,
             max_staleness,
             on_behind,
-        } = level;
-        let named = Consistency::try_from(consistency).map_err(|_| {
+        } = params;
+        let mode = Consistency::try_from(consistency).map_err(|_| {
             Error::field(
                 "consistency",
                 format_args!("unknown enum value {consistency}"),
@@ -139,14 +140,14 @@ impl ReadOptions {
         let on_behind = OnBehind::try_from(on_behind).map_err(|_| {
             Error::field("on_behind", format_args!("unknown enum value {on_behind}"))
         })?;
-        if max_staleness.is_some() && named != Consistency::Bounded {
+        if max_staleness.is_some() && mode != Consistency::Bounded {
             return Err(Error::field(
                 "max_staleness",
                 "only valid with BOUNDED consistency",
             ));
         }
         let session = Token::decode(token)?;
-        let seen = match named {
+        let requirement = match mode {
             Consistency::Unspecified | Consistency::Session => {
                 session.map_or(ReadRequirement::Anything, ReadRequirement::Token)
             }
@@ -159,16 +160,16 @@ impl ReadOptions {
             Consistency::Linearizable => ReadRequirement::Everything,
         };
         Ok(Self {
-            seen,
-            serves_behind: on_behind == OnBehind::Serve,
-            level,
-            demand: FetchOptions::default(),
+            requirement,
+            allows_stale: on_behind == OnBehind::Serve,
+            params,
+            fetch: FetchOptions::default(),
         })
     }
 
-    pub(crate) fn with(self, demand: FetchOptions) -> Result<Self, Error> {
+    pub(crate) fn with(self, fetch: FetchOptions) -> Result<Self, Error> {
         Ok(Self {
-            demand: demand.check()?,
+            fetch: fetch.check()?,
             ..self
         })
     }
@@ -192,8 +193,8 @@ mod tests {
     use super::*;
     use crate::error::Code;
 
-    fn checked(level: ConsistencyParams) -> Result<ReadOptions, (Code, Option<String>)> {
-        ReadOptions::parse(level)
+    fn checked(params: ConsistencyParams) -> Result<ReadOptions, (Code, Option<String>)> {
+        ReadOptions::parse(params)
             .map_err(|error| (error.code(), error.metadata("field").map(str::to_owned)))
     }
 
@@ -215,26 +216,29 @@ mod tests {
 
     #[test]
     fn a_session_without_a_token_takes_what_is_there() {
-        assert_eq!(parse(0, b"").unwrap().seen, ReadRequirement::Anything);
+        assert_eq!(
+            parse(0, b"").unwrap().requirement,
+            ReadRequirement::Anything
+        );
         let token = {
             let mut token = Token::new(7);
             token.see(0, 12);
             token
         };
         for consistency in [Consistency::Unspecified, Consistency::Session] {
-            let controls = parse(consistency.into(), &token.encode()).unwrap();
-            assert_eq!(controls.seen, ReadRequirement::Token(token.clone()));
+            let options = parse(consistency.into(), &token.encode()).unwrap();
+            assert_eq!(options.requirement, ReadRequirement::Token(token.clone()));
         }
         assert_eq!(
             parse(Consistency::Local.into(), &token.encode())
                 .unwrap()
-                .seen,
+                .requirement,
             ReadRequirement::Anything
         );
         assert_eq!(
             parse(Consistency::Linearizable.into(), &token.encode())
                 .unwrap()
-                .seen,
+                .requirement,
             ReadRequirement::Everything
         );
     }
@@ -264,13 +268,13 @@ mod tests {
 
     #[test]
     fn a_bound_is_more_than_nothing_and_goes_with_bounded_only() {
-        let seen = |level| checked(level).unwrap().seen;
+        let requirement = |params| checked(params).unwrap().requirement;
         assert_eq!(
-            seen(bounded(1, 500_000_000)),
+            requirement(bounded(1, 500_000_000)),
             ReadRequirement::Within(Duration::from_millis(1500))
         );
         assert_eq!(
-            seen(bounded(0, 1)),
+            requirement(bounded(0, 1)),
             ReadRequirement::Within(Duration::from_millis(1))
         );
         let wrong = (Code::InvalidArgument, Some("max_staleness".to_owned()));
@@ -282,20 +286,20 @@ mod tests {
             consistency: Consistency::Session.into(),
             ..bounded(1, 0)
         };
-        for level in [bounded(0, 0), bounded(-1, 0), unbounded, of_session] {
-            assert_eq!(checked(level.clone()).unwrap_err(), wrong, "{level:?}");
+        for params in [bounded(0, 0), bounded(-1, 0), unbounded, of_session] {
+            assert_eq!(checked(params.clone()).unwrap_err(), wrong, "{params:?}");
         }
     }
 
     #[test]
     fn a_linearizable_read_is_never_served_from_behind() {
         let serve = |consistency: Consistency| {
-            let level = ConsistencyParams {
+            let params = ConsistencyParams {
                 consistency: consistency.into(),
                 on_behind: OnBehind::Serve.into(),
                 ..Default::default()
             };
-            checked(level).map(|controls| controls.serves_behind)
+            checked(params).map(|options| options.allows_stale)
         };
         assert_eq!(serve(Consistency::Session), Ok(true));
         let wrong = (Code::InvalidArgument, Some("on_behind".to_owned()));

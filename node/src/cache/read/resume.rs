@@ -15,7 +15,7 @@ use holdfast_raft::{Deadline, ReadManyError, ReadRequirement, Replica};
 use super::{
     Lookup, PendingKey, PendingRead, ReadBatch, ShardRead, Stage,
     batch_get::response_is_full,
-    forward::{Hop, Reached},
+    forward::{Hop, ReadRoute},
     freshness::Resolved,
     omit_known_value,
     options::ReadOptions,
@@ -168,17 +168,17 @@ impl Cache {
             ..
         } = context;
         let error = match self
-            .reach(&shard.replica, &keys, options, hop, deadline)
+            .route_read(&shard.replica, &keys, options, hop, deadline)
             .await
         {
-            Ok(Reached::Leader(response)) => {
+            Ok(ReadRoute::Leader(response)) => {
                 let answers = shard.take_forwarded(response, Provenance::Unknown);
                 return results.extend(indexes.into_iter().zip(answers));
             }
-            Ok(reached) => {
-                shard.is_behind = matches!(reached, Reached::Behind);
+            Ok(route) => {
+                shard.is_behind = matches!(route, ReadRoute::LocalStale);
                 if shard.local_keys == 0 {
-                    shard.standing = shard.replica.standing();
+                    shard.read_position = shard.replica.standing();
                 }
                 let next = |(index, key)| PendingKey {
                     index,
@@ -210,7 +210,7 @@ impl Cache {
         }
         let views = shard.replica.read_many(&keys, BATCH_BYTES_MAX).await;
         shard.now = shard.replica.now();
-        let (rules, fetch) = (context.rules, &context.options.demand);
+        let (rules, fetch) = (context.rules, &context.options.fetch);
         for ((index, key), view) in indexes.into_iter().zip(keys).zip(views) {
             match view.map(|view| self.evaluate(shard, rules, fetch, &key, view)) {
                 Ok(Ok(answer)) => results.push((index, Ok((answer, Provenance::Cache)))),
@@ -238,7 +238,7 @@ impl Cache {
                 let read = KeyRead {
                     key: &key,
                     replica,
-                    controls: context.options,
+                    options: context.options,
                     rules: context.rules,
                     hop: context.hop,
                     deadline: context.deadline,
@@ -249,7 +249,7 @@ impl Cache {
         let resolved = join_all(waits).await;
         for (index, resolved) in resolved {
             let result = resolved.and_then(|(resolved, provenance)| match resolved {
-                Resolved::Here(answer) => Ok((answer, provenance)),
+                Resolved::Local(answer) => Ok((answer, provenance)),
                 Resolved::Leader(response) => {
                     shard.local_keys -= 1;
                     let mut answers = shard.take_forwarded(response, provenance);
@@ -290,7 +290,7 @@ impl ShardRead {
 
     /// Advances the position over the writes that `results` already show, such as their own fetches.
     fn advance(&mut self, keys: &[Bytes], results: &[KeyResult]) {
-        let before = self.standing.revision;
+        let before = self.read_position.revision;
         let newer = results.iter().filter_map(|(index, result)| {
             let version = result.as_ref().ok()?.0.version;
             (version > before).then_some((&keys[*index], version))
@@ -312,7 +312,7 @@ impl ShardRead {
                 concurrent.watch_start(&self.replica, |key| requested.contains(key))
             }
         };
-        self.standing = self.standing.showing(reflected);
+        self.read_position = self.read_position.showing(reflected);
     }
 }
 

@@ -1,5 +1,5 @@
-//! Scan: one page of keys in order over all shards, in messages of a bounded size. Counts as no
-//! read, starts no fetch.
+//! Scan: streams one page of keys, in order across all shards, in messages of bounded size. It does
+//! not count as a read and starts no fetch.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -32,62 +32,62 @@ use crate::{
 /// The messages of one page; the last one carries the cursor of the next page.
 pub type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Error>>;
 
-/// Entries read ahead of each shard: a few values of the largest size must not weigh, …
+/// Read-ahead per shard with values. Small, because each value may have the maximum size.
 const READ_AHEAD: usize = 16;
-/// … records without them do not.
+/// Read-ahead per shard without values.
 const KEYS_AHEAD: usize = 256;
-/// First byte of a cursor, so that it can change.
+/// The first byte of a cursor, so that the format can change.
 const CURSOR_FORMAT: u8 = 1;
-/// A place is a key, or right behind one.
-const PLACE_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
-/// What an entry's answer takes beside its key and value.
+/// A position is a key, or a key plus one byte to point just after it.
+const POSITION_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
+/// The estimated size of an answer, excluding its key and value.
 const ANSWER_BYTES: usize = 128;
-/// What is told of its entry takes beside the tags: instants, numbers, validators.
+/// The estimated size of an entry's metadata, excluding its tags.
 const ENTRY_BYTES: usize = 256;
 
-/// A Scan that was checked.
+/// A validated Scan request.
 #[derive(Debug)]
-struct Checked {
+struct ScanParams {
     prefix: Bytes,
     from: Bytes,
     limit: u32,
-    shown: ScanContent,
+    content: ScanContent,
     with_entries: bool,
-    controls: ReadOptions,
+    options: ReadOptions,
 }
 
-/// A page on its way to the caller.
-struct Page {
+/// The state of a page while it is streamed.
+struct ScanPage {
     cache: Arc<Cache>,
     rules: Arc<Rules>,
     prefix: Bytes,
-    shown: ScanContent,
+    content: ScanContent,
     with_entries: bool,
-    /// A replica is behind what was asked for.
+    /// A replica does not meet the consistency requirement.
     stale: bool,
-    /// While the caller still waits: where much is passed over, a page may be short, or empty.
+    /// Earlier than the request's deadline. A page that skips many rows may be short or empty.
     ends_at: Deadline,
-    /// The next page will not begin where this one did.
+    /// The next page will start after this one's start.
     has_moved: bool,
-    /// Who asks: entries that he may not read are passed over.
+    /// Entries that this principal may not read are skipped.
     principal: Arc<Principal>,
-    last_shown: Option<Key>,
-    /// Entries it may still carry.
+    last_sent: Option<Key>,
+    /// How many more entries the page may hold.
     left: u32,
     shards: Vec<ShardRows>,
     ended: bool,
 }
 
-/// What comes next of one shard.
+/// The scan's progress in one shard.
 struct ShardRows {
     replica: Arc<Replica>,
-    /// Before its first row was read.
-    standing: ReadPosition,
+    /// Taken before the first row was read.
+    read_position: ReadPosition,
     concurrent: ConcurrentWrites,
     ahead: VecDeque<(Key, View)>,
-    /// Where reading goes on; `None` after the last row.
+    /// Where the next read starts; `None` after the last row.
     from: Option<Bytes>,
-    /// Rows that the next read asks for, where it reads values.
+    /// The row limit of the next read with values.
     rows: usize,
 }
 
@@ -97,22 +97,24 @@ impl Cache {
         request: v1::ScanRequest,
         call: &Call,
     ) -> Result<ScanStream, Error> {
-        let Checked {
+        let ScanParams {
             prefix,
             from,
             limit,
-            shown,
+            content,
             with_entries,
-            controls,
+            options,
         } = check(request)?;
         self.peers()?;
         let replicas = self.all_replicas()?;
         let mut stale = false;
         for replica in &replicas {
-            stale |= !self.seen_here(replica, &controls, &call.deadline).await?;
+            stale |= !self
+                .wait_for_local_read(replica, &options, &call.deadline)
+                .await?;
         }
         let rows = |replica: Arc<Replica>| ShardRows {
-            standing: replica.standing(),
+            read_position: replica.standing(),
             concurrent: ConcurrentWrites::after(replica.applied().revision),
             ahead: VecDeque::new(),
             from: Some(from.clone()),
@@ -120,17 +122,17 @@ impl Cache {
             replica,
         };
         let shards = replicas.into_iter().map(rows).collect();
-        let page = Page {
+        let page = ScanPage {
             cache: self.clone(),
             rules: self.rules.load_full(),
             prefix,
-            shown,
+            content,
             with_entries,
             stale,
             ends_at: call.deadline.at_most(call.deadline.left() * 3 / 4),
             has_moved: false,
             principal: call.principal().clone(),
-            last_shown: None,
+            last_sent: None,
             left: limit,
             shards,
             ended: false,
@@ -146,8 +148,8 @@ impl Cache {
         Ok(messages.boxed())
     }
 
-    /// What is not forwarded is answered by a replica that has all there is.
-    pub(crate) fn has_caught_up(&self, replica: &Replica) -> Result<(), Error> {
+    /// Fails if the replica has not caught up since it joined. For requests that are not forwarded.
+    pub(crate) fn check_caught_up(&self, replica: &Replica) -> Result<(), Error> {
         if !replica.must_catch_up() {
             return Ok(());
         }
@@ -155,38 +157,38 @@ impl Cache {
             holdfast_proto::reason::NOT_READY,
             "this replica has not caught up since it joined; retry on another node",
         );
-        Err(self.sent_to_leader(replica, error))
+        Err(self.with_leader_hint(replica, error))
     }
 
-    /// Reads that are not forwarded: this replica has seen enough, or says where to go. False if it
-    /// is behind, and the read takes that.
-    pub(crate) async fn seen_here(
+    /// Waits for the consistency requirement of a read that is not forwarded. Returns false if the
+    /// replica is behind and the request allows that. Errors carry a leader hint.
+    pub(crate) async fn wait_for_local_read(
         &self,
         replica: &Replica,
-        controls: &ReadOptions,
+        options: &ReadOptions,
         deadline: &Deadline,
     ) -> Result<bool, Error> {
-        self.has_caught_up(replica)?;
-        let patience = self.settings.session_wait;
-        let seen = replica.wait_until_seen(&controls.seen, patience, deadline);
-        let seen = match seen.await {
-            // It may be waited for as long as the caller waits: nobody else is asked.
-            Err(ReadError::Behind { wanted, .. }) if !controls.serves_behind => {
+        self.check_caught_up(replica)?;
+        let timeout = self.settings.session_wait;
+        let result = replica.wait_until_seen(&options.requirement, timeout, deadline);
+        let result = match result.await {
+            // The read is not forwarded, so it may wait until its deadline.
+            Err(ReadError::Behind { wanted, .. }) if !options.allows_stale => {
                 replica.wait_until_level(wanted, deadline).await
             }
-            seen => seen,
+            result => result,
         };
-        match seen {
+        match result {
             Ok(()) => Ok(true),
-            Err(ReadError::Behind { .. } | ReadError::TooOld { .. }) if controls.serves_behind => {
+            Err(ReadError::Behind { .. } | ReadError::TooOld { .. }) if options.allows_stale => {
                 Ok(false)
             }
-            Err(error) => Err(self.sent_to_leader(replica, error.into())),
+            Err(error) => Err(self.with_leader_hint(replica, error.into())),
         }
     }
 }
 
-impl Page {
+impl ScanPage {
     async fn next_message(&mut self) -> Result<v1::ScanResponse, Error> {
         let mut message = v1::ScanResponse::default();
         let mut bytes = 0;
@@ -207,28 +209,28 @@ impl Page {
             bytes += size;
             message.entries.push(self.row(shard, key, view, now));
             self.left -= 1;
-            let shown = self.shards[shard].ahead.pop_front();
-            if let Some((key, view)) = &shown {
+            let sent = self.shards[shard].ahead.pop_front();
+            if let Some((key, view)) = &sent {
                 self.shards[shard]
                     .concurrent
                     .record(key.as_bytes(), view.version());
             }
-            self.last_shown = shown.map(|(key, _)| key);
+            self.last_sent = sent.map(|(key, _)| key);
             self.has_moved = true;
         }
     }
 
-    /// The shard whose first row is the least key over all shards, and the instant it is judged by.
-    /// `None` after the last row, and when it is time to end.
+    /// Returns the shard whose next row has the smallest key, and the time at which that row is live.
+    /// Returns `None` after the last row, or when the page's time is up.
     async fn next_live(&mut self) -> Result<Option<(usize, Millis)>, Error> {
         loop {
             if self.has_moved && self.ends_at.has_passed() {
                 return Ok(None);
             }
-            let (prefix, shown) = (&self.prefix, self.shown);
+            let (prefix, content) = (&self.prefix, self.content);
             let shards = self.shards.iter_mut();
-            try_join_all(shards.map(|shard| shard.read_ahead(prefix, shown))).await?;
-            if self.shards.iter().any(ShardRows::is_behind) {
+            try_join_all(shards.map(|shard| shard.read_ahead(prefix, content))).await?;
+            if self.shards.iter().any(ShardRows::needs_read) {
                 self.has_moved = true;
                 continue;
             }
@@ -246,7 +248,7 @@ impl Page {
             };
             if !self.principal.may_read(key) {
                 let next = self.principal.reads_on_from(key);
-                rows.go_on_from(next.map(Bytes::from));
+                rows.skip_to(next.map(Bytes::from));
             } else if view.is_live(now) && !view.is_negative() {
                 return Ok(Some((first, now)));
             } else {
@@ -258,28 +260,29 @@ impl Page {
 
     fn row(&self, shard: usize, key: &Key, view: &View, now: Millis) -> v1::ScanEntry {
         let policy = self.rules.policy(key);
-        let behind = self.cache.behind(key, view.is_due(now), policy);
+        let status = self.cache.upstream_status(key, view.is_due(now), policy);
         let entry = || {
             let found = self.shards[shard].replica.in_memory(key);
             stored_entry(view, matches!(found, InMemory::Found(_)))
         };
         v1::ScanEntry {
             key: key.as_bytes().clone(),
-            answer: Some(answer::stored(view, now, behind)),
+            answer: Some(answer::stored(view, now, status)),
             entry: self.with_entries.then(entry),
         }
     }
 
-    /// About what a row takes of a message.
+    /// Estimates the encoded size of a row.
     fn size(&self, key: &Key, view: &View) -> usize {
-        let entry = match self.with_entries {
-            true => ENTRY_BYTES + view.tags().map(|tag| tag.len() + 4).sum::<usize>(),
-            false => 0,
+        let entry = if self.with_entries {
+            ENTRY_BYTES + view.tags().map(|tag| tag.len() + 4).sum::<usize>()
+        } else {
+            0
         };
         key.len() + ANSWER_BYTES + entry + view.value_len()
     }
 
-    /// The next page begins with the first row that this one has not passed.
+    /// Finishes the page. The next one starts at the first row that was neither sent nor skipped.
     fn end(&mut self, mut message: v1::ScanResponse) -> Result<v1::ScanResponse, Error> {
         self.ended = true;
         let shards = self.shards.iter();
@@ -287,7 +290,7 @@ impl Page {
             .map(|shard| {
                 let is_requested = |key: &[u8]| key.starts_with(&self.prefix);
                 let start = shard.concurrent.watch_start(&shard.replica, is_requested);
-                (&*shard.replica, shard.standing.showing(start))
+                (&*shard.replica, shard.read_position.showing(start))
             })
             .collect();
         let (replica, token) = self.cache.position(&*self.cache.peers()?, &replicas);
@@ -302,50 +305,54 @@ impl Page {
         Ok(message)
     }
 
-    /// It can be read: for who may not see every key it is made of one that he saw.
+    /// Builds the cursor. Clients can decode it, so a restricted client's is based on a key it was sent.
     fn cursor(&self, next: &[u8]) -> Result<Bytes, Error> {
         if self.principal.may_read_all() {
             return Ok(encode_cursor(next));
         }
-        let last = self.last_shown.as_ref().ok_or_else(|| {
+        let last = self.last_sent.as_ref().ok_or_else(|| {
             Error::new(
                 holdfast_proto::reason::DEADLINE,
                 "the scan found no key that this client can read before the deadline; scan a narrower prefix",
             )
         })?;
-        let behind = [&last[..], &[0]].concat();
-        Ok(encode_cursor(&behind))
+        let after = [&last[..], &[0]].concat();
+        Ok(encode_cursor(&after))
     }
 }
 
 impl ShardRows {
-    /// Reads once if nothing is ahead. What was read may all be gone again: only where the rows end
-    /// does the shard.
-    async fn read_ahead(&mut self, prefix: &Bytes, shown: ScanContent) -> Result<(), Error> {
+    /// Reads one chunk if the buffer is empty. The chunk may be empty, because its rows were removed;
+    /// the shard is exhausted only when `from` is `None`.
+    async fn read_ahead(&mut self, prefix: &Bytes, content: ScanContent) -> Result<(), Error> {
         if !self.ahead.is_empty() {
             return Ok(());
         }
         let Some(from) = self.from.take() else {
             return Ok(());
         };
-        let limit = match shown {
+        let limit = match content {
             ScanContent::Records => KEYS_AHEAD,
             ScanContent::Values => self.rows,
         };
-        let read = self.replica.scan(prefix.clone(), from, limit, shown).await;
+        let read = self
+            .replica
+            .scan(prefix.clone(), from, limit, content)
+            .await;
         let read = read.map_err(|error| Error::disk(&error))?;
         let bytes = read.entries.iter().map(|(_, view)| view.value_len());
-        self.rows = match bytes.sum::<usize>() > SCAN_MESSAGE_BYTES {
-            true => 1,
-            false => (2 * self.rows).min(READ_AHEAD),
+        self.rows = if bytes.sum::<usize>() > SCAN_MESSAGE_BYTES {
+            1
+        } else {
+            (2 * self.rows).min(READ_AHEAD)
         };
         self.from = read.next;
         self.ahead = read.entries.into();
         Ok(())
     }
 
-    /// Passes over all before a place; over all there is without one.
-    fn go_on_from(&mut self, place: Option<Bytes>) {
+    /// Skips all rows before `place`, or all remaining rows if it is `None`.
+    fn skip_to(&mut self, place: Option<Bytes>) {
         let Some(place) = place else {
             self.ahead.clear();
             self.from = None;
@@ -360,19 +367,19 @@ impl ShardRows {
         }
     }
 
-    /// Whether it may have more, and nothing is known of it.
-    fn is_behind(&self) -> bool {
+    /// Returns whether the buffer is empty although the shard may have more rows.
+    fn needs_read(&self) -> bool {
         self.ahead.is_empty() && self.from.is_some()
     }
 
-    /// The place of its first row that was not passed.
+    /// Returns the position of the first row that was neither sent nor skipped.
     fn next(&self) -> Option<&[u8]> {
         let ahead = self.ahead.front().map(|(key, _)| &**key);
         ahead.or(self.from.as_deref())
     }
 }
 
-fn check(request: v1::ScanRequest) -> Result<Checked, Error> {
+fn check(request: v1::ScanRequest) -> Result<ScanParams, Error> {
     let v1::ScanRequest {
         prefix,
         limit,
@@ -403,28 +410,29 @@ fn check(request: v1::ScanRequest) -> Result<Checked, Error> {
         }
         limit => limit,
     };
-    let from = match cursor.is_empty() {
-        true => prefix.clone(),
-        false => decode_cursor(cursor)
+    let from = if cursor.is_empty() {
+        prefix.clone()
+    } else {
+        decode_cursor(cursor)
             .filter(|key| key.starts_with(&prefix))
             .ok_or_else(|| {
                 Error::field(
                     "cursor",
                     "invalid cursor; pass the `next_cursor` of a scan with the same prefix",
                 )
-            })?,
+            })?
     };
-    Ok(Checked {
+    Ok(ScanParams {
         prefix,
         from,
         limit,
-        shown: if keys_only {
+        content: if keys_only {
             ScanContent::Records
         } else {
             ScanContent::Values
         },
         with_entries,
-        controls: ReadOptions::parse(ConsistencyParams {
+        options: ReadOptions::parse(ConsistencyParams {
             consistency,
             token,
             max_staleness,
@@ -433,7 +441,7 @@ fn check(request: v1::ScanRequest) -> Result<Checked, Error> {
     })
 }
 
-/// Where the next page begins, behind a format.
+/// Encodes the start of the next page after a format byte.
 fn encode_cursor(next: &[u8]) -> Bytes {
     let mut cursor = BytesMut::with_capacity(1 + next.len());
     cursor.put_u8(CURSOR_FORMAT);
@@ -445,10 +453,10 @@ fn decode_cursor(mut cursor: Bytes) -> Option<Bytes> {
     let known = cursor.get_u8() == CURSOR_FORMAT;
     known
         .then_some(cursor)
-        .filter(|next| (1..=PLACE_BYTES_MAX).contains(&next.len()))
+        .filter(|next| (1..=POSITION_BYTES_MAX).contains(&next.len()))
 }
 
-/// Which of them is least.
+/// Returns the index of the smallest key.
 fn least<'a>(heads: impl Iterator<Item = Option<&'a [u8]>>) -> Option<usize> {
     heads
         .enumerate()
@@ -464,7 +472,7 @@ mod tests {
     use super::*;
     use crate::error::Code;
 
-    fn checked(change: impl FnOnce(&mut v1::ScanRequest)) -> Result<Checked, (Code, String)> {
+    fn checked(change: impl FnOnce(&mut v1::ScanRequest)) -> Result<ScanParams, (Code, String)> {
         let mut request = v1::ScanRequest::default();
         change(&mut request);
         check(request).map_err(|error| (error.code(), error.metadata("field").unwrap().to_owned()))
@@ -521,7 +529,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_cursor_round_trips(place in proptest::collection::vec(any::<u8>(), 1..=PLACE_BYTES_MAX)) {
+        fn a_cursor_round_trips(place in proptest::collection::vec(any::<u8>(), 1..=POSITION_BYTES_MAX)) {
             prop_assert_eq!(decode_cursor(encode_cursor(&place)).unwrap(), place);
         }
 

@@ -1,8 +1,7 @@
-//! What a read waits for that memory alone does not answer: the cluster's fetch of its key, and this
-//! replica to have what that brought.
+//! Waits for the cluster's fetch of a key, and for this replica to apply the result.
 //!
-//! Promises that nobody waits longer than the policy and the caller say, and that who gets no value
-//! learns why.
+//! No wait exceeds the policy's timeout or the request's deadline, and a reader that gets no value
+//! is told why.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,32 +27,30 @@ use crate::{
     request::{Waiting, waiting_for},
 };
 
-/// Fetches one read waits for, if what they bring is deleted or expired again before it can be
-/// looked up.
+/// How many fetches a read waits for, if each result is deleted or expires before it can be read.
 const FETCHES_MAX: usize = 3;
 
-/// One key asked for, at a replica that has seen enough.
+/// A read of one key, on a replica that meets its consistency requirement.
 #[derive(Clone, Copy)]
 pub(crate) struct KeyRead<'a> {
     pub(crate) key: &'a Key,
     pub(crate) replica: &'a Arc<Replica>,
-    pub(crate) controls: &'a ReadOptions,
+    pub(crate) options: &'a ReadOptions,
     pub(crate) rules: &'a Rules,
     pub(crate) hop: Hop,
     pub(crate) deadline: &'a Deadline,
 }
 
-/// What there is after the wait.
-pub(crate) enum Waited {
-    /// Stored here, to be served whatever its phase is by now.
+pub(crate) enum WaitOutcome {
+    /// The entry is on this replica, and is served whatever its phase is by now.
     Stored(View, FetchStatus),
     /// Fetched and not stored.
     Unstored { value: Bytes, content_type: String },
-    /// This replica lagged behind a value that the cluster has: the leader answered.
+    /// The leader served the read, because this replica lags or has other policies.
     Leader(v1::BatchGetResponse),
-    /// Nothing, and nobody failed.
-    Nothing,
-    /// Nothing, and nowhere to get it from.
+    /// No value, although no fetch failed.
+    Absent,
+    /// No value, and the key has no upstream.
     NoUpstream,
 }
 
@@ -71,116 +68,117 @@ pub(super) enum Wait {
     Revalidation(View),
 }
 
-/// What a reader wants who waits for a fetch.
-struct Wanted {
+/// What a reader requires of the fetch that it waits for.
+struct FetchRequirement {
     need: Need,
-    /// It is served already, so that finding it again is nothing new.
+    /// The value stored before the wait. Finding it again does not count as a new value.
     known: Option<View>,
     /// Whether the stored value is served if the fetch fails.
     falls_back: bool,
 }
 
 impl Cache {
-    /// Counts a wait, and measures it while the result is held.
-    pub(crate) fn waits_for(&self, why: &'static str) -> Waiting {
+    /// Counts a wait, and times it until the guard is dropped.
+    pub(crate) fn start_wait(&self, why: &'static str) -> Waiting {
         self.metrics.read_waited(why);
         waiting_for(why)
     }
 
     pub(super) async fn wait(
         &self,
-        asked: KeyRead<'_>,
+        read: KeyRead<'_>,
         wait: Wait,
         policy: Option<&Policy>,
-    ) -> Result<Waited, Error> {
+    ) -> Result<WaitOutcome, Error> {
         let Some(policy) = policy else {
-            return self.ask_other_rules(asked).await;
+            return self.read_by_leader_policies(read).await;
         };
         match wait {
-            Wait::Miss => self.wait_for_value(asked, policy).await,
-            Wait::SoftTimeout(live, permit) => self.wait_softly(asked, live, policy, permit).await,
+            Wait::Miss => self.wait_for_value(read, policy).await,
+            Wait::SoftTimeout(live, permit) => {
+                self.wait_soft_timeout(read, live, policy, permit).await
+            }
             Wait::Refetch(live) => {
-                let wanted = Wanted {
+                let required = FetchRequirement {
                     need: Need::Anew,
                     known: live,
                     falls_back: false,
                 };
-                self.wait_for(asked, policy, &wanted).await
+                self.wait_for_fetch(read, policy, &required).await
             }
-            Wait::NetworkFirst(live) => self.fetch_or_fall_back(asked, live, policy).await,
-            Wait::Revalidation(live) if asked.replica.leader().is_none() => {
-                Ok(Waited::Stored(live, FetchStatus::Skipped))
+            Wait::NetworkFirst(live) => self.fetch_or_fall_back(read, live, policy).await,
+            Wait::Revalidation(live) if read.replica.leader().is_none() => {
+                Ok(WaitOutcome::Stored(live, FetchStatus::Skipped))
             }
-            Wait::Revalidation(live) => self.fetch_or_fall_back(asked, Some(live), policy).await,
+            Wait::Revalidation(live) => self.fetch_or_fall_back(read, Some(live), policy).await,
         }
     }
 
     /// Waits for the upstream, and serves the stored value if that fails.
     async fn fetch_or_fall_back(
         &self,
-        asked: KeyRead<'_>,
+        read: KeyRead<'_>,
         live: Option<View>,
         policy: &Policy,
-    ) -> Result<Waited, Error> {
-        let wanted = Wanted {
+    ) -> Result<WaitOutcome, Error> {
+        let required = FetchRequirement {
             need: Need::Anew,
             falls_back: live.is_some(),
             known: live,
         };
-        let waited = self.wait_for(asked, policy, &wanted).await;
+        let outcome = self.wait_for_fetch(read, policy, &required).await;
         // Read again: the value may have changed or expired during the wait.
-        if wanted.falls_back && matches!(waited, Err(_) | Ok(Waited::NoUpstream)) {
-            match read(asked).await? {
-                Some(view) if view.is_live(asked.replica.now()) => {
-                    return Ok(Waited::Stored(view, FetchStatus::Skipped));
+        if required.falls_back && matches!(outcome, Err(_) | Ok(WaitOutcome::NoUpstream)) {
+            match read_local(read).await? {
+                Some(view) if view.is_live(read.replica.now()) => {
+                    return Ok(WaitOutcome::Stored(view, FetchStatus::Skipped));
                 }
                 Some(_) => {}
-                None => return Ok(Waited::Nothing),
+                None => return Ok(WaitOutcome::Absent),
             }
         }
-        waited
+        outcome
     }
 
-    /// Nothing is stored, and by the rules here no upstream has it either. Where the leader has
-    /// other rules, they count.
-    async fn ask_other_rules(&self, asked: KeyRead<'_>) -> Result<Waited, Error> {
-        let judge = self.refresher.judged_by(asked.replica, asked.rules);
-        let Some(leader) = judge.filter(|_| asked.hop == Hop::Allowed) else {
-            return Ok(Waited::NoUpstream);
+    /// Handles a miss for which this node has no policy. If the leader's policies differ, they decide.
+    async fn read_by_leader_policies(&self, read: KeyRead<'_>) -> Result<WaitOutcome, Error> {
+        let deciding_leader = self.refresher.judged_by(read.replica, read.rules);
+        let Some(leader) = deciding_leader.filter(|_| read.hop == Hop::Allowed) else {
+            return Ok(WaitOutcome::NoUpstream);
         };
-        let key = std::slice::from_ref(asked.key);
-        let told = self.ask(asked.replica, leader, key, asked.controls, asked.deadline);
-        match told.await {
-            Ok(response) => Ok(Waited::Leader(response)),
+        let key = std::slice::from_ref(read.key);
+        let forwarded = self.forward_read(read.replica, leader, key, read.options, read.deadline);
+        match forwarded.await {
+            Ok(response) => Ok(WaitOutcome::Leader(response)),
             Err(error) if error.metadata(reason::UPSTREAM).is_some() => Err(error),
-            // Without the leader this node is as good as it gets.
-            Err(_) => Ok(Waited::NoUpstream),
+            // Without the leader, this node's policies decide.
+            Err(_) => Ok(WaitOutcome::NoUpstream),
         }
     }
 
-    /// Past stale_while_revalidate, with an upstream that may answer: a better value if it comes in
-    /// time, else the one there is.
-    async fn wait_softly(
+    /// Waits up to `soft_timeout` for a refresh of a value past `stale_while_revalidate`, then serves
+    /// the stored value.
+    async fn wait_soft_timeout(
         &self,
-        asked: KeyRead<'_>,
+        read: KeyRead<'_>,
         old: View,
         policy: &Policy,
-        leave: SoftWait,
-    ) -> Result<Waited, Error> {
-        if !leave.begin(policy.soft_timeout) {
-            return Ok(Waited::Stored(old, FetchStatus::Skipped));
+        permit: SoftWait,
+    ) -> Result<WaitOutcome, Error> {
+        if !permit.begin(policy.soft_timeout) {
+            return Ok(WaitOutcome::Stored(old, FetchStatus::Skipped));
         }
-        let began = asked.replica.now();
-        let waits = self.waits_for("soft_timeout");
-        let patience = asked.deadline.at_most(policy.soft_timeout);
+        let began = read.replica.now();
+        let waits = self.start_wait("soft_timeout");
+        let wait_deadline = read.deadline.at_most(policy.soft_timeout);
         let outcome = self
             .refresher
-            .fetch(asked.key, policy, patience.left(), Need::IfDue)
+            .fetch(read.key, policy, wait_deadline.left(), Need::IfDue)
             .instrument(waits.span())
             .await;
         let failure = FetchStatus::of_fallback(&outcome, began);
         let is_committed = matches!(outcome, FetchOutcome::Committed { .. });
-        leave.ended(matches!(
+        permit.ended(matches!(
             outcome,
             FetchOutcome::Committed { .. }
                 | FetchOutcome::Unstored { .. }
@@ -192,61 +190,68 @@ impl Cache {
                 content_type,
                 ..
             } => {
-                return Ok(Waited::Unstored {
+                return Ok(WaitOutcome::Unstored {
                     value,
                     content_type,
                 });
             }
             FetchOutcome::Committed { revision } => {
-                // Late here: the old value is still within its window.
-                let _ = asked.replica.wait_for_revision(revision, &patience).await;
+                // If this replica applies it too late, the old value is still within its window.
+                let _ = read
+                    .replica
+                    .wait_for_revision(revision, &wait_deadline)
+                    .await;
             }
             _ => {}
         }
-        match read(asked).await? {
-            Some(view) if view.is_live(asked.replica.now()) => {
+        match read_local(read).await? {
+            Some(view) if view.is_live(read.replica.now()) => {
                 let is_refreshed = is_committed && view.changed() != old.changed();
                 let status = if is_refreshed {
                     FetchStatus::Succeeded
                 } else {
                     failure
                 };
-                Ok(Waited::Stored(view, status))
+                Ok(WaitOutcome::Stored(view, status))
             }
-            // It ran out in these milliseconds; it was being served when the reader came.
-            Some(view) if view.changed() == old.changed() => Ok(Waited::Stored(old, failure)),
-            _ => self.wait_for_value(asked, policy).await,
+            // The value expired during the wait, but was servable when the read arrived.
+            Some(view) if view.changed() == old.changed() => Ok(WaitOutcome::Stored(old, failure)),
+            _ => self.wait_for_value(read, policy).await,
         }
     }
 
-    /// A miss: waits for the flight that the whole cluster shares. Once the upstream is called, the
-    /// fetch goes on and is stored whether somebody waits or not.
-    async fn wait_for_value(&self, asked: KeyRead<'_>, policy: &Policy) -> Result<Waited, Error> {
-        let wanted = Wanted {
+    /// Waits for the cluster-wide fetch of a missing key. Once the upstream is called, the fetch
+    /// completes and is stored even if no reader is left.
+    async fn wait_for_value(
+        &self,
+        read: KeyRead<'_>,
+        policy: &Policy,
+    ) -> Result<WaitOutcome, Error> {
+        let required = FetchRequirement {
             need: Need::IfDue,
             known: None,
             falls_back: false,
         };
-        self.wait_for(asked, policy, &wanted).await
+        self.wait_for_fetch(read, policy, &required).await
     }
 
-    async fn wait_for(
+    async fn wait_for_fetch(
         &self,
-        asked: KeyRead<'_>,
+        read: KeyRead<'_>,
         policy: &Policy,
-        wanted: &Wanted,
-    ) -> Result<Waited, Error> {
-        let waits = self.waits_for("miss");
-        let began = asked.replica.now();
-        let mut patience = asked.deadline.at_most(policy.hard_timeout);
-        if wanted.falls_back {
+        required: &FetchRequirement,
+    ) -> Result<WaitOutcome, Error> {
+        let waits = self.start_wait("miss");
+        let began = read.replica.now();
+        let mut wait_deadline = read.deadline.at_most(policy.hard_timeout);
+        if required.falls_back {
             // The fallback has to reach the client before its deadline.
-            patience = patience.at_most(asked.deadline.left() / 10 * 9);
+            wait_deadline = wait_deadline.at_most(read.deadline.left() / 10 * 9);
         }
         for _ in 0..FETCHES_MAX {
             let outcome = self
                 .refresher
-                .fetch(asked.key, policy, patience.left(), wanted.need)
+                .fetch(read.key, policy, wait_deadline.left(), required.need)
                 .instrument(waits.span())
                 .await;
             let revision = match outcome {
@@ -256,160 +261,164 @@ impl Cache {
                     content_type,
                     ..
                 } => {
-                    return Ok(Waited::Unstored {
+                    return Ok(WaitOutcome::Unstored {
                         value,
                         content_type,
                     });
                 }
-                FetchOutcome::NoPolicy => return self.wait_by_new_rules(asked, wanted).await,
+                FetchOutcome::NoPolicy => return self.wait_by_new_rules(read, required).await,
                 failed => {
-                    // Whose time it was that ran out, if one did.
-                    let hurried = !patience.is_before(asked.deadline);
+                    // Whether a timeout is due to the request's deadline rather than the policy's.
+                    let is_client_deadline = !wait_deadline.is_before(read.deadline);
                     return self
-                        .without_fetch(asked, policy, wanted, failed, hurried, began)
+                        .handle_failed_fetch(
+                            read,
+                            policy,
+                            required,
+                            failed,
+                            is_client_deadline,
+                            began,
+                        )
                         .await;
                 }
             };
-            if let Some(elsewhere) = self.catch_up_with(asked, revision, &patience).await? {
-                return Ok(elsewhere);
+            if let Some(forwarded) = self.catch_up_with(read, revision, &wait_deadline).await? {
+                return Ok(forwarded);
             }
-            let view = read(asked).await?;
-            let now = asked.replica.now();
+            let view = read_local(read).await?;
+            let now = read.replica.now();
             if let Some(view) = view.filter(|view| is_fetched(view, revision, now)) {
-                return Ok(Waited::Stored(view, FetchStatus::Succeeded));
+                return Ok(WaitOutcome::Stored(view, FetchStatus::Succeeded));
             }
         }
-        Ok(Waited::Nothing)
+        Ok(WaitOutcome::Absent)
     }
 
-    /// The rules may have been replaced while this waited: then by the new ones.
+    /// Waits again under the new policies, if they were reloaded during the wait.
     async fn wait_by_new_rules(
         &self,
-        asked: KeyRead<'_>,
-        wanted: &Wanted,
-    ) -> Result<Waited, Error> {
+        read: KeyRead<'_>,
+        required: &FetchRequirement,
+    ) -> Result<WaitOutcome, Error> {
         let rules = self.rules.load_full();
-        match rules.policy(asked.key) {
-            Some(policy) if rules.hash() != asked.rules.hash() => {
-                let asked = KeyRead {
+        match rules.policy(read.key) {
+            Some(policy) if rules.hash() != read.rules.hash() => {
+                let read = KeyRead {
                     rules: &rules,
-                    ..asked
+                    ..read
                 };
-                Box::pin(self.wait_for(asked, policy, wanted)).await
+                Box::pin(self.wait_for_fetch(read, policy, required)).await
             }
-            _ => Ok(Waited::NoUpstream),
+            _ => Ok(WaitOutcome::NoUpstream),
         }
     }
 
-    /// The fetch is committed; this replica may not have it yet. One that lags lets the leader
-    /// answer.
+    /// Waits for this replica to apply a committed fetch. If it lags, the leader serves the read.
     async fn catch_up_with(
         &self,
-        asked: KeyRead<'_>,
+        read: KeyRead<'_>,
         revision: Revision,
-        patience: &Deadline,
-    ) -> Result<Option<Waited>, Error> {
-        let briefly = &patience.at_most(self.settings.session_wait);
-        if asked
+        wait_deadline: &Deadline,
+    ) -> Result<Option<WaitOutcome>, Error> {
+        let short_deadline = &wait_deadline.at_most(self.settings.session_wait);
+        if read
             .replica
-            .wait_for_revision(revision, briefly)
+            .wait_for_revision(revision, short_deadline)
             .await
             .is_ok()
         {
             return Ok(None);
         }
-        let rest = asked.replica.wait_for_revision(revision, asked.deadline);
-        let leader = asked
+        let rest = read.replica.wait_for_revision(revision, read.deadline);
+        let leader = read
             .replica
             .leader()
-            .filter(|leader| !leader.is_self && asked.hop == Hop::Allowed);
-        let reached = match leader {
+            .filter(|leader| !leader.is_self && read.hop == Hop::Allowed);
+        let applied = match leader {
             None => rest.await,
             Some(leader) => {
-                let (key, deadline) = (std::slice::from_ref(asked.key), asked.deadline);
-                // The upstream was asked: what that brought is good enough.
-                let controls = &ReadOptions {
-                    demand: FetchOptions::default(),
-                    ..asked.controls.clone()
+                let (key, deadline) = (std::slice::from_ref(read.key), read.deadline);
+                // The fetch has already happened, so accept its result.
+                let options = &ReadOptions {
+                    fetch: FetchOptions::default(),
+                    ..read.options.clone()
                 };
                 tokio::pin!(rest);
                 tokio::select! {
-                    Ok(response) = self.ask(asked.replica, leader, key, controls, deadline) => {
-                        return Ok(Some(Waited::Leader(response)));
+                    Ok(response) = self.forward_read(read.replica, leader, key, options, deadline) => {
+                        return Ok(Some(WaitOutcome::Leader(response)));
                     }
-                    reached = &mut rest => reached,
+                    applied = &mut rest => applied,
                     else => Err(ReadError::NoLeader),
                 }
             }
         };
-        match reached {
+        match applied {
             Ok(()) => Ok(None),
-            Err(error) => Err(self.sent_to_leader(asked.replica, error.into())),
+            Err(error) => Err(self.with_leader_hint(read.replica, error.into())),
         }
     }
 
-    /// No fetch succeeded. A client's Set may have come meanwhile; else the reader learns why there is
-    /// nothing.
-    async fn without_fetch(
+    /// Handles a failed fetch. Serves the fallback or a value that was Set meanwhile, or else fails.
+    async fn handle_failed_fetch(
         &self,
-        asked: KeyRead<'_>,
+        read: KeyRead<'_>,
         policy: &Policy,
-        wanted: &Wanted,
+        required: &FetchRequirement,
         outcome: FetchOutcome,
-        hurried: bool,
+        is_client_deadline: bool,
         began: Millis,
-    ) -> Result<Waited, Error> {
-        let now = asked.replica.now();
-        let live = read(asked).await?.filter(|view| view.is_live(now));
-        let why = Unserved {
+    ) -> Result<WaitOutcome, Error> {
+        let now = read.replica.now();
+        let live = read_local(read).await?.filter(|view| view.is_live(now));
+        let why = FailedRead {
             upstream: &policy.upstream,
-            now: asked.replica.now(),
-            hurried,
+            now: read.replica.now(),
+            is_client_deadline,
             has_value: live.is_some(),
         };
         match live {
-            Some(view) if wanted.falls_back || wanted.is_new(&view) => Ok(Waited::Stored(
+            Some(view) if required.falls_back || required.is_new(&view) => Ok(WaitOutcome::Stored(
                 view,
                 FetchStatus::of_fallback(&outcome, began),
             )),
-            _ => Err(self.sent_to_leader(asked.replica, why.error(outcome))),
+            _ => Err(self.with_leader_hint(read.replica, why.error(outcome))),
         }
     }
 }
 
-impl Wanted {
+impl FetchRequirement {
     fn is_new(&self, view: &View) -> bool {
         let is_known = |known: &View| known.changed() == view.changed();
         !self.known.as_ref().is_some_and(is_known)
     }
 }
 
-/// What this replica has of the key.
-async fn read(asked: KeyRead<'_>) -> Result<Option<View>, Error> {
-    let read = asked.replica.read(asked.key).await;
-    read.map_err(|error| Error::disk(&error))
+/// Reads the key from this replica.
+async fn read_local(read: KeyRead<'_>) -> Result<Option<View>, Error> {
+    let result = read.replica.read(read.key).await;
+    result.map_err(|error| Error::disk(&error))
 }
 
-/// Whether this is what a reader waited for: servable, or brought by its own fetch and untouched
-/// since, however short its life.
+/// Returns whether the entry satisfies a waiting reader: it is servable, or was written by the
+/// reader's fetch and not changed since, however short its lifetime.
 fn is_fetched(view: &View, revision: Revision, now: Millis) -> bool {
     view.is_live(now)
         || view.changed() == revision
         || (view.version() >= revision && view.changed() == view.version())
 }
 
-/// A reader for whom no fetch succeeded.
-struct Unserved<'a> {
+/// The context for the error of a read whose fetch did not succeed.
+struct FailedRead<'a> {
     upstream: &'a str,
     now: Millis,
-    /// Its deadline was shorter than the time a miss may take.
-    hurried: bool,
-    /// Something is stored, and will not do.
+    /// The request's deadline was shorter than the policy's `hard_timeout`.
+    is_client_deadline: bool,
+    /// A value is stored, but the request does not accept it.
     has_value: bool,
 }
 
-impl Unserved<'_> {
-    /// Why it is given no value.
+impl FailedRead<'_> {
     fn error(&self, outcome: FetchOutcome) -> Error {
         let upstream = self.upstream;
         let failed = |class, status, next_attempt| {
@@ -427,7 +436,7 @@ impl Unserved<'_> {
                 let next_attempt = Duration::from_millis(wait_ms);
                 failed(failure.class, failure.status, Some(next_attempt))
             }
-            FetchOutcome::TimedOut if self.hurried => {
+            FetchOutcome::TimedOut if self.is_client_deadline => {
                 Error::deadline().with(reason::UPSTREAM, upstream)
             }
             FetchOutcome::TimedOut => failed(FailureClass::Timeout, 0, None),
@@ -436,7 +445,7 @@ impl Unserved<'_> {
                     format!("too many fetches from upstream `{upstream}` are in flight or waiting");
                 Error::new(reason::OVERLOADED, message).with(reason::UPSTREAM, upstream)
             }
-            // Of the others none is the upstream's fault.
+            // The remaining outcomes are not the upstream's fault.
             _ => Error::no_leader().with(reason::UPSTREAM, upstream),
         }
     }
@@ -477,14 +486,14 @@ mod tests {
         );
     }
 
-    const READER: Unserved<'_> = Unserved {
+    const READER: FailedRead<'_> = FailedRead {
         upstream: "profiles",
         now: 10_000,
-        hurried: false,
+        is_client_deadline: false,
         has_value: false,
     };
 
-    fn told(outcome: FetchOutcome) -> Error {
+    fn error_for(outcome: FetchOutcome) -> Error {
         READER.error(outcome)
     }
 
@@ -497,7 +506,7 @@ mod tests {
             at_ms: 9_000,
             next_attempt_ms: 12_500,
         };
-        let failed = told(FetchOutcome::Failed(failure(FailureClass::Connect)));
+        let failed = error_for(FetchOutcome::Failed(failure(FailureClass::Connect)));
         assert_eq!(
             (failed.code(), failed.reason()),
             (Code::Unavailable, reason::UPSTREAM_FAILED)
@@ -511,25 +520,28 @@ mod tests {
         );
 
         assert_eq!(
-            told(FetchOutcome::Overloaded).code(),
+            error_for(FetchOutcome::Overloaded).code(),
             Code::ResourceExhausted
         );
-        assert_eq!(told(FetchOutcome::NotLeading).reason(), reason::NO_LEADER);
+        assert_eq!(
+            error_for(FetchOutcome::NotLeading).reason(),
+            reason::NO_LEADER
+        );
     }
 
     #[test]
     fn who_ran_out_of_time_decides_what_is_said() {
-        let hard_timeout = told(FetchOutcome::TimedOut);
+        let hard_timeout = error_for(FetchOutcome::TimedOut);
         assert_eq!(
             (hard_timeout.code(), hard_timeout.metadata(reason::CLASS)),
             (Code::Unavailable, Some("TIMEOUT"))
         );
-        let hurried = Unserved {
-            hurried: true,
+        let is_client_deadline = FailedRead {
+            is_client_deadline: true,
             ..READER
         };
         assert_eq!(
-            hurried.error(FetchOutcome::TimedOut).code(),
+            is_client_deadline.error(FetchOutcome::TimedOut).code(),
             Code::DeadlineExceeded
         );
     }

@@ -1,13 +1,12 @@
-//! Watchers and what changes, brought together: one task for each shard reads the feed of the replica
-//! and wakes those whom a change concerns. Each then reads the feed itself.
+//! Dispatches changes to watchers. One task per shard reads the replica's change feed and wakes the
+//! affected watchers, each of which then reads the feed itself.
 //!
 //! ```text
-//! apply ─► feed ─► the shard's task: whom does it concern? ─► wakes them
-//!            └──────────────────────────────────────────────► each reads on from where it was
+//! apply ─► feed ─► the shard's task finds the affected watchers ─► wakes them
+//!            └───────────────────────────────────────────────────► each reads from its own position
 //! ```
-//! Promises that a change costs as much as it has watchers, however many others there are; that
-//! nothing is buffered for anybody, so that who is slow costs nothing, and finds out when what came
-//! next is not kept any more. Must never know who may see what, or how it is told.
+//! The cost of a change depends only on the watchers that it affects. Nothing is buffered per watcher,
+//! so a slow one costs nothing, and fails once its next change is no longer retained.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -17,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::interests::{Id, Interests, News};
+use super::interests::{PendingChanges, WatcherId, WatcherIndex};
 use crate::cache::target::Target;
 
 /// How long watches stay on a replica after its leader's lease has ended: enough for an election.
@@ -32,45 +31,45 @@ pub(crate) fn has_lost_leader(replica: &Replica) -> bool {
 }
 
 /// All watchers of a node.
-pub(crate) struct Watches {
-    shards: Mutex<HashMap<ShardId, Arc<Shard>>>,
+pub(crate) struct WatchDispatcher {
+    shards: Mutex<HashMap<ShardId, Arc<ShardWatchers>>>,
     tasks: Tasks,
 }
 
-struct Shard {
+struct ShardWatchers {
     replica: Arc<Replica>,
-    interests: Mutex<Interests>,
+    interests: Mutex<WatcherIndex>,
 }
 
-/// From where on a shard is watched.
+/// Where a subscription starts in a shard's feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Begin {
+pub(crate) enum StartPosition {
     Now,
-    /// Behind this revision, which is applied here.
+    /// After this revision, which this replica has applied.
     After(Revision),
 }
 
-/// One watcher of one shard, for as long as it lives.
-pub(crate) struct Watching {
-    shard: Arc<Shard>,
-    id: Id,
+/// One watcher's subscription to one shard. Dropping it unsubscribes.
+pub(crate) struct Subscription {
+    shard: Arc<ShardWatchers>,
+    id: WatcherId,
     target: Target,
-    /// All up to here was read.
+    /// All changes up to this revision have been read.
     position: Revision,
-    /// So far it knows that there is something for it.
+    /// The revision up to which the feed must be read before the index is consulted again.
     until: Revision,
 }
 
-/// Why a watcher cannot go on.
+/// Why a subscription cannot continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lost {
-    /// It was too slow.
-    Behind,
-    /// A snapshot took the place of the state.
+pub(crate) enum SubscriptionError {
+    /// The next change is no longer retained.
+    TooSlow,
+    /// A snapshot replaced the state.
     Replaced,
 }
 
-impl Watches {
+impl WatchDispatcher {
     pub(crate) fn new(events: Arc<dyn Events>) -> Self {
         Self {
             shards: Mutex::default(),
@@ -78,7 +77,7 @@ impl Watches {
         }
     }
 
-    /// Cancelled when the node stops: no watch goes on.
+    /// Returns a token that is cancelled when the node stops, which ends every watch.
     pub(crate) fn stopping(&self) -> &CancellationToken {
         self.tasks.stopping()
     }
@@ -87,27 +86,27 @@ impl Watches {
         self.tasks.stop().await;
     }
 
-    /// `wake` is told whenever there is something to read.
+    /// Subscribes to a shard. `wake` is notified whenever there are changes to read.
     pub(crate) fn watch(
         &self,
         replica: &Arc<Replica>,
         target: Target,
-        from: Begin,
+        from: StartPosition,
         wake: &Arc<Notify>,
-    ) -> Result<Watching, Compacted> {
+    ) -> Result<Subscription, Compacted> {
         let shard = self.shard(replica);
         let mut interests = shard.interests.lock();
         let position = match from {
-            // What is applied may not have been passed yet.
-            Begin::Now => interests.passed().max(replica.applied().revision),
-            Begin::After(revision) => {
+            // Applied changes may not have been dispatched yet.
+            StartPosition::Now => interests.dispatched().max(replica.applied().revision),
+            StartPosition::After(revision) => {
                 replica.changes_after(revision)?;
                 revision
             }
         };
         let id = interests.add(target.clone(), position, wake.clone());
         drop(interests);
-        Ok(Watching {
+        Ok(Subscription {
             shard,
             id,
             target,
@@ -116,19 +115,19 @@ impl Watches {
         })
     }
 
-    fn shard(&self, replica: &Arc<Replica>) -> Arc<Shard> {
+    fn shard(&self, replica: &Arc<Replica>) -> Arc<ShardWatchers> {
         let mut shards = self.shards.lock();
         let watched = shards.entry(replica.shard()).or_insert_with(|| {
-            let mut interests = Interests::default();
-            interests.pass(replica.watch_changes().borrow().newest);
-            let shard = Arc::new(Shard {
+            let mut interests = WatcherIndex::default();
+            interests.advance(replica.watch_changes().borrow().newest);
+            let shard = Arc::new(ShardWatchers {
                 replica: replica.clone(),
                 interests: Mutex::new(interests),
             });
-            let told = shard.clone();
+            let dispatcher = shard.clone();
             let span = tracing::info_span!(parent: None, "watch.tell", shard = replica.shard());
             self.tasks
-                .duty("watch.tell", span, move || told.clone().tell());
+                .duty("watch.tell", span, move || dispatcher.clone().dispatch());
             let checked = shard.clone();
             let span = tracing::info_span!(parent: None, "watch.leader", shard = replica.shard());
             self.tasks.duty("watch.leader", span, move || {
@@ -140,7 +139,7 @@ impl Watches {
     }
 }
 
-impl Shard {
+impl ShardWatchers {
     /// Wakes idle watchers when the leader is lost, so that they end before their next progress message.
     async fn wake_without_leader(self: Arc<Self>) {
         let mut leader = self.replica.watch_leader();
@@ -153,16 +152,16 @@ impl Shard {
         }
     }
 
-    async fn tell(self: Arc<Self>) {
+    async fn dispatch(self: Arc<Self>) {
         let mut changes = self.replica.watch_changes();
         let mut known = *changes.borrow();
         loop {
-            let told = *changes.borrow_and_update();
-            if told.restarts != known.restarts {
-                wake(self.interests.lock().cut(told.newest));
+            let latest = *changes.borrow_and_update();
+            if latest.restarts != known.restarts {
+                wake(self.interests.lock().mark_replaced(latest.newest));
             }
-            known = told;
-            while self.tell_part(told) {
+            known = latest;
+            while self.dispatch_chunk(latest) {
                 tokio::task::yield_now().await;
             }
             if changes.changed().await.is_err() {
@@ -171,29 +170,29 @@ impl Shard {
         }
     }
 
-    /// Whether there may be more.
-    fn tell_part(&self, told: FeedPosition) -> bool {
+    /// Dispatches one chunk of the feed, and returns whether there may be more.
+    fn dispatch_chunk(&self, latest: FeedPosition) -> bool {
         let mut interests = self.interests.lock();
-        let passed = interests.passed();
+        let dispatched = interests.dispatched();
         if interests.is_empty() {
-            interests.pass(told.newest.max(passed));
+            interests.advance(latest.newest.max(dispatched));
             return false;
         }
-        match self.replica.changes_after(passed) {
+        match self.replica.changes_after(dispatched) {
             Ok(None) => false,
-            Ok(Some(part)) => {
+            Ok(Some(chunk)) => {
                 let mut woken = Vec::new();
-                for change in part.after(passed) {
+                for change in chunk.after(dispatched) {
                     let covers = |target: &Target, scope: &Scope| {
-                        self.may_concern(target, scope, change.revision)
+                        self.may_affect(target, scope, change.revision)
                     };
-                    interests.note(change, covers, &mut woken);
+                    interests.mark_affected(change, covers, &mut woken);
                 }
                 drop(interests);
                 wake(woken);
                 true
             }
-            // Slower than what is kept: each finds out for himself what he missed.
+            // The dispatcher fell behind retention, so each watcher checks what it missed.
             Err(Compacted { oldest }) => {
                 wake(interests.skip_to(oldest));
                 true
@@ -201,9 +200,9 @@ impl Shard {
         }
     }
 
-    /// Whether something that is watched may have changed with a scope. What has a tag is known of a
-    /// key that is there.
-    fn may_concern(&self, target: &Target, scope: &Scope, revision: Revision) -> bool {
+    /// Returns whether a change to a whole scope may affect a target. Tags are known only for keys
+    /// that exist.
+    fn may_affect(&self, target: &Target, scope: &Scope, revision: Revision) -> bool {
         match (target, scope) {
             (Target::Key(key), Scope::Prefix(prefix)) => key.starts_with(prefix),
             (Target::Key(key), Scope::Tag(_)) => self.replica.may_have_changed_by(key, revision),
@@ -221,54 +220,57 @@ fn wake(woken: Vec<Arc<Notify>>) {
     }
 }
 
-impl Watching {
-    /// All up to here was read, or is none of its business.
+impl Subscription {
+    /// Returns the revision up to which every change was read or is irrelevant to the target.
     pub(crate) fn position(&self) -> Revision {
         self.position
     }
 
-    /// Gives each change that concerns it to `take`, in order, until that says that it has enough.
-    /// Whether there is no more by now.
-    pub(crate) fn read(&mut self, mut take: impl FnMut(&Change) -> Taken) -> Result<bool, Lost> {
+    /// Passes each matching change to `take`, in order, until it returns `Stop`. Returns whether the
+    /// subscription has caught up.
+    pub(crate) fn read(
+        &mut self,
+        mut take: impl FnMut(&Change) -> ReadControl,
+    ) -> Result<bool, SubscriptionError> {
         loop {
             if self.position >= self.until {
-                let News {
+                let PendingChanges {
                     first,
-                    passed,
-                    is_cut,
-                } = self.shard.interests.lock().take_news(self.id);
-                if is_cut {
-                    return Err(Lost::Replaced);
+                    dispatched,
+                    is_replaced,
+                } = self.shard.interests.lock().take_pending(self.id);
+                if is_replaced {
+                    return Err(SubscriptionError::Replaced);
                 }
                 let Some(first) = first else {
-                    self.position = self.position.max(passed);
+                    self.position = self.position.max(dispatched);
                     return Ok(true);
                 };
                 self.position = self.position.max(first - 1);
-                self.until = passed;
+                self.until = dispatched;
                 continue;
             }
-            let part = self.shard.replica.changes_after(self.position);
-            let Some(part) = part.map_err(|_| Lost::Behind)? else {
-                // Another state has just taken the place of this one.
-                return Err(Lost::Replaced);
+            let chunk = self.shard.replica.changes_after(self.position);
+            let Some(chunk) = chunk.map_err(|_| SubscriptionError::TooSlow)? else {
+                // A snapshot has just replaced the state.
+                return Err(SubscriptionError::Replaced);
             };
-            for change in part.after(self.position) {
+            for change in chunk.after(self.position) {
                 if change.revision > self.until {
                     break;
                 }
                 self.position = change.revision;
-                if self.is_concerned(change) && take(change) == Taken::Enough {
+                if self.is_affected(change) && take(change) == ReadControl::Stop {
                     return Ok(false);
                 }
             }
         }
     }
 
-    fn is_concerned(&self, change: &Change) -> bool {
+    fn is_affected(&self, change: &Change) -> bool {
         match &change.what {
             ChangeKind::Scope { scope, .. } => {
-                self.shard.may_concern(&self.target, scope, change.revision)
+                self.shard.may_affect(&self.target, scope, change.revision)
             }
             ChangeKind::Key(_) | ChangeKind::Keys(_) => change
                 .keys()
@@ -278,14 +280,14 @@ impl Watching {
     }
 }
 
-/// Whether more is wanted.
+/// Whether the reader of a subscription wants more changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Taken {
-    More,
-    Enough,
+pub(crate) enum ReadControl {
+    Continue,
+    Stop,
 }
 
-impl Drop for Watching {
+impl Drop for Subscription {
     fn drop(&mut self) {
         self.shard.interests.lock().remove(self.id);
     }

@@ -1,5 +1,4 @@
-//! Who watches what in one shard, so that a change finds those whom it concerns, and wakes nobody
-//! else. Knows no replica and no task.
+//! Indexes one shard's watchers by target, so that a change wakes only those that it affects.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -14,58 +13,62 @@ use tokio::sync::Notify;
 
 use crate::cache::target::Target;
 
-/// Names a watcher here.
-pub(crate) type Id = u64;
+pub(crate) type WatcherId = u64;
 
 #[derive(Default)]
-pub(crate) struct Interests {
-    watchers: HashMap<Id, Watcher>,
-    last_id: Id,
-    keys: HashMap<Key, HashSet<Id>>,
-    prefixes: HashMap<Bytes, HashSet<Id>>,
-    /// How many of the prefixes have a length.
+pub(crate) struct WatcherIndex {
+    watchers: HashMap<WatcherId, Watcher>,
+    last_id: WatcherId,
+    keys: HashMap<Key, HashSet<WatcherId>>,
+    prefixes: HashMap<Bytes, HashSet<WatcherId>>,
+    /// The number of watched prefixes of each length.
     lengths: BTreeMap<usize, usize>,
-    tags: HashMap<String, HashSet<Id>>,
-    all: HashSet<Id>,
-    /// Whomever a change up to here concerns knows that there is one.
-    passed: Revision,
+    tags: HashMap<String, HashSet<WatcherId>>,
+    all: HashSet<WatcherId>,
+    /// Every watcher affected by a change up to this revision has been marked.
+    dispatched: Revision,
 }
 
 struct Watcher {
     target: Target,
     wake: Arc<Notify>,
-    /// The first change that concerns it and that it has not been told of.
+    /// The first matching change that has not been reported to the watcher.
     next: Option<Revision>,
-    is_cut: bool,
+    is_replaced: bool,
 }
 
-/// What a watcher learns of the shard.
+/// A watcher's pending changes in one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct News {
-    /// The first change that concerns it since it asked last.
+pub(crate) struct PendingChanges {
+    /// The first matching change since the previous poll.
     pub(crate) first: Option<Revision>,
-    /// There is no other one up to here.
-    pub(crate) passed: Revision,
-    /// Another state took the place of the one that it watched.
-    pub(crate) is_cut: bool,
+    /// The revision up to which changes have been dispatched.
+    pub(crate) dispatched: Revision,
+    /// A snapshot replaced the watched state.
+    pub(crate) is_replaced: bool,
 }
 
-impl Interests {
+impl WatcherIndex {
     pub(crate) fn is_empty(&self) -> bool {
         self.watchers.is_empty()
     }
 
-    pub(crate) fn passed(&self) -> Revision {
-        self.passed
+    pub(crate) fn dispatched(&self) -> Revision {
+        self.dispatched
     }
 
-    /// Nobody needs to know what came before.
-    pub(crate) fn pass(&mut self, revision: Revision) {
-        self.passed = revision;
+    /// Advances to `revision` without marking any watcher.
+    pub(crate) fn advance(&mut self, revision: Revision) {
+        self.dispatched = revision;
     }
 
-    /// `position`: what the watcher knows already.
-    pub(crate) fn add(&mut self, target: Target, position: Revision, wake: Arc<Notify>) -> Id {
+    /// Registers a watcher that has seen all changes up to `position`.
+    pub(crate) fn add(
+        &mut self,
+        target: Target,
+        position: Revision,
+        wake: Arc<Notify>,
+    ) -> WatcherId {
         self.last_id += 1;
         let id = self.last_id;
         match &target {
@@ -85,14 +88,14 @@ impl Interests {
         let watcher = Watcher {
             target,
             wake,
-            next: (position < self.passed).then_some(position + 1),
-            is_cut: false,
+            next: (position < self.dispatched).then_some(position + 1),
+            is_replaced: false,
         };
         self.watchers.insert(id, watcher);
         id
     }
 
-    pub(crate) fn remove(&mut self, id: Id) {
+    pub(crate) fn remove(&mut self, id: WatcherId) {
         let Some(watcher) = self.watchers.remove(&id) else {
             return;
         };
@@ -121,19 +124,19 @@ impl Interests {
             .collect()
     }
 
-    /// What there is for a watcher, once.
-    pub(crate) fn take_news(&mut self, id: Id) -> News {
+    /// Returns and clears a watcher's pending changes.
+    pub(crate) fn take_pending(&mut self, id: WatcherId) -> PendingChanges {
         let watcher = self.watchers.get_mut(&id);
-        News {
-            is_cut: watcher.as_ref().is_none_or(|watcher| watcher.is_cut),
+        PendingChanges {
+            is_replaced: watcher.as_ref().is_none_or(|watcher| watcher.is_replaced),
             first: watcher.and_then(|watcher| watcher.next.take()),
-            passed: self.passed,
+            dispatched: self.dispatched,
         }
     }
 
-    /// Marks whomever the change concerns; in `woken` those who did not know of one yet. `covers`
-    /// says whether a key may be in a scope that was changed as a whole.
-    pub(crate) fn note(
+    /// Marks the watchers that a change affects, and adds the newly marked ones to `woken`. `covers`
+    /// returns whether a change to a whole scope may affect a target.
+    pub(crate) fn mark_affected(
         &mut self,
         change: &Change,
         covers: impl Fn(&Target, &Scope) -> bool,
@@ -149,16 +152,16 @@ impl Interests {
             }
             ChangeKind::Key(_) | ChangeKind::Keys(_) => {
                 for changed in change.keys() {
-                    self.note_key(changed, change.revision, woken);
+                    self.mark_key(changed, change.revision, woken);
                 }
             }
         }
-        self.passed = change.revision;
+        self.dispatched = change.revision;
     }
 
-    fn note_key(&mut self, changed: &KeyChange, revision: Revision, woken: &mut Vec<Arc<Notify>>) {
+    fn mark_key(&mut self, changed: &KeyChange, revision: Revision, woken: &mut Vec<Arc<Notify>>) {
         let watchers = &mut self.watchers;
-        let mut mark = |ids: &HashSet<Id>| {
+        let mut mark = |ids: &HashSet<WatcherId>| {
             for id in ids {
                 if let Some(watcher) = watchers.get_mut(id) {
                     watcher.mark(revision, woken);
@@ -183,25 +186,25 @@ impl Interests {
         }
     }
 
-    /// Another state took the place of the one before, and is at this revision.
-    pub(crate) fn cut(&mut self, revision: Revision) -> Vec<Arc<Notify>> {
-        self.passed = revision;
+    /// Records that a snapshot at `revision` replaced the state, and returns all wakers.
+    pub(crate) fn mark_replaced(&mut self, revision: Revision) -> Vec<Arc<Notify>> {
+        self.dispatched = revision;
         let watchers = self.watchers.values_mut();
         watchers
             .map(|watcher| {
-                watcher.is_cut = true;
+                watcher.is_replaced = true;
                 watcher.wake.clone()
             })
             .collect()
     }
 
-    /// Everybody has to look for himself, from what all know on.
+    /// Skips to `revision`, and marks every watcher so that it reads the skipped changes itself.
     pub(crate) fn skip_to(&mut self, revision: Revision) -> Vec<Arc<Notify>> {
         let mut woken = Vec::new();
         for watcher in self.watchers.values_mut() {
-            watcher.mark(self.passed + 1, &mut woken);
+            watcher.mark(self.dispatched + 1, &mut woken);
         }
-        self.passed = revision;
+        self.dispatched = revision;
         woken
     }
 }
@@ -215,8 +218,12 @@ impl Watcher {
     }
 }
 
-/// Whether it was the last one there.
-fn remove_from<T: Hash + Eq>(by: &mut HashMap<T, HashSet<Id>>, what: &T, id: Id) -> bool {
+/// Removes `id`, and returns whether it was the last watcher of that entry.
+fn remove_from<T: Hash + Eq>(
+    by: &mut HashMap<T, HashSet<WatcherId>>,
+    what: &T,
+    id: WatcherId,
+) -> bool {
     let Some(ids) = by.get_mut(what) else {
         return false;
     };
@@ -257,7 +264,7 @@ mod tests {
 
     #[test]
     fn who_is_concerned_is_woken_once_until_it_has_looked() {
-        let mut interests = Interests::default();
+        let mut interests = WatcherIndex::default();
         let wake = Arc::new(Notify::new());
         let [key, prefix, ..] = targets();
         let key = interests.add(key, 0, wake.clone());
@@ -265,40 +272,43 @@ mod tests {
         let is_key = |target: &Target, _: &Scope| matches!(target, Target::Key(_));
         let mut woken = Vec::new();
         for revision in 1..=2 {
-            interests.note(&barrier(revision), is_key, &mut woken);
+            interests.mark_affected(&barrier(revision), is_key, &mut woken);
         }
         assert_eq!(woken.len(), 1);
-        let news = |first| News {
+        let news = |first| PendingChanges {
             first,
-            passed: 2,
-            is_cut: false,
+            dispatched: 2,
+            is_replaced: false,
         };
-        assert_eq!(interests.take_news(prefix), news(None));
-        assert_eq!(interests.take_news(key), news(Some(1)));
-        assert_eq!(interests.take_news(key), news(None));
-        interests.note(&barrier(3), is_key, &mut woken);
-        assert_eq!((woken.len(), interests.take_news(key).first), (2, Some(3)));
+        assert_eq!(interests.take_pending(prefix), news(None));
+        assert_eq!(interests.take_pending(key), news(Some(1)));
+        assert_eq!(interests.take_pending(key), news(None));
+        interests.mark_affected(&barrier(3), is_key, &mut woken);
+        assert_eq!(
+            (woken.len(), interests.take_pending(key).first),
+            (2, Some(3))
+        );
     }
 
     #[test]
     fn who_begins_behind_what_was_passed_looks_for_itself() {
-        let mut interests = Interests::default();
-        interests.pass(10);
+        let mut interests = WatcherIndex::default();
+        interests.advance(10);
         let [.., all] = targets();
         let behind = interests.add(all.clone(), 7, Arc::default());
         let level = interests.add(all, 10, Arc::default());
-        assert_eq!(interests.take_news(behind).first, Some(8));
-        assert_eq!(interests.take_news(level).first, None);
+        assert_eq!(interests.take_pending(behind).first, Some(8));
+        assert_eq!(interests.take_pending(level).first, None);
         // What this side was too slow for is for each to find out.
         assert_eq!(interests.skip_to(50).len(), 2);
-        assert_eq!(interests.take_news(level).first, Some(11));
-        interests.cut(60);
-        assert!(interests.take_news(level).is_cut);
+        assert_eq!(interests.take_pending(level).first, Some(11));
+        interests.mark_replaced(60);
+        assert!(interests.take_pending(level).is_replaced);
     }
 
     #[test]
     fn nothing_is_left_of_who_is_gone() {
-        let mut interests = Interests::default();
+        let mut interests = WatcherIndex::default();
         let ids = targets().map(|target| {
             let twice = [(); 2].map(|()| interests.add(target.clone(), 0, Arc::default()));
             assert_ne!(twice[0], twice[1]);

@@ -1,16 +1,14 @@
-//! Watch: what is stored if it is asked for, then every change, and now and then a word that there
-//! was none.
+//! Watch: streams the stored entries if requested, then every change, with periodic progress messages.
 //!
 //! ```text
-//! first state   keys ─► … ─► where the scan is ─► …          what changes behind it is told too,
-//! changes       only of keys before that place               what changes ahead of it is still to come
+//! first state   keys ─► … ─► scan position ─► …
+//! changes       sent only for keys before the scan position; the scan will find the others
 //! ```
-//! Promises that a client is told of nothing that it may not read, that each message's token is where
-//! another watch goes on, on any node, and that a watch which cannot go on ends with the reason. Must
-//! never know how changes are kept, or who else watches.
+//! A client receives nothing that it may not read. Each message's token resumes the watch on any
+//! node. A watch that cannot continue ends with the reason.
 
 pub(crate) mod dispatch;
-pub(crate) mod interests;
+mod interests;
 pub(crate) mod start;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -46,7 +44,9 @@ use super::{
 use crate::{
     cache::{
         target::Target,
-        watch::dispatch::{Begin, Lost, Taken, Watching, has_lost_leader},
+        watch::dispatch::{
+            ReadControl, StartPosition, Subscription, SubscriptionError, has_lost_leader,
+        },
     },
     error::Error,
     policy::rules::Rules,
@@ -58,75 +58,75 @@ pub type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Error>>;
 const PROGRESS_DEFAULT: Duration = Duration::from_secs(5);
 const PROGRESS_MIN: Duration = Duration::from_millis(100);
 const PROGRESS_MAX: Duration = Duration::from_secs(60);
-/// Rows of a first state that are read at once: a few values of the largest size must not weigh, …
+/// Rows per read of a first state with values. Small, because each value may have the maximum size.
 const ROWS_WITH_VALUES: usize = 16;
-/// … records without them do not.
+/// Rows per read without values.
 const ROWS: usize = 256;
-/// What an event takes beside its key, value and tags.
+/// The estimated size of an event, excluding its key, value and tags.
 const EVENT_BYTES: usize = 192;
 
-/// A Watch that was checked.
-struct Checked {
+/// A validated Watch request.
+struct WatchParams {
     target: Target,
-    controls: ReadOptions,
+    options: ReadOptions,
     first_state: bool,
-    wanted: Wanted,
+    content: WatchContent,
     progress: Duration,
     may_be_near_cache: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Wanted {
+enum WatchContent {
     Values,
     Changes,
 }
 
-/// A watch on its way.
+/// The state of a running watch.
 struct Watch {
     cache: Arc<Cache>,
-    asked: Asked,
-    shards: Vec<Watched>,
-    /// Who comes first in the next message: one that is busy must not keep the others waiting.
+    filter: EventFilter,
+    shards: Vec<ShardWatch>,
+    /// The shard that goes first in the next message, so that a busy one cannot starve the others.
     turn: usize,
-    /// Something changed.
+    /// Notified when a shard has changes to read.
     wake: Arc<Notify>,
     progress: Duration,
-    /// Cancelled when its client may have become another one.
+    /// Cancelled when the client's identity or permissions may have changed.
     until_access_changes: Option<CancellationToken>,
-    /// The first state was told, and then a token.
+    /// The first state and a token have been sent.
     has_begun: bool,
     /// The request has the form that near caches send.
     may_be_near_cache: bool,
 }
 
-/// What decides whether and how a change is told.
-struct Asked {
+/// Decides which changes a client receives, and builds their events.
+struct EventFilter {
     target: Target,
-    wanted: Wanted,
+    content: WatchContent,
     principal: Arc<Principal>,
     rules: Arc<Rules>,
 }
 
 /// One shard of a watch.
-struct Watched {
+struct ShardWatch {
     replica: Arc<Replica>,
-    changes: Watching,
-    /// `None` once all of it was told.
+    changes: Subscription,
+    /// `None` once it has been sent completely.
     first_state: Option<FirstState>,
 }
 
-/// What is left of what was stored when the watch began.
+/// The progress of the scan of the entries that were stored when the watch began.
 struct FirstState {
     ahead: VecDeque<(Key, View)>,
-    /// Where the next rows begin; `None` behind the last one.
+    /// Where the next read starts; `None` after the last row.
     from: Option<Bytes>,
-    /// Rows that the next read asks for, where it reads values.
+    /// The row limit of the next read with values.
     rows: usize,
 }
 
-/// Events on their way into one message.
+/// The events of the next message.
 #[derive(Default)]
-struct Message {
+struct EventBatch {
     events: Vec<v1::WatchEvent>,
     bytes: usize,
 }
@@ -137,21 +137,21 @@ impl Cache {
         request: v1::WatchRequest,
         call: &Call,
     ) -> Result<WatchStream, Error> {
-        let Checked {
+        let WatchParams {
             target,
-            controls,
+            options,
             first_state,
-            wanted,
+            content,
             progress,
             may_be_near_cache,
         } = check(request)?;
-        self.goes_on()?;
+        self.check_running()?;
         let epoch = self.peers()?.identity().epoch;
         let replicas = match &target {
             Target::Key(key) => vec![self.replica_of(key)?.clone()],
             Target::Many(_) => self.all_replicas()?,
         };
-        let mut required = controls.seen.clone();
+        let mut required = options.requirement.clone();
         // A first state is a read, which a node without a leader still serves.
         if !first_state {
             for replica in &replicas {
@@ -162,7 +162,7 @@ impl Cache {
             }
         }
         for replica in &replicas {
-            self.has_seen(replica, &required, call).await?;
+            self.wait_for_requirement(replica, &required, call).await?;
         }
 
         let wake = Arc::new(Notify::new());
@@ -170,16 +170,16 @@ impl Cache {
         let mut shards = Vec::with_capacity(replicas.len());
         let mut is_compacted = false;
         for replica in replicas {
-            let begin = match &controls.seen {
+            let begin = match &options.requirement {
                 ReadRequirement::Token(token) if !first_state => {
-                    Begin::After(token.watch_start(replica.shard()))
+                    StartPosition::After(token.watch_start(replica.shard()))
                 }
-                _ => Begin::Now,
+                _ => StartPosition::Now,
             };
             match self.watches.watch(&replica, target.clone(), begin, &wake) {
                 Ok(changes) => {
                     oldest.see(replica.shard(), changes.position());
-                    shards.push(Watched {
+                    shards.push(ShardWatch {
                         first_state: first_state.then(|| FirstState {
                             ahead: VecDeque::new(),
                             from: Some(target.prefix()),
@@ -200,9 +200,9 @@ impl Cache {
         }
         let watch = Watch {
             cache: self.clone(),
-            asked: Asked {
+            filter: EventFilter {
                 target,
-                wanted,
+                content,
                 principal: call.principal().clone(),
                 rules: self.rules.load_full(),
             },
@@ -217,86 +217,90 @@ impl Cache {
         let messages = stream::unfold(Some(watch), |watch| async {
             let mut watch = watch?;
             let message = watch.next_message().await;
-            let goes_on = message.is_ok();
-            Some((message, goes_on.then_some(watch)))
+            let is_ok = message.is_ok();
+            Some((message, is_ok.then_some(watch)))
         });
         Ok(messages.boxed())
     }
 
-    /// Nobody watches a node that stops.
-    fn goes_on(&self) -> Result<(), Error> {
-        match self.watches.stopping().is_cancelled() {
-            false => Ok(()),
-            true => Err(Error::new(
+    /// Fails if the node is shutting down.
+    fn check_running(&self) -> Result<(), Error> {
+        if self.watches.stopping().is_cancelled() {
+            Err(Error::new(
                 reason::NOT_READY,
                 "the node is shutting down; resume the watch on another node from its last token",
-            )),
+            ))
+        } else {
+            Ok(())
         }
     }
 
-    /// This replica is as far as the token. One that is level with its leader and is not never will
-    /// be.
-    async fn has_seen(
+    /// Waits until this replica reaches the token. Fails if it has caught up with the leader and still
+    /// has not, because then it never will.
+    async fn wait_for_requirement(
         &self,
         replica: &Replica,
-        seen: &ReadRequirement,
+        requirement: &ReadRequirement,
         call: &Call,
     ) -> Result<(), Error> {
-        self.has_caught_up(replica)?;
-        let patience = self.settings.session_wait;
-        let reached = replica.wait_until_seen(seen, patience, &call.deadline);
-        let reached = match reached.await {
+        self.check_caught_up(replica)?;
+        let timeout = self.settings.session_wait;
+        let result = replica.wait_until_seen(requirement, timeout, &call.deadline);
+        let result = match result.await {
             Err(ReadError::Behind { wanted, .. }) => {
                 replica.wait_until_level(wanted, &call.deadline).await
             }
-            reached => reached,
+            result => result,
         };
-        reached.map_err(|error| self.sent_to_leader(replica, error.into()))
+        result.map_err(|error| self.with_leader_hint(replica, error.into()))
     }
 }
 
 impl Watch {
-    /// Changes, as soon as there are some; nothing if there are none for long enough.
+    /// Returns the next events, or an empty message after the progress interval.
     async fn next_message(&mut self) -> Result<v1::WatchResponse, Error> {
         let progress = tokio::time::sleep(self.progress);
         tokio::pin!(progress);
         loop {
-            self.check_goes_on()?;
-            self.asked.rules = self.cache.rules.load_full();
-            // Before anything is read: what is told is no older.
-            let standings: Vec<ReadPosition> = self.replicas().map(Replica::standing).collect();
-            let mut message = Message::default();
+            self.check_can_continue()?;
+            self.filter.rules = self.cache.rules.load_full();
+            // Taken before reading, so that the events are at least this recent.
+            let read_positions: Vec<ReadPosition> =
+                self.replicas().map(Replica::standing).collect();
+            let mut message = EventBatch::default();
             for n in 0..self.shards.len() {
                 let turn = (self.turn + n) % self.shards.len();
-                self.shards[turn].tell(&self.asked, &mut message).await?;
+                self.shards[turn]
+                    .collect_events(&self.filter, &mut message)
+                    .await?;
                 if message.is_full() {
                     self.turn = turn + 1;
                     break;
                 }
             }
             if !message.events.is_empty() || !self.has_begun && self.is_complete() {
-                return self.message(message, &standings);
+                return self.message(message, &read_positions);
             }
             self.replicas().try_for_each(check_has_leader)?;
             let (stopping, access) = (self.cache.watches.stopping(), &self.until_access_changes);
             tokio::select! {
                 () = self.wake.notified() => {}
-                () = &mut progress => return self.message(message, &standings),
+                () = &mut progress => return self.message(message, &read_positions),
                 () = stopping.cancelled() => {}
                 () = cancelled(access.as_ref()) => {}
             }
         }
     }
 
-    fn check_goes_on(&self) -> Result<(), Error> {
-        self.cache.goes_on()?;
+    fn check_can_continue(&self) -> Result<(), Error> {
+        self.cache.check_running()?;
         let access = self.until_access_changes.as_ref();
         if access.is_some_and(CancellationToken::is_cancelled) {
             let message = "access rules changed; resume the watch from its last token";
             return Err(Error::new(reason::ACCESS_CHANGED, message));
         }
         for replica in self.replicas() {
-            self.cache.has_caught_up(replica)?;
+            self.cache.check_caught_up(replica)?;
         }
         Ok(())
     }
@@ -305,31 +309,31 @@ impl Watch {
         self.shards.iter().map(|shard| &*shard.replica)
     }
 
-    /// All that was stored has been told.
+    /// Returns whether the first state has been sent completely.
     fn is_complete(&self) -> bool {
         self.shards.iter().all(|shard| shard.first_state.is_none())
     }
 
     fn message(
         &mut self,
-        message: Message,
-        standings: &[ReadPosition],
+        message: EventBatch,
+        read_positions: &[ReadPosition],
     ) -> Result<v1::WatchResponse, Error> {
         let peers = self.cache.peers()?;
         let mut token = Token::new(peers.identity().epoch);
-        let mut told = Vec::with_capacity(self.shards.len());
-        for (shard, standing) in self.shards.iter().zip(standings) {
+        let mut reported = Vec::with_capacity(self.shards.len());
+        for (shard, read_position) in self.shards.iter().zip(read_positions) {
             let revision = shard.changes.position();
             token.see(shard.replica.shard(), revision);
-            // What is not told yet may be older than what is.
-            let is_all = revision >= standing.revision;
-            let standing = ReadPosition {
+            // With changes still unsent, the stream is not as current as the replica.
+            let is_all = revision >= read_position.revision;
+            let read_position = ReadPosition {
                 revision,
-                current_at: standing.current_at.filter(|_| is_all),
+                current_at: read_position.current_at.filter(|_| is_all),
             };
-            told.push((&*shard.replica, standing));
+            reported.push((&*shard.replica, read_position));
         }
-        let (replica, _) = self.cache.position(&peers, &told);
+        let (replica, _) = self.cache.position(&peers, &reported);
         self.has_begun = self.has_begun || self.is_complete();
         Ok(v1::WatchResponse {
             events: message.events,
@@ -345,7 +349,7 @@ impl Watch {
     }
 }
 
-/// Never, where there is nothing to be cancelled.
+/// Resolves when `token` is cancelled; never, if there is none.
 async fn cancelled(token: Option<&CancellationToken>) {
     match token {
         Some(token) => token.cancelled().await,
@@ -353,34 +357,40 @@ async fn cancelled(token: Option<&CancellationToken>) {
     }
 }
 
-impl Watched {
-    /// What there is by now, as far as it fits.
-    async fn tell(&mut self, asked: &Asked, message: &mut Message) -> Result<(), Error> {
+impl ShardWatch {
+    /// Adds the available events to `message` until it is full.
+    async fn collect_events(
+        &mut self,
+        filter: &EventFilter,
+        message: &mut EventBatch,
+    ) -> Result<(), Error> {
         while !message.is_full() {
             let Some(first_state) = &mut self.first_state else {
-                self.tell_changes(asked, message)?;
+                self.collect_changes(filter, message)?;
                 return Ok(());
             };
             if let Some((key, view)) = first_state.ahead.pop_front() {
                 let now = self.replica.now();
-                let is_shown = view.is_live(now) && !view.is_negative();
-                if is_shown && asked.principal.may_read(&key) && asked.target.has(&key, view.tags())
+                let is_visible = view.is_live(now) && !view.is_negative();
+                if is_visible
+                    && filter.principal.may_read(&key)
+                    && filter.target.has(&key, view.tags())
                 {
-                    message.push(asked.stored(&self.replica, &key, &view, now));
+                    message.push(filter.stored(&self.replica, &key, &view, now));
                 }
                 continue;
             }
-            // All rows before the next ones are told: first what has changed there meanwhile, or what
-            // is kept of changes would have to last for as long as the whole scan.
-            if !self.tell_changes(asked, message)? {
+            // Send the changes to the rows scanned so far before reading more. Otherwise the feed would
+            // have to retain them for the whole scan.
+            if !self.collect_changes(filter, message)? {
                 return Ok(());
             }
-            self.read_ahead(asked).await?;
+            self.read_ahead(filter).await?;
         }
         Ok(())
     }
 
-    async fn read_ahead(&mut self, asked: &Asked) -> Result<(), Error> {
+    async fn read_ahead(&mut self, filter: &EventFilter) -> Result<(), Error> {
         let Some(first_state) = &mut self.first_state else {
             return Ok(());
         };
@@ -389,29 +399,36 @@ impl Watched {
             return Ok(());
         };
         let disk = |error| Error::disk(&error);
-        if let Target::Key(key) = &asked.target {
+        if let Target::Key(key) = &filter.target {
             let view = self.replica.read(key).await.map_err(disk)?;
             first_state.ahead = view.map(|view| (key.clone(), view)).into_iter().collect();
             return Ok(());
         }
-        let (rows, shown) = match asked.wanted {
-            Wanted::Values => (first_state.rows, ScanContent::Values),
-            Wanted::Changes => (ROWS, ScanContent::Records),
+        let (rows, content) = match filter.content {
+            WatchContent::Values => (first_state.rows, ScanContent::Values),
+            WatchContent::Changes => (ROWS, ScanContent::Records),
         };
-        let read = self.replica.scan(asked.target.prefix(), from, rows, shown);
+        let read = self
+            .replica
+            .scan(filter.target.prefix(), from, rows, content);
         let read = read.await.map_err(disk)?;
         let bytes = read.entries.iter().map(|(_, view)| view.value_len());
-        first_state.rows = match bytes.sum::<usize>() > SCAN_MESSAGE_BYTES {
-            true => 1,
-            false => (2 * first_state.rows).min(ROWS_WITH_VALUES),
+        first_state.rows = if bytes.sum::<usize>() > SCAN_MESSAGE_BYTES {
+            1
+        } else {
+            (2 * first_state.rows).min(ROWS_WITH_VALUES)
         };
         first_state.ahead = read.entries.into();
         first_state.from = read.next;
         Ok(())
     }
 
-    /// Whether all changes there are by now were told.
-    fn tell_changes(&mut self, asked: &Asked, message: &mut Message) -> Result<bool, Error> {
+    /// Adds changes to `message`, and returns whether the watch has caught up.
+    fn collect_changes(
+        &mut self,
+        filter: &EventFilter,
+        message: &mut EventBatch,
+    ) -> Result<bool, Error> {
         let scanned = self
             .first_state
             .as_ref()
@@ -420,30 +437,31 @@ impl Watched {
         let read = self.changes.read(|change| {
             match &change.what {
                 ChangeKind::Scope { scope, deletes } => {
-                    let event = asked.scope(replica, change, scope, *deletes);
+                    let event = filter.scope(replica, change, scope, *deletes);
                     event.into_iter().for_each(|event| message.push(event));
                 }
                 ChangeKind::Key(_) | ChangeKind::Keys(_) => {
                     for changed in change.keys() {
-                        // What lies ahead of the scan will be found as it is then.
+                        // The scan will read the later keys in their new state.
                         let is_ahead = scanned.is_some_and(|from| changed.key() >= &from[..]);
-                        if !is_ahead && asked.concerns(changed) {
-                            message.push(asked.change(replica, change, changed));
+                        if !is_ahead && filter.matches(changed) {
+                            message.push(filter.change(replica, change, changed));
                         }
                     }
                 }
             }
-            match message.is_full() {
-                true => Taken::Enough,
-                false => Taken::More,
+            if message.is_full() {
+                ReadControl::Stop
+            } else {
+                ReadControl::Continue
             }
         });
-        read.map_err(lost)
+        read.map_err(subscription_error)
     }
 }
 
-impl Asked {
-    fn concerns(&self, changed: &KeyChange) -> bool {
+impl EventFilter {
+    fn matches(&self, changed: &KeyChange) -> bool {
         self.target.has(changed.key(), changed.tags()) && self.principal.may_read(changed.key())
     }
 
@@ -477,19 +495,21 @@ impl Asked {
     }
 
     fn answer(&self, key: &Key, view: &View, now: Millis) -> v1::Answer {
-        let behind = UpstreamStatus {
+        let status = UpstreamStatus {
             upstream: self
                 .rules
                 .policy(key)
                 .map_or("", |policy| &*policy.upstream),
             ..UpstreamStatus::default()
         };
-        let mut answer = answer::stored(view, now, behind);
-        answer.value = answer.value.filter(|_| self.wanted == Wanted::Values);
+        let mut answer = answer::stored(view, now, status);
+        answer.value = answer
+            .value
+            .filter(|_| self.content == WatchContent::Values);
         answer
     }
 
-    /// `None` if the client may read nothing of it.
+    /// Builds the event for a change to a whole scope, or `None` if the client may read none of it.
     fn scope(
         &self,
         replica: &Replica,
@@ -521,8 +541,8 @@ impl Asked {
         })
     }
 
-    /// Whether the name of a scope tells the client nothing that it may not know: it has named it
-    /// itself, or may read all that there is in it.
+    /// Returns whether the client may learn a scope's name: it named the scope itself, or may read
+    /// everything in it.
     fn may_know(&self, scope: &Scope) -> bool {
         match (&self.target, scope) {
             (Target::Many(own), scope) if own == scope => true,
@@ -535,7 +555,7 @@ impl Asked {
     }
 }
 
-impl Message {
+impl EventBatch {
     fn push(&mut self, event: v1::WatchEvent) {
         let key = match &event.target {
             Some(watch_event::Target::Key(key) | watch_event::Target::Prefix(key)) => key.len(),
@@ -568,13 +588,13 @@ fn check_has_leader(replica: &Replica) -> Result<(), Error> {
     Err(Error::new(reason::BEHIND, message))
 }
 
-fn lost(lost: Lost) -> Error {
-    match lost {
-        Lost::Behind => Error::new(
+fn subscription_error(error: SubscriptionError) -> Error {
+    match error {
+        SubscriptionError::TooSlow => Error::new(
             reason::TOO_SLOW,
             "the client read the watch too slowly, and the next changes are no longer retained",
         ),
-        Lost::Replaced => Error::new(
+        SubscriptionError::Replaced => Error::new(
             reason::NOT_READY,
             "this node's data was replaced by a snapshot; resume the watch on another node from its last token",
         ),
@@ -589,7 +609,7 @@ fn compacted(oldest: &Token) -> Error {
         .with(reason::OLDEST, URL_SAFE_NO_PAD.encode(oldest.encode()))
 }
 
-fn check(request: v1::WatchRequest) -> Result<Checked, Error> {
+fn check(request: v1::WatchRequest) -> Result<WatchParams, Error> {
     let v1::WatchRequest {
         target,
         token,
@@ -608,20 +628,21 @@ fn check(request: v1::WatchRequest) -> Result<Checked, Error> {
         }
     };
     let target = target.try_into()?;
-    Ok(Checked {
+    Ok(WatchParams {
         may_be_near_cache: matches!(target, Target::Many(Scope::All | Scope::Prefix(_)))
             && progress_interval.is_some()
             && !first_state
             && !with_values,
         target,
-        controls: ReadOptions::parse(ConsistencyParams {
+        options: ReadOptions::parse(ConsistencyParams {
             token,
             ..Default::default()
         })?,
         first_state,
-        wanted: match with_values {
-            true => Wanted::Values,
-            false => Wanted::Changes,
+        content: if with_values {
+            WatchContent::Values
+        } else {
+            WatchContent::Changes
         },
         progress,
     })

@@ -130,7 +130,7 @@ impl Cache {
             token: token
                 .map_err(|invalid| Error::from(invalid).maybe_applied())?
                 .unwrap_or_default(),
-            leader: self.leader_elsewhere(replica),
+            leader: self.remote_leader_address(replica),
         })
     }
 }

@@ -19,7 +19,7 @@ use tracing::Instrument as _;
 
 pub(crate) use self::mutation::{Mutation, Written};
 use self::set::{CheckedSet, CheckedTouch};
-use super::{Acknowledged, Cache, UNDERSTOOD_WITHIN, target::Target, with_other};
+use super::{Acknowledged, Cache, FEATURE_LEVEL_TIMEOUT, merge_replica_info, target::Target};
 use crate::{
     error::Error,
     policy::rules::Rules,
@@ -124,7 +124,10 @@ impl Cache {
         deadline: &Deadline,
     ) -> Vec<Result<Written, Error>> {
         let mut results: Vec<_> = mutations.iter().map(|_| None).collect();
-        let (mut plan, upgraded_by) = (WritePlan::default(), deadline.at_most(UNDERSTOOD_WITHIN));
+        let (mut plan, upgraded_by) = (
+            WritePlan::default(),
+            deadline.at_most(FEATURE_LEVEL_TIMEOUT),
+        );
         for (index, mutation) in mutations.into_iter().enumerate() {
             if let Err(error) = self
                 .plan(&mut plan, index, mutation, rules, &upgraded_by)
@@ -182,7 +185,10 @@ impl Cache {
                 let request_id = check_request_id(request.request_id.take())?;
                 let touch = CheckedTouch::check(request)?;
                 let (replica, policy) = (self.replica_of(touch.key())?, rules.policy(touch.key()));
-                if !self.understood(|| replica.can_touch(), upgraded_by).await {
+                if !self
+                    .wait_for_feature(|| replica.can_touch(), upgraded_by)
+                    .await
+                {
                     let message = "a cluster member runs a version that does not support Touch; upgrade every member first";
                     return Err(Error::new(reason::MEMBERSHIP, message));
                 }
@@ -220,7 +226,7 @@ impl Cache {
             }
             Target::Many(scope) => {
                 let replicas = self.all_replicas()?;
-                self.all_understand(&replicas, upgraded_by).await?;
+                self.require_barriers(&replicas, upgraded_by).await?;
                 let scope = Some(scope.into());
                 let op = Op::AddBarrier(AddBarrier { scope, deletes });
                 for replica in &replicas {
@@ -254,7 +260,7 @@ impl Cache {
     }
 
     /// Commits a lease command, whose outcomes differ from a mutation's.
-    pub(super) async fn proposed(
+    pub(super) async fn propose(
         &self,
         peers: &Peers,
         replica: &Replica,
@@ -279,7 +285,7 @@ impl Cache {
         replica: &Replica,
         revisions: &'a [(ShardId, Revision)],
     ) -> impl Fn(Outcome) -> Result<Written, Error> + use<'a> {
-        let leader = self.leader_elsewhere(replica);
+        let leader = self.remote_leader_address(replica);
         let (position, _) = self.position(peers, &[(replica, replica.standing())]);
         let (epoch, shard) = (peers.identity().epoch, replica.shard());
         move |outcome| {
@@ -300,7 +306,7 @@ impl Cache {
     fn write_error(&self, peers: &Peers, replica: &Replica, failed: WriteError) -> Error {
         let named = failed.leader().and_then(|id| peers.member(id));
         let named = named.map(|member| member.client_address);
-        Error::from(failed).with_leader(named.or_else(|| self.leader_elsewhere(replica)))
+        Error::from(failed).with_leader(named.or_else(|| self.remote_leader_address(replica)))
     }
 }
 
@@ -326,7 +332,7 @@ fn combine(one: Result<Written, Error>, other: Result<Written, Error>) -> Result
     match (one, other) {
         (Ok(mut one), Ok(other)) => {
             one.token.merge(&other.token);
-            one.replica = with_other(one.replica, &other.replica);
+            one.replica = merge_replica_info(one.replica, &other.replica);
             Ok(one)
         }
         (Ok(_), Err(error)) | (Err(error), Ok(_)) => Err(error.maybe_applied()),
@@ -348,7 +354,7 @@ fn done(outcome: Outcome) -> Result<Done, Error> {
             existed: done.existed,
         }),
         Some(outcome::Result::Conflict(conflict)) => Err(Error::conflict(conflict.version)),
-        Some(outcome::Result::Rejected(rejected)) => Err(refused(rejected)),
+        Some(outcome::Result::Rejected(rejected)) => Err(rejection_error(rejected)),
         other => Err(Error::internal(
             "a write produced an unexpected outcome",
             format!("{other:?}"),
@@ -357,9 +363,9 @@ fn done(outcome: Outcome) -> Result<Done, Error> {
     }
 }
 
-/// Apply refuses a client's command if there are too many of its kind, or if its request id is one
-/// whose outcome is forgotten: it may have been applied then.
-pub(super) fn refused(rejected: Rejected) -> Error {
+/// Converts a rejection by `apply`: either there are too many commands of this kind, or the outcome
+/// of the request id is no longer retained, in which case the command may have been applied.
+pub(super) fn rejection_error(rejected: Rejected) -> Error {
     let error = Error::new(rejected.reason, rejected.message);
     match error.reason() {
         reason::INVALID_FIELD => error.with(reason::FIELD, "request_id").maybe_applied(),

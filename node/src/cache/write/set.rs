@@ -1,5 +1,5 @@
-//! What a Set, a Touch or a completed lease says, and the command it becomes: checked by the contract's
-//! limits, and given the times that the client or the key's policy says. Pure.
+//! Validates a Set, Touch or CompleteLease against the API's limits and builds its command, with the
+//! TTL and stale windows of the request or the key's policy. All functions are pure.
 
 use std::time::Duration;
 
@@ -20,53 +20,53 @@ use crate::{
     upstream::CacheDirectives,
 };
 
-/// A Set whose fields are within the contract's limits.
+/// A Set whose fields are within the API's limits.
 #[derive(Debug)]
 pub(crate) struct CheckedSet {
     key: Key,
     request: v1::SetRequest,
-    times: Times,
+    times: RequestedLifetime,
 }
 
-/// A Touch, checked as well.
+/// A Touch whose fields are within the API's limits.
 #[derive(Debug)]
 pub(crate) struct CheckedTouch {
     key: Key,
-    times: Times,
+    times: RequestedLifetime,
     if_version: Option<Revision>,
 }
 
-/// What the client says of a value's times.
+/// The TTL and stale windows that a request specifies.
 #[derive(Debug)]
-struct Times {
-    life: Life,
+struct RequestedLifetime {
+    freshness: Freshness,
     stale_while_revalidate: Option<Millis>,
     stale_if_error: Option<Millis>,
 }
 
-/// How a value was made that a lease was for.
+/// How a value was computed under a lease.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Made {
+pub(crate) struct Computation {
     pub(crate) took: Duration,
     /// Nothing was stored before.
     pub(crate) after_miss: bool,
 }
 
-/// How long the client says the value is fresh.
+/// The freshness lifetime that a request specifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Life {
-    /// As the key's policy has it; without one, for ever.
-    Unsaid,
+enum Freshness {
+    /// The policy's TTL, or forever without a policy.
+    Unspecified,
     Ttl(Millis),
     Until(Millis),
 }
 
 impl CheckedSet {
-    /// Looks at everything but the value's size, which is the policy's to say.
+    /// Validates everything except the value's size, whose limit depends on the policy.
     pub(crate) fn check(mut request: v1::SetRequest) -> Result<Self, Error> {
         let key = Key::new(std::mem::take(&mut request.key))
             .map_err(|invalid| Error::key("key", invalid))?;
-        let times = Times::check(
+        let times = RequestedLifetime::check(
             (request.ttl, request.expires_at),
             request.stale_while_revalidate,
             request.stale_if_error,
@@ -90,7 +90,7 @@ impl CheckedSet {
         &self.key
     }
 
-    /// The command, by the key's policy if it has one. `now` is the log's time, `random` in [0, 1).
+    /// Builds the command under the key's policy, if any. `now` is log time; `random` is in [0, 1).
     pub(crate) fn into_op(
         self,
         policy: Option<&Policy>,
@@ -106,7 +106,7 @@ impl CheckedSet {
             content_type: request.content_type,
             tags: request.tags,
             lifetime: Some(lifetime),
-            expires_at_ms: self.times.life.until(),
+            expires_at_ms: self.times.freshness.until(),
             if_version: request.if_version,
             if_absent: request.if_absent,
             keep_ttl: false,
@@ -118,20 +118,20 @@ impl CheckedSet {
         }))
     }
 
-    /// As `into_op`, of the value that a lease was for: it lives as a fetched one does.
+    /// Builds the command that completes a lease. The value gets the lifetime of a fetched one.
     pub(crate) fn into_completion(
         self,
         lease_id: u64,
         policy: &Policy,
         now: Millis,
         random: f64,
-        made: Made,
+        computation: Computation,
     ) -> Result<Op, Error> {
         check_size(self.request.value.len(), Some(policy))?;
         let lifetime = Lifetime {
-            // Nobody will say that it is still the same.
+            // No upstream can revalidate the value, so it is not kept after it expires.
             keep_ms: 0,
-            ..self.times.lifetime(Some(policy), now, random, made)
+            ..self.times.lifetime(Some(policy), now, random, computation)
         };
         let request = self.request;
         Ok(Op::CompleteLease(peer::CompleteLease {
@@ -141,7 +141,7 @@ impl CheckedSet {
             content_type: request.content_type,
             tags: request.tags,
             lifetime: Some(lifetime),
-            expires_at_ms: self.times.life.until(),
+            expires_at_ms: self.times.freshness.until(),
         }))
     }
 }
@@ -149,7 +149,7 @@ impl CheckedSet {
 impl CheckedTouch {
     pub(crate) fn check(request: v1::TouchRequest) -> Result<Self, Error> {
         let key = Key::new(request.key).map_err(|invalid| Error::key("key", invalid))?;
-        let times = Times::check(
+        let times = RequestedLifetime::check(
             (request.ttl, request.expires_at),
             request.stale_while_revalidate,
             request.stale_if_error,
@@ -165,27 +165,27 @@ impl CheckedTouch {
         &self.key
     }
 
-    /// As `CheckedSet::into_op`.
+    /// Builds the command, like `CheckedSet::into_op`.
     pub(crate) fn into_op(self, policy: Option<&Policy>, now: Millis, random: f64) -> Op {
         Op::Touch(peer::Touch {
             lifetime: Some(self.times.of_write(policy, now, random)),
-            expires_at_ms: self.times.life.until(),
+            expires_at_ms: self.times.freshness.until(),
             if_version: self.if_version,
             key: self.key.into(),
         })
     }
 }
 
-impl Times {
+impl RequestedLifetime {
     fn check(
-        life: (
+        freshness: (
             Option<prost_types::Duration>,
             Option<prost_types::Timestamp>,
         ),
         stale_while_revalidate: Option<prost_types::Duration>,
         stale_if_error: Option<prost_types::Duration>,
     ) -> Result<Self, Error> {
-        let life = match life {
+        let freshness = match freshness {
             (Some(_), Some(_)) => {
                 return Err(Error::field(
                     "expires_at",
@@ -194,16 +194,16 @@ impl Times {
             }
             (Some(ttl), None) => match millis("ttl", ttl)? {
                 0 => return Err(Error::field("ttl", "must be greater than 0")),
-                ttl => Life::Ttl(ttl),
+                ttl => Freshness::Ttl(ttl),
             },
-            (None, Some(at)) => Life::Until(instant("expires_at", at)?),
-            (None, None) => Life::Unsaid,
+            (None, Some(at)) => Freshness::Until(instant("expires_at", at)?),
+            (None, None) => Freshness::Unspecified,
         };
         let window = |field, duration: Option<prost_types::Duration>| {
             duration.map(|duration| millis(field, duration)).transpose()
         };
         Ok(Self {
-            life,
+            freshness,
             stale_while_revalidate: window("stale_while_revalidate", stale_while_revalidate)?,
             stale_if_error: window("stale_if_error", stale_if_error)?,
         })
@@ -214,12 +214,18 @@ impl Times {
     fn of_write(&self, policy: Option<&Policy>, now: Millis, random: f64) -> Lifetime {
         let is_expiry = self.stale_while_revalidate == Some(0) && self.stale_if_error == Some(0);
         let random = if is_expiry { 0.0 } else { random };
-        self.lifetime(policy, now, random, Made::default())
+        self.lifetime(policy, now, random, Computation::default())
     }
 
-    /// A plain entry lives as the client says; one with an upstream as its policy says where the
-    /// client does not, and is refreshed from there in its time.
-    fn lifetime(&self, policy: Option<&Policy>, now: Millis, random: f64, made: Made) -> Lifetime {
+    /// Returns the lifetime that the request specifies. For a key with a policy, the policy supplies
+    /// the defaults and the refresh point.
+    fn lifetime(
+        &self,
+        policy: Option<&Policy>,
+        now: Millis,
+        random: f64,
+        computation: Computation,
+    ) -> Lifetime {
         let mut lifetime = match policy {
             None => Lifetime {
                 fresh_ms: FOREVER,
@@ -229,9 +235,11 @@ impl Times {
                 min_refresh_interval_ms: 0,
                 keep_ms: 0,
             },
-            Some(policy) => policy_lifetime(self.life, policy, now, random, made),
+            Some(policy) => policy_lifetime(self.freshness, policy, now, random, computation),
         };
-        if let (Life::Ttl(ttl), None) | (Life::Ttl(ttl @ FOREVER), Some(_)) = (self.life, policy) {
+        if let (Freshness::Ttl(ttl), None) | (Freshness::Ttl(ttl @ FOREVER), Some(_)) =
+            (self.freshness, policy)
+        {
             lifetime.fresh_ms = ttl;
         }
         lifetime.stale_while_revalidate_ms = self
@@ -275,7 +283,7 @@ fn check_tags(tags: &[String]) -> Result<(), Error> {
     }
 }
 
-/// What may stand in a header, where it goes on other doors.
+/// Checks that the content type is a valid header value, because other protocols send it as one.
 fn check_content_type(content_type: &str) -> Result<(), Error> {
     if content_type.len() > CONTENT_TYPE_BYTES_MAX {
         let length = content_type.len();
@@ -284,37 +292,44 @@ fn check_content_type(content_type: &str) -> Result<(), Error> {
             format_args!("{length} bytes exceeds the limit of {CONTENT_TYPE_BYTES_MAX} bytes"),
         ));
     }
-    match content_type
+    if content_type
         .bytes()
         .all(|byte| (b' '..=b'~').contains(&byte))
     {
-        true => Ok(()),
-        false => Err(Error::field(
+        Ok(())
+    } else {
+        Err(Error::field(
             "content_type",
             "must contain only printable ASCII characters",
-        )),
+        ))
     }
 }
 
-impl Life {
+impl Freshness {
     fn until(self) -> Option<Millis> {
         match self {
             Self::Until(at) => Some(at),
-            Self::Unsaid | Self::Ttl(_) => None,
+            Self::Unspecified | Self::Ttl(_) => None,
         }
     }
 }
 
-fn policy_lifetime(life: Life, policy: &Policy, now: Millis, random: f64, made: Made) -> Lifetime {
-    let unsaid = CacheDirectives::default();
-    let Made { took, after_miss } = made;
-    let ttl = match life {
+fn policy_lifetime(
+    freshness: Freshness,
+    policy: &Policy,
+    now: Millis,
+    random: f64,
+    computation: Computation,
+) -> Lifetime {
+    let no_directives = CacheDirectives::default();
+    let Computation { took, after_miss } = computation;
+    let ttl = match freshness {
         // A value that never goes stale is refreshed as often as the policy's own.
-        Life::Unsaid | Life::Ttl(FOREVER) => {
-            return policy.lifetime(&unsaid, random, took, after_miss);
+        Freshness::Unspecified | Freshness::Ttl(FOREVER) => {
+            return policy.lifetime(&no_directives, random, took, after_miss);
         }
-        Life::Ttl(ttl) => ttl,
-        Life::Until(at) => at.saturating_sub(now),
+        Freshness::Ttl(ttl) => ttl,
+        Freshness::Until(at) => at.saturating_sub(now),
     };
     let policy = Policy {
         ttl: Duration::from_millis(ttl),
@@ -322,7 +337,7 @@ fn policy_lifetime(life: Life, policy: &Policy, now: Millis, random: f64, made: 
         max_ttl: Duration::MAX,
         ..policy.clone()
     };
-    policy.lifetime(&unsaid, random, took, after_miss)
+    policy.lifetime(&no_directives, random, took, after_miss)
 }
 
 #[cfg(test)]
@@ -411,25 +426,25 @@ mod tests {
 
     #[test]
     fn the_bounds_themselves_are_allowed() {
-        let life = |change: fn(&mut v1::SetRequest)| checked(change).unwrap().times.life;
-        assert_eq!(life(|_| ()), Life::Unsaid);
+        let freshness = |change: fn(&mut v1::SetRequest)| checked(change).unwrap().times.freshness;
+        assert_eq!(freshness(|_| ()), Freshness::Unspecified);
         assert_eq!(
-            life(|set| set.ttl = Some(Proto {
+            freshness(|set| set.ttl = Some(Proto {
                 seconds: 0,
                 nanos: 1
             })),
-            Life::Ttl(1)
+            Freshness::Ttl(1)
         );
         assert_eq!(
-            life(|set| set.ttl = seconds(FOREVER_SECONDS)),
-            Life::Ttl(FOREVER)
+            freshness(|set| set.ttl = seconds(FOREVER_SECONDS)),
+            Freshness::Ttl(FOREVER)
         );
         assert_eq!(
-            life(|set| set.expires_at = Some(Timestamp {
+            freshness(|set| set.expires_at = Some(Timestamp {
                 seconds: 2,
                 nanos: 999_999
             })),
-            Life::Until(2_000)
+            Freshness::Until(2_000)
         );
         assert!(checked(|set| set.tags = vec!["t".repeat(256); 64]).is_ok());
         assert_eq!(
@@ -471,9 +486,10 @@ mod tests {
         assert_eq!(size((8 << 20) + 1, Some(&policy(u64::MAX))), too_large);
     }
 
-    fn life(change: fn(&mut v1::SetRequest), policy: Option<&Policy>) -> Lifetime {
+    fn freshness(change: fn(&mut v1::SetRequest), policy: Option<&Policy>) -> Lifetime {
         let set = checked(change).unwrap();
-        set.times.lifetime(policy, 100_000, 0.0, Made::default())
+        set.times
+            .lifetime(policy, 100_000, 0.0, Computation::default())
     }
 
     #[test]
@@ -483,16 +499,16 @@ mod tests {
             refresh_after_ms: FOREVER,
             ..Default::default()
         };
-        assert_eq!(life(|_| (), None), forever);
+        assert_eq!(freshness(|_| (), None), forever);
         assert_eq!(
-            life(|set| set.ttl = seconds(5), None),
+            freshness(|set| set.ttl = seconds(5), None),
             Lifetime {
                 fresh_ms: 5_000,
                 ..forever
             }
         );
         assert_eq!(
-            life(|set| set.stale_if_error = seconds(7), None),
+            freshness(|set| set.stale_if_error = seconds(7), None),
             Lifetime {
                 stale_if_error_ms: 7_000,
                 ..forever
@@ -505,8 +521,8 @@ mod tests {
         let policy = policy(1 << 20);
         let full = policy.lifetime(&CacheDirectives::default(), 0.0, Duration::ZERO, false);
         assert_eq!((full.fresh_ms, full.refresh_after_ms), (60_000, 48_000));
-        assert_eq!(life(|_| (), Some(&policy)), full);
-        let named = life(
+        assert_eq!(freshness(|_| (), Some(&policy)), full);
+        let named = freshness(
             |set| (set.ttl, set.stale_while_revalidate) = (seconds(10), seconds(0)),
             Some(&policy),
         );
@@ -517,7 +533,7 @@ mod tests {
         );
         // Until 110 s, judged at 100 s: the refresh comes before that.
         assert_eq!(
-            life(
+            freshness(
                 |set| set.expires_at = Some(Timestamp {
                     seconds: 110,
                     nanos: 0
@@ -527,7 +543,7 @@ mod tests {
             .refresh_after_ms,
             8_000
         );
-        let forever = life(|set| set.ttl = seconds(FOREVER_SECONDS), Some(&policy));
+        let forever = freshness(|set| set.ttl = seconds(FOREVER_SECONDS), Some(&policy));
         assert_eq!(
             (forever.fresh_ms, forever.refresh_after_ms),
             (FOREVER, 48_000)
