@@ -1,9 +1,7 @@
-//! The one layer around every request of the client listener: what `operation` does around one
-//! question, for one that comes as an HTTP request, whichever door it comes through.
+//! The tower layer that runs each HTTP or gRPC request as an [`Operation`].
 //!
-//! Promises that a request is refused before a byte of it is read, that its bytes are counted as they
-//! arrive, because not every door announces them, and that it is under way until the last byte of its
-//! answer is taken. Must never know what a request asks for: only its headers and its size.
+//! A request is admitted before its body is read. Body bytes are counted as they arrive, because not
+//! every protocol declares a length. The operation lasts until the last response byte is sent.
 
 use std::{
     convert::Infallible,
@@ -31,23 +29,23 @@ use crate::{
     },
 };
 
-/// An answer that takes nobody's work. Boxed, because few requests have one.
-pub(crate) type AtOnce = Box<http::Response<Body>>;
+/// A response from routing alone, without an operation. Boxed because it is rare.
+pub(crate) type EarlyResponse = Box<http::Response<Body>>;
 
-/// A way to ask over HTTP.
-pub(crate) trait Door: Clone + Send + 'static {
-    type Talk: Talk;
+/// A protocol served over HTTP.
+pub(crate) trait FrontEnd: Clone + Send + 'static {
+    type Adapter: ProtocolAdapter;
 
-    /// What a request asks for, by its head. Where that is nothing of the rules, its answer.
-    fn take<B>(
+    /// Maps a request head to its API method, or responds directly if it has none.
+    fn route<B>(
         &self,
         request: &mut http::Request<B>,
-    ) -> Result<(&'static Method, Self::Talk), AtOnce>;
+    ) -> Result<(&'static Method, Self::Adapter), EarlyResponse>;
 }
 
-/// One request's side of a door: what it says in its headers, and how it is answered.
-pub(crate) trait Talk: Send + 'static {
-    /// As the caller named it.
+/// The protocol-specific handling of one request.
+pub(crate) trait ProtocolAdapter: Send + 'static {
+    /// Returns the timeout that the client specified.
     fn timeout(&self, headers: &HeaderMap) -> Option<Duration>;
 
     /// Checks the request before any of its body is read.
@@ -57,7 +55,7 @@ pub(crate) trait Talk: Send + 'static {
 
     fn refuse(&self, error: Error) -> http::Response<Body>;
 
-    /// An answer as the caller gets it, and how the request ended, where the rules have not said so.
+    /// Returns the final response, and the code to record if the handler has recorded none.
     fn end(
         &self,
         answer: http::Response<Body>,
@@ -67,70 +65,72 @@ pub(crate) trait Talk: Send + 'static {
 
 #[derive(Debug, Clone)]
 pub(crate) struct OperationLayer<D> {
-    door: D,
+    front_end: D,
     operations: Arc<Operations>,
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Operated<S, D> {
+pub(crate) struct OperationService<S, D> {
     inner: S,
-    door: D,
+    front_end: D,
     operations: Arc<Operations>,
 }
 
-/// A request's body; its bytes count while their operation is under way.
+/// A request body whose bytes are charged to its operation.
 #[derive(Debug)]
-pub(crate) struct Arriving<B> {
+pub(crate) struct RequestBody<B> {
     body: B,
     operation: Arc<Operation>,
-    /// Its place is others' until more of it comes.
-    is_aside: bool,
+    /// Whether the permit is parked until more of the body arrives.
+    is_parked: bool,
 }
 
-/// An answer's body, which keeps its operation under way.
+/// A response body that keeps its operation in flight.
 #[derive(Debug)]
-pub(crate) struct Leaving {
+pub(crate) struct ResponseBody {
     body: Body,
     operation: Option<Arc<Operation>>,
 }
 
-/// Bytes of an answer, and what they take: HTTP/2 holds them back long after the body that they came
-/// from is gone.
-struct Taking {
+/// Response bytes with their reservation. HTTP/2 may buffer them long after the body is dropped.
+struct ReservedBytes {
     bytes: Bytes,
-    _room: Option<OwnedSemaphorePermit>,
+    _reservation: Option<OwnedSemaphorePermit>,
     _operation: Arc<Operation>,
 }
 
 impl<D> OperationLayer<D> {
-    pub(crate) fn new(door: D, operations: Arc<Operations>) -> Self {
-        Self { door, operations }
+    pub(crate) fn new(front_end: D, operations: Arc<Operations>) -> Self {
+        Self {
+            front_end,
+            operations,
+        }
     }
 }
 
 impl<S, D: Clone> Layer<S> for OperationLayer<D> {
-    type Service = Operated<S, D>;
+    type Service = OperationService<S, D>;
 
-    fn layer(&self, inner: S) -> Operated<S, D> {
-        Operated {
+    fn layer(&self, inner: S) -> OperationService<S, D> {
+        OperationService {
             inner,
-            door: self.door.clone(),
+            front_end: self.front_end.clone(),
             operations: self.operations.clone(),
         }
     }
 }
 
-impl<S, D, B> Service<http::Request<B>> for Operated<S, D>
+impl<S, D, B> Service<http::Request<B>> for OperationService<S, D>
 where
-    D: Door,
+    D: FrontEnd,
     S: Service<
-            http::Request<Arriving<B>>,
+            http::Request<RequestBody<B>>,
             Response = http::Response<Body>,
             Error = Infallible,
             Future: Send + 'static,
         >,
 {
-    type Response = http::Response<Leaving>;
+    type Response = http::Response<ResponseBody>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
 
@@ -139,21 +139,21 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<B>) -> Self::Future {
-        let at_once = |answer: http::Response<Body>| -> Self::Future {
+        let immediate = |answer: http::Response<Body>| -> Self::Future {
             Box::pin(std::future::ready(Ok(
-                answer.map(|body| Leaving::new(body, None))
+                answer.map(|body| ResponseBody::new(body, None))
             )))
         };
-        let (method, talk) = match self.door.take(&mut request) {
-            Ok(taken) => taken,
-            Err(answer) => return at_once(*answer),
+        let (method, adapter) = match self.front_end.route(&mut request) {
+            Ok(routed) => routed,
+            Err(answer) => return immediate(*answer),
         };
         let trace = match method.rpc() {
             Some(name) => Trace::of_client(request.headers(), || request::span(name)),
             None => Trace::Outside,
         };
         let caller = request.extensions().get::<Caller>().cloned();
-        let timeout = talk.timeout(request.headers());
+        let timeout = adapter.timeout(request.headers());
         let begun = trace.enter(|| {
             let authorization = authorization_of(request.headers());
             self.operations
@@ -161,40 +161,40 @@ where
         });
         let operation = match begun {
             Ok(operation) => operation,
-            Err(refused) => return at_once(talk.refuse(refused)),
+            Err(refused) => return immediate(adapter.refuse(refused)),
         };
-        if let Err(refused) = trace.enter(|| talk.before_body(&operation)) {
+        if let Err(refused) = trace.enter(|| adapter.before_body(&operation)) {
             operation.ended(refused.code(), "");
-            return at_once(talk.refuse(refused));
+            return immediate(adapter.refuse(refused));
         }
         request.extensions_mut().insert(operation.clone());
-        let arriving = request.map(|body| Arriving {
+        let arriving = request.map(|body| RequestBody {
             body,
             operation: operation.clone(),
-            is_aside: false,
+            is_parked: false,
         });
         let answer = trace.enter(|| self.inner.call(arriving));
-        Box::pin(trace.within(answered(operation, talk, answer)))
+        Box::pin(trace.within(answered(operation, adapter, answer)))
     }
 }
 
 async fn answered(
     operation: Arc<Operation>,
-    talk: impl Talk,
+    adapter: impl ProtocolAdapter,
     answer: impl Future<Output = Result<http::Response<Body>, Infallible>>,
-) -> Result<http::Response<Leaving>, Infallible> {
+) -> Result<http::Response<ResponseBody>, Infallible> {
     let answer = match operation.in_time_with_request(answer).await {
         Ok(Ok(answer)) => answer,
-        Err(late) => talk.refuse(late),
+        Err(late) => adapter.refuse(late),
     };
-    let (answer, ended) = talk.end(answer, operation.method());
+    let (answer, ended) = adapter.end(answer, operation.method());
     if let Some(code) = ended {
         operation.ended(code, "");
     }
-    Ok(answer.map(|body| Leaving::new(body, Some(operation))))
+    Ok(answer.map(|body| ResponseBody::new(body, Some(operation))))
 }
 
-/// Who shows two shows none that can be read.
+/// Returns the `Authorization` header. A repeated header yields an empty value, which is malformed.
 pub(crate) fn authorization_of(headers: &HeaderMap) -> Option<&[u8]> {
     let mut shown = headers.get_all(AUTHORIZATION).iter();
     let first = shown.next()?;
@@ -204,7 +204,7 @@ pub(crate) fn authorization_of(headers: &HeaderMap) -> Option<&[u8]> {
     })
 }
 
-impl<B> http_body::Body for Arriving<B>
+impl<B> http_body::Body for RequestBody<B>
 where
     B: http_body::Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Unpin,
 {
@@ -216,12 +216,12 @@ where
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
-            self.step_aside();
+            self.park();
             return Poll::Pending;
         };
-        self.step_back();
+        self.unpark();
         let Some(frame) = frame else {
-            self.operation.request_has_come();
+            self.operation.mark_request_complete();
             return Poll::Ready(None);
         };
         let frame = match frame {
@@ -229,10 +229,10 @@ where
             Err(error) => return Poll::Ready(Some(Err(Status::from_error(error.into())))),
         };
         if self.body.is_end_stream() {
-            self.operation.request_has_come();
+            self.operation.mark_request_complete();
         }
         let bytes = frame.data_ref().map_or(0, Bytes::len);
-        let counted = self.operation.request_came(bytes);
+        let counted = self.operation.reserve_request_bytes(bytes);
         Poll::Ready(Some(counted.map(|()| frame).map_err(Status::from)))
     }
 
@@ -245,48 +245,48 @@ where
     }
 }
 
-impl<B> Arriving<B> {
-    fn step_aside(&mut self) {
+impl<B> RequestBody<B> {
+    fn park(&mut self) {
         let is_bounded = self.operation.method().kind != Kind::Endless;
-        let place = self.operation.call().permit().filter(|_| is_bounded);
-        self.is_aside = self.is_aside || place.is_some_and(Permit::step_aside);
+        let permit = self.operation.call().permit().filter(|_| is_bounded);
+        self.is_parked = self.is_parked || permit.is_some_and(Permit::park_if_busy);
     }
 
-    fn step_back(&mut self) {
-        if std::mem::take(&mut self.is_aside)
-            && let Some(place) = self.operation.call().permit()
+    fn unpark(&mut self) {
+        if std::mem::take(&mut self.is_parked)
+            && let Some(permit) = self.operation.call().permit()
         {
-            place.step_back();
+            permit.unpark();
         }
     }
 }
 
-impl<B> Drop for Arriving<B> {
+impl<B> Drop for RequestBody<B> {
     fn drop(&mut self) {
-        self.step_back();
+        self.unpark();
     }
 }
 
-impl Leaving {
+impl ResponseBody {
     /// Wraps the body of a response. `operation` is `None` if the request never waited.
     pub(super) fn new(body: Body, operation: Option<Arc<Operation>>) -> Self {
         Self { body, operation }
     }
 
-    fn taken(&self, bytes: Bytes) -> Bytes {
+    fn with_reservation(&self, bytes: Bytes) -> Bytes {
         let Some(operation) = self.operation.clone() else {
             return bytes;
         };
-        let place = operation.call().permit();
-        Bytes::from_owner(Taking {
-            _room: place.and_then(|place| place.answered(bytes.len())),
+        let permit = operation.call().permit();
+        Bytes::from_owner(ReservedBytes {
+            _reservation: permit.and_then(|permit| permit.split_reservation(bytes.len())),
             _operation: operation,
             bytes,
         })
     }
 }
 
-impl http_body::Body for Leaving {
+impl http_body::Body for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -295,7 +295,9 @@ impl http_body::Body for Leaving {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = Pin::new(&mut self.body).poll_frame(context);
-        frame.map(|frame| Some(frame?.map(|frame| frame.map_data(|bytes| self.taken(bytes)))))
+        frame.map(|frame| {
+            Some(frame?.map(|frame| frame.map_data(|bytes| self.with_reservation(bytes))))
+        })
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -307,7 +309,7 @@ impl http_body::Body for Leaving {
     }
 }
 
-impl AsRef<[u8]> for Taking {
+impl AsRef<[u8]> for ReservedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

@@ -1,14 +1,13 @@
-//! The doors: ways to ask the same rules, side by side on the port for clients.
+//! The protocol front ends, and the admin and peer services.
 //!
 //! ```text
 //!                 ┌─ gRPC      ─► grpc ─┐
-//! client port ─► layer                  ├─► operation ─► cache (the rules)
+//! client port ─► layer                  ├─► request ─► cache
 //!                 └─ any other ─► http ─┘
 //!                                  └─ rest · cachish · dache
-//! RESP port   ─► resp ─────────────────► operation ─► cache
+//! RESP port   ─► resp ─────────────────► request ─► cache
 //! ```
-//! Promises that a door translates and decides nothing: what may be asked, what is counted and what is
-//! true is the same through each. Must never know how a value is found.
+//! A front end only translates. Permissions, metrics and cache semantics are the same for all of them.
 
 pub(crate) mod admin;
 pub mod diagnosis;
@@ -27,20 +26,22 @@ use std::task::{Context, Poll};
 
 use ::http::{Request, header::CONTENT_TYPE};
 
-pub(crate) use self::layer::{AtOnce, Door, Operated, OperationLayer, Talk, authorization_of};
+pub(crate) use self::layer::{
+    EarlyResponse, FrontEnd, OperationLayer, OperationService, ProtocolAdapter, authorization_of,
+};
 use tower::Service;
 
-/// How every content type of gRPC begins.
+/// The prefix of every gRPC content type.
 const GRPC: &[u8] = b"application/grpc";
 
-/// What listens for clients: each request goes to the door whose language it is in.
+/// Routes each request on the client listener to gRPC or plain HTTP, by content type.
 #[derive(Debug, Clone)]
-pub(crate) struct Doors<G, H> {
+pub(crate) struct ProtocolRouter<G, H> {
     pub(crate) grpc: G,
     pub(crate) http: H,
 }
 
-impl<G, H, B> Service<Request<B>> for Doors<G, H>
+impl<G, H, B> Service<Request<B>> for ProtocolRouter<G, H>
 where
     G: Service<Request<B>>,
     H: Service<Request<B>, Response = G::Response, Error = G::Error, Future = G::Future>,
@@ -50,16 +51,17 @@ where
     type Future = G::Future;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), G::Error>> {
-        // None of them ever waits to be ready, and only one is called.
+        // Neither service applies backpressure, so polling both is harmless.
         std::task::ready!(self.grpc.poll_ready(context))?;
         self.http.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let content_type = request.headers().get(CONTENT_TYPE);
-        match content_type.is_some_and(|said| said.as_bytes().starts_with(GRPC)) {
-            true => self.grpc.call(request),
-            false => self.http.call(request),
+        if content_type.is_some_and(|said| said.as_bytes().starts_with(GRPC)) {
+            self.grpc.call(request)
+        } else {
+            self.http.call(request)
         }
     }
 }

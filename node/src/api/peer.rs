@@ -1,8 +1,6 @@
-//! What other nodes ask of this one beside agreement: fetches and reports for the leader of a key,
-//! reads that they could not answer themselves, and Sets that its policies judge.
+//! The peer RPCs outside consensus: fetches, reports, and forwarded reads and Sets.
 //!
-//! Promises to answer only who belongs to the cluster, and never to pass a question on. Must never
-//! know how a value is fetched or a read is answered.
+//! Only members of the cluster are served, and a request is never forwarded again.
 
 use std::{iter, sync::Arc, time::Duration};
 
@@ -26,7 +24,7 @@ use crate::{
     error::Error,
     refresh::{FetchResponseStream, ReadReport, Refresher},
     request::{
-        ForPeer, Operation, Operations,
+        ForwardedRequest, Operation, Operations,
         auth::{ClientRequest as _, Subject},
     },
     telemetry::methods::Method,
@@ -43,7 +41,7 @@ pub struct PeerServer {
     operations: Arc<Operations>,
 }
 
-/// For the peer listener.
+/// Builds the service for the peer listener.
 pub fn peer_service(
     replicas: Arc<Replicas>,
     cache: Arc<Cache>,
@@ -62,7 +60,7 @@ pub fn peer_service(
 }
 
 impl PeerServer {
-    /// Begins what `via` was asked as `method`, by a client that it names.
+    /// Starts the operation for a request that a peer forwarded on behalf of a client.
     fn begin(
         &self,
         metadata: &MetadataMap,
@@ -70,10 +68,10 @@ impl PeerServer {
         (method, subject): (&'static Method, Subject),
         header: Option<&Header>,
     ) -> Result<Arc<Operation>, Error> {
-        let client = metadata.get(ForPeer::CLIENT_HEADER);
+        let client = metadata.get(ForwardedRequest::CLIENT_HEADER);
         let client = client.and_then(|client| client.to_str().ok());
-        self.operations.begin_for_peer(ForPeer {
-            method: method,
+        self.operations.begin_for_peer(ForwardedRequest {
+            method,
             subject,
             via: header.map_or(0, |header| header.from),
             client: client.unwrap_or_default().to_owned(),
@@ -129,7 +127,7 @@ impl RefreshService for PeerServer {
             read: checked_reads(read, &read_at_ms)?,
             due: checked_reads(due, &due_at_ms)?,
         };
-        // Who cannot refresh what is due would only forget it.
+        // A follower cannot refresh the due keys, and would lose the report.
         if !report.is_empty() && replica.leads().is_none() {
             return Err(Status::unavailable("this node is not the shard's leader"));
         }
@@ -213,7 +211,7 @@ fn checked_key(bytes: Bytes) -> Result<Key, Status> {
     Key::new(bytes).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-/// With when each was read: just now, if that is not said.
+/// Validates the keys and pairs them with their read times. A missing time means now.
 fn checked_reads(keys: Vec<Bytes>, read_at: &[Millis]) -> Result<Vec<(Key, Millis)>, Status> {
     let times = read_at.iter().copied().chain(iter::repeat(Millis::MAX));
     let reads = keys.into_iter().zip(times);

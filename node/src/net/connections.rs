@@ -466,7 +466,7 @@ impl Caller {
     }
 
     /// Marks the connection as busy until the guard is dropped.
-    pub(crate) fn asks(&self) -> InFlight {
+    pub(crate) fn begin_request(&self) -> InFlight {
         InFlight::of(self.clone())
     }
 

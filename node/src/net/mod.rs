@@ -202,18 +202,18 @@ pub(crate) async fn serve<S, B>(
         + 'static,
 {
     let terms = connections.clone();
-    let speak = move |stream, caller, drain| {
+    let handle_connection = move |stream, caller, drain| {
         let builder = builder(protocol, &terms.terms());
         connection(stream, builder, caller, service.clone(), drain)
     };
-    accept(listener, connections, speak, until).await;
+    accept(listener, connections, handle_connection, until).await;
 }
 
-/// Like `serve`, for any protocol. `speak` must return soon after its token is cancelled.
+/// Like `serve`, for any protocol. `handle_connection` must return soon after its token is cancelled.
 pub(crate) async fn accept<F>(
     listener: TcpListener,
     connections: Arc<Connections>,
-    speak: impl Fn(MaybeTlsStream, Caller, CancellationToken) -> F + Clone + Send + 'static,
+    handle_connection: impl Fn(MaybeTlsStream, Caller, CancellationToken) -> F + Clone + Send + 'static,
     (drain, close): (CancellationToken, CancellationToken),
 ) where
     F: Future<Output = ()> + Send,
@@ -242,7 +242,11 @@ pub(crate) async fn accept<F>(
         let Some(caller) = connections.admit(stream.as_raw_fd(), &close) else {
             continue;
         };
-        let (connections, speak, drain) = (connections.clone(), speak.clone(), drain.clone());
+        let (connections, handle_connection, drain) = (
+            connections.clone(),
+            handle_connection.clone(),
+            drain.clone(),
+        );
         let served = async move {
             let accepted = tokio::select! {
                 accepted = connections.accept(stream, address) => accepted,
@@ -250,7 +254,7 @@ pub(crate) async fn accept<F>(
                 () = drain.cancelled() => return,
             };
             if let Some((stream, remote)) = accepted {
-                speak(stream, caller.with_remote(remote), drain).await;
+                handle_connection(stream, caller.with_remote(remote), drain).await;
             }
         };
         drop(tasks.spawn(served.in_current_span()));

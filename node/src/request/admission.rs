@@ -46,7 +46,7 @@ pub(crate) struct ClientSession {
 
 /// A request that another node admitted and forwarded.
 #[derive(Debug)]
-pub(crate) struct ForPeer {
+pub(crate) struct ForwardedRequest {
     pub(crate) method: &'static Method,
     pub(crate) subject: Subject,
     /// The forwarding node.
@@ -115,9 +115,9 @@ impl Operations {
     /// Starts a forwarded request. The forwarding node has charged it and counts it.
     pub(crate) fn begin_for_peer(
         self: &Arc<Self>,
-        request: ForPeer,
+        request: ForwardedRequest,
     ) -> Result<Arc<Operation>, Error> {
-        let principal = Arc::new(Principal::judged_elsewhere(request.client));
+        let principal = Arc::new(Principal::forwarded(request.client));
         let admission = Admission {
             via: Some(request.via),
             ..Admission::new(self, request.caller, Ok(principal))
@@ -203,7 +203,7 @@ impl Admission {
     pub(crate) fn charge(&self, method: &'static Method) -> Result<(), Error> {
         let charged = match &self.rejected {
             Some(error) => Err(error.clone()),
-            None => self.principal.take_turn(self.arrived),
+            None => self.principal.charge_request(self.arrived),
         };
         charged.map_err(|error| self.refuse(method, Subject::None, error))
     }
@@ -268,7 +268,7 @@ impl Admission {
     }
 }
 
-impl ForPeer {
+impl ForwardedRequest {
     pub(crate) const CLIENT_HEADER: &'static str = "holdfast-client";
 }
 

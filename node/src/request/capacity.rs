@@ -1,17 +1,16 @@
-//! How much a node takes in at once: operations by kind, bytes of requests, bytes of answers.
+//! Limits the work in flight on a node: operations by kind, request bytes and response bytes.
 //!
 //! ```text
 //!             reads 4,096 ─┐ parks: waits for an upstream, a leader, a quorum
-//!   caller ─► writes 2,048 ├─────────────────────────────────► waiting 20,000
-//!             …           ─┘                                   (its place is free meanwhile)
+//!   client ─► writes 2,048 ├─────────────────────────────────► waiting 20,000
+//!             …           ─┘                                   (its slot is free meanwhile)
 //! ```
-//! An operation has a place until the last byte of its answer is taken. A refusal is at once and
-//! cheap, and says that nothing was applied and when to come again. The last quarter of each room is
-//! for connections that have little of it: one that takes all it can leaves some to the others.
+//! An operation holds a slot until the last byte of its response is sent. A refusal is immediate and
+//! cheap. The last quarter of each pool is reserved for connections that hold little of it, so one
+//! connection cannot starve the others.
 //!
-//! Who does not take its answer, long after its deadline, does not keep others out: its connection
-//! is ended when its place or its bytes are needed. Nothing less would do, since without an HTTP/2
-//! window nobody looks at the answer again. Must never know what is asked.
+//! A client that has not read its response long after its deadline is disconnected when its slot or its
+//! buffers are needed. Nothing milder works: without HTTP/2 window, the response is never polled again.
 
 use std::{
     collections::HashMap,
@@ -31,18 +30,18 @@ use crate::{
     telemetry::methods::{KINDS, Kind},
 };
 
-/// How long after its deadline a caller may take over its answer.
-const TAKING_MAX: Duration = Duration::from_secs(5);
-/// And how long it may take nothing of an answer that has no deadline.
-pub(super) const STALLED: Duration = Duration::from_secs(60);
-/// Between two looks for callers that do not take their answers.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Lists of who holds what: enough that no two cores meet often.
-const LISTS: u64 = 16;
-/// Answers up to this size are bounded by their number.
-const SMALL_ANSWER: usize = 16 << 10;
+/// How long after its deadline a client may take to read its response.
+const READ_GRACE: Duration = Duration::from_secs(5);
+/// How long a client may stop reading a response that has no deadline.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The minimum interval between scans for clients that do not read their responses.
+const SCAN_INTERVAL: Duration = Duration::from_millis(250);
+/// Shards of the table of permit holders, to keep lock contention low.
+const HOLDER_SHARDS: u64 = 16;
+/// Responses up to this size reserve no buffer space; the number of slots bounds them.
+const SMALL_RESPONSE_BYTES: usize = 16 << 10;
 
-/// How much a node takes in at once.
+/// Limits on the operations and bytes in flight on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     pub reads: usize,
@@ -51,44 +50,44 @@ pub struct Limits {
     pub probes: usize,
     pub transfers: usize,
     pub endless: usize,
-    /// Operations that wait for something beyond memory, in no other room meanwhile.
+    /// Parked operations. They hold no other slot while they wait.
     pub waiting: usize,
     pub request_bytes: usize,
     pub answer_bytes: usize,
 }
 
-/// What is in flight. One per node.
+/// The capacity in use on a node.
 #[derive(Debug)]
 pub struct Load {
     clock: Clock,
     limits: Limits,
-    rooms: [Room; KINDS.len()],
-    waiting: Room,
-    request_bytes: Room,
+    pools: [CapacityPool; KINDS.len()],
+    waiting: CapacityPool,
+    request_bytes: CapacityPool,
     answers: Arc<Semaphore>,
     answers_refused: AtomicU64,
-    lists: Vec<Mutex<HashMap<u64, Held>>>,
+    lists: Vec<Mutex<HashMap<u64, PermitHolder>>>,
     next: AtomicU64,
-    looked_ms: AtomicU64,
+    last_scan_ms: AtomicU64,
 }
 
-/// So much of something, and how often there was not enough.
+/// A bounded counter of slots or bytes, with the number of refusals.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct CapacityPool {
     limit: usize,
     taken: AtomicUsize,
     refused: AtomicU64,
 }
 
-/// What a place is held by.
+/// The client that holds a permit.
 #[derive(Debug)]
-struct Held {
-    /// On the monotonic clock; after it the place may be taken away.
+struct PermitHolder {
+    /// Monotonic time after which the client may be disconnected.
     until: Duration,
     caller: Caller,
 }
 
-/// One operation in flight: gives back what it took when it is dropped.
+/// The capacity of one operation, released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     load: Arc<Load>,
@@ -99,20 +98,20 @@ pub(crate) struct Permit {
     caller: Option<Caller>,
     request_bytes: AtomicUsize,
     answer: Mutex<Option<OwnedSemaphorePermit>>,
-    /// Its parts that wait; the place is given back while there are any.
+    /// How many parts of the operation are waiting. The slot is released while there are any.
     parked: AtomicUsize,
 }
 
-/// An operation that waits for something beyond memory.
+/// A permit that is in the waiting pool until this guard is dropped.
 #[derive(Debug)]
 pub(crate) struct ParkedPermit<'a>(&'a Permit);
 
-/// There is no room.
+/// The pool has no free capacity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Full;
 
 impl Default for Limits {
-    /// Endless streams cost next to nothing while there is nothing to tell.
+    /// The limit on endless streams is high because idle ones cost almost nothing.
     fn default() -> Self {
         Self {
             reads: 4096,
@@ -141,42 +140,42 @@ impl Load {
         Arc::new(Self {
             clock,
             limits,
-            rooms: KINDS.map(|kind| Room::of(of(kind))),
-            waiting: Room::of(limits.waiting),
-            request_bytes: Room::of(limits.request_bytes),
+            pools: KINDS.map(|kind| CapacityPool::of(of(kind))),
+            waiting: CapacityPool::of(limits.waiting),
+            request_bytes: CapacityPool::of(limits.request_bytes),
             answers: Arc::new(Semaphore::new(limits.answer_bytes)),
             answers_refused: AtomicU64::new(0),
-            lists: (0..LISTS).map(|_| Mutex::default()).collect(),
+            lists: (0..HOLDER_SHARDS).map(|_| Mutex::default()).collect(),
             next: AtomicU64::new(0),
-            looked_ms: AtomicU64::new(0),
+            last_scan_ms: AtomicU64::new(0),
         })
     }
 
-    pub(crate) fn room(&self, kind: Kind) -> &Room {
-        &self.rooms[kind as usize]
+    pub(crate) fn pool(&self, kind: Kind) -> &CapacityPool {
+        &self.pools[kind as usize]
     }
 
-    pub(crate) fn waiting(&self) -> &Room {
+    pub(crate) fn waiting(&self) -> &CapacityPool {
         &self.waiting
     }
 
-    pub(crate) fn request_bytes(&self) -> &Room {
+    pub(crate) fn request_bytes(&self) -> &CapacityPool {
         &self.request_bytes
     }
 
-    /// Bytes of answers that are not taken yet.
+    /// Returns the bytes reserved for responses that have not been sent yet.
     pub(crate) fn answer_bytes(&self) -> usize {
         self.limits
             .answer_bytes
             .saturating_sub(self.answers.available_permits())
     }
 
-    /// Answers that found no room in time.
+    /// Returns how many responses timed out waiting for buffer space.
     pub(crate) fn answers_refused(&self) -> u64 {
         self.answers_refused.load(Ordering::Relaxed)
     }
 
-    /// A place for an operation whose caller waits so long.
+    /// Reserves a slot for an operation whose client waits for `timeout`.
     pub(crate) fn admit(
         self: &Arc<Self>,
         kind: Kind,
@@ -186,10 +185,10 @@ impl Load {
         self.take_slot(kind, caller.as_ref())?;
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         if let Some(caller) = caller.clone().filter(|_| kind != Kind::Endless) {
-            let until = self.clock.monotonic() + timeout + TAKING_MAX;
+            let until = self.clock.monotonic() + timeout + READ_GRACE;
             self.list(number)
                 .lock()
-                .insert(number, Held { until, caller });
+                .insert(number, PermitHolder { until, caller });
         }
         Ok(Permit {
             load: self.clone(),
@@ -208,12 +207,12 @@ impl Load {
         if is_write_or_read && self.request_bytes.is_full() {
             return Err(self.request_bytes.refuse());
         }
-        let room = self.room(kind);
+        let pool = self.pool(kind);
         let has = caller.map_or(0, Caller::operations);
-        if !room.take(1, has) {
-            self.end_the_overdue();
-            if !room.take(1, has) {
-                return Err(room.refuse());
+        if !pool.take(1, has) {
+            self.disconnect_overdue();
+            if !pool.take(1, has) {
+                return Err(pool.refuse());
             }
         }
         if let Some(caller) = caller {
@@ -222,30 +221,30 @@ impl Load {
         Ok(())
     }
 
-    fn list(&self, number: u64) -> &Mutex<HashMap<u64, Held>> {
-        &self.lists[(number % LISTS) as usize]
+    fn list(&self, number: u64) -> &Mutex<HashMap<u64, PermitHolder>> {
+        &self.lists[(number % HOLDER_SHARDS) as usize]
     }
 
-    /// Ends the connections of those who do not take their answers. Looks no more often than it can
-    /// help: a refusal must cost next to nothing.
-    fn end_the_overdue(&self) {
+    /// Disconnects clients that are overdue reading their responses. Throttled to keep refusals cheap.
+    fn disconnect_overdue(&self) {
         let now = self.clock.monotonic();
         let now_ms = self.clock.monotonic_ms();
-        let looked = self.looked_ms.load(Ordering::Relaxed);
-        let is_soon = now_ms < looked + u64::try_from(LOOK_EVERY.as_millis()).unwrap_or(u64::MAX);
+        let looked = self.last_scan_ms.load(Ordering::Relaxed);
+        let is_soon =
+            now_ms < looked + u64::try_from(SCAN_INTERVAL.as_millis()).unwrap_or(u64::MAX);
         if looked != 0 && is_soon {
             return;
         }
-        self.looked_ms.store(now_ms, Ordering::Relaxed);
-        self.end_those_until(now);
+        self.last_scan_ms.store(now_ms, Ordering::Relaxed);
+        self.disconnect_due_by(now);
     }
 
-    /// The same of those that are so much later, whoever needs their room.
-    pub(super) fn end_the_late(&self, by: Duration) {
-        self.end_those_until(self.clock.monotonic().saturating_sub(by));
+    /// Disconnects clients that are overdue by at least `by`, even if their capacity is not needed.
+    pub(super) fn disconnect_slow_clients(&self, by: Duration) {
+        self.disconnect_due_by(self.clock.monotonic().saturating_sub(by));
     }
 
-    fn end_those_until(&self, instant: Duration) {
+    fn disconnect_due_by(&self, instant: Duration) {
         for list in &self.lists {
             for (_, held) in list.lock().extract_if(|_, held| held.until <= instant) {
                 if !held.caller.is_ended() {
@@ -259,7 +258,7 @@ impl Load {
     }
 }
 
-impl Room {
+impl CapacityPool {
     fn of(limit: usize) -> Self {
         Self {
             limit,
@@ -284,7 +283,7 @@ impl Room {
         self.taken() > self.limit / 2
     }
 
-    /// `has`: how much of it the same caller has already.
+    /// Takes `more` if it fits. `has` is how much the same connection already holds.
     fn take(&self, more: usize, has: usize) -> bool {
         let limit = match has {
             has if has > self.limit / 16 => self.limit - self.limit / 4,
@@ -297,12 +296,12 @@ impl Room {
             .is_ok()
     }
 
-    /// Of what was given back and is needed again: it has nowhere else to go.
-    fn take_anyway(&self, more: usize) {
+    /// Takes `more` even beyond the limit, for a parked operation that resumes.
+    fn force_take(&self, more: usize) {
         self.taken.fetch_add(more, Ordering::Relaxed);
     }
 
-    fn give(&self, back: usize) {
+    fn release(&self, back: usize) {
         self.taken.fetch_sub(back, Ordering::Relaxed);
     }
 
@@ -324,15 +323,15 @@ impl Permit {
         self.operations.load(Ordering::Relaxed)
     }
 
-    /// So many more bytes of the request have come.
-    pub(crate) fn request_came(&self, bytes: usize) -> Result<(), Full> {
-        let room = &self.load.request_bytes;
+    /// Reserves `bytes` more of the request buffers.
+    pub(crate) fn reserve_request_bytes(&self, bytes: usize) -> Result<(), Full> {
+        let pool = &self.load.request_bytes;
         match self.kind {
-            Kind::Read | Kind::Write if !room.take(bytes, 0) => return Err(room.refuse()),
+            Kind::Read | Kind::Write if !pool.take(bytes, 0) => return Err(pool.refuse()),
             Kind::Read | Kind::Write => {}
-            // A probe's bytes must fit when the others' do not.
+            // Probes and operators must get through when the buffers are full.
             Kind::Operator | Kind::Probe | Kind::Transfer => {
-                _ = room.taken.fetch_add(bytes, Ordering::Relaxed)
+                _ = pool.taken.fetch_add(bytes, Ordering::Relaxed)
             }
             Kind::Endless => return Ok(()),
         }
@@ -340,46 +339,46 @@ impl Permit {
         Ok(())
     }
 
-    /// Its caller took something of an answer that has no deadline.
-    pub(super) fn goes_on(&self) {
+    /// Notes that the client read part of a response that has no deadline.
+    pub(super) fn note_progress(&self) {
         if let Some(held) = self.load.list(self.number).lock().get_mut(&self.number) {
-            held.until = self.load.clock.monotonic() + STALLED;
+            held.until = self.load.clock.monotonic() + STALL_TIMEOUT;
         }
     }
 
-    /// Gives the place back while its operation waits for something beyond memory, so that it keeps
-    /// nobody out who need not wait. It comes back in any case.
+    /// Moves the operation to the waiting pool, so that it does not block requests that memory can
+    /// answer. Resuming never fails.
     pub(crate) fn park(&self) -> Result<ParkedPermit<'_>, Full> {
-        self.leave().map(|()| ParkedPermit(self))
+        self.move_to_waiting().map(|()| ParkedPermit(self))
     }
 
-    /// Whether it gave the place back while the rest of its request is on the way: requests that never
-    /// come whole have no more than half of a room. To be followed by `step_back`.
-    pub(crate) fn step_aside(&self) -> bool {
-        self.load.room(self.kind).is_half_full() && self.leave().is_ok()
+    /// Parks the operation while its body arrives, if its pool is over half full, so that incomplete
+    /// requests hold at most half of it. If this returns true, the caller must call `unpark`.
+    pub(crate) fn park_if_busy(&self) -> bool {
+        self.load.pool(self.kind).is_half_full() && self.move_to_waiting().is_ok()
     }
 
-    pub(crate) fn step_back(&self) {
+    pub(crate) fn unpark(&self) {
         if self.parked.fetch_sub(1, Ordering::Relaxed) == 1 {
-            self.load.room(self.kind).take_anyway(self.operations());
-            self.load.waiting.give(self.operations());
+            self.load.pool(self.kind).force_take(self.operations());
+            self.load.waiting.release(self.operations());
         }
     }
 
-    fn leave(&self) -> Result<(), Full> {
+    fn move_to_waiting(&self) -> Result<(), Full> {
         if self.parked.fetch_add(1, Ordering::Relaxed) == 0 {
             if !self.load.waiting.take(self.operations(), 0) {
                 self.parked.fetch_sub(1, Ordering::Relaxed);
                 return Err(self.load.waiting.refuse());
             }
-            self.load.room(self.kind).give(self.operations());
+            self.load.pool(self.kind).release(self.operations());
         }
         Ok(())
     }
 
-    /// Room for an answer of so many bytes, if there is some now.
-    pub(crate) fn try_answer(&self, bytes: usize) -> Result<(), Full> {
-        if bytes <= SMALL_ANSWER {
+    /// Reserves buffer space for a response without waiting.
+    pub(crate) fn try_reserve_response(&self, bytes: usize) -> Result<(), Full> {
+        if bytes <= SMALL_RESPONSE_BYTES {
             return Ok(());
         }
         let permits = u32::try_from(bytes).map_err(|_| Full)?;
@@ -390,9 +389,8 @@ impl Permit {
         Ok(())
     }
 
-    /// Waits for room for an answer of so many bytes. Nothing of the answer should be held
-    /// meanwhile.
-    pub(crate) async fn room_for_answer(
+    /// Waits for buffer space for a response. The caller should not hold the response meanwhile.
+    pub(crate) async fn reserve_response(
         &self,
         bytes: usize,
         deadline: &Deadline,
@@ -400,8 +398,8 @@ impl Permit {
         let permits = u32::try_from(bytes).map_err(|_| Full)?;
         let mut waiting = Box::pin(self.load.answers.clone().acquire_many_owned(permits));
         loop {
-            self.load.end_the_overdue();
-            let patience = deadline.left().min(LOOK_EVERY);
+            self.load.disconnect_overdue();
+            let patience = deadline.left().min(SCAN_INTERVAL);
             match tokio::time::timeout(patience, &mut waiting).await {
                 Ok(Ok(permit)) => {
                     self.hold(permit);
@@ -416,13 +414,14 @@ impl Permit {
         }
     }
 
-    /// What was taken for an answer of so many bytes, for as long as they exist.
-    pub(crate) fn answered(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    /// Splits off the reservation for `bytes` of the response, to be held as long as those bytes.
+    pub(crate) fn split_reservation(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let mut answer = self.answer.lock();
         let held = answer.as_mut()?;
-        match held.num_permits() <= bytes {
-            true => answer.take(),
-            false => held.split(bytes),
+        if held.num_permits() <= bytes {
+            answer.take()
+        } else {
+            held.split(bytes)
         }
     }
 
@@ -437,8 +436,10 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.load.request_bytes.give(*self.request_bytes.get_mut());
-        self.load.room(self.kind).give(self.operations());
+        self.load
+            .request_bytes
+            .release(*self.request_bytes.get_mut());
+        self.load.pool(self.kind).release(self.operations());
         if let Some(caller) = &self.caller {
             caller.operations_ended(self.operations());
             self.load.list(self.number).lock().remove(&self.number);
@@ -448,7 +449,7 @@ impl Drop for Permit {
 
 impl Drop for ParkedPermit<'_> {
     fn drop(&mut self) {
-        self.0.step_back();
+        self.0.unpark();
     }
 }
 
@@ -493,7 +494,7 @@ mod tests {
         for kind in KINDS.into_iter().filter(|kind| *kind != Kind::Read) {
             let held = admit(&load, kind).unwrap();
             assert_eq!(admit(&load, kind).unwrap_err(), Full, "{kind:?}");
-            assert_eq!((load.room(kind).taken(), load.room(kind).refused()), (1, 1));
+            assert_eq!((load.pool(kind).taken(), load.pool(kind).refused()), (1, 1));
             drop(held);
             assert!(admit(&load, kind).is_ok(), "{kind:?}");
         }
@@ -508,15 +509,18 @@ mod tests {
     fn bytes_are_bounded_as_they_arrive_and_a_probe_fits_always() {
         let (load, _) = load(LIMITS);
         let write = admit(&load, Kind::Write).unwrap();
-        write.request_came(1000).unwrap();
-        assert_eq!(write.request_came(25), Err(Full));
-        write.request_came(24).unwrap();
+        write.reserve_request_bytes(1000).unwrap();
+        assert_eq!(write.reserve_request_bytes(25), Err(Full));
+        write.reserve_request_bytes(24).unwrap();
         assert_eq!(
             admit(&load, Kind::Read).unwrap_err(),
             Full,
             "nothing more is begun"
         );
-        admit(&load, Kind::Probe).unwrap().request_came(5).unwrap();
+        admit(&load, Kind::Probe)
+            .unwrap()
+            .reserve_request_bytes(5)
+            .unwrap();
         drop(write);
         assert_eq!(load.request_bytes().taken(), 0);
     }
@@ -530,7 +534,7 @@ mod tests {
         let first = waits.park().unwrap();
         let second = waits.park().unwrap();
         assert_eq!(
-            (load.room(Kind::Read).taken(), load.waiting().taken()),
+            (load.pool(Kind::Read).taken(), load.waiting().taken()),
             (0, 1)
         );
         let reads = admit(&load, Kind::Read).unwrap();
@@ -543,11 +547,11 @@ mod tests {
         assert_eq!(load.waiting().taken(), 1, "another part of it still waits");
         drop(second);
         assert_eq!(
-            (load.room(Kind::Read).taken(), load.waiting().taken()),
+            (load.pool(Kind::Read).taken(), load.waiting().taken()),
             (2, 0)
         );
         drop((waits, reads));
-        assert_eq!(load.room(Kind::Read).taken(), 0);
+        assert_eq!(load.pool(Kind::Read).taken(), 0);
     }
 
     #[test]
@@ -566,15 +570,18 @@ mod tests {
         let (load, clock) = load(LIMITS);
         let first = admit(&load, Kind::Read).unwrap();
         let second = admit(&load, Kind::Read).unwrap();
-        first.try_answer(1 << 20).unwrap();
+        first.try_reserve_response(1 << 20).unwrap();
         assert_eq!(load.answer_bytes(), 1 << 20);
-        second.try_answer(SMALL_ANSWER).unwrap();
-        assert_eq!(second.try_answer(SMALL_ANSWER + 1), Err(Full));
+        second.try_reserve_response(SMALL_RESPONSE_BYTES).unwrap();
+        assert_eq!(
+            second.try_reserve_response(SMALL_RESPONSE_BYTES + 1),
+            Err(Full)
+        );
         let soon = clock.deadline(Duration::from_millis(20));
-        assert_eq!(second.room_for_answer(1 << 19, &soon).await, Err(Full));
+        assert_eq!(second.reserve_response(1 << 19, &soon).await, Err(Full));
         assert_eq!(load.answers_refused(), 1);
 
-        let frame = first.answered((1 << 20) - 100).unwrap();
+        let frame = first.split_reservation((1 << 20) - 100).unwrap();
         drop(first);
         assert_eq!(
             load.answer_bytes(),
@@ -584,7 +591,7 @@ mod tests {
         drop(frame);
         assert_eq!(load.answer_bytes(), 0);
         let later = clock.deadline(LONG);
-        second.room_for_answer(1 << 19, &later).await.unwrap();
+        second.reserve_response(1 << 19, &later).await.unwrap();
     }
 
     #[test]
@@ -592,15 +599,15 @@ mod tests {
         let (load, clock) = load(LIMITS);
         let callers = callers(1);
         let held = load
-            .admit(Kind::Transfer, STALLED, Some(callers[0].clone()))
+            .admit(Kind::Transfer, STALL_TIMEOUT, Some(callers[0].clone()))
             .unwrap();
         for _ in 0..3 {
-            clock.advance(STALLED - Duration::from_secs(1));
-            held.goes_on();
+            clock.advance(STALL_TIMEOUT - Duration::from_secs(1));
+            held.note_progress();
             assert!(admit(&load, Kind::Transfer).is_err());
             assert!(!callers[0].is_ended());
         }
-        clock.advance(STALLED);
+        clock.advance(STALL_TIMEOUT);
         assert!(admit(&load, Kind::Transfer).is_err());
         assert!(callers[0].is_ended(), "nothing was taken of it");
     }
@@ -615,7 +622,7 @@ mod tests {
             .unwrap();
         assert!(admit(&load, Kind::Read).is_err());
         assert!(!callers[0].is_ended());
-        clock.advance(LONG + TAKING_MAX);
+        clock.advance(LONG + READ_GRACE);
         assert!(admit(&load, Kind::Read).is_err());
         assert!(callers[0].is_ended(), "its place is free in a moment");
     }
@@ -627,11 +634,11 @@ mod tests {
         let _held = load
             .admit(Kind::Read, LONG, Some(callers[0].clone()))
             .unwrap();
-        clock.advance(LONG + TAKING_MAX);
-        load.end_the_late(LONG);
+        clock.advance(LONG + READ_GRACE);
+        load.disconnect_slow_clients(LONG);
         assert!(!callers[0].is_ended());
         clock.advance(LONG);
-        load.end_the_late(LONG);
+        load.disconnect_slow_clients(LONG);
         assert!(callers[0].is_ended());
     }
 
@@ -645,14 +652,14 @@ mod tests {
         let half: Vec<(Permit, bool)> = (0..32)
             .map(|_| {
                 let place = admit(&load, Kind::Read).unwrap();
-                let is_aside = place.step_aside();
+                let is_aside = place.park_if_busy();
                 (place, is_aside)
             })
             .collect();
-        let taken = || (load.room(Kind::Read).taken(), load.waiting().taken());
+        let taken = || (load.pool(Kind::Read).taken(), load.waiting().taken());
         assert_eq!(taken(), (16, 16));
         for (place, _) in half.iter().filter(|(_, is_aside)| *is_aside) {
-            place.step_back();
+            place.unpark();
         }
         assert_eq!(taken(), (32, 0));
         drop(half);

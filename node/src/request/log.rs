@@ -1,9 +1,7 @@
-//! One line for a request, with all that is known of how it went; and the audit: who was refused, and
-//! what admins did.
+//! The request log, and the audit log of refusals and admin operations.
 //!
-//! Promises that nobody can flood a log: of requests and refusals a second has so many lines, and then
-//! one that says how many there were more. Shows keys as `redact_keys` says, and never a value, a
-//! token or anything an upstream said. Must never know what a request asks for.
+//! Request and refusal lines are rate-limited, and a later line reports how many were dropped. Keys
+//! follow `redact_keys`. Values, tokens and upstream responses are never logged.
 
 use std::{
     fmt,
@@ -21,25 +19,25 @@ use crate::{
     net::Caller, policy::rules::Rules, request::auth::Subject, telemetry::methods::Method,
 };
 
-/// Lines of one kind in a second.
+/// The maximum lines per second, for requests and for refusals.
 const LINES_MAX: u64 = 200;
-/// Of a key or name, in a line: whoever is refused may have sent megabytes.
+/// Longer keys and names are truncated, because a refused client may have sent megabytes.
 const SHOWN_BYTES_MAX: usize = 256;
 
-/// What is said of requests.
+/// Request log settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Logging {
     pub requests: Logged,
     /// A request that takes longer is slow.
     pub slow: Duration,
-    /// Keys are shown as hashes, whatever their policy says.
+    /// Logs all keys as hashes, regardless of their policy.
     pub redact_keys: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Logged {
     Off,
-    /// And slow ones.
+    /// Failed and slow requests.
     Errors,
     On,
 }
@@ -47,17 +45,17 @@ pub enum Logged {
 #[derive(Debug)]
 pub(super) struct RequestLog {
     logging: ArcSwap<Logging>,
-    /// Whose policies say which keys are not shown.
+    /// The policies, which determine the keys to redact.
     rules: ArcSwap<Rules>,
     requests: Throttle,
     refusals: Throttle,
 }
 
-/// How a request went.
+/// The outcome of a request.
 pub(super) struct Summary<'a> {
     pub(super) method: &'static Method,
     pub(super) client: &'a str,
-    /// The node that the client asked, where this one answers for it.
+    /// The node that forwarded the request, if any.
     pub(super) via: Option<u64>,
     pub(super) caller: Option<&'a Caller>,
     pub(super) subject: Option<&'a Subject>,
@@ -69,15 +67,15 @@ pub(super) struct Summary<'a> {
     pub(super) trace_id: Option<String>,
 }
 
-/// So many in a second.
+/// Limits the lines per second.
 #[derive(Debug, Default)]
 struct Throttle {
     second: AtomicU64,
     lines: AtomicU64,
 }
 
-/// A subject as the log may show it.
-struct Shown<'a> {
+/// Displays a subject, truncated or redacted.
+struct SubjectDisplay<'a> {
     subject: Option<&'a Subject>,
     redacted: bool,
 }
@@ -109,7 +107,7 @@ impl RequestLog {
         self.rules.store(rules);
     }
 
-    /// Whether a request that ended so has a line.
+    /// Returns whether a request with this outcome and latency is logged.
     pub(super) fn wants(&self, is_ok: bool, took: Duration) -> bool {
         let logging = self.logging.load();
         match logging.requests {
@@ -154,7 +152,7 @@ impl RequestLog {
         );
     }
 
-    /// Somebody was refused for who he is or is not.
+    /// Audits an authentication or authorization failure.
     pub(super) fn refused(&self, now: Duration, summary: &Summary<'_>, why: &dyn fmt::Display) {
         if self.refusals.admits(now, "refusals") {
             tracing::warn!(
@@ -170,7 +168,7 @@ impl RequestLog {
         }
     }
 
-    /// An admin did something, or tried to.
+    /// Audits an admin operation, successful or not.
     pub(super) fn done(&self, summary: &Summary<'_>) {
         tracing::info!(
             target: "audit",
@@ -183,14 +181,14 @@ impl RequestLog {
         );
     }
 
-    fn shown<'a>(&self, subject: Option<&'a Subject>) -> Shown<'a> {
+    fn shown<'a>(&self, subject: Option<&'a Subject>) -> SubjectDisplay<'a> {
         let rules = self.rules.load();
         let by_policy = match subject {
             Some(Subject::Key(key)) => rules.redacts(key),
-            // It may be, or hold, a part of any key.
+            // Other subjects may contain part of any key.
             _ => rules.policies().any(|policy| policy.redact_keys),
         };
-        Shown {
+        SubjectDisplay {
             subject,
             redacted: by_policy || self.logging.load().redact_keys,
         }
@@ -221,11 +219,14 @@ impl fmt::Display for Address<'_> {
     }
 }
 
-impl fmt::Display for Shown<'_> {
+impl fmt::Display for SubjectDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let key = |f: &mut fmt::Formatter<'_>, key: &[u8]| match self.redacted {
-            true => write!(f, "xxh3:{:016x}", content_hash(key)),
-            false => write!(f, "{}", cut(key).escape_ascii()),
+        let key = |f: &mut fmt::Formatter<'_>, key: &[u8]| {
+            if self.redacted {
+                write!(f, "xxh3:{:016x}", content_hash(key))
+            } else {
+                write!(f, "{}", cut(key).escape_ascii())
+            }
         };
         match self.subject {
             None | Some(Subject::None) => Ok(()),
@@ -258,7 +259,7 @@ mod tests {
     fn keys_are_shown_or_hashed() {
         let shown = |subject: &Subject, redacted| {
             let subject = Some(subject);
-            Shown { subject, redacted }.to_string()
+            SubjectDisplay { subject, redacted }.to_string()
         };
         for subject in [
             Subject::Key("planted\n".into()),

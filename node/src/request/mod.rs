@@ -20,9 +20,9 @@ use holdfast_raft::{Clock, task};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::{
-    admission::{Admission, ClientSession, ForPeer, Recorder, RequestInfo},
+    admission::{Admission, ClientSession, ForwardedRequest, Recorder, RequestInfo},
     capacity::Permit,
-    waits::{Waiting, name_client, waiting_for},
+    waits::{Waiting, add_client_name, waiting_for},
 };
 use self::{auth::Access, log::RequestLog};
 pub use self::{
@@ -78,11 +78,12 @@ impl Operations {
     }
 
     /// Disconnects clients that do not read their responses. Never returns.
-    pub(crate) async fn end_the_late(self: Arc<Self>) {
+    pub(crate) async fn disconnect_slow_clients(self: Arc<Self>) {
         let mut every = task::every(LATE_CLIENT_INTERVAL);
         loop {
             every.tick().await;
-            self.load.end_the_late(self.timeouts.load().send_timeout);
+            self.load
+                .disconnect_slow_clients(self.timeouts.load().send_timeout);
         }
     }
 

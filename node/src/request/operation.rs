@@ -28,7 +28,7 @@ use super::{
     Answered,
     admission::{Admission, RequestInfo, not_applied},
     auth::{ClientRequest, Principal, Subject},
-    capacity::{Full, Permit, STALLED},
+    capacity::{Full, Permit, STALL_TIMEOUT},
     waits::{self, Waits},
 };
 use crate::{
@@ -92,7 +92,7 @@ impl Operation {
         let mut permit = None;
         if admission.via.is_none() {
             let held_for = match method.kind {
-                Kind::Transfer => STALLED,
+                Kind::Transfer => STALL_TIMEOUT,
                 _ => timeout,
             };
             let load = &admission.operations.load;
@@ -127,7 +127,7 @@ impl Operation {
         let admitted = permit
             .map_or(Ok(()), Permit::grow)
             .map_err(|Full| too_many());
-        if let Err(error) = admitted.and_then(|()| self.request_came(bytes)) {
+        if let Err(error) = admitted.and_then(|()| self.reserve_request_bytes(bytes)) {
             let method = request.method;
             return Err(self.admission.refuse(method, request.into_subject(), error));
         }
@@ -240,16 +240,20 @@ impl Operation {
             let response = read.await?;
             let (permit, bytes) = (self.call.permit(), response.bytes());
             self.hold(bytes)?;
-            let Some(permit) = permit.filter(|permit| permit.try_answer(bytes).is_err()) else {
+            let Some(permit) = permit.filter(|permit| permit.try_reserve_response(bytes).is_err())
+            else {
                 return Ok(response);
             };
             drop(response);
             let full = |Full| self.overloaded("response buffers are full; retry later");
-            let space = permit.room_for_answer(bytes, &self.call.deadline);
+            let space = permit.reserve_response(bytes, &self.call.deadline);
             Box::pin(space).await.map_err(full)?;
             let response = Box::pin(again()).await?;
             let more = response.bytes().saturating_sub(bytes);
-            permit.try_answer(more).map(|()| response).map_err(full)
+            permit
+                .try_reserve_response(more)
+                .map(|()| response)
+                .map_err(full)
         };
         self.run(Box::pin(buffered)).await
     }
@@ -259,7 +263,7 @@ impl Operation {
         self: &Arc<Self>,
         work: impl Future<Output = Result<BoxStream<'static, Result<T, Error>>, Error>>,
     ) -> Result<BoxStream<'static, Result<T, Error>>, Error> {
-        self.request_has_come();
+        self.mark_request_complete();
         // An endless stream would hold these bytes for ever.
         if self.method.kind != Kind::Endless {
             self.hold(SCAN_MESSAGE_BYTES)?;
@@ -294,7 +298,7 @@ impl Operation {
         };
         // Transfers are few, have no deadline, and keep only a few messages in memory.
         if self.method.kind == Kind::Transfer {
-            permit.goes_on();
+            permit.note_progress();
             return parts.next().await;
         }
         let full = |Full| self.overloaded("response buffers are full; retry later");
@@ -302,21 +306,21 @@ impl Operation {
         if self.method.kind == Kind::Endless {
             let part = parts.next().await?;
             let bytes = part.as_ref().map_or(0, Answered::bytes);
-            if permit.try_answer(bytes).is_ok() {
+            if permit.try_reserve_response(bytes).is_ok() {
                 return Some(part);
             }
-            let patience = self.clock().deadline(STALLED);
-            let room = permit.room_for_answer(bytes, &patience).await;
+            let patience = self.clock().deadline(STALL_TIMEOUT);
+            let room = permit.reserve_response(bytes, &patience).await;
             return Some(part.and_then(|part| room.map(|()| part).map_err(full)));
         }
-        let room = permit.room_for_answer(SCAN_MESSAGE_BYTES, &self.call.deadline);
+        let room = permit.reserve_response(SCAN_MESSAGE_BYTES, &self.call.deadline);
         if let Err(error) = room.await.map_err(full) {
             return Some(Err(error));
         }
         let part = parts.next().await?;
         let bytes = part.as_ref().map_or(0, Answered::bytes);
-        drop(permit.answered(SCAN_MESSAGE_BYTES.saturating_sub(bytes)));
-        let more = permit.try_answer(bytes.saturating_sub(SCAN_MESSAGE_BYTES));
+        drop(permit.split_reservation(SCAN_MESSAGE_BYTES.saturating_sub(bytes)));
+        let more = permit.try_reserve_response(bytes.saturating_sub(SCAN_MESSAGE_BYTES));
         Some(part.and_then(|part| more.map(|()| part).map_err(full)))
     }
 
@@ -325,7 +329,7 @@ impl Operation {
         self: &Arc<Self>,
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        self.request_has_come();
+        self.mark_request_complete();
         let work = waits::measured(self.clone(), self.parked_while_pending(work));
         self.in_time(work).await.unwrap_or_else(Err)
     }
@@ -366,19 +370,19 @@ impl Operation {
     }
 
     /// Notes that the whole request has been received.
-    pub(crate) fn request_has_come(&self) {
+    pub(crate) fn mark_request_complete(&self) {
         self.request_is_complete.store(true, Ordering::Relaxed);
     }
 
     /// Reserves capacity for `bytes` more of the request.
-    pub(crate) fn request_came(&self, bytes: usize) -> Result<(), Error> {
+    pub(crate) fn reserve_request_bytes(&self, bytes: usize) -> Result<(), Error> {
         // The messages of an endless stream do not accumulate.
         if bytes == 0 || self.method.kind == Kind::Endless {
             return Ok(());
         }
         self.hold(bytes)?;
         let permit = self.call.permit();
-        let reserved = permit.map_or(Ok(()), |permit| permit.request_came(bytes));
+        let reserved = permit.map_or(Ok(()), |permit| permit.reserve_request_bytes(bytes));
         reserved.map_err(|Full| self.overloaded("request buffers are full; retry later"))
     }
 
@@ -455,7 +459,7 @@ impl Drop for Operation {
     fn drop(&mut self) {
         // Takes effect only if the client went away before the response.
         self.ended(Code::Cancelled, "");
-        self.call.principal.budget().give(*self.held.get_mut());
+        self.call.principal.budget().release(*self.held.get_mut());
     }
 }
 
@@ -649,7 +653,7 @@ mod tests {
     #[tokio::test]
     async fn a_read_that_waits_keeps_out_no_read_that_need_not() {
         let (operations, _) = operations(1);
-        let reads = operations.load().room(Kind::Read);
+        let reads = operations.load().pool(Kind::Read);
         let operation = begin(&operations, GET, None);
         let (fetched, fetch) = tokio::sync::oneshot::channel::<()>();
         let waits = tokio::spawn(async move {

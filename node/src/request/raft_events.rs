@@ -1,4 +1,4 @@
-//! What the replicas tell the node: counted, and what they ask of other nodes is told in whose name.
+//! Records Raft events as metrics, and adds the trace and client name to requests to peers.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use holdfast_raft::Events;
 use tonic::metadata::MetadataMap;
 
 use crate::{
-    request::name_client,
+    request::add_client_name,
     telemetry::{
         metrics::{Metrics, ShardLabel, TaskLabel},
         trace,
@@ -53,6 +53,6 @@ impl Events for Metrics {
 
     fn outgoing(&self, metadata: &mut MetadataMap) {
         trace::outgoing(metadata);
-        name_client(metadata);
+        add_client_name(metadata);
     }
 }

@@ -1,16 +1,16 @@
-//! What is counted and bounded of each kind of answer.
+//! The metrics label and buffer size of each response type.
 
 use holdfast_proto::v1;
 use prost::Message as _;
 
-/// What the wrapper asks of an answer.
+/// A response that an operation can record and reserve buffer space for.
 pub trait Answered {
-    /// As metrics name it; empty where an answer has none.
+    /// Returns the `state` label in metrics, or an empty string if the response has none.
     fn state(&self) -> &'static str {
         ""
     }
 
-    /// What it takes on its way, where that is bounded by more than the number of answers.
+    /// Returns the buffer space to reserve. Zero if the number of responses is bound enough.
     fn bytes(&self) -> usize {
         0
     }
@@ -49,7 +49,7 @@ impl Answered for v1::ScanResponse {
     }
 }
 
-/// What it carries was counted call by call.
+/// Its calls are counted individually.
 impl Answered for v1::ExchangeResponse {}
 impl Answered for v1::SetResponse {}
 impl Answered for v1::CompleteLeaseResponse {}

@@ -1,8 +1,7 @@
-//! What an operation waits for beyond memory, and how long: for its line in the log and for its trace,
-//! by the same names, from wherever it happens.
+//! Measures what an operation waits for, under the same names in the request log and the trace.
 //!
-//! The operation is known to its task, as a span is, so that what waits need not hand it down; nor what
-//! asks another node, which is told whose question it is.
+//! The current operation is a task-local, like a span, so code that waits or calls a peer needs no
+//! parameter for it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,22 +9,22 @@ use parking_lot::Mutex;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tracing::Span;
 
-use super::{ForPeer, Operation};
+use super::{ForwardedRequest, Operation};
 use crate::telemetry::trace;
 
 tokio::task_local! {
     static CURRENT: Arc<Operation>;
 }
 
-/// By what was waited for, in the order in which it was over.
+/// The time spent waiting, by reason, in the order in which the waits ended.
 #[derive(Debug, Default)]
 pub(super) struct Waits(Mutex<Vec<(&'static str, Duration)>>);
 
-/// The work of this task waits until this is dropped.
+/// Measures a wait of the current task until it is dropped.
 #[must_use = "it measures until it is dropped"]
 pub(crate) struct Waiting {
     why: &'static str,
-    /// `None` where no operation runs, as in what another node asks.
+    /// `None` if the task runs no operation.
     since: Option<(Arc<Operation>, Duration)>,
     span: Span,
 }
@@ -44,25 +43,25 @@ pub(crate) fn waiting_for(why: &'static str) -> Waiting {
 }
 
 impl Waiting {
-    /// For what is waited for; none where the trace is not recorded.
+    /// Returns the span of the wait, which is disabled if the trace is not recorded.
     pub(crate) fn span(&self) -> Span {
         self.span.clone()
     }
 }
 
-/// Tells another node for whom it is asked.
-pub(crate) fn name_client(metadata: &mut MetadataMap) {
+/// Adds the current client's name to a request to a peer.
+pub(crate) fn add_client_name(metadata: &mut MetadataMap) {
     let _ = CURRENT.try_with(|operation| {
         let client = operation.call.principal().name();
         if let Ok(client) = MetadataValue::try_from(client)
             && !client.is_empty()
         {
-            metadata.insert(ForPeer::CLIENT_HEADER, client);
+            metadata.insert(ForwardedRequest::CLIENT_HEADER, client);
         }
     });
 }
 
-/// What `work` waits for is this operation's.
+/// Runs `work`, attributing its waits to `operation`.
 pub(super) async fn measured<T>(operation: Arc<Operation>, work: impl Future<Output = T>) -> T {
     CURRENT.scope(operation, work).await
 }
@@ -75,7 +74,7 @@ impl Waits {
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        // A span ends when it is left last.
+        // A span's end time is when it was last exited.
         self.span.in_scope(|| {});
         let Some((operation, since)) = &self.since else {
             return;
@@ -83,7 +82,7 @@ impl Drop for Waiting {
         let took = operation.clock().monotonic().saturating_sub(*since);
         let mut waits = operation.waits.0.lock();
         match waits.iter_mut().find(|(why, _)| *why == self.why) {
-            // Keys of a batch wait side by side.
+            // The keys of a batch wait concurrently.
             Some((_, longest)) => *longest = took.max(*longest),
             None => waits.push((self.why, took)),
         }

@@ -39,11 +39,11 @@ use self::{
 };
 use crate::{
     api::{
-        Door, Doors, Operated, OperationLayer,
+        FrontEnd, OperationLayer, OperationService, ProtocolRouter,
         admin::{AdminService, AdminState, DataPolicy, GuardedFrontEnd},
         diagnosis::Diagnosis,
         grpc,
-        http::{Answers, Http, cachish::Items},
+        http::{Http, HttpHandler, cachish::CachishPaths},
         peer,
         ready::{self, Readiness},
         resp::Resp,
@@ -128,7 +128,7 @@ pub struct Node {
     listeners: Arc<Listeners>,
     operations: Arc<Operations>,
     diagnosis: Arc<Diagnosis>,
-    cachish: Arc<Items>,
+    cachish: Arc<CachishPaths>,
     admin_policy: Arc<ArcSwap<DataPolicy>>,
     peer_links: Arc<PeerLinks>,
     client: ServerHandle,
@@ -173,7 +173,7 @@ struct NodeComponents {
     operations: Arc<Operations>,
     shown: Arc<AdminState>,
     diagnosis: Arc<Diagnosis>,
-    cachish: Arc<Items>,
+    cachish: Arc<CachishPaths>,
     rules: CurrentRules,
     shared: Shared,
     peer_links: Arc<PeerLinks>,
@@ -248,7 +248,7 @@ impl Node {
         let operations = Operations::new(Limits::default(), metrics.clone(), clock.clone());
         let readiness = Readiness::new(replicas.clone());
         let listeners = Listeners::new(&config.limits, &clock);
-        let cachish = Arc::new(Items::default());
+        let cachish = Arc::new(CachishPaths::default());
         let security = SecurityTargets {
             cachish: &cachish,
             listeners: &listeners,
@@ -429,7 +429,7 @@ impl NodeComponents {
         });
         let operations = self.operations.clone();
         tasks.duty("untaken answers", Span::current(), move || {
-            operations.clone().end_the_late()
+            operations.clone().disconnect_slow_clients()
         });
         let Self {
             replicas,
@@ -507,7 +507,7 @@ impl NodeComponents {
         );
         let grpc = OperationLayer::new(grpc::Grpc, self.operations.clone());
         let gets = grpc::GetLayer::new(self.cache.clone(), self.operations.clone());
-        let service = Doors {
+        let service = ProtocolRouter {
             grpc: gets.layer(grpc.layer(routes.prepare())),
             http: self.http_service(Http::new(self.cachish.clone())),
         };
@@ -523,9 +523,9 @@ impl NodeComponents {
         }))
     }
 
-    fn http_service<D: Door>(&self, door: D) -> Operated<Answers, D> {
-        let answers = Answers::new(self.cache.clone(), self.replicas.clone());
-        OperationLayer::new(door, self.operations.clone()).layer(answers)
+    fn http_service<D: FrontEnd>(&self, front_end: D) -> OperationService<HttpHandler, D> {
+        let handler = HttpHandler::new(self.cache.clone(), self.replicas.clone());
+        OperationLayer::new(front_end, self.operations.clone()).layer(handler)
     }
 
     fn serve_peers(&self, listener: TcpListener) -> ServerHandle {
@@ -558,8 +558,9 @@ impl NodeComponents {
         let resp = Resp::new(operations, cache, self.shared.clock().clone());
         let known = self.listeners.resp.clone();
         ServerHandle::start(self.metrics.clone(), |drain, close| {
-            let speak = move |stream, caller, drain| resp.clone().speak(stream, caller, drain);
-            net::accept(listener, known, speak, (drain, close))
+            let handle_connection =
+                move |stream, caller, drain| resp.clone().handle_connection(stream, caller, drain);
+            net::accept(listener, known, handle_connection, (drain, close))
         })
     }
 

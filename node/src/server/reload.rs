@@ -10,7 +10,7 @@ use holdfast_raft::PeerLinks;
 
 use super::{Node, upstreams};
 use crate::{
-    api::{admin::DataPolicy, http::cachish::Items},
+    api::{admin::DataPolicy, http::cachish::CachishPaths},
     config::{Config, ConfigError},
     net::Listeners,
     policy::rules::Rules,
@@ -77,7 +77,7 @@ impl Node {
 
 /// The components that enforce TLS, limits and access rules.
 pub(super) struct SecurityTargets<'a> {
-    pub(super) cachish: &'a Items,
+    pub(super) cachish: &'a CachishPaths,
     pub(super) listeners: &'a Listeners,
     pub(super) operations: &'a Operations,
     pub(super) peer_links: &'a PeerLinks,

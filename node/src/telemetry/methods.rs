@@ -1,35 +1,33 @@
-//! The facts of every method that clients may call, in one table: what it is called, whether it may
-//! change something, and which room it takes.
+//! The table of API methods: their names, their capacity pools, and whether they mutate.
 
-/// One method.
+/// An API method.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Method {
     /// Its label in metrics and logs.
     pub name: &'static str,
-    /// Its gRPC path begins so, and is so where it names a method.
+    /// The gRPC path, or a path prefix if it ends in a dot.
     path: &'static str,
     pub kind: Kind,
-    /// It may change something: only there does it matter whether it was applied.
+    /// Whether the method may change state. Only then do errors report whether it was applied.
     pub is_mutation: bool,
-    /// Its request carries a value.
+    /// Whether the request carries a value.
     pub has_value: bool,
 }
 
-/// Which room an operation takes: so that what waits for a quorum, for an operator or for ever keeps
-/// no read out.
+/// The capacity pool that an operation uses. Separate pools keep slow operations from blocking reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// Answered from memory, unless it says that it waits.
+    /// Served from memory, or parked while it waits.
     Read,
     /// Waits for a quorum.
     Write,
     /// An operator's change, which may take a while.
     Operator,
-    /// A probe's or an operator's look.
+    /// A health check or an operator's query.
     Probe,
-    /// A stream that is as long as there is data: it ends when nobody takes it.
+    /// A finite stream without a deadline. It is ended if the client stops reading.
     Transfer,
-    /// A stream that has no end of its own.
+    /// A stream that never ends on its own.
     Endless,
 }
 
@@ -64,7 +62,7 @@ const fn operator(name: &'static str, path: &'static str) -> Method {
     method(name, path, Kind::Operator, true)
 }
 
-/// The most used first. Held against the descriptors by a test.
+/// All methods, most frequent first. A test checks the table against the protobuf descriptors.
 pub static METHODS: [Method; 30] = [
     read("Get", "/holdfast.v1.CacheService/Get"),
     read("BatchGet", "/holdfast.v1.CacheService/BatchGet"),
@@ -149,12 +147,12 @@ pub static METHODS: [Method; 30] = [
     ),
     method("health", "/grpc.health.", Kind::Probe, false),
     method("reflection", "/grpc.reflection.", Kind::Endless, false),
-    // Whatever else is asked.
+    // Any other path.
     method("other", "/", Kind::Read, false),
 ];
 
 impl Kind {
-    /// As metrics name it.
+    /// Returns the label in metrics.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -175,24 +173,27 @@ impl Method {
     pub(crate) const DELETE: &'static Self = &METHODS[4];
     pub(crate) const INVALIDATE: &'static Self = &METHODS[5];
 
-    /// By its gRPC path.
+    /// Looks up a method by its gRPC path.
     pub fn of(path: &str) -> &'static Self {
         let (last, named) = METHODS.split_last().expect("the table is not empty");
         named
             .iter()
-            .find(|method| match method.path.ends_with('.') {
-                true => path.starts_with(method.path),
-                false => path == method.path,
+            .find(|method| {
+                if method.path.ends_with('.') {
+                    path.starts_with(method.path)
+                } else {
+                    path == method.path
+                }
             })
             .unwrap_or(last)
     }
 
-    /// With its service, as traces name it; `None` for what is in none: probes, and what nobody has.
+    /// Returns `service/method` for traces, or `None` for health, reflection and unknown paths.
     pub(crate) fn rpc(&self) -> Option<&'static str> {
         self.path.strip_prefix('/').filter(|_| self.is_ours())
     }
 
-    /// The rules answer it, and not a service that comes with gRPC.
+    /// Returns whether the method belongs to a Holdfast service.
     pub(crate) fn is_ours(&self) -> bool {
         self.path.starts_with("/holdfast.")
     }

@@ -1,11 +1,10 @@
-//! The span of a request, by OpenTelemetry's conventions for RPC and gRPC. Must never know what is
-//! asked, but for the method.
+//! The span of a request, following OpenTelemetry's RPC conventions. It holds no request content.
 
 use tracing::{Span, field::Empty};
 
 use crate::error::Code;
 
-/// `method` with its service: `holdfast.v1.CacheService/Get`.
+/// Creates the span. `method` includes its service: `holdfast.v1.CacheService/Get`.
 pub(crate) fn span(method: &str) -> Span {
     tracing::info_span!(
         "request",
@@ -20,7 +19,7 @@ pub(crate) fn span(method: &str) -> Span {
     )
 }
 
-/// How it ended, which is now; `state` is empty where an answer has none.
+/// Records the outcome and the end time. `state` is empty if the response has none.
 pub(crate) fn ended(span: &Span, code: Code, state: &'static str) {
     if span.is_none() {
         return;
@@ -33,11 +32,11 @@ pub(crate) fn ended(span: &Span, code: Code, state: &'static str) {
         span.record("error.type", code.name());
         span.record("otel.status_code", "ERROR");
     }
-    // A span ends when it is left last, and who holds it lets it go later.
+    // A span's end time is when it was last exited, and its owner drops it later.
     span.in_scope(|| {});
 }
 
-/// Whether the server failed, and not its caller.
+/// Returns whether the code is a server error, not a client error.
 fn is_fault(code: Code) -> bool {
     matches!(
         code,

@@ -1,12 +1,10 @@
-//! The trace that work belongs to, from whoever asks for it to whomever is asked for it (W3C Trace
-//! Context).
+//! Propagates W3C Trace Context from clients to peers and upstreams.
 //!
 //! ```text
-//! client ─► this node ─► the leader ─► the upstream      each is told the span of the one before
+//! client ─► this node ─► the leader ─► the upstream      each hop receives its parent span
 //! ```
-//! Promises that a trace goes on whether it is recorded here or not, that work of a trace which is
-//! not has no span, and that nothing but the trace's ids reaches an upstream. Must never know a key,
-//! a value or a credential (P8).
+//! A trace is propagated even if this node does not record it, and then creates no spans. Upstreams
+//! receive only the trace's ids. Keys, values and credentials never enter a trace.
 
 use std::sync::OnceLock;
 
@@ -30,39 +28,39 @@ use super::sampling::{Sampling, TraceParent};
 const TRACEPARENT_BYTES_MAX: usize = 512;
 
 static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
-/// Vendors' own words in a trace context (§3.3).
+/// Vendor-specific trace data (§3.3).
 static TRACE_STATE: HeaderName = HeaderName::from_static("tracestate");
 
-/// Of the process, as the subscriber of spans is. Empty where nobody takes them.
+/// Process-wide, like the span subscriber. Unset if spans are not exported.
 pub(super) static SAMPLING: OnceLock<Sampling> = OnceLock::new();
 
 tokio::task_local! {
-    /// What the caller said of its trace, while that is not recorded here.
+    /// The caller's `traceparent`, while its trace is not recorded here.
     static PASSED_ON: HeaderValue;
 }
 
-/// Where work stands.
+/// The trace context of a unit of work.
 #[derive(Debug, Clone)]
 pub(crate) enum Trace {
-    /// In no trace.
+    /// Not part of a trace.
     Outside,
-    /// In a trace that is not recorded here: whoever is asked is told what was told to us.
+    /// Not recorded here. The caller's `traceparent` is forwarded.
     PassedOn(HeaderValue),
     Recorded(Span),
 }
 
-/// Work in its trace.
+/// A future that runs in a trace context.
 pub(crate) type Within<F> = Either<Instrumented<F>, TaskLocalFuture<HeaderValue, F>>;
 
 impl Trace {
-    /// Of a client's request, which begins a trace if it comes without one.
+    /// Returns the context of a client request. A request without a trace may start one.
     pub(crate) fn of_client(headers: &HeaderMap, span: impl FnOnce() -> Span) -> Self {
         let said = headers.get(&TRACEPARENT).and_then(TraceParent::of);
         let is_recorded = SAMPLING.get().is_some_and(|sampling| sampling.takes(said));
         Self::begin(headers, is_recorded, span)
     }
 
-    /// The same of one of many calls on a stream, which has that header as a field.
+    /// Like `of_client`, for a call on a stream, which carries `traceparent` as a field.
     pub(crate) fn of_call(traceparent: &str, span: impl FnOnce() -> Span) -> Self {
         if traceparent.is_empty() && SAMPLING.get().is_none() {
             return Self::Outside;
@@ -70,7 +68,7 @@ impl Trace {
         Self::of_client(&headers_of(traceparent), span)
     }
 
-    /// Of what another node asks: recorded if it is there.
+    /// Returns the context of a peer request, which is recorded if the peer records it.
     pub(crate) fn of_peer(headers: &HeaderMap, span: impl FnOnce() -> Span) -> Self {
         let said = headers.get(&TRACEPARENT).and_then(TraceParent::of);
         let is_recorded = said.is_some_and(|said| said.is_recorded) && SAMPLING.get().is_some();
@@ -80,7 +78,7 @@ impl Trace {
     fn begin(headers: &HeaderMap, is_recorded: bool, span: impl FnOnce() -> Span) -> Self {
         if is_recorded {
             let span = span();
-            // Fails where no layer takes spans: then there is no trace to go on with.
+            // Fails only without an OpenTelemetry layer, and then there is no trace to continue.
             let _ = span.set_parent(extract(headers));
             return Self::Recorded(span);
         }
@@ -88,7 +86,7 @@ impl Trace {
         parent.map_or(Self::Outside, Self::PassedOn)
     }
 
-    /// Of the work that asks.
+    /// Returns the current context.
     pub(crate) fn here() -> Self {
         let span = request_span();
         if !span.is_none() {
@@ -98,7 +96,7 @@ impl Trace {
         passed_on.map_or(Self::Outside, Self::PassedOn)
     }
 
-    /// Of a part of the work that asks, which has a span of its own where that is recorded.
+    /// Returns the context for a sub-task, with its own span if the trace is recorded.
     pub(crate) fn of_part(span: impl FnOnce() -> Span) -> Self {
         match Self::here() {
             Self::Recorded(_) => Self::Recorded(span()),
@@ -122,7 +120,7 @@ impl Trace {
         }
     }
 
-    /// As `within`, for what is done at once.
+    /// Like `within`, for synchronous work.
     pub(crate) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
         match self {
             Self::Outside => work(),
@@ -131,12 +129,12 @@ impl Trace {
         }
     }
 
-    /// Into a call to somebody else.
+    /// Writes the context into an outgoing request.
     fn inject(&self, carrier: &mut dyn Injector) {
         let context = match self {
             Self::Outside => return,
             Self::Recorded(span) => span.context(),
-            // Read and written anew: a client can write anything into it.
+            // Parsed and re-encoded, because a client can send anything.
             Self::PassedOn(parent) => {
                 let said = (TRACEPARENT.clone(), parent.clone());
                 extract(&HeaderMap::from_iter([said]))
@@ -146,15 +144,16 @@ impl Trace {
     }
 }
 
-/// A span for a part of the work here; none where that is not recorded.
+/// Creates a child span if the current trace is recorded, and a disabled span otherwise.
 pub(crate) fn part(span: impl FnOnce() -> Span) -> Span {
-    match request_span().is_none() {
-        true => Span::none(),
-        false => span(),
+    if request_span().is_none() {
+        Span::none()
+    } else {
+        span()
     }
 }
 
-/// Of the trace that a span is in, as collectors show it.
+/// Returns the span's trace id, as collectors display it.
 pub(crate) fn id(span: &Span) -> Option<String> {
     if span.is_none() {
         return None;
@@ -164,8 +163,8 @@ pub(crate) fn id(span: &Span) -> Option<String> {
     known.is_valid().then(|| known.trace_id().to_string())
 }
 
-/// For a call to an upstream: empty outside a trace. What other systems keep in `tracestate` stays
-/// here: a client can write anything into it, and an upstream sees our credentials beside it.
+/// Returns the trace headers for an upstream request. Omits `tracestate`, because clients control it
+/// and it would reach the upstream alongside this node's credentials.
 pub(crate) fn headers() -> HeaderMap {
     let mut headers = HeaderMap::new();
     Trace::here().inject(&mut Headers(&mut headers));
@@ -173,12 +172,12 @@ pub(crate) fn headers() -> HeaderMap {
     headers
 }
 
-/// For a call to another node.
+/// Adds the current context to a request to a peer.
 pub(crate) fn outgoing(metadata: &mut MetadataMap) {
     Trace::here().inject(&mut Metadata(metadata));
 }
 
-/// For a question among many to another node, as one text; empty outside a trace.
+/// Returns the `traceparent` for one request on a peer stream, or an empty string outside a trace.
 pub(crate) fn traceparent() -> String {
     let headers = headers();
     let parent = headers.get(&TRACEPARENT);
@@ -186,7 +185,7 @@ pub(crate) fn traceparent() -> String {
     parent.unwrap_or_default().to_owned()
 }
 
-/// Of one such question.
+/// Returns the context of one fetch request on a peer stream.
 pub(crate) fn of_question(traceparent: &str) -> Trace {
     Trace::of_peer(&headers_of(traceparent), || {
         tracing::info_span!("refresh.question", otel.kind = "server")
@@ -210,7 +209,7 @@ struct Headers<'a>(&'a mut HeaderMap);
 
 impl Injector for Headers<'_> {
     fn set(&mut self, name: &str, value: String) {
-        // The propagator writes nothing that is no header; a state that a caller made up may be.
+        // The propagator's own output is a valid header, but a caller's `tracestate` may not be.
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) {
             self.0.insert(name, value);
         }

@@ -11,7 +11,7 @@ use holdfast_proto::reason;
 use http::Request;
 
 use crate::{
-    api::{AtOnce, Door, Talk as _, authorization_of},
+    api::{EarlyResponse, FrontEnd, ProtocolAdapter as _, authorization_of},
     config::{Config, Listen},
     error::Error,
     net::{Caller, tls::ListenerTls},
@@ -37,21 +37,24 @@ pub(crate) struct GuardedFrontEnd<D> {
     pub(crate) operations: Arc<Operations>,
 }
 
-impl<D: Door> Door for GuardedFrontEnd<D> {
-    type Talk = D::Talk;
+impl<D: FrontEnd> FrontEnd for GuardedFrontEnd<D> {
+    type Adapter = D::Adapter;
 
-    fn take<B>(&self, request: &mut Request<B>) -> Result<(&'static Method, D::Talk), AtOnce> {
-        let (method, talk) = self.inner.take(request)?;
+    fn route<B>(
+        &self,
+        request: &mut Request<B>,
+    ) -> Result<(&'static Method, D::Adapter), EarlyResponse> {
+        let (method, adapter) = self.inner.route(request)?;
         let caller = request.extensions().get::<Caller>();
         let authorization = authorization_of(request.headers());
         match self.policy.load().admit(caller, authorization) {
             Ok(verified) => {
                 request.extensions_mut().insert(verified);
-                Ok((method, talk))
+                Ok((method, adapter))
             }
             Err(error) => {
                 let error = self.operations.refuse_unidentified(method, caller, error);
-                Err(talk.refuse(error).into())
+                Err(adapter.refuse(error).into())
             }
         }
     }

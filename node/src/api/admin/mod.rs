@@ -51,14 +51,14 @@ pub(crate) struct AdminState {
 #[derive(Clone)]
 pub(crate) struct AdminService<D> {
     own: Router,
-    door: D,
+    front_end: D,
 }
 
 impl<D> AdminService<D> {
-    pub(crate) fn new(shown: Arc<AdminState>, door: D) -> Self {
+    pub(crate) fn new(shown: Arc<AdminState>, front_end: D) -> Self {
         Self {
             own: router(shown),
-            door,
+            front_end,
         }
     }
 }
@@ -74,12 +74,12 @@ where
     type Future = BoxFuture<'static, Result<Response, Infallible>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.door.poll_ready(context)
+        self.front_end.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<Incoming>) -> Self::Future {
         if request.uri().path().starts_with("/v1/") {
-            let answer = self.door.call(request);
+            let answer = self.front_end.call(request);
             return Box::pin(async move { Ok(answer.await?.map(Body::new)) });
         }
         Box::pin(self.own.call(request))

@@ -196,7 +196,7 @@ fn register_connections(registry: &mut Registry, listeners: &Listeners) {
 fn register_load(registry: &mut Registry, load: &Load) {
     let in_flight = Family::<KindLabel, Gauge>::default();
     let refused = Family::<KindLabel, Counter>::default();
-    let rooms = KINDS.map(|kind| (kind.name(), load.room(kind)));
+    let rooms = KINDS.map(|kind| (kind.name(), load.pool(kind)));
     for (kind, room) in rooms.into_iter().chain([("waiting", load.waiting())]) {
         let taken = i64::try_from(room.taken()).unwrap_or(i64::MAX);
         in_flight.get_or_create(&KindLabel { kind }).set(taken);

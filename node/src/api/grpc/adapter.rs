@@ -1,4 +1,4 @@
-//! gRPC as a door: what a request asks for is its path, and what is wrong is a status.
+//! The gRPC front end for the operation layer: the path selects the method, and errors are statuses.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tonic::{Status, body::Body};
 
 use super::CONTROL_MESSAGE_BYTES_MAX;
 use crate::{
-    api::{AtOnce, Door, Talk},
+    api::{EarlyResponse, FrontEnd, ProtocolAdapter},
     error::{Code, Error},
     request::Operation,
     telemetry::methods::Method,
@@ -17,15 +17,18 @@ use crate::{
 #[derive(Debug, Clone, Copy)]
 pub struct Grpc;
 
-impl Door for Grpc {
-    type Talk = Self;
+impl FrontEnd for Grpc {
+    type Adapter = Self;
 
-    fn take<B>(&self, request: &mut http::Request<B>) -> Result<(&'static Method, Self), AtOnce> {
+    fn route<B>(
+        &self,
+        request: &mut http::Request<B>,
+    ) -> Result<(&'static Method, Self), EarlyResponse> {
         Ok((Method::of(request.uri().path()), Self))
     }
 }
 
-impl Talk for Grpc {
+impl ProtocolAdapter for Grpc {
     fn timeout(&self, headers: &HeaderMap) -> Option<Duration> {
         holdfast_proto::timeout::parse(headers.get("grpc-timeout")?.to_str().ok()?)
     }
@@ -39,7 +42,7 @@ impl Talk for Grpc {
         Status::from(error).into_http()
     }
 
-    /// What the rules answered is counted already, or is when its stream ends.
+    /// A handler's response is already recorded, or will be when its stream ends.
     fn end(
         &self,
         answer: http::Response<Body>,
@@ -52,10 +55,9 @@ impl Talk for Grpc {
     }
 }
 
-/// A message that the codec refuses never reaches a handler. tonic answers one beyond its bound with
-/// OUT_OF_RANGE, and one that is no message of ours with INTERNAL; both are the caller's mistakes,
-/// and are said here as every other mistake is. They are known by having no details, which every
-/// status of ours has.
+/// Rewrites tonic's codec errors as API errors. tonic reports an oversized message as OUT_OF_RANGE and
+/// an undecodable one as INTERNAL, although both are client errors. They are recognized by having no
+/// details, which every API status has.
 fn of_codec(answer: http::Response<Body>, method: &Method) -> http::Response<Body> {
     let Some(status) = answer
         .extensions()
@@ -75,15 +77,16 @@ fn of_codec(answer: http::Response<Body>, method: &Method) -> http::Response<Bod
     Status::from(error.not_applied()).into_http()
 }
 
-/// Of a Set only the value can be so large.
+/// Blames the value if the request has one, since no other field can be that large.
 fn too_large(method: &Method) -> Error {
     let limit = match method.rpc() {
         Some(rpc) if rpc.starts_with("holdfast.v1.CacheService/") => CLIENT_MESSAGE_BYTES_MAX,
         _ => CONTROL_MESSAGE_BYTES_MAX,
     };
     let message = format!("the message exceeds the limit of {limit} bytes");
-    match method.has_value {
-        true => Error::too_large("value", message),
-        false => Error::new(reason::TOO_LARGE, message),
+    if method.has_value {
+        Error::too_large("value", message)
+    } else {
+        Error::new(reason::TOO_LARGE, message)
     }
 }

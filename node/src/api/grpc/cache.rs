@@ -13,7 +13,7 @@ use holdfast_proto::{
 };
 use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
 
-use super::{exchange::Exchange, taken};
+use super::{authorized, exchange::Exchange};
 use crate::{
     api::{authorization_of, dispatch::batch_get},
     cache::{Acknowledged, Cache, name_lease},
@@ -21,7 +21,7 @@ use crate::{
     request::{ClientSession, Operations},
 };
 
-/// What the client listener serves of the cache.
+/// Builds the CacheService for the client listener.
 pub fn cache_service(
     cache: Arc<Cache>,
     operations: Arc<Operations>,
@@ -33,7 +33,7 @@ pub fn cache_service(
 
 pub struct CacheServer {
     cache: Arc<Cache>,
-    /// For calls that are not requests of their own.
+    /// Admits the calls on Exchange streams.
     operations: Arc<Operations>,
 }
 
@@ -47,7 +47,7 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::GetRequest>,
     ) -> Result<Response<v1::GetResponse>, Status> {
-        let (operation, mut request) = taken(request)?;
+        let (operation, mut request) = authorized(request)?;
         name_lease(&mut request);
         let read = || self.cache.get(request.clone(), operation.call());
         Ok(Response::new(operation.run_read(read).await?))
@@ -57,7 +57,7 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::BatchGetRequest>,
     ) -> Result<Response<v1::BatchGetResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let response = batch_get(&self.cache, &operation, &request).await?;
         Ok(Response::new(response))
     }
@@ -66,7 +66,7 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::SetRequest>,
     ) -> Result<Response<v1::SetResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let write = self.cache.set(request, operation.call());
         Ok(acknowledged(operation.run(Box::pin(write)).await?))
     }
@@ -75,7 +75,7 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::TouchRequest>,
     ) -> Result<Response<v1::TouchResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let write = self.cache.touch(request, operation.call());
         Ok(acknowledged(operation.run(Box::pin(write)).await?))
     }
@@ -84,7 +84,7 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::DeleteRequest>,
     ) -> Result<Response<v1::DeleteResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let write = self.cache.delete(request, operation.call());
         Ok(acknowledged(operation.run(Box::pin(write)).await?))
     }
@@ -93,7 +93,7 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::InvalidateRequest>,
     ) -> Result<Response<v1::InvalidateResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let write = self.cache.invalidate(request, operation.call());
         Ok(acknowledged(operation.run(Box::pin(write)).await?))
     }
@@ -102,7 +102,7 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::InspectRequest>,
     ) -> Result<Response<v1::InspectResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let read = self.cache.inspect(request, operation.call());
         Ok(Response::new(operation.run(Box::pin(read)).await?))
     }
@@ -111,7 +111,7 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::RefreshRequest>,
     ) -> Result<Response<v1::RefreshResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let refresh = self.cache.refresh(request, operation.call());
         Ok(Response::new(operation.run(Box::pin(refresh)).await?))
     }
@@ -120,7 +120,7 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::CompleteLeaseRequest>,
     ) -> Result<Response<v1::CompleteLeaseResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let write = self.cache.complete_lease(request, operation.call());
         Ok(acknowledged(operation.run(Box::pin(write)).await?))
     }
@@ -129,7 +129,7 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::AbandonLeaseRequest>,
     ) -> Result<Response<v1::AbandonLeaseResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let write = self.cache.abandon_lease(request, operation.call());
         Ok(acknowledged(operation.run(Box::pin(write)).await?))
     }
@@ -138,7 +138,7 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let page = self.cache.scan(request, operation.call());
         let messages = operation.run_stream(Box::pin(page)).await?;
         Ok(Response::new(Box::pin(
@@ -150,7 +150,7 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let watch = self.cache.watch(request, operation.call());
         let messages = operation.run_stream(Box::pin(watch)).await?;
         Ok(Response::new(Box::pin(
@@ -167,14 +167,14 @@ impl CacheService for CacheServer {
             caller.clone(),
             authorization_of(request.metadata().as_ref()),
         );
-        let (operation, messages) = taken(request)?;
+        let (operation, messages) = authorized(request)?;
         let (cache, operations) = (self.cache.clone(), self.operations.clone());
         let exchange = Exchange::new(cache, operations, operation, client, caller, messages);
         Ok(Response::new(exchange))
     }
 }
 
-/// Names the leader, so that the next one goes there.
+/// Adds the leader hint, so that the client sends its next write there.
 fn acknowledged<T>(written: Acknowledged<T>) -> Response<T> {
     let Acknowledged { response, leader } = written;
     let mut response = Response::new(response);

@@ -14,14 +14,14 @@ use holdfast_raft::{ChangeError, ImagePart, Replicas, SaveError};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::{CONTROL_MESSAGE_BYTES_MAX, taken};
+use super::{CONTROL_MESSAGE_BYTES_MAX, authorized};
 use crate::{
     api::{diagnosis::Diagnosis, members},
     error::{Code, Error},
     request::{Answered, Operation},
 };
 
-/// What the client listener serves of the cluster.
+/// Builds the ClusterService for the client listener.
 pub fn cluster_service(
     replicas: Arc<Replicas>,
     diagnosis: Arc<Diagnosis>,
@@ -38,13 +38,12 @@ pub fn cluster_service(
 pub struct ClusterServer {
     replicas: Arc<Replicas>,
     diagnosis: Arc<Diagnosis>,
-    /// Cancelled when nobody may listen any more.
+    /// Cancelled when the node stops, to end open streams.
     stopping: CancellationToken,
 }
 
 impl ClusterServer {
-    /// Runs a change until its caller stops waiting; what it came to by then nobody knows, and
-    /// repeating it is safe.
+    /// Runs a change until the deadline. After that its outcome is unknown, and a retry is safe.
     async fn change<T: Answered>(
         &self,
         operation: &Arc<Operation>,
@@ -80,7 +79,7 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusResponse>, Status> {
-        let (operation, v1::StatusRequest {}) = taken(request)?;
+        let (operation, v1::StatusRequest {}) = authorized(request)?;
         let status = Box::pin(async { Ok(self.replicas.status().await) });
         Ok(Response::new(operation.run(status).await?))
     }
@@ -89,10 +88,10 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<v1::WatchMembersRequest>,
     ) -> Result<Response<Self::WatchMembersStream>, Status> {
-        let (operation, v1::WatchMembersRequest {}) = taken(request)?;
+        let (operation, v1::WatchMembersRequest {}) = authorized(request)?;
         let told = async { Ok(members::told(self.replicas.clone(), self.stopping.clone())) };
         let told = operation.run_stream(told).await?;
-        // Who may not know it any more finds out when it asks again.
+        // End the stream when access changes, so that the client is authorized again.
         let access = operation.call().until_access_changes();
         let access_changes = async move {
             match access {
@@ -108,7 +107,7 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<v1::AddMemberRequest>,
     ) -> Result<Response<v1::AddMemberResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let v1::AddMemberRequest { name, peer_address } = request;
         let change = Box::pin(async {
             let (name, peer_address) =
@@ -125,7 +124,7 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<v1::PromoteRequest>,
     ) -> Result<Response<v1::PromoteResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let v1::PromoteRequest { name } = request;
         let change = Box::pin(async {
             let promoted = self.replicas.promote(named("name", &name)?).await;
@@ -139,7 +138,7 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<v1::RemoveRequest>,
     ) -> Result<Response<v1::RemoveResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let v1::RemoveRequest { name, id } = request;
         let change = Box::pin(async {
             let removed = self.replicas.remove(named("name", &name)?, id).await;
@@ -153,7 +152,7 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let v1::TransferLeaderRequest { to } = request;
         let change = Box::pin(async {
             let leader = self.replicas.transfer_leader(&to).await.map_err(failed)?;
@@ -166,7 +165,7 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<v1::DrainRequest>,
     ) -> Result<Response<v1::DrainResponse>, Status> {
-        let (operation, v1::DrainRequest { name }) = taken(request)?;
+        let (operation, v1::DrainRequest { name }) = authorized(request)?;
         let drain = Box::pin(async {
             let drained = self.replicas.drain(&name, &operation.call().deadline).await;
             drained.map_err(failed)?;
@@ -179,7 +178,7 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<v1::SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-        let (operation, v1::SaveSnapshotRequest {}) = taken(request)?;
+        let (operation, v1::SaveSnapshotRequest {}) = authorized(request)?;
         let saved = async {
             let parts = self.replicas.save_snapshot().map_err(not_saved)?;
             let part =
@@ -198,7 +197,7 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<v1::DiagnoseRequest>,
     ) -> Result<Response<Self::DiagnoseStream>, Status> {
-        let (operation, v1::DiagnoseRequest {}) = taken(request)?;
+        let (operation, v1::DiagnoseRequest {}) = authorized(request)?;
         let told = async {
             let parts = self.diagnosis.tell().await;
             Ok(stream::iter(parts).map(Ok).boxed())
@@ -211,14 +210,14 @@ impl ClusterService for ClusterServer {
 }
 
 fn named<'a>(field: &'static str, text: &'a str) -> Result<&'a str, Error> {
-    match text.is_empty() {
-        true => Err(Error::field(field, "must not be empty").not_applied()),
-        false => Ok(text),
+    if text.is_empty() {
+        Err(Error::field(field, "must not be empty").not_applied())
+    } else {
+        Ok(text)
     }
 }
 
-/// A change goes through several steps; only one that could not begin is certain to have done
-/// nothing.
+/// A change has several steps, so only one that never started is known not to have been applied.
 fn failed(error: ChangeError) -> Error {
     let error = match error {
         ChangeError::Write(error) => return error.into(),

@@ -1,5 +1,5 @@
-//! The gRPC door: proto to rules and back, nothing more. The rules are in `cache`, what holds for
-//! every operation in `operation`, the reasons of errors in `error`.
+//! The gRPC front end. It only translates: cache semantics are in `cache`, admission in `request`, and
+//! error reasons in `error`.
 
 mod adapter;
 mod cache;
@@ -32,9 +32,9 @@ use crate::{
 /// which error responses quote at several times their size.
 pub(crate) const CONTROL_MESSAGE_BYTES_MAX: usize = 16 << 10;
 
-/// A request, and what the layer began for it. The only way to either, so that nothing is answered to
-/// whoever may not ask it.
-fn taken<T: ClientRequest>(request: Request<T>) -> Result<(Arc<Operation>, T), Status> {
+/// Authorizes a request, and returns its operation and message. Handlers get both only from here, so
+/// none can skip the check.
+fn authorized<T: ClientRequest>(request: Request<T>) -> Result<(Arc<Operation>, T), Status> {
     let operation = request.extensions().get::<Arc<Operation>>().cloned();
     let operation = operation.ok_or_else(|| {
         Error::internal(

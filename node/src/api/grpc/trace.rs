@@ -1,6 +1,4 @@
-//! What another node asks for somebody, in that request's trace.
-//!
-//! Must never know a key or a value.
+//! Continues a client's trace in the peer requests made for it. Spans hold no keys or values.
 
 use std::task::{Context, Poll};
 
@@ -17,7 +15,7 @@ use crate::{
     },
 };
 
-/// Spans for those requests of other nodes that belong to a trace: a heartbeat is nobody's request.
+/// Creates spans for peer requests that belong to a trace, which heartbeats do not.
 #[derive(Debug, Clone, Copy)]
 pub struct TraceLayer;
 
@@ -26,8 +24,8 @@ pub struct Traced<S> {
     inner: S,
 }
 
-/// Sees how a request was answered.
-type Seen<R, E> = fn(&Result<http::Response<R>, E>);
+/// Records the outcome of a request.
+type ResponseObserver<R, E> = fn(&Result<http::Response<R>, E>);
 
 impl<S> Layer<S> for TraceLayer {
     type Service = Traced<S>;
@@ -43,7 +41,7 @@ where
 {
     type Response = S::Response;
     type Error = S::Error;
-    type Future = Within<Inspect<S::Future, Seen<R, S::Error>>>;
+    type Future = Within<Inspect<S::Future, ResponseObserver<R, S::Error>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)

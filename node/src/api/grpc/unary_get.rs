@@ -22,9 +22,9 @@ use tower::{Layer, Service};
 use super::Grpc;
 use crate::{
     api::{
-        Talk as _, authorization_of,
+        ProtocolAdapter as _, authorization_of,
         dispatch::{self, Reader},
-        layer::Leaving,
+        layer::ResponseBody,
     },
     cache::Cache,
     error::Error,
@@ -34,17 +34,18 @@ use crate::{
 };
 
 const GET: &str = "/holdfast.v1.CacheService/Get";
-/// Before each message: whether it is compressed, and its length.
+/// The gRPC message prefix: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
-/// More are read where the method is.
+/// A request with more frames goes to tonic.
 const FRAMES_MAX: usize = 3;
-/// Many clients send a request's message a little after its head.
-const MOMENT: Duration = Duration::from_millis(10);
+/// How long to wait for the message. Many clients send it shortly after the headers.
+const MESSAGE_WAIT: Duration = Duration::from_millis(10);
 
 static GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-type Answering = Pin<Box<dyn Future<Output = Result<http::Response<Leaving>, Infallible>> + Send>>;
+type ResponseFuture =
+    Pin<Box<dyn Future<Output = Result<http::Response<ResponseBody>, Infallible>> + Send>>;
 
 #[derive(Clone)]
 pub(crate) struct GetLayer {
@@ -52,24 +53,24 @@ pub(crate) struct GetLayer {
     operations: Arc<Operations>,
 }
 
-/// Answers what it can, and leaves the rest to `inner`.
+/// Serves unary Gets, and passes all other requests to `inner`.
 #[derive(Clone)]
-pub(crate) struct Gets<S> {
+pub(crate) struct GetService<S> {
     inner: S,
     layer: GetLayer,
 }
 
-/// A request's body, and what was read of it already.
+/// A request body that replays the frames already read from it.
 #[derive(Debug)]
-pub(crate) struct Read<B: Body> {
+pub(crate) struct BufferedBody<B: Body> {
     frames: VecDeque<Result<Frame<B::Data>, B::Error>>,
-    /// Nothing more comes.
+    /// Whether the body has ended.
     is_whole: bool,
     body: B,
 }
 
-/// One message, and that it was all.
-struct Whole {
+/// A response body of one message and the OK trailers.
+struct UnaryBody {
     message: Option<Bytes>,
     is_over: bool,
 }
@@ -79,7 +80,7 @@ impl GetLayer {
         Self { cache, operations }
     }
 
-    fn may_answer<B>(request: &http::Request<B>) -> bool {
+    fn is_plain_get<B>(request: &http::Request<B>) -> bool {
         let headers = request.headers();
         request.uri().path() == GET
             && request.version() == Version::HTTP_2
@@ -87,7 +88,7 @@ impl GetLayer {
     }
 
     /// Serves the request if its message has arrived and can be decoded.
-    fn answer<B>(&self, request: &http::Request<Read<B>>) -> Option<Answering>
+    fn answer<B>(&self, request: &http::Request<BufferedBody<B>>) -> Option<ResponseFuture>
     where
         B: Body<Data = Bytes> + Unpin,
     {
@@ -121,100 +122,100 @@ impl GetLayer {
 fn frame(
     response: Result<v1::GetResponse, Error>,
     operation: Option<Arc<Operation>>,
-) -> http::Response<Leaving> {
+) -> http::Response<ResponseBody> {
     let response = match response {
         Ok(response) => {
-            let mut framed = http::Response::new(tonic::body::Body::new(Whole::of(&response)));
+            let mut framed = http::Response::new(tonic::body::Body::new(UnaryBody::of(&response)));
             framed.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
             framed
         }
         Err(error) => Grpc.refuse(error),
     };
-    response.map(|body| Leaving::new(body, operation))
+    response.map(|body| ResponseBody::new(body, operation))
 }
 
 impl<S> Layer<S> for GetLayer {
-    type Service = Gets<S>;
+    type Service = GetService<S>;
 
-    fn layer(&self, inner: S) -> Gets<S> {
-        Gets {
+    fn layer(&self, inner: S) -> GetService<S> {
+        GetService {
             inner,
             layer: self.clone(),
         }
     }
 }
 
-impl<S, B> Service<http::Request<B>> for Gets<S>
+impl<S, B> Service<http::Request<B>> for GetService<S>
 where
     S: Service<
-            http::Request<Read<B>>,
-            Response = http::Response<Leaving>,
+            http::Request<BufferedBody<B>>,
+            Response = http::Response<ResponseBody>,
             Error = Infallible,
-            Future = Answering,
+            Future = ResponseFuture,
         > + Clone
         + Send
         + 'static,
     B: Body<Data = Bytes, Error: Send> + Send + Unpin + 'static,
 {
-    type Response = http::Response<Leaving>;
+    type Response = http::Response<ResponseBody>;
     type Error = Infallible;
-    type Future = Answering;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: http::Request<B>) -> Answering {
-        let may_answer = GetLayer::may_answer(&request);
-        let mut request = request.map(|body| Read {
+    fn call(&mut self, request: http::Request<B>) -> ResponseFuture {
+        let is_plain_get = GetLayer::is_plain_get(&request);
+        let mut request = request.map(|body| BufferedBody {
             frames: VecDeque::new(),
             is_whole: false,
             body,
         });
-        if !may_answer {
+        if !is_plain_get {
             return self.inner.call(request);
         }
-        // Whoever reads on is woken.
+        // A no-op waker suffices, because the next poll registers a real one.
         let mut now = Context::from_waker(Waker::noop());
-        if request.body_mut().poll_whole(&mut now).is_ready() {
+        if request.body_mut().poll_buffer(&mut now).is_ready() {
             return match self.layer.answer(&request) {
                 Some(answer) => answer,
                 None => self.inner.call(request),
             };
         }
         let layer = self.layer.clone();
-        // The one that is ready goes, and a new one stays.
+        // Take the service that was polled ready, and leave a clone.
         let next = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, next);
         Box::pin(async move {
-            let whole = poll_fn(|context| request.body_mut().poll_whole(context));
-            let _ = tokio::time::timeout(MOMENT, whole).await;
+            let whole = poll_fn(|context| request.body_mut().poll_buffer(context));
+            let _ = tokio::time::timeout(MESSAGE_WAIT, whole).await;
             let answer = layer.answer(&request);
             answer.unwrap_or_else(|| inner.call(request)).await
         })
     }
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Read<B> {
-    /// Until all of it has come, or more than this is for.
-    fn poll_whole(&mut self, context: &mut Context<'_>) -> Poll<()> {
+impl<B: Body<Data = Bytes> + Unpin> BufferedBody<B> {
+    /// Buffers frames until the body ends or `FRAMES_MAX` is reached.
+    fn poll_buffer(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while !self.is_whole && self.frames.len() < FRAMES_MAX {
             let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(context));
-            // After a mistake as well.
+            // An error also ends the body.
             self.is_whole = frame.as_ref().is_none_or(Result::is_err) || self.body.is_end_stream();
             self.frames.extend(frame);
         }
         Poll::Ready(())
     }
 
-    /// The one of the request, if it is there whole.
+    /// Returns the request's message, if it arrived complete and uncompressed in one frame.
     fn message(&self) -> Option<Bytes> {
         let mut message = Bytes::new();
         for frame in self.frames.iter().filter(|_| self.is_whole) {
             let part = frame.as_ref().ok()?.data_ref()?;
             match (message.is_empty(), part.is_empty()) {
                 (true, _) => message = part.clone(),
-                // Many clients end their stream with an empty one.
+                // Many clients end the stream with an empty frame.
                 (false, true) => {}
                 (false, false) => return None,
             }
@@ -226,7 +227,7 @@ impl<B: Body<Data = Bytes> + Unpin> Read<B> {
     }
 }
 
-impl<B> Body for Read<B>
+impl<B> Body for BufferedBody<B>
 where
     B: Body<Data = Bytes, Error: Unpin> + Unpin,
 {
@@ -248,20 +249,21 @@ where
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self.frames.is_empty() {
-            true => self.body.size_hint(),
-            false => SizeHint::default(),
+        if self.frames.is_empty() {
+            self.body.size_hint()
+        } else {
+            SizeHint::default()
         }
     }
 }
 
-impl Whole {
+impl UnaryBody {
     fn of(response: &v1::GetResponse) -> Self {
         let length = response.encoded_len();
         let mut message = Vec::with_capacity(PREFIX_BYTES + length);
         message.put_u8(0);
         message.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-        // There is room for it.
+        // Encoding into a `Vec` cannot fail.
         let _ = response.encode(&mut message);
         Self {
             message: Some(message.into()),
@@ -270,7 +272,7 @@ impl Whole {
     }
 }
 
-impl Body for Whole {
+impl Body for UnaryBody {
     type Data = Bytes;
     type Error = Status;
 

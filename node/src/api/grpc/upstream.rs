@@ -8,10 +8,10 @@ use holdfast_proto::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{CONTROL_MESSAGE_BYTES_MAX, taken};
+use super::{CONTROL_MESSAGE_BYTES_MAX, authorized};
 use crate::cache::Cache;
 
-/// What the client listener serves of upstreams.
+/// Builds the UpstreamService for the client listener.
 pub fn upstream_service(cache: Arc<Cache>) -> UpstreamServiceServer<UpstreamServer> {
     UpstreamServiceServer::new(UpstreamServer { cache })
         .max_decoding_message_size(CONTROL_MESSAGE_BYTES_MAX)
@@ -27,7 +27,7 @@ impl UpstreamService for UpstreamServer {
         &self,
         request: Request<v1::ListRequest>,
     ) -> Result<Response<v1::ListResponse>, Status> {
-        let (operation, v1::ListRequest {}) = taken(request)?;
+        let (operation, v1::ListRequest {}) = authorized(request)?;
         let list = self.cache.list_upstreams(operation.call());
         Ok(Response::new(operation.run(Box::pin(list)).await?))
     }
@@ -36,7 +36,7 @@ impl UpstreamService for UpstreamServer {
         &self,
         request: Request<v1::PauseRequest>,
     ) -> Result<Response<v1::PauseResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let v1::PauseRequest { name } = request;
         let pause = Box::pin(async {
             self.cache
@@ -51,7 +51,7 @@ impl UpstreamService for UpstreamServer {
         &self,
         request: Request<v1::ResumeRequest>,
     ) -> Result<Response<v1::ResumeResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let v1::ResumeRequest { name } = request;
         let resume = Box::pin(async {
             self.cache
@@ -66,7 +66,7 @@ impl UpstreamService for UpstreamServer {
         &self,
         request: Request<v1::PreviewRequest>,
     ) -> Result<Response<v1::PreviewResponse>, Status> {
-        let (operation, request) = taken(request)?;
+        let (operation, request) = authorized(request)?;
         let read = self.cache.preview(request, operation.call());
         Ok(Response::new(operation.run(Box::pin(read)).await?))
     }

@@ -1,12 +1,11 @@
-//! cachish's face, for the clients that it has: configured paths that give a value each, and `X-Cache`
-//! with its meaning there.
+//! The cachish compatibility API. Each configured path maps to a key, whose policy determines the
+//! upstream. `X-Cache` keeps cachish's meaning.
 //!
 //! ```text
-//! miss   the value is fresh, or there is none      hit   its upstream failed: it is what was stored
-//! 401    no credentials      400 some that cannot be read      403 a token that nobody has, or may not
-//! 404    no such path        503 `Upstream failure`, and nothing stored
+//! miss   the value is fresh, or there is none    hit   the upstream failed; a stored value is served
+//! 401    no credentials    400 malformed credentials    403 unknown token or permission denied
+//! 404    unknown path      503 `Upstream failure`, and no stored value
 //! ```
-//! Must never know where a value comes from: a path stands for a key, and the key's policy says so.
 
 use std::sync::Arc;
 
@@ -22,35 +21,35 @@ use http::{
 };
 use tonic::body::Body;
 
-use super::{Answers, JSON, Taken, plain, problem};
+use super::{AdmittedRequest, HttpHandler, JSON, plain, problem};
 use crate::{
-    api::AtOnce,
+    api::EarlyResponse,
     cache::read::provenance::{FetchStatus, Provenance},
     config::Cachish,
     error::{Code, Error},
 };
 
 const X_CACHE: HeaderName = HeaderName::from_static("x-cache");
-/// As the old clients know it.
+/// The `Server` header for cachish clients.
 const NAME: HeaderValue = HeaderValue::from_static(concat!(
     "Holdfast/",
     env!("CARGO_PKG_VERSION"),
     " (Cachish)"
 ));
 
-/// Which paths there are. May change while the node runs.
+/// The configured paths. A reload can replace them.
 #[derive(Debug, Default)]
-pub(crate) struct Items(ArcSwap<Cachish>);
+pub(crate) struct CachishPaths(ArcSwap<Cachish>);
 
 #[derive(Debug, Clone)]
-pub(crate) struct Asked {
-    /// `None` for a path that stands for none.
+pub(crate) struct Route {
+    /// `None` if the path is not configured.
     key: Option<Bytes>,
     shows_credentials: bool,
 }
 
-impl Items {
-    /// From the next request on.
+impl CachishPaths {
+    /// Applies a configuration to later requests.
     pub(crate) fn set(&self, configured: Cachish) {
         self.0.store(Arc::new(configured));
     }
@@ -63,20 +62,24 @@ impl Items {
         self.0.load().items.get(path).cloned()
     }
 
-    /// Whoever is nobody is told so first, unless configured otherwise: else he finds out which paths
-    /// there are.
-    pub(super) fn unknown<B>(&self, request: &http::Request<B>) -> Result<Asked, AtOnce> {
-        match self.0.load().tells_unknown {
-            true => Err(not_found().into()),
-            false => take(request, None),
+    /// Routes an unknown path. By default the client is authenticated first, so that anonymous clients
+    /// cannot discover which paths exist.
+    pub(super) fn unknown<B>(&self, request: &http::Request<B>) -> Result<Route, EarlyResponse> {
+        if self.0.load().tells_unknown {
+            Err(not_found().into())
+        } else {
+            route(request, None)
         }
     }
 }
 
-pub(super) fn take<B>(request: &http::Request<B>, key: Option<Bytes>) -> Result<Asked, AtOnce> {
+pub(super) fn route<B>(
+    request: &http::Request<B>,
+    key: Option<Bytes>,
+) -> Result<Route, EarlyResponse> {
     let shown = request.headers().get(AUTHORIZATION);
     match *request.method() {
-        Method::GET | Method::HEAD => Ok(Asked {
+        Method::GET | Method::HEAD => Ok(Route {
             key,
             shows_credentials: shown.is_some_and(|shown| !shown.is_empty()),
         }),
@@ -85,28 +88,29 @@ pub(super) fn take<B>(request: &http::Request<B>, key: Option<Bytes>) -> Result<
 }
 
 pub(super) async fn answer(
-    answers: &Answers,
-    asked: Asked,
-    taken: Taken,
+    handler: &HttpHandler,
+    route: Route,
+    admitted: AdmittedRequest,
 ) -> Result<Response<Body>, Error> {
-    // What a path would stand for if there were one: who may not read that is refused all the same.
-    let path = taken.head.uri.path().trim_start_matches('/');
-    let key = asked.key.clone();
+    // Authorize an unknown path as if it were a key, so that a refusal does not reveal whether it
+    // exists.
+    let path = admitted.head.uri.path().trim_start_matches('/');
+    let key = route.key.clone();
     let request = v1::GetRequest {
         key: key.unwrap_or_else(|| Bytes::copy_from_slice(path.as_bytes())),
         ..Default::default()
     };
-    taken.authorize(&request)?;
-    if asked.key.is_none() {
-        taken.operation.ended(Code::Ok, "MISS");
+    admitted.authorize(&request)?;
+    if route.key.is_none() {
+        admitted.operation.ended(Code::Ok, "MISS");
         return Ok(not_found());
     }
     let read = || {
-        answers
+        handler
             .cache
-            .get_with_provenance(request.clone(), taken.operation.call())
+            .get_with_provenance(request.clone(), admitted.operation.call())
     };
-    let (response, provenance) = taken.operation.run_read(read).await?;
+    let (response, provenance) = admitted.operation.run_read(read).await?;
     let answer = response.answer.unwrap_or_default();
     let is_fresh = match provenance {
         Provenance::Upstream(_, status) => status == FetchStatus::Succeeded,
@@ -128,11 +132,11 @@ pub(super) async fn answer(
     Ok(said)
 }
 
-impl Asked {
+impl Route {
     pub(super) fn refuse(&self, error: &Error) -> Response<Body> {
         let status = match error.code() {
             Code::Unauthenticated if !self.shows_credentials => StatusCode::UNAUTHORIZED,
-            // They cannot be read.
+            // The credentials are malformed.
             Code::Unauthenticated if error.metadata(reason::FIELD).is_some() => {
                 StatusCode::BAD_REQUEST
             }

@@ -1,5 +1,5 @@
-//! dache's face, for the clients that it has: `/dache/{key}` with values that are texts, and `/health`.
-//! A key here is the same one as through every other door.
+//! The dache compatibility API: `/dache/{key}` with string values, and `/health`. It shares its key
+//! space with the other protocols.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use http::{Method as Verb, Response, StatusCode};
 use serde_json::{Map, json as object};
 use tonic::body::Body;
 
-use super::{Answers, Taken, headers as head, json, json_body, plain, problem};
+use super::{AdmittedRequest, HttpHandler, headers, json, json_body, plain, problem};
 use crate::{
-    api::AtOnce,
+    api::EarlyResponse,
     error::{Code, Error},
     telemetry::methods::Method,
 };
@@ -22,7 +22,7 @@ const VALUE: &str = "value is required.";
 const EXPIRY: &str = "expiry should be omitted, null or a unix timestamp.";
 
 #[derive(Debug, Clone)]
-pub(crate) enum Asked {
+pub(crate) enum Route {
     Get(Bytes),
     Set(Bytes),
     Delete(Bytes),
@@ -32,7 +32,7 @@ pub(super) fn has(path: &str) -> bool {
     path == HEALTH || path.starts_with(PREFIX)
 }
 
-pub(super) fn take(verb: &Verb, path: &str) -> Result<Asked, AtOnce> {
+pub(super) fn route(verb: &Verb, path: &str) -> Result<Route, EarlyResponse> {
     let Some(rest) = path.strip_prefix(PREFIX) else {
         let passes = Map::from_iter([("status".to_owned(), "pass".into())]);
         let answer = match *verb {
@@ -41,20 +41,20 @@ pub(super) fn take(verb: &Verb, path: &str) -> Result<Asked, AtOnce> {
         };
         return Err(answer.into());
     };
-    // One segment of the path: what has slashes has them encoded.
+    // The key is one path segment, so slashes in it must be percent-encoded.
     if rest.is_empty() || rest.contains('/') {
         return Err(plain(StatusCode::NOT_FOUND, "404 Not Found").into());
     }
-    let key = Bytes::from(head::key(rest).map_err(refuse)?);
+    let key = Bytes::from(headers::key(rest).map_err(refuse)?);
     match *verb {
-        Verb::GET | Verb::HEAD => Ok(Asked::Get(key)),
-        Verb::POST => Ok(Asked::Set(key)),
-        Verb::DELETE => Ok(Asked::Delete(key)),
+        Verb::GET | Verb::HEAD => Ok(Route::Get(key)),
+        Verb::POST => Ok(Route::Set(key)),
+        Verb::DELETE => Ok(Route::Delete(key)),
         _ => Err(problem::not_allowed(&[Verb::GET, Verb::HEAD, Verb::POST, Verb::DELETE]).into()),
     }
 }
 
-impl Asked {
+impl Route {
     pub(super) fn method(&self) -> &'static Method {
         Method::of(match self {
             Self::Get(_) => "/holdfast.v1.CacheService/Get",
@@ -65,34 +65,42 @@ impl Asked {
 }
 
 pub(super) async fn answer(
-    answers: &Answers,
-    asked: Asked,
-    taken: Taken,
+    handler: &HttpHandler,
+    route: Route,
+    admitted: AdmittedRequest,
 ) -> Result<Response<Body>, Error> {
-    match asked {
-        Asked::Get(key) => get(answers, key, &taken).await,
-        Asked::Set(key) => set(answers, key, taken).await,
-        Asked::Delete(key) => {
+    match route {
+        Route::Get(key) => get(handler, key, &admitted).await,
+        Route::Set(key) => set(handler, key, admitted).await,
+        Route::Delete(key) => {
             let request = v1::DeleteRequest {
                 target: Some(v1::delete_request::Target::Key(key)),
                 ..Default::default()
             };
-            taken.authorize(&request)?;
-            let write = answers.cache.delete(request, taken.operation.call());
-            taken.operation.run(Box::pin(write)).await?;
+            admitted.authorize(&request)?;
+            let write = handler.cache.delete(request, admitted.operation.call());
+            admitted.operation.run(Box::pin(write)).await?;
             Ok(plain(StatusCode::NO_CONTENT, ""))
         }
     }
 }
 
-async fn get(answers: &Answers, key: Bytes, taken: &Taken) -> Result<Response<Body>, Error> {
+async fn get(
+    handler: &HttpHandler,
+    key: Bytes,
+    admitted: &AdmittedRequest,
+) -> Result<Response<Body>, Error> {
     let request = v1::GetRequest {
         key: key.clone(),
         ..Default::default()
     };
-    taken.authorize(&request)?;
-    let read = || answers.cache.get(request.clone(), taken.operation.call());
-    let answer = taken
+    admitted.authorize(&request)?;
+    let read = || {
+        handler
+            .cache
+            .get(request.clone(), admitted.operation.call())
+    };
+    let answer = admitted
         .operation
         .run_read(read)
         .await?
@@ -101,30 +109,34 @@ async fn get(answers: &Answers, key: Bytes, taken: &Taken) -> Result<Response<Bo
     let Some(value) = answer.value else {
         return Ok(plain(StatusCode::NOT_FOUND, ""));
     };
-    // Its clients know texts only. What another door stored may be none.
+    // dache clients expect text, but another protocol may have stored binary data.
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let found = [("key", text(&key)), ("value", text(&value))];
     let found = found.map(|(name, text)| (name.to_owned(), text.into()));
     Ok(json(StatusCode::OK, Map::from_iter(found)))
 }
 
-async fn set(answers: &Answers, key: Bytes, mut taken: Taken) -> Result<Response<Body>, Error> {
+async fn set(
+    handler: &HttpHandler,
+    key: Bytes,
+    mut admitted: AdmittedRequest,
+) -> Result<Response<Body>, Error> {
     let mut request = v1::SetRequest {
         key,
         ..Default::default()
     };
-    taken.authorize(&request)?;
-    let body = taken.body("value").await?;
+    admitted.authorize(&request)?;
+    let body = admitted.body("value").await?;
     let members = json_body::raw_members(&body)?;
     let value = members.get("value").map(|raw| raw.get());
     let Some(value) = value.filter(|raw| raw.starts_with('"')) else {
-        return Ok(refused(&taken, VALUE));
+        return Ok(refused(&admitted, VALUE));
     };
     let expiry = match members.get("expiry").map(|raw| raw.get()) {
         None | Some("null") => None,
         Some(expiry) => match expiry.parse().ok().and_then(instant) {
             Some(at) => Some(at),
-            None => return Ok(refused(&taken, EXPIRY)),
+            None => return Ok(refused(&admitted, EXPIRY)),
         },
     };
     let value = body.slice_ref(value.as_bytes());
@@ -133,12 +145,12 @@ async fn set(answers: &Answers, key: Bytes, mut taken: Taken) -> Result<Response
     drop(body);
     request.value = json_body::unescape(value)?;
     request.expires_at = expiry;
-    let write = answers.cache.set(request, taken.operation.call());
-    taken.operation.run(Box::pin(write)).await?;
+    let write = handler.cache.set(request, admitted.operation.call());
+    admitted.operation.run(Box::pin(write)).await?;
     Ok(plain(StatusCode::NO_CONTENT, ""))
 }
 
-/// Seconds since 1970, perhaps with a fraction. What is before is over as well.
+/// Converts Unix seconds, which may have a fraction. A time before 1970 counts as expired.
 fn instant(seconds: f64) -> Option<prost_types::Timestamp> {
     let since = Duration::try_from_secs_f64(seconds.max(0.0)).ok()?;
     let seconds = i64::try_from(since.as_secs()).ok()?;
@@ -148,8 +160,8 @@ fn instant(seconds: f64) -> Option<prost_types::Timestamp> {
     })
 }
 
-fn refused(taken: &Taken, message: &str) -> Response<Body> {
-    taken.operation.ended(Code::InvalidArgument, "");
+fn refused(admitted: &AdmittedRequest, message: &str) -> Response<Body> {
+    admitted.operation.ended(Code::InvalidArgument, "");
     said(StatusCode::BAD_REQUEST, message)
 }
 

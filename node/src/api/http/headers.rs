@@ -1,7 +1,7 @@
-//! What a request says before its body: the key in its path, its query, `Cache-Control` (RFC 9111) and
-//! the versions that it knows (RFC 9110 §13).
+//! Parses a request head: the key in the path, the query, `Cache-Control` (RFC 9111) and preconditions
+//! (RFC 9110 §13).
 //!
-//! Promises that a path means one key, or none: what others on the way may rewrite or cut off is refused.
+//! A path names at most one key. Paths that a proxy might rewrite or truncate are rejected.
 
 use http::{HeaderMap, HeaderName, header::CACHE_CONTROL};
 use percent_encoding::percent_decode_str;
@@ -10,14 +10,14 @@ use url::form_urlencoded;
 
 use crate::error::Error;
 
-/// `Cache-Control` of a request, as far as a cache has to heed it.
+/// The request directives of `Cache-Control` that the cache honours.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct CacheControl {
     pub(super) no_cache: bool,
     pub(super) only_if_cached: bool,
     /// In seconds.
     pub(super) max_age: Option<u64>,
-    /// In seconds past its lifetime; `u64::MAX` for any.
+    /// Seconds past expiry; `u64::MAX` accepts any staleness.
     pub(super) max_stale: Option<u64>,
 }
 
@@ -28,7 +28,7 @@ pub(super) enum Versions {
     These(Vec<u64>),
 }
 
-/// Which key the rest of a path names: all of it, percent-decoded.
+/// Percent-decodes the rest of a path into a key.
 pub(super) fn key(rest: &str) -> Result<Vec<u8>, Error> {
     let wrong = |why: &str| Err(Error::field("key", why));
     let key: Vec<u8> = percent_decode_str(rest).collect();
@@ -55,7 +55,7 @@ pub(super) fn key(rest: &str) -> Result<Vec<u8>, Error> {
     Ok(key)
 }
 
-/// The query as an object: what is there more than once is a list.
+/// Parses a query into an object. A repeated parameter becomes a list.
 pub(super) fn query(query: Option<&str>) -> Map<String, Value> {
     let mut object = Map::new();
     for (name, value) in form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {
@@ -70,7 +70,7 @@ pub(super) fn query(query: Option<&str>) -> Map<String, Value> {
 }
 
 impl CacheControl {
-    /// What is unknown or cannot be read says nothing, as the RFC has it.
+    /// Parses the header, ignoring unknown and malformed directives.
     pub(super) fn of(headers: &HeaderMap) -> Self {
         let mut control = Self::default();
         let lines = headers.get_all(CACHE_CONTROL).iter();
@@ -100,7 +100,7 @@ impl CacheControl {
 }
 
 impl Versions {
-    /// `None` if there is no such header. An entity tag of ours is a version in quotes.
+    /// Parses the header, if present. An entity tag is a version in quotes.
     pub(super) fn of(headers: &HeaderMap, name: &HeaderName) -> Option<Self> {
         let mut lines = headers.get_all(name).iter().peekable();
         lines.peek()?;

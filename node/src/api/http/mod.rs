@@ -1,14 +1,12 @@
-//! The doors for plain HTTP, side by side: REST, and the faces of cachish and dache for the clients
-//! that they have.
+//! The plain HTTP front end: REST, and the cachish and dache compatibility APIs.
 //!
 //! ```text
 //! /v1/…                          rest
 //! /dache/…, /health              dache
-//! a path that cachish has        cachish
-//! any other                      cachish, where it has any; else there is no such thing
+//! a configured cachish path      cachish
+//! any other                      cachish if it has any paths, otherwise 404
 //! ```
-//! Promises that whoever asks through any of them is known, admitted, judged and counted as through
-//! gRPC. Must never know what a request means: that is its door's to say and the rules' to answer.
+//! Requests are authenticated, admitted, authorized and counted exactly as gRPC requests are.
 
 pub(crate) mod cachish;
 mod dache;
@@ -40,8 +38,8 @@ use serde_json::{Map, Value};
 use tonic::{Status, body::Body};
 use tower::Service;
 
-use self::cachish::Items;
-use super::{AtOnce, Door, Talk, layer::Arriving};
+use self::cachish::CachishPaths;
+use super::{EarlyResponse, FrontEnd, ProtocolAdapter, layer::RequestBody};
 use crate::{
     cache::Cache,
     error::{Code, Error, error_of},
@@ -49,70 +47,73 @@ use crate::{
     telemetry::methods::Method,
 };
 
-/// How long the caller waits for an answer: `800ms`.
+/// The client's timeout, such as `800ms`.
 const TIMEOUT: HeaderName = HeaderName::from_static("holdfast-timeout");
-const NOTHING_RUNS: HeaderValue = HeaderValue::from_static("sandbox; default-src 'none'");
+const SANDBOX_POLICY: HeaderValue = HeaderValue::from_static("sandbox; default-src 'none'");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// Beyond this size a body's buffer is allocated once, because each doubling leaves a copy resident.
 const GROWING_BODY_BYTES_MAX: usize = 256 << 10;
 
-/// Finds which door a request means.
+/// Routes a request to one of the HTTP APIs.
 #[derive(Debug, Clone)]
 pub(crate) struct Http {
-    cachish: Arc<Items>,
+    cachish: Arc<CachishPaths>,
 }
 
-/// What a request asks for, in the language of its door.
+/// The API and endpoint that a request was routed to.
 #[derive(Debug, Clone)]
-pub(crate) enum Asked {
-    Rest(rest::Asked),
-    Cachish(cachish::Asked),
-    Dache(dache::Asked),
+pub(crate) enum Route {
+    Rest(rest::Route),
+    Cachish(cachish::Route),
+    Dache(dache::Route),
 }
 
-/// Answers what was asked for.
+/// The service that runs routed requests.
 #[derive(Clone)]
-pub(crate) struct Answers {
+pub(crate) struct HttpHandler {
     cache: Arc<Cache>,
     replicas: Arc<Replicas>,
 }
 
-/// A request whose client is known and which has a place.
-struct Taken {
+/// A request that has been authenticated and admitted, but not yet authorized.
+struct AdmittedRequest {
     operation: Arc<Operation>,
     head: Parts,
     body: Pin<Box<dyn http_body::Body<Data = Bytes, Error = Status> + Send + Sync>>,
 }
 
 impl Http {
-    pub(crate) fn new(cachish: Arc<Items>) -> Self {
+    pub(crate) fn new(cachish: Arc<CachishPaths>) -> Self {
         Self { cachish }
     }
 }
 
-impl Door for Http {
-    type Talk = Asked;
+impl FrontEnd for Http {
+    type Adapter = Route;
 
-    fn take<B>(&self, request: &mut Request<B>) -> Result<(&'static Method, Asked), AtOnce> {
-        if is_of_another_site(request) {
-            return Err(problem::of_another_site().into());
+    fn route<B>(
+        &self,
+        request: &mut Request<B>,
+    ) -> Result<(&'static Method, Route), EarlyResponse> {
+        if is_cross_origin(request) {
+            return Err(problem::cross_origin().into());
         }
         let path = request.uri().path();
-        let asked = match self.cachish.find(path) {
-            Some(key) => cachish::take(request, Some(key)).map(Asked::Cachish),
+        let route = match self.cachish.find(path) {
+            Some(key) => cachish::route(request, Some(key)).map(Route::Cachish),
             None if path == "/v1" || path.starts_with("/v1/") => {
-                rest::take(request).map(Asked::Rest)
+                rest::route(request).map(Route::Rest)
             }
-            None if dache::has(path) => dache::take(request.method(), path).map(Asked::Dache),
-            None if self.cachish.is_used() => self.cachish.unknown(request).map(Asked::Cachish),
+            None if dache::has(path) => dache::route(request.method(), path).map(Route::Dache),
+            None if self.cachish.is_used() => self.cachish.unknown(request).map(Route::Cachish),
             None => Err(problem::no_such_path().into()),
         }?;
-        request.extensions_mut().insert(asked.clone());
-        Ok((asked.method(), asked))
+        request.extensions_mut().insert(route.clone());
+        Ok((route.method(), route))
     }
 }
 
-impl Asked {
+impl Route {
     fn method(&self) -> &'static Method {
         match self {
             Self::Rest(rest) => rest.method(),
@@ -122,7 +123,7 @@ impl Asked {
     }
 }
 
-impl Talk for Asked {
+impl ProtocolAdapter for Route {
     fn timeout(&self, headers: &HeaderMap) -> Option<Duration> {
         input::parse_duration(headers.get(TIMEOUT)?.to_str().ok()?).ok()
     }
@@ -131,7 +132,7 @@ impl Talk for Asked {
         let code = error.code();
         let mut answer = match self {
             Self::Rest(_) => problem::of(error),
-            Self::Cachish(asked) => asked.refuse(&error),
+            Self::Cachish(route) => route.refuse(&error),
             Self::Dache(_) => dache::refuse(error),
         };
         answer.extensions_mut().insert(code);
@@ -144,31 +145,36 @@ impl Talk for Asked {
     }
 }
 
-impl Answers {
+impl HttpHandler {
     pub(crate) fn new(cache: Arc<Cache>, replicas: Arc<Replicas>) -> Self {
         Self { cache, replicas }
     }
 
-    async fn answer(self, asked: &Asked, taken: Taken) -> Result<Response<Body>, Error> {
-        let is_mutation = taken.operation.method().is_mutation;
-        let answer = match asked.clone() {
-            Asked::Rest(asked) => rest::answer(&self, asked, taken).await,
-            Asked::Cachish(asked) => cachish::answer(&self, asked, taken).await,
-            Asked::Dache(asked) => dache::answer(&self, asked, taken).await,
+    async fn answer(
+        self,
+        route: &Route,
+        admitted: AdmittedRequest,
+    ) -> Result<Response<Body>, Error> {
+        let is_mutation = admitted.operation.method().is_mutation;
+        let answer = match route.clone() {
+            Route::Rest(route) => rest::answer(&self, route, admitted).await,
+            Route::Cachish(route) => cachish::answer(&self, route, admitted).await,
+            Route::Dache(route) => dache::answer(&self, route, admitted).await,
         };
-        // What the rules were never asked was not applied.
-        answer.map_err(
-            |error| match is_mutation && error.metadata(reason::APPLIED).is_none() {
-                true => error.not_applied(),
-                false => error,
-            },
-        )
+        // An error without an outcome arose before the write reached the cache.
+        answer.map_err(|error| {
+            if is_mutation && error.metadata(reason::APPLIED).is_none() {
+                error.not_applied()
+            } else {
+                error
+            }
+        })
     }
 }
 
-impl<B> Service<Request<Arriving<B>>> for Answers
+impl<B> Service<Request<RequestBody<B>>> for HttpHandler
 where
-    Arriving<B>: http_body::Body<Data = Bytes, Error = Status> + Send + Sync + 'static,
+    RequestBody<B>: http_body::Body<Data = Bytes, Error = Status> + Send + Sync + 'static,
 {
     type Response = Response<Body>;
     type Error = Infallible;
@@ -178,36 +184,36 @@ where
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Arriving<B>>) -> Self::Future {
+    fn call(&mut self, request: Request<RequestBody<B>>) -> Self::Future {
         let (mut head, body) = request.into_parts();
         let known = (head.extensions.remove(), head.extensions.remove());
-        let (Some(asked), Some(operation)) = known else {
+        let (Some(route), Some(operation)) = known else {
             let error = Error::internal(
                 "the request has no operation context",
                 "the admission layer is missing",
             );
             return Box::pin(std::future::ready(Ok(problem::of(error))));
         };
-        let (asked, answers): (Asked, _) = (asked, self.clone());
-        let taken = Taken {
+        let (route, handler): (Route, _) = (route, self.clone());
+        let admitted = AdmittedRequest {
             operation,
             head,
             body: Box::pin(body),
         };
         Box::pin(async move {
-            let answer = answers.answer(&asked, taken).await;
-            Ok(answer.unwrap_or_else(|error| asked.refuse(error)))
+            let answer = handler.answer(&route, admitted).await;
+            Ok(answer.unwrap_or_else(|error| route.refuse(error)))
         })
     }
 }
 
-impl Taken {
-    /// Whether its client may ask this. Nothing is answered before.
+impl AdmittedRequest {
+    /// Checks the client's permission. A handler must call this before it serves the request.
     fn authorize(&self, request: &impl ClientRequest) -> Result<(), Error> {
         self.operation.authorize(request)
     }
 
-    /// All of the body, which `field` names where it is too large.
+    /// Reads the whole body. If it is too large, the error names `field`.
     async fn body(&mut self, field: &'static str) -> Result<Bytes, Error> {
         let declared = self.body.size_hint().upper();
         let declared = declared.and_then(|bytes| usize::try_from(bytes).ok());
@@ -235,7 +241,7 @@ impl Taken {
         Ok(whole.freeze())
     }
 
-    /// The body as an object; none at all is an empty one.
+    /// Reads the body as a JSON object. An empty body is an empty object.
     async fn object(&mut self) -> Result<Map<String, Value>, Error> {
         self.operation.require_credentials()?;
         let body = self.body("body").await?;
@@ -246,9 +252,9 @@ impl Taken {
     }
 }
 
-/// Asked by a browser for a page that somebody else wrote. It could not read the answer; but where
-/// nobody needs credentials, as on a developer's machine, it could write.
-fn is_of_another_site<B>(request: &Request<B>) -> bool {
+/// Returns whether a browser sent the request from another origin. Such a page cannot read the
+/// response, but could write to a node without authentication, as on a developer's machine.
+fn is_cross_origin<B>(request: &Request<B>) -> bool {
     let Some(origin) = request.headers().get(ORIGIN) else {
         return false;
     };
@@ -267,12 +273,12 @@ fn is_of_another_site<B>(request: &Request<B>) -> bool {
     of.as_bytes() != host
 }
 
-/// What is stored may be a page of its own, and runs nothing where a browser opens it.
+/// Builds a response with headers that stop a browser from running scripts in a stored value.
 fn plain(status: StatusCode, body: impl Into<Bytes>) -> Response<Body> {
     let mut answer = Response::new(Body::new(Full::new(body.into())));
     *answer.status_mut() = status;
     let headers = answer.headers_mut();
-    headers.insert(CONTENT_SECURITY_POLICY, NOTHING_RUNS);
+    headers.insert(CONTENT_SECURITY_POLICY, SANDBOX_POLICY);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     answer
 }

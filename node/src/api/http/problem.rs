@@ -1,5 +1,4 @@
-//! What is wrong, as RFC 9457 has it: an object that says for people and programs what a gRPC error
-//! says in its details.
+//! Error responses as RFC 9457 problem details, with the same information as a gRPC error's details.
 
 use std::time::Duration;
 
@@ -28,12 +27,12 @@ pub(super) fn of(error: Error) -> Response<Body> {
     let known = REASONS.iter().find(|known| known.name == reason);
     let mut object = Map::new();
     object.insert("reason".into(), Value::from(&*reason));
-    // Sorted, so that the same is always said the same way.
+    // Sorted for deterministic output.
     let mut metadata: Vec<_> = metadata.into_iter().collect();
     metadata.sort();
     for (name, value) in metadata {
         let name = match name {
-            // `status` is HTTP's own here.
+            // `status` is reserved for the HTTP status.
             reason::STATUS => "upstream_status",
             name => name,
         };
@@ -51,7 +50,7 @@ pub(super) fn of(error: Error) -> Response<Body> {
     answer
 }
 
-/// `more` is what the problem says beside what all of them do.
+/// Builds a problem response. `more` holds its extension members.
 pub(super) fn problem(
     status: StatusCode,
     title: &str,
@@ -74,7 +73,7 @@ pub(super) fn no_such_path() -> Response<Body> {
     problem(StatusCode::NOT_FOUND, "Path not found.", detail, Map::new())
 }
 
-pub(super) fn of_another_site() -> Response<Body> {
+pub(super) fn cross_origin() -> Response<Body> {
     let detail = "Browser requests from another origin are not allowed. Send the request from your own server.";
     let title = "Cross-origin request refused.";
     problem(StatusCode::FORBIDDEN, title, detail, Map::new())
@@ -95,7 +94,7 @@ pub(super) fn not_allowed(allowed: &[Method]) -> Response<Body> {
     answer
 }
 
-/// At least one: HTTP knows no less.
+/// Converts a wait to whole seconds for `Retry-After`, and returns at least one.
 fn whole_seconds(wait: Duration) -> u64 {
     wait.as_secs() + u64::from(wait.subsec_nanos() > 0 || wait.is_zero())
 }

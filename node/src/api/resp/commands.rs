@@ -7,8 +7,8 @@ use super::{
     handshake,
     input::CommandKind,
     keys, multi,
-    parser::Broken,
-    reply::{Refused, Reply},
+    parser::ProtocolError,
+    reply::{CommandError, Reply},
     session::{Session, WriteResult},
     strings,
 };
@@ -24,7 +24,7 @@ pub(super) enum Command {
     /// A command that runs alone, through [`answer`].
     Other(CommandKind, Vec<Bytes>),
     Invalid(Reply),
-    Malformed(Broken),
+    Malformed(ProtocolError),
 }
 
 /// A command that is one Get.
@@ -56,7 +56,7 @@ impl Command {
         };
         let kind = match (batched, name.as_slice()) {
             (Ok(Some(command)), _) => return command,
-            (Err(refused), _) => return Self::Invalid(refused.said(&name)),
+            (Err(refused), _) => return Self::Invalid(refused.into_reply(&name)),
             (
                 Ok(None),
                 b"SET" | b"GETSET" | b"GETEX" | b"GETDEL" | b"INCR" | b"DECR" | b"INCRBY"
@@ -110,7 +110,7 @@ pub(super) async fn answer(session: &mut Session, words: &[Bytes]) -> Reply {
         return reply;
     }
     let arguments = &words[1..];
-    let answered: Result<Reply, Refused> =
+    let answered: Result<Reply, CommandError> =
         match name.as_slice() {
             b"HELLO" | b"AUTH" | b"CLIENT" | b"PING" | b"ECHO" | b"QUIT" | b"SELECT" | b"RESET"
             | b"COMMAND" | b"INFO" | b"READONLY" | b"READWRITE" | b"ROLE" | b"CONFIG"
@@ -128,7 +128,7 @@ pub(super) async fn answer(session: &mut Session, words: &[Bytes]) -> Reply {
             }
             _ => return unknown(words),
         };
-    answered.unwrap_or_else(|refused| refused.said(&name))
+    answered.unwrap_or_else(|refused| refused.into_reply(&name))
 }
 
 /// Word for word as Redis: clients look for it.

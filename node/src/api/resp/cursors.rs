@@ -1,5 +1,5 @@
-//! Where scans go on: Redis's clients take numbers, ours are keys. A node remembers the last ones; one
-//! that it does not know ends its scan with an error, never with what looks like the end.
+//! Maps the numeric cursors of Redis's SCAN to key cursors. A node keeps only the most recent ones. An
+//! unknown cursor is an error, so that it is never mistaken for the end of the scan.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -9,23 +9,23 @@ use parking_lot::Mutex;
 const KEPT: usize = 10_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Cursors(Mutex<Known>);
+pub(super) struct Cursors(Mutex<CursorTable>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct CursorTable {
     by_number: HashMap<u64, Bytes>,
     /// The oldest first.
     order: VecDeque<u64>,
 }
 
 impl Cursors {
-    /// 0 stands for the beginning, and for the end.
+    /// Stores a cursor and returns its number. 0 is reserved for the start and end of a scan.
     pub(super) fn keep(&self, cursor: Bytes) -> u64 {
         if cursor.is_empty() {
             return 0;
         }
         let mut known = self.0.lock();
-        // What a signed integer holds: some clients read no other.
+        // Some clients parse the cursor as a signed integer.
         let number = rand::random_range(1..=i64::MAX.unsigned_abs());
         if known.by_number.insert(number, cursor).is_none() {
             known.order.push_back(number);

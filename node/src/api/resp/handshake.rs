@@ -1,24 +1,25 @@
-//! What clients say before they ask for anything. Each does it a little differently, and takes an
-//! unexpected answer for a broken server: so these are exact.
+//! Connection setup commands. Client libraries differ in what they send, and treat an unexpected reply
+//! as a broken server, so the replies must be exact.
 
 use bytes::Bytes;
 
 use super::{
-    reply::{Protocol, Refused, Reply},
+    reply::{CommandError, Protocol, Reply},
     session::Session,
 };
 
-/// The Redis whose commands these are: clients decide by it what they may ask.
+/// The Redis version to report. Clients use it to decide which commands to send.
 const VERSION: &str = "7.0.15";
-const WRONG_PASSWORD: Refused =
-    Refused::Said("WRONGPASS invalid username-password pair or user is disabled.");
-const NO_CLUSTER: Refused = Refused::Said("ERR This instance has cluster support disabled");
+const WRONG_PASSWORD: CommandError =
+    CommandError::Message("WRONGPASS invalid username-password pair or user is disabled.");
+const NO_CLUSTER: CommandError =
+    CommandError::Message("ERR This instance has cluster support disabled");
 
 pub(super) fn answer(
     session: &mut Session,
     name: &[u8],
     words: &[Bytes],
-) -> Result<Reply, Refused> {
+) -> Result<Reply, CommandError> {
     match (name, words) {
         (b"PING", []) => Ok(Reply::Simple("PONG")),
         (b"PING" | b"ECHO", [word]) => Ok(Reply::Bulk(word.clone())),
@@ -30,7 +31,7 @@ pub(super) fn answer(
         (b"CLIENT", words) => client(session, words),
         (b"SELECT", [number]) => match number.as_ref() {
             b"0" => Ok(Reply::OK),
-            _ => Err(Refused::Said("ERR DB index is out of range")),
+            _ => Err(CommandError::Message("ERR DB index is out of range")),
         },
         (b"QUIT", _) => {
             session.is_closing = true;
@@ -50,7 +51,7 @@ pub(super) fn answer(
             "# Server\r\nredis_version:{VERSION}\r\nredis_mode:standalone\r\nholdfast_version:{}\r\n\r\n# Replication\r\nrole:master\r\n",
             env!("CARGO_PKG_VERSION")
         ))),
-        // Whichever node it is, it takes writes.
+        // Every node accepts writes.
         (b"ROLE", []) => Ok(Reply::Array(vec![
             Reply::text("master"),
             Reply::Integer(0),
@@ -61,23 +62,27 @@ pub(super) fn answer(
         {
             Ok(config(names))
         }
-        (b"CONFIG", _) => Err(Refused::Said(
+        (b"CONFIG", _) => Err(CommandError::Message(
             "ERR only CONFIG GET is supported; edit the node's configuration file instead",
         )),
         (b"CLUSTER", [_, ..]) => Err(NO_CLUSTER),
-        _ => Err(Refused::Arguments),
+        _ => Err(CommandError::Arguments),
     }
 }
 
 /// `HELLO [version [AUTH user password] [SETNAME name]]`
-fn hello(session: &mut Session, words: &[Bytes]) -> Result<Reply, Refused> {
+fn hello(session: &mut Session, words: &[Bytes]) -> Result<Reply, CommandError> {
     let mut protocol = session.protocol;
     let mut rest = words;
     if let [version, more @ ..] = words {
         protocol = match version.as_ref() {
             b"2" => Protocol::Two,
             b"3" => Protocol::Three,
-            _ => return Err(Refused::Said("NOPROTO unsupported protocol version")),
+            _ => {
+                return Err(CommandError::Message(
+                    "NOPROTO unsupported protocol version",
+                ));
+            }
         };
         rest = more;
     }
@@ -92,14 +97,14 @@ fn hello(session: &mut Session, words: &[Bytes]) -> Result<Reply, Refused> {
                 name = Some(given);
                 more
             }
-            _ => return Err(Refused::SYNTAX),
+            _ => return Err(CommandError::SYNTAX),
         };
     }
     if let Some(password) = password {
         session.authenticate(password).map_err(|_| WRONG_PASSWORD)?;
     }
     if !session.is_authenticated() {
-        return Err(Refused::Said(
+        return Err(CommandError::Message(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
         ));
     }
@@ -121,9 +126,9 @@ fn hello(session: &mut Session, words: &[Bytes]) -> Result<Reply, Refused> {
     ]))
 }
 
-fn client(session: &mut Session, words: &[Bytes]) -> Result<Reply, Refused> {
+fn client(session: &mut Session, words: &[Bytes]) -> Result<Reply, CommandError> {
     let [word, rest @ ..] = words else {
-        return Err(Refused::Arguments);
+        return Err(CommandError::Arguments);
     };
     match (word.to_ascii_uppercase().as_slice(), rest) {
         (b"SETNAME", [name]) => {
@@ -134,13 +139,13 @@ fn client(session: &mut Session, words: &[Bytes]) -> Result<Reply, Refused> {
         (b"GETNAME", []) => Ok(Reply::Bulk(session.name.clone())),
         (b"ID", []) => Ok(Reply::Integer(session.id.cast_signed())),
         (b"SETINFO", [_, _]) | (b"NO-EVICT" | b"NO-TOUCH", [_]) => Ok(Reply::OK),
-        _ => Err(Refused::Said(
+        _ => Err(CommandError::Message(
             "ERR unknown subcommand or wrong number of arguments for CLIENT",
         )),
     }
 }
 
-/// What clients and benchmarks look for: how durable it is, in words of a server that may not be.
+/// Replies to `CONFIG GET` with the settings that clients and benchmarks check, such as durability.
 fn config(names: &[Bytes]) -> Reply {
     let known = [
         ("save", ""),

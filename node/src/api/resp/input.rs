@@ -13,7 +13,7 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
 };
 
-use super::parser::{Broken, Parser};
+use super::parser::{Parser, ProtocolError};
 use crate::net::MaybeTlsStream;
 
 /// An incomplete command or a backlog of this size needs no budget, and no authentication.
@@ -102,7 +102,7 @@ impl Input {
     }
 
     /// Returns the next command if it is complete.
-    pub(super) fn next(&mut self) -> Result<Option<Vec<Bytes>>, Broken> {
+    pub(super) fn next(&mut self) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         let command = self.parser.next(&mut self.buffer)?;
         if command.is_some() {
             (self.command_permit, self.command_deadline) = (None, None);

@@ -1,4 +1,4 @@
-//! Keys whatever their values: whether they are there, until when, and which there are.
+//! The generic Redis key commands: existence, expiry, deletion and scans.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use holdfast_proto::v1::{self, State};
 
 use super::{
     commands::Command,
-    reply::{Refused, Reply},
+    reply::{CommandError, Reply},
     session::{Session, WriteResult},
 };
 use crate::{
@@ -16,15 +16,14 @@ use crate::{
     policy::glob::Glob,
 };
 
-/// The most that a change waits which somebody else was quicker than, before it is tried again: a random
-/// time, which doubles.
+/// The cap on the randomized exponential backoff after a version conflict.
 const PAUSE_MAX_MS: u64 = 100;
-pub(super) const INVALID_EXPIRE: Refused = Refused::Said("ERR invalid expire time");
+pub(super) const INVALID_EXPIRE: CommandError = CommandError::Message("ERR invalid expire time");
 const COUNT: u32 = 10;
 const COUNT_MAX: u64 = 1_000;
 
 /// Returns the command if it is one Get, or writes without reading.
-pub(super) fn batched(name: &[u8], words: &[Bytes]) -> Result<Option<Command>, Refused> {
+pub(super) fn batched(name: &[u8], words: &[Bytes]) -> Result<Option<Command>, CommandError> {
     Ok(Some(match (name, words) {
         (b"EXISTS" | b"TOUCH", [key]) => {
             Command::look(key, |answer| Reply::Integer(answer.value.is_some().into()))
@@ -75,7 +74,7 @@ pub(super) async fn answer(
     session: &mut Session,
     name: &[u8],
     words: &[Bytes],
-) -> Result<Reply, Refused> {
+) -> Result<Reply, CommandError> {
     match (name, words) {
         (b"EXISTS" | b"TOUCH", [_, ..]) => {
             let mut there = 0;
@@ -106,7 +105,7 @@ pub(super) async fn answer(
             Ok(Reply::count(session.write(Mutation::Touch(request)).await?))
         }
         (b"SCAN", [cursor, options @ ..]) => scan(session, cursor, options).await,
-        _ => Err(Refused::Arguments),
+        _ => Err(CommandError::Arguments),
     }
 }
 
@@ -129,19 +128,19 @@ fn expiry_reply(command: &[u8], exists: bool, time_ms: Option<i64>) -> Reply {
     })
 }
 
-/// What a key has before it is changed.
-pub(super) struct Found {
+/// The current entry in a read-modify-write.
+pub(super) struct CurrentEntry {
     pub(super) value: Bytes,
     content_type: String,
     tags: Vec<String>,
     fresh_until: Option<prost_types::Timestamp>,
-    /// Both from there on.
+    /// Both stale windows count from `fresh_until`.
     stale_while_revalidate: Option<prost_types::Duration>,
     stale_if_error: Option<prost_types::Duration>,
 }
 
-impl Found {
-    /// A Set that changes nothing.
+impl CurrentEntry {
+    /// Returns a Set that stores the entry unchanged.
     pub(super) fn again(&self) -> v1::SetRequest {
         v1::SetRequest {
             value: self.value.clone(),
@@ -155,18 +154,18 @@ impl Found {
     }
 }
 
-/// Served until then and no longer, whatever a policy says of stale values.
-pub(super) fn end_at(request: &mut v1::SetRequest, at: prost_types::Timestamp) {
+/// Makes the value expire at `at`, without the stale windows of its policy.
+pub(super) fn expire_at(request: &mut v1::SetRequest, at: prost_types::Timestamp) {
     request.expires_at = Some(at);
-    ends_there(request);
+    disable_stale_windows(request);
 }
 
-pub(super) fn ends_there(request: &mut v1::SetRequest) {
+pub(super) fn disable_stale_windows(request: &mut v1::SetRequest) {
     request.stale_while_revalidate = Some(prost_types::Duration::default());
     request.stale_if_error = Some(prost_types::Duration::default());
 }
 
-/// `None` if there is no beginning; without an end it is for ever.
+/// Returns the length of a stale window: `None` without a start, and forever without an end.
 fn window(
     from: Option<prost_types::Timestamp>,
     until: Option<prost_types::Timestamp>,
@@ -184,17 +183,17 @@ fn window(
     Duration::from_millis(length.unsigned_abs()).try_into().ok()
 }
 
-/// Reads a key, decides, and writes if nobody else did meanwhile; else decides anew.
+/// Runs a read-modify-write as a compare-and-set, and retries on conflict.
 pub(super) async fn change<T>(
     session: &mut Session,
     key: &Bytes,
     replace: fn(v1::SetRequest) -> Mutation,
-    decide: impl Fn(Option<&Found>) -> Result<(Option<v1::SetRequest>, T), Refused>,
-) -> Result<T, Refused> {
+    decide: impl Fn(Option<&CurrentEntry>) -> Result<(Option<v1::SetRequest>, T), CommandError>,
+) -> Result<T, CommandError> {
     let mut tried = 0;
     // Even after the deadline, the first two attempts report why the command fails.
     while tried < 2 || !session.deadline.has_passed() {
-        // What is read may be old the first time: then the write is refused.
+        // The first read may be stale, in which case the version check rejects the write.
         let consistency = match tried {
             0 => v1::Consistency::Session,
             _ => v1::Consistency::Linearizable,
@@ -217,7 +216,7 @@ pub(super) async fn change<T>(
                 let Some(entry) = known.entry.filter(|entry| entry.version == version) else {
                     continue;
                 };
-                Some(Found {
+                Some(CurrentEntry {
                     value,
                     content_type: answer.content_type,
                     tags: entry.tags,
@@ -252,36 +251,41 @@ pub(super) async fn change<T>(
             Err(error) => return Err(error.into()),
         }
     }
-    Err(Refused::Said(
+    Err(CommandError::Message(
         "TRYAGAIN too many concurrent writes to this key",
     ))
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
-async fn scan(session: &mut Session, cursor: &Bytes, options: &[Bytes]) -> Result<Reply, Refused> {
+async fn scan(
+    session: &mut Session,
+    cursor: &Bytes,
+    options: &[Bytes],
+) -> Result<Reply, CommandError> {
     let number = std::str::from_utf8(cursor)
         .ok()
         .and_then(|text| text.parse().ok());
     let cursor = number.and_then(|number| session.resp.cursors.find(number));
-    let cursor = cursor.ok_or(Refused::Said("ERR invalid cursor"))?;
+    let cursor = cursor.ok_or(CommandError::Message("ERR invalid cursor"))?;
     let (mut pattern, mut limit, mut is_of_type) = (Glob::default(), COUNT, true);
     for option in options.chunks(2) {
         let [name, value] = option else {
-            return Err(Refused::SYNTAX);
+            return Err(CommandError::SYNTAX);
         };
         match name.to_ascii_uppercase().as_slice() {
             b"MATCH" => {
-                let text = std::str::from_utf8(value).map_err(|_| Refused::SYNTAX)?;
-                // Redis has `^` where our patterns have `!`.
+                let text = std::str::from_utf8(value).map_err(|_| CommandError::SYNTAX)?;
+                // Redis negates a character class with `^`, and `Glob` with `!`.
                 let text = text.replace("[^", "[!");
-                pattern = Glob::parse(&text).map_err(|_| Refused::Said("ERR invalid pattern"))?;
+                pattern =
+                    Glob::parse(&text).map_err(|_| CommandError::Message("ERR invalid pattern"))?;
             }
             b"COUNT" => {
-                let count = u64::try_from(integer(value)?).map_err(|_| Refused::SYNTAX)?;
+                let count = u64::try_from(integer(value)?).map_err(|_| CommandError::SYNTAX)?;
                 limit = u32::try_from(count.clamp(1, COUNT_MAX)).unwrap_or(COUNT);
             }
             b"TYPE" => is_of_type = value.eq_ignore_ascii_case(b"string"),
-            _ => return Err(Refused::SYNTAX),
+            _ => return Err(CommandError::SYNTAX),
         }
     }
     let request = v1::ScanRequest {
@@ -302,11 +306,11 @@ async fn scan(session: &mut Session, cursor: &Bytes, options: &[Bytes]) -> Resul
     ]))
 }
 
-pub(super) fn integer(word: &[u8]) -> Result<i64, Refused> {
+pub(super) fn integer(word: &[u8]) -> Result<i64, CommandError> {
     let number = std::str::from_utf8(word)
         .ok()
         .and_then(|text| text.parse().ok());
-    number.ok_or(Refused::NO_INTEGER)
+    number.ok_or(CommandError::NO_INTEGER)
 }
 
 fn millis(at: prost_types::Timestamp) -> i64 {
@@ -314,12 +318,12 @@ fn millis(at: prost_types::Timestamp) -> i64 {
 }
 
 /// Converts a positive number of milliseconds.
-pub(super) fn duration(millis: i64) -> Result<prost_types::Duration, Refused> {
+pub(super) fn duration(millis: i64) -> Result<prost_types::Duration, CommandError> {
     let duration = Duration::from_millis(millis.unsigned_abs());
     duration.try_into().map_err(|_| INVALID_EXPIRE)
 }
 
-/// What is before 1970 is over as well.
+/// Converts Unix milliseconds. A time before 1970 counts as expired.
 pub(super) fn instant(millis: i64) -> prost_types::Timestamp {
     let millis = millis.max(0);
     prost_types::Timestamp {

@@ -63,7 +63,7 @@ impl Resp {
     }
 
     /// Serves one connection until it ends.
-    pub(crate) async fn speak(
+    pub(crate) async fn handle_connection(
         self: Arc<Self>,
         stream: MaybeTlsStream,
         caller: Caller,

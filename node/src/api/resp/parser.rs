@@ -1,59 +1,61 @@
-//! Commands as they come: an array of strings, or a line of words for who types by hand.
+//! An incremental parser for RESP commands: arrays of bulk strings, and inline commands.
 //!
-//! Promises that nothing is set aside for what is only announced, and that a command over any bound is
-//! refused by its first bytes.
+//! Nothing is allocated for a length that is only declared, and a command that exceeds a limit is
+//! rejected from its first bytes.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use holdfast_proto::limits::CLIENT_MESSAGE_BYTES_MAX;
 
-/// A line before a string, or one that is typed.
+/// The longest length header or inline command.
 const LINE_BYTES_MAX: usize = 64 << 10;
 const WORDS_MAX: i64 = 1 << 18;
 const INLINE_WORDS_MAX: usize = 4_096;
 /// The approximate memory that a word takes besides its bytes.
 const WORD_BYTES: usize = 64;
-/// What is shorter is copied out, so that it does not keep what came with it.
+/// Shorter words are copied, so that they do not pin the read buffer.
 const COPIED_BYTES: usize = 16 << 10;
 
-/// Why the rest of a connection means nothing.
+/// Malformed input, after which the connection cannot be parsed any further.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Broken(pub(super) &'static str);
+pub(super) struct ProtocolError(pub(super) &'static str);
 
-/// Where in a command the next byte stands.
+/// The state of a partly parsed command.
 #[derive(Debug, Default)]
 pub(super) struct Parser {
     words: Vec<Bytes>,
     /// Words still to come.
     left: usize,
-    /// Of the word that is coming, once its length is known.
+    /// The length of the current word, once its header is parsed.
     length: Option<usize>,
-    /// Of all words so far.
+    /// The size of the words so far.
     bytes: usize,
 }
 
 impl Parser {
-    /// The next whole command, if it is there. Never empty.
-    pub(super) fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<Vec<Bytes>>, Broken> {
+    /// Returns the next complete command, if there is one. A command is never empty.
+    pub(super) fn next(
+        &mut self,
+        buffer: &mut BytesMut,
+    ) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         loop {
             if let Some(length) = self.length {
                 if buffer.len() < length + 2 {
                     return Ok(None);
                 }
-                let word = match length <= COPIED_BYTES {
-                    true => {
-                        let word = Bytes::copy_from_slice(&buffer[..length]);
-                        buffer.advance(length);
-                        word
-                    }
-                    false => {
-                        let word = buffer.split_to(length).freeze();
-                        // Else the connection keeps all its room for as long as it is idle.
-                        *buffer = BytesMut::from(&buffer[..]);
-                        word
-                    }
+                let word = if length <= COPIED_BYTES {
+                    let word = Bytes::copy_from_slice(&buffer[..length]);
+                    buffer.advance(length);
+                    word
+                } else {
+                    let word = buffer.split_to(length).freeze();
+                    // Otherwise an idle connection would keep the large allocation.
+                    *buffer = BytesMut::from(&buffer[..]);
+                    word
                 };
                 if !buffer.starts_with(b"\r\n") {
-                    return Err(Broken("bulk string is longer than its declared length"));
+                    return Err(ProtocolError(
+                        "bulk string is longer than its declared length",
+                    ));
                 }
                 buffer.advance(2);
                 self.words.push(word);
@@ -68,12 +70,14 @@ impl Parser {
                 return Ok(None);
             };
             if self.left > 0 {
-                let length = line.strip_prefix(b"$").ok_or(Broken("expected '$'"))?;
+                let length = line
+                    .strip_prefix(b"$")
+                    .ok_or(ProtocolError("expected '$'"))?;
                 let length = number(length).and_then(|length| usize::try_from(length).ok());
-                let length = length.ok_or(Broken("invalid bulk length"))?;
+                let length = length.ok_or(ProtocolError("invalid bulk length"))?;
                 self.bytes += length;
                 if self.bytes > CLIENT_MESSAGE_BYTES_MAX {
-                    return Err(Broken("invalid bulk length"));
+                    return Err(ProtocolError("invalid bulk length"));
                 }
                 self.length = Some(length);
                 continue;
@@ -84,14 +88,14 @@ impl Parser {
                         self.left = usize::try_from(words).unwrap_or_default()
                     }
                     Some(..=0) => {}
-                    _ => return Err(Broken("invalid multibulk length")),
+                    _ => return Err(ProtocolError("invalid multibulk length")),
                 },
                 None => {
                     let words = line
                         .split(u8::is_ascii_whitespace)
                         .filter(|word| !word.is_empty());
                     if words.clone().count() > INLINE_WORDS_MAX {
-                        return Err(Broken("too many arguments in inline request"));
+                        return Err(ProtocolError("too many arguments in inline request"));
                     }
                     let words: Vec<Bytes> = words.map(Bytes::copy_from_slice).collect();
                     if !words.is_empty() {
@@ -102,7 +106,7 @@ impl Parser {
         }
     }
 
-    /// Whether a command has yet to begin.
+    /// Returns whether the parser is between commands.
     pub(super) fn is_between(&self) -> bool {
         self.left == 0
     }
@@ -121,13 +125,14 @@ impl Parser {
     }
 }
 
-/// Without its end; `None` if that has not come.
-fn line(buffer: &mut BytesMut) -> Result<Option<Bytes>, Broken> {
+/// Takes one line without its terminator, or returns `None` if the line is incomplete.
+fn line(buffer: &mut BytesMut) -> Result<Option<Bytes>, ProtocolError> {
     let looked_at = &buffer[..buffer.len().min(LINE_BYTES_MAX)];
     let Some(end) = looked_at.iter().position(|byte| *byte == b'\n') else {
-        return match buffer.len() >= LINE_BYTES_MAX {
-            true => Err(Broken("too big inline request")),
-            false => Ok(None),
+        return if buffer.len() >= LINE_BYTES_MAX {
+            Err(ProtocolError("too big inline request"))
+        } else {
+            Ok(None)
         };
     };
     let line = Bytes::copy_from_slice(buffer[..end].trim_ascii_end());
@@ -143,7 +148,7 @@ fn number(digits: &[u8]) -> Option<i64> {
 mod tests {
     use super::*;
 
-    fn all(bytes: &[u8]) -> Result<Vec<Vec<Bytes>>, Broken> {
+    fn all(bytes: &[u8]) -> Result<Vec<Vec<Bytes>>, ProtocolError> {
         let (mut parser, mut buffer) = (Parser::default(), BytesMut::new());
         let mut commands = Vec::new();
         // Byte by byte: a command is the same however it comes.
@@ -178,7 +183,7 @@ mod tests {
                 "bulk string is longer than its declared length",
             ),
         ] {
-            assert_eq!(all(bytes), Err(Broken(why)));
+            assert_eq!(all(bytes), Err(ProtocolError(why)));
         }
         let half = CLIENT_MESSAGE_BYTES_MAX / 2 + 1;
         let first = format!("*2\r\n${half}\r\n");
@@ -189,16 +194,19 @@ mod tests {
         ]
         .concat();
         let (mut parser, mut buffer) = (Parser::default(), BytesMut::from(&both[..]));
-        assert_eq!(parser.next(&mut buffer), Err(Broken("invalid bulk length")));
+        assert_eq!(
+            parser.next(&mut buffer),
+            Err(ProtocolError("invalid bulk length"))
+        );
         let mut inline = BytesMut::from(format!("DEL{}\r\n", " k".repeat(5_000)).as_str());
         assert_eq!(
             Parser::default().next(&mut inline),
-            Err(Broken("too many arguments in inline request"))
+            Err(ProtocolError("too many arguments in inline request"))
         );
         let mut endless = BytesMut::from(&vec![b'x'; LINE_BYTES_MAX][..]);
         assert_eq!(
             Parser::default().next(&mut endless),
-            Err(Broken("too big inline request"))
+            Err(ProtocolError("too big inline request"))
         );
     }
 }

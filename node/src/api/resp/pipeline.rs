@@ -13,7 +13,7 @@ use super::{
     Resp,
     commands::{self, Command, ReadCommand, ReadReply, WriteCommand},
     input::{CommandKind, Input},
-    parser::Broken,
+    parser::ProtocolError,
     reply::Reply,
     session::Session,
 };
@@ -67,13 +67,13 @@ impl Pipeline {
         while !self.session.is_closing
             && let Some(command) = self.next_command()
         {
-            let in_flight = self.session.caller.asks();
+            let in_flight = self.session.caller.begin_request();
             match command {
                 Command::Read(read) => self.run_reads(read).await?,
                 Command::Write(write) => self.run_writes(write).await?,
                 Command::Other(kind, words) => self.run_other(kind, &words).await?,
                 Command::Invalid(reply) => self.reply(&reply),
-                Command::Malformed(Broken(why)) => {
+                Command::Malformed(ProtocolError(why)) => {
                     self.reply(&Reply::error(format!("ERR Protocol error: {why}")));
                     self.session.is_closing = true;
                 }

@@ -1,11 +1,11 @@
-//! Replies in both versions of the protocol.
+//! Encodes replies in RESP2 and RESP3.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use holdfast_proto::reason;
 
 use crate::error::{Code, Error};
 
-/// Which version a connection speaks.
+/// The protocol version of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Protocol {
     Two,
@@ -45,7 +45,7 @@ impl Reply {
     pub(super) fn write(&self, protocol: Protocol, out: &mut BytesMut) {
         match self {
             Self::Simple(text) => line(out, b'+', text),
-            // What is in an error may have come from its caller.
+            // An error may quote client input.
             Self::Error(text) => line(out, b'-', &text.replace(['\r', '\n'], " ")),
             Self::Integer(number) => line(out, b':', &number.to_string()),
             Self::Bulk(bytes) => {
@@ -81,25 +81,26 @@ fn line(out: &mut BytesMut, kind: u8, text: &str) {
     out.put_slice(b"\r\n");
 }
 
-/// Why a command has no answer.
-pub(super) enum Refused {
+/// Why a command failed.
+pub(super) enum CommandError {
     Arguments,
-    /// As Redis says it.
-    Said(&'static str),
-    Rules(Error),
+    /// A complete Redis error message.
+    Message(&'static str),
+    Api(Error),
 }
 
-impl From<Error> for Refused {
+impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
-        Self::Rules(error)
+        Self::Api(error)
     }
 }
 
-impl Refused {
-    pub(super) const SYNTAX: Self = Self::Said("ERR syntax error");
-    pub(super) const NO_INTEGER: Self = Self::Said("ERR value is not an integer or out of range");
+impl CommandError {
+    pub(super) const SYNTAX: Self = Self::Message("ERR syntax error");
+    pub(super) const NO_INTEGER: Self =
+        Self::Message("ERR value is not an integer or out of range");
 
-    pub(super) fn said(self, name: &[u8]) -> Reply {
+    pub(super) fn into_reply(self, name: &[u8]) -> Reply {
         match self {
             Self::Arguments => {
                 let name = String::from_utf8_lossy(name).to_lowercase();
@@ -107,17 +108,17 @@ impl Refused {
                     "ERR wrong number of arguments for '{name}' command"
                 ))
             }
-            Self::Said(text) => Reply::error(text),
-            Self::Rules(error) => error.into(),
+            Self::Message(text) => Reply::error(text),
+            Self::Api(error) => error.into(),
         }
     }
 }
 
-/// With the first word that Redis's clients know what to do about.
+/// Prefixes the message with the Redis error code that clients know how to handle.
 impl From<Error> for Reply {
     fn from(error: Error) -> Self {
         let word = match error.reason() {
-            // It may have happened: for the other words clients send a command again by themselves.
+            // The write may have been applied, and clients retry the other codes automatically.
             _ if error.metadata(reason::APPLIED) == Some(reason::APPLIED_UNKNOWN) => "ERR",
             reason::NO_LEADER | reason::NO_QUORUM => "CLUSTERDOWN",
             reason::NOT_READY => "LOADING",

@@ -1,4 +1,4 @@
-//! Values, as Redis's clients read and write them.
+//! The Redis string commands.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,11 @@ use holdfast_proto::{
 
 use super::{
     commands::{Command, WriteReply},
-    keys::{Found, INVALID_EXPIRE, change, duration, end_at, ends_there, instant, integer},
-    reply::{Refused, Reply},
+    keys::{
+        CurrentEntry, INVALID_EXPIRE, change, disable_stale_windows, duration, expire_at, instant,
+        integer,
+    },
+    reply::{CommandError, Reply},
     session::{Session, WriteResult},
 };
 use crate::{
@@ -21,11 +24,11 @@ use crate::{
     error::{Code, Error},
 };
 
-/// What a value's end is.
+/// The expiry option of a write.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Life {
+enum Expiry {
     Endless,
-    /// As it is.
+    /// Keeps the current expiry.
     KeepTtl,
     Millis(i64),
     Until(i64),
@@ -34,14 +37,14 @@ enum Life {
 /// The options of SET.
 #[derive(Debug, PartialEq)]
 struct Options {
-    life: Life,
+    life: Expiry,
     if_absent: bool,
     if_present: bool,
     gives_old: bool,
 }
 
 /// Returns the command if it is one Get, or writes without reading.
-pub(super) fn batched(name: &[u8], words: &[Bytes]) -> Result<Option<Command>, Refused> {
+pub(super) fn batched(name: &[u8], words: &[Bytes]) -> Result<Option<Command>, CommandError> {
     let ok_or_null: WriteReply = |result| {
         Ok(if is_stored(result)? {
             Reply::OK
@@ -73,13 +76,13 @@ pub(super) fn batched(name: &[u8], words: &[Bytes]) -> Result<Option<Command>, R
         }
         (b"SET", [key, value, options @ ..]) => (key, value, Options::parse(options)?, ok_or_null),
         (b"SETEX" | b"PSETEX", [key, time, value]) => {
-            let life = Life::lasting(time, name == b"SETEX")?;
+            let life = Expiry::lasting(time, name == b"SETEX")?;
             (key, value, Options::plain(life), ok_or_null)
         }
         (b"SETNX", [key, value]) => {
             let options = Options {
                 if_absent: true,
-                ..Options::plain(Life::Endless)
+                ..Options::plain(Expiry::Endless)
             };
             (key, value, options, |result| {
                 Ok(Reply::Integer(is_stored(result)?.into()))
@@ -87,7 +90,7 @@ pub(super) fn batched(name: &[u8], words: &[Bytes]) -> Result<Option<Command>, R
         }
         _ => return Ok(None),
     };
-    if options.if_present || options.gives_old || options.life == Life::KeepTtl {
+    if options.if_present || options.gives_old || options.life == Expiry::KeepTtl {
         return Ok(None);
     }
     let mut request = v1::SetRequest {
@@ -105,7 +108,7 @@ pub(super) async fn answer(
     session: &mut Session,
     name: &[u8],
     words: &[Bytes],
-) -> Result<Reply, Refused> {
+) -> Result<Reply, CommandError> {
     match (name, words) {
         (b"MGET", [_, ..]) => mget(session, words).await,
         (b"SET", [key, value, options @ ..]) => {
@@ -114,16 +117,16 @@ pub(super) async fn answer(
         (b"GETSET", [key, value]) => {
             let options = Options {
                 gives_old: true,
-                ..Options::plain(Life::Endless)
+                ..Options::plain(Expiry::Endless)
             };
             set(session, key, value, options).await
         }
         (b"GETDEL", [key]) => {
-            // A Delete has no conditions; a value that is over at once has.
-            let over = |found: Option<&Found>| {
+            // Delete is unconditional, so use a conditional Set of an already expired value.
+            let over = |found: Option<&CurrentEntry>| {
                 let over = found.map(|_| {
                     let mut over = v1::SetRequest::default();
-                    end_at(&mut over, instant(0));
+                    expire_at(&mut over, instant(0));
                     over
                 });
                 Ok((over, bulk(found.map(|found| found.value.clone()))))
@@ -134,19 +137,19 @@ pub(super) async fn answer(
         (b"INCR" | b"DECR", [key]) => add(session, key, if name == b"INCR" { 1 } else { -1 }).await,
         (b"INCRBY", [key, by]) => add(session, key, integer(by)?).await,
         (b"DECRBY", [key, by]) => {
-            let by = integer(by)?.checked_neg().ok_or(Refused::NO_INTEGER)?;
+            let by = integer(by)?.checked_neg().ok_or(CommandError::NO_INTEGER)?;
             add(session, key, by).await
         }
         (b"APPEND", [key, more]) => {
-            let append = |found: Option<&Found>| {
-                let mut request = found.map(Found::again).unwrap_or_default();
+            let append = |found: Option<&CurrentEntry>| {
+                let mut request = found.map(CurrentEntry::again).unwrap_or_default();
                 request.value = [request.value.as_ref(), more.as_ref()].concat().into();
                 let length = Reply::count(request.value.len());
                 Ok((Some(request), length))
             };
             change(session, key, Mutation::SetKeepingTtl, append).await
         }
-        _ => Err(Refused::Arguments),
+        _ => Err(CommandError::Arguments),
     }
 }
 
@@ -164,7 +167,7 @@ fn bulk(value: Option<Bytes>) -> Reply {
 
 /// Redis has no per-key errors, so a key is nil only if it has no value. Any other failure fails the
 /// whole command.
-async fn mget(session: &mut Session, keys: &[Bytes]) -> Result<Reply, Refused> {
+async fn mget(session: &mut Session, keys: &[Bytes]) -> Result<Reply, CommandError> {
     let (mut values, mut bytes) = (Vec::with_capacity(keys.len()), 0);
     for keys in keys.chunks(BATCH_KEYS_MAX) {
         for (key, result) in keys.iter().zip(session.batch_get(keys).await?) {
@@ -212,7 +215,7 @@ async fn set(
     key: &Bytes,
     value: &Bytes,
     options: Options,
-) -> Result<Reply, Refused> {
+) -> Result<Reply, CommandError> {
     let Options {
         life,
         if_absent,
@@ -224,27 +227,29 @@ async fn set(
         ..Default::default()
     };
     life.of(&mut request)?;
-    let decide = |found: Option<&Found>| {
+    let decide = |found: Option<&CurrentEntry>| {
         let is_wanted = if found.is_some() {
             !if_absent
         } else {
             !if_present
         };
         let mut request = request.clone();
-        if let (Life::KeepTtl, Some(found)) = (life, found) {
+        if let (Expiry::KeepTtl, Some(found)) = (life, found) {
             let same = found.again();
             request.expires_at = same.expires_at;
             request.stale_while_revalidate = same.stale_while_revalidate;
             request.stale_if_error = same.stale_if_error;
         }
-        let reply = match gives_old {
-            true => bulk(found.map(|found| found.value.clone())),
-            false if is_wanted => Reply::OK,
-            false => Reply::Null,
+        let reply = if gives_old {
+            bulk(found.map(|found| found.value.clone()))
+        } else if is_wanted {
+            Reply::OK
+        } else {
+            Reply::Null
         };
         Ok((is_wanted.then_some(request), reply))
     };
-    let expiry = if life == Life::KeepTtl {
+    let expiry = if life == Expiry::KeepTtl {
         Mutation::SetKeepingTtl
     } else {
         Mutation::Set
@@ -252,20 +257,24 @@ async fn set(
     change(session, key, expiry, decide).await
 }
 
-async fn getex(session: &mut Session, key: &Bytes, options: &[Bytes]) -> Result<Reply, Refused> {
+async fn getex(
+    session: &mut Session,
+    key: &Bytes,
+    options: &[Bytes],
+) -> Result<Reply, CommandError> {
     let life = match options {
-        [word] if word.eq_ignore_ascii_case(b"PERSIST") => Life::Endless,
+        [word] if word.eq_ignore_ascii_case(b"PERSIST") => Expiry::Endless,
         options => match Options::parse(options)? {
             Options {
-                life: life @ (Life::Millis(_) | Life::Until(_)),
+                life: life @ (Expiry::Millis(_) | Expiry::Until(_)),
                 if_absent: false,
                 if_present: false,
                 gives_old: false,
             } => life,
-            _ => return Err(Refused::SYNTAX),
+            _ => return Err(CommandError::SYNTAX),
         },
     };
-    let decide = |found: Option<&Found>| {
+    let decide = |found: Option<&CurrentEntry>| {
         let Some(found) = found else {
             return Ok((None, Reply::Null));
         };
@@ -278,21 +287,23 @@ async fn getex(session: &mut Session, key: &Bytes, options: &[Bytes]) -> Result<
     change(session, key, Mutation::Set, decide).await
 }
 
-async fn add(session: &mut Session, key: &Bytes, by: i64) -> Result<Reply, Refused> {
-    let decide = |found: Option<&Found>| {
+async fn add(session: &mut Session, key: &Bytes, by: i64) -> Result<Reply, CommandError> {
+    let decide = |found: Option<&CurrentEntry>| {
         let now = found.map_or(Ok(0), |found| integer(&found.value))?;
         let sum = now.checked_add(by);
-        let sum = sum.ok_or(Refused::Said("ERR increment or decrement would overflow"))?;
-        let mut request = found.map(Found::again).unwrap_or_default();
+        let sum = sum.ok_or(CommandError::Message(
+            "ERR increment or decrement would overflow",
+        ))?;
+        let mut request = found.map(CurrentEntry::again).unwrap_or_default();
         request.value = sum.to_string().into();
         Ok((Some(request), Reply::Integer(sum)))
     };
     change(session, key, Mutation::SetKeepingTtl, decide).await
 }
 
-impl Life {
-    /// From now on, more than nothing.
-    fn lasting(time: &[u8], in_seconds: bool) -> Result<Self, Refused> {
+impl Expiry {
+    /// Parses a relative expiry, which must be positive.
+    fn lasting(time: &[u8], in_seconds: bool) -> Result<Self, CommandError> {
         let factor = if in_seconds { 1000 } else { 1 };
         let millis = integer(time)?
             .checked_mul(factor)
@@ -300,13 +311,13 @@ impl Life {
         millis.map(Self::Millis).ok_or(INVALID_EXPIRE)
     }
 
-    fn of(self, request: &mut v1::SetRequest) -> Result<(), Refused> {
+    fn of(self, request: &mut v1::SetRequest) -> Result<(), CommandError> {
         match self {
             Self::Endless | Self::KeepTtl => {}
-            Self::Until(at) => end_at(request, instant(at)),
+            Self::Until(at) => expire_at(request, instant(at)),
             Self::Millis(millis) => {
                 request.ttl = Some(duration(millis)?);
-                ends_there(request);
+                disable_stale_windows(request);
             }
         }
         Ok(())
@@ -314,7 +325,7 @@ impl Life {
 }
 
 impl Options {
-    fn plain(life: Life) -> Self {
+    fn plain(life: Expiry) -> Self {
         Self {
             life,
             if_absent: false,
@@ -324,8 +335,8 @@ impl Options {
     }
 
     /// `[NX | XX] [GET] [EX seconds | PX millis | EXAT seconds | PXAT millis | KEEPTTL]`
-    fn parse(mut words: &[Bytes]) -> Result<Self, Refused> {
-        let mut options = Self::plain(Life::Endless);
+    fn parse(mut words: &[Bytes]) -> Result<Self, CommandError> {
+        let mut options = Self::plain(Expiry::Endless);
         while let [word, rest @ ..] = words {
             let word = word.to_ascii_uppercase();
             words = rest;
@@ -342,24 +353,25 @@ impl Options {
                     options.gives_old = true;
                     continue;
                 }
-                (b"KEEPTTL", _) => Life::KeepTtl,
+                (b"KEEPTTL", _) => Expiry::KeepTtl,
                 (b"EX" | b"PX" | b"EXAT" | b"PXAT", [time, more @ ..]) => {
                     words = more;
-                    match Life::lasting(time, matches!(word.as_slice(), b"EX" | b"EXAT"))? {
-                        Life::Millis(at) if word.ends_with(b"AT") => Life::Until(at),
+                    match Expiry::lasting(time, matches!(word.as_slice(), b"EX" | b"EXAT"))? {
+                        Expiry::Millis(at) if word.ends_with(b"AT") => Expiry::Until(at),
                         life => life,
                     }
                 }
-                _ => return Err(Refused::SYNTAX),
+                _ => return Err(CommandError::SYNTAX),
             };
-            if options.life != Life::Endless {
-                return Err(Refused::SYNTAX);
+            if options.life != Expiry::Endless {
+                return Err(CommandError::SYNTAX);
             }
             options.life = life;
         }
-        match options.if_absent && options.if_present {
-            true => Err(Refused::SYNTAX),
-            false => Ok(options),
+        if options.if_absent && options.if_present {
+            Err(CommandError::SYNTAX)
+        } else {
+            Ok(options)
         }
     }
 }
@@ -381,11 +393,11 @@ mod tests {
         let both = Options {
             if_absent: true,
             gives_old: true,
-            ..Options::plain(Life::Millis(5_000))
+            ..Options::plain(Expiry::Millis(5_000))
         };
         assert_eq!(parse("ex 5 NX get"), Some(both));
-        assert_eq!(parse("PXAT 7").unwrap().life, Life::Until(7));
-        assert_eq!(parse("keepttl").unwrap().life, Life::KeepTtl);
+        assert_eq!(parse("PXAT 7").unwrap().life, Expiry::Until(7));
+        assert_eq!(parse("keepttl").unwrap().life, Expiry::KeepTtl);
         for wrong in [
             "NX XX",
             "EX",

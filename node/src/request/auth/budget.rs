@@ -1,11 +1,11 @@
-//! How much one client may ask: so many requests a second, and so many bytes at once.
+//! Per-client limits on the request rate and on bytes in flight.
 
 use std::{
     sync::atomic::{AtomicU64, AtomicUsize, Ordering},
     time::Duration,
 };
 
-/// Of one client. Without a bound unless one is set.
+/// One client's limits and usage. Unlimited by default.
 #[derive(Debug, Default)]
 pub struct Budget {
     rate: Option<Rate>,
@@ -13,19 +13,19 @@ pub struct Budget {
     bytes: AtomicUsize,
 }
 
-/// The generic cell rate algorithm: one instant says how far ahead of its rate a client is.
+/// A rate limiter using the generic cell rate algorithm (GCRA).
 #[derive(Debug)]
 struct Rate {
-    /// Between two requests, if they come evenly.
+    /// The time between requests at the sustained rate.
     interval: Duration,
-    /// How far ahead it may be.
+    /// How far the client may run ahead of that rate.
     burst: Duration,
-    /// When all that was asked so far would have been even, in nanoseconds.
+    /// The theoretical arrival time, in nanoseconds.
     even_at: AtomicU64,
 }
 
 impl Budget {
-    /// `burst`: requests that may come at once.
+    /// Creates a budget. `burst` is the number of requests that may arrive at once.
     pub(crate) fn new(
         per_second: Option<f64>,
         burst: Option<u32>,
@@ -33,7 +33,7 @@ impl Budget {
     ) -> Self {
         let rate = per_second.map(|per_second| {
             let interval = Duration::from_secs_f64(per_second.recip());
-            // A second's worth, unless said.
+            // Defaults to one second of requests.
             let burst = burst.map_or(Duration::from_secs(1), |burst| {
                 interval.saturating_mul(burst)
             });
@@ -50,8 +50,8 @@ impl Budget {
         }
     }
 
-    /// Whether it allows as much as another one.
-    pub(super) fn allows_as(&self, other: &Self) -> bool {
+    /// Returns whether both budgets have the same limits.
+    pub(super) fn has_same_limits(&self, other: &Self) -> bool {
         let of = |budget: &Self| {
             let rate = budget.rate.as_ref().map(|rate| (rate.interval, rate.burst));
             (rate, budget.bytes_max)
@@ -59,7 +59,7 @@ impl Budget {
         of(self) == of(other)
     }
 
-    /// One more request at `now` on the monotonic clock, or how long to wait for it.
+    /// Charges one request at monotonic time `now`, or returns how long to wait.
     pub(super) fn take(&self, now: Duration) -> Result<(), Duration> {
         let Some(rate) = &self.rate else {
             return Ok(());
@@ -78,8 +78,8 @@ impl Budget {
         })
     }
 
-    /// So many more bytes in flight, if there is room; to be given back. What is larger than all of
-    /// the room may go alone: `own` is what whoever asks has already.
+    /// Reserves `bytes` until `release`, if they fit. A request may exceed the limit if it is the only
+    /// one in flight; `own` is what it already holds.
     pub(crate) fn hold(&self, own: usize, bytes: usize) -> bool {
         let Some(most) = self.bytes_max else {
             return true;
@@ -93,7 +93,7 @@ impl Budget {
             .is_ok()
     }
 
-    pub(crate) fn give(&self, bytes: usize) {
+    pub(crate) fn release(&self, bytes: usize) {
         if self.bytes_max.is_some() {
             self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         }
@@ -127,10 +127,10 @@ mod tests {
     fn bytes_are_bounded_and_a_single_large_one_goes_alone() {
         let budget = Budget::new(None, None, Some(100));
         assert!(budget.hold(0, 60) && !budget.hold(0, 50) && budget.hold(0, 40));
-        budget.give(100);
+        budget.release(100);
         // A small request with a large answer, and nobody beside it.
         assert!(budget.hold(0, 10) && budget.hold(10, 500) && !budget.hold(0, 1));
-        budget.give(510);
+        budget.release(510);
         assert!(budget.hold(0, 1));
         let unbounded = Budget::default();
         assert!(

@@ -1,4 +1,4 @@
-//! What somebody shows to say who he is.
+//! Client credentials: a token or a TLS certificate.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use holdfast_proto::reason;
@@ -12,8 +12,7 @@ use crate::{
 /// A token, a certificate, both or neither.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Credentials<'a> {
-    /// As the header of this name has it: `Bearer TOKEN`, or `Basic` with the token as the user's
-    /// name.
+    /// The `Authorization` header: `Bearer TOKEN`, or `Basic` with the token as the user name.
     pub(crate) authorization: Option<&'a [u8]>,
     pub(crate) certificate: Option<&'a Certificate>,
 }
@@ -27,7 +26,7 @@ impl<'a> Credentials<'a> {
         }
     }
 
-    /// The hash of what was shown, or why that is no token. The error never shows any of it.
+    /// Returns the hash of the token, if there is one. An error never quotes the header.
     pub(super) fn token(&self) -> Result<Option<TokenHash>, Error> {
         let Some(header) = self.authorization else {
             return Ok(None);
@@ -53,14 +52,15 @@ impl<'a> Credentials<'a> {
         } else {
             return Err(malformed());
         };
-        match token == hash(b"") {
-            true => Err(malformed()),
-            false => Ok(Some(token)),
+        if token == hash(b"") {
+            Err(malformed())
+        } else {
+            Ok(Some(token))
         }
     }
 }
 
-/// SHA-256, as `token_sha256` has it.
+/// Returns the SHA-256 of a token, as configured in `token_sha256`.
 pub fn hash(token: &[u8]) -> TokenHash {
     let digest = ring::digest::digest(&ring::digest::SHA256, token);
     let mut hash = TokenHash::default();

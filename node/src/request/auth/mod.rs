@@ -1,15 +1,13 @@
-//! Who asks, and what he may do: found once for each request, by whoever takes it in, and asked by the
-//! rules.
+//! Authenticates clients and checks their permissions, for every protocol.
 //!
 //! ```text
-//! no `auth`              everybody may do everything
-//! a token, a certificate its client: `read` and `write` by key, `admin` for the cluster and upstreams
-//! none                   what is `public`; UNAUTHENTICATED beyond it
-//! another node           everything: whoever asked there was judged there
+//! no `auth`               everything is allowed
+//! token or certificate    `read` and `write` by key, `admin` for the cluster and upstreams
+//! no credentials          `public` keys; otherwise UNAUTHENTICATED
+//! another node            everything: that node has authorized the client
 //! ```
-//! Promises that a refusal says nothing of whether a key is there, that tokens are kept and compared
-//! as hashes only, in a time that does not depend on them, and that none is ever shown. Must never
-//! know which door a request came through.
+//! A refusal never reveals whether a key exists. Tokens are stored only as hashes, compared in constant
+//! time, and never displayed.
 
 mod budget;
 mod credentials;
@@ -30,18 +28,18 @@ use crate::{error::Error, net::tls::NamePattern, policy::glob::Glob};
 /// SHA-256 of a token.
 pub type TokenHash = [u8; 32];
 
-/// Everybody who may ask. Never changed: a reload makes a new one.
+/// The access rules. Immutable: a reload replaces them.
 #[derive(Debug, Default, PartialEq)]
-pub struct Access(Option<Known>);
+pub struct Access(Option<ClientTable>);
 
 #[derive(Debug, Clone, PartialEq)]
-struct Known {
+struct ClientTable {
     clients: Vec<Client>,
-    /// Who shows no credentials.
+    /// The principal of requests without credentials.
     public: Arc<Principal>,
 }
 
-/// A client as the configuration names it.
+/// A configured client.
 #[derive(Clone, PartialEq)]
 pub struct Client {
     pub(crate) tokens: Vec<TokenHash>,
@@ -49,28 +47,28 @@ pub struct Client {
     pub(crate) principal: Arc<Principal>,
 }
 
-/// Who asks.
+/// The identity, permissions and limits that a request runs under.
 #[derive(Debug, Clone, Default)]
 pub struct Principal {
     name: String,
-    may: May,
+    permissions: Permissions,
     budget: Arc<Budget>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-enum May {
+enum Permissions {
     #[default]
     Everything,
-    These {
+    Limited {
         read: Vec<Glob>,
         write: Vec<Glob>,
         admin: bool,
-        /// Without credentials: more would do with some.
+        /// Refusals are then UNAUTHENTICATED, because credentials might help.
         is_anonymous: bool,
     },
 }
 
-/// What one client, or everybody, was granted.
+/// The permissions configured for a client.
 #[derive(Debug, Clone, Default)]
 pub struct Grant {
     pub(crate) read: Vec<Glob>,
@@ -79,11 +77,11 @@ pub struct Grant {
 }
 
 impl Access {
-    /// `public`: what whoever may read, credentials or not.
+    /// Builds the rules. Keys that match `public` are readable with or without credentials.
     pub(crate) fn of(clients: Vec<Client>, public: Vec<Glob>) -> Self {
         let public = Principal {
             name: String::new(),
-            may: May::These {
+            permissions: Permissions::Limited {
                 read: public,
                 write: Vec::new(),
                 admin: false,
@@ -91,14 +89,14 @@ impl Access {
             },
             budget: Arc::default(),
         };
-        Self(Some(Known {
+        Self(Some(ClientTable {
             clients,
             public: Arc::new(public),
         }))
     }
 
-    /// The same, with the budgets of before where they allow as much: who has used up his own gets no
-    /// new one by a reload.
+    /// Returns these rules with the budgets from `before` whose limits are unchanged, so that a reload
+    /// does not reset a client's usage.
     pub(crate) fn after(&self, before: &Self) -> Self {
         let (Some(known), Some(before)) = (&self.0, &before.0) else {
             return Self(self.0.clone());
@@ -110,7 +108,7 @@ impl Access {
                 .iter()
                 .find(|was| was.principal.name == client.principal.name);
             let budget = was.map(|was| &was.principal.budget);
-            let kept = budget.filter(|budget| budget.allows_as(&client.principal.budget));
+            let kept = budget.filter(|budget| budget.has_same_limits(&client.principal.budget));
             if let Some(budget) = kept.cloned() {
                 let principal = Principal::clone(&client.principal);
                 client.principal = Arc::new(Principal {
@@ -122,13 +120,13 @@ impl Access {
         Self(Some(known))
     }
 
-    /// Whether everybody may do everything.
+    /// Returns true if authentication is disabled.
     pub fn is_open(&self) -> bool {
         self.0.is_none()
     }
 
-    /// Who shows these. Credentials that nobody has are refused, whatever is asked: who believes to be
-    /// somebody has to be told.
+    /// Returns the principal for the credentials. An unknown token is refused even for public keys, so
+    /// that the client learns that it is invalid.
     pub(crate) fn identify(&self, shown: &Credentials<'_>) -> Result<Arc<Principal>, Error> {
         let Some(known) = &self.0 else {
             return Ok(Arc::default());
@@ -136,7 +134,7 @@ impl Access {
         if let Some(token) = shown.token()? {
             let mut found = None;
             for client in &known.clients {
-                // All are looked at, found or not.
+                // No early exit, so that timing does not reveal a match.
                 if client
                     .tokens
                     .iter()
@@ -153,7 +151,7 @@ impl Access {
             };
             return found.cloned().ok_or_else(unknown);
         }
-        // A name as it stands there goes before a pattern that matches it too.
+        // An exact name takes precedence over a pattern.
         let named = |exactly: bool| {
             let certificate = shown.certificate?;
             known.clients.iter().find(|client| {
@@ -169,10 +167,10 @@ impl Access {
     }
 }
 
-/// Who may do the same under the same name. How much of it does not count.
+/// Compares names and permissions, and ignores budgets.
 impl PartialEq for Principal {
     fn eq(&self, other: &Self) -> bool {
-        self.name == other.name && self.may == other.may
+        self.name == other.name && self.permissions == other.permissions
     }
 }
 
@@ -186,7 +184,7 @@ impl Principal {
         read.extend_from_slice(public);
         Self {
             name,
-            may: May::These {
+            permissions: Permissions::Limited {
                 read,
                 write,
                 admin,
@@ -196,15 +194,15 @@ impl Principal {
         }
     }
 
-    /// Somebody whom another node knows, and let ask this.
-    pub(crate) fn judged_elsewhere(name: String) -> Self {
+    /// Returns the principal for a request that another node has authorized.
+    pub(crate) fn forwarded(name: String) -> Self {
         Self {
             name,
             ..Self::default()
         }
     }
 
-    /// Empty for who is nobody in particular.
+    /// Returns the client's name, which is empty for anonymous requests.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
@@ -213,16 +211,16 @@ impl Principal {
         &self.budget
     }
 
-    /// Whether there is a difference between clients at all, and this one may do everything.
+    /// Returns whether `auth` is configured and this client is an admin.
     pub(crate) fn is_admin(&self) -> bool {
-        matches!(self.may, May::These { admin: true, .. })
+        matches!(self.permissions, Permissions::Limited { admin: true, .. })
     }
 
     /// Returns whether `auth` is configured and the caller matches no client.
     pub(crate) fn is_anonymous(&self) -> bool {
         matches!(
-            self.may,
-            May::These {
+            self.permissions,
+            Permissions::Limited {
                 is_anonymous: true,
                 ..
             }
@@ -237,10 +235,10 @@ impl Principal {
         self.check(&Permission::ReadEach)
     }
 
-    /// Where the keys may go on that it may read, behind one that it may not: `None` if nowhere.
+    /// Returns where a scan resumes after the forbidden `key`, or `None` if no later key is readable.
     pub(crate) fn reads_on_from(&self, key: &[u8]) -> Option<Vec<u8>> {
         let behind = [key, &[0]].concat();
-        let May::These { read, .. } = &self.may else {
+        let Permissions::Limited { read, .. } = &self.permissions else {
             return Some(behind);
         };
         let begins = read.iter().map(Glob::literal_prefix);
@@ -255,15 +253,15 @@ impl Principal {
     }
 
     pub(crate) fn may_read_all(&self) -> bool {
-        match &self.may {
-            May::Everything => true,
-            May::These { read, .. } => covers(read, &Glob::default()),
+        match &self.permissions {
+            Permissions::Everything => true,
+            Permissions::Limited { read, .. } => covers(read, &Glob::default()),
         }
     }
 
-    /// Whether there may be a key with this prefix that it may read.
+    /// Returns whether any key with this prefix could be readable.
     pub(crate) fn may_read_under(&self, prefix: &[u8]) -> bool {
-        let May::These { read, .. } = &self.may else {
+        let Permissions::Limited { read, .. } = &self.permissions else {
             return true;
         };
         let mut begins = read.iter().map(Glob::literal_prefix);
@@ -271,35 +269,36 @@ impl Principal {
     }
 
     pub(crate) fn may_read_all_under(&self, prefix: &[u8]) -> bool {
-        match &self.may {
-            May::Everything => true,
-            May::These { read, .. } => covers(read, &Glob::beginning_with(prefix)),
+        match &self.permissions {
+            Permissions::Everything => true,
+            Permissions::Limited { read, .. } => covers(read, &Glob::beginning_with(prefix)),
         }
     }
 
     pub(crate) fn may_read(&self, key: &[u8]) -> bool {
-        match &self.may {
-            May::Everything => true,
-            May::These { read, .. } => read.iter().any(|glob| glob.matches(key)),
+        match &self.permissions {
+            Permissions::Everything => true,
+            Permissions::Limited { read, .. } => read.iter().any(|glob| glob.matches(key)),
         }
     }
 
-    /// As `may_read`, with what to say if not.
+    /// Like `may_read`, but returns the refusal.
     pub(crate) fn check_read(&self, key: &[u8]) -> Result<(), Error> {
-        match self.may_read(key) {
-            true => Ok(()),
-            false => Err(self.refusal("read this key")),
+        if self.may_read(key) {
+            Ok(())
+        } else {
+            Err(self.refusal("read this key"))
         }
     }
 
-    /// Whether a request may be answered. Where that is for each key to say, the rules ask again.
+    /// Checks a permission. For `ReadEach`, the cache also checks each key.
     pub(crate) fn check(&self, asked: &Permission<'_>) -> Result<(), Error> {
-        let May::These {
+        let Permissions::Limited {
             write,
             admin,
             is_anonymous,
             read,
-        } = &self.may
+        } = &self.permissions
         else {
             return Ok(());
         };
@@ -319,19 +318,16 @@ impl Principal {
                 )
             }
             Permission::Admin => (*admin, "perform this operation: it needs admin access"),
-            // Somebody, or at least somebody who may read something.
+            // Anonymous callers pass only if some keys are public.
             Permission::ReadEach => (!is_anonymous || !read.is_empty(), "read any key"),
         };
-        match may {
-            true => Ok(()),
-            false => Err(self.refusal(what)),
-        }
+        if may { Ok(()) } else { Err(self.refusal(what)) }
     }
 
-    /// The same whether or not there is anything.
+    /// Builds a refusal, which does not depend on whether the key exists.
     fn refusal(&self, what: &str) -> Error {
-        match &self.may {
-            May::These {
+        match &self.permissions {
+            Permissions::Limited {
                 is_anonymous: true, ..
             } => Error::new(
                 reason::UNAUTHENTICATED,
@@ -344,8 +340,8 @@ impl Principal {
         }
     }
 
-    /// One more request, if this client may ask again already.
-    pub(crate) fn take_turn(&self, now: Duration) -> Result<(), Error> {
+    /// Charges one request to the client's rate limit.
+    pub(crate) fn charge_request(&self, now: Duration) -> Result<(), Error> {
         self.budget.take(now).map_err(|wait| {
             let message = format!(
                 "client `{}` exceeded its request rate limit; retry later",
@@ -356,7 +352,7 @@ impl Principal {
     }
 }
 
-/// Without the hashes: they are of secrets.
+/// Omits the token hashes.
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Client")
@@ -366,14 +362,14 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// One of them has to cover all of it: what two cover together is not looked for.
+/// Returns whether a single glob covers `all`. Unions of globs are not considered.
 fn covers(globs: &[Glob], all: &Glob) -> bool {
     globs.iter().any(|glob| glob.covers(all))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{permission::Wide, *};
+    use super::{permission::WriteScope, *};
     use crate::{error::Code, net::tls::Certificate};
 
     fn globs(texts: &[&str]) -> Vec<Glob> {
@@ -428,9 +424,9 @@ mod tests {
     #[test]
     fn each_client_may_do_what_its_globs_say() {
         use Code::{Ok as Yes, PermissionDenied as No};
-        let all = Permission::WriteMany(Wide::All);
-        let under = |prefix| Permission::WriteMany(Wide::Prefix(prefix));
-        let tag = Permission::WriteMany(Wide::Tag);
+        let all = Permission::WriteMany(WriteScope::All);
+        let under = |prefix| Permission::WriteMany(WriteScope::Prefix(prefix));
+        let tag = Permission::WriteMany(WriteScope::Tag);
         for (name, asked, expected) in [
             ("web", Permission::Read(b"user/1"), Yes),
             ("web", Permission::Read(b"user/a/b"), Yes),
@@ -446,10 +442,10 @@ mod tests {
             ("blind", Permission::Lease(b"job/1"), No),
             ("jobs", under(b"job/1"), Yes),
             ("jobs", under(b"jo"), No),
-            ("jobs", Permission::WriteMany(Wide::All), No),
+            ("jobs", Permission::WriteMany(WriteScope::All), No),
             ("jobs", tag, No),
             ("ops", all, Yes),
-            ("ops", Permission::WriteMany(Wide::Tag), Yes),
+            ("ops", Permission::WriteMany(WriteScope::Tag), Yes),
             ("ops", Permission::Admin, Yes),
             ("retired", Permission::Read(b"user/1"), No),
         ] {

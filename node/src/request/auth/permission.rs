@@ -1,5 +1,5 @@
-//! What each request of the API touches. Whoever takes a request in cannot get at it without asking
-//! (`doors::grpc::taken`): a request whose kind is not here does not compile.
+//! The permission that each API request needs. `api::grpc::authorized` requires a [`ClientRequest`], so
+//! a handler for a request that is missing here does not compile.
 
 use bytes::Bytes;
 use holdfast_proto::{
@@ -9,25 +9,25 @@ use holdfast_proto::{
 
 use crate::policy::glob::Glob;
 
-/// What a request wants, as far as permission goes.
+/// The permission that a request needs.
 #[derive(Debug)]
 pub(crate) enum Permission<'a> {
     Read(&'a [u8]),
-    /// Many keys, each of which is judged by itself: others are left out, or refused one by one.
+    /// Reads many keys, each checked separately. Forbidden keys are omitted or refused individually.
     ReadEach,
     Write(&'a [u8]),
-    /// To have what is stored, and perhaps to make what comes next.
+    /// Reads a key and may write its next value.
     Lease(&'a [u8]),
-    WriteMany(Wide<'a>),
+    WriteMany(WriteScope<'a>),
     Admin,
 }
 
-/// Many keys at once.
+/// The keys that a bulk write can affect.
 #[derive(Debug)]
-pub(crate) enum Wide<'a> {
+pub(crate) enum WriteScope<'a> {
     All,
     Prefix(&'a [u8]),
-    /// Any key may have it.
+    /// Any key may carry the tag.
     Tag,
 }
 
@@ -35,24 +35,23 @@ pub(crate) enum Wide<'a> {
 pub(crate) trait ClientRequest {
     fn permission(&self) -> Permission<'_>;
 
-    /// What it is about, for logs: a key, or the name of something that is no key.
+    /// Returns what the request targets, for logs.
     fn subject(&self) -> Subject {
         Subject::None
     }
 }
 
-/// What a request is about. Cheap to make for what is asked often.
+/// The target of a request. Cheap to build for frequent requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Subject {
     None,
     Key(Bytes),
-    /// So many.
+    /// The number of keys.
     Keys(usize),
-    /// All that begin so.
     Prefix(Bytes),
     Tag(String),
     All,
-    /// An upstream, a member.
+    /// The name of an upstream or member.
     Named(String),
 }
 
@@ -63,11 +62,11 @@ impl Subject {
     }
 }
 
-impl Wide<'_> {
+impl WriteScope<'_> {
     pub(super) fn all(&self) -> Glob {
         match self {
             Self::All | Self::Tag => Glob::default(),
-            // A longer one is for the rules to refuse, and not worth a pattern of its length.
+            // Validation rejects a longer prefix later, so no huge pattern is built for it.
             Self::Prefix(prefix) => {
                 Glob::beginning_with(&prefix[..prefix.len().min(KEY_BYTES_MAX)])
             }
@@ -77,9 +76,10 @@ impl Wide<'_> {
 
 impl ClientRequest for v1::GetRequest {
     fn permission(&self) -> Permission<'_> {
-        match self.lease {
-            true => Permission::Lease(&self.key),
-            false => Permission::Read(&self.key),
+        if self.lease {
+            Permission::Lease(&self.key)
+        } else {
+            Permission::Read(&self.key)
         }
     }
 
@@ -118,14 +118,14 @@ impl ClientRequest for v1::ScanRequest {
     }
 }
 
-/// Who may ask for anything may know whom to ask.
+/// Any client that may send requests may discover the members.
 impl ClientRequest for v1::WatchMembersRequest {
     fn permission(&self) -> Permission<'_> {
         Permission::ReadEach
     }
 }
 
-/// Each of its calls is judged by itself.
+/// Each call on the stream is authorized separately.
 impl ClientRequest for tonic::Streaming<v1::ExchangeRequest> {
     fn permission(&self) -> Permission<'_> {
         Permission::ReadEach
@@ -173,16 +173,16 @@ writing!(
     v1::AbandonLeaseRequest
 );
 
-/// Requests for one key or for many; one that names nothing is for the rules to refuse.
+/// Requests for one key or many. Validation rejects those without a target.
 macro_rules! targeted {
     ($($request:ty, $target:ident);+) => {$(
         impl ClientRequest for $request {
             fn permission(&self) -> Permission<'_> {
                 match &self.target {
                     Some($target::Target::Key(key)) => Permission::Write(key),
-                    Some($target::Target::Prefix(prefix)) => Permission::WriteMany(Wide::Prefix(prefix)),
-                    Some($target::Target::Tag(_)) => Permission::WriteMany(Wide::Tag),
-                    Some($target::Target::All(_)) | None => Permission::WriteMany(Wide::All),
+                    Some($target::Target::Prefix(prefix)) => Permission::WriteMany(WriteScope::Prefix(prefix)),
+                    Some($target::Target::Tag(_)) => Permission::WriteMany(WriteScope::Tag),
+                    Some($target::Target::All(_)) | None => Permission::WriteMany(WriteScope::All),
                 }
             }
 
@@ -205,7 +205,7 @@ targeted!(
     v1::RefreshRequest, refresh_request
 );
 
-/// Requests about the cluster and its upstreams, with what they name.
+/// Admin requests, each with the field that names its subject.
 macro_rules! administrative {
     ($($request:ty: $($name:ident)?);+) => {$(
         impl ClientRequest for $request {

@@ -1,4 +1,4 @@
-//! The door held to its promises, with real nodes in memory and a real upstream.
+//! Tests of the gRPC front end, with in-memory nodes and a real upstream.
 
 mod exchange;
 mod node;

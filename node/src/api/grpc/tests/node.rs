@@ -1,4 +1,4 @@
-//! Nodes as far as the door needs them, on real listeners, and an upstream under a test's command.
+//! Minimal nodes on real listeners, and an upstream that the test controls.
 
 use std::{
     collections::HashMap,

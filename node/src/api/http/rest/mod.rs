@@ -1,4 +1,4 @@
-//! REST: every request of the API as a path, its fields in the query or as JSON, values as they are.
+//! The REST API. Request fields are in the query or a JSON body, and single values are raw bytes.
 //!
 //! ```text
 //! GET HEAD PUT DELETE  /v1/kv/{key}      one value, with its content type
@@ -9,8 +9,7 @@
 //! GET                  /v1/cluster · /v1/upstreams
 //! POST                 /v1/upstreams/{name}/pause · /v1/upstreams/{name}/resume
 //! ```
-//! Promises that the names are the contract's (`json`), and that a field it does not know is refused by
-//! name. Must never know how a question is answered.
+//! Field names are those of the protobuf API (see `api::json`). An unknown field is rejected by name.
 
 mod operator;
 mod read;
@@ -20,19 +19,19 @@ mod write;
 use http::{Method as Verb, Request, Response, StatusCode, header::CONTENT_TYPE};
 use tonic::body::Body;
 
-use super::{Answers, JSON, Taken, headers as head, plain, problem};
+use super::{AdmittedRequest, HttpHandler, JSON, headers, plain, problem};
 use crate::{
-    api::{AtOnce, json as contract},
+    api::{EarlyResponse, json as contract},
     error::Error,
     telemetry::methods::Method,
 };
 
-/// Kept as a file, so that tools read it.
+/// A separate file, so that tools can read it.
 const OPENAPI: &str = include_str!("openapi.json");
 
-/// What a request asks for.
+/// A REST endpoint, with its path parameters.
 #[derive(Debug, Clone)]
-pub(crate) enum Asked {
+pub(crate) enum Route {
     Get(Vec<u8>),
     Set(Vec<u8>),
     Delete(Vec<u8>),
@@ -46,53 +45,56 @@ pub(crate) enum Asked {
     Inspect(Vec<u8>),
     Cluster,
     Upstreams,
-    /// Whether it is paused or resumed.
+    /// The upstream's name, and true to pause it or false to resume it.
     Pause(String, bool),
 }
 
-/// By its method and path; its answer, where that needs nobody.
-pub(super) fn take<B>(request: &Request<B>) -> Result<Asked, AtOnce> {
+/// Routes a request by method and path, or responds directly if it needs no operation.
+pub(super) fn route<B>(request: &Request<B>) -> Result<Route, EarlyResponse> {
     let (verb, path) = (request.method(), request.uri().path());
-    let one = |allowed: Verb, asked: Asked| match *verb == allowed {
-        true => Ok(asked),
-        false => Err(problem::not_allowed(&[allowed]).into()),
+    let one = |allowed: Verb, route: Route| {
+        if *verb == allowed {
+            Ok(route)
+        } else {
+            Err(problem::not_allowed(&[allowed]).into())
+        }
     };
     if let Some(rest) = path.strip_prefix("/v1/kv/") {
-        let key = head::key(rest).map_err(problem::of)?;
+        let key = headers::key(rest).map_err(problem::of)?;
         return match *verb {
-            Verb::GET | Verb::HEAD => Ok(Asked::Get(key)),
-            Verb::PUT => Ok(Asked::Set(key)),
-            Verb::DELETE => Ok(Asked::Delete(key)),
+            Verb::GET | Verb::HEAD => Ok(Route::Get(key)),
+            Verb::PUT => Ok(Route::Set(key)),
+            Verb::DELETE => Ok(Route::Delete(key)),
             _ => {
                 Err(problem::not_allowed(&[Verb::GET, Verb::HEAD, Verb::PUT, Verb::DELETE]).into())
             }
         };
     }
     if let Some(rest) = path.strip_prefix("/v1/inspect/") {
-        let key = head::key(rest).map_err(problem::of)?;
-        return one(Verb::GET, Asked::Inspect(key));
+        let key = headers::key(rest).map_err(problem::of)?;
+        return one(Verb::GET, Route::Inspect(key));
     }
     if let Some((name, what)) = path
         .strip_prefix("/v1/upstreams/")
         .and_then(|rest| rest.rsplit_once('/'))
         .filter(|(_, what)| matches!(*what, "pause" | "resume"))
     {
-        // Names are plain: none has anything encoded.
-        return one(Verb::POST, Asked::Pause(name.to_owned(), what == "pause"));
+        // Upstream names never need percent-decoding.
+        return one(Verb::POST, Route::Pause(name.to_owned(), what == "pause"));
     }
     match path {
         "/v1/kv" => match *verb {
-            Verb::GET => Ok(Asked::Scan),
-            Verb::DELETE => Ok(Asked::DeleteMany),
+            Verb::GET => Ok(Route::Scan),
+            Verb::DELETE => Ok(Route::DeleteMany),
             _ => Err(problem::not_allowed(&[Verb::GET, Verb::DELETE]).into()),
         },
-        "/v1/batch" => one(Verb::POST, Asked::Batch),
-        "/v1/touch" => one(Verb::POST, Asked::Touch),
-        "/v1/invalidate" => one(Verb::POST, Asked::Invalidate),
-        "/v1/refresh" => one(Verb::POST, Asked::Refresh),
-        "/v1/watch" => one(Verb::GET, Asked::Watch),
-        "/v1/cluster" => one(Verb::GET, Asked::Cluster),
-        "/v1/upstreams" => one(Verb::GET, Asked::Upstreams),
+        "/v1/batch" => one(Verb::POST, Route::Batch),
+        "/v1/touch" => one(Verb::POST, Route::Touch),
+        "/v1/invalidate" => one(Verb::POST, Route::Invalidate),
+        "/v1/refresh" => one(Verb::POST, Route::Refresh),
+        "/v1/watch" => one(Verb::GET, Route::Watch),
+        "/v1/cluster" => one(Verb::GET, Route::Cluster),
+        "/v1/upstreams" => one(Verb::GET, Route::Upstreams),
         "/v1/openapi.json" if *verb == Verb::GET => {
             let mut answer = plain(StatusCode::OK, OPENAPI);
             answer.headers_mut().insert(CONTENT_TYPE, JSON);
@@ -103,8 +105,8 @@ pub(super) fn take<B>(request: &Request<B>) -> Result<Asked, AtOnce> {
     }
 }
 
-impl Asked {
-    /// As metrics and logs name it, and permission is asked for.
+impl Route {
+    /// Returns the API method, for metrics, logs and admission.
     pub(super) fn method(&self) -> &'static Method {
         Method::of(match self {
             Self::Get(_) => "/holdfast.v1.CacheService/Get",
@@ -126,24 +128,24 @@ impl Asked {
 }
 
 pub(super) async fn answer(
-    answers: &Answers,
-    asked: Asked,
-    taken: Taken,
+    handler: &HttpHandler,
+    route: Route,
+    admitted: AdmittedRequest,
 ) -> Result<Response<Body>, Error> {
-    match asked {
-        Asked::Get(key) => read::get(answers, key, taken).await,
-        Asked::Set(key) => write::set(answers, key, taken).await,
-        Asked::Delete(key) => write::delete(answers, key, taken).await,
-        Asked::DeleteMany => write::delete_many(answers, taken).await,
-        Asked::Scan => stream::scan(answers, taken).await,
-        Asked::Batch => read::batch(answers, taken).await,
-        Asked::Touch => write::touch(answers, taken).await,
-        Asked::Invalidate => write::invalidate(answers, taken).await,
-        Asked::Refresh => read::refresh(answers, taken).await,
-        Asked::Watch => stream::watch(answers, taken).await,
-        Asked::Inspect(key) => read::inspect(answers, key, taken).await,
-        Asked::Cluster => operator::cluster(answers, taken).await,
-        Asked::Upstreams => operator::upstreams(answers, taken).await,
-        Asked::Pause(name, paused) => operator::pause(answers, name, paused, taken).await,
+    match route {
+        Route::Get(key) => read::get(handler, key, admitted).await,
+        Route::Set(key) => write::set(handler, key, admitted).await,
+        Route::Delete(key) => write::delete(handler, key, admitted).await,
+        Route::DeleteMany => write::delete_many(handler, admitted).await,
+        Route::Scan => stream::scan(handler, admitted).await,
+        Route::Batch => read::batch(handler, admitted).await,
+        Route::Touch => write::touch(handler, admitted).await,
+        Route::Invalidate => write::invalidate(handler, admitted).await,
+        Route::Refresh => read::refresh(handler, admitted).await,
+        Route::Watch => stream::watch(handler, admitted).await,
+        Route::Inspect(key) => read::inspect(handler, key, admitted).await,
+        Route::Cluster => operator::cluster(handler, admitted).await,
+        Route::Upstreams => operator::upstreams(handler, admitted).await,
+        Route::Pause(name, paused) => operator::pause(handler, name, paused, admitted).await,
     }
 }

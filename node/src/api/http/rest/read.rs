@@ -1,4 +1,4 @@
-//! Reads of single keys, with HTTP's own words for what a cache knows of them.
+//! The REST read endpoints. Single-key reads use the standard HTTP caching headers.
 
 use std::{fmt::Write as _, time::Duration};
 
@@ -13,16 +13,13 @@ use serde_json::{Map, Value};
 use tonic::body::Body;
 
 use super::{
-    super::{Answers, Taken, json, plain, problem},
+    super::{AdmittedRequest, HttpHandler, json, plain, problem},
     contract,
 };
 use crate::{
     api::{
         dispatch::batch_get,
-        http::{
-            headers as head,
-            headers::{CacheControl, Versions},
-        },
+        http::headers::{self, CacheControl, Versions},
     },
     cache::{
         Cache,
@@ -32,7 +29,7 @@ use crate::{
     request::Call,
 };
 
-/// What a session has seen: sent back, it reads its own writes.
+/// The session token. A client that sends it back reads its own writes.
 pub(super) const TOKEN: HeaderName = HeaderName::from_static("holdfast-token");
 const CONSISTENCY: HeaderName = HeaderName::from_static("holdfast-consistency");
 const STATE: HeaderName = HeaderName::from_static("holdfast-state");
@@ -42,14 +39,14 @@ const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
 pub(super) async fn get(
-    answers: &Answers,
+    handler: &HttpHandler,
     key: Vec<u8>,
-    taken: Taken,
+    admitted: AdmittedRequest,
 ) -> Result<Response<Body>, Error> {
-    let head = &taken.head;
+    let head = &admitted.head;
     let control = CacheControl::of(&head.headers);
     let known = Versions::of(&head.headers, &IF_NONE_MATCH);
-    let mut fields = head::query(head.uri.query());
+    let mut fields = headers::query(head.uri.query());
     level(&mut fields, &head.headers)?;
     let mut request: v1::GetRequest = contract::read_query("GetRequest", fields)?;
     if !request.key.is_empty() {
@@ -64,9 +61,16 @@ pub(super) async fn get(
     request.key = key.into();
     request.no_cache |= control.no_cache || control.max_age == Some(0);
     request.only_if_cached |= control.only_if_cached;
-    taken.authorize(&request)?;
-    let read = || read(&answers.cache, &request, &control, taken.operation.call());
-    let (response, provenance) = taken.operation.run_read(read).await?;
+    admitted.authorize(&request)?;
+    let read = || {
+        read(
+            &handler.cache,
+            &request,
+            &control,
+            admitted.operation.call(),
+        )
+    };
+    let (response, provenance) = admitted.operation.run_read(read).await?;
     let is_head = head.method == Method::HEAD;
     Ok(shown(
         response,
@@ -77,7 +81,7 @@ pub(super) async fn get(
     ))
 }
 
-/// What HTTP's words ask for beyond the contract's.
+/// Runs a Get, applying the `max-age` and `max-stale` directives of `Cache-Control`.
 async fn read(
     cache: &Cache,
     request: &v1::GetRequest,
@@ -91,7 +95,7 @@ async fn read(
     }
     let (found, provenance) = cache.get_with_provenance(asked, call).await?;
     let answer = found.answer.as_ref();
-    // Nobody has a younger one where there is no upstream: this is the origin then.
+    // Without an upstream no newer value exists: the cache is the origin, so `max-age` is dropped.
     let is_older = !request.only_if_cached
         && max_age.is_some()
         && answer.is_some_and(|answer| answer.state() == State::Miss);
@@ -104,7 +108,7 @@ async fn read(
     match (is_older, is_too_stale) {
         (false, false) => Ok((found, provenance)),
         (true, _) => cache.get_with_provenance(request.clone(), call).await,
-        // RFC 9111 §5.2.1.7: nothing else is to be had.
+        // RFC 9111 §5.2.1.7: `only-if-cached` forbids a fetch.
         (false, true) if request.only_if_cached => Ok((
             v1::GetResponse {
                 answer: None,
@@ -122,7 +126,7 @@ async fn read(
     }
 }
 
-/// The headers that say how much a read must have seen.
+/// Copies the session token and consistency headers into the request's fields.
 pub(super) fn level(fields: &mut Map<String, Value>, headers: &HeaderMap) -> Result<(), Error> {
     let text = |name: &HeaderName, field: &'static str| {
         let value = headers.get(name).map(HeaderValue::to_str).transpose();
@@ -172,7 +176,7 @@ fn shown(
     );
     let state = state(&answer);
     let mut shown = match &answer.value {
-        // Where the query named the version that is stored, it comes without its value.
+        // The value is omitted if the query named the stored version.
         _ if answer.version > 0 && (is_known || answer.value.is_none()) && is_served(&answer) => {
             plain(StatusCode::NOT_MODIFIED, "")
         }
@@ -192,10 +196,11 @@ fn shown(
             shown
         }
         None => {
-            let (status, title) = match only_if_cached {
+            let (status, title) = if only_if_cached {
                 // RFC 9111 §5.2.1.7.
-                true => (StatusCode::GATEWAY_TIMEOUT, "The key is not cached."),
-                false => (StatusCode::NOT_FOUND, "Key not found."),
+                (StatusCode::GATEWAY_TIMEOUT, "The key is not cached.")
+            } else {
+                (StatusCode::NOT_FOUND, "Key not found.")
             };
             let detail = match answer.state() {
                 State::Negative => "The upstream reported that the key does not exist.",
@@ -225,7 +230,7 @@ fn state(answer: &v1::Answer) -> &'static str {
     name.strip_prefix("STATE_").unwrap_or(name)
 }
 
-/// What an answer says of itself.
+/// Builds the response headers that describe an answer.
 fn headers(
     answer: &v1::Answer,
     provenance: Provenance,
@@ -234,7 +239,7 @@ fn headers(
 ) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let mut say = |name: HeaderName, value: String| {
-        // None of it can have what no header may: regions are names.
+        // These are always valid header values, because regions are validated names.
         if let Ok(value) = HeaderValue::from_str(&value) {
             headers.insert(name, value);
         }
@@ -243,7 +248,7 @@ fn headers(
     say(STATE, state.to_owned());
     say(TOKEN, URL_SAFE_NO_PAD.encode(token));
     say(CACHE_STATUS, cache_status(answer, provenance));
-    // Whoever keeps it on the way asks each time whether it is still the same.
+    // Intermediate caches must revalidate on every request.
     say(CACHE_CONTROL, "no-cache".to_owned());
     if answer.version > 0 {
         say(ETAG, etag(answer.version));
@@ -315,43 +320,49 @@ pub(super) fn etag(version: u64) -> String {
     format!("\"{version}\"")
 }
 
-/// `{"keys": ["a", "b"]}`: a result for each, in their order.
-pub(super) async fn batch(answers: &Answers, mut taken: Taken) -> Result<Response<Body>, Error> {
-    let mut fields = taken.object().await?;
-    level(&mut fields, &taken.head.headers)?;
+/// Serves `{"keys": ["a", "b"]}` with one result per key, in order.
+pub(super) async fn batch(
+    handler: &HttpHandler,
+    mut admitted: AdmittedRequest,
+) -> Result<Response<Body>, Error> {
+    let mut fields = admitted.object().await?;
+    level(&mut fields, &admitted.head.headers)?;
     let request: v1::BatchGetRequest = contract::read("BatchGetRequest", fields)?;
-    taken.authorize(&request)?;
-    let response = batch_get(&answers.cache, &taken.operation, &request).await?;
+    admitted.authorize(&request)?;
+    let response = batch_get(&handler.cache, &admitted.operation, &request).await?;
     Ok(json(
         StatusCode::OK,
         contract::of("BatchGetResponse", &response),
     ))
 }
 
-pub(super) async fn refresh(answers: &Answers, mut taken: Taken) -> Result<Response<Body>, Error> {
-    let request: v1::RefreshRequest = contract::read("RefreshRequest", taken.object().await?)?;
-    taken.authorize(&request)?;
-    let refresh = answers.cache.refresh(request, taken.operation.call());
-    let response = taken.operation.run(Box::pin(refresh)).await?;
+pub(super) async fn refresh(
+    handler: &HttpHandler,
+    mut admitted: AdmittedRequest,
+) -> Result<Response<Body>, Error> {
+    let request: v1::RefreshRequest = contract::read("RefreshRequest", admitted.object().await?)?;
+    admitted.authorize(&request)?;
+    let refresh = handler.cache.refresh(request, admitted.operation.call());
+    let response = admitted.operation.run(Box::pin(refresh)).await?;
     Ok(json(
         StatusCode::OK,
         contract::of("RefreshResponse", &response),
     ))
 }
 
-/// Everything known of a key, and why.
+/// Serves the diagnostic details of a key.
 pub(super) async fn inspect(
-    answers: &Answers,
+    handler: &HttpHandler,
     key: Vec<u8>,
-    taken: Taken,
+    admitted: AdmittedRequest,
 ) -> Result<Response<Body>, Error> {
-    let mut fields = head::query(taken.head.uri.query());
-    level(&mut fields, &taken.head.headers)?;
+    let mut fields = headers::query(admitted.head.uri.query());
+    level(&mut fields, &admitted.head.headers)?;
     let mut request: v1::InspectRequest = contract::read_query("InspectRequest", fields)?;
     request.key = key.into();
-    taken.authorize(&request)?;
-    let read = answers.cache.inspect(request, taken.operation.call());
-    let response = taken.operation.run(Box::pin(read)).await?;
+    admitted.authorize(&request)?;
+    let read = handler.cache.inspect(request, admitted.operation.call());
+    let response = admitted.operation.run(Box::pin(read)).await?;
     Ok(json(
         StatusCode::OK,
         contract::of("InspectResponse", &response),

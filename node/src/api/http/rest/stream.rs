@@ -1,8 +1,7 @@
-//! Answers in parts: a page of entries as one object that is written as it is read, and a watch as
-//! server-sent events.
+//! Streaming REST responses: a scan page as one JSON object, and a watch as server-sent events.
 //!
-//! Promises that no page is in memory whole, and that one which breaks off is no JSON: nobody takes a
-//! part of it for all.
+//! A page is never held in memory whole. A truncated page is invalid JSON, so a client cannot mistake
+//! it for a complete one.
 
 use std::{convert::Infallible, fmt::Write as _};
 
@@ -20,25 +19,28 @@ use serde_json::{Map, Value};
 use tonic::body::Body;
 
 use super::{
-    super::{Answers, JSON, Taken},
+    super::{AdmittedRequest, HttpHandler, JSON},
     contract,
     read::level,
 };
-use crate::{api::http::headers as head, error::Error};
+use crate::{api::http::headers, error::Error};
 
 const EVENTS: HeaderValue = HeaderValue::from_static("text/event-stream");
 const LAST_EVENT: HeaderName = HeaderName::from_static("last-event-id");
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 
 /// `{"entries": […], "next_cursor": …, "replica": …, "token": …}`
-pub(super) async fn scan(answers: &Answers, taken: Taken) -> Result<Response<Body>, Error> {
-    let mut fields = head::query(taken.head.uri.query());
-    level(&mut fields, &taken.head.headers)?;
+pub(super) async fn scan(
+    handler: &HttpHandler,
+    admitted: AdmittedRequest,
+) -> Result<Response<Body>, Error> {
+    let mut fields = headers::query(admitted.head.uri.query());
+    level(&mut fields, &admitted.head.headers)?;
     let request: v1::ScanRequest = contract::read_query("ScanRequest", fields)?;
-    taken.authorize(&request)?;
+    admitted.authorize(&request)?;
     let keys_only = request.keys_only;
-    let page = Box::pin(answers.cache.scan(request, taken.operation.call()));
-    let messages = taken.operation.run_stream(page).await?;
+    let page = Box::pin(handler.cache.scan(request, admitted.operation.call()));
+    let messages = admitted.operation.run_stream(page).await?;
     let mut is_first = true;
     let parts = messages.map(move |message| {
         let mut message = message?;
@@ -56,7 +58,7 @@ pub(super) async fn scan(answers: &Answers, taken: Taken) -> Result<Response<Bod
             }
             text.push_str(&Value::Object(entry).to_string());
         }
-        // Only the last message of a page says whose it is.
+        // Only the last message of a page names the replica.
         if message.replica.is_some() {
             if std::mem::take(&mut is_first) {
                 text.push_str("{\"entries\":[");
@@ -74,11 +76,14 @@ pub(super) async fn scan(answers: &Answers, taken: Taken) -> Result<Response<Bod
     Ok(answer)
 }
 
-/// An event for each change; its id is the token from which another watch goes on.
-pub(super) async fn watch(answers: &Answers, taken: Taken) -> Result<Response<Body>, Error> {
-    let mut fields = head::query(taken.head.uri.query());
-    // Sent by a browser that comes again; newer than what the address says.
-    if let Some(last) = taken
+/// Streams one event per change. An event's id is the token that resumes the watch.
+pub(super) async fn watch(
+    handler: &HttpHandler,
+    admitted: AdmittedRequest,
+) -> Result<Response<Body>, Error> {
+    let mut fields = headers::query(admitted.head.uri.query());
+    // A reconnecting browser sends this header, which is newer than the token in the URL.
+    if let Some(last) = admitted
         .head
         .headers
         .get(LAST_EVENT)
@@ -90,10 +95,10 @@ pub(super) async fn watch(answers: &Answers, taken: Taken) -> Result<Response<Bo
         fields.insert("token".into(), last.into());
     }
     let request: v1::WatchRequest = contract::read_query("WatchRequest", fields)?;
-    taken.authorize(&request)?;
-    let is_reconnect = taken.head.headers.contains_key(LAST_EVENT);
-    let watch = answers.cache.watch(request, taken.operation.call());
-    let messages = match taken.operation.run_stream(Box::pin(watch)).await {
+    admitted.authorize(&request)?;
+    let is_reconnect = admitted.head.headers.contains_key(LAST_EVENT);
+    let watch = handler.cache.watch(request, admitted.operation.call());
+    let messages = match admitted.operation.run_stream(Box::pin(watch)).await {
         Ok(messages) => messages,
         // EventSource gives up for good on an error status, but reconnects when a stream ends.
         Err(error) if is_reconnect && error.reason() == reason::BEHIND => {
@@ -102,7 +107,7 @@ pub(super) async fn watch(answers: &Answers, taken: Taken) -> Result<Response<Bo
         Err(error) => return Err(error),
     };
     let parts = messages.map(|message| Ok::<_, Infallible>(Bytes::from(events(message))));
-    // At once, so that the other side knows that it listens.
+    // Sent immediately, so that the client knows that the watch has started.
     let begins = stream::once(async { Ok(Bytes::from_static(b": watching\n\n")) });
     let mut answer = Response::new(streamed(begins.chain(parts)));
     answer.headers_mut().insert(CONTENT_TYPE, EVENTS);
@@ -121,10 +126,11 @@ fn events(message: Result<v1::WatchResponse, Error>) -> String {
             return format!("event: error\ndata: {}\n\n", Value::Object(said));
         }
     };
-    // With the last of them: the token has seen each. Without an event it is only remembered.
-    let id = match message.token.is_empty() {
-        true => String::new(),
-        false => format!("id: {}\n", URL_SAFE_NO_PAD.encode(&message.token)),
+    // The token covers all events, so it goes on the last. Without events the client only stores it.
+    let id = if message.token.is_empty() {
+        String::new()
+    } else {
+        format!("id: {}\n", URL_SAFE_NO_PAD.encode(&message.token))
     };
     let Some((last, others)) = message.events.split_last() else {
         return format!("{id}\n");

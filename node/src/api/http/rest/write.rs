@@ -1,4 +1,4 @@
-//! Writes. What a quorum has is answered with the token that a session goes on with.
+//! The REST write endpoints. A committed write returns a session token.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use holdfast_proto::{reason::LEADER_HEADER, v1};
@@ -9,25 +9,25 @@ use http::{
 use tonic::body::Body;
 
 use super::{
-    super::{Answers, Taken, json, plain},
+    super::{AdmittedRequest, HttpHandler, json, plain},
     contract,
     read::{TOKEN, etag},
 };
 use crate::{
-    api::http::{headers as head, headers::Versions},
+    api::http::headers::{self, Versions},
     cache::Acknowledged,
     error::Error,
 };
 
-/// The body is the value; its times and tags are in the query.
+/// Stores the body as the value. The TTL, stale windows and tags are in the query.
 pub(super) async fn set(
-    answers: &Answers,
+    handler: &HttpHandler,
     key: Vec<u8>,
-    mut taken: Taken,
+    mut admitted: AdmittedRequest,
 ) -> Result<Response<Body>, Error> {
-    let head = &taken.head;
+    let head = &admitted.head;
     let mut request: v1::SetRequest =
-        contract::read_query("SetRequest", head::query(head.uri.query()))?;
+        contract::read_query("SetRequest", headers::query(head.uri.query()))?;
     if !request.key.is_empty() || !request.value.is_empty() {
         return Err(Error::field(
             "value",
@@ -71,11 +71,11 @@ pub(super) async fn set(
         request.content_type = text.to_owned();
     }
     request.key = key.into();
-    // Judged before the value is taken in.
-    taken.authorize(&request)?;
-    request.value = taken.body("value").await?;
-    let write = answers.cache.set(request, taken.operation.call());
-    let written = taken.operation.run(Box::pin(write)).await?;
+    // Authorize before reading the value.
+    admitted.authorize(&request)?;
+    request.value = admitted.body("value").await?;
+    let write = handler.cache.set(request, admitted.operation.call());
+    let written = admitted.operation.run(Box::pin(write)).await?;
     let (version, token) = (written.response.version, &written.response.token);
     let mut done = done(token, &written);
     if let Ok(version) = HeaderValue::from_str(&etag(version)) {
@@ -85,11 +85,11 @@ pub(super) async fn set(
 }
 
 pub(super) async fn delete(
-    answers: &Answers,
+    handler: &HttpHandler,
     key: Vec<u8>,
-    taken: Taken,
+    admitted: AdmittedRequest,
 ) -> Result<Response<Body>, Error> {
-    if taken
+    if admitted
         .head
         .uri
         .query()
@@ -101,7 +101,7 @@ pub(super) async fn delete(
         ));
     }
     for condition in [&IF_MATCH, &IF_NONE_MATCH] {
-        if taken.head.headers.contains_key(condition) {
+        if admitted.head.headers.contains_key(condition) {
             return Err(Error::not_built("if_version"));
         }
     }
@@ -109,14 +109,17 @@ pub(super) async fn delete(
         target: Some(v1::delete_request::Target::Key(key.into())),
         ..Default::default()
     };
-    let written = deleted(answers, request, &taken).await?;
+    let written = deleted(handler, request, &admitted).await?;
     Ok(done(&written.response.token, &written))
 }
 
-/// All of a tag, a prefix or everything: `?tag=…`, `?prefix=…`, `?all=true`.
-pub(super) async fn delete_many(answers: &Answers, taken: Taken) -> Result<Response<Body>, Error> {
-    let request = contract::read_query("DeleteRequest", head::query(taken.head.uri.query()))?;
-    let written = deleted(answers, request, &taken).await?;
+/// Deletes many keys: `?tag=…`, `?prefix=…` or `?all=true`.
+pub(super) async fn delete_many(
+    handler: &HttpHandler,
+    admitted: AdmittedRequest,
+) -> Result<Response<Body>, Error> {
+    let request = contract::read_query("DeleteRequest", headers::query(admitted.head.uri.query()))?;
+    let written = deleted(handler, request, &admitted).await?;
     Ok(json(
         StatusCode::OK,
         contract::of("DeleteResponse", &written.response),
@@ -124,20 +127,23 @@ pub(super) async fn delete_many(answers: &Answers, taken: Taken) -> Result<Respo
 }
 
 async fn deleted(
-    answers: &Answers,
+    handler: &HttpHandler,
     request: v1::DeleteRequest,
-    taken: &Taken,
+    admitted: &AdmittedRequest,
 ) -> Result<Acknowledged<v1::DeleteResponse>, Error> {
-    taken.authorize(&request)?;
-    let write = answers.cache.delete(request, taken.operation.call());
-    taken.operation.run(Box::pin(write)).await
+    admitted.authorize(&request)?;
+    let write = handler.cache.delete(request, admitted.operation.call());
+    admitted.operation.run(Box::pin(write)).await
 }
 
-pub(super) async fn touch(answers: &Answers, mut taken: Taken) -> Result<Response<Body>, Error> {
-    let request: v1::TouchRequest = contract::read("TouchRequest", taken.object().await?)?;
-    taken.authorize(&request)?;
-    let write = answers.cache.touch(request, taken.operation.call());
-    let written = taken.operation.run(Box::pin(write)).await?;
+pub(super) async fn touch(
+    handler: &HttpHandler,
+    mut admitted: AdmittedRequest,
+) -> Result<Response<Body>, Error> {
+    let request: v1::TouchRequest = contract::read("TouchRequest", admitted.object().await?)?;
+    admitted.authorize(&request)?;
+    let write = handler.cache.touch(request, admitted.operation.call());
+    let written = admitted.operation.run(Box::pin(write)).await?;
     Ok(json(
         StatusCode::OK,
         contract::of("TouchResponse", &written.response),
@@ -145,21 +151,21 @@ pub(super) async fn touch(answers: &Answers, mut taken: Taken) -> Result<Respons
 }
 
 pub(super) async fn invalidate(
-    answers: &Answers,
-    mut taken: Taken,
+    handler: &HttpHandler,
+    mut admitted: AdmittedRequest,
 ) -> Result<Response<Body>, Error> {
     let request: v1::InvalidateRequest =
-        contract::read("InvalidateRequest", taken.object().await?)?;
-    taken.authorize(&request)?;
-    let write = answers.cache.invalidate(request, taken.operation.call());
-    let written = taken.operation.run(Box::pin(write)).await?;
+        contract::read("InvalidateRequest", admitted.object().await?)?;
+    admitted.authorize(&request)?;
+    let write = handler.cache.invalidate(request, admitted.operation.call());
+    let written = admitted.operation.run(Box::pin(write)).await?;
     Ok(json(
         StatusCode::OK,
         contract::of("InvalidateResponse", &written.response),
     ))
 }
 
-/// Names the leader as well, so that the next one goes there.
+/// Builds a write's response, with the leader hint so that the client sends its next write there.
 fn done<T>(token: &[u8], written: &Acknowledged<T>) -> Response<Body> {
     let mut done = plain(StatusCode::NO_CONTENT, "");
     let said = [
