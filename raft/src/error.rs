@@ -163,3 +163,8 @@ pub enum ReadManyError {
     #[error(transparent)]
     Disk(#[from] io::Error),
 }
+
+/// Returns the error for stored data that is damaged or inconsistent.
+pub(crate) fn invalid_data(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.into())
+}

@@ -20,20 +20,18 @@ use holdfast_proto::{
 use tokio::sync::watch;
 
 use crate::{
-    backup,
-    backup::{ImagePart, SaveError, SnapshotExport},
+    backup::{self, ImagePart, SaveError, SnapshotExport},
     cluster::{
         bootstrap::Bootstrap,
         identity::{IdentityError, IdentityFile},
         local::{LocalNode, Membership, OpenReplicas, Options},
-        membership,
-        membership::{ChangeCoordinator, HelloExchange, LeaderPlacement, MemberChange},
+        membership::{self, ChangeCoordinator, HelloExchange, LeaderPlacement, MemberChange},
         membership_server::MembershipServer,
         replica_server::ReplicaServer,
         tasks::NodeMaintenance,
     },
     consensus::{election::timeouts::SharedTimeouts, log::SharedLog, snapshot},
-    error::ChangeError,
+    error::{ChangeError, invalid_data},
     replica::{Replica, ReplicaParts},
     runtime::{
         clock::{Clock, Deadline},
@@ -127,12 +125,12 @@ impl Replicas {
     }
 
     pub fn membership_service(&self) -> MembershipServiceServer<MembershipServer> {
-        MembershipServiceServer::new(MembershipServer::new(
-            self.local.clone(),
-            self.bootstrap.clone(),
-            self.changes.clone(),
-            self.contact.clone(),
-        ))
+        MembershipServiceServer::new(MembershipServer {
+            local: self.local.clone(),
+            bootstrap: self.bootstrap.clone(),
+            changes: self.changes.clone(),
+            contact: self.contact.clone(),
+        })
     }
 
     /// Starts the background tasks, and bootstraps or joins a cluster if necessary. Call it once
@@ -145,43 +143,29 @@ impl Replicas {
             }
         });
         self.duty("watch failures", self, Self::watch_failures);
-        let maintenance = &self.maintenance;
+        let node = &self.maintenance;
         self.duty(
             "guard against stalls",
-            maintenance,
-            |maintenance| async move {
-                maintenance.guard_against_stalls().await;
-            },
+            node,
+            NodeMaintenance::guard_against_stalls,
         );
-        self.duty("measure the disk", maintenance, |maintenance| async move {
-            maintenance.measure_disk().await;
-        });
-        self.duty("keep space", maintenance, |maintenance| async move {
-            maintenance.keep_space().await;
-        });
-        self.duty(
-            "maintain membership",
-            maintenance,
-            |maintenance| async move {
-                maintenance.maintain().await;
-            },
-        );
-        self.duty("place leaders", &self.placement, |placement| async move {
-            placement.keep().await;
-        });
+        self.duty("measure the disk", node, NodeMaintenance::measure_disk);
+        self.duty("keep space", node, NodeMaintenance::keep_space);
+        self.duty("maintain membership", node, NodeMaintenance::maintain);
+        self.duty("place leaders", &self.placement, LeaderPlacement::keep);
         let contact = &self.contact;
-        self.duty("greet members", contact, |contact| async move {
-            contact.greet().await;
-        });
-        self.duty("search members", contact, |contact| async move {
-            contact.search().await;
-        });
-        self.duty("note acknowledged", contact, |contact| async move {
-            contact.note_acknowledged().await;
-        });
-        self.duty("write acknowledged", contact, |contact| async move {
-            contact.write_acknowledged().await;
-        });
+        self.duty("greet members", contact, HelloExchange::greet);
+        self.duty("search members", contact, HelloExchange::search);
+        self.duty(
+            "note acknowledged",
+            contact,
+            HelloExchange::note_acknowledged,
+        );
+        self.duty(
+            "write acknowledged",
+            contact,
+            HelloExchange::write_acknowledged,
+        );
     }
 
     /// Spawns a task that runs until the node closes.
@@ -298,11 +282,8 @@ impl Replicas {
     }
 
     pub async fn promote(&self, name: &str) -> Result<(), ChangeError> {
-        let promoted = self
-            .changes
-            .run(0, MemberChange::Promote(name.into()))
-            .await;
-        promoted.map(|_| ())
+        let change = MemberChange::Promote(name.into());
+        self.changes.run(0, change).await.map(|_| ())
     }
 
     /// Removes the member `name`. If `id` is given, the member must have that ID.
@@ -353,8 +334,7 @@ impl Replicas {
         let record = self.local.identity().record();
         // Checked before the log is claimed, or the next start would accept the empty log.
         if self.log.is_unused()? && self.stores.has_state(0)? {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
+            return Err(invalid_data(
                 "the data directory has a state but an empty log, so acknowledged entries are lost. Restore the whole directory, or empty it, start the node and run `holdfast member replace` with its name",
             ));
         }
@@ -479,12 +459,8 @@ impl Replicas {
 /// Initialises the Raft group. Every founding member does so with the same formation; a replica
 /// that already has a log is left unchanged.
 async fn initialize_group(replica: &Replica, formation: &Formation) -> io::Result<()> {
-    if replica
-        .raft()
-        .is_initialized()
-        .await
-        .map_err(io::Error::other)?
-    {
+    let raft = replica.raft();
+    if raft.is_initialized().await.map_err(io::Error::other)? {
         return Ok(());
     }
     let members: std::collections::BTreeMap<u64, Member> = formation
@@ -492,9 +468,5 @@ async fn initialize_group(replica: &Replica, formation: &Formation) -> io::Resul
         .iter()
         .map(|member| (member.id, member.clone()))
         .collect();
-    replica
-        .raft()
-        .initialize(members)
-        .await
-        .map_err(io::Error::other)
+    raft.initialize(members).await.map_err(io::Error::other)
 }

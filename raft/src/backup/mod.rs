@@ -14,7 +14,10 @@ mod restore;
 mod save;
 mod staging;
 
-use std::{io, path::PathBuf};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 use holdfast_proto::{Revision, image::ImageError, peer::LogId, timeline::Millis};
 
@@ -59,6 +62,13 @@ pub enum FoundError {
     Refused(String),
     #[error("data directory {}: {error}", dir.display())]
     Io { dir: PathBuf, error: io::Error },
+}
+
+impl FoundError {
+    fn io(dir: &Path, error: io::Error) -> Self {
+        let dir = dir.to_owned();
+        Self::Io { dir, error }
+    }
 }
 
 /// A progress callback, called with the amount done and the total.

@@ -21,6 +21,7 @@ use holdfast_proto::{
 use super::{Founded, FoundedShard};
 use crate::{
     cluster::identity,
+    error::invalid_data,
     runtime::clock::Clock,
     state::{State, record},
     storage::{Family, LogBatch, LogMark, StateBatch, Stores},
@@ -106,7 +107,7 @@ fn shard_of(state: &State) -> io::Result<FoundedShard> {
 }
 
 fn no_data() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "no cluster data found")
+    invalid_data("no cluster data found")
 }
 
 /// Durably makes `member` the state's only member. Returns the log ID given to that change.

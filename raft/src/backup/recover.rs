@@ -18,6 +18,7 @@ use holdfast_proto::{
 use super::{FoundError, Founded, MEMORY_BYTES, ProgressFn, new_cluster::create_cluster, staging};
 use crate::{
     cluster::identity::{STAGING_DIR, lock, read_identity},
+    error::invalid_data,
     runtime::clock::Clock,
     state::{Committed, State, owner, record},
     storage::{Budget, Engine, LogMark, LogStore, Stores},
@@ -55,10 +56,7 @@ pub fn recover(
     clock: &Clock,
     progress: impl ProgressFn,
 ) -> Result<Recovered, FoundError> {
-    let failed = |error| FoundError::Io {
-        dir: data_dir.to_owned(),
-        error,
-    };
+    let failed = |error| FoundError::io(data_dir, error);
     if !data_dir.is_dir() {
         let message = format!("data directory {} does not exist", data_dir.display());
         return Err(FoundError::Refused(message));
@@ -152,9 +150,7 @@ fn build(
 
 fn check_owner(log: &dyn LogStore, cluster: &ClusterRecord) -> io::Result<()> {
     let owner = log.mark(0, LogMark::Cluster)?;
-    let owner: Option<ClusterRecord> = owner
-        .map(|owner| record::decode("log mark", &owner))
-        .transpose()?;
+    let owner: Option<ClusterRecord> = record::decode_optional("log mark", owner)?;
     let is_its = match owner {
         Some(owner) => (&owner.cluster_id, owner.node_id) == (&cluster.cluster_id, cluster.node_id),
         // Logs of the first release have a vote but no owner.
@@ -163,10 +159,7 @@ fn check_owner(log: &dyn LogStore, cluster: &ClusterRecord) -> io::Result<()> {
     if is_its {
         Ok(())
     } else {
-        Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the log is empty or belongs to another node",
-        ))
+        Err(invalid_data("the log is empty or belongs to another node"))
     }
 }
 
@@ -180,7 +173,7 @@ fn copy(
 ) -> io::Result<Arc<State>> {
     if !old.has_state(shard)? {
         let message = format!("the state of shard {shard} is missing");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+        return Err(invalid_data(message));
     }
     let copy = anew.join(COPY);
     old.open_state(shard)?.checkpoint(&copy)?;
@@ -221,10 +214,9 @@ fn apply_log(state: &Arc<State>, log: &dyn LogStore, progress: &impl ProgressFn)
             return if entries.is_empty() {
                 Ok(())
             } else {
-                Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    format!("entries are missing between the state and the log of shard {shard}"),
-                ))
+                Err(invalid_data(format!(
+                    "entries are missing between the state and the log of shard {shard}"
+                )))
             };
         }
         let run: Vec<Committed> = entries.into_iter().map(Committed::from).collect();

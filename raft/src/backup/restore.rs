@@ -4,7 +4,7 @@ use std::{
     cell::Cell,
     fs::File,
     io::{self, BufReader, Read, Seek as _},
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use holdfast_proto::{
@@ -74,10 +74,7 @@ pub fn restore_stream(
     check_header(reader.header())?;
     size_bytes.set(image::size_bytes(reader.header()));
 
-    let failed = |error| FoundError::Io {
-        dir: data_dir.to_owned(),
-        error,
-    };
+    let failed = |error| FoundError::io(data_dir, error);
     let is_new = !data_dir.exists();
     permissions::create_directories(data_dir).map_err(failed)?;
     let _lock = lock(data_dir)?;
@@ -116,10 +113,7 @@ fn check_header(header: &ImageHeader) -> Result<(), FoundError> {
 }
 
 fn refuse_data(data_dir: &Path) -> Result<(), FoundError> {
-    let failed = |error| FoundError::Io {
-        dir: data_dir.to_owned(),
-        error,
-    };
+    let failed = |error| FoundError::io(data_dir, error);
     for entry in std::fs::read_dir(data_dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
         if !IGNORED_ENTRIES.iter().any(|ignored| name == *ignored) {
@@ -175,10 +169,7 @@ fn build(
         staging::commit(data_dir, &identity)?;
         Ok(founded)
     };
-    founded().map_err(|error| FoundError::Io {
-        dir: PathBuf::from(data_dir),
-        error,
-    })
+    founded().map_err(|error| FoundError::io(data_dir, error))
 }
 
 /// Reports the total number of bytes read.

@@ -14,10 +14,7 @@ use holdfast_proto::{
 use tokio::sync::mpsc;
 
 use crate::{
-    consensus::{
-        snapshot,
-        snapshot::{Checkpoint, STALLED, read_chunk},
-    },
+    consensus::snapshot::{self, Checkpoint, STALLED, read_chunk},
     replica::{ReadRequirement, Replica},
     runtime::{clock::Clock, task::Tasks},
     transport::Identity,

@@ -34,10 +34,8 @@ pub(super) fn begin(data_dir: &Path) -> io::Result<()> {
 /// Moves the staged data into place. Returns the name of the directory that holds the old data, if
 /// there was any.
 pub(super) fn commit(data_dir: &Path, identity: &IdentityRecord) -> io::Result<Option<String>> {
-    let (anew, replaced) = (
-        data_dir.join(STAGING_DIR),
-        data_dir.join(STAGING_DIR).join(REPLACED),
-    );
+    let anew = data_dir.join(STAGING_DIR);
+    let replaced = anew.join(REPLACED);
     replace_file(&anew.join(IDENTITY), &record::encode(identity))?;
     permissions::create_directory(&replaced)?;
     sync(&anew)?;

@@ -61,15 +61,15 @@ impl IdentityFile {
     /// Reads the identity, or creates one with a random incarnation on first start. `dir` is `None`
     /// if nothing is persisted.
     pub(crate) fn open(dir: Option<&Path>, name: &str) -> Result<Self, IdentityError> {
+        let fresh = || IdentityRecord {
+            name: name.into(),
+            incarnation: random_id(),
+            ..Default::default()
+        };
         let Some(dir) = dir else {
-            let record = IdentityRecord {
-                name: name.into(),
-                incarnation: random_id(),
-                ..Default::default()
-            };
             return Ok(Self {
                 dir: None,
-                record: ArcSwap::from_pointee(record),
+                record: ArcSwap::from_pointee(fresh()),
                 changing: Mutex::default(),
                 lock: Mutex::default(),
             });
@@ -97,11 +97,7 @@ impl IdentityFile {
                     let dir = dir.into();
                     return Err(IdentityError::NoIdentity { dir, found });
                 }
-                let record = IdentityRecord {
-                    name: name.into(),
-                    incarnation: random_id(),
-                    ..Default::default()
-                };
+                let record = fresh();
                 write(dir, &record).map_err(failed)?;
                 record
             }
@@ -130,44 +126,33 @@ impl IdentityFile {
     /// Durably accepts a formation. Repeating the call is fine; any other formation is refused.
     pub(crate) fn accept(&self, formation: &Formation) -> io::Result<bool> {
         let _changing = self.changing.lock();
-        let record = self.record.load_full();
+        let mut record = self.record();
         match &record.accepted {
             Some(accepted) => return Ok(accepted == formation),
             None if record.cluster.is_some() => return Ok(false),
             None => {}
         }
-        let changed = IdentityRecord {
-            accepted: Some(formation.clone()),
-            ..IdentityRecord::clone(&record)
-        };
-        self.store(changed)?;
+        record.accepted = Some(formation.clone());
+        self.store(record)?;
         Ok(true)
     }
 
     pub(crate) fn set_cluster(&self, cluster: ClusterRecord) -> io::Result<()> {
         let _changing = self.changing.lock();
-        let record = self.record.load_full();
-        let changed = IdentityRecord {
-            cluster: Some(cluster),
-            ..IdentityRecord::clone(&record)
-        };
-        self.store(changed)?;
-        Ok(())
+        let mut record = self.record();
+        record.cluster = Some(cluster);
+        self.store(record)
     }
 
     /// Durably marks this node as out of service for good. The first reason is kept.
     pub(crate) fn retire(&self, retired: Retired) -> io::Result<()> {
         let _changing = self.changing.lock();
-        let record = self.record.load_full();
+        let mut record = self.record();
         if record.retired.is_some() {
             return Ok(());
         }
-        let changed = IdentityRecord {
-            retired: Some(retired),
-            ..IdentityRecord::clone(&record)
-        };
-        self.store(changed)?;
-        Ok(())
+        record.retired = Some(retired);
+        self.store(record)
     }
 
     /// Returns the data directory, or `None` if nothing is persisted.

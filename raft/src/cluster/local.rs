@@ -20,8 +20,11 @@ use holdfast_proto::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::{
+    identity::{self, IdentityFile},
+    progress::StallTracker,
+};
 use crate::{
-    cluster::{identity, identity::IdentityFile, progress::StallTracker},
     consensus::log::LogKept,
     replica::Replica,
     runtime::clock::Clock,

@@ -9,40 +9,22 @@ use holdfast_proto::peer::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::{
-    cluster::{
-        bootstrap::{Bootstrap, discovery::state_of},
-        local::LocalNode,
-        membership,
-        membership::{Admission, ChangeCoordinator, HelloExchange, MemberChange},
-    },
-    state::record::FEATURE_LEVEL,
-    transport::Peers,
+use super::{
+    bootstrap::{Bootstrap, discovery::state_of},
+    local::LocalNode,
+    membership::{self, Admission, ChangeCoordinator, HelloExchange, MemberChange},
 };
+use crate::{state::record::FEATURE_LEVEL, transport::Peers};
 
 #[derive(Clone)]
 pub struct MembershipServer {
-    local: Arc<LocalNode>,
-    bootstrap: Arc<Bootstrap>,
-    changes: Arc<ChangeCoordinator>,
-    contact: Arc<HelloExchange>,
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) bootstrap: Arc<Bootstrap>,
+    pub(crate) changes: Arc<ChangeCoordinator>,
+    pub(crate) contact: Arc<HelloExchange>,
 }
 
 impl MembershipServer {
-    pub(crate) fn new(
-        local: Arc<LocalNode>,
-        bootstrap: Arc<Bootstrap>,
-        changes: Arc<ChangeCoordinator>,
-        contact: Arc<HelloExchange>,
-    ) -> Self {
-        Self {
-            local,
-            bootstrap,
-            changes,
-            contact,
-        }
-    }
-
     fn peers(&self) -> Result<Arc<Peers>, Status> {
         let not_formed = || Status::unavailable("this node does not belong to a cluster yet");
         self.local.peers().ok_or_else(not_formed)
@@ -198,23 +180,16 @@ impl MembershipService for MembershipServer {
         let peers = self.peers()?;
         let shard = peers.check(request.header.as_ref())?.shard;
         let change = MemberChange::try_from(request.change).map_err(Status::invalid_argument)?;
-        let answer = self.changes.run_here(shard, change).await;
-        let (reason, message, id, leader) = match answer {
-            Ok(changed) => (String::new(), String::new(), changed.id, changed.leader),
-            Err(error) => (
-                error.reason().to_owned(),
-                error.to_string(),
-                0,
-                String::new(),
-            ),
-        };
-        Ok(Response::new(ChangeMemberResponse {
-            header: Some(peers.reply(None)),
-            reason,
-            message,
-            id,
-            leader,
-        }))
+        let mut response = ChangeMemberResponse::default();
+        match self.changes.run_here(shard, change).await {
+            Ok(changed) => (response.id, response.leader) = (changed.id, changed.leader),
+            Err(error) => {
+                response.reason = error.reason().to_owned();
+                response.message = error.to_string();
+            }
+        }
+        response.header = Some(peers.reply(None));
+        Ok(Response::new(response))
     }
 
     async fn report(

@@ -22,8 +22,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::local::LocalNode;
 use crate::{
-    cluster::local::LocalNode,
     consensus::{
         election::campaign::vote_request_bypassing_lease,
         read_index::leader_proof::VoterAck,
@@ -51,18 +51,14 @@ impl ReplicaServer {
     }
 
     fn replica(&self, header: Option<&Header>) -> Result<Arc<Replica>, Status> {
-        let shard = header.map_or(0, |header| header.shard);
         let peers = self.local.peers().ok_or_else(not_formed)?;
-        peers.check(header)?;
-        self.of_shard(shard)
+        self.of_shard(peers.check(header)?.shard)
     }
 
     /// Like `replica`, with the stricter checks for RPCs that reach openraft.
     fn raft_replica(&self, header: Option<&Header>) -> Result<Arc<Replica>, Status> {
-        let shard = header.map_or(0, |header| header.shard);
         let peers = self.local.peers().ok_or_else(not_formed)?;
-        peers.check_raft(header)?;
-        self.of_shard(shard)
+        self.of_shard(peers.check_raft(header)?.shard)
     }
 
     fn of_shard(&self, shard: ShardId) -> Result<Arc<Replica>, Status> {
@@ -468,11 +464,8 @@ fn answers(
         let raft = replica.raft().clone();
         let mut results = std::pin::pin!(raft.stream_append(accepted));
         while let Some(result) = results.next().await {
-            if answers
-                .send(append_response(&replica, result))
-                .await
-                .is_err()
-            {
+            let response = append_response(&replica, result);
+            if answers.send(response).await.is_err() {
                 return;
             }
         }

@@ -1,21 +1,19 @@
 //! Node-wide background tasks for membership, disk space and stalled disks. Each runs as a separate
 //! task, because the stall detector must not wait for anything that needs the disk.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use holdfast_proto::peer::{
-    ClusterRecord, Command, Member, RaiseFeatureLevel, Standing, command::Op,
-};
+use holdfast_proto::peer::{Member, RaiseFeatureLevel, Standing, command::Op};
 
+use super::{
+    local::{LocalNode, OpenReplicas},
+    membership::{Reconciler, health},
+};
 use crate::{
-    cluster::{
-        local::{LocalNode, OpenReplicas},
-        membership::{Reconciler, health},
-    },
     consensus::log::SharedLog,
     replica::Replica,
-    runtime::{task, task::every},
+    runtime::task::{self, every},
     state::record::FEATURE_LEVEL,
     storage::space::DiskSpace,
 };
@@ -49,7 +47,7 @@ impl NodeMaintenance {
         }
     }
 
-    pub(crate) async fn maintain(&self) {
+    pub(crate) async fn maintain(self: Arc<Self>) {
         let mut every = every(MAINTAIN_EVERY);
         loop {
             every.tick().await;
@@ -66,7 +64,7 @@ impl NodeMaintenance {
         }
     }
 
-    pub(crate) async fn guard_against_stalls(&self) {
+    pub(crate) async fn guard_against_stalls(self: Arc<Self>) {
         let mut every = every(GUARD_EVERY);
         loop {
             every.tick().await;
@@ -141,27 +139,21 @@ impl NodeMaintenance {
     }
 
     async fn note_caught_up(&self, opened: &OpenReplicas) {
-        let Some(cluster) = self.local.identity().record().cluster else {
+        let Some(mut cluster) = self.local.identity().record().cluster else {
             return;
         };
         let caught_up = opened.replicas().all(|replica| !replica.must_catch_up());
         if !caught_up || cluster.caught_up {
             return;
         }
-        let (local, noted) = (
-            self.local.clone(),
-            ClusterRecord {
-                caught_up,
-                ..cluster
-            },
-        );
-        let noted = task::blocking(move || local.identity().set_cluster(noted)).await;
-        if let Err(error) = noted.map_err(io::Error::other).and_then(|noted| noted) {
+        cluster.caught_up = true;
+        let local = self.local.clone();
+        if let Err(error) = task::blocking_io(move || local.identity().set_cluster(cluster)).await {
             tracing::warn!(%error, "cannot record that this node has caught up");
         }
     }
 
-    pub(crate) async fn measure_disk(&self) {
+    pub(crate) async fn measure_disk(self: Arc<Self>) {
         let mut every = every(MEASURE_EVERY);
         let mut measured = 0u32;
         loop {
@@ -187,27 +179,23 @@ impl NodeMaintenance {
     }
 
     async fn measure_usage(&self, opened: &OpenReplicas) {
-        let (log, states) = (
-            self.log.clone(),
-            opened
-                .replicas()
-                .map(|replica| replica.state().clone())
-                .collect::<Vec<_>>(),
-        );
-        let added_up = task::blocking(move || -> io::Result<u64> {
+        let log = self.log.clone();
+        let states: Vec<_> = opened.replicas().map(|one| one.state().clone()).collect();
+        let added_up = task::blocking_io(move || {
             log.sync_positions()?;
-            states.iter().try_fold(
-                log.disk_bytes()?,
-                |sum, state| Ok(sum + state.disk_bytes()?),
-            )
+            let mut bytes = log.disk_bytes()?;
+            for state in &states {
+                bytes += state.disk_bytes()?;
+            }
+            Ok(bytes)
         });
-        if let Ok(Ok(bytes)) = added_up.await {
+        if let Ok(bytes) = added_up.await {
             self.space.set_used(bytes);
         }
     }
 
     /// Reclaims disk space when little is left. A separate task, so that measurements continue.
-    pub(crate) async fn keep_space(&self) {
+    pub(crate) async fn keep_space(self: Arc<Self>) {
         let mut every = every(COMPACT_EVERY);
         loop {
             every.tick().await;
@@ -243,13 +231,8 @@ impl NodeMaintenance {
                 continue;
             }
             let op = Op::RaiseFeatureLevel(RaiseFeatureLevel { level });
-            let command = Command {
-                request_id: None,
-                caller: String::new(),
-                op: Some(op),
-            };
             // On failure, the next round retries.
-            let _ = replica.propose_here(command, MAINTAIN_EVERY).await;
+            let _ = replica.propose_own(op, MAINTAIN_EVERY).await;
         }
     }
 }

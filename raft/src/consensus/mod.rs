@@ -18,6 +18,8 @@ use std::{sync::Arc, time::Duration};
 
 use openraft::{Config, SnapshotPolicy};
 
+use crate::runtime::clock::millis;
+
 pub(crate) type RaftHandle = openraft::Raft<types::Types, state_machine::StateMachine>;
 
 /// openraft's timeouts cannot change at runtime, so they are set too long to take effect. The
@@ -57,8 +59,4 @@ pub(crate) fn config(shard: u32) -> Result<Arc<Config>, openraft::ConfigError> {
         ..Config::default()
     };
     Ok(Arc::new(config.validate()?))
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -19,13 +19,13 @@ use parking_lot::Mutex;
 
 use super::{
     log::ShardLog,
+    snapshot::{self, ScratchDir},
     types::{
         EntryOutcomes, LogId, SnapshotMeta, StoredMembership, Types, entry_bytes, entry_to,
         log_id_from, membership_from, watched,
     },
 };
 use crate::{
-    consensus::{snapshot, snapshot::ScratchDir},
     runtime::{events::Events, task},
     state::{Committed, InstallMode, State},
 };
@@ -134,9 +134,8 @@ impl RaftStateMachine<Types> for StateMachine {
             SnapshotData::Promise(source) => (self.snapshots.copy(source).await?, 0),
         };
         let state = self.state.clone();
-        let record = task::blocking(move || state.install(dir.path(), InstallMode::Newer))
-            .await
-            .map_err(io::Error::other)??;
+        let record =
+            task::blocking_io(move || state.install(dir.path(), InstallMode::Newer)).await?;
         if let Some(meta) = snapshot_meta(&record)? {
             announce(&self.current, meta);
         }
@@ -144,13 +143,9 @@ impl RaftStateMachine<Types> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> io::Result<Option<openraft::type_config::alias::SnapshotOf<Types, SnapshotData>>> {
-        Ok(self.current.lock().clone().map(|meta| Snapshot {
-            meta,
-            snapshot: SnapshotData::Promise(self.state.clone()),
-        }))
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<StateSnapshot>> {
+        let current = self.current.lock().clone();
+        Ok(current.map(|meta| promise(&self.state, meta)))
     }
 }
 
@@ -163,32 +158,30 @@ pub(crate) struct SnapshotBuilder {
 impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
-    async fn build_snapshot(
-        &mut self,
-    ) -> io::Result<openraft::type_config::alias::SnapshotOf<Types, SnapshotData>> {
+    async fn build_snapshot(&mut self) -> io::Result<StateSnapshot> {
         let is_level = self.state.log_has_caught_up();
         let state = self.state.clone();
-        let record = task::blocking(move || {
+        let record = task::blocking_io(move || {
             // Read the record first, so that the flush covers at least that much.
             let record = state.applied_record();
             state.flush().map(|_| record)
         })
-        .await
-        .map_err(io::Error::other)??;
+        .await?;
         let meta = snapshot_meta(&record)?.unwrap_or_default();
         // A repaired state may be ahead of what openraft has applied, which it cannot represent.
         if !is_level && let Some(known) = self.current.lock().clone() {
-            return Ok(Snapshot {
-                meta: known,
-                snapshot: SnapshotData::Promise(self.state.clone()),
-            });
+            return Ok(promise(&self.state, known));
         }
         announce(&self.current, meta.clone());
-        Ok(Snapshot {
-            meta,
-            snapshot: SnapshotData::Promise(self.state.clone()),
-        })
+        Ok(promise(&self.state, meta))
     }
+}
+
+type StateSnapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotData>;
+
+fn promise(state: &Arc<State>, meta: SnapshotMeta) -> StateSnapshot {
+    let snapshot = SnapshotData::Promise(state.clone());
+    Snapshot { meta, snapshot }
 }
 
 /// Records a snapshot unless a newer one is known: a flush may finish after a newer install.

@@ -9,7 +9,7 @@ use holdfast_proto::{Key, Revision, peer::TombstoneRecord, timeline::Millis};
 use super::Replica;
 use crate::{
     error::ReadManyError,
-    runtime::task,
+    runtime::task::blocking_io,
     state::{InMemory, KeyLease, ScanContent, Scanned, View, record::DueKind},
 };
 
@@ -29,7 +29,7 @@ impl Replica {
             InMemory::Absent => Ok(None),
             InMemory::Unknown => {
                 let (state, key) = (self.state.clone(), key.clone());
-                disk(move || state.get(&key)).await
+                blocking_io(move || state.get(&key)).await
             }
         }
     }
@@ -64,7 +64,7 @@ impl Replica {
         }
         let places: Vec<usize> = unknown.iter().map(|&(place, _)| place).collect();
         let state = self.state.clone();
-        let read = disk(move || {
+        let read = blocking_io(move || {
             let mut bytes = 0;
             let read = unknown.iter().map(|(_, key)| {
                 if bytes > bytes_max {
@@ -96,7 +96,7 @@ impl Replica {
             InMemory::Absent => Ok(None),
             InMemory::Unknown => {
                 let (state, key) = (self.state.clone(), key.clone());
-                disk(move || state.record(&key)).await
+                blocking_io(move || state.record(&key)).await
             }
         }
     }
@@ -125,7 +125,7 @@ impl Replica {
             return view.changed() > revision;
         }
         let (state, key) = (self.state.clone(), key.clone());
-        let changed = disk(move || {
+        let changed = blocking_io(move || {
             let entry = state.changed(&key)?;
             let tombstone = state
                 .tombstone(&key)?
@@ -155,7 +155,7 @@ impl Replica {
         Ok(Inspected {
             view,
             in_memory,
-            tombstone: disk(move || state.tombstone(&key)).await?,
+            tombstone: blocking_io(move || state.tombstone(&key)).await?,
         })
     }
 
@@ -169,7 +169,7 @@ impl Replica {
         shown: ScanContent,
     ) -> io::Result<Scanned> {
         let state = self.state.clone();
-        disk(move || state.scan(&prefix, &from, limit, shown)).await
+        blocking_io(move || state.scan(&prefix, &from, limit, shown)).await
     }
 
     /// Returns the keys due for refresh in `[from, until]`, ordered by time and then by key. At the
@@ -182,12 +182,6 @@ impl Replica {
         limit: usize,
     ) -> io::Result<Vec<(Millis, Key)>> {
         let state = self.state.clone();
-        disk(move || state.due(DueKind::Refresh, from, after.as_ref(), until, limit)).await
+        blocking_io(move || state.due(DueKind::Refresh, from, after.as_ref(), until, limit)).await
     }
-}
-
-async fn disk<T: Send + 'static>(
-    read: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    task::blocking(read).await.map_err(io::Error::other)?
 }

@@ -47,7 +47,7 @@ use crate::{
     runtime::{
         clock::{Clock, Deadline},
         events::Events,
-        task::{Tasks, every},
+        task::{self, Tasks, every},
     },
     state::{Applied, BarrierCount, Compacted, FeedPosition, InMemory, MemoryUse, Part, State},
     transport::Peers,
@@ -509,11 +509,11 @@ impl Replica {
             tracing::warn!(%error, "the replica did not stop cleanly");
         }
         let state = self.state.clone();
-        let flushed = crate::runtime::task::blocking(move || {
+        let flushed = task::blocking_io(move || {
             let flushed = state.flush();
             state.close();
             flushed
         });
-        flushed.await.map_err(io::Error::other)?.map(|_| ())
+        flushed.await.map(|_| ())
     }
 }

@@ -28,7 +28,12 @@ use crate::{
         snapshot,
         state_machine::{StateMachine, replay},
     },
-    runtime::{clock::Clock, events::Events, task::Tasks},
+    error::invalid_data,
+    runtime::{
+        clock::Clock,
+        events::Events,
+        task::{self, Tasks},
+    },
     state::{State, owner},
     storage::{LostWrites, Stores},
     transport::Peers,
@@ -66,12 +71,12 @@ impl Replica {
         } = parts;
         // Use a blocking thread, so that other shards' heartbeats continue while this one loads.
         let (opening, cluster_id) = (stores.clone(), peers.identity().cluster_id.clone());
-        let opened = crate::runtime::task::blocking(move || -> io::Result<_> {
+        let opened = task::blocking_io(move || {
             let state = State::open(&opening, shard, memory_bytes_max)?;
             owner::claim(state.generation().store.as_ref(), &cluster_id)?;
             Ok((state, log.shard(shard)?))
         });
-        let (state, mut log) = opened.await.map_err(io::Error::other)??;
+        let (state, mut log) = opened.await?;
         log.heal(state.applied_record().last_applied).await?;
         let keep_from = Arc::new(AtomicU64::new(0));
         let agreed = Arc::new(MajorityHash::default());
@@ -105,7 +110,7 @@ impl Replica {
                 state.applied().index,
                 log.first_index()
             );
-            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+            return Err(invalid_data(message));
         }
         replay(&state, &mut log).await?;
         let raft = RaftHandle::new(
@@ -220,5 +225,5 @@ async fn lost_log(
     let message = format!(
         "{what}, and no other node has them. Restore this node's data from a backup, or delete it to start with an empty cache"
     );
-    Err(io::Error::new(io::ErrorKind::InvalidData, message))
+    Err(invalid_data(message))
 }

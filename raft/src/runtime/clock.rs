@@ -104,7 +104,7 @@ impl Clock {
     }
 
     pub fn monotonic_ms(&self) -> Millis {
-        u64::try_from(self.monotonic().as_millis()).unwrap_or(u64::MAX)
+        millis(self.monotonic())
     }
 
     /// Returns the deadline `timeout` from now.
@@ -166,6 +166,11 @@ impl Deadline {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the deadline passed")]
 pub struct DeadlinePassed;
+
+/// Converts to whole milliseconds, saturating.
+pub(crate) fn millis(duration: Duration) -> Millis {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
 
 #[cfg(test)]
 mod tests {

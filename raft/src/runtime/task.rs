@@ -3,7 +3,7 @@
 
 use std::{
     any::Any,
-    future::Future,
+    io,
     panic::AssertUnwindSafe,
     sync::{Arc, LazyLock},
     time::Duration,
@@ -18,7 +18,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{Instrument, Span};
 
-use crate::runtime::events::Events;
+use super::events::Events;
 
 /// The pause before a background task that panicked is restarted.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -166,6 +166,13 @@ where
 {
     let span = Span::current();
     tokio::task::spawn_blocking(move || span.in_scope(work))
+}
+
+/// Runs blocking I/O with [`blocking`] and waits for it. A panic becomes an error.
+pub(crate) async fn blocking_io<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    blocking(work).await.map_err(io::Error::other)?
 }
 
 /// The origin of all intervals in this process. Tasks with the same period, or multiples of it,

@@ -6,7 +6,10 @@ use std::io;
 use holdfast_proto::peer::ClusterRecord;
 
 use super::record;
-use crate::storage::{Family, StateBatch, StateStore};
+use crate::{
+    error::invalid_data,
+    storage::{Family, StateBatch, StateStore},
+};
 
 /// Durably records that the state belongs to this cluster. Fails if it belongs to another.
 pub(crate) fn claim(store: &dyn StateStore, cluster_id: &str) -> io::Result<()> {
@@ -29,13 +32,10 @@ pub(crate) fn check(bytes: bytes::Bytes, cluster_id: &str) -> io::Result<()> {
     if owner.cluster_id == cluster_id {
         return Ok(());
     }
-    Err(io::Error::new(
-        io::ErrorKind::InvalidData,
-        format!(
-            "the state belongs to cluster {}, but this is cluster {cluster_id}; check `node.data_dir`",
-            owner.cluster_id
-        ),
-    ))
+    Err(invalid_data(format!(
+        "the state belongs to cluster {}, but this is cluster {cluster_id}; check `node.data_dir`",
+        owner.cluster_id
+    )))
 }
 
 #[cfg(test)]

@@ -100,6 +100,14 @@ pub(crate) fn decode<M: Message + Default>(
     })
 }
 
+/// Decodes the result of a store lookup.
+pub(crate) fn decode_optional<M: Message + Default>(
+    what: &'static str,
+    bytes: Option<Bytes>,
+) -> std::io::Result<Option<M>> {
+    Ok(bytes.map(|bytes| decode(what, &bytes)).transpose()?)
+}
+
 pub(crate) fn encode_value(value: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(1 + value.len());
     out.put_u8(FORMAT);

@@ -12,12 +12,13 @@ use holdfast_proto::peer::{AppliedRecord, StateHash};
 use super::{
     Applied, Generation, PublishedState, State,
     apply::{clients::ClientTable, error::ApplyError},
-    hash,
-    hash::HashSum,
-    record,
-    record::FEATURE_LEVEL,
+    hash::{self, HashSum},
+    record::{self, FEATURE_LEVEL},
 };
-use crate::storage::{Family, StateStore};
+use crate::{
+    error::invalid_data,
+    storage::{Family, StateStore},
+};
 
 /// Hashes kept for comparison with peers that are ahead or behind.
 const HASHES_KEPT: usize = 64;
@@ -71,8 +72,7 @@ impl State {
             InstallMode::Repair => there.index < here.index,
         };
         if goes_back {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
+            return Err(invalid_data(
                 "the snapshot is older than this replica's state",
             ));
         }
@@ -127,10 +127,7 @@ impl Writer {
         if applied.hash_version != hash::VERSION {
             applied.hash_sum = HashSum::of(store)?.0;
         }
-        let roster = store.get(Family::System, record::ROSTER)?;
-        let roster = roster
-            .map(|bytes| record::decode("roster", &bytes))
-            .transpose()?;
+        let roster = record::decode_optional("roster", store.get(Family::System, record::ROSTER)?)?;
         Ok(Self {
             published: PublishedState {
                 applied: Arc::new(applied),
@@ -151,8 +148,5 @@ pub(super) fn applied_of(record: &AppliedRecord) -> Applied {
 }
 
 fn decoded(applied: Option<bytes::Bytes>) -> io::Result<AppliedRecord> {
-    Ok(applied
-        .map(|bytes| record::decode("applied", &bytes))
-        .transpose()?
-        .unwrap_or_default())
+    Ok(record::decode_optional("applied", applied)?.unwrap_or_default())
 }

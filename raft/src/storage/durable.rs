@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use crate::storage::permissions;
+use super::permissions;
 
 /// Syncs a directory, which makes creations, renames and removals in it durable.
 pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {

@@ -17,8 +17,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::durable;
-use crate::storage::permissions;
+use super::{durable, permissions};
 
 const FILE: &str = "ballast";
 /// 1/64 of the file system is kept free. It must hold the engine's write buffers, which also scale

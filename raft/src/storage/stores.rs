@@ -98,9 +98,9 @@ impl Stores {
     /// Opens a shard's state as of its last flush, or empty if it was never flushed.
     pub fn open_state(&self, shard: ShardId) -> io::Result<Arc<dyn StateStore>> {
         match &self.disk {
-            Disk::Memory(disk) => Ok(Arc::new(WriteBehind::new(disk.open_state(shard)?))),
+            Disk::Memory(disk) => disk.open_state(shard).map(buffered),
             #[cfg(feature = "rocksdb")]
-            Disk::Rocks(disk) => Ok(Arc::new(WriteBehind::new(disk.open_state(shard)?))),
+            Disk::Rocks(disk) => disk.open_state(shard).map(buffered),
         }
     }
 
@@ -133,13 +133,9 @@ impl Stores {
         from_dir: &Path,
     ) -> io::Result<Arc<dyn StateStore>> {
         match &self.disk {
-            Disk::Memory(disk) => Ok(Arc::new(WriteBehind::new(
-                disk.install_state(shard, from_dir)?,
-            ))),
+            Disk::Memory(disk) => disk.install_state(shard, from_dir).map(buffered),
             #[cfg(feature = "rocksdb")]
-            Disk::Rocks(disk) => Ok(Arc::new(WriteBehind::new(
-                disk.install_state(shard, from_dir)?,
-            ))),
+            Disk::Rocks(disk) => disk.install_state(shard, from_dir).map(buffered),
         }
     }
 
@@ -174,4 +170,8 @@ impl Stores {
             Disk::Rocks(_) => true,
         }
     }
+}
+
+fn buffered<S: StateStore>(engine: Arc<S>) -> Arc<dyn StateStore> {
+    Arc::new(WriteBehind::new(engine))
 }

@@ -292,14 +292,11 @@ impl RosterState {
             .iter()
             .map(|member| (member.id, member.clone()))
             .collect();
-        let members = &self.members;
-        self.met.retain(|id, met| {
-            let member = members.get(id);
-            if met.announced.as_ref() == member {
+        for (id, met) in &mut self.met {
+            if met.announced.as_ref() == self.members.get(id) {
                 met.announced = None;
             }
-            true
-        });
+        }
     }
 }
 

@@ -25,14 +25,11 @@ use self::{
     discovery::{HELLO_TIMEOUT, state_of},
     rules::{BootstrapStep, LocalState},
 };
-use crate::{
-    cluster::{
-        identity::random_cluster_id,
-        local::{LocalNode, Membership},
-    },
-    runtime::clock::Deadline,
-    transport::call_address,
+use super::{
+    identity::random_cluster_id,
+    local::{LocalNode, Membership},
 };
+use crate::transport::call_address;
 
 const HELLO_EVERY: Duration = Duration::from_millis(150);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -152,35 +149,23 @@ impl Bootstrap {
             return BTreeSet::new();
         };
         let deadline = &self.local.clock().deadline(HELLO_TIMEOUT);
+        let links = &self.local.options().peer_links;
         let asked = nodes.into_iter().map(|(incarnation, address)| {
             let request = AcceptRequest {
                 formation: Some(formation.clone()),
                 proposer: self.local.identity().incarnation(),
             };
             async move {
-                self.accepts(address, deadline, request)
-                    .await
-                    .then_some(incarnation)
+                let to = address.to_string();
+                let answer = call_address(&to, links, deadline, request).await.ok()?;
+                if !answer.accepted {
+                    tracing::info!(%address, refusal = answer.refusal, "a node has not yet accepted the bootstrap proposal");
+                }
+                answer.accepted.then_some(incarnation)
             }
         });
         let answers = futures::future::join_all(asked).await;
         answers.into_iter().flatten().collect()
-    }
-
-    async fn accepts(
-        &self,
-        address: SocketAddr,
-        deadline: &Deadline,
-        request: AcceptRequest,
-    ) -> bool {
-        let (links, to) = (&self.local.options().peer_links, address.to_string());
-        let Ok(answer) = call_address(&to, links, deadline, request).await else {
-            return false;
-        };
-        if !answer.accepted {
-            tracing::info!(%address, refusal = answer.refusal, "a node has not yet accepted the bootstrap proposal");
-        }
-        answer.accepted
     }
 
     fn founded(&self) -> io::Result<ClusterRecord> {

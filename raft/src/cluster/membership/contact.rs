@@ -11,7 +11,6 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    io,
     sync::Arc,
     time::Duration,
 };
@@ -25,7 +24,7 @@ use crate::{
         local::{LocalNode, OpenReplicas},
     },
     replica::Replica,
-    runtime::task::every,
+    runtime::task::{blocking_io, every},
     transport::Peers,
 };
 
@@ -73,7 +72,7 @@ impl HelloExchange {
     }
 
     /// Greets each member that is due a `Hello`. Never returns.
-    pub(crate) async fn greet(&self) {
+    pub(crate) async fn greet(self: Arc<Self>) {
         let mut every = every(GREET_EVERY);
         let mut asked = FuturesUnordered::new();
         let mut busy = HashSet::new();
@@ -117,7 +116,7 @@ impl HelloExchange {
 
     /// Greets all members and the `discover` addresses while no leader is known. All addresses may
     /// have changed, or this node may have been removed since it was last verified.
-    pub(crate) async fn search(&self) {
+    pub(crate) async fn search(self: Arc<Self>) {
         let mut every = every(SEARCH_EVERY);
         loop {
             every.tick().await;
@@ -316,24 +315,22 @@ fn is_removal_committed(opened: &OpenReplicas, id: u64) -> bool {
 
 impl HelloExchange {
     /// Records each member's acknowledged position in the shards that this node leads.
-    pub(crate) async fn note_acknowledged(&self) {
+    pub(crate) async fn note_acknowledged(self: Arc<Self>) {
         let mut every = every(NOTE_EVERY);
         loop {
             every.tick().await;
             let Some(opened) = self.local.opened() else {
                 continue;
             };
+            let known = opened.peers.acknowledged();
             for replica in opened.replicas() {
-                opened
-                    .peers
-                    .acknowledged()
-                    .note(&acknowledged(opened, replica));
+                known.note(&acknowledged(opened, replica));
             }
         }
     }
 
     /// Persists the acknowledged positions when they change.
-    pub(crate) async fn write_acknowledged(&self) {
+    pub(crate) async fn write_acknowledged(self: Arc<Self>) {
         let mut every = every(WRITE_EVERY);
         let mut written = None;
         loop {
@@ -346,9 +343,7 @@ impl HelloExchange {
                 continue;
             }
             let (peers, dir) = (opened.peers.clone(), dir.to_owned());
-            let done =
-                crate::runtime::task::blocking(move || peers.acknowledged().write(&dir)).await;
-            match done.map_err(io::Error::other).flatten() {
+            match blocking_io(move || peers.acknowledged().write(&dir)).await {
                 Ok(()) => written = Some(record),
                 Err(error) => {
                     tracing::warn!(%error, "cannot record the voters' acknowledged log positions")

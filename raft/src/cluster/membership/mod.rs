@@ -25,7 +25,7 @@ mod status;
 
 use std::time::Duration;
 
-use holdfast_proto::peer::{Command, Member, Outcome, command::Op, outcome};
+use holdfast_proto::peer::{Member, Outcome, command::Op, outcome};
 
 pub(crate) use self::{
     change::{Admission, ChangeCoordinator, MemberChange},
@@ -34,7 +34,8 @@ pub(crate) use self::{
     reconcile::Reconciler,
     status::{members, report, status},
 };
-use crate::{cluster::local::LocalNode, error::ChangeError, replica::Replica, transport::Peers};
+use super::local::LocalNode;
+use crate::{error::ChangeError, replica::Replica, transport::Peers};
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A member at most this many entries behind the leader is caught up.
@@ -61,12 +62,7 @@ fn entries_behind(replica: &Replica, peers: &Peers, member: u64) -> Option<u64> 
 }
 
 async fn propose(first: &Replica, op: Op) -> Result<Outcome, ChangeError> {
-    let command = Command {
-        request_id: None,
-        caller: String::new(),
-        op: Some(op),
-    };
-    let outcome = first.propose_here(command, CHANGE_TIMEOUT).await?;
+    let outcome = first.propose_own(op, CHANGE_TIMEOUT).await?;
     match outcome.result {
         Some(outcome::Result::Rejected(_)) | None => Err(unexpected(outcome)),
         Some(_) => Ok(outcome),

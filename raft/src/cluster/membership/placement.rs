@@ -25,7 +25,7 @@ impl LeaderPlacement {
     }
 
     /// Transfers the leadership of shards that a better region should lead. Never returns.
-    pub(crate) async fn keep(&self) {
+    pub(crate) async fn keep(self: Arc<Self>) {
         if self.local.options().leader_regions.is_empty() {
             return std::future::pending().await;
         }

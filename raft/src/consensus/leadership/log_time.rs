@@ -14,6 +14,8 @@ use std::time::Duration;
 
 use holdfast_proto::timeline::Millis;
 
+use crate::runtime::clock::millis;
+
 /// While log time is ahead, it skips one part in this many of elapsed time.
 const SLEWED_SHARE: u32 = 10;
 /// The resolution of a voter's clock.
@@ -72,10 +74,6 @@ impl LogTime {
         let left_out = (passed / SLEWED_SHARE).min(self.excess);
         self.since_epoch + (passed - left_out)
     }
-}
-
-fn millis(duration: Duration) -> Millis {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

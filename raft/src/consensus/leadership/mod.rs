@@ -28,7 +28,7 @@ use super::{
     rcu::Rcu,
 };
 use crate::{
-    runtime::clock::{Clock, Deadline},
+    runtime::clock::{Clock, Deadline, millis},
     state::State,
     transport::Peers,
 };
@@ -356,10 +356,6 @@ impl LeaderClock {
         };
         self.quorum.lock().latest(clock_of).map(millis)
     }
-}
-
-fn millis(duration: Duration) -> Millis {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn difference_ms(one: Millis, other: Millis) -> i64 {

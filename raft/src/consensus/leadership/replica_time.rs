@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use holdfast_proto::timeline::Millis;
 
-use crate::consensus::leadership::log_time::LogTime;
+use super::log_time::LogTime;
 
 /// Sent by a leader that does not know the time yet.
 const UNKNOWN: Millis = 0;

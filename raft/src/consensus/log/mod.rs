@@ -50,6 +50,7 @@ use super::{
     types::{Entry, LogId, Types, Vote, entry_from, log_id_from, vote_from, watched},
 };
 use crate::{
+    error::invalid_data,
     runtime::{clock::Clock, events::Events},
     state::record,
     storage::{LogMark, LogStore},
@@ -182,13 +183,10 @@ impl SharedLog {
             return if (owner.cluster_id.as_str(), owner.node_id) == (cluster_id, node_id) {
                 Ok(())
             } else {
-                Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    format!(
-                        "the log in the data directory belongs to node {} of cluster {}, but this is node {node_id} of cluster {cluster_id}; check `node.data_dir`",
-                        owner.node_id, owner.cluster_id
-                    ),
-                ))
+                Err(invalid_data(format!(
+                    "the log in the data directory belongs to node {} of cluster {}, but this is node {node_id} of cluster {cluster_id}; check `node.data_dir`",
+                    owner.node_id, owner.cluster_id
+                )))
             };
         }
         let owner = peer::ClusterRecord {
@@ -320,26 +318,19 @@ impl RaftLogStorage<Types> for ShardLog {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, durable) = oneshot::channel();
-        self.log
-            .enqueue(Write::Vote {
-                shard: self.shard,
-                vote: *vote,
-                done,
-            })
-            .await?;
+        let (shard, vote) = (self.shard, *vote);
+        self.log.enqueue(Write::Vote { shard, vote, done }).await?;
         durable
             .await
             .map_err(|_| io::Error::other("the log is closed"))??;
-        self.tail.state.write().vote = Some(*vote);
+        self.tail.state.write().vote = Some(vote);
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        let shard = self.shard;
         self.log
-            .enqueue(Write::Committed {
-                shard: self.shard,
-                committed,
-            })
+            .enqueue(Write::Committed { shard, committed })
             .await
     }
 
@@ -401,22 +392,14 @@ impl RaftLogStorage<Types> for ShardLog {
             state.truncate_from(from);
             state.last = last.or(state.purged);
         }
-        self.log
-            .enqueue(Write::Truncate {
-                shard: self.shard,
-                from,
-            })
-            .await
+        let shard = self.shard;
+        self.log.enqueue(Write::Truncate { shard, from }).await
     }
 
     async fn purge(&mut self, to: LogId) -> io::Result<()> {
         self.tail.state.write().purge_to(to);
-        self.log
-            .enqueue(Write::Purge {
-                shard: self.shard,
-                to,
-            })
-            .await
+        let shard = self.shard;
+        self.log.enqueue(Write::Purge { shard, to }).await
     }
 }
 
@@ -449,10 +432,7 @@ fn mark<M: prost::Message + Default>(
     shard: ShardId,
     which: LogMark,
 ) -> io::Result<Option<M>> {
-    Ok(store
-        .mark(shard, which)?
-        .map(|bytes| record::decode("log mark", &bytes))
-        .transpose()?)
+    record::decode_optional("log mark", store.mark(shard, which)?)
 }
 
 fn stored_entry(bytes: &bytes::Bytes) -> io::Result<Entry> {

@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use super::{LogKept, PURGE_SHARE, ShardLog, stored_entry, thread::Write};
 use crate::{
     consensus::types::{Entry, LogId, entry_bytes, log_id_from},
+    runtime::task,
     storage::LostWrites,
 };
 
@@ -88,18 +89,9 @@ impl ShardLog {
             state.purge_to(applied);
             state.last = Some(applied);
         }
-        self.log
-            .enqueue(Write::Truncate {
-                shard: self.shard,
-                from: index,
-            })
-            .await?;
-        self.log
-            .enqueue(Write::Purge {
-                shard: self.shard,
-                to: applied,
-            })
-            .await?;
+        let (shard, from, to) = (self.shard, index, applied);
+        self.log.enqueue(Write::Truncate { shard, from }).await?;
+        self.log.enqueue(Write::Purge { shard, to }).await?;
         let (done, durable) = oneshot::channel();
         self.log.enqueue(Write::Barrier { done }).await?;
         durable
@@ -121,9 +113,7 @@ impl ShardLog {
     /// Clears the loss that [`ShardLog::lost_acknowledged`] reports.
     pub(crate) async fn clear_lost(&self) -> io::Result<()> {
         let (store, shard) = (self.log.inner.store()?, self.shard);
-        crate::runtime::task::blocking(move || store.clear_lost(shard))
-            .await
-            .map_err(io::Error::other)?
+        task::blocking_io(move || store.clear_lost(shard)).await
     }
 
     pub(crate) fn has_vote(&self) -> bool {
@@ -154,11 +144,11 @@ impl ShardLog {
         }
         // A hung disk must not block the async threads.
         let (store, shard) = (self.log.inner.store()?, self.shard);
-        let read = crate::runtime::task::blocking(move || -> io::Result<Vec<Entry>> {
+        let read = task::blocking_io(move || -> io::Result<Vec<Entry>> {
             let rows = store.read(shard, start..from_store_to, max_bytes)?;
             rows.iter().map(|(_, bytes)| stored_entry(bytes)).collect()
         });
-        let mut entries = read.await.map_err(io::Error::other)??;
+        let mut entries = read.await?;
         let complete = entries
             .last()
             .is_none_or(|last| last.log_id().index() + 1 == from_store_to);

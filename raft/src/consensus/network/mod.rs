@@ -44,15 +44,15 @@ use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use self::piggyback::piggyback;
-use super::snapshot::SnapshotError;
+use super::{
+    leadership::{LeaderClock, replication_monitor::ReplicationMonitor},
+    log::pins::LogPins,
+    majority_hash::MajorityHash,
+    snapshot::SnapshotError,
+    state_machine::SnapshotData,
+    types::{Types, Vote, entry_to, log_id_from, log_id_to, vote_from, vote_to},
+};
 use crate::{
-    consensus::{
-        leadership::{LeaderClock, replication_monitor::ReplicationMonitor},
-        log::pins::LogPins,
-        majority_hash::MajorityHash,
-        state_machine::SnapshotData,
-        types::{Types, Vote, entry_to, log_id_from, log_id_to, vote_from, vote_to},
-    },
     state::State,
     transport::{
         CallError, ChannelPurpose, Peers,
@@ -223,25 +223,16 @@ impl PeerClient {
         timeout: Duration,
     ) -> Rpc<AppendEntriesResponse<Types>> {
         self.open()?;
-        let too_many = |_| {
-            RPCError::Network(NetworkError::from_string(
-                "the peer has not responded to earlier heartbeats",
-            ))
-        };
+        let too_many = |_| network_error("the peer has not responded to earlier heartbeats");
         let permit = self
             .heartbeats
             .clone()
             .try_acquire_owned()
             .map_err(too_many)?;
-        let mut header = self
-            .network
-            .header(self.target, Some(rpc.vote.leader_id.term));
-        header.acknowledged = self
-            .network
-            .peers
-            .acknowledged()
-            .of_shard(self.network.shard);
-        header.refuses_values = self.network.refuses_values.load(Ordering::Relaxed);
+        let (network, term) = (&self.network, rpc.vote.leader_id.term);
+        let mut header = network.header(self.target, Some(term));
+        header.acknowledged = network.peers.acknowledged().of_shard(network.shard);
+        header.refuses_values = network.refuses_values.load(Ordering::Relaxed);
         let message = wire::AppendRequest {
             header: None,
             vote: Some(vote_to(&rpc.vote)),
@@ -249,9 +240,9 @@ impl PeerClient {
             entries: rpc.entries.iter().map(entry_to).collect(),
             leader_commit: rpc.leader_commit.as_ref().map(log_id_to),
         };
-        let (peers, address, target) = (self.network.peers.clone(), self.address(), self.target);
-        let (leader_clock, term) = (self.network.leader_clock.clone(), rpc.vote.leader_id.term);
-        let monitor = self.network.monitor.clone();
+        let (peers, address, target) = (network.peers.clone(), self.address(), self.target);
+        let leader_clock = network.leader_clock.clone();
+        let monitor = network.monitor.clone();
         let call = crate::runtime::task::spawn(async move {
             let _permit = permit;
             let sent_at = leader_clock.monotonic();
@@ -266,7 +257,7 @@ impl PeerClient {
         });
         let result = call
             .await
-            .map_err(|error| network_error(&error))?
+            .map_err(network_error)?
             .map_err(|error| failed(&error))?;
         match result {
             Some(append_response::Result::Success(_)) => Ok(AppendEntriesResponse::Success),
@@ -277,9 +268,7 @@ impl PeerClient {
             Some(append_response::Result::HigherVote(vote)) => {
                 Ok(AppendEntriesResponse::HigherVote(vote_of(Some(vote))?))
             }
-            None => Err(RPCError::Network(NetworkError::from_string(
-                "the response has no result",
-            ))),
+            None => Err(network_error("the response has no result")),
         }
     }
 
@@ -307,26 +296,21 @@ impl PeerClient {
         if let Some(higher) = self.probe(vote).await? {
             return Ok(SnapshotResponse { vote: higher });
         }
-        let Network {
-            snapshots,
-            state,
-            pins,
-            ..
-        } = &self.network;
+        let network = &self.network;
         // openraft resumes from the index that it announced, even if the files are newer.
-        let pinned = pins.pin(self.target, announced);
-        let sent = snapshots
-            .send(
-                state,
-                self.client(ChannelPurpose::Bulk),
-                Some(self.network.header(self.target, None)),
-                vote,
-                install_timeout,
-            )
-            .await;
-        let response = sent.map_err(|error| match error {
+        let pinned = network.pins.pin(self.target, announced);
+        let client = self.client(ChannelPurpose::Bulk);
+        let header = wire::SnapshotHeader {
+            header: Some(network.header(self.target, None)),
+            vote: Some(vote_to(vote)),
+            ..Default::default()
+        };
+        let sent = network
+            .snapshots
+            .send(&network.state, client, header, install_timeout);
+        let response = sent.await.map_err(|error| match error {
             SnapshotError::Peer(status) => self.stream_failed(*status),
-            other => network_error(&other),
+            other => network_error(other),
         })?;
         self.heard(response.header.as_ref());
         let vote = vote_of(response.vote)?;
@@ -372,7 +356,7 @@ impl RaftNetworkV2<Types> for PeerClient {
             if self.purpose == ChannelPurpose::Control {
                 let pace = self.network.leader_clock.pace();
                 let answer = self.append(&first, pace.response_timeout(HEARTBEAT_TIMEOUT));
-                let late = |_| RPCError::Network(NetworkError::from_string("the response is late"));
+                let late = |_| network_error("the response is late");
                 let answer = tokio::time::timeout(pace.heartbeat(), answer)
                     .await
                     .map_err(late)??;
@@ -389,10 +373,8 @@ impl RaftNetworkV2<Types> for PeerClient {
                 return Ok(futures::stream::iter([Ok(answer)]).boxed());
             }
             let input = futures::stream::iter([first]).chain(input);
-            let (progress, upload) = (
-                Arc::new(StreamProgress::default()),
-                Arc::new(Upload::default()),
-            );
+            let progress = Arc::new(StreamProgress::default());
+            let upload = Arc::new(Upload::default());
             let requests = upload.request(self.outgoing(input, progress.clone()));
             let mut client = self.client(self.purpose);
             let responses = self
@@ -475,9 +457,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         };
         let response = self.call(request, self.call_timeout()).await?;
         if !response.accepted {
-            return Err(RPCError::Network(NetworkError::from_string(
-                "the peer cannot take over leadership now",
-            )));
+            return Err(network_error("the peer cannot take over leadership now"));
         }
         Ok(Ok(()))
     }
@@ -572,16 +552,9 @@ impl PeerClient {
             } else {
                 silent_for += CHECK_EVERY;
             }
-            if silent_for
-                >= self
-                    .network
-                    .leader_clock
-                    .pace()
-                    .response_timeout(STREAM_STALLED)
-            {
-                return Err(RPCError::Network(NetworkError::from_string(
-                    "the peer does not respond to appends",
-                )));
+            let pace = self.network.leader_clock.pace();
+            if silent_for >= pace.response_timeout(STREAM_STALLED) {
+                return Err(network_error("the peer does not respond to appends"));
             }
         }
     }
@@ -617,11 +590,9 @@ impl PeerClient {
                 self.heard(response.header.as_ref());
                 Some(append_answer(response.result).inspect(|answer| self.move_pin(answer)))
             }
-            Ok(None) if progress.behind.load(Ordering::Relaxed) => {
-                Some(Err(RPCError::Network(NetworkError::from_string(
-                    "the follower needs log entries that are about to be purged",
-                ))))
-            }
+            Ok(None) if progress.behind.load(Ordering::Relaxed) => Some(Err(network_error(
+                "the follower needs log entries that are about to be purged",
+            ))),
             Ok(None) => self.open().err().map(Err),
             Err(status) => Some(Err(self.stream_failed(status))),
         }
@@ -642,7 +613,7 @@ fn failed(error: &CallError) -> RPCError<Types> {
     if is_for_a_while {
         RPCError::Unreachable(Unreachable::from_string(error))
     } else {
-        RPCError::Network(NetworkError::from_string(error))
+        network_error(error)
     }
 }
 
@@ -669,16 +640,14 @@ fn append_answer(result: Option<stream_append_response::Result>) -> Rpc<StreamAp
         Some(stream_append_response::Result::HigherVote(vote)) => {
             Ok(Err(StreamAppendError::HigherVote(vote_of(Some(vote))?)))
         }
-        None => Err(RPCError::Network(NetworkError::from_string(
-            "the response has no result",
-        ))),
+        None => Err(network_error("the response has no result")),
     }
 }
 
 fn vote_of(vote: Option<wire::Vote>) -> Rpc<Vote> {
-    vote_from(vote).map_err(|missing| network_error(&missing))
+    vote_from(vote).map_err(network_error)
 }
 
-fn network_error(error: &(dyn std::error::Error + 'static)) -> RPCError<Types> {
+fn network_error(error: impl ToString) -> RPCError<Types> {
     RPCError::Network(NetworkError::from_string(error))
 }

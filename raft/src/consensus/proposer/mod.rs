@@ -14,8 +14,7 @@ use holdfast_proto::{
     peer::{Command, LogEntry, command::Op},
 };
 use openraft::{
-    errors::{ClientWriteError, ForwardToLeader},
-    impls::OneshotResponder,
+    errors::ClientWriteError, impls::OneshotResponder,
     type_config::async_runtime::watch::WatchReceiver,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -27,7 +26,11 @@ use self::{
     },
     spans::{EntrySpans, SpanHandle},
 };
-use super::{RaftHandle, leadership::LeaderClock, types, types::Types};
+use super::{
+    RaftHandle,
+    leadership::LeaderClock,
+    types::{self, Types},
+};
 use crate::{error::WriteError, runtime::task::Tasks, state::record::FORMAT};
 
 /// Entries in flight share a window. Each takes a share by count or by size, whichever is larger.
@@ -156,12 +159,10 @@ async fn propose(
                 let unknown = || WriteError::Unknown("this replica's state was replaced".into());
                 respond_each(callers, response.data.0.into_iter().map(Ok), unknown);
             }
-            Ok(Err(ClientWriteError::ForwardToLeader(forward))) => fail_all(
-                callers,
-                &WriteError::NotLeader {
-                    leader: leader_of(&forward),
-                },
-            ),
+            Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
+                let leader = forward.leader_id;
+                fail_all(callers, &WriteError::NotLeader { leader });
+            }
             Ok(Err(other)) => fail_all(callers, &WriteError::Unknown(other.to_string())),
             Err(_) => fail_all(
                 callers,
@@ -186,10 +187,6 @@ fn may_propose(raft: &RaftHandle, leader_clock: &LeaderClock, commands: &[Comman
     !leads
         || commands.iter().all(of_the_cluster)
         || leader_clock.has_lease(term, leader_clock.monotonic())
-}
-
-fn leader_of(forward: &ForwardToLeader<Types>) -> Option<u64> {
-    forward.leader_id
 }
 
 #[cfg(test)]

@@ -25,8 +25,8 @@ use std::{
 
 use futures::StreamExt;
 use holdfast_proto::peer::{
-    AppliedRecord, Header, InstallSnapshotRequest, InstallSnapshotResponse, SnapshotFile,
-    SnapshotHeader, install_snapshot_request::Part, replica_service_client::ReplicaServiceClient,
+    AppliedRecord, InstallSnapshotRequest, InstallSnapshotResponse, SnapshotFile, SnapshotHeader,
+    install_snapshot_request::Part, replica_service_client::ReplicaServiceClient,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Status, Streaming};
@@ -37,7 +37,7 @@ use self::{
     send::{TransferProgress, chunks, fill_checksums, list_files, stalled},
 };
 use crate::{
-    consensus::types::{Vote, vote_to},
+    error::invalid_data,
     runtime::{events::Events, task},
     state::{State, owner, record},
     storage::{Family, Stores, permissions, space::DiskSpace},
@@ -165,42 +165,9 @@ impl Sender {
         )))
     }
 
-    /// Sends a snapshot. The follower then has `install_timeout` to install it.
+    /// Sends a snapshot, adding the checkpoint's description to `header`. The follower then has
+    /// `install_timeout` to install it.
     pub(crate) async fn send(
-        &self,
-        state: &Arc<State>,
-        client: ReplicaServiceClient<PeerChannel>,
-        header: Option<Header>,
-        vote: &Vote,
-        install_timeout: Duration,
-    ) -> Result<InstallSnapshotResponse, SnapshotError> {
-        let header = SnapshotHeader {
-            header,
-            vote: Some(vote_to(vote)),
-            ..Default::default()
-        };
-        self.send_as(state, client, header, install_timeout).await
-    }
-
-    /// Like `send`, but for a follower whose state has diverged.
-    pub(crate) async fn repair(
-        &self,
-        state: &Arc<State>,
-        client: ReplicaServiceClient<PeerChannel>,
-        header: Option<Header>,
-        vote: &Vote,
-        install_timeout: Duration,
-    ) -> Result<InstallSnapshotResponse, SnapshotError> {
-        let header = SnapshotHeader {
-            header,
-            vote: Some(vote_to(vote)),
-            repair: true,
-            ..Default::default()
-        };
-        self.send_as(state, client, header, install_timeout).await
-    }
-
-    async fn send_as(
         &self,
         state: &Arc<State>,
         mut client: ReplicaServiceClient<PeerChannel>,
@@ -213,11 +180,11 @@ impl Sender {
             applied,
             mut files,
         } = self.checkpoint(state).await?;
-        let summed_up = task::blocking(move || {
-            let summed_up = fill_checksums(scratch.path(), &mut files);
-            summed_up.map(|()| (scratch, files))
+        let summed_up = task::blocking_io(move || {
+            fill_checksums(scratch.path(), &mut files)?;
+            Ok((scratch, files))
         });
-        let (scratch, files) = summed_up.await.map_err(io::Error::other)??;
+        let (scratch, files) = summed_up.await?;
 
         let bytes = files.iter().map(|file| file.size_bytes).sum();
         tracing::info!(
@@ -257,19 +224,18 @@ impl Sender {
             return Ok(());
         };
         let dir = data.join("diverged").join(state.shard().to_string());
-        task::blocking(move || {
+        task::blocking_io(move || {
             remove(&dir);
             permissions::create_directories(dir.parent().unwrap_or(&dir))?;
             state.checkpoint(&dir)
         })
         .await
-        .map_err(io::Error::other)?
     }
 
     /// Creates a checkpoint of the state and lists its files.
     pub(crate) async fn checkpoint(&self, state: &Arc<State>) -> io::Result<Checkpoint> {
         let (dir, source, stores) = (self.scratch("send"), state.clone(), self.stores.clone());
-        task::blocking(move || {
+        task::blocking_io(move || {
             source.checkpoint(dir.path())?;
             Ok(Checkpoint {
                 files: list_files(dir.path())?,
@@ -278,15 +244,12 @@ impl Sender {
             })
         })
         .await
-        .map_err(io::Error::other)?
     }
 
     /// Creates a checkpoint of the state for a local install.
     pub(crate) async fn copy(&self, state: Arc<State>) -> io::Result<ScratchDir> {
         let scratch = self.scratch("copy");
-        task::blocking(move || state.checkpoint(scratch.path()).map(|()| scratch))
-            .await
-            .map_err(io::Error::other)?
+        task::blocking_io(move || state.checkpoint(scratch.path()).map(|()| scratch)).await
     }
 
     /// Receives a snapshot into a directory. The caller has already read and checked `header`.
@@ -312,10 +275,10 @@ impl Sender {
         let _turn = self.begin_receiving()?;
         let bytes = self.room_for(header).await?;
         let scratch = self.scratch("receive");
-        let made = task::blocking(move || {
+        let made = task::blocking_io(move || {
             permissions::create_directories(scratch.path()).map(|()| scratch)
         });
-        let scratch = made.await.map_err(io::Error::other)??;
+        let scratch = made.await?;
         let received = receive_files(scratch.path(), header, parts);
         tokio::time::timeout(transfer_timeout(bytes), received)
             .await
@@ -325,7 +288,7 @@ impl Sender {
             .header
             .as_ref()
             .map_or(String::new(), |header| header.cluster_id.clone());
-        let (scratch, applied) = task::blocking(move || -> io::Result<_> {
+        let (scratch, applied) = task::blocking_io(move || {
             sync_dir(scratch.path())?;
             if let Some(owner) =
                 stores.read_checkpoint(scratch.path(), Family::System, record::CLUSTER)?
@@ -335,8 +298,7 @@ impl Sender {
             let applied = read_applied(&stores, scratch.path())?;
             Ok((scratch, applied))
         })
-        .await
-        .map_err(io::Error::other)??;
+        .await?;
         Ok((scratch, applied, bytes))
     }
 
@@ -353,9 +315,7 @@ impl Sender {
             .iter()
             .fold(0u64, |sum, file| sum.saturating_add(file.size_bytes));
         let space = self.space.clone();
-        let room = task::blocking(move || space.room_bytes())
-            .await
-            .map_err(io::Error::other)??;
+        let room = task::blocking_io(move || space.room_bytes()).await?;
         if bytes > room {
             return Err(SnapshotError::NoRoom { bytes, room });
         }
@@ -370,12 +330,7 @@ fn transfer_timeout(bytes: u64) -> Duration {
 
 fn read_applied(stores: &Stores, dir: &Path) -> io::Result<AppliedRecord> {
     let bytes = stores.read_checkpoint(dir, Family::System, record::APPLIED)?;
-    let bytes = bytes.ok_or_else(|| {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the checkpoint has no applied record",
-        )
-    })?;
+    let bytes = bytes.ok_or_else(|| invalid_data("the checkpoint has no applied record"))?;
     Ok(record::decode("applied", &bytes)?)
 }
 

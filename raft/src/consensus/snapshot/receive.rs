@@ -26,15 +26,11 @@ pub(super) async fn receive_files(
             header.files.len()
         )));
     }
-    let mut pending: Option<SnapshotChunk> = None;
     for (number, file) in header.files.iter().enumerate() {
         let mut out = tokio::fs::File::create_new(dir.join(safe_name(&file.name)?)).await?;
         let (mut hasher, mut size) = (Xxh3::new(), 0u64);
         while size < file.size_bytes {
-            let chunk = match pending.take() {
-                Some(chunk) => chunk,
-                None => next_chunk(parts).await?,
-            };
+            let chunk = next_chunk(parts).await?;
             if usize::try_from(chunk.file).ok() != Some(number)
                 || size + chunk.data.len() as u64 > file.size_bytes
             {

@@ -12,7 +12,7 @@ use holdfast_proto::{
 
 use crate::{
     replica::Replica,
-    runtime::task::{blocking, every},
+    runtime::task::{blocking_io, every},
     state::OldBarrier,
 };
 
@@ -69,8 +69,7 @@ impl Replica {
         let mut from = Some(Bytes::new());
         while let Some(start) = from {
             let (state, began) = (self.state.clone(), self.monotonic());
-            let covered = blocking(move || state.covered(&start, ROWS));
-            let covered = covered.await.map_err(io::Error::other)??;
+            let covered = blocking_io(move || state.covered(&start, ROWS)).await?;
             read_for += self.monotonic().saturating_sub(began);
             from = covered.next;
             for keys in covered.keys.chunks(KEYS) {
@@ -95,8 +94,7 @@ impl Replica {
         loop {
             let (from, now, settled) = (*retired_to, self.applied().log_time, self.settled());
             let state = self.state.clone();
-            let old = blocking(move || state.old_barriers(from, now, RETIRE_BATCH));
-            let mut old = old.await.map_err(io::Error::other)??;
+            let mut old = blocking_io(move || state.old_barriers(from, now, RETIRE_BATCH)).await?;
             let is_last = old.len() < RETIRE_BATCH;
             old.retain(|barrier| barrier.revision <= settled);
             let Some(last) = old.last() else {
@@ -120,12 +118,12 @@ impl Replica {
         loop {
             let began = self.monotonic();
             match self.propose_own(op.clone(), SETTLE_TIMEOUT).await {
-                Ok(()) => {
+                Ok(_) => {
                     let took = self.monotonic().saturating_sub(began);
                     tokio::time::sleep(took).await;
                     return Ok(());
                 }
-                Err(error) if self.leads().is_none() => return Err(error),
+                Err(error) if self.leads().is_none() => return Err(io::Error::other(error)),
                 Err(error) => {
                     tracing::debug!(%error, shard = self.shard, "applying bulk deletes and invalidations is delayed");
                     tokio::time::sleep(RETRY_PAUSE).await;

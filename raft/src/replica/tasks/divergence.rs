@@ -26,7 +26,7 @@ use crate::{
         types::vote_to,
     },
     replica::Replica,
-    runtime::task::every,
+    runtime::task::{self, every},
     state::InstallMode,
     transport::ChannelPurpose,
 };
@@ -156,7 +156,7 @@ impl Replica {
         let (state, shard) = (self.state.clone(), self.shard);
         let diverged = state.generation();
         // Detached on purpose: it is one write, and the replica stops serving even if it fails.
-        drop(crate::runtime::task::blocking(move || {
+        drop(task::blocking(move || {
             if let Err(error) = state.remember_divergence(&diverged) {
                 tracing::warn!(%error, shard, "cannot persist the divergence marker; it will be lost on restart");
             }
@@ -184,12 +184,16 @@ impl Replica {
             let client = self
                 .peers
                 .replica_client(&member.peer_address, ChannelPurpose::Bulk);
-            let header = Some(self.header(id));
+            let header = peer::SnapshotHeader {
+                header: Some(self.header(id)),
+                vote: Some(vote_to(&vote)),
+                repair: true,
+                ..Default::default()
+            };
             let sent = self
                 .snapshots
-                .repair(&self.state, client, header, &vote, REPAIR_TIMEOUT)
-                .await;
-            match sent {
+                .send(&self.state, client, header, REPAIR_TIMEOUT);
+            match sent.await {
                 Ok(response) => self.peers.heard(self.shard, id, response.header.as_ref()),
                 Err(error) => {
                     tracing::warn!(%error, shard = self.shard, node = id, "cannot repair a diverged replica")
@@ -204,9 +208,7 @@ impl Replica {
             tracing::warn!(%error, shard = self.shard, "cannot keep a copy of the diverged state");
         }
         let state = self.state.clone();
-        crate::runtime::task::blocking(move || state.install(dir.path(), InstallMode::Repair))
-            .await
-            .map_err(std::io::Error::other)??;
+        task::blocking_io(move || state.install(dir.path(), InstallMode::Repair)).await?;
         self.leader_clock.reset_lag();
         // In this order, so that a newly detected divergence pauses apply again.
         self.state.hold(false);

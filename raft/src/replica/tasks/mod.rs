@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::peer::{Command, Tick, command::Op};
+use holdfast_proto::peer::{Command, Outcome, Tick, command::Op};
 use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 
 use super::Replica;
@@ -21,6 +21,7 @@ use crate::{
         leadership::{Leader, replication_monitor::ReplicationSample},
         quorum::Quorum,
     },
+    error::WriteError,
     runtime::task::{DUTY, every},
 };
 
@@ -63,6 +64,19 @@ impl Replica {
             tracing::info_span!(target: DUTY, parent: None, "replica.duty", duty = name, shard);
         let this = self.clone();
         self.tasks.duty(name, span, move || run(this.clone()));
+    }
+
+    /// Proposes an internal command, which has no caller or request ID.
+    pub(crate) async fn propose_own(
+        &self,
+        op: Op,
+        timeout: Duration,
+    ) -> Result<Outcome, WriteError> {
+        let command = Command {
+            op: Some(op),
+            ..Command::default()
+        };
+        self.propose_here(command, timeout).await
     }
 
     async fn watch_who_leads(self: Arc<Self>) {
@@ -124,23 +138,21 @@ impl Replica {
             let Ok(index) = self.confirm_leadership().await else {
                 return;
             };
-            if self
-                .wait_for_index(index, &self.clock.deadline(self.proof.round_timeout()))
-                .await
-                .is_err()
-            {
+            if !self.applies_within_round(index).await {
                 return;
             }
         }
         self.leads.send_replace(term);
     }
 
+    async fn applies_within_round(&self, index: u64) -> bool {
+        let deadline = self.clock.deadline(self.proof.round_timeout());
+        self.wait_for_index(index, &deadline).await.is_ok()
+    }
+
     async fn watch_catching_up(&self) {
         if let Some(Ok(index)) = self.read_rounds.join().await
-            && self
-                .wait_for_index(index, &self.clock.deadline(self.proof.round_timeout()))
-                .await
-                .is_ok()
+            && self.applies_within_round(index).await
         {
             // The replica has applied a read index that a leader confirmed after it started.
             if self.log_is_short() {
@@ -166,12 +178,7 @@ impl Replica {
             let idle = index == last_index;
             last_index = index;
             if idle && self.leads().is_some() {
-                let tick = Command {
-                    request_id: None,
-                    caller: String::new(),
-                    op: Some(Op::Tick(Tick {})),
-                };
-                let _ = self.propose_here(tick, TICK_EVERY).await;
+                let _ = self.propose_own(Op::Tick(Tick {}), TICK_EVERY).await;
                 last_index = self.applied().index;
             }
         }
@@ -224,13 +231,8 @@ impl Replica {
             let (now, pace) = (self.clock.monotonic(), self.leader_clock.pace());
             if let Some(next) = governor.adjust(now, pace, self.measured_pace(now)) {
                 tracing::info!(%pace, %next, "adjusting Raft timeouts to the measured disk and network latency");
-                let set = Command {
-                    request_id: None,
-                    caller: String::new(),
-                    op: Some(Op::SetPace(next.into())),
-                };
                 let timeout = pace.max(next).response_timeout(PACE_EVERY);
-                let _ = self.propose_here(set, timeout).await;
+                let _ = self.propose_own(Op::SetPace(next.into()), timeout).await;
             }
         }
     }

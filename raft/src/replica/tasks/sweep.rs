@@ -4,11 +4,15 @@ use std::{io, sync::Arc, time::Duration};
 
 use holdfast_proto::{
     Key, Revision,
-    peer::{self, Command, SweepKey, command::Op},
+    peer::{self, SweepKey, command::Op},
     timeline::Millis,
 };
 
-use crate::{replica::Replica, runtime::task::every, state::record::DueKind};
+use crate::{
+    replica::Replica,
+    runtime::task::{self, every},
+    state::record::DueKind,
+};
 
 const SWEEP_EVERY: Duration = Duration::from_millis(1000);
 /// Rescan the due index from its start every this many rounds: rows may appear behind the cursor.
@@ -79,9 +83,7 @@ impl Replica {
     async fn sweep_once(self: &Arc<Self>, from: SweepCursor) -> io::Result<(SweepCursor, bool)> {
         let now = self.applied().log_time;
         let this = self.clone();
-        let batch = crate::runtime::task::blocking(move || this.expired(from, now))
-            .await
-            .map_err(io::Error::other)??;
+        let batch = task::blocking_io(move || this.expired(from, now)).await?;
         let next = (batch.next, batch.more);
         if batch.entries.is_empty() && batch.tombstones.is_empty() && batch.leases.is_empty() {
             return Ok(next);
@@ -91,21 +93,9 @@ impl Replica {
             tombstones: batch.tombstones,
             leases: batch.leases,
         });
-        self.propose_own(op, SWEEP_TIMEOUT).await?;
+        let proposed = self.propose_own(op, SWEEP_TIMEOUT).await;
+        proposed.map_err(io::Error::other)?;
         Ok(next)
-    }
-
-    /// Proposes an internal command, which has no caller or request ID.
-    pub(crate) async fn propose_own(&self, op: Op, timeout: Duration) -> io::Result<()> {
-        let command = Command {
-            request_id: None,
-            caller: String::new(),
-            op: Some(op),
-        };
-        self.propose_here(command, timeout)
-            .await
-            .map_err(io::Error::other)?;
-        Ok(())
     }
 
     fn expired(&self, from: SweepCursor, now: Millis) -> io::Result<SweepBatch> {

@@ -15,12 +15,11 @@ use holdfast_proto::{
 
 use self::view::View;
 use super::{
-    Generation, State, barriers,
-    barriers::{BarrierCount, BarrierCover},
+    Generation, State,
+    barriers::{self, BarrierCount, BarrierCover},
     leases::KeyLease,
     memory::{Entry, EntryHead, Lookup, Tags},
-    record,
-    record::{BadRecord, DueKind},
+    record::{self, BadRecord, DueKind},
 };
 use crate::storage::{Family, StateStore};
 
@@ -202,9 +201,7 @@ impl State {
 
     pub(crate) fn tombstone(&self, key: &Key) -> io::Result<Option<TombstoneRecord>> {
         let bytes = self.generation().store.get(Family::Tombstone, key)?;
-        Ok(bytes
-            .map(|bytes| record::decode("tombstone", &bytes))
-            .transpose()?)
+        record::decode_optional("tombstone", bytes)
     }
 
     /// Rows of the due index of one kind in `[from, until]`, oldest first.
@@ -289,10 +286,7 @@ pub(super) fn joined(
 }
 
 pub(crate) fn read_record(store: &dyn StateStore, key: &[u8]) -> io::Result<Option<EntryRecord>> {
-    let record = store.get(Family::Entry, key)?;
-    Ok(record
-        .map(|bytes| record::decode("entry", &bytes))
-        .transpose()?)
+    record::decode_optional("entry", store.get(Family::Entry, key)?)
 }
 
 /// Reads a key's record and value. The two reads are not atomic, so a hash mismatch means either a

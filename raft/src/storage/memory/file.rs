@@ -14,7 +14,10 @@ use std::{
 use xxhash_rust::xxh3::Xxh3;
 
 use super::Tables;
-use crate::storage::{Family, durable, permissions};
+use crate::{
+    error::invalid_data,
+    storage::{Family, durable, permissions},
+};
 
 const NAME: &str = "memory.state";
 const OPENING: &[u8] = b"holdfast memory state 1\n";
@@ -129,10 +132,7 @@ fn length_of(field: &[u8]) -> io::Result<[u8; 4]> {
 }
 
 fn damaged(why: &str) -> io::Error {
-    io::Error::new(
-        io::ErrorKind::InvalidData,
-        format!("the file {NAME} cannot be read: {why}"),
-    )
+    invalid_data(format!("the file {NAME} cannot be read: {why}"))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::storage::durable;
+use crate::{error::invalid_data, storage::durable};
 
 const POINTER: &str = "GENERATION";
 
@@ -43,7 +43,7 @@ impl Generations {
             generations.discard(leftover)?;
         }
         if current != Self::FIRST && !generations.path(current).is_dir() {
-            return Err(damaged(format!(
+            return Err(invalid_data(format!(
                 "{} is missing, and {POINTER} points to it",
                 generations.path(current).display()
             )));
@@ -74,7 +74,7 @@ impl Generations {
                 .and_then(|number| number.parse().ok())
             {
                 Some(number) => Ok(Some(number)),
-                None => Err(damaged(format!(
+                None => Err(invalid_data(format!(
                     "{} does not hold a number",
                     path.display()
                 ))),
@@ -108,7 +108,7 @@ impl Generations {
     /// therefore indicate damage, and are never discarded.
     fn begin(&self) -> io::Result<u64> {
         if !self.present()?.is_empty() {
-            return Err(damaged(format!(
+            return Err(invalid_data(format!(
                 "{} holds databases but no {POINTER}",
                 self.root.display()
             )));
@@ -129,10 +129,6 @@ impl Generations {
         }
         Ok(numbers)
     }
-}
-
-fn damaged(what: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
 #[cfg(test)]

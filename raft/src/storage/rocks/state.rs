@@ -13,7 +13,10 @@ use rocksdb::{
 };
 
 use super::{generations::Generations, io_error, settings::SharedResources, waiting::SpaceWaiter};
-use crate::storage::{Family, Scan, StateBatch, StateChange, StateStore, durable, poison::Poison};
+use crate::{
+    error::invalid_data,
+    storage::{Family, Scan, StateBatch, StateChange, StateStore, durable, poison::Poison},
+};
 
 pub(in crate::storage) struct RocksState {
     // Must precede `place`: fields drop in order, and the database must close before its directory
@@ -182,12 +185,9 @@ pub(in crate::storage) fn read_checkpoint(
     let families = Family::ALL.map(Family::name);
     let db = DB::open_cf_for_read_only(&rocksdb::Options::default(), dir, families, false)
         .map_err(io_error)?;
-    let handle = db.cf_handle(family.name()).ok_or_else(|| {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
-            "a checkpoint lacks a column family",
-        )
-    })?;
+    let handle = db
+        .cf_handle(family.name())
+        .ok_or_else(|| invalid_data("a checkpoint lacks a column family"))?;
     Ok(db.get_cf(handle, key).map_err(io_error)?.map(Bytes::from))
 }
 

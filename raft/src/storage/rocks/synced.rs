@@ -25,7 +25,10 @@ use bytes::Bytes;
 use holdfast_proto::ShardId;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::storage::{LostWrites, durable};
+use crate::{
+    error::invalid_data,
+    storage::{LostWrites, durable},
+};
 
 pub(super) const FILE: &str = "SYNCED";
 const FORMAT: u8 = 1;
@@ -91,7 +94,7 @@ impl SyncedFile {
                     "{} is damaged, so acknowledged writes cannot be verified. Empty this node's data directory, start the node and run `holdfast member replace` with its name",
                     path.display()
                 );
-                io::Error::new(io::ErrorKind::InvalidData, message)
+                invalid_data(message)
             })?;
         Ok(Self {
             file,

@@ -23,7 +23,7 @@ use std::{
 
 use crc32c::{crc32c, crc32c_append};
 
-use crate::storage::durable;
+use crate::{error::invalid_data, storage::durable};
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
@@ -51,7 +51,7 @@ pub(super) fn truncate_torn(
                     "{} is damaged at byte {at}: {what}. Acknowledged writes may be lost. Restore this node's data from a backup, or empty its data directory, start the node and run `holdfast member replace` with its name",
                     path.display(),
                 );
-                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+                return Err(invalid_data(message));
             }
         };
         tracing::warn!(file = %path.display(), whole_bytes, "discarding a write at the end of the log that was torn by a crash");

@@ -31,7 +31,10 @@ use super::{
     synced::{SyncedChange, SyncedFile},
     waiting::{SpaceWaiter, is_no_space},
 };
-use crate::storage::{LogBatch, LogChange, LogMark, LogStore, LostWrites, durable, poison::Poison};
+use crate::{
+    error::invalid_data,
+    storage::{LogBatch, LogChange, LogMark, LogStore, LostWrites, durable, poison::Poison},
+};
 
 const MARK: u8 = 0;
 const ENTRY: u8 = 1;
@@ -331,12 +334,7 @@ fn current<'a>(entries: &'a DBRawIterator<'_>) -> io::Result<Option<(u64, &'a [u
         return entries.status().map(|()| None).map_err(io_error);
     };
     let index = key.last_chunk().filter(|_| key.len() == KEY_BYTES);
-    let index = index.ok_or_else(|| {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
-            "a log key has an invalid length",
-        )
-    })?;
+    let index = index.ok_or_else(|| invalid_data("a log key has an invalid length"))?;
     Ok(Some((u64::from_be_bytes(*index), entry)))
 }
 

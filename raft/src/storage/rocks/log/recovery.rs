@@ -8,14 +8,16 @@ use holdfast_proto::SLOTS;
 use rocksdb::{DB, DBRecoveryMode};
 
 use super::{ENTRY, current, key, mark_key};
-use crate::storage::{
-    LogMark,
-    rocks::{
-        io_error,
-        settings::{LOG_ENTRIES, LOG_MARKS, SharedResources},
-        synced,
-        synced::{SyncedChange, SyncedFile},
-        wal,
+use crate::{
+    error::invalid_data,
+    storage::{
+        LogMark,
+        rocks::{
+            io_error,
+            settings::{LOG_ENTRIES, LOG_MARKS, SharedResources},
+            synced::{self, SyncedChange, SyncedFile},
+            wal,
+        },
     },
 };
 
@@ -66,7 +68,7 @@ fn migrate(directory: &Path, shared: &SharedResources) -> io::Result<()> {
             "{} is missing beside a log, so acknowledged writes cannot be verified. Restore this node's whole data directory, or empty it, start the node and run `holdfast member replace` with its name",
             directory.join(synced::FILE).display()
         );
-        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+        return Err(invalid_data(message));
     }
     let mut shards = Vec::new();
     let mut cursor = db.raw_iterator_cf(entries);
