@@ -10,8 +10,8 @@ use holdfast_proto::{
     Key, Revision, Scope,
     limits::TOMBSTONE_KEPT,
     peer::{
-        AppliedRecord, BarrierRecord, Done, EntryRecord, LeaseRecord, LogId, Membership, Outcome,
-        Rejected, RosterRecord, TombstoneRecord, Unchanged, outcome,
+        AppliedRecord, BarrierRecord, Done, EntryRecord, Fenced, LeaseRecord, LogId, Membership,
+        Outcome, Rejected, RosterRecord, TombstoneRecord, Unchanged, outcome,
     },
     timeline::{FOREVER, Millis, Phase, Timeline, after},
     v1::ChangeCause,
@@ -20,15 +20,13 @@ use holdfast_proto::{
 use super::{clients::ClientTable, effects::BatchEffects, error::ApplyError};
 use crate::{
     state::{
-        Generation, barriers,
-        barriers::{BarrierCount, BarrierCover, Barriers, ChangedBarriers},
+        Generation,
+        barriers::{self, BarrierCount, BarrierCover, Barriers, ChangedBarriers},
         feed::{Change, ChangeKind, KeyChange},
-        hash,
-        hash::HashSum,
+        hash::{self, HashSum},
         leases::{ChangedLeases, Leases},
         memory::{Entry, Lookup, Memory},
-        record,
-        record::{DueKind, FORMAT},
+        record::{self, DueKind, FORMAT},
     },
     storage::{Family, StateBatch, StateStore},
 };
@@ -251,9 +249,7 @@ impl ApplyBatch<'_> {
             return Ok(*own);
         }
         let bytes = self.store.get(Family::Tombstone, key)?;
-        Ok(bytes
-            .map(|bytes| record::decode("tombstone", &bytes))
-            .transpose()?)
+        Ok(record::decode_optional("tombstone", bytes)?)
     }
 
     fn cover(&self, key: &Key, record: &EntryRecord) -> BarrierCover {
@@ -557,6 +553,11 @@ impl ApplyBatch<'_> {
             revision: self.applied.revision,
         })
         .into()
+    }
+
+    pub(crate) fn fenced(&self) -> Outcome {
+        let revision = self.applied.revision;
+        outcome::Result::Fenced(Fenced { revision }).into()
     }
 }
 

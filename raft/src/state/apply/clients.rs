@@ -19,8 +19,8 @@ use holdfast_proto::{
 use super::effects::BatchEffects;
 use crate::{
     state::{
-        hash, record,
-        record::{BadRecord, ClientId, client_head_key, client_outcome_key},
+        hash,
+        record::{self, BadRecord, ClientId, client_head_key, client_outcome_key},
     },
     storage::{Family, StateStore},
 };

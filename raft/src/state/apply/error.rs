@@ -2,10 +2,7 @@
 
 use std::io;
 
-use crate::state::{
-    record,
-    record::{FEATURE_LEVEL, FORMAT},
-};
+use crate::state::record::{BadRecord, FEATURE_LEVEL, FORMAT};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApplyError {
@@ -27,8 +24,8 @@ pub(crate) enum ApplyError {
     Io(#[from] io::Error),
 }
 
-impl From<record::BadRecord> for ApplyError {
-    fn from(bad: record::BadRecord) -> Self {
+impl From<BadRecord> for ApplyError {
+    fn from(bad: BadRecord) -> Self {
         Self::Io(bad.into())
     }
 }

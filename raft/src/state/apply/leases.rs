@@ -4,7 +4,7 @@ use holdfast_proto::{
     Key, content_hash,
     limits::{FETCH_TIMEOUT_MAX, LEASES_MAX},
     peer::{
-        AbandonLease, AcquireLease, CompleteLease, EntryRecord, Fenced, LeaseRecord, Leased, LogId,
+        AbandonLease, AcquireLease, CompleteLease, EntryRecord, LeaseRecord, Leased, LogId,
         Outcome, outcome,
     },
     reason,
@@ -140,13 +140,6 @@ impl ApplyBatch<'_> {
     fn own_lease(&self, key: &Key, id: u64) -> Option<LeaseRecord> {
         self.lease(key)
             .filter(|lease| lease.id == id && lease.failure.is_none())
-    }
-
-    fn fenced(&self) -> Outcome {
-        outcome::Result::Fenced(Fenced {
-            revision: self.applied.revision,
-        })
-        .into()
     }
 }
 

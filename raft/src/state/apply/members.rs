@@ -74,13 +74,11 @@ impl ApplyBatch<'_> {
     pub(crate) fn promote_member(
         &mut self,
         &PromoteMember { id, instead_of }: &PromoteMember,
-    ) -> Result<Outcome, ApplyError> {
+    ) -> Outcome {
         let mut roster = self.roster();
         if !roster.members.iter().any(|member| member.id == id) {
-            return Ok(rejected(
-                reason::NO_MEMBER,
-                &format!("there is no member with id {id}"),
-            ));
+            let message = format!("there is no member with id {id}");
+            return rejected(reason::NO_MEMBER, &message);
         }
         if !roster.voters.contains(&id) {
             roster.voters.retain(|&voter| voter != instead_of);
@@ -88,15 +86,15 @@ impl ApplyBatch<'_> {
             roster.version += 1;
         }
         self.roster = Some(roster);
-        Ok(self.unchanged())
+        self.unchanged()
     }
 
-    pub(crate) fn forget_member(&mut self, id: u64) -> Result<Outcome, ApplyError> {
+    pub(crate) fn forget_member(&mut self, id: u64) -> Outcome {
         let mut roster = self.roster();
         roster.version += 1;
         forget(&mut roster, id);
         self.roster = Some(roster);
-        Ok(self.unchanged())
+        self.unchanged()
     }
 }
 

@@ -20,9 +20,9 @@ use holdfast_proto::{
     limits::TOMBSTONE_KEPT,
     peer::{
         self, AppliedRecord, Command, CommitFetch, Conflict, EntryRecord, ExtendStaleIfError,
-        FailureRecord, Fenced, FetchFailed, Fetched, Lifetime, LogEntry, LogId, NotFound, Outcome,
-        RetireBarriers, Revalidated, Set, Settle, SettledBarrier, StateHash, Sweep, SweepKey,
-        Touch, command::Op, commit_fetch, outcome,
+        FailureRecord, FetchFailed, Fetched, Lifetime, LogEntry, LogId, NotFound, Outcome,
+        RetireBarriers, Revalidated, Set, Settle, StateHash, Sweep, SweepKey, Touch, command::Op,
+        commit_fetch, outcome,
     },
     reason,
     timeline::{Millis, Timeline, after},
@@ -36,8 +36,8 @@ use self::{
     error::ApplyError,
 };
 use super::{
-    BarrierCount, Committed, CommittedPayload, Generation, State, barriers,
-    barriers::BarrierStamp,
+    BarrierCount, Committed, CommittedPayload, State,
+    barriers::{self, BarrierStamp},
     feed::ChangeKind,
     hash,
     record::{FEATURE_LEVEL, FORMAT},
@@ -81,16 +81,10 @@ impl State {
             return false;
         };
         let generation = self.generation.load();
-        let Generation {
-            store,
-            memory,
-            barriers,
-            ..
-        } = &**generation;
         if encoded.len() > LIGHT_BYTES
-            || !memory.has_all()
-            || barriers.count() != BarrierCount::default()
-            || !store.takes_at_once()
+            || !generation.memory.has_all()
+            || generation.barriers.count() != BarrierCount::default()
+            || !generation.store.takes_at_once()
         {
             return false;
         }
@@ -265,8 +259,8 @@ impl ApplyBatch<'_> {
             Op::Sweep(sweep) => self.sweep(log_id, sweep),
             Op::Tick(_) => Ok(self.unchanged()),
             Op::AdmitMember(admit) => self.admit_member(log_id, admit.member.as_ref()),
-            Op::PromoteMember(promote) => self.promote_member(promote),
-            Op::ForgetMember(forget) => self.forget_member(forget.id),
+            Op::PromoteMember(promote) => Ok(self.promote_member(promote)),
+            Op::ForgetMember(forget) => Ok(self.forget_member(forget.id)),
             Op::RaiseFeatureLevel(raise) => self.raise_feature_level(raise.level),
             Op::AddBarrier(add) => {
                 self.add_barrier(&scope(log_id, add.scope.as_ref())?, add.deletes)
@@ -405,15 +399,15 @@ impl ApplyBatch<'_> {
         }
         self.void_lease(key);
         self.emit_key_change(ChangeCause::Delete, key, old.as_ref());
-        self.put_tombstone(
-            key,
-            self.applied.revision,
-            after(
-                self.applied.log_time_ms,
-                TOMBSTONE_KEPT.as_millis() as Millis,
-            ),
-        )?;
+        self.put_new_tombstone(key)?;
         Ok(self.done(existed))
+    }
+
+    /// Writes a tombstone at the current revision and log time.
+    fn put_new_tombstone(&mut self, key: &Key) -> Result<(), ApplyError> {
+        let kept_ms = TOMBSTONE_KEPT.as_millis() as Millis;
+        let until = after(self.applied.log_time_ms, kept_ms);
+        self.put_tombstone(key, self.applied.revision, until)
     }
 
     fn invalidate(&mut self, key: &Key) -> Result<Outcome, ApplyError> {
@@ -421,14 +415,7 @@ impl ApplyBatch<'_> {
         let Some(old) = self.entry(key)? else {
             self.applied.revision += 1;
             self.emit_key_change(ChangeCause::Invalidate, key, None);
-            self.put_tombstone(
-                key,
-                self.applied.revision,
-                after(
-                    self.applied.log_time_ms,
-                    TOMBSTONE_KEPT.as_millis() as Millis,
-                ),
-            )?;
+            self.put_new_tombstone(key)?;
             return Ok(self.done(false));
         };
         let existed = self.live(Some(&old)).is_some();
@@ -458,10 +445,7 @@ impl ApplyBatch<'_> {
         };
         let began_at = commit.fetch_started_revision;
         if commit.term != log_id.term || self.is_fenced(&key, old.as_ref(), began_at, new_tags)? {
-            return Ok(outcome::Result::Fenced(Fenced {
-                revision: self.applied.revision,
-            })
-            .into());
+            return Ok(self.fenced());
         }
         match &commit.result {
             Some(commit_fetch::Result::Fetched(fetched)) => {
@@ -551,10 +535,7 @@ impl ApplyBatch<'_> {
         fetched_by: u64,
     ) -> Outcome {
         let Some(old) = old.filter(|old| old.record.content_hash == new.content_hash) else {
-            return outcome::Result::Fenced(Fenced {
-                revision: self.applied.revision,
-            })
-            .into();
+            return self.fenced();
         };
         let existed = self.live(Some(old)).is_some();
         let timeline = Timeline::from_lifetime(
@@ -638,27 +619,19 @@ impl ApplyBatch<'_> {
     fn sweep(&mut self, log_id: LogId, sweep: &Sweep) -> Result<Outcome, ApplyError> {
         let now = self.applied.log_time_ms;
         let mut removed = Vec::new();
-        for SweepKey {
-            key: bytes,
-            changed,
-        } in &sweep.keys
-        {
-            let key = key(log_id, bytes)?;
+        for swept in &sweep.keys {
+            let key = key(log_id, &swept.key)?;
             if let Some(old) = self.entry(&key)?
-                && old.record.changed == *changed
+                && old.record.changed == swept.changed
                 && now >= Timeline::from(&old.record).kept_until()
             {
                 removed.push((key, old));
             }
         }
-        for SweepKey {
-            key: bytes,
-            changed,
-        } in &sweep.tombstones
-        {
-            let key = key(log_id, bytes)?;
+        for swept in &sweep.tombstones {
+            let key = key(log_id, &swept.key)?;
             if let Some(tombstone) = self.tombstone(&key)?
-                && tombstone.revision == *changed
+                && tombstone.revision == swept.changed
                 && now >= tombstone.expires_at_ms
             {
                 self.remove_tombstone(&key, &tombstone);
@@ -737,18 +710,14 @@ impl ApplyBatch<'_> {
         log_id: LogId,
         retire: &RetireBarriers,
     ) -> Result<Outcome, ApplyError> {
-        for SettledBarrier {
-            scope: of,
-            revision,
-        } in &retire.barriers
-        {
-            let scope = scope(log_id, of.as_ref())?;
+        for settled in &retire.barriers {
+            let scope = scope(log_id, settled.scope.as_ref())?;
             if let Some(barrier) = self.barrier(&scope)
-                && barriers::revision(&barrier) == *revision
+                && barriers::revision(&barrier) == settled.revision
                 && self.applied.log_time_ms >= barriers::old_at_ms(&barrier)
             {
                 self.put_barrier(scope, None);
-                self.raise_shard_fence(*revision);
+                self.raise_shard_fence(settled.revision);
             }
         }
         Ok(self.unchanged())
