@@ -177,12 +177,7 @@ impl Refresher {
         self.duty("refresh.extend", Self::extend_stale_windows);
         self.duty("refresh.changes", Self::follow_changes);
         self.duty("refresh.start", |this| async move {
-            let mut membership = this.replicas.membership();
-            if membership
-                .wait_for(|membership| *membership == Membership::Member)
-                .await
-                .is_err()
-            {
+            if !this.wait_for_membership().await {
                 return;
             }
             for replica in this.replicas.replicas() {
@@ -360,7 +355,7 @@ impl Refresher {
         let now = self.replicas.of_key(key)?.now();
         let queues = self.queues.load();
         let queue = queues.get(&*policy.upstream);
-        let own = queue.and_then(|queue| queue.gate.absent(key, now));
+        let own = queue.and_then(|queue| queue.gate.failures.absent(key, now));
         let failures = own.into_iter().chain(self.left_alone(key, policy));
         failures.max_by_key(|failure| failure.next_attempt_ms)
     }
@@ -429,6 +424,13 @@ impl Refresher {
             queue.set_limits(upstream.limits());
         }
         queue
+    }
+
+    /// Waits until this node is a member. Returns `false` if the membership channel closes first.
+    async fn wait_for_membership(&self) -> bool {
+        let mut membership = self.replicas.membership();
+        let joined = membership.wait_for(|now| *now == Membership::Member);
+        joined.await.is_ok()
     }
 
     fn end_flights(&self, shard: ShardId, but: Option<u64>) {

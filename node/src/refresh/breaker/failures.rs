@@ -23,7 +23,7 @@ use holdfast_raft::View;
 use parking_lot::Mutex;
 
 use crate::{
-    policy::Policy,
+    policy::{Policy, millis},
     refresh::{
         access_times::own_key,
         status_map::{StatusGuard, StatusMap},
@@ -182,25 +182,19 @@ impl FailureTracker {
         };
         let asked = failed.retry_after.unwrap_or_default();
         let delay = delay.max(asked.min(policy.retry_cap * RETRY_AFTER_CAPS));
-        let next_attempt_ms = after(
-            now,
-            Millis::try_from(delay.as_millis()).unwrap_or(Millis::MAX),
-        );
         let failure = Failure {
             class: failed.class,
             status: failed.status,
             count,
             at_ms: now,
-            next_attempt_ms,
+            next_attempt_ms: after(now, millis(delay)),
         };
-        self.hold(
-            key,
-            FailureEntry {
-                failure,
-                of: view.map(ValueIdentity::from),
-                expires_at: view.map(|view| view.timeline().expires_at()),
-            },
-        );
+        let held = FailureEntry {
+            failure,
+            of: view.map(ValueIdentity::from),
+            expires_at: view.map(|view| view.timeline().expires_at()),
+        };
+        self.hold(key, held);
         let is_news =
             count.is_power_of_two() || before.is_none_or(|before| before.class != failed.class);
         RecordedFailure {

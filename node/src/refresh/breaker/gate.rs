@@ -35,7 +35,7 @@ const PAUSED_RETRY_MS: Millis = 1_000;
 /// Combines one upstream's pause state, circuit breaker and per-key backoff.
 #[derive(Default)]
 pub(crate) struct UpstreamGate {
-    failures: FailureTracker,
+    pub(crate) failures: FailureTracker,
     logged: Mutex<LogRateLimiter>,
     /// Limits lines in the node's own log; `logged` limits Raft log entries.
     warned: Mutex<LogRateLimiter>,
@@ -127,11 +127,6 @@ impl UpstreamGate {
         Some(refused(record, now, next_attempt_ms))
     }
 
-    /// Returns the last failure of a key without a value, even after its backoff has ended.
-    pub(crate) fn absent(&self, key: &Key, now: Millis) -> Option<Failure> {
-        self.failures.absent(key, now)
-    }
-
     /// Like `suspended`, but also returns a failure while the breaker is half open.
     pub(crate) fn left_alone(&self, record: &UpstreamRecord, now: Millis) -> Option<Failure> {
         let next_attempt_ms = match self.state(Some(record), now) {
@@ -150,7 +145,8 @@ impl UpstreamGate {
 
     /// Like `state`, but ignores a pause.
     pub(crate) fn breaker_state(&self, record: Option<&UpstreamRecord>, now: Millis) -> GateState {
-        breaker_state(record, self.breaker().is_some(), now)
+        let has_breaker = self.breaker().is_some();
+        GateState::of_breaker(record.filter(|_| has_breaker), now)
     }
 
     /// Like `state`, but includes the leader's own last verdict, which is replicated a moment
@@ -213,11 +209,6 @@ impl UpstreamGate {
         self.calls.lock()
     }
 
-    /// Returns up to `limit` keys with a value whose backoff has ended, each only once.
-    pub(crate) fn retries(&self, now: Millis, limit: usize) -> Vec<Key> {
-        self.failures.retries(now, limit)
-    }
-
     pub(crate) fn failed(
         &self,
         key: &Key,
@@ -238,11 +229,6 @@ impl UpstreamGate {
             is_logged: noted.is_logged && self.logged.lock().may_log(now),
             ..noted
         }
-    }
-
-    /// Records that a key's first value was fetched but not stored.
-    pub(crate) fn unstored(&self, key: &Key, class: FailureClass, now: Millis) -> Failure {
-        self.failures.note_unstored(key, class, now)
     }
 
     /// Records, on a follower, the leader's outcome for a key without a value.
@@ -270,23 +256,9 @@ impl UpstreamGate {
         warned.may_log(now).then_some(suppressed)
     }
 
-    /// Returns the earliest expiry among the values that cannot be refreshed.
-    pub(crate) fn first_end(&self) -> Option<Millis> {
-        self.failures.first_end()
-    }
-
-    /// Records that a stored value is now served until `expires_at`.
-    pub(crate) fn extended(&self, key: &Key, expires_at: Millis) {
-        self.failures.extended(key, expires_at);
-    }
-
     #[cfg(test)]
     pub(crate) fn locked(&self) -> impl Sized {
         (self.breaker.lock(), self.failures.locked())
-    }
-
-    pub(crate) fn succeeded(&self, key: &Key) {
-        self.failures.forget(key);
     }
 }
 
@@ -294,15 +266,7 @@ fn state(record: Option<&UpstreamRecord>, has_breaker: bool, now: Millis) -> Gat
     if record.is_some_and(|record| record.paused) {
         GateState::Paused
     } else {
-        breaker_state(record, has_breaker, now)
-    }
-}
-
-fn breaker_state(record: Option<&UpstreamRecord>, has_breaker: bool, now: Millis) -> GateState {
-    if has_breaker {
-        GateState::of_breaker(record, now)
-    } else {
-        GateState::Closed
+        GateState::of_breaker(record.filter(|_| has_breaker), now)
     }
 }
 
@@ -382,7 +346,7 @@ mod tests {
             class: FailureClass::TooLarge,
         };
         (0..100).for_each(|_| gate.heard(&key, &unstored, 5_000));
-        let warned = gate.absent(&key, 5_000).unwrap();
+        let warned = gate.failures.absent(&key, 5_000).unwrap();
         assert_eq!((warned.class, warned.count), (FailureClass::TooLarge, 1));
         drop(key);
         assert!(message.is_unique());

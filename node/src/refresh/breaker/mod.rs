@@ -31,7 +31,7 @@ use holdfast_proto::{
 
 use self::window::SlidingWindow;
 use super::access_times::KeyHash;
-use crate::upstream::{BreakerSettings, FetchFailed};
+use crate::upstream::{BreakerSettings, FetchFailed, directives::millis};
 
 /// The replicated state of an upstream: paused, or the state of its circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -295,10 +295,7 @@ fn elapsed(since: Millis, now: Millis) -> Duration {
 }
 
 fn later(instant: Millis, by: Duration) -> Millis {
-    after(
-        instant,
-        Millis::try_from(by.as_millis()).unwrap_or(Millis::MAX),
-    )
+    after(instant, millis(by))
 }
 
 /// Returns whether a failure points to an outage of the upstream rather than a problem with one key.

@@ -57,11 +57,10 @@ impl SlidingWindow {
 
     pub(crate) fn total(&mut self, window: u64, now: Millis) -> CallCounts {
         self.forget(window, now / 1_000);
-        let add = |sum: CallCounts, second: &SecondBucket| CallCounts {
-            calls: sum.calls + second.calls,
-            failed: sum.failed + second.failed,
-        };
-        self.seconds.iter().fold(CallCounts::default(), add)
+        CallCounts {
+            calls: self.seconds.iter().map(|second| second.calls).sum(),
+            failed: self.seconds.iter().map(|second| second.failed).sum(),
+        }
     }
 
     /// Drops old buckets, and future ones in case the clock was set back.

@@ -10,7 +10,6 @@
 //! continues even if all its waiters leave.
 
 use std::{
-    io,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -147,17 +146,9 @@ impl Refresher {
             InMemory::Found(view) => {
                 let may_be_fetched = view.is_live(now) || cause == FetchCause::Always;
                 let record = replica.upstream(&policy.upstream);
-                let skipped = || {
-                    outcome_without_fetch(
-                        &queue,
-                        key,
-                        policy,
-                        Some(&view),
-                        record.as_ref(),
-                        now,
-                        need,
-                    )
-                };
+                let (live, record) = (Some(&view), record.as_ref());
+                let skipped =
+                    || outcome_without_fetch(&queue, key, policy, live, record, now, need);
                 if !may_be_fetched || !is_due(&view, policy, now) || skipped().is_some() {
                     return;
                 }
@@ -173,17 +164,15 @@ impl Refresher {
             return queue.pass_over(replica.shard(), due_since);
         };
         // If the queue is full, the key is found again in the due index.
-        drop(self.join_queue(
-            &queue,
-            FlightRequest {
-                key,
-                replica,
-                term,
-                rank: policy.rank(cause),
-                need,
-                due_since: Some(due_since),
-            },
-        ));
+        let request = FlightRequest {
+            key,
+            replica,
+            term,
+            rank: policy.rank(cause),
+            need,
+            due_since: Some(due_since),
+        };
+        drop(self.join_queue(&queue, request));
     }
 
     /// Joins or queues the key's flight. Returns `None` for a background refresh or if the queue is full.
@@ -340,10 +329,8 @@ impl Refresher {
                 && !self.was_read_since(&flight.key, view)
             {
                 // The entry was not in memory, so the scheduler knew of a read but not of the fetch time.
-                return FetchOutcome::Committed {
-                    revision: view.changed(),
-                }
-                .into();
+                let revision = view.changed();
+                return FetchOutcome::Committed { revision }.into();
             }
             let (key, policy, need) = (&flight.key, matched.policy, flight.need());
             let record = flight.replica.upstream(&policy.upstream);
@@ -387,7 +374,7 @@ impl Refresher {
             running.answered();
             match self.store(&round, &came).await {
                 CommitOutcome::Stored(revision) => {
-                    queue.gate.succeeded(&flight.key);
+                    queue.gate.failures.forget(&flight.key);
                     round.measure();
                     self.extend_if_reloaded(&flight.replica, key, &rules).await;
                     return FetchOutcome::Committed { revision }.into();
@@ -422,8 +409,8 @@ impl Refresher {
                 CommitOutcome::Unstored(_) | CommitOutcome::Fenced => {}
             }
         }
-        match live(flight).await {
-            Ok(Some(live)) => FetchOutcome::Committed {
+        match flight.replica.peek(&flight.key).await {
+            Ok(Some(live)) if live.is_live(flight.replica.now()) => FetchOutcome::Committed {
                 revision: live.changed(),
             }
             .into(),
@@ -574,7 +561,7 @@ impl Refresher {
                 );
             }
         };
-        round.queue.gate.succeeded(&round.flight.key);
+        round.queue.gate.failures.forget(&round.flight.key);
         if matches!(came.body, FetchedBody::Nothing) {
             let emptied = FetchAttempt {
                 stored: None,
@@ -815,7 +802,7 @@ impl FetchAttempt<'_> {
             return;
         }
         let (key, now) = (&self.flight.key, self.flight.replica.now());
-        let failure = self.queue.gate.unstored(key, class, now);
+        let failure = self.queue.gate.failures.note_unstored(key, class, now);
         // `no-store` is the upstream's choice and deserves no warning.
         if class == FailureClass::TooLarge
             && failure.count.is_power_of_two()
@@ -835,20 +822,14 @@ impl FetchAttempt<'_> {
 
     fn failed(&self, failed: FetchFailed, cause: &str) -> FlightResult {
         let now = self.flight.replica.now();
-        let noted = self.queue.gate.failed(
-            &self.flight.key,
-            self.live,
-            self.policy,
-            &failed,
-            now,
-            rand::random(),
-        );
+        let (gate, key) = (&self.queue.gate, &self.flight.key);
+        let noted = gate.failed(key, self.live, self.policy, &failed, now, rand::random());
         let failure = noted.failure;
-        if let Some(not_told) = self.queue.gate.may_warn(now) {
-            let wait_ms = failure.next_attempt_ms.saturating_sub(now);
+        let wait_ms = failure.next_attempt_ms.saturating_sub(now);
+        if let Some(not_told) = gate.may_warn(now) {
             tracing::warn!(
                 upstream = &**self.queue.upstream(),
-                key = self.policy.shown(&self.flight.key),
+                key = self.policy.shown(key),
                 failure = %failed,
                 cause,
                 in_a_row = failure.count,
@@ -865,7 +846,7 @@ impl FetchAttempt<'_> {
                 class: failure.class.into(),
                 status: failure.status,
                 count: failure.count,
-                retry_after_ms: failure.next_attempt_ms.saturating_sub(now),
+                retry_after_ms: wait_ms,
             }))
         });
         FlightResult {
@@ -944,13 +925,6 @@ pub(crate) fn outcome_without_fetch(
             .closed_by(key, live, record, now)
             .map(FetchOutcome::Failed),
     }
-}
-
-/// Reads the stored entry, if it may still be served.
-async fn live(flight: &Flight) -> io::Result<Option<View>> {
-    let view = flight.replica.peek(&flight.key).await?;
-    let now = flight.replica.now();
-    Ok(view.filter(|view| view.is_live(now)))
 }
 
 /// Returns whether `value` equals the stored one, so that only its lifetime needs updating.

@@ -7,7 +7,7 @@ use holdfast_proto::{
     v1::FailureClass,
 };
 
-use crate::refresh::breaker::failures::Failure;
+use crate::refresh::Failure;
 
 /// The outcome that a fetch reports to its waiters.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -32,12 +32,9 @@ use tracing::Instrument;
 
 use crate::{
     refresh::{
-        Refresher,
+        FetchOutcome, Need, Refresher,
         access_times::own_key,
-        fetch::{
-            outcome::{FetchOutcome, Need},
-            waiter::{FetchWaiter, ProgressReporter},
-        },
+        fetch::waiter::{FetchWaiter, ProgressReporter},
         status_map::{StatusGuard, StatusMap},
     },
     telemetry::trace,

@@ -39,13 +39,9 @@ impl Refresher {
             self.sync_access_times().await;
             round = round.wrapping_add(1);
             let report = self.marks.take_report(round.is_multiple_of(READ_EVERY));
-            let by_shard = self.by_shard(report);
-            futures::future::join_all(
-                by_shard
-                    .into_iter()
-                    .map(|(shard, report)| self.report(shard, report)),
-            )
-            .await;
+            let by_shard = self.by_shard(report).into_iter();
+            let reports = by_shard.map(|(shard, report)| self.report(shard, report));
+            futures::future::join_all(reports).await;
         }
     }
 
@@ -126,15 +122,15 @@ impl Refresher {
             }
         }
         if let Some(policy_hash) = heard {
-            let reported = LastReport {
-                leader,
-                policy_hash,
-            };
-            self.remember_report(replica.shard(), reported);
+            self.remember_report(replica.shard(), leader, policy_hash);
         }
     }
 
-    fn remember_report(&self, shard: ShardId, report: LastReport) {
+    fn remember_report(&self, shard: ShardId, leader: Leader, policy_hash: u64) {
+        let report = LastReport {
+            leader,
+            policy_hash,
+        };
         self.reported.rcu(|reported| {
             let mut reported = (**reported).clone();
             reported.insert(shard, report);
@@ -199,14 +195,7 @@ impl Refresher {
             && reported.leader == leader
             && reported.policy_hash != response.policy_hash
         {
-            let policy_hash = response.policy_hash;
-            self.remember_report(
-                replica.shard(),
-                LastReport {
-                    leader,
-                    policy_hash,
-                },
-            );
+            self.remember_report(replica.shard(), leader, response.policy_hash);
         }
         Some(response.policy_hash)
     }

@@ -22,13 +22,7 @@ use tonic::{Status, Streaming};
 
 use super::client::PENDING_REQUESTS_MAX;
 use crate::{
-    refresh::{
-        Refresher,
-        fetch::{
-            join::JoinRequest,
-            outcome::{FetchOutcome, Need},
-        },
-    },
+    refresh::{FetchOutcome, Need, Refresher, fetch::join::JoinRequest},
     telemetry::trace,
 };
 

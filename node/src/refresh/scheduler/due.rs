@@ -22,13 +22,10 @@ use super::{
 use crate::{
     policy::{Policy, Refresh, rules::Rules},
     refresh::{
-        Refresher,
+        GateState, Need, Refresher,
         backlog::DueBacklog,
-        breaker::{BreakerVerdict, GateState},
-        fetch::{
-            outcome::Need,
-            queue::{FetchCause, FetchQueue},
-        },
+        breaker::BreakerVerdict,
+        fetch::queue::{FetchCause, FetchQueue},
     },
 };
 
@@ -229,7 +226,7 @@ impl Refresher {
                     RELEASED_PER_POLL
                 }
             };
-            for key in queue.gate.retries(now, retries) {
+            for key in queue.gate.failures.retries(now, retries) {
                 if let Some(own) = self.replicas.of_key(&key) {
                     self.refresh_if_due(rules, own, &key);
                 }
@@ -268,7 +265,7 @@ impl Refresher {
             // Keys of a suspended upstream are rescanned when it resumes, and must not delay
             // others.
             if let Some((policy, _)) = self.why_due(rules, replica, key)
-                && !self.is_suspended(policy, replica, now)
+                && !self.queue(&policy.upstream).is_suspended(replica, now)
             {
                 watch.overdue.found(key.clone(), now);
             }
@@ -278,14 +275,6 @@ impl Refresher {
             .overdue
             .has_read(IndexScan { cursor, until }, more, now);
         Ok(())
-    }
-
-    /// Returns whether the policy's upstream is paused or its breaker is open.
-    fn is_suspended(&self, policy: &Policy, replica: &Replica, now: Millis) -> bool {
-        let record = replica.upstream(&policy.upstream);
-        let queue = self.queue(&policy.upstream);
-        let state = queue.gate.local_state(record.as_ref(), now);
-        matches!(state, GateState::Paused | GateState::Open { .. })
     }
 
     fn refresh_if_due(self: &Arc<Self>, rules: &Rules, replica: &Arc<Replica>, key: &Key) {

@@ -160,6 +160,7 @@ impl Refresher {
                 timeline.stale_if_error = window;
                 self.queue(&policy.upstream)
                     .gate
+                    .failures
                     .extended(key, timeline.expires_at());
             }
         }

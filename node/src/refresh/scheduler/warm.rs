@@ -10,11 +10,8 @@ use holdfast_raft::{Replica, task};
 use parking_lot::Mutex;
 
 use crate::refresh::{
-    Refresher,
-    fetch::{
-        outcome::{FetchOutcome, Need},
-        queue::{FetchCause, FlightRequest},
-    },
+    FetchOutcome, Need, Refresher,
+    fetch::queue::{FetchCause, FlightRequest},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -29,6 +29,7 @@ use super::{
 };
 use crate::{
     refresh::{
+        GateState,
         access_times::own_key,
         breaker::gate::UpstreamGate,
         status_map::{StatusGuard, StatusMap},
@@ -406,13 +407,8 @@ impl FetchQueue {
         let mut flights = self.flights.lock();
         let ended =
             |flight: &&Arc<Flight>| flight.replica.shard() == shard && Some(flight.term) != term;
-        let keys: Vec<Key> = flights
-            .by_key
-            .values()
-            .map(|claim| &claim.flight)
-            .filter(ended)
-            .map(|flight| flight.key.clone())
-            .collect();
+        let ended = flights.all().filter(ended);
+        let keys: Vec<Key> = ended.map(|flight| flight.key.clone()).collect();
         for key in keys {
             flights.end(&key, &FetchOutcome::NotLeading);
         }
@@ -422,7 +418,7 @@ impl FetchQueue {
     /// Returns the keys of a shard whose flights have already called the upstream.
     pub(crate) fn called_keys(&self, shard: ShardId) -> Vec<Key> {
         let flights = self.flights.lock();
-        let all = flights.by_key.values().map(|claim| &claim.flight);
+        let all = flights.all();
         all.filter(|flight| flight.replica.shard() == shard && flight.reporter.is_called())
             .map(|flight| flight.key.clone())
             .collect()
@@ -434,7 +430,7 @@ impl FetchQueue {
 
     pub(crate) fn backlog(&self) -> UpstreamBacklog {
         // This scans all failures, so do it before taking the lock.
-        let first_end = self.gate.first_end();
+        let first_end = self.gate.failures.first_end();
         let flights = self.flights.lock();
         UpstreamBacklog {
             upstream: self.upstream.to_string(),
@@ -443,6 +439,13 @@ impl FetchQueue {
             readers_waiting: READERS_MAX.saturating_sub(self.readers.available_permits()),
             first_end,
         }
+    }
+
+    /// Returns whether the upstream is paused or its breaker is open, as this node sees it.
+    pub(crate) fn is_suspended(&self, replica: &Replica, now: Millis) -> bool {
+        let record = replica.upstream(&self.upstream);
+        let state = self.gate.local_state(record.as_ref(), now);
+        matches!(state, GateState::Paused | GateState::Open { .. })
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -485,6 +488,10 @@ impl FetchQueue {
 impl FlightTable {
     fn of(&self, key: &Key) -> Option<&Arc<Flight>> {
         self.by_key.get(key).map(|claim| &claim.flight)
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Arc<Flight>> {
+        self.by_key.values().map(|claim| &claim.flight)
     }
 
     /// Returns whether `flight` is still its key's current flight.

@@ -162,8 +162,7 @@ impl Slots {
         } else {
             0
         };
-        let QueuedFlight { key, .. } = self.take_out(rank, number)?;
-        self.places.remove(&key);
+        let key = self.take_out(rank, number)?;
         self.take(rank.cause, now);
         Some((key, rank))
     }
@@ -179,9 +178,7 @@ impl Slots {
                 let waited = now.saturating_sub(first.since);
                 (waited >= REFRESH_WAITS_MAX).then_some((rank, number))
             })?;
-        let QueuedFlight { key, .. } = self.take_out(rank, number)?;
-        self.places.remove(&key);
-        Some(key)
+        self.take_out(rank, number)
     }
 
     /// Releases a slot that was taken for `cause`.
@@ -205,10 +202,8 @@ impl Slots {
 
     /// Dequeues the key. Returns false if it was not queued.
     pub(crate) fn withdraw(&mut self, key: &Key) -> bool {
-        match self.places.remove(key) {
-            Some((rank, number)) => self.take_out(rank, number).is_some(),
-            None => false,
-        }
+        let place = self.places.get(key).copied();
+        place.is_some_and(|(rank, number)| self.take_out(rank, number).is_some())
     }
 
     pub(crate) fn running(&self) -> usize {
@@ -254,13 +249,15 @@ impl Slots {
         waiting.insert(self.arrived, QueuedFlight { key, since });
     }
 
-    fn take_out(&mut self, rank: FetchRank, number: u64) -> Option<QueuedFlight> {
+    fn take_out(&mut self, rank: FetchRank, number: u64) -> Option<Key> {
         let waiting = self.waiting.get_mut(&rank)?;
         let taken = waiting.remove(&number);
         if waiting.is_empty() {
             self.waiting.remove(&rank);
         }
-        taken
+        let key = taken?.key;
+        self.places.remove(&key);
+        Some(key)
     }
 
     /// Drops the newest flight of the lowest rank, if that is below `rank`. A miss is never
@@ -271,9 +268,7 @@ impl Slots {
             return None;
         }
         let (&number, _) = waiting.last_key_value()?;
-        let QueuedFlight { key, .. } = self.take_out(lowest, number)?;
-        self.places.remove(&key);
-        Some(key)
+        self.take_out(lowest, number)
     }
 }
 

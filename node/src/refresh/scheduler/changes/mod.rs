@@ -15,7 +15,7 @@ use holdfast_proto::{
     Key,
     peer::{Invalidate, command::Op, outcome},
 };
-use holdfast_raft::{Membership, task};
+use holdfast_raft::task;
 
 use self::recovery::GapRecovery;
 use crate::{
@@ -31,12 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 impl Refresher {
     /// Listens to the configured upstreams, and starts over after a reload.
     pub(crate) async fn follow_changes(self: Arc<Self>) {
-        let mut membership = self.replicas.membership();
-        if membership
-            .wait_for(|now| *now == Membership::Member)
-            .await
-            .is_err()
-        {
+        if !self.wait_for_membership().await {
             return;
         }
         loop {
@@ -63,10 +58,8 @@ impl Refresher {
         };
         let mut recoveries = HashMap::new();
         for replica in self.replicas.replicas() {
-            recoveries.insert(
-                replica.shard(),
-                GapRecovery::new(self, rules, upstream.name(), replica),
-            );
+            let recovery = GapRecovery::new(self, rules, upstream.name(), replica);
+            recoveries.insert(replica.shard(), recovery);
         }
         let recoveries = &recoveries;
         let apply = |event: ChangeEvent| async move {
@@ -95,17 +88,12 @@ impl Refresher {
     /// Returns false if this node does not lead the key's shard or cannot commit.
     async fn apply_change(self: &Arc<Self>, upstream: &str, key: &Key) -> bool {
         let rules = self.rules.load_full();
-        let Some(policy) = rules
-            .policy(key)
-            .filter(|policy| *policy.upstream == *upstream)
-        else {
+        let policy = rules.policy(key);
+        let Some(policy) = policy.filter(|policy| *policy.upstream == *upstream) else {
             return true;
         };
-        let Some(replica) = self
-            .replicas
-            .of_key(key)
-            .filter(|replica| replica.leads().is_some())
-        else {
+        let replica = self.replicas.of_key(key);
+        let Some(replica) = replica.filter(|replica| replica.leads().is_some()) else {
             return false;
         };
         // Check the flight first: it may be about to store the old value.

@@ -22,7 +22,7 @@ use super::CONCURRENT_INVALIDATIONS;
 use crate::{
     policy::{Policy, rules::Rules},
     refresh::{
-        Failure, FetchOutcome, GateState, Need, Refresher,
+        Failure, FetchOutcome, Need, Refresher,
         fetch::queue::{FetchCause, FetchQueue, FlightRequest},
     },
 };
@@ -264,13 +264,8 @@ impl GapRecovery {
     }
 
     fn is_blocked(&self, end: GapEnd) -> bool {
-        let record = self.replica.upstream(self.queue.upstream());
-        let state = self
-            .queue
-            .gate
-            .local_state(record.as_ref(), self.replica.now());
-        self.replica.leads() != Some(end.term)
-            || matches!(state, GateState::Paused | GateState::Open { .. })
+        let is_suspended = self.queue.is_suspended(&self.replica, self.replica.now());
+        self.replica.leads() != Some(end.term) || is_suspended
     }
 
     /// Returns disjoint prefixes that cover all keys of the upstream.
