@@ -25,8 +25,7 @@ pub(super) struct BodyWorkers(Arc<Semaphore>);
 pub(super) struct BodyBudget(Arc<Semaphore>);
 
 /// A reservation in a [`BodyBudget`], released on drop.
-#[derive(Debug)]
-pub(super) struct BodyPermit(#[expect(dead_code, reason = "held, not read")] OwnedSemaphorePermit);
+pub(super) type BodyPermit = OwnedSemaphorePermit;
 
 impl BodyWorkers {
     /// Runs `work` on a body of `bytes` bytes, inline if it is small. Fails if the work panics.
@@ -61,12 +60,7 @@ impl BodyBudget {
     pub(super) async fn reserve(&self, bytes: u64) -> Option<BodyPermit> {
         let kib = bytes.min(BUDGET_BYTES).div_ceil(KIB);
         let kib = u32::try_from(kib).unwrap_or(u32::MAX);
-        self.0
-            .clone()
-            .acquire_many_owned(kib)
-            .await
-            .ok()
-            .map(BodyPermit)
+        self.0.clone().acquire_many_owned(kib).await.ok()
     }
 }
 

@@ -85,13 +85,14 @@ pub(super) fn strip_bom(body: Bytes) -> Bytes {
 
 /// Returns whether the type is `application/json` or ends in `+json`, ignoring parameters.
 pub(super) fn is_json(content_type: &str) -> bool {
-    let essence = content_type
-        .split(';')
-        .next()
-        .unwrap_or_default()
-        .trim()
-        .to_ascii_lowercase();
+    let essence = essence(content_type);
     essence == "application/json" || essence.ends_with("+json")
+}
+
+/// Returns a content type in lower case and without its parameters.
+pub(super) fn essence(content_type: &str) -> String {
+    let essence = content_type.split(';').next().unwrap_or_default();
+    essence.trim().to_ascii_lowercase()
 }
 
 /// Validates UTF-8 up front, because skipping over JSON does not check its strings.

@@ -56,11 +56,16 @@ pub struct FetchFailed {
 
 impl FetchFailed {
     /// The key does not exist at the upstream. Every kind reports this as HTTP 404.
-    pub const NOT_FOUND: Self = Self {
-        class: FailureClass::Status,
-        status: 404,
-        retry_after: None,
-    };
+    pub const NOT_FOUND: Self = Self::from_status(404, None);
+
+    /// Returns the failure for an HTTP status, or for the status that stands for another error.
+    pub(super) const fn from_status(status: u32, retry_after: Option<Duration>) -> Self {
+        Self {
+            class: FailureClass::Status,
+            status,
+            retry_after,
+        }
+    }
 }
 
 impl Fetched {
@@ -86,12 +91,8 @@ impl From<FailureClass> for FetchFailed {
 impl fmt::Display for FetchFailed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let class = self.class.as_str_name();
-        f.write_str(
-            &class
-                .strip_prefix("FAILURE_CLASS_")
-                .unwrap_or(class)
-                .to_ascii_lowercase(),
-        )?;
+        let class = class.strip_prefix("FAILURE_CLASS_").unwrap_or(class);
+        f.write_str(&class.to_ascii_lowercase())?;
         if self.status != 0 {
             write!(f, " {}", self.status)?;
         }

@@ -57,6 +57,7 @@ use self::{
     http::{HttpSpec, InvalidHttp, OwnListeners},
     postgres::{InvalidPostgres, PostgresSpec},
     redis::{InvalidRedis, RedisSpec},
+    secret::Secrets,
     tls::SystemRoots,
 };
 pub use self::{
@@ -66,7 +67,6 @@ pub use self::{
 };
 #[doc(hidden)]
 pub use crate::compat::renamed::{Question, Said};
-use crate::upstream::secret::Secrets;
 
 /// The configuration of an upstream, by kind.
 #[derive(Debug, Clone)]
@@ -380,11 +380,7 @@ impl Upstreams {
 /// If two upstreams have the same name, the later one wins.
 impl FromIterator<Upstream> for Upstreams {
     fn from_iter<I: IntoIterator<Item = Upstream>>(upstreams: I) -> Self {
-        Self(
-            upstreams
-                .into_iter()
-                .map(|upstream| (upstream.name().to_owned(), Arc::new(upstream)))
-                .collect(),
-        )
+        let by_name = |upstream: Upstream| (upstream.name.clone(), Arc::new(upstream));
+        Self(upstreams.into_iter().map(by_name).collect())
     }
 }

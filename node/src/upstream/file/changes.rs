@@ -113,12 +113,7 @@ impl TrackedFiles {
         path: PathBuf,
         opened: &Result<(F, FileStamp), FetchFailed>,
     ) {
-        let Ok(stamp) = as_seen(
-            opened
-                .as_ref()
-                .map(|(_, stamp)| *stamp)
-                .map_err(|failed| *failed),
-        ) else {
+        let Ok(stamp) = as_seen(opened) else {
             return;
         };
         let mut files = self.files.lock();
@@ -171,10 +166,9 @@ impl ChangeScanner {
         let mut now: HashMap<&Path, Result<Option<FileStamp>, FetchFailed>> = HashMap::new();
         let mut changed = Vec::new();
         for (key, seen) in &files {
-            let stamp = now.entry(&seen.path).or_insert_with(|| {
-                let opened = open_below(&self.directory, &seen.path);
-                as_seen(opened.map(|(_, stamp)| stamp))
-            });
+            let stamp = now
+                .entry(&seen.path)
+                .or_insert_with(|| as_seen(&open_below(&self.directory, &seen.path)));
             let is_another = stamp.is_ok_and(|stamp| stamp != seen.stamp);
             if is_another && self.tracked.forget(key, seen) {
                 changed.push(key.clone());
@@ -202,10 +196,12 @@ impl ChangeScanner {
 }
 
 /// Maps "not found" to `None`, since absence is also a state to track.
-fn as_seen(stamp: Result<FileStamp, FetchFailed>) -> Result<Option<FileStamp>, FetchFailed> {
-    match stamp {
-        Ok(stamp) => Ok(Some(stamp)),
+fn as_seen<F>(
+    opened: &Result<(F, FileStamp), FetchFailed>,
+) -> Result<Option<FileStamp>, FetchFailed> {
+    match opened {
+        Ok((_, stamp)) => Ok(Some(*stamp)),
         Err(FetchFailed::NOT_FOUND) => Ok(None),
-        Err(failed) => Err(failed),
+        Err(failed) => Err(*failed),
     }
 }

@@ -31,8 +31,8 @@ use super::{
     InvalidUpstream, Kind, Parts, Source,
     bodies::{BodyBudget, BodyWorkers, UNBUDGETED_BYTES},
     body,
+    template::PathTemplate,
 };
-use crate::upstream::template::PathTemplate;
 
 /// Default content types by file extension.
 const CONTENT_TYPES: [(&str, &str); 7] = [
@@ -166,9 +166,8 @@ impl FileSource {
             body::value(body.into(), content_type, &[])
         };
         let worked = self.workers.run(stamp.bytes, work).await;
-        Ok(Content::Value(
-            worked.unwrap_or(Err(FailureClass::Malformed))?,
-        ))
+        let value = worked.unwrap_or(Err(FailureClass::Malformed))?;
+        Ok(Content::Value(value))
     }
 
     fn content_type(&self, path: &Path) -> String {
@@ -218,21 +217,15 @@ impl Source for FileSource {
         let directory = self.spec.path.directory().to_owned();
         let tracked = self.tracked.clone();
         // The watcher starts when the stream is first polled.
-        Some(
-            stream::once(async move { changes::of(directory, tracked) })
-                .flatten()
-                .boxed(),
-        )
+        let changes = stream::once(async move { changes::of(directory, tracked) });
+        Some(changes.flatten().boxed())
     }
 
     /// Only files that this instance has fetched are watched, so revalidation also restores watches.
     fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
         let changes = self.changes()?.map(ChangeEvent::Changed);
-        Some(
-            stream::iter([ChangeEvent::Subscribed])
-                .chain(changes)
-                .boxed(),
-        )
+        let subscribed = stream::iter([ChangeEvent::Subscribed]);
+        Some(subscribed.chain(changes).boxed())
     }
 }
 
@@ -285,11 +278,7 @@ fn read_whole(file: fs::File, stamp: FileStamp) -> Result<Vec<u8>, FetchFailed> 
 fn failed(error: Errno) -> FetchFailed {
     match error {
         Errno::NOENT | Errno::NOTDIR | Errno::NAMETOOLONG => FetchFailed::NOT_FOUND,
-        Errno::ACCESS | Errno::PERM => FetchFailed {
-            class: FailureClass::Status,
-            status: 403,
-            retry_after: None,
-        },
+        Errno::ACCESS | Errno::PERM => FetchFailed::from_status(403, None),
         // A symlink that escapes or loops.
         Errno::XDEV | Errno::LOOP => FailureClass::Redirect.into(),
         // A socket.

@@ -21,14 +21,8 @@ use futures::{
 };
 use holdfast_raft::{Clock, task};
 use http::{Request, Response, Uri};
-use hyper::{
-    body::Incoming,
-    client::conn::http2::{self, SendRequest},
-};
-use hyper_util::{
-    client::legacy::connect::HttpConnector,
-    rt::{TokioExecutor, TokioIo, TokioTimer},
-};
+use hyper::{body::Incoming, client::conn::http2::SendRequest};
+use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use parking_lot::Mutex;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio_rustls::TlsConnector;
@@ -36,15 +30,10 @@ use tokio_util::{either::Either, task::AbortOnDropHandle};
 use tonic::body::Body;
 use tower::{BoxError, Service, ServiceExt as _};
 
-use crate::upstream::cause;
+use crate::upstream::{cause, http::connection::http2_builder};
 
 /// Maximum age at which a connection takes new calls.
 const AGE_MAX: Duration = Duration::from_secs(60);
-/// HTTP/2 flow control windows.
-const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Maximum size of response headers, as HTTP/2 counts it.
-const HEADER_LIST_BYTES_MAX: u32 = 64 << 10;
 
 pub(super) struct LoaderLink {
     dialer: Arc<Dialer>,
@@ -75,7 +64,7 @@ pub(super) struct Connection {
 /// One call's use of the shared connection.
 pub(super) struct ConnectionLease<'l> {
     link: &'l LoaderLink,
-    connection: Connection,
+    pub(super) connection: Connection,
     pub(super) dialled_at: Duration,
     /// Set until a response arrives: a cancelled call may be the only sign of a dead connection.
     pub(super) is_dead: bool,
@@ -180,13 +169,7 @@ impl Connection {
     async fn open(
         io: Either<tokio::net::TcpStream, tokio_rustls::client::TlsStream<tokio::net::TcpStream>>,
     ) -> hyper::Result<Self> {
-        let (sender, connection) = http2::Builder::new(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .max_header_list_size(HEADER_LIST_BYTES_MAX)
-            .handshake(TokioIo::new(io))
-            .await?;
+        let (sender, connection) = http2_builder().handshake(TokioIo::new(io)).await?;
         // Not in the span of the call that happened to dial: the connection outlives it.
         let driver = tokio::spawn(async move { _ = connection.await });
         Ok(Self {
@@ -213,12 +196,6 @@ impl Service<Request<Body>> for Connection {
             sender.send_request(request).await
         };
         answered.boxed()
-    }
-}
-
-impl ConnectionLease<'_> {
-    pub(super) fn connection(&self) -> Connection {
-        self.connection.clone()
     }
 }
 

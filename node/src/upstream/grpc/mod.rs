@@ -48,15 +48,12 @@ use super::{
     Bounds, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Source,
     batches::{BatchKey, BatchSource, Batches},
     cause,
-    tls::Tls,
-};
-use crate::upstream::{
+    http::USER_AGENT,
     secret::Secrets,
     template::{Refused, TextTemplate},
+    tls::Tls,
 };
 
-const USER_AGENT: HeaderValue =
-    HeaderValue::from_static(concat!("holdfast/", env!("CARGO_PKG_VERSION")));
 /// Allowance for the keys, tags and etags in a response.
 const OVERHEAD_BYTES: u64 = 256 << 10;
 /// How long to load keys singly after LoadBatch was unimplemented. An upgrade may add it.
@@ -296,7 +293,7 @@ impl Loader {
         let began_at = self.clock.monotonic();
         loop {
             let mut lease = self.link.checkout().await.map_err(CallError::Transport)?;
-            let client = LoaderServiceClient::with_origin(lease.connection(), self.url.0.clone())
+            let client = Client::with_origin(lease.connection.clone(), self.url.0.clone())
                 .max_decoding_message_size(self.message_bytes_max());
             let answered = method(client, context.request(question.clone())).await;
             match answered {

@@ -142,11 +142,7 @@ fn classify(code: Code, retry_after: Option<Duration>) -> FetchFailed {
         Code::Unknown | Code::Internal | Code::DataLoss => 500,
         Code::Unimplemented => 501,
     };
-    FetchFailed {
-        class: FailureClass::Status,
-        status,
-        retry_after,
-    }
+    FetchFailed::from_status(status, retry_after)
 }
 
 /// Converts a duration, clamping negative values to zero.

@@ -101,14 +101,8 @@ impl Client {
         let proxy = self.dialer.forwarding_proxy(&origin);
         let now = self.clock.monotonic();
         if let Some(mut used) = self.pool.take(&origin, policy, now).await {
-            match used
-                .send(
-                    request
-                        .to_send(used.is_http2(), proxy)
-                        .ok_or(RequestError::Url)?,
-                )
-                .await
-            {
+            let wire = request.to_send(used.is_http2(), proxy);
+            match used.send(wire.ok_or(RequestError::Url)?).await {
                 Ok(response) => return Ok((response, used)),
                 Err(error) if !closed_without_response(&error) => return Err(error.into()),
                 Err(error) => {
@@ -121,13 +115,8 @@ impl Client {
         if let Some(shared) = new.share() {
             self.keep(shared);
         }
-        let response = new
-            .send(
-                request
-                    .to_send(new.is_http2(), proxy)
-                    .ok_or(RequestError::Url)?,
-            )
-            .await?;
+        let wire = request.to_send(new.is_http2(), proxy);
+        let response = new.send(wire.ok_or(RequestError::Url)?).await?;
         Ok((response, new))
     }
 
@@ -174,11 +163,8 @@ impl Client {
     /// Discards a body if it is small and arrives quickly, so that its connection can be reused.
     pub(super) async fn drain(&self, (response, connection): OpenResponse) {
         let mut body = response.into_body();
-        if body
-            .size_hint()
-            .exact()
-            .is_none_or(|bytes| bytes > DRAIN_BYTES_MAX)
-        {
+        let bytes = body.size_hint().exact();
+        if bytes.is_none_or(|bytes| bytes > DRAIN_BYTES_MAX) {
             return;
         }
         let drained = async {

@@ -61,14 +61,10 @@ impl Connection {
         let io = TokioIo::new(io);
         // Not in the span of the fetch that happened to dial: the connection outlives it.
         let (sender, driver) = if is_http2 {
-            let (sender, connection) = http2::Builder::new(TokioExecutor::new())
-                .timer(TokioTimer::new())
+            let (sender, connection) = http2_builder()
                 .keep_alive_interval(PING_INTERVAL)
                 .keep_alive_timeout(PING_TIMEOUT)
                 .keep_alive_while_idle(true)
-                .initial_stream_window_size(STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-                .max_header_list_size(HEADER_LIST_BYTES_MAX)
                 .handshake(io)
                 .await?;
             let driver = tokio::spawn(async move { _ = connection.await });
@@ -129,4 +125,15 @@ impl Connection {
             Sender::Http2(sender) => sender.send_request(request).await,
         }
     }
+}
+
+/// Returns the HTTP/2 settings that HTTP and gRPC upstreams share.
+pub(in crate::upstream) fn http2_builder() -> http2::Builder<TokioExecutor> {
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder
+        .timer(TokioTimer::new())
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_header_list_size(HEADER_LIST_BYTES_MAX);
+    builder
 }

@@ -9,14 +9,14 @@ use holdfast_proto::Key;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use url::Url;
 
-use super::InvalidHttp;
+use super::{InvalidHttp, auth};
 use crate::upstream::{
     coding::Coding,
     secret::Secrets,
     template::{Refused, TextTemplate},
 };
 
-pub(super) const USER_AGENT: HeaderValue =
+pub(in crate::upstream) const USER_AGENT: HeaderValue =
     HeaderValue::from_static(concat!("holdfast/", env!("CARGO_PKG_VERSION")));
 
 /// Headers that cannot be configured: they control the connection, framing, ranges or conditions.
@@ -55,9 +55,7 @@ impl HeaderTemplates {
                 check_codings(template)?;
             }
             for secret in template.secrets() {
-                let value = secrets
-                    .get(secret)
-                    .ok_or_else(|| InvalidHttp::NoSuchSecret(secret.to_owned()))?;
+                let value = auth::secret(secret, secrets)?;
                 HeaderValue::from_bytes(value.expose().as_bytes())
                     .map_err(|_| InvalidHttp::UnfitSecret(secret.to_owned()))?;
             }

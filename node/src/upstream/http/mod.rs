@@ -14,7 +14,7 @@ pub mod auth;
 mod response;
 
 mod client;
-mod connection;
+pub(super) mod connection;
 pub(super) mod dial;
 mod freshness;
 mod headers;
@@ -42,6 +42,7 @@ use tracing::{Span, field};
 use url::Url;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+pub(super) use self::headers::USER_AGENT;
 pub(crate) use self::headers::is_valid_host;
 use self::{
     auth::{Auth, Credentials},
@@ -60,10 +61,10 @@ pub use self::{
 };
 pub use super::tls::Tls;
 use super::{
-    Content, FetchFailed, FetchParams, FetchResult, Fetched, Parts, Source, bodies::BodyWorkers,
-    body, coding::Coding,
-};
-use crate::upstream::{
+    Content, FetchFailed, FetchParams, FetchResult, Fetched, Parts, Source,
+    bodies::BodyWorkers,
+    body,
+    coding::Coding,
     secret::Secrets,
     template::{BodyTemplate, Refused, UrlTemplate},
 };
@@ -135,10 +136,8 @@ impl Http {
             shared,
         } = parts;
         let headers = HeaderTemplates::check(&spec.headers, secrets)?;
-        if let Some(unknown) = spec.verb.body().and_then(|body| undeclared(body, secrets)) {
-            return Err(InvalidHttp::NoSuchSecret(unknown.to_owned()));
-        }
-        for name in spec.urls.iter().flat_map(UrlTemplate::secrets) {
+        let in_body = spec.verb.body().into_iter().flat_map(BodyTemplate::secrets);
+        for name in in_body.chain(spec.urls.iter().flat_map(UrlTemplate::secrets)) {
             auth::secret(name, secrets)?;
         }
         if let Some(field) = headers::repeated(spec.select.iter()) {
@@ -213,20 +212,14 @@ impl Http {
     }
 
     async fn fetch_url(&self, template: &UrlTemplate, question: &FetchParams<'_>) -> FetchResult {
-        let &FetchParams {
-            key,
-            captures,
-            headers: extra_headers,
-            known,
-            is_waited_for: _,
-        } = question;
+        let (key, captures, known) = (question.key, question.captures, question.known);
         let mut url = template.fill(key, captures).map_err(refused)?;
         let span = request_span();
         span.record("server.address", url.host_str());
         span.record("server.port", url.port_or_known_default().map(i64::from));
         let mut headers = self
             .headers
-            .fill(key, captures, extra_headers, &self.secrets)
+            .fill(key, captures, question.headers, &self.secrets)
             .map_err(refused)?;
         let body = match self.spec.verb.body() {
             Some(body) => body.fill(key, captures, &self.secrets).map_err(refused)?,
@@ -358,17 +351,15 @@ impl Http {
         let directives = Some(freshness::cache_directives(response.headers()));
         let validators =
             source.and_then(|source| freshness::validators(response.headers(), source));
+        let fetched = |content| Fetched {
+            content,
+            said,
+            validators,
+        };
         if is_conditional && response.status() == StatusCode::NOT_MODIFIED {
             check()?;
             self.client.drain((response, connection)).await;
-            return Ok((
-                Fetched {
-                    content: Content::Unchanged,
-                    said,
-                    validators,
-                },
-                directives,
-            ));
+            return Ok((fetched(Content::Unchanged), directives));
         }
         let body_info = match response::check_head(&response, &self.spec) {
             Ok(body_info) => body_info,
@@ -448,16 +439,8 @@ impl Http {
             })
         };
         match self.workers.run(work_bytes, work).await {
-            Ok(worked) => Ok((
-                Fetched {
-                    content: Content::Value(
-                        worked.map_err(|(class, cause)| failure(class, cause))?,
-                    ),
-                    said,
-                    validators,
-                },
-                directives,
-            )),
+            Ok(Ok(value)) => Ok((fetched(Content::Value(value)), directives)),
+            Ok(Err((class, cause))) => Err(failure(class, cause)),
             Err(error) => {
                 tracing::error!(%error, upstream = self.name, "cannot process a response body");
                 Err(FailureClass::Malformed.into())
@@ -511,10 +494,6 @@ impl Source for Http {
             holdfast.upstream = upstream,
         )
     }
-}
-
-fn undeclared<'t>(body: &'t BodyTemplate, secrets: &Secrets) -> Option<&'t str> {
-    body.secrets().find(|name| secrets.get(name).is_none())
 }
 
 /// Returns whether the server or a gateway is unavailable, so that another URL may succeed.

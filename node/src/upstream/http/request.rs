@@ -81,30 +81,29 @@ impl OriginRequest {
     pub(super) fn to_send(&self, is_http2: bool, proxy: Option<&Proxy>) -> Option<WireRequest> {
         let mut request = Request::new(Full::new(self.body.clone()));
         *request.method_mut() = self.method.clone();
-        *request.headers_mut() = self.headers.clone();
+        let mut headers = self.headers.clone();
         if self.method != Method::GET {
             // Also for an empty body, or some servers wait for one (RFC 9110 §8.6).
             let length = HeaderValue::from(self.body.len());
-            request.headers_mut().insert(header::CONTENT_LENGTH, length);
+            headers.insert(header::CONTENT_LENGTH, length);
         }
         if let Some(credentials) = proxy.and_then(|proxy| proxy.authorization.clone()) {
-            request
-                .headers_mut()
-                .insert(header::PROXY_AUTHORIZATION, credentials);
+            headers.insert(header::PROXY_AUTHORIZATION, credentials);
         }
         let url = self.effective_url();
         if is_http2 {
-            request.headers_mut().remove(header::HOST);
+            headers.remove(header::HOST);
         } else {
             let host =
                 HeaderValue::from_str(&url[Position::BeforeHost..Position::AfterPort]).ok()?;
-            request.headers_mut().entry(header::HOST).or_insert(host);
+            headers.entry(header::HOST).or_insert(host);
         }
         let target = if is_http2 || proxy.is_some() {
             &url[..Position::AfterQuery]
         } else {
             &url[Position::BeforePath..Position::AfterQuery]
         };
+        *request.headers_mut() = headers;
         *request.uri_mut() = Uri::try_from(target).ok()?;
         if is_http2 {
             *request.version_mut() = Version::HTTP_2;

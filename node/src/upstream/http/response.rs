@@ -30,11 +30,7 @@ pub(super) fn check_head<B: http_body::Body>(
 ) -> Result<BodyInfo, FetchFailed> {
     let (status, headers) = (response.status(), response.headers());
     if !spec.accept_status.contains(&status) {
-        let failed = FetchFailed {
-            class: FailureClass::Status,
-            status: status.as_u16().into(),
-            retry_after: retry_after(status, headers),
-        };
+        let failed = FetchFailed::from_status(status.as_u16().into(), retry_after(status, headers));
         if spec.proxy().is_some() {
             // A proxy's own errors look like the origin's: tinyproxy rejects a password with 401.
             let cause =

@@ -6,14 +6,8 @@ use holdfast_postgres::{ConnectError, Connection, Connector};
 use rustls::sign::CertifiedKey;
 use tokio_postgres::{CancelToken, Client};
 
-use super::{failure::CallError, server::Server};
-use crate::{
-    net::tls::provider,
-    upstream::{
-        Bounds,
-        tls::{SystemRoots, Tls},
-    },
-};
+use super::{PostgresSpec, failure::CallError};
+use crate::{net::tls::provider, upstream::Parts};
 
 /// The connect timeout is split so that this many addresses can be tried.
 const ADDRESSES: u32 = 4;
@@ -26,13 +20,12 @@ pub(super) struct Dialer {
 impl Dialer {
     /// Certificates in `tls` take precedence over those that the URL names.
     pub(super) fn new(
-        server: &Server,
+        spec: &PostgresSpec,
         password: Option<String>,
-        tls: &Tls,
-        roots: &SystemRoots,
-        bounds: Bounds,
+        parts: Parts<'_>,
     ) -> Result<Self, rustls::Error> {
-        let mut options = server.0.clone();
+        let (tls, bounds) = (&spec.tls, spec.bounds);
+        let mut options = spec.server.0.clone();
         if let Some(password) = password {
             options.session.password(password);
         }
@@ -53,7 +46,7 @@ impl Dialer {
             options.tls.identity = Some(Arc::new(identity));
         }
         Ok(Self {
-            connector: Connector::new(options, || roots.get())?,
+            connector: Connector::new(options, || parts.shared.system_roots.get())?,
             connect_timeout: bounds.connect_timeout,
         })
     }

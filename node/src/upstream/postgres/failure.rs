@@ -59,7 +59,7 @@ pub(super) fn key_failure(error: &Error) -> Option<FetchFailed> {
         "22" if is_in_parameter(details) => Some(FailureClass::Refused.into()),
         // Data exception in a row, or several rows where there may be one.
         "21" | "22" => Some(FailureClass::Malformed.into()),
-        _ if is_raised(details) => Some(status(500)),
+        _ if is_raised(details) => Some(FetchFailed::from_status(500, None)),
         _ if matches!(details.position(), Some(ErrorPosition::Original(_))) => None,
         _ => Some(failed(error)).filter(|failed| failed.status == 500),
     }
@@ -71,24 +71,15 @@ fn failed(error: &Error) -> FetchFailed {
     let Some(code) = error.code() else {
         return FailureClass::Connect.into();
     };
-    status(
-        match (code.code(), code.code().get(..2).unwrap_or_default()) {
-            ("57014", _) => return FailureClass::Timeout.into(),
-            // Connection, authorization, no such database, shutdown; too many connections.
-            (_, "08" | "28" | "3D" | "57") | ("53300", _) => return FailureClass::Connect.into(),
-            // Rollback, resources, state of an object, system.
-            (_, "40" | "53" | "55" | "58") => 503,
-            _ => 500,
-        },
-    )
-}
-
-fn status(status: u32) -> FetchFailed {
-    FetchFailed {
-        class: FailureClass::Status,
-        status,
-        retry_after: None,
-    }
+    let status = match (code.code(), code.code().get(..2).unwrap_or_default()) {
+        ("57014", _) => return FailureClass::Timeout.into(),
+        // Connection, authorization, no such database, shutdown; too many connections.
+        (_, "08" | "28" | "3D" | "57") | ("53300", _) => return FailureClass::Connect.into(),
+        // Rollback, resources, state of an object, system.
+        (_, "40" | "53" | "55" | "58") => 503,
+        _ => 500,
+    };
+    FetchFailed::from_status(status, None)
 }
 
 /// Returns whether the message may quote a value: data, constraint and PL/pgSQL errors.

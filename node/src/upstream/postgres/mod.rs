@@ -49,11 +49,9 @@ use super::{
     Bounds, CacheDirectives, ChangeEvent, Content, FetchFailed, Fetched, InvalidUpstream, Kind,
     Limits, Parts, Source,
     batches::{BatchKey, BatchSource, Batches},
-    tls::Tls,
-};
-use crate::upstream::{
     secret::Secrets,
     template::{Refused, TextTemplate},
+    tls::Tls,
 };
 
 /// Database connections are scarce, so there is one per this many of `max_concurrent`.
@@ -152,15 +150,7 @@ impl Postgres {
     fn new(spec: &PostgresSpec, parts: Parts<'_>) -> Result<Self, InvalidPostgres> {
         let password = spec.password.as_ref();
         let password = password.map(|password| password.fill(b"", &[], parts.secrets));
-        let roots = &parts.shared.system_roots;
-        let dialer = Dialer::new(
-            &spec.server,
-            password.transpose()?,
-            &spec.tls,
-            roots,
-            spec.bounds,
-        )?;
-        let dialer = Arc::new(dialer);
+        let dialer = Arc::new(Dialer::new(spec, password.transpose()?, parts)?);
         let query = |statement: &Statement, shape| Query {
             statement: statement.clone(),
             shape,
@@ -244,10 +234,8 @@ impl Postgres {
 
     /// Converts an error. Consecutive failures are logged as warnings only when their count doubles.
     fn failed(&self, why: &CallError) -> FetchFailed {
-        let (failures, upstream) = (
-            self.failures.fetch_add(1, Ordering::Relaxed) + 1,
-            &self.name,
-        );
+        let failures = self.failures.fetch_add(1, Ordering::Relaxed) + 1;
+        let upstream = &self.name;
         if failures.is_power_of_two() {
             tracing::warn!(upstream, failures, %why, "database query failed");
         } else {

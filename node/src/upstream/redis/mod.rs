@@ -31,9 +31,10 @@ use super::{
     Value,
     batches::{BatchKey, BatchSource, Batches},
     bodies::{BodyBudget, UNBUDGETED_BYTES},
+    secret::Secrets,
+    template::TextTemplate,
     tls::Tls,
 };
-use crate::upstream::{secret::Secrets, template::TextTemplate};
 
 /// Maximum total size of one call's long values. Equals the largest configurable body.
 const LONG_BYTES_MAX: u64 = 64 << 20;
@@ -323,11 +324,7 @@ impl BatchSource for Redis {
 
 /// Maps an error code to a failure, and to advice if the problem needs an operator.
 fn classify(code: &str) -> (FetchFailed, Option<&'static str>) {
-    let status = |status| FetchFailed {
-        class: FailureClass::Status,
-        status,
-        retry_after: None,
-    };
+    let status = |status| FetchFailed::from_status(status, None);
     match code {
         // The key exists but is not a string.
         "WRONGTYPE" => (FailureClass::Malformed.into(), None),

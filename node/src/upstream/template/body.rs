@@ -12,7 +12,7 @@ use percent_encoding::percent_encode;
 use serde::de::IgnoredAny;
 
 use super::{ENCODED, Part, Refused, TemplateError, TemplateKind, captures_max, placeholder};
-use crate::upstream::secret::Secrets;
+use crate::upstream::{body::essence, secret::Secrets};
 
 /// A request body with placeholders, each with its escaping. Empty by default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -104,8 +104,7 @@ impl BodyTemplate {
 
 impl Format {
     fn of(content_type: &str) -> Self {
-        let essence = content_type.split(';').next().unwrap_or_default();
-        match essence.trim().to_ascii_lowercase().as_str() {
+        match essence(content_type).as_str() {
             "application/x-www-form-urlencoded" => Self::Form,
             "application/json" => Self::Json,
             "application/xml" | "text/xml" => Self::Xml,

@@ -342,10 +342,9 @@ impl Part {
                 source,
                 keeps_slashes,
             } => {
-                let name = if let ValueSource::Capture(n) = source {
-                    n.to_string()
-                } else {
-                    "key".to_owned()
+                let name = match source {
+                    ValueSource::Key => "key".to_owned(),
+                    ValueSource::Capture(n) => n.to_string(),
                 };
                 format!("{{{name}{}}}", if *keeps_slashes { ":path" } else { "" })
             }
@@ -445,6 +444,7 @@ fn placeholder(name: &str, dollar: bool, kind: TemplateKind) -> Option<Part> {
 }
 
 /// A path segment before encoding.
+#[derive(Default)]
 struct Segment {
     bytes: Vec<u8>,
     /// Whether the segment contains a placeholder. Only such segments can be refused.
@@ -456,10 +456,7 @@ fn segments<'a>(
     path: &'a [Part],
     value: impl Fn(ValueSource) -> Result<&'a [u8], Refused>,
 ) -> Result<Vec<Segment>, Refused> {
-    let mut segments = vec![Segment {
-        bytes: Vec::new(),
-        filled: false,
-    }];
+    let mut segments = vec![Segment::default()];
     for part in path {
         let (bytes, filled, splits) = match part {
             Part::Literal(literal) => (literal.as_bytes(), false, true),
@@ -471,10 +468,7 @@ fn segments<'a>(
         };
         for (index, piece) in bytes.split(|byte| splits && *byte == b'/').enumerate() {
             if index > 0 {
-                segments.push(Segment {
-                    bytes: Vec::new(),
-                    filled,
-                });
+                segments.push(Segment::default());
             }
             if let Some(last) = segments.last_mut() {
                 last.bytes.extend_from_slice(piece);
@@ -522,20 +516,14 @@ fn starts_with_ignoring_case(text: &str, start: &str) -> bool {
 }
 
 fn captures_max<'a>(parts: impl Iterator<Item = &'a Part>) -> usize {
-    parts
-        .map(|part| {
-            if let Part::Value {
-                source: ValueSource::Capture(n),
-                ..
-            } = part
-            {
-                *n
-            } else {
-                0
-            }
-        })
-        .max()
-        .unwrap_or(0)
+    let capture = |part: &Part| match part {
+        Part::Value {
+            source: ValueSource::Capture(n),
+            ..
+        } => *n,
+        _ => 0,
+    };
+    parts.map(capture).max().unwrap_or(0)
 }
 
 #[cfg(test)]

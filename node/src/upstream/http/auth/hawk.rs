@@ -27,7 +27,7 @@ use super::secret;
 #[doc(hidden)]
 pub use crate::compat::renamed::Answers;
 use crate::upstream::{
-    Parts,
+    Parts, body,
     http::{InvalidHttp, freshness::directives, request::OriginRequest},
 };
 
@@ -202,9 +202,6 @@ fn hawk(header: &str) -> Option<&str> {
 /// Returns the content type as it is signed: lowercase and without parameters.
 fn essence(headers: &HeaderMap) -> String {
     let value = headers.get(header::CONTENT_TYPE);
-    let text = value
-        .and_then(|value| value.to_str().ok())
-        .unwrap_or_default();
-    let essence = text.split(';').next().unwrap_or_default();
-    essence.trim().to_ascii_lowercase()
+    let text = value.and_then(|value| value.to_str().ok());
+    body::essence(text.unwrap_or_default())
 }

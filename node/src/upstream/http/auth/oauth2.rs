@@ -393,9 +393,6 @@ fn refusal(status: StatusCode, headers: &HeaderMap) -> FetchFailed {
     } else {
         StatusCode::UNAUTHORIZED
     };
-    FetchFailed {
-        class: FailureClass::Status,
-        status: shown.as_u16().into(),
-        retry_after: response::retry_after(status, headers),
-    }
+    let retry_after = response::retry_after(status, headers);
+    FetchFailed::from_status(shown.as_u16().into(), retry_after)
 }
