@@ -16,28 +16,19 @@ use crate::{
     request::auth::{Access, Budget, Client, Grant, Principal, TokenHash, hash_token},
 };
 
-pub(super) const AUTH: SectionKeys = SectionKeys {
-    built: &["clients", "public"],
-    not_built: &[],
-};
-pub(super) const CLIENT: SectionKeys = SectionKeys {
-    built: &[
-        "token_sha256",
-        "tokens",
-        "certificates",
-        "read",
-        "write",
-        "admin",
-        "rate",
-        "burst",
-        "bytes_in_flight",
-    ],
-    not_built: &[],
-};
-pub(super) const PUBLIC: SectionKeys = SectionKeys {
-    built: &["read"],
-    not_built: &[],
-};
+pub(super) const AUTH: SectionKeys = SectionKeys::new(&["clients", "public"]);
+pub(super) const CLIENT: SectionKeys = SectionKeys::new(&[
+    "token_sha256",
+    "tokens",
+    "certificates",
+    "read",
+    "write",
+    "admin",
+    "rate",
+    "burst",
+    "bytes_in_flight",
+]);
+pub(super) const PUBLIC: SectionKeys = SectionKeys::new(&["read"]);
 
 const HEX_DIGITS: usize = 64;
 const BURST_MAX: u64 = 1_000_000;
@@ -124,13 +115,10 @@ fn client(
         admin: fields.boolean("admin").unwrap_or(false),
     };
     let rate = fields.parsed("rate", parse_rate).map(|rate| rate.value);
-    let burst = fields.integer("burst", 1..=BURST_MAX);
+    let burst = fields.count("burst", BURST_MAX);
     let bytes = fields.size("bytes_in_flight", 1..=BYTES_MAX);
-    let budget = Budget::new(
-        rate,
-        burst.and_then(|burst| u32::try_from(burst.value).ok()),
-        bytes.and_then(|bytes| usize::try_from(bytes).ok()),
-    );
+    let bytes = bytes.and_then(|bytes| usize::try_from(bytes).ok());
+    let budget = Budget::new(rate, burst, bytes);
     Client {
         tokens: tokens.into_iter().map(|(hash, _)| hash).collect(),
         certificates,
@@ -143,15 +131,12 @@ fn certificates(
     fields: &mut Fields<'_>,
     owners: &mut CredentialOwners,
 ) -> Vec<NamePattern> {
-    let mut certificates: Vec<NamePattern> = Vec::new();
+    let full = fields.full("certificates");
+    let mut certificates = Vec::new();
     for Located { value, place } in fields.texts("certificates") {
-        let pattern: NamePattern = match value.parse() {
-            Ok(pattern) => pattern,
-            Err(reason) => {
-                let reason = format!("`auth.clients.{name}.certificates`: {reason}");
-                fields.problems.add(&place, reason);
-                continue;
-            }
+        let parsed = value.parse::<NamePattern>();
+        let Some(pattern) = fields.problems.check(&place, &full, parsed) else {
+            continue;
         };
         let mut others = owners.names.iter().filter(|(_, other)| other != name);
         if let Some((_, other)) = others.find(|(known, _)| *known == pattern) {
@@ -170,14 +155,8 @@ fn globs(fields: &mut Fields<'_>, key: &str) -> Vec<Glob> {
     let name = fields.full(key);
     let texts = fields.texts(key).into_iter();
     let parsed = texts.filter_map(|Located { value, place }| {
-        let parsed = Glob::parse(&value);
-        parsed
-            .map_err(|reason| {
-                fields
-                    .problems
-                    .add(&place, format!("`{name}`: `{value}`: {reason}"))
-            })
-            .ok()
+        let parsed = Glob::parse(&value).map_err(|reason| format!("`{value}`: {reason}"));
+        fields.problems.check(&place, &name, parsed)
     });
     parsed.collect()
 }

@@ -14,10 +14,7 @@ pub(super) const DOORS: SectionKeys = SectionKeys {
     built: &["cachish"],
     not_built: &["memcached"],
 };
-pub(super) const CACHISH: SectionKeys = SectionKeys {
-    built: &["items", "public_404"],
-    not_built: &[],
-};
+pub(super) const CACHISH: SectionKeys = SectionKeys::new(&["items", "public_404"]);
 
 /// Path prefixes that other APIs use.
 const TAKEN: [&str; 2] = ["/v1/", "/dache/"];
@@ -47,10 +44,9 @@ pub(super) fn doors(mut fields: Fields<'_>) -> Cachish {
             continue;
         }
         if TAKEN.iter().any(|taken| path.starts_with(taken)) {
-            problems.add(
-                &place,
-                format!("`{name}`: `{path}` is reserved for another API; choose a different path"),
-            );
+            let reason =
+                format!("`{name}`: `{path}` is reserved for another API; choose a different path");
+            problems.add(&place, reason);
             continue;
         }
         let Some(key) = text(tree, &format!("{name}.{path}"), problems) else {

@@ -3,12 +3,7 @@
 //! An error is prefixed with `file:line`, or with the name of the variable or flag. It never
 //! contains a secret.
 
-use std::{
-    cell::RefCell,
-    fmt,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{cell::RefCell, fmt, path::Path, sync::Arc};
 
 /// The maximum number of problems shown. More than this suggests the wrong file.
 const PROBLEMS_MAX: usize = 50;
@@ -47,12 +42,15 @@ pub(super) struct Problems(RefCell<Vec<Problem>>);
 impl ConfigError {
     /// For a setting that loads but cannot be used, such as a directory that cannot be written.
     pub fn at(place: Place, reason: impl Into<String>) -> Self {
-        Self {
-            problems: vec![Problem {
-                place,
-                reason: reason.into(),
-            }],
-        }
+        let problems = vec![Problem::new(place, reason)];
+        Self { problems }
+    }
+}
+
+impl Problem {
+    pub(super) fn new(place: Place, reason: impl Into<String>) -> Self {
+        let reason = reason.into();
+        Self { place, reason }
     }
 }
 
@@ -60,11 +58,19 @@ impl Problems {
     pub(super) fn add(&self, place: &Place, reason: impl Into<String>) {
         let mut problems = self.0.borrow_mut();
         if problems.len() < PROBLEMS_MAX {
-            problems.push(Problem {
-                place: place.clone(),
-                reason: reason.into(),
-            });
+            problems.push(Problem::new(place.clone(), reason));
         }
+    }
+
+    /// Returns the value, or reports the error as a problem of the setting `name`.
+    pub(super) fn check<T>(
+        &self,
+        place: &Place,
+        name: &str,
+        result: Result<T, impl fmt::Display>,
+    ) -> Option<T> {
+        let report = |reason| self.add(place, format!("`{name}`: {reason}"));
+        result.map_err(report).ok()
     }
 
     pub(super) fn finish(self) -> Result<(), ConfigError> {
@@ -72,25 +78,12 @@ impl Problems {
         if problems.is_empty() {
             return Ok(());
         }
-        problems.sort_by_key(|problem| {
-            if let Place::Line(_, line) = problem.place {
-                line
-            } else {
-                u64::MAX
-            }
+        problems.sort_by_key(|problem| match problem.place {
+            Place::Line(_, line) => line,
+            _ => u64::MAX,
         });
         problems.dedup();
         Err(ConfigError { problems })
-    }
-}
-
-impl Place {
-    pub(super) fn line(file: &Arc<Path>, line: u64) -> Self {
-        Self::Line(file.clone(), line)
-    }
-
-    pub(super) fn file(path: &Path) -> Self {
-        Self::File(PathBuf::from(path).into())
     }
 }
 
@@ -112,9 +105,6 @@ impl fmt::Display for Problem {
 }
 
 fn lines(problems: &[Problem]) -> String {
-    problems
-        .iter()
-        .map(Problem::to_string)
-        .collect::<Vec<_>>()
-        .join("\n")
+    let lines: Vec<String> = problems.iter().map(Problem::to_string).collect();
+    lines.join("\n")
 }

@@ -42,7 +42,21 @@ pub(super) struct Fields<'p> {
     pub(super) problems: &'p Problems,
 }
 
-impl Located<Duration> {
+impl SectionKeys {
+    /// Lists the keys of a section that has no reserved ones.
+    pub(super) const fn new(built: &'static [&'static str]) -> Self {
+        Self {
+            built,
+            not_built: &[],
+        }
+    }
+}
+
+impl<T> Located<T> {
+    pub(super) fn new(value: T, place: Place) -> Self {
+        Self { value, place }
+    }
+
     pub(super) fn is_default(&self) -> bool {
         matches!(self.place, Place::Default(_))
     }
@@ -80,10 +94,8 @@ impl<'p> Fields<'p> {
                 } else {
                     format!("`{name}`")
                 };
-                problems.add(
-                    &tree.place,
-                    format!("{section} must be a mapping, not {}", kind(&other)),
-                );
+                let reason = format!("{section} must be a mapping, not {}", kind(&other));
+                problems.add(&tree.place, reason);
                 Vec::new()
             }
         };
@@ -105,6 +117,12 @@ impl<'p> Fields<'p> {
         }
     }
 
+    /// Reports a problem as the key's full name followed by `predicate`.
+    pub(super) fn report(&self, place: &Place, key: &str, predicate: &str) {
+        let reason = format!("`{}` {predicate}", self.full(key));
+        self.problems.add(place, reason);
+    }
+
     /// Returns whether the key is set, even to an invalid value.
     pub(super) fn has(&self, key: &str) -> bool {
         self.entries
@@ -114,30 +132,26 @@ impl<'p> Fields<'p> {
 
     /// Returns the key's location if it has no value.
     pub(super) fn place_if_empty(&self, key: &str) -> Option<Place> {
-        let found = self.entries.iter().find(|(own, _)| own.name == key);
-        found
-            .filter(|(_, tree)| matches!(tree.value, Value::Null))
-            .map(|(own, _)| own.place.clone())
+        let (own, tree) = self.entry(key)?;
+        matches!(tree.value, Value::Null).then(|| own.place.clone())
     }
 
     /// Returns a string without consuming it.
     pub(super) fn peek_text(&self, key: &str) -> Option<&str> {
-        let found = self.entries.iter().find(|(own, _)| own.name == key);
-        found.and_then(|(_, tree)| match &tree.value {
-            Value::Text(text) => Some(text.as_str()),
+        match &self.entry(key)?.1.value {
+            Value::Text(text) => Some(text),
             _ => None,
-        })
+        }
     }
 
-    /// Returns whether the value is the word `off`.
-    pub(super) fn is_off(&self, key: &str) -> bool {
-        self.switch(key) == Some(false)
+    /// Consumes the key if its value is the word `off`, and returns whether it was.
+    pub(super) fn take_off(&mut self, key: &str) -> bool {
+        self.switch(key) == Some(false) && self.take(key).is_some()
     }
 
     /// Parses `on` or `off`, which some YAML dialects treat as booleans.
     pub(super) fn switch(&self, key: &str) -> Option<bool> {
-        let (_, tree) = self.entries.iter().find(|(own, _)| own.name == key)?;
-        match &tree.value {
+        match &self.entry(key)?.1.value {
             Value::Bool(on) => Some(*on),
             Value::Text(text) if text == "on" => Some(true),
             Value::Text(text) if text == "off" => Some(false),
@@ -147,11 +161,8 @@ impl<'p> Fields<'p> {
 
     /// Returns the key's location, or the section's if the key is absent.
     pub(super) fn place_of(&self, key: &str) -> Place {
-        self.entries
-            .iter()
-            .find(|(own, _)| own.name == key)
-            .map_or(&self.place, |(own, _)| &own.place)
-            .clone()
+        let place = self.entry(key).map(|(own, _)| &own.place);
+        place.unwrap_or(&self.place).clone()
     }
 
     pub(super) fn take(&mut self, key: &str) -> Option<Tree> {
@@ -183,14 +194,10 @@ impl<'p> Fields<'p> {
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Option<Located<T>> {
         let Located { value, place } = self.text(key)?;
-        match parse(&value) {
-            Ok(value) => Some(Located { value, place }),
-            Err(reason) => {
-                self.problems
-                    .add(&place, format!("`{}`: {reason}", self.full(key)));
-                None
-            }
-        }
+        let value = self
+            .problems
+            .check(&place, &self.full(key), parse(&value))?;
+        Some(Located { value, place })
     }
 
     pub(super) fn duration(
@@ -200,9 +207,11 @@ impl<'p> Fields<'p> {
     ) -> Option<Duration> {
         let parse = |text: &str| {
             let duration = parse_duration(text)?;
-            let show = |end: &Duration| humantime::format_duration(*end).to_string();
-            within(duration, &range)
-                .map_err(|(low, high)| format!("must be from {} to {}", show(&low), show(&high)))
+            if range.contains(&duration) {
+                return Ok(duration);
+            }
+            let [low, high] = [*range.start(), *range.end()].map(humantime::format_duration);
+            Err(format!("must be from {low} to {high}"))
         };
         self.quantity(key, bare_time, parse)
     }
@@ -217,20 +226,14 @@ impl<'p> Fields<'p> {
         let place = self.value_place(key);
         match self.duration(key, range) {
             Some(value) => Located { value, place },
-            None => Located {
-                value: default,
-                place: Place::Default(key),
-            },
+            None => Located::new(default, Place::Default(key)),
         }
     }
 
     /// Returns the value's location, or the section's if the key is absent.
     pub(super) fn value_place(&self, key: &str) -> Place {
-        self.entries
-            .iter()
-            .find(|(own, _)| own.name == key)
-            .map_or(&self.place, |(_, tree)| &tree.place)
-            .clone()
+        let place = self.entry(key).map(|(_, tree)| &tree.place);
+        place.unwrap_or(&self.place).clone()
     }
 
     pub(super) fn window(&mut self, key: &str) -> Option<Window> {
@@ -247,8 +250,11 @@ impl<'p> Fields<'p> {
     pub(super) fn size(&mut self, key: &str, range: RangeInclusive<u64>) -> Option<u64> {
         let parse = |text: &str| {
             let size = parse_size(text)?;
-            within(size, &range)
-                .map_err(|(low, high)| format!("must be from {low} to {high} bytes"))
+            if range.contains(&size) {
+                return Ok(size);
+            }
+            let (low, high) = (range.start(), range.end());
+            Err(format!("must be from {low} to {high} bytes"))
         };
         self.quantity(key, bare_size, parse)
     }
@@ -260,6 +266,11 @@ impl<'p> Fields<'p> {
     ) -> Option<Located<u64>> {
         let tree = self.take(key)?;
         self.whole(tree, key, &range)
+    }
+
+    /// Reads a whole number from 1 to `max`.
+    pub(super) fn count<T: TryFrom<u64>>(&mut self, key: &str, max: u64) -> Option<T> {
+        T::try_from(self.integer(key, 1..=max)?.value).ok()
     }
 
     /// Empty if absent.
@@ -280,11 +291,8 @@ impl<'p> Fields<'p> {
         };
         let found = found.filter(|number| range.contains(number));
         if found.is_none() {
-            self.wrong(
-                &tree,
-                key,
-                &format!("a number from {} to {}", range.start(), range.end()),
-            );
+            let wanted = format!("a number from {} to {}", range.start(), range.end());
+            self.wrong(&tree, key, &wanted);
         }
         found
     }
@@ -299,26 +307,23 @@ impl<'p> Fields<'p> {
     }
 
     /// Reads one of a fixed set of words.
-    pub(super) fn choice<T: Copy>(
+    pub(super) fn choice<T: Copy>(&mut self, key: &str, choices: &[(&str, T)]) -> Option<T> {
+        Some(self.located_choice(key, choices)?.value)
+    }
+
+    pub(super) fn located_choice<T: Copy>(
         &mut self,
         key: &str,
         choices: &[(&str, T)],
     ) -> Option<Located<T>> {
-        let find = |text: &str| {
-            let found = choices
-                .iter()
-                .find(|(word, _)| *word == text)
-                .map(|(_, choice)| *choice);
-            let words = || {
-                choices
-                    .iter()
-                    .map(|(word, _)| format!("`{word}`"))
-                    .collect::<Vec<_>>()
-                    .join(" or ")
-            };
-            found.ok_or_else(|| format!("`{text}` is not valid; expected {}", words()))
-        };
-        self.parsed(key, find)
+        self.parsed(key, |text| {
+            if let Some((_, choice)) = choices.iter().find(|(word, _)| *word == text) {
+                return Ok(*choice);
+            }
+            let words = choices.iter().map(|(word, _)| format!("`{word}`"));
+            let words = words.collect::<Vec<_>>().join(" or ");
+            Err(format!("`{text}` is not valid; expected {words}"))
+        })
     }
 
     /// Returns whether the key is present and has no items.
@@ -355,6 +360,10 @@ impl<'p> Fields<'p> {
             .collect()
     }
 
+    fn entry(&self, key: &str) -> Option<&(Key, Tree)> {
+        self.entries.iter().find(|(own, _)| own.name == key)
+    }
+
     /// Reads a duration or a size. A bare number is reported as lacking its unit.
     fn quantity<T>(
         &mut self,
@@ -372,12 +381,7 @@ impl<'p> Fields<'p> {
                 kind(other)
             )),
         };
-        parsed
-            .map_err(|reason| {
-                self.problems
-                    .add(&tree.place, format!("`{}`: {reason}", self.full(key)))
-            })
-            .ok()
+        self.problems.check(&tree.place, &self.full(key), parsed)
     }
 
     fn whole(&self, tree: Tree, key: &str, range: &RangeInclusive<u64>) -> Option<Located<u64>> {
@@ -391,10 +395,7 @@ impl<'p> Fields<'p> {
             let wanted = format!("a whole number from {} to {}", range.start(), range.end());
             self.wrong(&tree, key, &wanted);
         }
-        found.map(|value| Located {
-            value,
-            place: tree.place,
-        })
+        found.map(|value| Located::new(value, tree.place))
     }
 
     fn wrong(&self, tree: &Tree, key: &str, wanted: &str) {
@@ -403,65 +404,41 @@ impl<'p> Fields<'p> {
             Value::Float(float) => float.to_string(),
             other => kind(other).to_owned(),
         };
-        self.problems.add(
-            &tree.place,
-            format!("`{}` must be {wanted}, not {found}", self.full(key)),
-        );
+        self.report(&tree.place, key, &format!("must be {wanted}, not {found}"));
     }
 }
 
 /// Checks the name of a node, secret or upstream, which appears in URLs, metrics and variables.
 pub(super) fn check_name(name: &str) -> Result<(), String> {
-    match name {
-        "" => Err("the name is empty".to_owned()),
-        _ if name.len() > NAME_BYTES_MAX => {
-            Err(format!("the name is longer than {NAME_BYTES_MAX} bytes"))
-        }
-        _ if name
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) =>
-        {
-            Ok(())
-        }
-        _ => Err(format!(
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if name.is_empty() {
+        Err("the name is empty".to_owned())
+    } else if name.len() > NAME_BYTES_MAX {
+        Err(format!("the name is longer than {NAME_BYTES_MAX} bytes"))
+    } else if name.bytes().all(is_allowed) {
+        Ok(())
+    } else {
+        Err(format!(
             "`{name}` is not a valid name: use only letters, digits, `-`, `_` and `.`"
-        )),
+        ))
     }
 }
 
 pub(super) fn text(tree: Tree, name: &str, problems: &Problems) -> Option<Located<String>> {
     let found = match tree.value {
-        Value::Text(value) => {
-            return Some(Located {
-                value,
-                place: tree.place,
-            });
-        }
+        Value::Text(value) => return Some(Located::new(value, tree.place)),
         // YAML gave the variable another type, but this setting wants its original string.
         Value::Integer(_) | Value::Float(_) | Value::Bool(_) if tree.written.is_some() => {
-            return Some(Located {
-                value: tree.written.unwrap_or_default(),
-                place: tree.place,
-            });
+            return Some(Located::new(tree.written.unwrap_or_default(), tree.place));
         }
         Value::Integer(_) | Value::Float(_) | Value::Bool(_) => {
             format!("{}: put it in quotes", kind(&tree.value))
         }
         _ => kind(&tree.value).to_owned(),
     };
-    problems.add(
-        &tree.place,
-        format!("`{name}` must be a string, not {found}"),
-    );
+    let reason = format!("`{name}` must be a string, not {found}");
+    problems.add(&tree.place, reason);
     None
-}
-
-fn within<T: PartialOrd + Copy>(value: T, range: &RangeInclusive<T>) -> Result<T, (T, T)> {
-    if range.contains(&value) {
-        Ok(value)
-    } else {
-        Err((*range.start(), *range.end()))
-    }
 }
 
 fn kind(value: &Value) -> &'static str {

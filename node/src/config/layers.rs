@@ -3,7 +3,14 @@
 //! Later layers override earlier ones, in that order. The environment is passed in, never read from
 //! the process.
 
-use std::{collections::BTreeMap, ffi::OsString, io::Read, path::Path, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    ffi::OsString,
+    fs::File,
+    io::{self, Read},
+    path::Path,
+    sync::Arc,
+};
 
 use super::{
     error::{ConfigError, Place, Problem},
@@ -83,13 +90,8 @@ pub(super) fn stack(
             problems.extend(put.err());
         }
     }
-    for Override {
-        flag,
-        path,
-        setting,
-    } in &overrides.0
-    {
-        problems.extend(put_flag(&mut tree, flag, path, setting).err());
+    for flag in &overrides.0 {
+        problems.extend(put_flag(&mut tree, flag).err());
     }
     if problems.is_empty() {
         Ok(tree)
@@ -99,27 +101,34 @@ pub(super) fn stack(
 }
 
 fn parse_file(path: &Path) -> Result<Tree, ConfigError> {
-    let cannot =
-        |reason: String| ConfigError::at(Place::file(path), format!("cannot be read: {reason}"));
-    let mut bytes = Vec::new();
-    let file = std::fs::File::open(path).map_err(|error| cannot(error.to_string()))?;
-    file.take(FILE_BYTES_MAX + 1)
-        .read_to_end(&mut bytes)
-        .map_err(|error| cannot(error.to_string()))?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(cannot("the file is larger than 1 MiB".to_owned()));
-    }
     let path: Arc<Path> = path.into();
+    let bytes = read_bounded(&path, FILE_BYTES_MAX, "1 MiB").map_err(|error| {
+        ConfigError::at(
+            Place::File(path.clone()),
+            format!("cannot be read: {error}"),
+        )
+    })?;
     let text = String::from_utf8(bytes).map_err(|error| {
         let line = 1 + error.as_bytes()[..error.utf8_error().valid_up_to()]
             .iter()
             .filter(|byte| **byte == b'\n')
             .count();
-        ConfigError::at(Place::line(&path, line as u64), "is not UTF-8")
+        ConfigError::at(Place::Line(path.clone(), line as u64), "is not UTF-8")
     })?;
     Tree::parse(&text, &Source::File(&path)).map_err(|problem| ConfigError {
         problems: vec![problem],
     })
+}
+
+/// Reads a file of at most `bytes_max` bytes. `limit` is how the error shows that size.
+pub(super) fn read_bounded(path: &Path, bytes_max: u64, limit: &str) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let file = File::open(path)?;
+    file.take(bytes_max + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > bytes_max {
+        return Err(io::Error::other(format!("the file is larger than {limit}")));
+    }
+    Ok(bytes)
 }
 
 /// Converts the variables that `Config::load` receives into a map.
@@ -139,10 +148,7 @@ fn put_variable(
     text: Option<&str>,
 ) -> Result<(), Problem> {
     let place = Place::Variable(name.into());
-    let wrong = |reason: &str| Problem {
-        place: place.clone(),
-        reason: reason.to_owned(),
-    };
+    let wrong = |reason: &str| Problem::new(place.clone(), reason);
     let path = path.to_ascii_lowercase();
     let mut path: Vec<String> = path.split("__").map(str::to_owned).collect();
     if path.iter().any(String::is_empty) {
@@ -172,15 +178,10 @@ fn put_variable(
     tree.put(&path, value)
 }
 
-fn put_flag(
-    tree: &mut Tree,
-    flag: &Arc<str>,
-    path: &str,
-    setting: &Setting,
-) -> Result<(), Problem> {
-    let place = Place::Flag(flag.clone());
+fn put_flag(tree: &mut Tree, flag: &Override) -> Result<(), Problem> {
+    let (place, path) = (Place::Flag(flag.flag.clone()), &flag.path);
     let keys: Vec<&str> = path.split('.').collect();
-    match setting {
+    match &flag.setting {
         Setting::Text(text) => tree.put(&keys, Tree::text(place, text)),
         Setting::Yaml(yaml) => tree.put(&keys, Tree::parse(yaml, &Source::Whole(place))?),
         Setting::Prepend(yaml) => tree.prepend(path, Tree::parse(yaml, &Source::Whole(place))?),

@@ -5,20 +5,17 @@ use std::time::Duration;
 use super::fields::{Fields, SectionKeys, WAIT_MAX};
 use crate::net::Limits;
 
-pub(super) const LIMITS: SectionKeys = SectionKeys {
-    built: &[
-        "max_connections",
-        "max_concurrent_streams",
-        "max_header_bytes",
-        "handshake_timeout",
-        "request_timeout",
-        "send_timeout",
-        "idle_timeout",
-        "max_connection_age",
-        "max_connection_age_grace",
-    ],
-    not_built: &[],
-};
+pub(super) const LIMITS: SectionKeys = SectionKeys::new(&[
+    "max_connections",
+    "max_concurrent_streams",
+    "max_header_bytes",
+    "handshake_timeout",
+    "request_timeout",
+    "send_timeout",
+    "idle_timeout",
+    "max_connection_age",
+    "max_connection_age_grace",
+]);
 
 const CONNECTIONS_MAX: u64 = 1_000_000;
 const STREAMS_MAX: u64 = 1 << 20;
@@ -31,18 +28,14 @@ const AGE_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 pub(super) fn limits(mut fields: Fields<'_>) -> Limits {
     let default = Limits::default();
-    let connections = fields.integer("max_connections", 1..=CONNECTIONS_MAX);
-    let streams = fields.integer("max_concurrent_streams", 1..=STREAMS_MAX);
+    let connections = fields.count("max_connections", CONNECTIONS_MAX);
+    let streams = fields.count("max_concurrent_streams", STREAMS_MAX);
     let headers = fields.size("max_header_bytes", HEADER_BYTES_MIN..=HEADER_BYTES_MAX);
     let age = fields.duration("max_connection_age", SECOND..=AGE_MAX);
     let mut time = |key, most, default| fields.duration(key, SECOND..=most).unwrap_or(default);
     Limits {
-        max_connections: connections
-            .and_then(|most| usize::try_from(most.value).ok())
-            .unwrap_or(default.max_connections),
-        max_concurrent_streams: streams
-            .and_then(|most| u32::try_from(most.value).ok())
-            .unwrap_or(default.max_concurrent_streams),
+        max_connections: connections.unwrap_or(default.max_connections),
+        max_concurrent_streams: streams.unwrap_or(default.max_concurrent_streams),
         max_header_bytes: headers
             .and_then(|most| u32::try_from(most).ok())
             .unwrap_or(default.max_header_bytes),

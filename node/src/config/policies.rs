@@ -25,49 +25,43 @@ use crate::{
     upstream::{Spec, redis::TimeToLive, template::TextTemplate},
 };
 
-pub(super) const POLICY: SectionKeys = SectionKeys {
-    built: &[
-        "match",
-        "upstream",
-        "leases",
-        "warm",
-        "tags",
-        "ttl",
-        "min_ttl",
-        "max_ttl",
-        "origin",
-        "ttl_jitter",
-        "eager_refresh_threshold",
-        "min_refresh_interval",
-        "refresh",
-        "priority",
-        "read",
-        "fetch_on_miss",
-        "placeholder",
-        "stale_while_revalidate",
-        "stale_if_error",
-        "keep",
-        "soft_timeout",
-        "hard_timeout",
-        "negative_ttl",
-        "on_not_found",
-        "error_ttl",
-        "retry_base",
-        "retry_multiplier",
-        "retry_cap",
-        "max_value_bytes",
-        "redact_keys",
-        "accept",
-        "on_empty",
-    ],
-    not_built: &[],
-};
+pub(super) const POLICY: SectionKeys = SectionKeys::new(&[
+    "match",
+    "upstream",
+    "leases",
+    "warm",
+    "tags",
+    "ttl",
+    "min_ttl",
+    "max_ttl",
+    "origin",
+    "ttl_jitter",
+    "eager_refresh_threshold",
+    "min_refresh_interval",
+    "refresh",
+    "priority",
+    "read",
+    "fetch_on_miss",
+    "placeholder",
+    "stale_while_revalidate",
+    "stale_if_error",
+    "keep",
+    "soft_timeout",
+    "hard_timeout",
+    "negative_ttl",
+    "on_not_found",
+    "error_ttl",
+    "retry_base",
+    "retry_multiplier",
+    "retry_cap",
+    "max_value_bytes",
+    "redact_keys",
+    "accept",
+    "on_empty",
+]);
 
 /// A policy's keys except the first five, which have no defaults.
-pub(super) const POLICY_DEFAULTS: SectionKeys = SectionKeys {
-    built: POLICY.built.split_at(5).1,
-    not_built: &[],
-};
+pub(super) const POLICY_DEFAULTS: SectionKeys = SectionKeys::new(POLICY.built.split_at(5).1);
 
 /// Keys that apply only to a policy with an upstream.
 const OF_UPSTREAMS: [&str; 12] = [
@@ -84,6 +78,26 @@ const OF_UPSTREAMS: [&str; 12] = [
     "accept",
     "on_empty",
 ];
+
+const PRIORITIES: &[(&str, Priority)] = &[
+    ("high", Priority::High),
+    ("normal", Priority::Normal),
+    ("low", Priority::Low),
+];
+const ORIGINS: &[(&str, OriginHeaders)] = &[
+    ("honour", OriginHeaders::Honour),
+    ("ignore", OriginHeaders::Ignore),
+];
+const ON_NOT_FOUND: &[(&str, OnNotFound)] = &[
+    ("keep_old", OnNotFound::KeepOld),
+    ("negative", OnNotFound::Negative),
+];
+const READS: &[(&str, Read)] = &[
+    ("refresh_ahead", Read::RefreshAhead),
+    ("network_first", Read::NetworkFirst),
+];
+const FETCH_ON_MISS: &[(&str, FetchOnMiss)] =
+    &[("sync", FetchOnMiss::Sync), ("async", FetchOnMiss::Async)];
 
 const DAY: Duration = Duration::from_secs(86_400);
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -241,16 +255,9 @@ impl PolicyDurations {
         );
         // The default is clamped to the bounds, like an origin's TTL.
         if !self.ttl.is_default() {
-            ordered(
-                ("min_ttl", &self.min_ttl),
-                ("ttl", &self.ttl),
-                "`ttl` must be between `min_ttl` and `max_ttl`",
-            );
-            ordered(
-                ("ttl", &self.ttl),
-                ("max_ttl", &self.max_ttl),
-                "`ttl` must be between `min_ttl` and `max_ttl`",
-            );
+            let why = "`ttl` must be between `min_ttl` and `max_ttl`";
+            ordered(("min_ttl", &self.min_ttl), ("ttl", &self.ttl), why);
+            ordered(("ttl", &self.ttl), ("max_ttl", &self.max_ttl), why);
         }
         ordered(
             ("retry_base", &self.retry_base),
@@ -315,7 +322,7 @@ fn parameters(mut fields: Fields<'_>, default: &Policy) -> Policy {
     let error_ttl = fields.duration("error_ttl", Duration::ZERO..=DAY);
     let negative_ttl = fields.duration("negative_ttl", Duration::ZERO..=YEAR);
     let max_value_bytes = fields.size("max_value_bytes", 1..=VALUE_BYTES_MAX as u64);
-    let ahead = RefreshAhead::read(&mut fields, default);
+    let (refresh, eager_refresh_threshold) = refresh_ahead(&mut fields, default);
     let placeholder = fields.text("placeholder").map(|text| text.value.into());
     let retry_base = if times.retry_base.is_default() {
         default.retry_base
@@ -326,16 +333,20 @@ fn parameters(mut fields: Fields<'_>, default: &Policy) -> Policy {
         ttl: times.ttl.value,
         min_ttl: times.min_ttl.value,
         max_ttl: times.max_ttl.value,
-        origin: origin(&mut fields).unwrap_or(default.origin),
+        origin: fields.choice("origin", ORIGINS).unwrap_or(default.origin),
         ttl_jitter: fields
             .number("ttl_jitter", 0.0..=1.0)
             .unwrap_or(default.ttl_jitter),
-        eager_refresh_threshold: ahead.threshold,
+        eager_refresh_threshold,
         min_refresh_interval: times.min_refresh_interval.value,
-        refresh: ahead.refresh,
-        priority: priority(&mut fields).unwrap_or(default.priority),
-        read: read(&mut fields).unwrap_or(default.read),
-        fetch_on_miss: fetch_on_miss(&mut fields).unwrap_or(default.fetch_on_miss),
+        refresh,
+        priority: fields
+            .choice("priority", PRIORITIES)
+            .unwrap_or(default.priority),
+        read: fields.choice("read", READS).unwrap_or(default.read),
+        fetch_on_miss: fields
+            .choice("fetch_on_miss", FETCH_ON_MISS)
+            .unwrap_or(default.fetch_on_miss),
         placeholder: placeholder.or_else(|| default.placeholder.clone()),
         stale_while_revalidate: fields
             .window("stale_while_revalidate")
@@ -347,7 +358,9 @@ fn parameters(mut fields: Fields<'_>, default: &Policy) -> Policy {
         soft_timeout: times.soft_timeout.value,
         hard_timeout: times.hard_timeout.value,
         negative_ttl: negative_ttl.unwrap_or(default.negative_ttl),
-        on_not_found: on_not_found(&mut fields).unwrap_or(default.on_not_found),
+        on_not_found: fields
+            .choice("on_not_found", ON_NOT_FOUND)
+            .unwrap_or(default.on_not_found),
         error_ttl: error_ttl.unwrap_or(default.error_ttl),
         retry_base,
         retry_multiplier: fields
@@ -372,10 +385,10 @@ fn check_max_value_bytes(
     let Some((upstream_place, Some(spec))) = upstreams.get(&upstream.value) else {
         return;
     };
-    if bytes > spec.kind().bounds().max_body_bytes {
+    let body_max = spec.kind().bounds().max_body_bytes;
+    if bytes > body_max {
         let reason = format!(
-            "`max_value_bytes` {bytes} exceeds the `max_body_bytes` {} of upstream `{}` ({upstream_place}); raise `max_body_bytes` or lower `max_value_bytes`",
-            spec.kind().bounds().max_body_bytes,
+            "`max_value_bytes` {bytes} exceeds the `max_body_bytes` {body_max} of upstream `{}` ({upstream_place}); raise `max_body_bytes` or lower `max_value_bytes`",
             upstream.value
         );
         problems.add(place, reason);
@@ -385,16 +398,12 @@ fn check_max_value_bytes(
 fn wanted(fields: &mut Fields<'_>, default: &Policy) -> AcceptRules {
     let name = fields.full("accept");
     let problems = fields.problems;
-    let parse = |Located { value, place }: Located<String>| {
-        MediaRange::parse(&value)
-            .map_err(|reason| problems.add(&place, format!("`{name}`: {reason}")))
-            .ok()
-    };
+    let parse =
+        |text: Located<String>| problems.check(&text.place, &name, MediaRange::parse(&text.value));
     if fields.is_empty_list("accept") {
-        let reason = format!(
-            "`{name}` is empty, so every response would be rejected; list at least one content type"
-        );
-        problems.add(&fields.place_of("accept"), reason);
+        let reason =
+            "is empty, so every response would be rejected; list at least one content type";
+        fields.report(&fields.place_of("accept"), "accept", reason);
     }
     let accept = if fields.has("accept") {
         fields
@@ -405,61 +414,41 @@ fn wanted(fields: &mut Fields<'_>, default: &Policy) -> AcceptRules {
     } else {
         default.wanted.accept.clone()
     };
-    let on_empty = fields.choice(
-        "on_empty",
-        &[
-            ("store", OnEmpty::Store),
-            ("keep_old", OnEmpty::KeepOld),
-            ("error", OnEmpty::Error),
-        ],
-    );
+    let choices = [
+        ("store", OnEmpty::Store),
+        ("keep_old", OnEmpty::KeepOld),
+        ("error", OnEmpty::Error),
+    ];
+    let on_empty = fields.choice("on_empty", &choices);
     AcceptRules {
         accept,
-        on_empty: on_empty.map_or(default.wanted.on_empty, |set| set.value),
+        on_empty: on_empty.unwrap_or(default.wanted.on_empty),
     }
 }
 
-/// A policy's refresh-ahead settings.
-struct RefreshAhead {
-    refresh: Refresh,
-    threshold: f64,
-}
-
-impl RefreshAhead {
-    fn read(fields: &mut Fields<'_>, default: &Policy) -> Self {
-        let choices = [
-            ("on_access", Refresh::OnAccess),
-            ("always", Refresh::Always),
-            ("never", Refresh::Never),
-        ];
-        let problems = fields.problems;
-        let place = fields.place_of("eager_refresh_threshold");
-        let threshold = fields.number("eager_refresh_threshold", 0.0..=1.0);
-        let refresh = fields.choice("refresh", &choices).map(|set| set.value);
-        let is_said = refresh.is_some() || threshold.is_some();
-        let ahead = Self {
-            refresh: refresh.unwrap_or(default.refresh),
-            threshold: threshold.unwrap_or(default.eager_refresh_threshold),
-        };
-        if ahead.refresh == Refresh::Never && threshold.is_some_and(|threshold| threshold != 0.0) {
-            let reason = "`eager_refresh_threshold` cannot be combined with `refresh: never`; remove one of them";
-            problems.add(&place, reason);
-        }
-        if is_said && ahead.refresh == Refresh::Always && ahead.threshold == 0.0 {
-            let reason = "`eager_refresh_threshold: 0` disables the refresh that `refresh: always` requires; remove one of them";
-            problems.add(&place, reason);
-        }
-        ahead
-    }
-}
-
-fn priority(fields: &mut Fields<'_>) -> Option<Priority> {
+/// Reads `refresh` and `eager_refresh_threshold`, which must agree.
+fn refresh_ahead(fields: &mut Fields<'_>, default: &Policy) -> (Refresh, f64) {
     let choices = [
-        ("high", Priority::High),
-        ("normal", Priority::Normal),
-        ("low", Priority::Low),
+        ("on_access", Refresh::OnAccess),
+        ("always", Refresh::Always),
+        ("never", Refresh::Never),
     ];
-    Some(fields.choice("priority", &choices)?.value)
+    let problems = fields.problems;
+    let place = fields.place_of("eager_refresh_threshold");
+    let own_threshold = fields.number("eager_refresh_threshold", 0.0..=1.0);
+    let refresh = fields.choice("refresh", &choices);
+    let is_said = refresh.is_some() || own_threshold.is_some();
+    let refresh = refresh.unwrap_or(default.refresh);
+    let threshold = own_threshold.unwrap_or(default.eager_refresh_threshold);
+    if refresh == Refresh::Never && own_threshold.is_some_and(|own| own != 0.0) {
+        let reason = "`eager_refresh_threshold` cannot be combined with `refresh: never`; remove one of them";
+        problems.add(&place, reason);
+    }
+    if is_said && refresh == Refresh::Always && threshold == 0.0 {
+        let reason = "`eager_refresh_threshold: 0` disables the refresh that `refresh: always` requires; remove one of them";
+        problems.add(&place, reason);
+    }
+    (refresh, threshold)
 }
 
 fn warm(fields: &mut Fields<'_>, pattern: Option<&Located<Glob>>) -> Vec<Key> {
@@ -484,35 +473,6 @@ fn warm(fields: &mut Fields<'_>, pattern: Option<&Located<Glob>>) -> Vec<Key> {
         );
     }
     keys
-}
-
-fn origin(fields: &mut Fields<'_>) -> Option<OriginHeaders> {
-    let choices = [
-        ("honour", OriginHeaders::Honour),
-        ("ignore", OriginHeaders::Ignore),
-    ];
-    Some(fields.choice("origin", &choices)?.value)
-}
-
-fn on_not_found(fields: &mut Fields<'_>) -> Option<OnNotFound> {
-    let choices = [
-        ("keep_old", OnNotFound::KeepOld),
-        ("negative", OnNotFound::Negative),
-    ];
-    Some(fields.choice("on_not_found", &choices)?.value)
-}
-
-fn read(fields: &mut Fields<'_>) -> Option<Read> {
-    let choices = [
-        ("refresh_ahead", Read::RefreshAhead),
-        ("network_first", Read::NetworkFirst),
-    ];
-    Some(fields.choice("read", &choices)?.value)
-}
-
-fn fetch_on_miss(fields: &mut Fields<'_>) -> Option<FetchOnMiss> {
-    let choices = [("sync", FetchOnMiss::Sync), ("async", FetchOnMiss::Async)];
-    Some(fields.choice("fetch_on_miss", &choices)?.value)
 }
 
 fn required<T, E: std::fmt::Display>(
@@ -541,10 +501,7 @@ fn source(fields: &mut Fields<'_>, upstreams: &DeclaredUpstreams) -> Option<Loca
         );
         problems.add(&fields.place_of(key), reason);
     }
-    Some(Located {
-        value: "".into(),
-        place,
-    })
+    Some(Located::new("".into(), place))
 }
 
 fn find_upstream(name: &str, upstreams: &DeclaredUpstreams) -> Result<Arc<str>, String> {

@@ -3,48 +3,34 @@
 //! A secret's value goes only into `Secrets`. Errors show neither the value nor text that was
 //! written in place of its source.
 
-use std::{
-    io::Read,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use holdfast_proto::input::{expand_home, secret_text};
 
 use super::{
     error::Problems,
     fields::{Fields, SectionKeys, check_name},
-    layers::Environment,
+    layers::{Environment, read_bounded},
     tree::{Key, Tree, Value},
 };
 use crate::upstream::secret::{Secret, Secrets};
 
-pub(super) const SECRET: SectionKeys = SectionKeys {
-    built: &["file", "env"],
-    not_built: &[],
-};
+pub(super) const SECRET: SectionKeys = SectionKeys::new(&["file", "env"]);
 const SECRET_BYTES_MAX: u64 = 64 << 10;
 
 /// The secrets, and the names of unreadable ones, so that each error is reported once.
 #[derive(Default)]
 pub(super) struct DeclaredSecrets {
-    known: Secrets,
+    pub(super) known: Secrets,
     names: Vec<String>,
-    files: Vec<PathBuf>,
+    pub(super) files: Vec<PathBuf>,
 }
 
 impl DeclaredSecrets {
-    pub(super) fn files(&self) -> impl Iterator<Item = &PathBuf> {
-        self.files.iter()
-    }
-
     /// Returns `None` if it is not declared, and `Some(None)` if it is unreadable.
     pub(super) fn get(&self, name: &str) -> Option<Option<&Secret>> {
         let is_declared = self.names.iter().any(|own| own == name);
         is_declared.then(|| self.known.get(name))
-    }
-
-    pub(super) fn into_known(self) -> Secrets {
-        self.known
     }
 }
 
@@ -141,14 +127,8 @@ fn secret(
 
 fn read_file(path: &Path) -> Result<String, String> {
     let in_file = |reason: String| format!("`{}`: {reason}", path.display());
-    let file = std::fs::File::open(path).map_err(|error| in_file(error.to_string()))?;
-    let mut bytes = Vec::new();
-    file.take(SECRET_BYTES_MAX + 1)
-        .read_to_end(&mut bytes)
+    let bytes = read_bounded(path, SECRET_BYTES_MAX, "64 KiB")
         .map_err(|error| in_file(error.to_string()))?;
-    if bytes.len() as u64 > SECRET_BYTES_MAX {
-        return Err(in_file("the file is larger than 64 KiB".to_owned()));
-    }
     secret_text(&bytes)
         .map(str::to_owned)
         .map_err(|error| in_file(error.to_string()))

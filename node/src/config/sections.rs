@@ -24,79 +24,45 @@ use super::{
 };
 use crate::request::{Logged, Logging, auth::Access};
 
-pub(super) const TOP: SectionKeys = SectionKeys {
-    built: &[
-        "node",
-        "listen",
-        "advertise",
-        "cluster",
-        "secrets",
-        "upstreams",
-        "policy_defaults",
-        "policies",
-        "storage",
-        "memory",
-        "reads",
-        "security",
-        "tls",
-        "auth",
-        "drain",
-        "doors",
-        "limits",
-        "logging",
-    ],
-    not_built: &[],
-};
-pub(super) const NODE: SectionKeys = SectionKeys {
-    built: &["name", "region", "zone", "role", "data_dir"],
-    not_built: &[],
-};
-pub(super) const LISTEN: SectionKeys = SectionKeys {
-    built: &["client", "peer", "admin", "resp"],
-    not_built: &[],
-};
-pub(super) const ADVERTISE: SectionKeys = SectionKeys {
-    built: &["client", "peer"],
-    not_built: &[],
-};
-pub(super) const CLUSTER: SectionKeys = SectionKeys {
-    built: &[
-        "expect",
-        "discover",
-        "shards",
-        "leader_regions",
-        "autopilot",
-    ],
-    not_built: &[],
-};
-pub(super) const AUTOPILOT: SectionKeys = SectionKeys {
-    built: &["promote", "replace_dead_after"],
-    not_built: &[],
-};
-pub(super) const STORAGE: SectionKeys = SectionKeys {
-    built: &["engine", "max_bytes", "log_keep_entries", "log_keep_bytes"],
-    not_built: &[],
-};
-pub(super) const MEMORY: SectionKeys = SectionKeys {
-    built: &["max_bytes"],
-    not_built: &[],
-};
-pub(super) const READS: SectionKeys = SectionKeys {
-    built: &["session_wait"],
-    not_built: &[],
-};
-pub(super) const SECURITY: SectionKeys = SectionKeys {
-    built: &["insecure"],
-    not_built: &[],
-};
-pub(super) const DRAIN: SectionKeys = SectionKeys {
-    built: &["endpoints_lag"],
-    not_built: &[],
-};
-pub(super) const LOGGING: SectionKeys = SectionKeys {
-    built: &["requests", "slow", "redact_keys"],
-    not_built: &[],
-};
+pub(super) const TOP: SectionKeys = SectionKeys::new(&[
+    "node",
+    "listen",
+    "advertise",
+    "cluster",
+    "secrets",
+    "upstreams",
+    "policy_defaults",
+    "policies",
+    "storage",
+    "memory",
+    "reads",
+    "security",
+    "tls",
+    "auth",
+    "drain",
+    "doors",
+    "limits",
+    "logging",
+]);
+pub(super) const NODE: SectionKeys =
+    SectionKeys::new(&["name", "region", "zone", "role", "data_dir"]);
+pub(super) const LISTEN: SectionKeys = SectionKeys::new(&["client", "peer", "admin", "resp"]);
+pub(super) const ADVERTISE: SectionKeys = SectionKeys::new(&["client", "peer"]);
+pub(super) const CLUSTER: SectionKeys = SectionKeys::new(&[
+    "expect",
+    "discover",
+    "shards",
+    "leader_regions",
+    "autopilot",
+]);
+pub(super) const AUTOPILOT: SectionKeys = SectionKeys::new(&["promote", "replace_dead_after"]);
+pub(super) const STORAGE: SectionKeys =
+    SectionKeys::new(&["engine", "max_bytes", "log_keep_entries", "log_keep_bytes"]);
+pub(super) const MEMORY: SectionKeys = SectionKeys::new(&["max_bytes"]);
+pub(super) const READS: SectionKeys = SectionKeys::new(&["session_wait"]);
+pub(super) const SECURITY: SectionKeys = SectionKeys::new(&["insecure"]);
+pub(super) const DRAIN: SectionKeys = SectionKeys::new(&["endpoints_lag"]);
+pub(super) const LOGGING: SectionKeys = SectionKeys::new(&["requests", "slow", "redact_keys"]);
 
 /// The maximum of `cluster.expect`, far above any sensible number of voters.
 const EXPECT_MAX: u64 = 64;
@@ -191,12 +157,13 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
         cluster,
         detours: HashMap::new(),
         files: secrets
-            .files()
+            .files
+            .iter()
             .chain(declared.files())
             .chain(&tls_files)
             .cloned()
             .collect(),
-        secrets: Arc::new(secrets.into_known()),
+        secrets: Arc::new(secrets.known),
         upstreams: declared.into_upstreams(),
         policies,
         storage,
@@ -235,10 +202,9 @@ fn named(text: &str) -> Result<String, String> {
 
 fn node(mut fields: Fields<'_>) -> (Node, Place, Place, Place) {
     let role_place = fields.place_of("role");
-    let default = |place: &'static str| Place::Default(place);
     let had_name = fields.has("name");
     let name = fields.parsed("name", named).unwrap_or_else(|| {
-        let place = default("node.name");
+        let place = Place::Default("node.name");
         let value = if had_name {
             String::new()
         } else {
@@ -255,10 +221,8 @@ fn node(mut fields: Fields<'_>) -> (Node, Place, Place, Place) {
     };
     let region = fields.parsed("region", place);
     let zone = fields.parsed("zone", place);
-    let role = fields.choice(
-        "role",
-        &[("voter", Role::Voter), ("learner", Role::Learner)],
-    );
+    let roles = [("voter", Role::Voter), ("learner", Role::Learner)];
+    let role = fields.choice("role", &roles);
     let path = |text: &str| {
         if text.is_empty() {
             Err("the path is empty")
@@ -266,16 +230,16 @@ fn node(mut fields: Fields<'_>) -> (Node, Place, Place, Place) {
             Ok(expand_home(Path::new(text)))
         }
     };
-    let data_dir = fields.parsed("data_dir", path);
-    let data_dir = data_dir.unwrap_or_else(|| Located {
+    let default = || Located {
         value: PathBuf::from("./holdfast-data"),
-        place: default("node.data_dir"),
-    });
+        place: Place::Default("node.data_dir"),
+    };
+    let data_dir = fields.parsed("data_dir", path).unwrap_or_else(default);
     let node = Node {
         name: name.value,
         region: region.map(|set| set.value).unwrap_or_default(),
         zone: zone.map(|set| set.value).unwrap_or_default(),
-        role: role.map_or(Role::Voter, |set| set.value),
+        role: role.unwrap_or(Role::Voter),
         data_dir: data_dir.value,
     };
     (node, name.place, data_dir.place, role_place)
@@ -302,21 +266,19 @@ fn security(mut fields: Fields<'_>) -> Security {
 
 fn logging(mut fields: Fields<'_>) -> Logging {
     let default = Logging::default();
+    let levels = [
+        ("errors", Logged::Errors),
+        ("on", Logged::On),
+        ("off", Logged::Off),
+    ];
     let requests = match fields.switch("requests") {
         Some(on) => {
             fields.take("requests");
             if on { Logged::On } else { Logged::Off }
         }
         None => fields
-            .choice(
-                "requests",
-                &[
-                    ("errors", Logged::Errors),
-                    ("on", Logged::On),
-                    ("off", Logged::Off),
-                ],
-            )
-            .map_or(default.requests, |set| set.value),
+            .choice("requests", &levels)
+            .unwrap_or(default.requests),
     };
     Logging {
         requests,
@@ -371,15 +333,13 @@ fn listen(
     ] {
         if collide(later.value, earlier.value) {
             // A default collides only because of what was set.
-            let place = if matches!(later.place, Place::Default(_)) {
+            let place = if later.is_default() {
                 &earlier.place
             } else {
                 &later.place
             };
-            fields.problems.add(
-                place,
-                format!("{names} have the same port {}", later.value.port()),
-            );
+            let reason = format!("{names} have the same port {}", later.value.port());
+            fields.problems.add(place, reason);
         }
     }
     for (name, other) in [("client", &client), ("peer", &peer), ("admin", &admin)] {
@@ -457,9 +417,7 @@ fn cluster(mut fields: Fields<'_>) -> Cluster {
         }
         _ => {}
     }
-    let shards = fields
-        .integer("shards", 1..=SHARDS_MAX)
-        .map_or(1, |set| set.value);
+    let shards = fields.count("shards", SHARDS_MAX).unwrap_or(1);
     let regions = fields.texts("leader_regions");
     let leader_regions = each_once("leader_regions", regions, fields.problems, named);
     let autopilot = autopilot(fields.section("autopilot", &AUTOPILOT));
@@ -468,14 +426,13 @@ fn cluster(mut fields: Fields<'_>) -> Cluster {
         discover,
         leader_regions,
         autopilot,
-        shards: u16::try_from(shards).unwrap_or(1),
+        shards,
     }
 }
 
 fn autopilot(mut fields: Fields<'_>) -> Autopilot {
     let default = Autopilot::default();
-    let replaces_dead_after = if fields.is_off("replace_dead_after") {
-        fields.take("replace_dead_after");
+    let replaces_dead_after = if fields.take_off("replace_dead_after") {
         None
     } else {
         fields.duration("replace_dead_after", DEAD_AFTER)
@@ -509,20 +466,15 @@ fn each_once<T: PartialEq>(
 }
 
 fn storage(mut fields: Fields<'_>) -> (Storage, Place) {
-    let engine = fields.choice(
-        "engine",
-        &[("rocksdb", Engine::Rocksdb), ("memory", Engine::Memory)],
-    );
-    let engine = engine.unwrap_or(Located {
-        value: Engine::Rocksdb,
-        place: Place::Default("storage.engine"),
-    });
+    let engines = [("rocksdb", Engine::Rocksdb), ("memory", Engine::Memory)];
+    let default = Located::new(Engine::Rocksdb, Place::Default("storage.engine"));
+    let engine = fields.located_choice("engine", &engines).unwrap_or(default);
     let storage = Storage {
         engine: engine.value,
         max_bytes: fields.size("max_bytes", STORAGE_BYTES_MIN..=SIZE_MAX),
         log_keep_entries: fields
-            .integer("log_keep_entries", 1..=u64::MAX)
-            .map_or(LOG_KEEP_ENTRIES_DEFAULT, |set| set.value),
+            .count("log_keep_entries", u64::MAX)
+            .unwrap_or(LOG_KEEP_ENTRIES_DEFAULT),
         log_keep_bytes: fields
             .size("log_keep_bytes", LOG_KEEP_BYTES_MIN..=SIZE_MAX)
             .unwrap_or(LOG_KEEP_BYTES_DEFAULT),

@@ -7,42 +7,23 @@ use std::{
 };
 
 use holdfast_proto::input::expand_home;
-use rustls::RootCertStore;
 
 use super::{
     Tls,
-    error::Place,
     fields::{Fields, SectionKeys},
 };
-use crate::net::{
-    tls,
-    tls::{ClientAuth, Identity, ListenerTls, NamePattern, read_identity, read_roots},
+use crate::{
+    net::tls::{self, ClientAuth, ListenerTls, NamePattern, read_identity, read_roots},
+    upstream,
 };
 
-pub(super) const TLS: SectionKeys = SectionKeys {
-    built: &["client", "peer", "admin"],
-    not_built: &[],
-};
-pub(super) const LISTENER: SectionKeys = SectionKeys {
-    built: &["cert", "key", "ca", "client_certificates", "mode"],
-    not_built: &[],
-};
-pub(super) const PEER: SectionKeys = SectionKeys {
-    built: &["cert", "key", "ca", "allowed_names", "mode"],
-    not_built: &[],
-};
+pub(super) const TLS: SectionKeys = SectionKeys::new(&["client", "peer", "admin"]);
+pub(super) const LISTENER: SectionKeys =
+    SectionKeys::new(&["cert", "key", "ca", "client_certificates", "mode"]);
+pub(super) const PEER: SectionKeys =
+    SectionKeys::new(&["cert", "key", "ca", "allowed_names", "mode"]);
 /// The keys of an upstream's `tls` section.
-pub(super) const UPSTREAM: SectionKeys = SectionKeys {
-    built: &["ca", "cert", "key"],
-    not_built: &[],
-};
-
-/// The contents of the `ca`, `cert` and `key` files.
-pub(super) struct TlsFiles {
-    pub(super) roots: Option<Arc<RootCertStore>>,
-    pub(super) identity: Option<Arc<Identity>>,
-    pub(super) paths: Vec<PathBuf>,
-}
+pub(super) const UPSTREAM: SectionKeys = SectionKeys::new(&["ca", "cert", "key"]);
 
 /// Returns the listeners' TLS configuration and the files that it was read from.
 pub(super) fn tls(mut fields: Fields<'_>) -> (Tls, Vec<PathBuf>) {
@@ -84,31 +65,27 @@ fn listener(
     paths: &mut Vec<PathBuf>,
 ) -> Option<ListenerTls> {
     let or_plain = is_permissive(&mut fields);
-    let required = fields.choice(
-        "client_certificates",
-        &[("optional", false), ("required", true)],
-    );
+    let choices = [("optional", false), ("required", true)];
+    let required = fields.located_choice("client_certificates", &choices);
     let had_ca = fields.has("ca");
     let had_identity = fields.has("cert") || fields.has("key");
-    let (place, name) = (fields.place.clone(), fields.name.clone());
-    let files = files(&mut fields);
-    paths.extend(files.paths);
+    let read = files(&mut fields);
+    paths.extend(read.files);
     if let Some(required) = required.as_ref().filter(|_| !had_ca) {
-        let reason = format!("`{name}.client_certificates` needs `ca` to verify the certificates");
-        fields.problems.add(&required.place, reason);
+        let reason = "needs `ca` to verify the certificates";
+        fields.report(&required.place, "client_certificates", reason);
     }
-    let Some(identity) = files.identity else {
-        needs_identity(&fields, &place, had_identity);
+    let Some(identity) = read.identity else {
+        needs_identity(&fields, had_identity);
         return None;
     };
-    let clients = match (files.roots, required.is_some_and(|required| required.value)) {
+    let clients = match (read.roots, required.is_some_and(|required| required.value)) {
         (None, _) => without_ca,
         (Some(roots), false) => ClientAuth::Optional(roots),
         (Some(roots), true) => ClientAuth::Required(roots),
     };
-    tls::for_clients(&identity, clients, protocols, or_plain)
-        .map_err(|reason| fields.problems.add(&place, format!("`{name}`: {reason}")))
-        .ok()
+    let tls = tls::for_clients(&identity, clients, protocols, or_plain);
+    fields.problems.check(&fields.place, &fields.name, tls)
 }
 
 fn peer(
@@ -121,18 +98,15 @@ fn peer(
     let names = fields.texts("allowed_names").into_iter();
     let names: Vec<NamePattern> = names
         .filter_map(|name| {
-            name.value
-                .parse()
-                .map_err(|reason| {
-                    let reason = format!("`tls.peer.allowed_names`: {reason}");
-                    fields.problems.add(&name.place, reason);
-                })
-                .ok()
+            let parsed = name.value.parse::<NamePattern>();
+            fields
+                .problems
+                .check(&name.place, "tls.peer.allowed_names", parsed)
         })
         .collect();
     let place = fields.place.clone();
-    let files = files(&mut fields);
-    paths.extend(files.paths);
+    let read = files(&mut fields);
+    paths.extend(read.files);
     if !had_ca {
         let reason = "`tls.peer` needs `ca`: peers always verify each other's certificates";
         fields.problems.add(&place, reason);
@@ -141,8 +115,8 @@ fn peer(
         let reason = "`tls.peer` needs `allowed_names`: list the names in the peers' certificates, so that other certificates from `ca` are rejected";
         fields.problems.add(&place, reason);
     }
-    let Some(identity) = files.identity else {
-        needs_identity(&fields, &place, had_identity);
+    let Some(identity) = read.identity else {
+        needs_identity(&fields, had_identity);
         return None;
     };
     match identity.certificate() {
@@ -156,37 +130,33 @@ fn peer(
         }
         _ => {}
     }
-    tls::between_peers(&identity, files.roots?, names, or_plain)
-        .map_err(|reason| fields.problems.add(&place, format!("`tls.peer`: {reason}")))
-        .ok()
+    let tls = tls::between_peers(&identity, read.roots?, names, or_plain);
+    fields.problems.check(&place, "tls.peer", tls)
 }
 
 fn is_permissive(fields: &mut Fields<'_>) -> bool {
     let mode = fields.choice("mode", &[("required", false), ("permissive", true)]);
-    mode.is_some_and(|mode| mode.value)
+    mode.unwrap_or(false)
 }
 
 /// Reports a missing identity, unless an invalid `cert` or `key` was already reported.
-fn needs_identity(fields: &Fields<'_>, place: &Place, had_identity: bool) {
+fn needs_identity(fields: &Fields<'_>, had_identity: bool) {
     if !had_identity {
         let reason = format!("`{}` needs `cert` and `key`", fields.name);
-        fields.problems.add(place, reason);
+        fields.problems.add(&fields.place, reason);
     }
 }
 
 /// Reads `ca`, `cert` and `key`. The last two must be set together.
-pub(super) fn files(fields: &mut Fields<'_>) -> TlsFiles {
+pub(super) fn files(fields: &mut Fields<'_>) -> upstream::tls::Tls {
     let expand = |path: &str| expand_home(Path::new(path));
     let paths = ["ca", "cert", "key"]
         .into_iter()
         .filter_map(|key| fields.peek_text(key).map(expand))
         .collect();
     let ca = fields.parsed("ca", |path| read_roots(&expand(path)));
-    let (cert_place, had_cert, had_key) = (
-        fields.place_of("cert"),
-        fields.has("cert"),
-        fields.has("key"),
-    );
+    let cert_place = fields.place_of("cert");
+    let (had_cert, had_key) = (fields.has("cert"), fields.has("key"));
     let (cert, key) = (fields.text("cert"), fields.text("key"));
     if had_cert != had_key {
         let (here, missing) = if had_cert {
@@ -194,20 +164,17 @@ pub(super) fn files(fields: &mut Fields<'_>) -> TlsFiles {
         } else {
             ("key", "cert")
         };
-        let reason = format!("`{}` also needs `{missing}`", fields.full(here));
-        fields.problems.add(&fields.place, reason);
+        fields.report(&fields.place, here, &format!("also needs `{missing}`"));
     }
     let identity = cert.zip(key).and_then(|(cert, key)| {
-        read_identity(&expand(&cert.value), &expand(&key.value))
-            .map_err(|reason| {
-                let reason = format!("`{}`: {reason}", fields.full("cert"));
-                fields.problems.add(&cert_place, reason);
-            })
-            .ok()
+        let read = read_identity(&expand(&cert.value), &expand(&key.value));
+        fields
+            .problems
+            .check(&cert_place, &fields.full("cert"), read)
     });
-    TlsFiles {
+    upstream::tls::Tls {
         roots: ca.map(|set| set.value),
         identity,
-        paths,
+        files: paths,
     }
 }

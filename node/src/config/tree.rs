@@ -51,7 +51,7 @@ impl Tree {
             with_snippet: false,   // a snippet may show an inline secret
         };
         match serde_saphyr::from_str_with_options::<Spanned<SpannedValue>>(text, options) {
-            Ok(parsed) => Ok(parsed.value.located(line_of(&parsed.referenced), source)),
+            Ok(parsed) => Ok(source.locate(parsed)),
             Err(error) => {
                 let line = error.location().map_or(1, |location| line_of(&location));
                 // The parser may find out a line later.
@@ -66,28 +66,25 @@ impl Tree {
                     ),
                     None => (line, reason(&error)),
                 };
-                Err(Problem {
-                    place: source.place(line),
-                    reason,
-                })
+                Err(Problem::new(source.place(line), reason))
             }
         }
     }
 
-    pub(super) fn null(place: Place) -> Self {
+    fn new(place: Place, value: Value) -> Self {
         Self {
             place,
-            value: Value::Null,
+            value,
             written: None,
         }
     }
 
+    pub(super) fn null(place: Place) -> Self {
+        Self::new(place, Value::Null)
+    }
+
     pub(super) fn text(place: Place, text: &str) -> Self {
-        Self {
-            place,
-            value: Value::Text(text.to_owned()),
-            written: None,
-        }
+        Self::new(place, Value::Text(text.to_owned()))
     }
 
     /// Puts `tree` at `path`, in the place of what is there. A list on the way is an error: its
@@ -101,17 +98,10 @@ impl Tree {
             let reason = format!(
                 "cannot set `{name}` inside a list: set the whole list, such as `[{{…}}, {{…}}]`"
             );
-            return Err(Problem {
-                place: tree.place,
-                reason,
-            });
+            return Err(Problem::new(tree.place, reason));
         }
         if !matches!(self.value, Value::Map(_)) {
-            *self = Self {
-                place: tree.place.clone(),
-                value: Value::Map(Vec::new()),
-                written: None,
-            };
+            *self = Self::new(tree.place.clone(), Value::Map(Vec::new()));
         }
         let Value::Map(entries) = &mut self.value else {
             return Ok(());
@@ -131,28 +121,16 @@ impl Tree {
     }
 
     /// Puts the items of `list` before those of the list at the top-level key `name`.
-    pub(super) fn prepend(&mut self, name: &str, list: Self) -> Result<(), Problem> {
-        let earlier = match &mut self.value {
-            Value::Map(entries) => entries
-                .iter_mut()
-                .find(|(key, _)| key.name == name)
-                .map(|(_, tree)| tree),
-            _ => None,
-        };
-        match (earlier.map(|tree| &mut tree.value), list) {
-            (
-                Some(Value::List(items)),
-                Self {
-                    value: Value::List(mut first),
-                    ..
-                },
-            ) => {
-                first.append(items);
-                *items = first;
-                Ok(())
-            }
-            (_, list) => self.put(&[name], list),
+    pub(super) fn prepend(&mut self, name: &str, mut list: Self) -> Result<(), Problem> {
+        if let Value::Map(entries) = &mut self.value
+            && let Some((_, earlier)) = entries.iter_mut().find(|(key, _)| key.name == name)
+            && let (Value::List(items), Value::List(first)) = (&mut earlier.value, &mut list.value)
+        {
+            first.append(items);
+            *items = std::mem::take(first);
+            return Ok(());
         }
+        self.put(&[name], list)
     }
 }
 
@@ -169,9 +147,26 @@ fn position(entries: &[(Key, Tree)], name: &str) -> Option<usize> {
 impl Source<'_> {
     pub(super) fn place(&self, line: u64) -> Place {
         match self {
-            Self::File(path) => Place::line(path, line),
+            Self::File(path) => Place::Line(Arc::clone(path), line),
             Self::Whole(place) => place.clone(),
         }
+    }
+
+    /// Converts a deserialized value, giving it and its children their locations.
+    fn locate(&self, parsed: Spanned<SpannedValue>) -> Tree {
+        let entry = |(key, tree): (Spanned<String>, Spanned<SpannedValue>)| {
+            let (place, name) = (self.place(line_of(&key.referenced)), key.value);
+            (Key { name, place }, self.locate(tree))
+        };
+        let place = self.place(line_of(&parsed.referenced));
+        let value = match parsed.value {
+            SpannedValue::Scalar(value) => value,
+            SpannedValue::List(items) => {
+                Value::List(items.into_iter().map(|item| self.locate(item)).collect())
+            }
+            SpannedValue::Map(entries) => Value::Map(entries.into_iter().map(entry).collect()),
+        };
+        Tree::new(place, value)
     }
 }
 
@@ -212,40 +207,6 @@ enum SpannedValue {
     Scalar(Value),
     List(Vec<Spanned<Self>>),
     Map(Vec<(Spanned<String>, Spanned<Self>)>),
-}
-
-impl SpannedValue {
-    fn located(self, line: u64, source: &Source<'_>) -> Tree {
-        let value = match self {
-            Self::Scalar(value) => value,
-            Self::List(items) => Value::List(
-                items
-                    .into_iter()
-                    .map(|item| item.value.located(line_of(&item.referenced), source))
-                    .collect(),
-            ),
-            Self::Map(entries) => Value::Map(
-                entries
-                    .into_iter()
-                    .map(|(key, tree)| {
-                        let place = source.place(line_of(&key.referenced));
-                        (
-                            Key {
-                                name: key.value,
-                                place,
-                            },
-                            tree.value.located(line_of(&tree.referenced), source),
-                        )
-                    })
-                    .collect(),
-            ),
-        };
-        Tree {
-            place: source.place(line),
-            value,
-            written: None,
-        }
-    }
 }
 
 impl<'de> Deserialize<'de> for SpannedValue {

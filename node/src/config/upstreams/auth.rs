@@ -7,7 +7,7 @@ use hawk::{SHA256, SHA384, SHA512};
 
 use crate::{
     config::{
-        fields::{Fields, Located, SectionKeys},
+        fields::{Fields, SectionKeys},
         secrets::DeclaredSecrets,
     },
     upstream::{
@@ -21,26 +21,18 @@ use crate::{
     },
 };
 
-pub(in crate::config) const AUTH: SectionKeys = SectionKeys {
-    built: &["oauth2", "hawk"],
-    not_built: &[],
-};
-pub(in crate::config) const OAUTH2: SectionKeys = SectionKeys {
-    built: &[
-        "token_url",
-        "client_id",
-        "client_secret",
-        "secret_in",
-        "scope",
-        "audience",
-        "resource",
-    ],
-    not_built: &[],
-};
-pub(in crate::config) const HAWK: SectionKeys = SectionKeys {
-    built: &["id", "key", "algorithm", "verify"],
-    not_built: &[],
-};
+pub(in crate::config) const AUTH: SectionKeys = SectionKeys::new(&["oauth2", "hawk"]);
+pub(in crate::config) const OAUTH2: SectionKeys = SectionKeys::new(&[
+    "token_url",
+    "client_id",
+    "client_secret",
+    "secret_in",
+    "scope",
+    "audience",
+    "resource",
+]);
+pub(in crate::config) const HAWK: SectionKeys =
+    SectionKeys::new(&["id", "key", "algorithm", "verify"]);
 
 /// Returns `None` if the section is absent or invalid.
 pub(super) fn auth(
@@ -93,8 +85,7 @@ pub(super) fn needed<T, E: Display>(
     parse: impl FnOnce(&str) -> Result<T, E>,
 ) -> Option<T> {
     if fields.is_section && !fields.has(key) {
-        let reason = format!("`{}` is missing", fields.full(key));
-        fields.problems.add(&fields.place, reason);
+        fields.report(&fields.place, key, "is missing");
     }
     fields.parsed(key, parse).map(|set| set.value)
 }
@@ -125,7 +116,7 @@ fn oauth2(mut fields: Fields<'_>, secrets: &DeclaredSecrets, tls: &Tls) -> Optio
         token_url: token_url?,
         client_id: client_id?,
         client_secret: client_secret?,
-        secret_in: secret_in.map_or(SecretIn::Header, |set: Located<_>| set.value),
+        secret_in: secret_in.unwrap_or(SecretIn::Header),
         scope,
         audience,
     };
@@ -156,7 +147,7 @@ fn hawk(mut fields: Fields<'_>, secrets: &DeclaredSecrets) -> Option<Hawk> {
     Some(Hawk {
         id: id?,
         key: key?,
-        algorithm: algorithm.map_or(SHA256, |set| set.value),
+        algorithm: algorithm.unwrap_or(SHA256),
         answers,
     })
 }

@@ -16,16 +16,10 @@ pub(super) const KIND: Kind = Kind {
     has_batches: false,
     read,
 };
-pub(in crate::config) const FILE: SectionKeys = SectionKeys {
-    built: &["path", "content_type"],
-    not_built: &[],
-};
+pub(in crate::config) const FILE: SectionKeys = SectionKeys::new(&["path", "content_type"]);
 
 fn read(mut file: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
-    if !file.has("path") {
-        let reason = format!("upstream `{}` has no `path`", context.upstream);
-        file.problems.add(&context.place, reason);
-    }
+    context.require(&file, "path");
     let path = file.parsed("path", PathTemplate::parse);
     let content_type = file.parsed("content_type", content_type);
     Some(Spec::File(FileSpec {

@@ -1,9 +1,6 @@
 //! Parses `grpc` upstreams.
 
-use super::{
-    Kind, UpstreamContext,
-    http::{headers, tls},
-};
+use super::{Kind, UpstreamContext, http::headers};
 use crate::{
     config::{
         fields::{Fields, SectionKeys},
@@ -22,33 +19,18 @@ pub(super) const KIND: Kind = Kind {
     has_batches: true,
     read,
 };
-pub(in crate::config) const GRPC: SectionKeys = SectionKeys {
-    built: &["url", "metadata", "tls"],
-    not_built: &[],
-};
+pub(in crate::config) const GRPC: SectionKeys = SectionKeys::new(&["url", "metadata", "tls"]);
 
 fn read(mut grpc: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
-    let problems = grpc.problems;
-    if !grpc.has("url") {
-        let reason = format!("upstream `{}` has no `url`", context.upstream);
-        problems.add(&context.place, reason);
-    }
+    context.require(&grpc, "url");
     let url = grpc.parsed("url", LoaderUrl::parse);
-    let metadata = headers(
-        grpc.full("metadata"),
-        grpc.take("metadata"),
-        context.secrets,
-        problems,
-    );
+    let metadata = headers(&mut grpc, "metadata", context.secrets);
     let (place, has_tls) = (grpc.place_of("tls"), grpc.has("tls"));
-    let tls = tls(grpc.section("tls", &tls::UPSTREAM));
+    let tls = tls::files(&mut grpc.section("tls", &tls::UPSTREAM));
     let url = url?.value;
     if has_tls && !url.is_encrypted() {
-        let reason = format!(
-            "`{}` has no effect with an http:// URL; use https://",
-            grpc.full("tls")
-        );
-        problems.add(&place, reason);
+        let reason = "has no effect with an http:// URL; use https://";
+        grpc.report(&place, "tls", reason);
     }
     Some(Spec::Grpc(Box::new(GrpcSpec {
         url,

@@ -20,10 +20,8 @@ pub(super) const KIND: Kind = Kind {
     has_batches: false,
     read,
 };
-pub(in crate::config) const HEROKU: SectionKeys = SectionKeys {
-    built: &["app", "token", "config_vars", "api", "proxy"],
-    not_built: &[],
-};
+pub(in crate::config) const HEROKU: SectionKeys =
+    SectionKeys::new(&["app", "token", "config_vars", "api", "proxy"]);
 const API: &str = "https://api.heroku.com";
 /// Selects version 3 of Heroku's API.
 const ACCEPT: &str = "application/vnd.heroku+json; version=3";
@@ -56,17 +54,11 @@ fn read(mut heroku: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
     let had_vars = heroku.has("config_vars") && !heroku.is_empty_list("config_vars");
     let select = super::http::names(&mut heroku, "config_vars");
     if heroku.is_section && !had_vars {
-        let reason = format!(
-            "`{}` is missing or empty; list the config vars to expose",
-            heroku.full("config_vars")
-        );
-        heroku.problems.add(&heroku.place, reason);
+        let reason = "is missing or empty; list the config vars to expose";
+        heroku.report(&heroku.place, "config_vars", reason);
     }
     let url = UrlTemplate::parse(&format!("{}/apps/{}/config-vars", api?, app?));
-    let url = url.map_err(|error| {
-        let reason = format!("`{app_name}`: {error}");
-        heroku.problems.add(&app_place, reason);
-    });
+    let url = heroku.problems.check(&app_place, &app_name, url);
     let headers = [
         ("authorization", format!("Bearer ${{secret:{}}}", token?)),
         ("accept", ACCEPT.to_owned()),
@@ -80,7 +72,7 @@ fn read(mut heroku: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
         headers: headers.collect(),
         select,
         bounds: context.bounds,
-        ..HttpSpec::new(url.ok()?)
+        ..HttpSpec::new(url?)
     };
     Some(Spec::Http(Box::new(spec.with_proxy(proxy.as_ref()))))
 }

@@ -12,15 +12,14 @@ use url::Host;
 use super::{Kind, UpstreamContext, auth::auth};
 use crate::{
     config::{
-        error::{Place, Problems},
+        error::Place,
         fields::{Fields, Located, SectionKeys, text},
         secrets::DeclaredSecrets,
-        tls::{self, TlsFiles},
-        tree::Tree,
+        tls,
     },
     upstream::{
         Pointer, Spec,
-        http::{HttpSpec, Tls, Unframed, Verb, is_valid_host},
+        http::{HttpSpec, Unframed, Verb, is_valid_host},
         template::{BodyTemplate, ProxyUrl, TextTemplate, UrlTemplate},
     },
 };
@@ -32,43 +31,36 @@ pub(super) const KIND: Kind = Kind {
     has_batches: false,
     read,
 };
-pub(in crate::config) const HTTP: SectionKeys = SectionKeys {
-    built: &[
-        "url",
-        "endpoints",
-        "unix",
-        "proxy",
-        "method",
-        "headers",
-        "auth",
-        "body",
-        "pointer",
-        "select",
-        "accept_status",
-        "unframed",
-        "redirects",
-        "tls",
-    ],
-    not_built: &[],
-};
-pub(in crate::config) const ENDPOINT: SectionKeys = SectionKeys {
-    built: &["url", "region"],
-    not_built: &[],
-};
+pub(in crate::config) const HTTP: SectionKeys = SectionKeys::new(&[
+    "url",
+    "endpoints",
+    "unix",
+    "proxy",
+    "method",
+    "headers",
+    "auth",
+    "body",
+    "pointer",
+    "select",
+    "accept_status",
+    "unframed",
+    "redirects",
+    "tls",
+]);
+pub(in crate::config) const ENDPOINT: SectionKeys = SectionKeys::new(&["url", "region"]);
 const HEADERS_MAX: usize = 64;
 
 fn read(mut http: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
-    let problems = http.problems;
     let urls = urls(&mut http, context);
     let socket = socket(&mut http, urls.as_ref().map_or(0, Vec::len));
     if socket.is_some() && http.has("proxy") {
-        let reason = format!("`{}` cannot be combined with `unix`", http.full("proxy"));
-        problems.add(&http.place_of("proxy"), reason);
+        let place = http.place_of("proxy");
+        http.report(&place, "proxy", "cannot be combined with `unix`");
     }
     let proxy = proxy(&mut http, context.secrets);
-    let tls = tls(http.section("tls", &tls::UPSTREAM));
-    let (name, headers_place) = (http.full("headers"), http.place_of("headers"));
-    let headers = headers(name, http.take("headers"), context.secrets, problems);
+    let tls = tls::files(&mut http.section("tls", &tls::UPSTREAM));
+    let headers_place = http.place_of("headers");
+    let headers = headers(&mut http, "headers", context.secrets);
     let host = headers
         .iter()
         .find(|(name, _)| name.eq_ignore_ascii_case("host"));
@@ -77,25 +69,21 @@ fn read(mut http: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
             "`{}`: expected `name` or `name:port`, without placeholders",
             http.full("headers.host")
         );
-        problems.add(&headers_place, reason);
+        http.problems.add(&headers_place, reason);
     }
     let auth_place = http.place_of("auth");
     let auth = auth(&mut http, context.secrets, &tls);
     let has_header = |(name, _): &(String, _)| name.eq_ignore_ascii_case("authorization");
     if auth.is_some() && headers.iter().any(has_header) {
-        let reason = format!(
-            "`{}` sets the `authorization` header, which is also in `headers`; remove one of them",
-            http.full("auth")
-        );
-        problems.add(&auth_place, reason);
+        let reason =
+            "sets the `authorization` header, which is also in `headers`; remove one of them";
+        http.report(&auth_place, "auth", reason);
     }
     let verb = verb(&mut http, &headers, context.secrets);
     let pointer = http.parsed("pointer", str::parse::<Pointer>);
     let (select, accept_status) = (names(&mut http, "select"), accept_status(&mut http));
-    let unframed = http.choice(
-        "unframed",
-        &[("refuse", Unframed::Refuse), ("allow", Unframed::Allow)],
-    );
+    let choices = [("refuse", Unframed::Refuse), ("allow", Unframed::Allow)];
+    let unframed = http.choice("unframed", &choices);
     let redirects = redirects(&mut http);
     let spec = HttpSpec {
         kind: KIND.name,
@@ -106,7 +94,7 @@ fn read(mut http: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
         pointer: pointer.map(|set| set.value),
         select,
         accept_status,
-        unframed: unframed.map_or(Unframed::Allow, |set| set.value),
+        unframed: unframed.unwrap_or(Unframed::Allow),
         redirects,
         socket,
         tls,
@@ -118,13 +106,7 @@ fn read(mut http: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
 pub(super) fn proxy(fields: &mut Fields<'_>, secrets: &DeclaredSecrets) -> Option<ProxyUrl> {
     let Located { value, place } = fields.parsed("proxy", ProxyUrl::parse)?;
     let named = value.password_secret.as_deref().into_iter();
-    check_secrets(
-        named,
-        &fields.full("proxy"),
-        &place,
-        secrets,
-        fields.problems,
-    );
+    check_secrets(fields, "proxy", &place, named, secrets);
     Some(value)
 }
 
@@ -133,13 +115,7 @@ fn url_template(
     secrets: &DeclaredSecrets,
 ) -> Option<Located<UrlTemplate>> {
     let url = fields.parsed("url", UrlTemplate::parse)?;
-    check_secrets(
-        url.value.secrets(),
-        &fields.full("url"),
-        &url.place,
-        secrets,
-        fields.problems,
-    );
+    check_secrets(fields, "url", &url.place, url.value.secrets(), secrets);
     Some(url)
 }
 
@@ -166,8 +142,7 @@ fn urls(http: &mut Fields<'_>, context: &UpstreamContext<'_>) -> Option<Vec<UrlT
         let full = format!("{name}[{number}]");
         let mut endpoint = Fields::open(full, tree, &ENDPOINT, http.problems);
         if endpoint.is_section && !endpoint.has("url") {
-            let reason = format!("`{}` is missing", endpoint.full("url"));
-            endpoint.problems.add(&endpoint.place, reason);
+            endpoint.report(&endpoint.place, "url", "is missing");
         }
         let is_here = endpoint
             .text("region")
@@ -191,11 +166,9 @@ fn socket(http: &mut Fields<'_>, urls: usize) -> Option<PathBuf> {
     };
     let socket = http.parsed("unix", parse)?;
     if urls > 1 {
-        let reason = format!(
-            "`{}` sends all requests to one socket and cannot be combined with more than one URL",
-            http.full("unix")
-        );
-        http.problems.add(&socket.place, reason);
+        let reason =
+            "sends all requests to one socket and cannot be combined with more than one URL";
+        http.report(&socket.place, "unix", reason);
     }
     Some(socket.value)
 }
@@ -211,12 +184,12 @@ fn verb(
         ("POST", Some(Verb::Post as Sending)),
         ("PUT", Some(Verb::Put)),
     ];
-    let (name, place) = (http.full("body"), http.value_place("body"));
+    let place = http.value_place("body");
     let is_get = !http.has("method") || http.peek_text("method") == Some("GET");
-    let sending = http.choice("method", &verbs).and_then(|set| set.value);
+    let sending = http.choice("method", &verbs).flatten();
     if http.has("body") && is_get {
-        let reason = format!("`{name}` needs `method: POST` or `PUT`: a GET request has no body");
-        http.problems.add(&place, reason);
+        let reason = "needs `method: POST` or `PUT`: a GET request has no body";
+        http.report(&place, "body", reason);
         http.take("body");
     }
     let body = body(http, headers, secrets).unwrap_or_default();
@@ -228,39 +201,35 @@ fn body(
     headers: &[(String, TextTemplate)],
     secrets: &DeclaredSecrets,
 ) -> Option<BodyTemplate> {
-    let name = http.full("body");
     let Located { value, place } = http.text("body")?;
     let mut named = headers.iter();
     let content_type = named.find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
     let Some(content_type) = content_type.and_then(|(_, template)| template.literal()) else {
-        let reason = format!(
-            "`{name}` needs a `content-type` header without placeholders, which determines how the body's placeholders are escaped"
-        );
-        http.problems.add(&place, reason);
+        let reason = "needs a `content-type` header without placeholders, which determines how the body's placeholders are escaped";
+        http.report(&place, "body", reason);
         return None;
     };
-    let body = BodyTemplate::parse(&value, content_type)
-        .map_err(|reason| http.problems.add(&place, format!("`{name}`: {reason}")))
-        .ok()?;
-    check_secrets(body.secrets(), &name, &place, secrets, http.problems);
+    let body = BodyTemplate::parse(&value, content_type);
+    let body = http.problems.check(&place, &http.full("body"), body)?;
+    check_secrets(http, "body", &place, body.secrets(), secrets);
     Some(body)
 }
 
 pub(super) fn headers(
-    section: String,
-    tree: Option<Tree>,
+    fields: &mut Fields<'_>,
+    setting: &str,
     secrets: &DeclaredSecrets,
-    problems: &Problems,
 ) -> Vec<(String, TextTemplate)> {
-    let Some(tree) = tree else { return Vec::new() };
+    let Some(tree) = fields.take(setting) else {
+        return Vec::new();
+    };
+    let (section, problems) = (fields.full(setting), fields.problems);
     let place = tree.place.clone();
     let mut headers: Vec<(String, TextTemplate)> = Vec::new();
     for (key, tree) in Fields::open_any(section.clone(), tree, problems).rest() {
         if HeaderName::from_bytes(key.name.as_bytes()).is_err() {
-            problems.add(
-                &key.place,
-                format!("`{}` is not a valid header name", key.name),
-            );
+            let reason = format!("`{}` is not a valid header name", key.name);
+            problems.add(&key.place, reason);
             continue;
         }
         if headers
@@ -275,43 +244,41 @@ pub(super) fn headers(
         };
         match TextTemplate::parse(&value.value) {
             Ok(template) => {
-                check_secrets(template.secrets(), &name, &value.place, secrets, problems);
+                let header = format!("{setting}.{}", key.name);
+                check_secrets(fields, &header, &value.place, template.secrets(), secrets);
                 headers.push((key.name, template));
             }
             Err(reason) => problems.add(&value.place, format!("`{name}`: {reason}")),
         }
     }
     if headers.len() > HEADERS_MAX {
-        problems.add(
-            &place,
-            format!("`{section}` has more than {HEADERS_MAX} headers"),
-        );
+        let reason = format!("`{section}` has more than {HEADERS_MAX} headers");
+        problems.add(&place, reason);
     }
     headers
 }
 
-fn check_secrets<'t>(
-    named: impl Iterator<Item = &'t str>,
-    name: &str,
+/// Reports the secrets that the setting `key` names and `secrets` does not declare.
+pub(super) fn check_secrets<'t>(
+    fields: &Fields<'_>,
+    key: &str,
     place: &Place,
+    named: impl Iterator<Item = &'t str>,
     secrets: &DeclaredSecrets,
-    problems: &Problems,
 ) {
+    let name = fields.full(key);
     for unknown in named.filter(|secret| secrets.get(secret).is_none()) {
         let reason = format!("`{name}`: secret `{unknown}` is not declared in `secrets`");
-        problems.add(place, reason);
+        fields.problems.add(place, reason);
     }
 }
 
 /// Reads a list of distinct JSON field names.
 pub(super) fn names(section: &mut Fields<'_>, key: &str) -> Vec<String> {
-    let name = section.full(key);
     let mut select = Vec::new();
     for Located { value, place } in section.texts(key) {
         if select.contains(&value) {
-            section
-                .problems
-                .add(&place, format!("`{name}` lists field `{value}` twice"));
+            section.report(&place, key, &format!("lists field `{value}` twice"));
         }
         select.push(value);
     }
@@ -336,18 +303,12 @@ fn accept_status(http: &mut Fields<'_>) -> Vec<StatusCode> {
                 http.problems.add(&place, reason);
             }
             Some(status) if !accepted.contains(&status) => accepted.push(status),
-            _ => http
-                .problems
-                .add(&place, format!("`{name}` lists {value} twice")),
+            _ => http.report(&place, "accept_status", &format!("lists {value} twice")),
         }
     }
     if accepted.is_empty() {
-        http.problems.add(
-            &place,
-            format!(
-                "`{name}` is empty, so every response would be rejected; list at least one status"
-            ),
-        );
+        let reason = "is empty, so every response would be rejected; list at least one status";
+        http.report(&place, "accept_status", reason);
     }
     accepted
 }
@@ -362,9 +323,7 @@ fn redirects(http: &mut Fields<'_>) -> Vec<Host> {
         });
         match host {
             Some(host) if !hosts.contains(&host) => hosts.push(host),
-            Some(_) => http
-                .problems
-                .add(&place, format!("`{name}` lists `{value}` twice")),
+            Some(_) => http.report(&place, "redirects", &format!("lists `{value}` twice")),
             None => http.problems.add(
                 &place,
                 format!(
@@ -374,17 +333,4 @@ fn redirects(http: &mut Fields<'_>) -> Vec<Host> {
         }
     }
     hosts
-}
-
-pub(super) fn tls(mut fields: Fields<'_>) -> Tls {
-    let TlsFiles {
-        roots,
-        identity,
-        paths: files,
-    } = tls::files(&mut fields);
-    Tls {
-        roots,
-        identity,
-        files,
-    }
 }

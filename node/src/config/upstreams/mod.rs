@@ -53,10 +53,8 @@ pub(super) const UPSTREAM: SectionKeys = SectionKeys {
     ],
     not_built: &["mysql", "sql", "exec"],
 };
-pub(super) const BREAKER: SectionKeys = SectionKeys {
-    built: &["share", "calls", "window", "open", "probes"],
-    not_built: &[],
-};
+pub(super) const BREAKER: SectionKeys =
+    SectionKeys::new(&["share", "calls", "window", "open", "probes"]);
 
 /// How to parse one kind of upstream.
 struct Kind {
@@ -110,6 +108,16 @@ struct DeclaredUpstream {
     /// `None` if it is invalid.
     spec: Option<Spec>,
     limits: Limits,
+}
+
+impl UpstreamContext<'_> {
+    /// Reports `key` if the kind's section does not set it.
+    fn require(&self, fields: &Fields<'_>, key: &str) {
+        if !fields.has(key) {
+            let reason = format!("upstream `{}` has no `{key}`", self.upstream);
+            fields.problems.add(&self.place, reason);
+        }
+    }
 }
 
 impl DeclaredUpstreams {
@@ -213,21 +221,17 @@ fn upstream(
         region,
         secrets,
     };
-    (
-        (kind.read)(fields.section(kind.name, kind.keys), &context),
-        limits,
-    )
+    let spec = (kind.read)(fields.section(kind.name, kind.keys), &context);
+    (spec, limits)
 }
 
 fn limits(fields: &mut Fields<'_>) -> Limits {
     let default = Limits::default();
-    let mut count = |key, most| {
-        let set = fields.integer(key, 1..=most)?;
-        usize::try_from(set.value).ok()
-    };
+    let max_concurrent = fields.count("max_concurrent", CONCURRENT_MAX);
+    let max_backlog = fields.count("max_backlog", BACKLOG_MAX);
     Limits {
-        max_concurrent: count("max_concurrent", CONCURRENT_MAX).unwrap_or(default.max_concurrent),
-        max_backlog: count("max_backlog", BACKLOG_MAX).unwrap_or(default.max_backlog),
+        max_concurrent: max_concurrent.unwrap_or(default.max_concurrent),
+        max_backlog: max_backlog.unwrap_or(default.max_backlog),
         rate: fields
             .parsed("rate_limit", parse_rate)
             .map(|rate| Rate::per_second(rate.value)),
@@ -238,17 +242,11 @@ fn limits(fields: &mut Fields<'_>) -> Limits {
 
 fn batch(fields: &mut Fields<'_>) -> Batch {
     let place = fields.value_place("batch_buffer_timeout");
-    let keys = fields.integer("batch_size", 1..=BATCH_KEYS_MAX);
-    let keys = keys
-        .and_then(|set| usize::try_from(set.value).ok())
-        .unwrap_or(1);
+    let keys: usize = fields.count("batch_size", BATCH_KEYS_MAX).unwrap_or(1);
     let wait = fields.duration("batch_buffer_timeout", Duration::ZERO..=BATCH_WAIT_MAX);
     if wait.is_some() && keys == 1 {
-        let reason = format!(
-            "`{}` has no effect without `batch_size`",
-            fields.full("batch_buffer_timeout")
-        );
-        fields.problems.add(&place, reason);
+        let reason = "has no effect without `batch_size`";
+        fields.report(&place, "batch_buffer_timeout", reason);
     }
     match keys {
         1 => Batch::NONE,
@@ -261,42 +259,35 @@ fn batch(fields: &mut Fields<'_>) -> Batch {
 
 /// A section, or `off`.
 fn breaker(fields: &mut Fields<'_>) -> Option<BreakerSettings> {
-    if fields.is_off("breaker") {
-        fields.take("breaker");
+    if fields.take_off("breaker") {
         return None;
     }
     let default = BreakerSettings::DEFAULT;
     let mut breaker = fields.section("breaker", &BREAKER);
-    let count = |set: Option<Located<u64>>| u32::try_from(set?.value).ok();
     Some(BreakerSettings {
         share: breaker.number("share", 0.01..=1.0).unwrap_or(default.share),
-        calls: count(breaker.integer("calls", 1..=1_000_000)).unwrap_or(default.calls),
+        calls: breaker.count("calls", 1_000_000).unwrap_or(default.calls),
         window: breaker
             .duration("window", BREAKER_TIMES)
             .unwrap_or(default.window),
         open: breaker
             .duration("open", BREAKER_TIMES)
             .unwrap_or(default.open),
-        probes: count(breaker.integer("probes", 1..=1_000)).unwrap_or(default.probes),
+        probes: breaker.count("probes", 1_000).unwrap_or(default.probes),
     })
 }
 
 fn bounds(fields: &mut Fields<'_>) -> Bounds {
-    let (default, range) = (
-        Bounds::default(),
-        Duration::from_millis(1)..=FETCH_TIMEOUT_MAX,
-    );
+    let default = Bounds::default();
+    let range = Duration::from_millis(1)..=FETCH_TIMEOUT_MAX;
     let place = fields.place_of("connect_timeout");
     let fetch = fields
         .duration("fetch_timeout", range.clone())
         .unwrap_or(default.fetch_timeout);
     let connect = fields.duration("connect_timeout", range);
     if connect.is_some_and(|connect| connect > fetch) {
-        let reason = format!(
-            "`{}` is longer than `fetch_timeout`, which limits the whole fetch",
-            fields.full("connect_timeout")
-        );
-        fields.problems.add(&place, reason);
+        let reason = "is longer than `fetch_timeout`, which limits the whole fetch";
+        fields.report(&place, "connect_timeout", reason);
     }
     Bounds {
         fetch_timeout: fetch,

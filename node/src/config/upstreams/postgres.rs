@@ -1,11 +1,11 @@
 //! Parses `postgres` upstreams.
 
-use super::{Kind, UpstreamContext, http::tls};
+use super::{Kind, UpstreamContext, http::check_secrets};
 use crate::{
     config::{
         error::Place,
         fields::{Fields, Located, SectionKeys},
-        tls::UPSTREAM,
+        tls,
     },
     upstream::{
         Spec,
@@ -21,47 +21,40 @@ pub(super) const KIND: Kind = Kind {
     has_batches: true,
     read,
 };
-pub(in crate::config) const POSTGRES: SectionKeys = SectionKeys {
-    built: &[
-        "url",
-        "password",
-        "tls",
-        "query",
-        "params",
-        "result",
-        "version_query",
-        "listen",
-    ],
-    not_built: &[],
-};
+pub(in crate::config) const POSTGRES: SectionKeys = SectionKeys::new(&[
+    "url",
+    "password",
+    "tls",
+    "query",
+    "params",
+    "result",
+    "version_query",
+    "listen",
+]);
 const PARAMETERS_MAX: usize = 32;
 /// PostgreSQL's limit, beyond which it truncates a name.
 const NAME_BYTES_MAX: usize = 63;
 
 fn read(mut postgres: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
-    for key in ["url", "query"] {
-        if postgres.is_section && !postgres.has(key) {
-            let reason = format!("upstream `{}` has no `{key}`", context.upstream);
-            postgres.problems.add(&context.place, reason);
-        }
+    if postgres.is_section {
+        context.require(&postgres, "url");
+        context.require(&postgres, "query");
     }
     let has_tls = postgres.has("tls");
     let server = postgres.parsed("url", |url| Server::parse(url, has_tls));
     let password = password(&mut postgres, context);
-    let mut tls = tls(postgres.section("tls", &UPSTREAM));
+    let mut tls = tls::files(&mut postgres.section("tls", &tls::UPSTREAM));
     if let Some(server) = &server {
         tls.files.extend_from_slice(server.value.files());
     }
     let query = postgres.parsed("query", Statement::parse);
     let version_query = postgres.parsed("version_query", Statement::parse);
-    let result = postgres.choice(
-        "result",
-        &[
-            ("rows", Shape::Rows),
-            ("row", Shape::Row),
-            ("value", Shape::Value),
-        ],
-    );
+    let shapes = [
+        ("rows", Shape::Rows),
+        ("row", Shape::Row),
+        ("value", Shape::Value),
+    ];
+    let result = postgres.choice("result", &shapes);
     let listen = postgres.parsed("listen", |name| match name.len() {
         1..=NAME_BYTES_MAX if !name.contains('\0') => Ok(name.to_owned()),
         _ => Err(format!(
@@ -77,7 +70,7 @@ fn read(mut postgres: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec>
         tls,
         query: query.value,
         params,
-        result: result.map_or(Shape::Rows, |set| set.value),
+        result: result.unwrap_or(Shape::Rows),
         version_query: version_query.map(|set| set.value),
         listen: listen.map(|set| set.value),
         bounds: context.bounds,
@@ -86,21 +79,15 @@ fn read(mut postgres: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec>
 
 /// Reads the password, which must come from secrets. Errors never show the text.
 fn password(postgres: &mut Fields<'_>, context: &UpstreamContext<'_>) -> Option<TextTemplate> {
-    let name = postgres.full("password");
     let Located { value, place } = postgres.text("password")?;
     let template = TextTemplate::parse(&value).ok();
     let Some(template) = template.filter(TextTemplate::is_secret) else {
-        let reason = format!(
-            "`{name}` must refer to a secret: write `${{secret:name}}` and declare it in `secrets`"
-        );
-        postgres.problems.add(&place, reason);
+        let reason = "must refer to a secret: write `${secret:name}` and declare it in `secrets`";
+        postgres.report(&place, "password", reason);
         return None;
     };
-    let declared = |secret: &&str| context.secrets.get(secret).is_some();
-    for unknown in template.secrets().filter(|secret| !declared(secret)) {
-        let reason = format!("`{name}`: secret `{unknown}` is not declared in `secrets`");
-        postgres.problems.add(&place, reason);
-    }
+    let named = template.secrets();
+    check_secrets(postgres, "password", &place, named, context.secrets);
     Some(template)
 }
 
@@ -117,10 +104,9 @@ fn params<'s>(
     for Located { value, place } in texts {
         match TextTemplate::parse(&value) {
             Ok(template) if template.secrets().next().is_some() => {
-                let reason = format!(
-                    "`{name}` must not contain a secret, because the database may log query parameters"
-                );
-                postgres.problems.add(&place, reason);
+                let reason =
+                    "must not contain a secret, because the database may log query parameters";
+                postgres.report(&place, "params", reason);
             }
             Ok(template) => params.push(template),
             Err(reason) => postgres.problems.add(&place, format!("`{name}`: {reason}")),

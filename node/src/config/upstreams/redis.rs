@@ -5,13 +5,12 @@ use crate::{
     config::{
         fields::{Fields, Located, SectionKeys},
         secrets::DeclaredSecrets,
-        tls::{self, TlsFiles},
+        tls,
     },
     upstream::{
         Spec,
         redis::{Address, RedisSpec, TimeToLive},
         template::TextTemplate,
-        tls::Tls,
     },
 };
 
@@ -22,52 +21,33 @@ pub(super) const KIND: Kind = Kind {
     has_batches: true,
     read,
 };
-pub(in crate::config) const REDIS: SectionKeys = SectionKeys {
-    built: &["url", "password", "tls", "key", "ttl"],
-    not_built: &[],
-};
+pub(in crate::config) const REDIS: SectionKeys =
+    SectionKeys::new(&["url", "password", "tls", "key", "ttl"]);
 
 fn read(mut redis: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
-    let problems = redis.problems;
     let url_place = redis.value_place("url");
-    if !redis.has("url") {
-        let reason = format!("upstream `{}` has no `url`", context.upstream);
-        problems.add(&context.place, reason);
-    }
+    context.require(&redis, "url");
     let address = redis.parsed("url", Address::parse).map(|url| url.value);
     let has_password = redis.has("password");
     let password = password(&mut redis, context.secrets);
     let (has_tls, tls_place) = (redis.has("tls"), redis.place_of("tls"));
-    let TlsFiles {
-        roots,
-        identity,
-        paths: files,
-    } = tls::files(&mut redis.section("tls", &tls::UPSTREAM));
+    let tls = tls::files(&mut redis.section("tls", &tls::UPSTREAM));
     let key = key(&mut redis);
     let words = [("keep", TimeToLive::Keep), ("ignore", TimeToLive::Ignore)];
     let time_to_live = redis.choice("ttl", &words);
     let address = address?;
     if has_tls && !address.is_tls {
-        let reason = format!("`{}` needs a `rediss://` URL", redis.full("tls"));
-        problems.add(&tls_place, reason);
+        redis.report(&tls_place, "tls", "needs a `rediss://` URL");
     }
     if address.has_user() && !has_password {
-        let reason = format!(
-            "`{}` has a user, so `password` must be set",
-            redis.full("url")
-        );
-        problems.add(&url_place, reason);
+        redis.report(&url_place, "url", "has a user, so `password` must be set");
     }
     let default = RedisSpec::new(address);
     Some(Spec::Redis(Box::new(RedisSpec {
         password,
-        tls: Tls {
-            roots,
-            identity,
-            files,
-        },
+        tls,
         key: key.unwrap_or(default.key),
-        time_to_live: time_to_live.map_or(default.time_to_live, |set| set.value),
+        time_to_live: time_to_live.unwrap_or(default.time_to_live),
         bounds: context.bounds,
         ..default
     })))
