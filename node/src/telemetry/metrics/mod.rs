@@ -18,15 +18,13 @@ use prometheus_client::{
         gauge::Gauge,
         histogram::Histogram,
     },
-    registry::{Registry, Unit},
+    registry::{Metric, Registry, Unit},
 };
 
 pub(crate) use self::upstream::UpstreamMetrics;
 use self::{durations::DurationHistogram, upstream::UpstreamFamilies};
-use crate::{
-    error::Code,
-    telemetry::methods::{METHODS, Method},
-};
+use super::methods::{METHODS, Method};
+use crate::error::Code;
 
 /// The content type of a scrape response.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -146,73 +144,95 @@ pub(crate) struct ShardLabel {
     pub(crate) shard: ShardId,
 }
 
+/// Registers each metric as it is created.
+struct Registrar(Registry);
+
 /// Makes the histograms of a family.
 #[derive(Debug, Clone)]
 struct Buckets(&'static [f64]);
 
 impl Metrics {
     pub fn new() -> Self {
-        let mut registry = Registry::with_prefix("holdfast");
-        let mut metrics = Self {
-            upstreams: UpstreamFamilies::register(&mut registry),
-            registry,
-            requests: Family::default(),
-            request_duration: Family::new_with_constructor(|| {
-                DurationHistogram::new(&REQUEST_SECONDS)
-            }),
-            reads_waited: Family::default(),
-            commits: Family::default(),
-            leases: Family::default(),
-            stale_served: Buckets(&RUNWAY_SECONDS).new_metric(),
-            log_written: Counter::default(),
-            log_sync_duration: Buckets(&SYNC_SECONDS).new_metric(),
-            leader_changes: Family::default(),
-            tasks_panicked: Family::default(),
-            snapshots_sent: Family::default(),
-            snapshot_bytes_sent: Family::default(),
-            snapshots_installed: Family::default(),
-            snapshot_bytes_installed: Family::default(),
-            config_reloads: Family::default(),
-            config_reload_failed: Gauge::default(),
-            insecure: Gauge::default(),
-        };
-        metrics.register();
-        metrics
+        let mut add = Registrar(Registry::with_prefix("holdfast"));
+        let reload_failed_help = "1 if the last configuration reload failed and the previous configuration is still in effect";
+        // A scrape lists the metrics in this order.
+        Self {
+            upstreams: UpstreamFamilies::register(&mut add),
+            requests: add.plain(
+                "requests",
+                "Requests by method, response state and gRPC code",
+            ),
+            request_duration: add.seconds(
+                "request_duration",
+                "Request latency by response state",
+                Family::new_with_constructor(|| DurationHistogram::new(&REQUEST_SECONDS)),
+            ),
+            reads_waited: add.plain(
+                "reads_waited",
+                "Reads that could not be served from memory alone, by what they waited for",
+            ),
+            commits: add.plain("commits", "Fetched values by commit outcome"),
+            leases: add.plain(
+                "leases",
+                "Leases by outcome; held means that a reader found the lease already taken",
+            ),
+            stale_served: add.seconds(
+                "stale_served",
+                "Time past the end of its TTL at which a stale value was served",
+                Buckets(&RUNWAY_SECONDS).new_metric(),
+            ),
+            log_written: add.bytes("log_written", "Bytes written to the Raft log"),
+            log_sync_duration: add.seconds(
+                "log_sync_duration",
+                "Duration of one Raft log sync, which may cover many writes",
+                Buckets(&SYNC_SECONDS).new_metric(),
+            ),
+            leader_changes: add.plain("leader_changes", "Leader changes seen by this node"),
+            tasks_panicked: add.plain(
+                "tasks_panicked",
+                "Background tasks that panicked; any panic is a bug and should be reported",
+            ),
+            snapshots_sent: add.plain("snapshots_sent", "Snapshots sent to followers"),
+            snapshots_installed: add
+                .plain("snapshots_installed", "Snapshots installed from a leader"),
+            snapshot_bytes_sent: add.bytes("snapshot_sent", "Bytes of snapshots sent to followers"),
+            snapshot_bytes_installed: add.bytes(
+                "snapshot_installed",
+                "Bytes of snapshots installed from a leader",
+            ),
+            config_reloads: add.plain("config_reloads", "Configuration reloads by outcome"),
+            config_reload_failed: add.plain("config_reload_failed", reload_failed_help),
+            insecure: add.plain(
+                "insecure",
+                "1 if a non-loopback listener is open without TLS and authentication",
+            ),
+            registry: add.0,
+        }
     }
 
     /// Creates the known series at 0, so that alerts see the first event as an increase.
     pub(crate) fn begin<'a>(&self, shards: ShardId, upstreams: impl IntoIterator<Item = &'a str>) {
         for method in &METHODS {
-            let method = method.name;
-            let states: &[&'static str] = if method == "Get" {
+            let states: &[&'static str] = if method.name == "Get" {
                 &SERVED_STATES
             } else {
                 &[""]
             };
             for &state in states {
-                self.requests
-                    .get_or_create(&RequestLabels {
-                        method,
-                        state,
-                        code: Code::Ok.name(),
-                    })
-                    .inc_by(0);
-                let duration = DurationLabels { method, state };
-                drop(self.request_duration.get_or_create(&duration));
+                self.requests(method, state, Code::Ok, Duration::ZERO, 0);
             }
         }
         for why in WAITS {
-            self.reads_waited.get_or_create(&WhyLabel { why }).inc_by(0);
+            self.reads_waited(why, 0);
         }
-        for outcome in COMMITS {
-            self.commits
-                .get_or_create(&OutcomeLabel { outcome })
-                .inc_by(0);
-        }
-        for outcome in LEASES {
-            self.leases
-                .get_or_create(&OutcomeLabel { outcome })
-                .inc_by(0);
+        for (family, outcomes) in [
+            (&self.commits, &COMMITS[..]),
+            (&self.leases, &LEASES[..]),
+            (&self.config_reloads, &RELOADS[..]),
+        ] {
+            for &outcome in outcomes {
+                family.get_or_create(&OutcomeLabel { outcome }).inc_by(0);
+            }
         }
         self.init_upstreams(upstreams);
         for shard in 0..shards {
@@ -225,11 +245,6 @@ impl Metrics {
             for counter in snapshots.into_iter().chain([&self.leader_changes]) {
                 counter.get_or_create(&ShardLabel { shard }).inc_by(0);
             }
-        }
-        for outcome in RELOADS {
-            self.config_reloads
-                .get_or_create(&OutcomeLabel { outcome })
-                .inc_by(0);
         }
     }
 
@@ -325,111 +340,32 @@ impl Metrics {
             })
             .get()
     }
-
-    fn register(&mut self) {
-        let registry = &mut self.registry;
-        registry.register(
-            "requests",
-            "Requests by method, response state and gRPC code",
-            self.requests.clone(),
-        );
-        registry.register_with_unit(
-            "request_duration",
-            "Request latency by response state",
-            Unit::Seconds,
-            self.request_duration.clone(),
-        );
-        registry.register(
-            "reads_waited",
-            "Reads that could not be served from memory alone, by what they waited for",
-            self.reads_waited.clone(),
-        );
-        registry.register(
-            "commits",
-            "Fetched values by commit outcome",
-            self.commits.clone(),
-        );
-        registry.register(
-            "leases",
-            "Leases by outcome; held means that a reader found the lease already taken",
-            self.leases.clone(),
-        );
-        registry.register_with_unit(
-            "stale_served",
-            "Time past the end of its TTL at which a stale value was served",
-            Unit::Seconds,
-            self.stale_served.clone(),
-        );
-        registry.register_with_unit(
-            "log_written",
-            "Bytes written to the Raft log",
-            Unit::Bytes,
-            self.log_written.clone(),
-        );
-        let syncs = self.log_sync_duration.clone();
-        registry.register_with_unit(
-            "log_sync_duration",
-            "Duration of one Raft log sync, which may cover many writes",
-            Unit::Seconds,
-            syncs,
-        );
-        registry.register(
-            "leader_changes",
-            "Leader changes seen by this node",
-            self.leader_changes.clone(),
-        );
-        registry.register(
-            "tasks_panicked",
-            "Background tasks that panicked; any panic is a bug and should be reported",
-            self.tasks_panicked.clone(),
-        );
-        registry.register(
-            "snapshots_sent",
-            "Snapshots sent to followers",
-            self.snapshots_sent.clone(),
-        );
-        registry.register(
-            "snapshots_installed",
-            "Snapshots installed from a leader",
-            self.snapshots_installed.clone(),
-        );
-        let (sent, installed) = (
-            self.snapshot_bytes_sent.clone(),
-            self.snapshot_bytes_installed.clone(),
-        );
-        registry.register_with_unit(
-            "snapshot_sent",
-            "Bytes of snapshots sent to followers",
-            Unit::Bytes,
-            sent,
-        );
-        registry.register_with_unit(
-            "snapshot_installed",
-            "Bytes of snapshots installed from a leader",
-            Unit::Bytes,
-            installed,
-        );
-        registry.register(
-            "config_reloads",
-            "Configuration reloads by outcome",
-            self.config_reloads.clone(),
-        );
-        registry.register(
-            "config_reload_failed",
-            "1 if the last configuration reload failed and the previous configuration is still in effect",
-            self.config_reload_failed.clone(),
-        );
-        registry.register(
-            "insecure",
-            "1 if a non-loopback listener is open without TLS and authentication",
-            self.insecure.clone(),
-        );
-    }
 }
 
 impl Default for Metrics {
     fn default() -> Self {
         Self::new()
+    }
+}
+
+impl Registrar {
+    fn plain<M: Metric + Clone + Default>(&mut self, name: &str, help: &str) -> M {
+        let metric = M::default();
+        self.0.register(name, help, metric.clone());
+        metric
+    }
+
+    fn bytes<M: Metric + Clone + Default>(&mut self, name: &str, help: &str) -> M {
+        self.with_unit(name, help, Unit::Bytes, M::default())
+    }
+
+    fn seconds<M: Metric + Clone>(&mut self, name: &str, help: &str, metric: M) -> M {
+        self.with_unit(name, help, Unit::Seconds, metric)
+    }
+
+    fn with_unit<M: Metric + Clone>(&mut self, name: &str, help: &str, unit: Unit, metric: M) -> M {
+        self.0.register_with_unit(name, help, unit, metric.clone());
+        metric
     }
 }
 

@@ -6,10 +6,9 @@ use std::time::Duration;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, histogram::Histogram},
-    registry::{Registry, Unit},
 };
 
-use super::{Buckets, LATENESS_SECONDS, RUNWAY_SECONDS, UPSTREAM_SECONDS};
+use super::{Buckets, LATENESS_SECONDS, RUNWAY_SECONDS, Registrar, UPSTREAM_SECONDS};
 use crate::upstream::{Content, FetchFailed, Fetched};
 
 /// The series of all upstreams.
@@ -60,56 +59,38 @@ struct CallLabels {
 }
 
 impl UpstreamFamilies {
-    pub(super) fn register(registry: &mut Registry) -> Self {
-        let all = Self {
-            flights_started: Family::default(),
-            flights_joined: Family::default(),
-            flights_refused: Family::default(),
-            calls: Family::default(),
-            call_duration: Family::new_with_constructor(Buckets(&UPSTREAM_SECONDS)),
-            lateness: Family::new_with_constructor(Buckets(&LATENESS_SECONDS)),
-            runway: Family::new_with_constructor(Buckets(&RUNWAY_SECONDS)),
-        };
-        for (name, help, flights) in [
-            ("flights_started", "Fetches started", &all.flights_started),
-            (
+    pub(super) fn register(add: &mut Registrar) -> Self {
+        let histograms = |bounds: &'static [f64]| Family::new_with_constructor(Buckets(bounds));
+        Self {
+            flights_started: add.plain("flights_started", "Fetches started"),
+            flights_joined: add.plain(
                 "flights_joined",
                 "Reads that joined a fetch already in flight",
-                &all.flights_joined,
             ),
-            (
+            flights_refused: add.plain(
                 "flights_refused",
                 "Fetches refused because too many were waiting",
-                &all.flights_refused,
             ),
-        ] {
-            registry.register(name, help, flights.clone());
-        }
-        registry.register(
-            "upstream_calls",
-            "Calls to upstreams by status or failure class",
-            all.calls.clone(),
-        );
-        for (name, help, seconds) in [
-            (
+            calls: add.plain(
+                "upstream_calls",
+                "Calls to upstreams by status or failure class",
+            ),
+            call_duration: add.seconds(
                 "upstream_call_duration",
                 "Upstream call latency",
-                &all.call_duration,
+                histograms(&UPSTREAM_SECONDS),
             ),
-            (
+            lateness: add.seconds(
                 "refresh_lateness",
                 "Delay between a value's refresh point and its refresh",
-                &all.lateness,
+                histograms(&LATENESS_SECONDS),
             ),
-            (
+            runway: add.seconds(
                 "refresh_runway",
                 "Time a value could still have been served when it was refreshed",
-                &all.runway,
+                histograms(&RUNWAY_SECONDS),
             ),
-        ] {
-            registry.register_with_unit(name, help, Unit::Seconds, seconds.clone());
         }
-        all
     }
 
     /// Returns an upstream's series, creating them at 0 if needed.
