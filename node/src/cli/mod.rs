@@ -21,11 +21,11 @@ use std::{
 use clap::{Args, Parser, Subcommand};
 use holdfast_raft::Clock;
 
+use self::{
+    process::{CliError, DataDir, Signals, load, path_parser},
+    reload::ConfigWatcher,
+};
 use crate::{
-    cli::{
-        process::{CliError, DataDir, Signals, load, path_parser},
-        reload::ConfigWatcher,
-    },
     config::{Config, ConfigError, DEFAULT_YAML, Overrides},
     net::resources,
     server::{self, Node, StartError},
@@ -91,12 +91,10 @@ struct RunArguments {
 pub fn main() -> ! {
     let arguments = Arguments::parse();
     let ended = match arguments.command {
-        None => arguments
-            .run
-            .config()
-            .map_err(StartError::from)
-            .map_err(CliError::from)
-            .and_then(|_| with_runtime(run(arguments.run))),
+        None => match arguments.run.config() {
+            Ok(_) => with_runtime(run(arguments.run)),
+            Err(error) => Err(error.into()),
+        },
         Some(Command::CheckConfig { file }) => check(&file),
         Some(Command::DefaultConfig) => {
             print!("{DEFAULT_YAML}");
@@ -152,7 +150,7 @@ async fn run(run: RunArguments) -> Result<(), CliError> {
 }
 
 fn check(file: &Path) -> Result<(), CliError> {
-    let config = load(Some(file), &Overrides::default()).map_err(StartError::from)?;
+    let config = load(Some(file), &Overrides::default())?;
     server::upstreams(&config, &Shared::new(Clock::system())).map_err(StartError::from)?;
     println!("{}: ok", file.display());
     Ok(())
@@ -186,13 +184,13 @@ impl RunArguments {
             ("--listen-peer", "listen.peer", &self.listen_peer),
             ("--listen-admin", "listen.admin", &self.listen_admin),
         ];
-        let set = flags
-            .into_iter()
-            .filter_map(|(flag, path, value)| Some((flag, path, value.as_ref()?)));
-        set.fold(
-            self.data_dir.overrides(),
-            |overrides, (flag, path, value)| overrides.text(flag, path, value),
-        )
+        let mut overrides = self.data_dir.overrides();
+        for (flag, path, value) in flags {
+            if let Some(value) = value {
+                overrides = overrides.text(flag, path, value);
+            }
+        }
+        overrides
     }
 }
 

@@ -11,11 +11,8 @@ use clap::Args;
 use holdfast_raft::{Clock, FoundError, Founded, Recovered, Recovery};
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::{
-    cli::process::{CliError, DataDir, load, path_parser},
-    config::{Config, ConfigError, Engine, Overrides},
-    server::StartError,
-};
+use super::process::{CliError, DataDir, load, path_parser};
+use crate::config::{Config, ConfigError, Engine, Overrides};
 
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
@@ -39,29 +36,22 @@ pub(crate) struct Recover {
 }
 
 pub(crate) fn restore(arguments: &Restore) -> Result<(), CliError> {
-    let named = arguments.name.as_ref();
-    let overrides = named
-        .into_iter()
-        .fold(arguments.data_dir.overrides(), |overrides, name| {
-            overrides.text("--name", "node.name", name)
-        });
+    let mut overrides = arguments.data_dir.overrides();
+    if let Some(name) = &arguments.name {
+        overrides = overrides.text("--name", "node.name", name);
+    }
     let config = load_durable_config(&arguments.data_dir, &overrides)?;
     let (data_dir, name) = (&config.node.data_dir, &config.node.name);
     let bar = bar("{wide_bar} {bytes} of {total_bytes}, {eta} left");
     let clock = Clock::system();
+    let progress = progress_callback(&bar);
     let founded = if arguments.from.as_os_str() != "-" {
-        holdfast_raft::restore(
-            &arguments.from,
-            data_dir,
-            name,
-            &clock,
-            progress_callback(&bar),
-        )
+        holdfast_raft::restore(&arguments.from, data_dir, name, &clock, progress)
     } else if io::stdin().is_terminal() {
         let message = "stdin is a terminal: pipe a snapshot into `--from -`, or name a file";
         Err(FoundError::Refused(message.to_owned()))
     } else {
-        holdfast_raft::restore_stream(io::stdin(), data_dir, name, &clock, progress_callback(&bar))
+        holdfast_raft::restore_stream(io::stdin(), data_dir, name, &clock, progress)
     };
     bar.finish_and_clear();
     let founded = founded?;
@@ -121,13 +111,12 @@ pub(crate) fn recover(arguments: &Recover) -> Result<(), CliError> {
 
 /// Loads the configuration and rejects the memory engine, which has no data directory.
 fn load_durable_config(data_dir: &DataDir, overrides: &Overrides) -> Result<Config, CliError> {
-    let config = load(data_dir.config.as_deref(), overrides).map_err(StartError::from)?;
+    let config = load(data_dir.config.as_deref(), overrides)?;
     match config.storage.engine {
         Engine::Rocksdb => Ok(config),
         Engine::Memory => {
             let why = "`storage.engine` is memory, which has no data directory; this command needs `rocksdb`";
-            let error = ConfigError::at(config.places.engine, why);
-            Err(StartError::from(error).into())
+            Err(ConfigError::at(config.places.engine, why).into())
         }
     }
 }

@@ -76,6 +76,12 @@ impl CliError {
     }
 }
 
+impl From<ConfigError> for CliError {
+    fn from(error: ConfigError) -> Self {
+        Self::Start(error.into())
+    }
+}
+
 impl DataDir {
     pub(crate) fn overrides(&self) -> Overrides {
         let overrides = Overrides::default();

@@ -12,11 +12,8 @@ use std::{
 use holdfast_raft::task::{self, blocking};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::{
-    cli::process::{CliError, load},
-    config::{Config, ConfigError, Overrides},
-    server::StartError,
-};
+use super::process::{CliError, load};
+use crate::config::{Config, ConfigError, Overrides};
 
 /// How often the configuration files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,7 +53,7 @@ impl ConfigWatcher {
             stamps: Vec::new(),
             failed: None,
         };
-        let config = source.read().await.map_err(StartError::from)?;
+        let config = source.read().await?;
         Ok((source, config))
     }
 

@@ -7,7 +7,7 @@ use holdfast_proto::reason;
 use tonic::{Status, metadata::MetadataValue};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use crate::error::{Code, Details, Error, METADATA};
+use super::{Code, Details, Error, METADATA};
 
 /// The delay that gRPC's built-in retry policies honour (proposal A6).
 const PUSHBACK: &str = "grpc-retry-pushback-ms";

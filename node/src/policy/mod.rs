@@ -19,15 +19,13 @@ use holdfast_proto::{
     timeline::{FOREVER, Millis},
 };
 
-pub(crate) use crate::upstream::directives::{ExplicitSettings, millis};
-use crate::{
-    policy::{
-        accept::AcceptRules,
-        glob::{Captures, Glob},
-        prefix_index::PrefixIndex,
-    },
-    upstream::{CacheDirectives, secret::Secrets, template::TextTemplate},
+use self::{
+    accept::AcceptRules,
+    glob::{Captures, Glob},
+    prefix_index::PrefixIndex,
 };
+pub(crate) use crate::upstream::directives::{ExplicitSettings, millis};
+use crate::upstream::{CacheDirectives, secret::Secrets, template::TextTemplate};
 
 /// A refresh starts at least this many average fetch latencies before the value goes stale, to
 /// allow for a slow fetch and a retry. The lead is capped at half the lifetime, or a slower

@@ -28,8 +28,8 @@ use self::{
     distance::LatencyProxy,
     upstream::{DEMO, DemoUpstream},
 };
+use super::process::{CliError, Signals, load, path_parser};
 use crate::{
-    cli::process::{CliError, Signals, load, path_parser},
     config::{Config, ConfigError, Overrides, Place},
     net::{BoundSocket, ListenError, resources},
     server::{Node, StartError, memory_bytes_default},
@@ -99,7 +99,7 @@ impl From<DemoError> for CliError {
 pub(crate) async fn run(arguments: Arguments) -> Result<(), CliError> {
     resources::raise_descriptors();
     let mut signals = Signals::new()?;
-    arguments.check_regions().map_err(StartError::from)?;
+    arguments.check_regions()?;
     arguments.check_ports().map_err(StartError::from)?;
     let clock = Clock::system();
     let demo = DemoUpstream::start(clock.clone())
@@ -121,7 +121,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), CliError> {
 
     let mut nodes = Vec::new();
     let outcome = tokio::select! {
-        outcome = run_cluster(configs.map_err(StartError::from)?, &clock, &mut nodes, &arguments) => outcome,
+        outcome = run_cluster(configs?, &clock, &mut nodes, &arguments) => outcome,
         () = signals.received() => Ok(()),
     };
     tokio::select! {
@@ -177,16 +177,14 @@ async fn first_failure(nodes: &[Node]) -> String {
 }
 
 impl Arguments {
-    fn client(&self, number: u16) -> SocketAddr {
-        SocketAddr::from((
-            Ipv4Addr::LOCALHOST,
-            self.port + PORTS_PER_NODE * (number - 1),
-        ))
+    /// Returns the address `offset` ports above the client port of node `number`.
+    fn address(&self, number: u16, offset: u16) -> SocketAddr {
+        let port = self.port + PORTS_PER_NODE * (number - 1) + offset;
+        SocketAddr::from((Ipv4Addr::LOCALHOST, port))
     }
 
     fn peer(&self, number: u16) -> SocketAddr {
-        let client = self.client(number);
-        SocketAddr::new(client.ip(), client.port() + 1)
+        self.address(number, 1)
     }
 
     /// Returns the number of nodes in the first region: odd if possible, and leaving at least one
@@ -233,12 +231,9 @@ impl Arguments {
     /// Reports a port in use before any node starts. The ports are released again for the nodes to
     /// bind.
     fn check_ports(&self) -> Result<(), ListenError> {
-        for client in (1..=self.nodes).map(|number| self.client(number)) {
+        for number in 1..=self.nodes {
             for (purpose, offset) in [("clients", 0), ("peers", 1), ("probes and metrics", 2)] {
-                BoundSocket::bind(
-                    purpose,
-                    SocketAddr::new(client.ip(), client.port() + offset),
-                )?;
+                BoundSocket::bind(purpose, self.address(number, offset))?;
             }
         }
         Ok(())
@@ -250,8 +245,7 @@ impl Arguments {
         data_dir: &Path,
         upstreams: &Overrides,
     ) -> Result<Config, ConfigError> {
-        let client = self.client(number);
-        let at = |offset: u16| SocketAddr::new(client.ip(), client.port() + offset).to_string();
+        let at = |offset| self.address(number, offset).to_string();
         let peers: Vec<String> = (1..=self.nodes)
             .map(|number| self.peer(number).to_string())
             .collect();
@@ -347,10 +341,7 @@ impl DataDir {
             Err(error) if is_temporary => Err(DemoError::Directory { dir: path, error }.into()),
             Err(error) => {
                 let reason = format!("cannot create data directory `{}`: {error}", path.display());
-                Err(
-                    StartError::from(ConfigError::at(Place::Flag("--data-dir".into()), reason))
-                        .into(),
-                )
+                Err(ConfigError::at(Place::Flag("--data-dir".into()), reason).into())
             }
         }
     }
