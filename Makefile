@@ -80,7 +80,7 @@ fmt:
 clippy: deps
 	@$(CARGO) clippy $(ALL) --all-targets -- -D warnings
 	@$(CARGO) clippy $(ALL) --test upgrade -- -D warnings
-	@$(CARGO) clippy $(MEMORY) --all-targets -- -D warnings
+	@$(CARGO) clippy $(MEMORY) --features holdfast-client/tower --all-targets -- -D warnings
 
 lint: fmt clippy tools linters
 	@.ci/lint

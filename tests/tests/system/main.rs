@@ -11,6 +11,7 @@ mod guarantees;
 mod linux;
 mod operations;
 mod refresh;
+mod released_paths;
 mod storage;
 mod tidy;
 mod upstream;

@@ -149,7 +149,6 @@ fn nothing_is_left_unfinished() {
     );
 }
 
-/// The client's examples are exempt: the system tests include them to run them against a cluster.
 #[test]
 fn no_path_attribute_leaves_its_crate() {
     assert_none(
@@ -159,7 +158,6 @@ fn no_path_attribute_leaves_its_crate() {
             source.find(|line| {
                 line.trim_start().starts_with("#[path")
                     && line.matches("../").count() >= depth
-                    && !line.contains("/client/examples/")
             })
         }),
     );
