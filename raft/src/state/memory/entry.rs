@@ -489,7 +489,7 @@ mod tests {
 
     use super::*;
 
-    fn millis() -> impl Strategy<ValueOwner = Millis> {
+    fn millis() -> impl Strategy<Value = Millis> {
         prop_oneof![
             Just(0),
             Just(FOREVER),

@@ -24,7 +24,11 @@ pub struct View {
 
 impl View {
     /// Applies barriers to an entry. Returns `None` if one of them deleted it.
-    pub(in crate::state) fn settled(entry: Entry, mut head: EntryHead, cover: &BarrierCover) -> Option<Self> {
+    pub(in crate::state) fn settled(
+        entry: Entry,
+        mut head: EntryHead,
+        cover: &BarrierCover,
+    ) -> Option<Self> {
         head.timeline = cover.timeline(head.timeline);
         head.changed = cover.changed();
         cover.deleted().is_none().then_some(Self { entry, head })
