@@ -63,8 +63,8 @@ pub(super) struct WriteBatch {
     operation: Option<Operation>,
     mutations: Vec<Mutation>,
     bytes: usize,
-    /// The shortest timeout of the writes.
-    timeout: Duration,
+    /// The shortest and the longest timeout of the writes.
+    timeouts: (Duration, Duration),
 }
 
 impl<'a> Reader<'a> {
@@ -214,8 +214,8 @@ impl PendingGet {
 }
 
 impl FinishedGet {
-    pub(super) fn is_err(&self) -> bool {
-        self.result.is_err()
+    pub(super) fn error(&self) -> Option<&Error> {
+        self.result.as_ref().err()
     }
 
     /// Reserves buffer space for the response, and records the Get.
@@ -243,17 +243,17 @@ impl WriteBatch {
             operation: None,
             mutations: Vec::new(),
             bytes: 0,
-            timeout: DEADLINE_DEFAULT,
+            timeouts: (Duration::MAX, Duration::ZERO),
         }
     }
 
     /// Returns whether a write fits. Joining a batch shortens its timeout by an eighth at most.
     pub(super) fn has_room(&self, mutation: &Mutation, timeout: Option<Duration>) -> bool {
-        let timeout = timeout.unwrap_or(DEADLINE_DEFAULT);
+        let (shortest, longest) = self.timeouts_with(timeout);
         self.mutations.is_empty()
             || self.mutations.len() < ENTRY_COMMANDS_MAX
                 && self.bytes + mutation.value_len() <= WRITE_BATCH_BYTES
-                && self.timeout.abs_diff(timeout) <= self.timeout.min(timeout) / 8
+                && longest - shortest <= shortest / 8
     }
 
     /// Reserves capacity for a write that `admission` has accepted. An error is already recorded.
@@ -264,19 +264,21 @@ impl WriteBatch {
         timeout: Option<Duration>,
     ) -> Result<(), Error> {
         let (method, bytes) = (mutation.method(), mutation.encoded_len());
-        let given = timeout.unwrap_or(DEADLINE_DEFAULT);
-        let operation = match &mut self.operation {
-            Some(operation) if !self.mutations.is_empty() => operation,
-            unused => {
-                self.timeout = given;
-                unused.insert(Operation::start(admission.clone(), method, timeout)?)
+        let (request, timeouts) = (
+            RequestInfo::of(method, &mutation),
+            self.timeouts_with(timeout),
+        );
+        if let Some(operation) = &mut self.operation {
+            operation.add(request, bytes)?;
+            if timeouts.0 < self.timeouts.0 {
+                operation.set_timeout(timeout);
             }
-        };
-        operation.add(RequestInfo::of(method, &mutation), bytes)?;
-        if given < self.timeout {
-            self.timeout = given;
-            operation.set_timeout(timeout);
+        } else {
+            let mut operation = Operation::start(admission.clone(), method, timeout)?;
+            operation.add(request, bytes)?;
+            self.operation = Some(operation);
         }
+        self.timeouts = timeouts;
         self.bytes += bytes;
         self.mutations.push(mutation);
         Ok(())
@@ -289,6 +291,11 @@ impl WriteBatch {
         };
         let write = cache.write_batch(self.mutations, self.order, &operation.call().deadline);
         operation.run_batch(Box::pin(write)).await
+    }
+
+    fn timeouts_with(&self, timeout: Option<Duration>) -> (Duration, Duration) {
+        let timeout = timeout.unwrap_or(DEADLINE_DEFAULT);
+        (self.timeouts.0.min(timeout), self.timeouts.1.max(timeout))
     }
 }
 

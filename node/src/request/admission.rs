@@ -71,6 +71,8 @@ pub(crate) struct Recorder<'a> {
     admission: &'a Admission,
     /// What the requests waited for, as the request log shows it.
     pub(super) waited: Vec<(&'static str, Duration)>,
+    /// Keeps the requests out of the request log.
+    pub(super) is_quiet: bool,
     logs_success: bool,
     counts: Vec<(&'static Method, &'static str, Code, u64)>,
 }
@@ -217,6 +219,7 @@ impl Admission {
         Recorder {
             admission: self,
             waited: Vec::new(),
+            is_quiet: false,
             logs_success: self.operations.log.wants(true, self.elapsed()),
             counts: Vec::new(),
         }
@@ -342,8 +345,7 @@ impl Recorder<'_> {
     fn log(&self, request: &RequestInfo, code: Code, state: &'static str, span: Option<&Span>) {
         let (admission, log) = (self.admission, &self.admission.operations.log);
         let is_audited = request.is_change && admission.principal.is_admin();
-        // The duration of an endless stream says nothing.
-        let is_logged = request.method.kind != Kind::Endless
+        let is_logged = !self.is_quiet
             && (self.logs_success || code != Code::Ok && log.wants(false, Duration::ZERO));
         if !is_audited && !is_logged {
             return;

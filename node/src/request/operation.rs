@@ -402,6 +402,8 @@ impl Operation {
         }
         let mut recorder = self.admission.recorder();
         recorder.waited = self.waits.take();
+        // An endless stream lasts as long as its client listens, and is not slow.
+        recorder.is_quiet = self.method.kind == Kind::Endless;
         for (request, code) in requests.into_iter().zip(codes) {
             recorder.record(request.method, code, state, Some(&self.span), || request);
         }

@@ -18,6 +18,8 @@ use crate::net::MaybeTlsStream;
 
 /// An incomplete command or a backlog of this size needs no budget, and no authentication.
 const SMALL_BYTES: usize = 64 << 10;
+/// A command with more words keeps its budget while it runs, because each key becomes a request.
+const UNBUDGETED_WORDS: usize = 4096;
 const READ_BYTES: usize = 16 << 10;
 /// The node's budgets, for large incomplete commands and for backlogs.
 const ALL_COMMANDS_BYTES: usize = 64 << 20;
@@ -59,6 +61,7 @@ pub(super) struct Input {
     /// The budget and the deadline of the incomplete command.
     command_permit: Option<OwnedSemaphorePermit>,
     command_deadline: Option<Deadline>,
+    running_permit: Option<OwnedSemaphorePermit>,
     backlog: VecDeque<(Arrival, BytesMut)>,
     backlog_bytes: usize,
     backlog_permit: Option<OwnedSemaphorePermit>,
@@ -94,6 +97,7 @@ impl Input {
             arrival: Arrival::default(),
             command_permit: None,
             command_deadline: None,
+            running_permit: None,
             backlog: VecDeque::new(),
             backlog_bytes: 0,
             backlog_permit: None,
@@ -105,7 +109,13 @@ impl Input {
     pub(super) fn next(&mut self) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         let command = self.parser.next(&mut self.buffer)?;
         if command.is_some() {
-            (self.command_permit, self.command_deadline) = (None, None);
+            let is_huge = command
+                .as_ref()
+                .is_some_and(|words| words.len() > UNBUDGETED_WORDS);
+            if let Some(permit) = self.command_permit.take().filter(|_| is_huge) {
+                merge(&mut self.running_permit, permit);
+            }
+            self.command_deadline = None;
         }
         Ok(command)
     }
@@ -118,6 +128,7 @@ impl Input {
 
     /// Receives more bytes. Returns false if the connection should close.
     pub(super) async fn receive(&mut self, is_authenticated: impl FnOnce() -> bool) -> bool {
+        self.running_permit = None;
         let is_partial = !self.buffer.is_empty() || !self.parser.is_between();
         // The listener limits the time between commands.
         let mut deadline = None;
@@ -160,21 +171,21 @@ impl Input {
         matches!(read, Ok(Ok(1..)))
     }
 
-    /// Runs commands. If they fail, the time that they took counts against the commands behind them.
+    /// Runs commands, and returns their result with the time at which they started.
     pub(super) async fn run<T>(
         &mut self,
-        kind: CommandKind,
         commands: impl Future<Output = T>,
-        has_failed: impl FnOnce(&T) -> bool,
-    ) -> T {
+        is_authenticated: bool,
+    ) -> (T, Duration) {
         let started = self.clock.monotonic();
-        // In an outage, queued commands fail in quick succession, and arrivals must still be timed.
-        let is_late = self.arrival.lost.iter().sum::<Duration>() >= READ_AHEAD_AFTER;
         let read_ahead = async {
-            if !is_late {
+            // In an outage, queued commands fail in quick succession, and arrivals must still be timed.
+            if !self.arrival.is_late() {
                 tokio::time::sleep(READ_AHEAD_AFTER).await;
             }
-            self.fill_backlog(WAITING_BACKLOG_BYTES).await;
+            if is_authenticated {
+                self.fill_backlog(WAITING_BACKLOG_BYTES).await;
+            }
             pending().await
         };
         let result = tokio::select! {
@@ -182,14 +193,21 @@ impl Input {
             result = commands => result,
             never = read_ahead => never,
         };
-        if has_failed(&result) {
-            let now = self.clock.monotonic();
-            let queued = self.backlog.iter_mut().map(|(arrival, _)| arrival);
-            for arrival in queued.chain([&mut self.arrival]) {
-                arrival.lost[kind as usize] += now.saturating_sub(started.max(arrival.at));
-            }
+        self.running_permit = None;
+        (result, started)
+    }
+
+    /// Counts the time since `started`, which ended in a timeout or an outage, against the commands that
+    /// waited. Quick failures do not count, so that they cannot add up in a long pipeline.
+    pub(super) fn lose_time(&mut self, kind: CommandKind, started: Duration) {
+        let now = self.clock.monotonic();
+        if now.saturating_sub(started) < TIMEOUT_MIN && !self.arrival.is_late() {
+            return;
         }
-        result
+        let queued = self.backlog.iter_mut().map(|(arrival, _)| arrival);
+        for arrival in queued.chain([&mut self.arrival]) {
+            arrival.lost[kind as usize] += now.saturating_sub(started.max(arrival.at));
+        }
     }
 
     /// Waits for a write to the client. Fails if the client neither reads nor can send any more.
@@ -258,6 +276,10 @@ impl Arrival {
             at: clock.monotonic(),
             ..Self::default()
         }
+    }
+
+    fn is_late(&self) -> bool {
+        self.lost != [Duration::ZERO; 2]
     }
 
     fn timeout(&self, kind: CommandKind) -> Duration {

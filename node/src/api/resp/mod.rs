@@ -19,7 +19,7 @@ mod reply;
 mod session;
 mod strings;
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicU64};
 
 use holdfast_raft::Clock;
 use tokio::sync::Semaphore;
@@ -47,6 +47,8 @@ pub(crate) struct Resp {
     acknowledged: AcknowledgedWrites,
     input_budget: InputBudget,
     write_slots: Semaphore,
+    /// Counts the write batches that ended without a timeout or an outage.
+    commits: AtomicU64,
 }
 
 impl Resp {
@@ -59,6 +61,7 @@ impl Resp {
             acknowledged: AcknowledgedWrites::new(),
             input_budget: InputBudget::new(),
             write_slots: Semaphore::new(WRITES_IN_FLIGHT_MAX),
+            commits: AtomicU64::new(0),
         })
     }
 

@@ -3,7 +3,7 @@
 //! Consecutive reads form one read batch, and consecutive writes one write batch. A batch ends before
 //! the next one begins. Within a batch, commands on the same key take effect in order.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use futures::future::join_all;
@@ -28,6 +28,8 @@ use crate::{
 const FLUSH_BYTES: usize = 256 << 10;
 /// The replies that one batch may hold back behind a read that waits.
 const HELD_REPLIES_MAX: usize = 128;
+/// The fetches that one batch may wait for. This is an upstream's default concurrency.
+const FETCHES_MAX: usize = 32;
 
 pub(super) struct Pipeline {
     session: Session,
@@ -67,7 +69,6 @@ impl Pipeline {
         while !self.session.is_closing
             && let Some(command) = self.next_command()
         {
-            let in_flight = self.session.caller.begin_request();
             match command {
                 Command::Read(read) => self.run_reads(read).await?,
                 Command::Write(write) => self.run_writes(write).await?,
@@ -78,7 +79,6 @@ impl Pipeline {
                     self.session.is_closing = true;
                 }
             }
-            drop(in_flight);
             self.flush_if_full().await?;
         }
         self.flush().await?;
@@ -97,29 +97,32 @@ impl Pipeline {
             self.flush().await?;
         }
         let (resp, admission) = (self.session.resp.clone(), self.session.admission());
-        let timeout = Some(self.input.deadline(CommandKind::Read).left());
+        self.session.deadline = self.input.deadline(CommandKind::Read);
         let mut waits = Vec::with_capacity(pending.len());
         for get in pending {
+            let timeout = self.session.timeout_for(&get);
             waits.push(get.wait(&resp.cache, admission.clone(), timeout));
         }
-        let has_failed = |finished: &Vec<Result<FinishedGet, _>>| {
-            finished
-                .iter()
-                .any(|get| get.as_ref().is_ok_and(FinishedGet::is_err))
-        };
-        let finished = self
+        let in_flight = self.session.caller.begin_request();
+        let (finished, started) = self
             .input
-            .run(CommandKind::Read, join_all(waits), has_failed);
-        let mut finished = finished.await.into_iter();
+            .run(join_all(waits), admission.is_authenticated())
+            .await;
+        drop(in_flight);
+        for error in finished.iter().flatten().filter_map(FinishedGet::error) {
+            self.session.note_failure(error);
+        }
+        self.account(CommandKind::Read, started);
+        let mut finished = finished.into_iter();
         for reply in held {
             let reply = match reply {
                 HeldReply::Ready(reply) => reply,
                 HeldReply::Pending(format) => {
                     let Some(get) = finished.next() else { break };
                     self.session
-                        .finish_get(get)
+                        .finish_get(get, format)
                         .await
-                        .map_or_else(Reply::from, format)
+                        .unwrap_or_else(Reply::from)
                 }
             };
             self.reply(&reply);
@@ -133,6 +136,7 @@ impl Pipeline {
     #[expect(clippy::vec_box, reason = "the read path returns them boxed")]
     fn look_up(&mut self, first: ReadCommand) -> (Vec<Box<PendingGet>>, Vec<HeldReply>) {
         let (resp, admission) = (self.session.resp.clone(), self.session.admission());
+        let _in_flight = self.session.caller.begin_request();
         let mut reader = Reader::new(&resp.cache, &admission);
         let (mut pending, mut held): (Vec<Box<PendingGet>>, _) = (Vec::new(), Vec::new());
         let mut read = first;
@@ -152,7 +156,9 @@ impl Pipeline {
             }
             // Only fetches overlap. Other waits serve the later reads too, or hold a value in memory.
             let overlaps = |get: &PendingGet| get.read().is_some_and(PendingRead::needs_upstream);
-            let is_full = held.len() >= HELD_REPLIES_MAX || self.output.len() >= FLUSH_BYTES;
+            let is_full = pending.len() >= FETCHES_MAX
+                || held.len() >= HELD_REPLIES_MAX
+                || self.output.len() >= FLUSH_BYTES;
             if is_full || pending.last().is_some_and(|get| !overlaps(get)) {
                 break;
             }
@@ -184,10 +190,11 @@ impl Pipeline {
             }
         }
         self.flush().await?;
-        self.session.deadline = self.input.deadline(CommandKind::Write);
-        let has_failed = |replies: &Vec<Reply>| replies.iter().any(Reply::is_error);
+        let (_in_flight, is_authenticated) = self.begin(CommandKind::Write);
         let write = Box::pin(self.session.run_writes(commands));
-        for reply in self.input.run(CommandKind::Write, write, has_failed).await {
+        let (replies, started) = self.input.run(write, is_authenticated).await;
+        self.account(CommandKind::Write, started);
+        for reply in replies {
             self.reply(&reply);
         }
         Ok(())
@@ -197,11 +204,29 @@ impl Pipeline {
         if kind == CommandKind::Write {
             self.flush().await?;
         }
-        self.session.deadline = self.input.deadline(kind);
+        let (_in_flight, is_authenticated) = self.begin(kind);
         let run = Box::pin(commands::answer(&mut self.session, words));
-        let reply = self.input.run(kind, run, Reply::is_error).await;
+        let (reply, started) = self.input.run(run, is_authenticated).await;
+        self.session.has_stalled |= reply.is_error();
+        self.account(kind, started);
         self.reply(&reply);
         Ok(())
+    }
+
+    /// Sets the deadline of the next commands. Returns a guard that keeps the connection from being
+    /// idle, which must not be held while replies are sent, and whether the client is authenticated.
+    fn begin(&mut self, kind: CommandKind) -> (impl Send + use<>, bool) {
+        self.session.deadline = self.input.deadline(kind);
+        (
+            self.session.caller.begin_request(),
+            self.session.is_authenticated(),
+        )
+    }
+
+    fn account(&mut self, kind: CommandKind, started: Duration) {
+        if std::mem::take(&mut self.session.has_stalled) {
+            self.input.lose_time(kind, started);
+        }
     }
 
     fn next_command(&mut self) -> Option<Command> {

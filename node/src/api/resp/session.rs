@@ -7,6 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -16,13 +17,13 @@ use holdfast_raft::Deadline;
 
 use super::{
     Resp, WRITES_IN_FLIGHT_MAX,
-    commands::WriteCommand,
+    commands::{ReadReply, WriteCommand},
     reply::{Protocol, Reply},
 };
 use crate::{
-    api::dispatch::{self, FinishedGet, Read, Reader, SMALL_VALUE_BYTES, WriteBatch, value_len},
-    cache::{Mutation, WriteOrder},
-    error::Error,
+    api::dispatch::{self, FinishedGet, PendingGet, Read, Reader, SMALL_VALUE_BYTES, WriteBatch},
+    cache::{Mutation, PendingRead, WriteOrder},
+    error::{Code, Error},
     net::Caller,
     request::{Admission, ClientSession, Operation, RequestInfo, auth::ClientRequest},
     telemetry::{methods::Method, trace::Trace},
@@ -30,6 +31,9 @@ use crate::{
 
 /// The writes of one batch. Two batches fit into the limit of all connections.
 const BATCH_WRITES_MAX: usize = WRITES_IN_FLIGHT_MAX / 2;
+
+/// A read from disk has this long even after its deadline, so that stored keys outlast an outage.
+const DISK_TIMEOUT: Duration = Duration::from_millis(100);
 
 static IDS: AtomicU64 = AtomicU64::new(1);
 
@@ -46,6 +50,8 @@ pub(super) struct Session {
     read_token: (Token, Bytes),
     /// The deadline of the running command.
     pub(super) deadline: Deadline,
+    /// The running command met a timeout or an outage.
+    pub(super) has_stalled: bool,
     /// True between MULTI and EXEC or DISCARD.
     pub(super) in_multi: bool,
     /// The connection closes after the next reply.
@@ -56,6 +62,12 @@ pub(super) struct Session {
 
 /// The result of a command's writes: how many of their keys existed, or the first error.
 pub(super) type WriteResult = Result<usize, Error>;
+
+/// The combined result of the writes of one command.
+struct CommandWrites {
+    result: WriteResult,
+    may_be_applied: bool,
+}
 
 impl Session {
     pub(super) fn new(resp: Arc<Resp>, caller: Caller) -> Self {
@@ -69,6 +81,7 @@ impl Session {
             id: IDS.fetch_add(1, Ordering::Relaxed),
             token: Token::default(),
             read_token: (Token::default(), Bytes::new()),
+            has_stalled: false,
             in_multi: false,
             is_closing: false,
             buffered: Vec::new(),
@@ -134,9 +147,8 @@ impl Session {
                 Read::Pending(get) => get,
             }
         };
-        let (response, _) = get
-            .run(&resp.cache, admission, Some(self.deadline.left()))
-            .await?;
+        let timeout = self.timeout_for(&get);
+        let (response, _) = get.run(&resp.cache, admission, timeout).await?;
         self.saw(&response.token);
         Ok(response.answer.unwrap_or_default())
     }
@@ -151,18 +163,33 @@ impl Session {
         self.get(request).await
     }
 
+    pub(super) fn timeout_for(&self, get: &PendingGet) -> Option<Duration> {
+        let needs_disk = get.read().is_some_and(PendingRead::needs_storage);
+        let least = if needs_disk {
+            DISK_TIMEOUT
+        } else {
+            Duration::ZERO
+        };
+        Some(self.deadline.left().max(least))
+    }
+
+    pub(super) fn note_failure(&mut self, error: &Error) {
+        self.has_stalled |= matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded);
+    }
+
     /// Completes a pipelined read that had to wait.
     pub(super) async fn finish_get(
         &mut self,
         get: Result<FinishedGet, Error>,
-    ) -> Result<v1::Answer, Error> {
+        format: ReadReply,
+    ) -> Result<Reply, Error> {
         let (response, operation) = get?.buffer(&self.resp.cache).await?;
         self.saw(&response.token);
-        let answer = response.answer.unwrap_or_default();
-        if value_len(&answer) > SMALL_VALUE_BYTES {
+        let reply = format(response.answer.unwrap_or_default());
+        if matches!(&reply, Reply::Bulk(value) if value.len() > SMALL_VALUE_BYTES) {
             self.buffered.push(operation);
         }
-        Ok(answer)
+        Ok(reply)
     }
 
     pub(super) async fn batch_get(
@@ -203,32 +230,45 @@ impl Session {
     /// Commits the mutations of several commands in order, in as few batches as they fit into.
     async fn write_all(&mut self, commands: Vec<Vec<Mutation>>) -> Vec<WriteResult> {
         let admission = self.admission();
-        let (mut queue, mut results) = (VecDeque::new(), Vec::with_capacity(commands.len()));
+        let mut queue = VecDeque::with_capacity(commands.iter().map(Vec::len).sum());
+        let mut results = Vec::with_capacity(commands.len());
         for (command, mutations) in commands.into_iter().enumerate() {
             let accepted = dispatch::accept_all(&admission, &mutations);
             if accepted.is_ok() {
                 queue.extend(mutations.into_iter().map(|mutation| (command, mutation)));
             }
-            results.push(accepted.map(|()| 0));
+            results.push(CommandWrites {
+                result: accepted.map(|()| 0),
+                may_be_applied: false,
+            });
         }
         while !queue.is_empty() {
             self.commit_batch(&mut queue, &mut results).await;
         }
-        results
+        results.into_iter().map(CommandWrites::finish).collect()
     }
 
     /// Commits the first mutations in `queue`, and adds each result to that of its command.
     async fn commit_batch(
         &mut self,
         queue: &mut VecDeque<(usize, Mutation)>,
-        results: &mut [WriteResult],
+        results: &mut [CommandWrites],
     ) {
         let (resp, count) = (self.resp.clone(), queue.len().min(BATCH_WRITES_MAX));
-        // After the deadline, the writes go on without slots only to fail at once.
-        let _slots = self
-            .deadline
-            .limit(resp.write_slots.acquire_many(count as u32))
-            .await;
+        let mut acquire = std::pin::pin!(resp.write_slots.acquire_many(count as u32));
+        // Waiting behind batches that commit costs no time. In an outage, the writes go on without
+        // slots after their deadline, only to fail at once.
+        let _slots = loop {
+            let commits = resp.commits.load(Ordering::Relaxed);
+            let slots = self.deadline.limit(acquire.as_mut()).await;
+            if resp.commits.load(Ordering::Relaxed) == commits {
+                break slots;
+            }
+            self.deadline = resp.clock.deadline(DEADLINE_DEFAULT);
+            if slots.is_ok() {
+                break slots;
+            }
+        };
         let (admission, timeout) = (self.admission(), Some(self.deadline.left()));
         let (mut batch, mut sent) = (
             WriteBatch::new(WriteOrder::Sequential),
@@ -238,26 +278,27 @@ impl Session {
             && let Some((command, mutation)) =
                 queue.pop_front_if(|(_, next)| batch.has_room(next, timeout))
         {
-            let key = mutation.key().unwrap_or_default();
+            let key = mutation.key().cloned().unwrap_or_default();
             match batch.push(&admission, mutation, timeout) {
                 Ok(()) => sent.push((command, key)),
-                Err(error) => add_result(&mut results[command], Err(error)),
+                Err(error) => results[command].add(Err(error)),
             }
         }
-        let mut has_committed = false;
         for ((command, key), result) in sent.into_iter().zip(batch.commit(&resp.cache).await) {
             match &result {
                 Ok(written) => self.wrote(&key, &written.token),
-                Err(error) => self.saw_conflict(&key, error),
+                Err(error) => {
+                    self.note_failure(error);
+                    self.saw_conflict(&key, error);
+                }
             }
-            has_committed |= result.is_ok();
-            add_result(
-                &mut results[command],
-                result.map(|written| usize::from(written.existed)),
-            );
+            results[command].add(result.map(|written| usize::from(written.existed)));
         }
-        if has_committed && !queue.is_empty() {
-            self.deadline = resp.clock.deadline(DEADLINE_DEFAULT);
+        if !self.has_stalled {
+            resp.commits.fetch_add(1, Ordering::Relaxed);
+            if !queue.is_empty() {
+                self.deadline = resp.clock.deadline(DEADLINE_DEFAULT);
+            }
         }
     }
 
@@ -302,7 +343,11 @@ impl Session {
     ) -> Result<Arc<Operation>, Error> {
         let admission = self.admission();
         admission.accept(method, request)?;
-        let mut operation = Operation::start(admission, method, Some(self.deadline.left()))?;
+        let mut operation = Operation::start(
+            admission,
+            method,
+            Some(self.deadline.left().max(DISK_TIMEOUT)),
+        )?;
         operation.add(RequestInfo::of(method, request), 0)?;
         Ok(Arc::new(operation))
     }
@@ -342,9 +387,20 @@ impl Session {
     }
 }
 
-fn add_result(total: &mut WriteResult, more: WriteResult) {
-    if let Ok(existed) = *total {
-        *total = more.map(|more| existed + more);
+impl CommandWrites {
+    fn add(&mut self, result: WriteResult) {
+        self.may_be_applied |= !result.as_ref().is_err_and(Error::is_not_applied);
+        if let Ok(existed) = self.result {
+            self.result = result.map(|more| existed + more);
+        }
+    }
+
+    /// A command that failed in part must not be reported as not applied.
+    fn finish(self) -> WriteResult {
+        match self.result {
+            Err(error) if self.may_be_applied => Err(error.maybe_applied()),
+            result => result,
+        }
     }
 }
 

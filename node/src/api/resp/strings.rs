@@ -192,6 +192,7 @@ async fn mget(session: &mut Session, keys: &[Bytes]) -> Result<Reply, CommandErr
 
 /// Succeeds if a key whose read failed with `error` has no value, as after a failed fetch on a miss.
 async fn confirm_absent(session: &mut Session, key: &Bytes, error: Error) -> Result<(), Error> {
+    session.note_failure(&error);
     match (error.reason(), error.code()) {
         (reason::TOO_LARGE, _) => Err(mget_too_large()),
         // An empty or overlong key cannot be stored.

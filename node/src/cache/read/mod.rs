@@ -219,9 +219,11 @@ impl Cache {
         for (leader, seen) in forwarded {
             position = merge_replica_info(position, leader);
             token.merge(seen);
-            // The leader may have answered some keys of a shard at a later revision than the others.
-            for (replica, read_position) in &local {
-                token.set_watch_start(replica.shard(), read_position.revision);
+        }
+        // Keys that were answered separately may reflect different revisions of their shard.
+        for shard in shards().filter(|shard| !shard.forwarded.is_empty()) {
+            if shard.local_keys > 0 || shard.forwarded.len() > 1 {
+                token.set_watch_start(shard.replica.shard(), shard.read_position.revision);
             }
         }
         Ok((position, token.with_other_shards(&batch.revisions).encode()))
@@ -283,6 +285,12 @@ impl PendingRead {
     pub(crate) fn needs_upstream(&self) -> bool {
         self.pending()
             .any(|key| matches!(key.stage, Stage::Upstream(..)))
+    }
+
+    /// Returns whether the read waits for the disk next.
+    pub(crate) fn needs_storage(&self) -> bool {
+        self.pending()
+            .any(|key| matches!(key.stage, Stage::Storage))
     }
 
     fn shards(&self) -> &[ShardRead] {

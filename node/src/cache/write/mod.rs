@@ -107,6 +107,14 @@ impl Cache {
         self.commit(mutations, &rules, deadline).await
     }
 
+    /// Returns the shard of a mutation that can join a batch without delaying it. Other mutations span
+    /// all shards, or wait for a cluster's older members.
+    pub(crate) fn batching_shard(&self, mutation: &Mutation) -> Option<ShardId> {
+        let replica = self.replicas.of_key(mutation.key()?)?;
+        // Batched forwarding came with the same feature level as Touch.
+        replica.can_touch().then(|| replica.shard())
+    }
+
     async fn write_one<T: From<Written>>(
         &self,
         mutation: Mutation,

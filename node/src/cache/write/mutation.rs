@@ -54,10 +54,21 @@ impl Mutation {
     }
 
     /// Returns the key, unless the mutation has a tag, a prefix or all keys as its target.
-    pub(crate) fn key(&self) -> Option<Bytes> {
-        match self.subject() {
-            Subject::Key(key) => Some(key),
-            _ => None,
+    pub(crate) fn key(&self) -> Option<&Bytes> {
+        use v1::{delete_request::Target as Delete, invalidate_request::Target as Invalidate};
+        match self {
+            Self::Set(v1::SetRequest { key, .. })
+            | Self::SetKeepingTtl(v1::SetRequest { key, .. })
+            | Self::Touch(v1::TouchRequest { key, .. })
+            | Self::Delete(v1::DeleteRequest {
+                target: Some(Delete::Key(key)),
+                ..
+            })
+            | Self::Invalidate(v1::InvalidateRequest {
+                target: Some(Invalidate::Key(key)),
+                ..
+            }) => Some(key),
+            Self::Delete(_) | Self::Invalidate(_) => None,
         }
     }
 

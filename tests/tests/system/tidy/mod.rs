@@ -156,8 +156,7 @@ fn no_path_attribute_leaves_its_crate() {
         sources().iter().flat_map(|source| {
             let depth = source.path.matches('/').count();
             source.find(|line| {
-                line.trim_start().starts_with("#[path")
-                    && line.matches("../").count() >= depth
+                line.trim_start().starts_with("#[path") && line.matches("../").count() >= depth
             })
         }),
     );

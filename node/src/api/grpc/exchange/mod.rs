@@ -1,6 +1,6 @@
 //! Exchange: many small calls over one gRPC stream.
 //!
-//! The Gets that arrive together form one read batch, and the writes form one write batch. Replies
+//! The Gets that arrive together form one read batch, and the writes one batch per shard. Replies
 //! are sent as they become ready, in any order. The stream reads calls only while it is polled for
 //! replies, so a client that does not read is not read from.
 
@@ -18,6 +18,7 @@ use futures::{
     FutureExt as _, Stream, StreamExt as _, future::BoxFuture, stream::FuturesUnordered,
 };
 use holdfast_proto::{
+    ShardId,
     limits::EXCHANGE_CALLS_MAX,
     v1::{self, exchange_call::Call, exchange_reply::Reply},
 };
@@ -55,8 +56,8 @@ pub struct Exchange {
     messages: Streaming<v1::ExchangeRequest>,
     /// The calls of the latest message that have not begun.
     calls: std::vec::IntoIter<v1::ExchangeCall>,
-    /// The writes that have not been sent to the log, and how to reply to each.
-    writes: (WriteBatch, Vec<(u64, WriteReply)>),
+    /// The writes that have not been sent to the log. A shard without a leader delays no other.
+    writes: Vec<(ShardId, Writes)>,
     rounds: ReadIndexRounds,
     running: FuturesUnordered<BoxFuture<'static, Vec<Done>>>,
     done: VecDeque<Done>,
@@ -94,6 +95,12 @@ struct Done {
     operation: Option<Arc<Operation>>,
 }
 
+/// A write batch, with the call ID and the reply type of each write.
+struct Writes {
+    batch: WriteBatch,
+    replies: Vec<(u64, WriteReply)>,
+}
+
 type WriteReply = fn(Written) -> Reply;
 
 impl Exchange {
@@ -113,7 +120,7 @@ impl Exchange {
             client,
             messages,
             calls: Vec::new().into_iter(),
-            writes: (WriteBatch::new(WriteOrder::Any), Vec::new()),
+            writes: Vec::new(),
             rounds: ReadIndexRounds::default(),
             running: FuturesUnordered::new(),
             done: VecDeque::new(),
@@ -164,7 +171,7 @@ impl Exchange {
             } else if let Some(done) = self.done.pop_front() {
                 Some(done)
             } else {
-                self.commit_writes(Trace::Outside);
+                self.commit_writes();
                 if let Poll::Ready(Some(done)) = self.running.poll_next_unpin(context) {
                     self.done = done.into();
                 } else if !self.poll_calls(context)? {
@@ -176,7 +183,7 @@ impl Exchange {
                 bytes += self.add_reply(&mut message, done);
             }
         }
-        self.commit_writes(Trace::Outside);
+        self.commit_writes();
         if self
             .rounds
             .start(&cache, &admission, self.operations.clock())
@@ -323,34 +330,35 @@ impl Exchange {
         let CallHeader { id, timeout, trace } = header;
         trace.enter(|| admission.accept(mutation.method(), &mutation))?;
         // A batch runs in one span, so a write with a recorded trace is a batch of one.
-        let is_traced = trace.span().is_some();
-        if is_traced || !self.writes.0.has_room(&mutation, timeout) {
-            self.commit_writes(Trace::Outside);
+        let shard = self
+            .cache
+            .batching_shard(&mutation)
+            .filter(|_| trace.span().is_none());
+        let Some(shard) = shard else {
+            let mut alone = Writes::new();
+            trace.enter(|| alone.batch.push(admission, mutation, timeout))?;
+            alone.replies.push((id, reply));
+            self.running
+                .push(trace.within(alone.commit(self.cache.clone())).boxed());
+            return Ok(());
+        };
+        let (_, writes) = match self.writes.iter().position(|(of, _)| *of == shard) {
+            Some(known) => &mut self.writes[known],
+            None => self.writes.push_mut((shard, Writes::new())),
+        };
+        if !writes.batch.has_room(&mutation, timeout) {
+            let full = std::mem::replace(writes, Writes::new());
+            self.running.push(full.commit(self.cache.clone()).boxed());
         }
-        trace.enter(|| self.writes.0.push(admission, mutation, timeout))?;
-        self.writes.1.push((id, reply));
-        if is_traced {
-            self.commit_writes(trace);
-        }
+        writes.batch.push(admission, mutation, timeout)?;
+        writes.replies.push((id, reply));
         Ok(())
     }
 
-    fn commit_writes(&mut self, trace: Trace) {
-        if self.writes.1.is_empty() {
-            return;
+    fn commit_writes(&mut self) {
+        for (_, writes) in self.writes.drain(..) {
+            self.running.push(writes.commit(self.cache.clone()).boxed());
         }
-        let empty = (WriteBatch::new(WriteOrder::Any), Vec::new());
-        let ((batch, replies), cache) = (
-            std::mem::replace(&mut self.writes, empty),
-            self.cache.clone(),
-        );
-        let commit = async move {
-            let results = replies.into_iter().zip(batch.commit(&cache).await);
-            results
-                .map(|((id, reply), result)| Done::of_write(id, result, reply))
-                .collect::<Vec<_>>()
-        };
-        self.running.push(trace.within(commit).boxed());
     }
 
     /// Adds a reply to a message, and returns its approximate size.
@@ -431,6 +439,24 @@ impl Closing {
             self.is_announced = is_idle && !std::mem::take(&mut self.is_busy);
         }
         self.is_announced
+    }
+}
+
+impl Writes {
+    fn new() -> Self {
+        Self {
+            batch: WriteBatch::new(WriteOrder::Any),
+            replies: Vec::new(),
+        }
+    }
+
+    async fn commit(self, cache: Arc<Cache>) -> Vec<Done> {
+        let results = self
+            .replies
+            .into_iter()
+            .zip(self.batch.commit(&cache).await);
+        let done = results.map(|((id, reply), result)| Done::of_write(id, result, reply));
+        done.collect()
     }
 }
 

@@ -112,12 +112,11 @@ async fn a_get_that_is_answered_as_it_comes_is_answered_as_any_other() {
         },
     ] {
         let mut answers = Vec::new();
-        for is_traced in [false, true] {
+        for is_framed_by_tonic in [false, true] {
             let mut request = Request::new(request.clone());
-            if is_traced {
-                let traceparent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
-                let traceparent = traceparent.parse().unwrap();
-                request.metadata_mut().insert("traceparent", traceparent);
+            if is_framed_by_tonic {
+                let identity = "identity".parse().unwrap();
+                request.metadata_mut().insert("grpc-encoding", identity);
             }
             answers.push(match node.client().get(request).await {
                 Ok(response) => {
