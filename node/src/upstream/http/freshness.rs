@@ -219,7 +219,7 @@ mod tests {
     }
 
     fn said(pairs: &[(&str, &str)]) -> CacheDirectives {
-        super::parse(&headers(pairs))
+        parse(&headers(pairs))
     }
 
     fn control(line: &str) -> CacheDirectives {

@@ -72,7 +72,7 @@ async fn a_large_body_waits_for_room_and_a_small_one_does_not() {
     drop(all);
     assert_eq!(large.await as u64, UNBUDGETED_BYTES + 1);
     // And gives it back.
-    http.client.budget.reserve(u64::MAX).await.unwrap();
+    drop(http.client.budget.reserve(u64::MAX).await.unwrap());
 }
 
 #[tokio::test]

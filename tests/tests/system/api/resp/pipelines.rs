@@ -402,3 +402,17 @@ async fn mset_with_a_forbidden_key_writes_nothing() -> anyhow::Result<()> {
     }
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_replies_about_large_values_hold_no_response_buffers() -> anyhow::Result<()> {
+    const VALUE_BYTES: usize = 1 << 20;
+    // Together, more than the node's 128 MiB of response buffers.
+    const COMMANDS: usize = 200;
+    let cluster = node("").await?;
+    let mut connection = connect(&cluster, 0).await?;
+    let set = format!("SET large {}", "v".repeat(VALUE_BYTES));
+    assert_eq!(connection.call(&set).await?, RespReply::Ok);
+    let replies = connection.pipeline(&["STRLEN large"; COMMANDS]).await?;
+    assert_eq!(replies, vec![count(VALUE_BYTES); COMMANDS]);
+    cluster.stop().await
+}
