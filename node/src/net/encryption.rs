@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 
-use crate::net::tls::{Certificate, ListenerTls};
+use super::tls::{Certificate, ListenerTls};
 
 /// The first byte of every TLS connection: the content type of a handshake record.
 const HANDSHAKE: u8 = 22;

@@ -4,8 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use holdfast_raft::Clock;
 
-use super::{Connections, Limits, ListenerLimits};
-use crate::net::resources;
+use super::{Connections, Limits, ListenerLimits, resources};
 
 /// Each member opens a handful of connections.
 const PEERS_MAX: usize = 1024;

@@ -32,11 +32,8 @@ use tonic_health::{
 use tower::Layer as _;
 use tracing::Span;
 
+use self::raft_threads::{OnRuntime, RaftThreads};
 pub use self::reload::ReloadError;
-use self::{
-    raft_threads::{OnRuntime, RaftThreads},
-    reload::SecurityTargets,
-};
 use crate::{
     api::{
         FrontEnd, OperationLayer, OperationService, ProtocolRouter,
@@ -112,32 +109,19 @@ pub enum StartError {
 
 /// A running node.
 pub struct Node {
-    replicas: Arc<Replicas>,
-    refresher: Arc<Refresher>,
-    cache: Arc<Cache>,
-    readiness: Arc<Readiness>,
-    metrics: Arc<Metrics>,
     health: HealthReporter,
-    rules: CurrentRules,
-    /// Resources shared by the upstreams.
-    shared: Shared,
     /// The configuration in effect.
     config: Mutex<Config>,
     /// The node's own background tasks.
     tasks: Tasks,
-    listeners: Arc<Listeners>,
-    operations: Arc<Operations>,
-    diagnosis: Arc<Diagnosis>,
-    cachish: Arc<CachishPaths>,
     admin_policy: Arc<ArcSwap<DataPolicy>>,
-    peer_links: Arc<PeerLinks>,
     client: ServerHandle,
     peer: ServerHandle,
     admin: ServerHandle,
     resp: Option<ServerHandle>,
     addresses: ListenAddresses,
-    /// Declared last, so that it is dropped after everything else.
-    _raft_threads: RaftThreads,
+    /// Declared last, so that the Raft threads are dropped after everything else.
+    parts: NodeComponents,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -162,7 +146,7 @@ struct OpenListeners {
     resp: Option<TcpListener>,
 }
 
-/// A node's components, before the listeners serve them.
+/// The components that a node's listeners serve.
 struct NodeComponents {
     replicas: Arc<Replicas>,
     refresher: Arc<Refresher>,
@@ -175,9 +159,10 @@ struct NodeComponents {
     diagnosis: Arc<Diagnosis>,
     cachish: Arc<CachishPaths>,
     rules: CurrentRules,
+    /// Resources shared by the upstreams.
     shared: Shared,
     peer_links: Arc<PeerLinks>,
-    config: Config,
+    /// Declared last, so that it is dropped after everything else.
     raft_threads: RaftThreads,
 }
 
@@ -199,15 +184,9 @@ impl Node {
         }
         let ports = BoundPorts::bind(&config)?;
         let addresses = ports.addresses();
-        let ListenAddresses {
-            client,
-            peer,
-            admin,
-        } = addresses;
+        let own = [addresses.client, addresses.peer, addresses.admin];
         let resp = ports.resp.as_ref().map(BoundSocket::address);
-        shared
-            .own_listeners()
-            .set([client, peer, admin].into_iter().chain(resp));
+        shared.own_listeners().set(own.into_iter().chain(resp));
 
         let metrics = Arc::new(Metrics::new());
         metrics.begin(
@@ -248,16 +227,6 @@ impl Node {
         let operations = Operations::new(Limits::default(), metrics.clone(), clock.clone());
         let readiness = Readiness::new(replicas.clone());
         let listeners = Listeners::new(&config.limits, &clock);
-        let cachish = Arc::new(CachishPaths::default());
-        let security = SecurityTargets {
-            cachish: &cachish,
-            listeners: &listeners,
-            operations: &operations,
-            peer_links: &peer_links,
-            metrics: &metrics,
-        };
-        security.apply(&config, rules.load_full());
-        warn_of_risks(&config, engine);
         let shown = Arc::new(AdminState {
             refresher: refresher.clone(),
             metrics: metrics.clone(),
@@ -275,16 +244,17 @@ impl Node {
             listeners,
             operations,
             diagnosis: Diagnosis::new(&config, shown.clone()),
-            cachish,
+            cachish: Arc::default(),
             shown,
             rules,
             shared,
             peer_links,
-            config,
             raft_threads,
         };
+        parts.apply_security(&config);
+        warn_of_risks(&config, engine);
         match ports.open(&parts.raft_threads) {
-            Ok(listeners) => parts.serve(listeners, addresses).await,
+            Ok(listeners) => parts.serve(config, listeners, addresses).await,
             Err(error) => {
                 parts.replicas.close().await;
                 Err(error.into())
@@ -305,7 +275,7 @@ impl Node {
             within(
                 LEADER_TRANSFER_TIMEOUT,
                 "transferring leadership",
-                self.replicas.hand_over(),
+                self.parts.replicas.hand_over(),
             )
             .await;
             self.end().await;
@@ -321,14 +291,14 @@ impl Node {
 
     async fn mark_not_ready(&self) {
         tracing::info!("stopping");
-        self.readiness.stop();
+        self.parts.readiness.stop();
         self.tasks.stop().await;
         ready::set_health(&self.health, false).await;
     }
 
     async fn end(self) {
         // Watches never end by themselves; their clients resume on another node.
-        within(WATCHES_TIMEOUT, "closing watches", self.cache.stop()).await;
+        within(WATCHES_TIMEOUT, "closing watches", self.parts.cache.stop()).await;
         let resp = async {
             if let Some(resp) = self.resp {
                 resp.stop(CLIENTS_TIMEOUT).await;
@@ -339,13 +309,18 @@ impl Node {
         let refresh = within(
             REFRESH_TIMEOUT,
             "stopping background refresh",
-            self.refresher.stop(),
+            self.parts.refresher.stop(),
         );
         match tokio::time::timeout(FETCH_GRACE, &mut clients).await {
             Ok(()) => refresh.await,
             Err(_) => _ = tokio::join!(clients, refresh),
         }
-        within(CLOSE_TIMEOUT, "flushing the state", self.replicas.close()).await;
+        within(
+            CLOSE_TIMEOUT,
+            "flushing the state",
+            self.parts.replicas.close(),
+        )
+        .await;
         // Peer streams never end by themselves.
         tokio::join!(
             self.peer.stop(Duration::ZERO),
@@ -356,12 +331,12 @@ impl Node {
 
     /// Waits until an operator asks this node to drain.
     pub async fn asked_to_drain(&self) {
-        self.replicas.asked_to_drain().await;
+        self.parts.replicas.asked_to_drain().await;
     }
 
     /// Waits for a fatal failure and returns its reason.
     pub async fn failed(&self) -> String {
-        let mut membership = self.replicas.membership();
+        let mut membership = self.parts.replicas.membership();
         let failed = membership.wait_for(|now| matches!(now, Membership::Failed(_)));
         tokio::select! {
             why = self.client.failed() => why,
@@ -388,37 +363,32 @@ impl Node {
     }
 
     pub fn replicas(&self) -> &Arc<Replicas> {
-        &self.replicas
+        &self.parts.replicas
     }
 
     pub fn readiness(&self) -> &Arc<Readiness> {
-        &self.readiness
+        &self.parts.readiness
     }
 
     pub fn metrics(&self) -> &Arc<Metrics> {
-        &self.metrics
+        &self.parts.metrics
     }
 }
 
 impl NodeComponents {
     async fn serve(
         self,
+        config: Config,
         opened: OpenListeners,
         addresses: ListenAddresses,
     ) -> Result<Node, StartError> {
-        let OpenListeners {
-            client,
-            peer,
-            admin,
-            resp,
-        } = opened;
         let (health, health_service) = health_reporter();
         ready::set_health(&health, false).await;
-        let client = self.serve_clients(client, health_service)?;
-        let peer = self.serve_peers(peer);
-        let admin_policy = Arc::new(ArcSwap::from_pointee(DataPolicy::new(&self.config)));
-        let admin = self.serve_admin(admin, admin_policy.clone());
-        let resp = resp.map(|resp| self.serve_resp(resp));
+        let client = self.serve_clients(opened.client, health_service)?;
+        let peer = self.serve_peers(opened.peer);
+        let admin_policy = Arc::new(ArcSwap::from_pointee(DataPolicy::new(&config)));
+        let admin = self.serve_admin(opened.admin, admin_policy.clone());
+        let resp = opened.resp.map(|resp| self.serve_resp(resp));
         self.raft_threads.enter(|| self.replicas.start());
         self.refresher.start();
         tracing::info!(client = %addresses.client, peer = %addresses.peer, admin = %addresses.admin, "listening");
@@ -431,46 +401,17 @@ impl NodeComponents {
         tasks.duty("untaken answers", Span::current(), move || {
             operations.clone().disconnect_slow_clients()
         });
-        let Self {
-            replicas,
-            refresher,
-            cache,
-            readiness,
-            metrics,
-            rules,
-            shared,
-            listeners,
-            operations,
-            diagnosis,
-            cachish,
-            peer_links,
-            config,
-            raft_threads,
-            shown: _,
-        } = self;
         Ok(Node {
-            replicas,
-            refresher,
-            cache,
-            readiness,
-            metrics,
             health,
-            rules,
-            shared,
             config: Mutex::new(config),
             tasks,
-            listeners,
-            operations,
-            diagnosis,
-            cachish,
             admin_policy,
-            peer_links,
             client,
             peer,
             admin,
             resp,
             addresses,
-            _raft_threads: raft_threads,
+            parts: self,
         })
     }
 
@@ -479,6 +420,7 @@ impl NodeComponents {
         listener: TcpListener,
         health: HealthServer<H>,
     ) -> Result<ServerHandle, StartError> {
+        let bytes_max = grpc::CONTROL_MESSAGE_BYTES_MAX;
         let described = || {
             tonic_reflection::server::Builder::configure()
                 .register_file_descriptor_set(public_descriptors())
@@ -494,16 +436,12 @@ impl NodeComponents {
             self.cache.stopping().clone(),
         ))
         .add_service(grpc::upstream_service(self.cache.clone()))
-        .add_service(health.max_decoding_message_size(grpc::CONTROL_MESSAGE_BYTES_MAX))
-        .add_service(
-            described()
-                .build_v1()?
-                .max_decoding_message_size(grpc::CONTROL_MESSAGE_BYTES_MAX),
-        )
+        .add_service(health.max_decoding_message_size(bytes_max))
+        .add_service(described().build_v1()?.max_decoding_message_size(bytes_max))
         .add_service(
             described()
                 .build_v1alpha()?
-                .max_decoding_message_size(grpc::CONTROL_MESSAGE_BYTES_MAX),
+                .max_decoding_message_size(bytes_max),
         );
         let grpc = OperationLayer::new(grpc::Grpc, self.operations.clone());
         let gets = grpc::GetLayer::new(self.cache.clone(), self.operations.clone());
@@ -512,14 +450,9 @@ impl NodeComponents {
             http: self.http_service(Http::new(self.cachish.clone())),
         };
         let known = self.listeners.client.clone();
+        let protocol = Protocol::Either(CLIENT_WINDOWS);
         Ok(ServerHandle::start(self.metrics.clone(), |drain, close| {
-            net::serve(
-                listener,
-                Protocol::Either(CLIENT_WINDOWS),
-                known,
-                service,
-                (drain, close),
-            )
+            net::serve(listener, protocol, known, service, (drain, close))
         }))
     }
 
@@ -540,15 +473,8 @@ impl NodeComponents {
             .add_service(OnRuntime::current(for_clients));
         let service = grpc::TraceLayer.layer(routes.prepare());
         let known = self.listeners.peer.clone();
-        let serve = |drain, close| {
-            net::serve(
-                listener,
-                Protocol::Http2(PEER_WINDOWS),
-                known,
-                service,
-                (drain, close),
-            )
-        };
+        let protocol = Protocol::Http2(PEER_WINDOWS);
+        let serve = |drain, close| net::serve(listener, protocol, known, service, (drain, close));
         self.raft_threads
             .enter(|| ServerHandle::start(self.metrics.clone(), serve))
     }

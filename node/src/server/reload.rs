@@ -6,16 +6,11 @@
 
 use std::sync::Arc;
 
-use holdfast_raft::PeerLinks;
-
-use super::{Node, upstreams};
+use super::{Node, NodeComponents, upstreams};
 use crate::{
-    api::{admin::DataPolicy, http::cachish::CachishPaths},
+    api::admin::DataPolicy,
     config::{Config, ConfigError},
-    net::Listeners,
     policy::rules::Rules,
-    request::Operations,
-    telemetry::metrics::Metrics,
 };
 
 /// Why a reload was rejected. The previous configuration stays in effect.
@@ -31,7 +26,7 @@ impl Node {
     /// Applies a new configuration, unless it is invalid or needs a restart.
     pub fn reload(&self, new: Config) -> Result<(), ReloadError> {
         let taken = self.try_reload(new);
-        self.metrics.config_reloaded(taken.is_ok());
+        self.parts.metrics.config_reloaded(taken.is_ok());
         match &taken {
             Ok(()) => tracing::info!("configuration reloaded"),
             Err(error) => {
@@ -43,7 +38,7 @@ impl Node {
 
     /// Logs and counts a configuration that failed to load.
     pub fn reload_failed(&self, error: &ConfigError) {
-        self.metrics.config_reloaded(false);
+        self.parts.metrics.config_reloaded(false);
         tracing::error!(%error, "configuration reload rejected; keeping the previous configuration");
     }
 
@@ -53,40 +48,26 @@ impl Node {
         if !fixed.is_empty() {
             return Err(ReloadError::NeedsRestart(fixed));
         }
-        let upstreams = upstreams(&new, &self.shared.anew())?;
+        let upstreams = upstreams(&new, &self.parts.shared.anew())?;
         new.access = Arc::new(new.access.after(&config.access));
         let names = new.upstreams.iter().map(|upstream| upstream.name.as_str());
-        self.metrics.init_upstreams(names);
-        self.rules
+        self.parts.metrics.init_upstreams(names);
+        self.parts
+            .rules
             .store(Rules::new(new.policies.clone(), upstreams).into());
-        self.refresher.rules_changed();
-        let security = SecurityTargets {
-            cachish: &self.cachish,
-            listeners: &self.listeners,
-            operations: &self.operations,
-            peer_links: &self.peer_links,
-            metrics: &self.metrics,
-        };
-        security.apply(&new, self.rules.load_full());
+        self.parts.refresher.rules_changed();
+        self.parts.apply_security(&new);
         self.admin_policy.store(DataPolicy::new(&new).into());
-        self.diagnosis.set_config(&new);
+        self.parts.diagnosis.set_config(&new);
         *config = new;
         Ok(())
     }
 }
 
-/// The components that enforce TLS, limits and access rules.
-pub(super) struct SecurityTargets<'a> {
-    pub(super) cachish: &'a CachishPaths,
-    pub(super) listeners: &'a Listeners,
-    pub(super) operations: &'a Operations,
-    pub(super) peer_links: &'a PeerLinks,
-    pub(super) metrics: &'a Metrics,
-}
-
-impl SecurityTargets<'_> {
-    /// Applies the configuration to new connections and requests.
-    pub(super) fn apply(&self, config: &Config, rules: Arc<Rules>) {
+impl NodeComponents {
+    /// Applies the configuration's TLS, limits and access rules to new connections and requests.
+    pub(super) fn apply_security(&self, config: &Config) {
+        let rules = self.rules.load_full();
         self.cachish.set(config.cachish.clone());
         self.listeners.allow(&config.limits);
         self.operations.allow(config.limits);
