@@ -17,7 +17,7 @@ use holdfast_proto::{
     peer::{self, AbandonLease, AcquireLease, FetchFailed, Leased, command::Op, outcome},
     reason,
     timeline::{Millis, Phase},
-    v1::{self, FailureClass, FetchOnMiss, LeaseState},
+    v1::{self, FailureClass, LeaseState},
 };
 use holdfast_raft::{Deadline, InMemory, Replica, View};
 use tracing::Instrument as _;
@@ -25,8 +25,7 @@ use tracing::Instrument as _;
 use super::{
     Acknowledged, Cache,
     read::{
-        answer,
-        answer::UpstreamStatus,
+        answer::{self, UpstreamStatus},
         options::{ConsistencyParams, FetchOptions, ReadOptions},
     },
     times::millis,
@@ -476,12 +475,7 @@ impl<'r> LeaseRequest<'r> {
         if let Some((field, _)) = others.into_iter().find(|&(_, given)| given) {
             return Err(Error::field(field, "cannot be combined with `lease`"));
         }
-        let fetch_on_miss = FetchOnMiss::try_from(request.fetch_on_miss);
-        let fetch = FetchOptions {
-            fetch_on_miss: fetch_on_miss
-                .map_err(|_| Error::field("fetch_on_miss", "unknown enum value"))?,
-            ..FetchOptions::default()
-        };
+        let fetch = FetchOptions::of(&request)?;
         let timeout_max = FETCH_TIMEOUT_MAX.as_millis() as Millis;
         let timeout_ms = match request.lease_timeout {
             None => LEASE_TIMEOUT_DEFAULT.as_millis() as Millis,

@@ -24,9 +24,8 @@ use holdfast_proto::{Key, Token, v1};
 use holdfast_raft::{Deadline, Peers, ReadPosition, Replica, Replicas};
 use tokio_util::sync::CancellationToken;
 
-use self::watch::start::AcknowledgedRevisions;
+use self::watch::{dispatch::WatchDispatcher, start::AcknowledgedRevisions};
 use crate::{
-    cache::watch::dispatch::WatchDispatcher,
     error::{Code, Error},
     policy::rules::CurrentRules,
     refresh::Refresher,

@@ -1,7 +1,7 @@
 //! Preview: counts the entries that an Invalidate, a Delete or a policy would match. It scans records
 //! in chunks, does not count as a read, and changes nothing.
 
-use std::{io, sync::Arc};
+use std::io;
 
 use bytes::Bytes;
 use holdfast_proto::{Key, timeline::Phase, v1};
@@ -10,12 +10,9 @@ use holdfast_raft::{Replica, ScanContent, Scanned, View};
 use super::{
     Cache,
     read::options::{ConsistencyParams, ReadOptions},
+    target::{PreviewTarget, Target},
 };
-use crate::{
-    cache::target::{PreviewTarget, Target},
-    error::Error,
-    request::Call,
-};
+use crate::{error::Error, request::Call};
 
 /// The maximum number of example keys in a response.
 const EXAMPLES_MAX: usize = 10;
@@ -55,22 +52,13 @@ impl PreviewTarget {
     }
 }
 
-#[derive(Default)]
-struct PreviewTotals {
-    entries: u64,
-    fresh: u64,
-    size_bytes: u64,
-    examples: Vec<Bytes>,
-}
-
-impl PreviewTotals {
-    fn add(&mut self, key: &Key, view: &View, phase: Phase) {
-        self.entries += 1;
-        self.fresh += u64::from(phase == Phase::Fresh);
-        self.size_bytes += view.size_bytes();
-        if self.examples.len() < EXAMPLES_MAX {
-            self.examples.push(key.as_bytes().clone());
-        }
+/// Adds a matching entry to the response.
+fn count(totals: &mut v1::PreviewResponse, key: &Key, view: &View, phase: Phase) {
+    totals.entries += 1;
+    totals.fresh += u64::from(phase == Phase::Fresh);
+    totals.size_bytes += view.size_bytes();
+    if totals.examples.len() < EXAMPLES_MAX {
+        totals.examples.push(key.as_bytes().clone());
     }
 }
 
@@ -89,14 +77,14 @@ impl Cache {
         })?;
         let peers = self.peers()?;
         let replicas = self.all_replicas()?;
-        let mut count = PreviewTotals::default();
-        let mut read_positions = Vec::with_capacity(replicas.len());
+        let mut totals = v1::PreviewResponse::default();
+        let mut positions = Vec::with_capacity(replicas.len());
         let mut stale = false;
         for replica in &replicas {
             stale |= !self
                 .wait_for_local_read(replica, &options, &call.deadline)
                 .await?;
-            read_positions.push(replica.standing());
+            positions.push((&**replica, replica.standing()));
             let now = replica.now();
             let mut from = Some(previewed.prefix());
             while let Some(next) = from {
@@ -108,25 +96,17 @@ impl Cache {
                 for (key, view) in &chunk.entries {
                     let phase = view.phase(now);
                     if phase != Phase::Expired && previewed.has(key, view) {
-                        count.add(key, view, phase);
+                        count(&mut totals, key, view, phase);
                     }
                 }
                 from = chunk.next;
             }
         }
-        let positions: Vec<_> = replicas
-            .iter()
-            .map(Arc::as_ref)
-            .zip(read_positions)
-            .collect();
         let (replica, token) = self.position(&peers, &positions);
         Ok(v1::PreviewResponse {
-            entries: count.entries,
-            fresh: count.fresh,
-            size_bytes: count.size_bytes,
-            examples: count.examples,
             replica: Some(v1::Replica { stale, ..replica }),
             token: token.encode(),
+            ..totals
         })
     }
 }

@@ -9,13 +9,10 @@ use holdfast_raft::{Deadline, Replica, ScanContent};
 
 use super::{
     Cache,
-    read::{
-        answer::last_error,
-        options::{ConsistencyParams, ReadOptions},
-    },
+    read::{answer::last_error, options::ReadOptions},
+    target::Target,
 };
 use crate::{
-    cache::target::Target,
     error::Error,
     refresh::{Failure, FetchOutcome, Need},
     request::Call,
@@ -97,12 +94,15 @@ impl Cache {
         let target = Target::try_from(request.target)?;
         let peers = self.peers()?;
         let replicas = self.all_replicas()?;
-        let options = ReadOptions::parse(ConsistencyParams::default())?;
+        let options = ReadOptions::default();
         for replica in &replicas {
             self.wait_for_local_read(replica, &options, &call.deadline)
                 .await?;
         }
-        let read_positions: Vec<_> = replicas.iter().map(|replica| replica.standing()).collect();
+        let positions: Vec<_> = replicas
+            .iter()
+            .map(|replica| (&**replica, replica.standing()))
+            .collect();
         let deadline = &call.deadline;
         let count = match target {
             Target::Key(key) => self.refresh_one(key, request.wait, deadline).await?,
@@ -121,11 +121,6 @@ impl Cache {
             }
             target => self.refresh_in_background(target, deadline).await?,
         };
-        let positions: Vec<_> = replicas
-            .iter()
-            .map(Arc::as_ref)
-            .zip(read_positions)
-            .collect();
         let (replica, mut token) = self.position(&peers, &positions);
         for (shard, revision) in count.committed {
             token.see(shard, revision);

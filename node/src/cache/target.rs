@@ -68,61 +68,25 @@ impl Target {
     }
 }
 
-impl TryFrom<Option<delete_request::Target>> for Target {
-    type Error = Error;
+/// Implements the conversion from each request's `target`. Protobuf generates a type per request.
+macro_rules! target_from {
+    ($($request:ident),+) => {$(
+        impl TryFrom<Option<$request::Target>> for Target {
+            type Error = Error;
 
-    fn try_from(target: Option<delete_request::Target>) -> Result<Self, Error> {
-        use delete_request::Target as From;
-        Self::check(match target.ok_or_else(missing)? {
-            From::Key(key) => RawTarget::Key(key),
-            From::Tag(tag) => RawTarget::Tag(tag),
-            From::Prefix(prefix) => RawTarget::Prefix(prefix),
-            From::All(all) => RawTarget::All(all),
-        })
-    }
+            fn try_from(target: Option<$request::Target>) -> Result<Self, Error> {
+                Self::check(match target.ok_or_else(missing)? {
+                    $request::Target::Key(key) => RawTarget::Key(key),
+                    $request::Target::Tag(tag) => RawTarget::Tag(tag),
+                    $request::Target::Prefix(prefix) => RawTarget::Prefix(prefix),
+                    $request::Target::All(all) => RawTarget::All(all),
+                })
+            }
+        }
+    )+};
 }
 
-impl TryFrom<Option<invalidate_request::Target>> for Target {
-    type Error = Error;
-
-    fn try_from(target: Option<invalidate_request::Target>) -> Result<Self, Error> {
-        use invalidate_request::Target as From;
-        Self::check(match target.ok_or_else(missing)? {
-            From::Key(key) => RawTarget::Key(key),
-            From::Tag(tag) => RawTarget::Tag(tag),
-            From::Prefix(prefix) => RawTarget::Prefix(prefix),
-            From::All(all) => RawTarget::All(all),
-        })
-    }
-}
-
-impl TryFrom<Option<refresh_request::Target>> for Target {
-    type Error = Error;
-
-    fn try_from(target: Option<refresh_request::Target>) -> Result<Self, Error> {
-        use refresh_request::Target as From;
-        Self::check(match target.ok_or_else(missing)? {
-            From::Key(key) => RawTarget::Key(key),
-            From::Tag(tag) => RawTarget::Tag(tag),
-            From::Prefix(prefix) => RawTarget::Prefix(prefix),
-            From::All(all) => RawTarget::All(all),
-        })
-    }
-}
-
-impl TryFrom<Option<watch_request::Target>> for Target {
-    type Error = Error;
-
-    fn try_from(target: Option<watch_request::Target>) -> Result<Self, Error> {
-        use watch_request::Target as From;
-        Self::check(match target.ok_or_else(missing)? {
-            From::Key(key) => RawTarget::Key(key),
-            From::Tag(tag) => RawTarget::Tag(tag),
-            From::Prefix(prefix) => RawTarget::Prefix(prefix),
-            From::All(all) => RawTarget::All(all),
-        })
-    }
-}
+target_from! { delete_request, invalidate_request, refresh_request, watch_request }
 
 impl TryFrom<Option<preview_request::Target>> for PreviewTarget {
     type Error = Error;

@@ -12,8 +12,7 @@ use holdfast_proto::{
 use holdfast_raft::{Inspected, KeyLease, View};
 
 use super::{
-    answer,
-    answer::UpstreamStatus,
+    answer::{self, UpstreamStatus},
     options::{ConsistencyParams, ReadOptions},
 };
 use crate::{
@@ -135,6 +134,10 @@ impl Cache {
 
 pub(crate) fn stored_entry(view: &View, in_memory: bool) -> v1::StoredEntry {
     let timeline = view.timeline();
+    let (etag, last_modified) = view
+        .validators()
+        .map(|validators| (validators.etag, validators.last_modified))
+        .unwrap_or_default();
     v1::StoredEntry {
         version: view.version(),
         changed: view.changed(),
@@ -148,12 +151,8 @@ pub(crate) fn stored_entry(view: &View, in_memory: bool) -> v1::StoredEntry {
         expires_at: timestamp(timeline.expires_at()),
         content_hash: view.content_hash(),
         in_memory,
-        etag: view
-            .validators()
-            .map_or_else(String::new, |validators| validators.etag),
-        last_modified: view
-            .validators()
-            .map_or_else(String::new, |validators| validators.last_modified),
+        etag,
+        last_modified,
         kept_until: timestamp(timeline.kept_until()),
         fetched_by: view.fetched_by(),
     }

@@ -82,7 +82,7 @@ impl ConsistencyParams {
 
 impl FetchOptions {
     #[inline]
-    pub(super) fn of(request: &v1::GetRequest) -> Result<Self, Error> {
+    pub(crate) fn of(request: &v1::GetRequest) -> Result<Self, Error> {
         let max_age = request.max_age.map(|max_age| millis("max_age", max_age));
         Ok(Self {
             max_age: max_age.transpose()?,

@@ -84,9 +84,14 @@ struct ShardRows {
     /// Taken before the first row was read.
     read_position: ReadPosition,
     concurrent: ConcurrentWrites,
-    ahead: VecDeque<(Key, View)>,
+    rows: RowBuffer,
+}
+
+/// The rows of one shard that were read but not yet sent.
+pub(crate) struct RowBuffer {
+    pub(crate) ahead: VecDeque<(Key, View)>,
     /// Where the next read starts; `None` after the last row.
-    from: Option<Bytes>,
+    pub(crate) from: Option<Bytes>,
     /// The row limit of the next read with values.
     rows: usize,
 }
@@ -97,43 +102,34 @@ impl Cache {
         request: v1::ScanRequest,
         call: &Call,
     ) -> Result<ScanStream, Error> {
-        let ScanParams {
-            prefix,
-            from,
-            limit,
-            content,
-            with_entries,
-            options,
-        } = check(request)?;
+        let params = check(request)?;
         self.peers()?;
         let replicas = self.all_replicas()?;
         let mut stale = false;
         for replica in &replicas {
             stale |= !self
-                .wait_for_local_read(replica, &options, &call.deadline)
+                .wait_for_local_read(replica, &params.options, &call.deadline)
                 .await?;
         }
         let rows = |replica: Arc<Replica>| ShardRows {
             read_position: replica.standing(),
             concurrent: ConcurrentWrites::after(replica.applied().revision),
-            ahead: VecDeque::new(),
-            from: Some(from.clone()),
-            rows: 1,
+            rows: RowBuffer::new(params.from.clone()),
             replica,
         };
         let shards = replicas.into_iter().map(rows).collect();
         let page = ScanPage {
             cache: self.clone(),
             rules: self.rules.load_full(),
-            prefix,
-            content,
-            with_entries,
+            prefix: params.prefix,
+            content: params.content,
+            with_entries: params.with_entries,
             stale,
             ends_at: call.deadline.at_most(call.deadline.left() * 3 / 4),
             has_moved: false,
             principal: call.principal().clone(),
             last_sent: None,
-            left: limit,
+            left: params.limit,
             shards,
             ended: false,
         };
@@ -196,7 +192,7 @@ impl ScanPage {
             let Some((shard, now)) = self.next_live().await? else {
                 return self.end(message);
             };
-            let Some((key, view)) = self.shards[shard].ahead.front() else {
+            let Some((key, view)) = self.shards[shard].rows.ahead.front() else {
                 continue;
             };
             if self.left == 0 {
@@ -209,7 +205,7 @@ impl ScanPage {
             bytes += size;
             message.entries.push(self.row(shard, key, view, now));
             self.left -= 1;
-            let sent = self.shards[shard].ahead.pop_front();
+            let sent = self.shards[shard].rows.ahead.pop_front();
             if let Some((key, view)) = &sent {
                 self.shards[shard]
                     .concurrent
@@ -229,20 +225,17 @@ impl ScanPage {
             }
             let (prefix, content) = (&self.prefix, self.content);
             let shards = self.shards.iter_mut();
-            try_join_all(shards.map(|shard| shard.read_ahead(prefix, content))).await?;
-            if self.shards.iter().any(ShardRows::needs_read) {
+            let reads = shards.map(|shard| shard.rows.read_ahead(&shard.replica, prefix, content));
+            try_join_all(reads).await?;
+            if self.shards.iter().any(|shard| shard.rows.needs_read()) {
                 self.has_moved = true;
                 continue;
             }
-            let Some(first) = least(
-                self.shards
-                    .iter()
-                    .map(|shard| shard.ahead.front().map(|(key, _)| &**key)),
-            ) else {
+            let Some(first) = least(self.shards.iter().map(|shard| shard.rows.next())) else {
                 return Ok(None);
             };
-            let rows = &mut self.shards[first];
-            let now = rows.replica.now();
+            let ShardRows { replica, rows, .. } = &mut self.shards[first];
+            let now = replica.now();
             let Some((key, view)) = rows.ahead.front() else {
                 continue;
             };
@@ -294,8 +287,8 @@ impl ScanPage {
             })
             .collect();
         let (replica, token) = self.cache.position(&*self.cache.peers()?, &replicas);
-        let next = self.shards.iter().filter_map(ShardRows::next).min();
-        let cursor = next.map(|next| self.cursor(next)).transpose()?;
+        let next = self.shards.iter().filter_map(|shard| shard.rows.next());
+        let cursor = next.min().map(|next| self.cursor(next)).transpose()?;
         message.next_cursor = cursor.unwrap_or_default();
         message.replica = Some(v1::Replica {
             stale: self.stale,
@@ -321,10 +314,23 @@ impl ScanPage {
     }
 }
 
-impl ShardRows {
+impl RowBuffer {
+    pub(crate) fn new(from: Bytes) -> Self {
+        Self {
+            ahead: VecDeque::new(),
+            from: Some(from),
+            rows: 1,
+        }
+    }
+
     /// Reads one chunk if the buffer is empty. The chunk may be empty, because its rows were removed;
     /// the shard is exhausted only when `from` is `None`.
-    async fn read_ahead(&mut self, prefix: &Bytes, content: ScanContent) -> Result<(), Error> {
+    pub(crate) async fn read_ahead(
+        &mut self,
+        replica: &Replica,
+        prefix: &Bytes,
+        content: ScanContent,
+    ) -> Result<(), Error> {
         if !self.ahead.is_empty() {
             return Ok(());
         }
@@ -335,10 +341,7 @@ impl ShardRows {
             ScanContent::Records => KEYS_AHEAD,
             ScanContent::Values => self.rows,
         };
-        let read = self
-            .replica
-            .scan(prefix.clone(), from, limit, content)
-            .await;
+        let read = replica.scan(prefix.clone(), from, limit, content).await;
         let read = read.map_err(|error| Error::disk(&error))?;
         let bytes = read.entries.iter().map(|(_, view)| view.value_len());
         self.rows = if bytes.sum::<usize>() > SCAN_MESSAGE_BYTES {

@@ -11,7 +11,7 @@ pub(crate) mod dispatch;
 mod interests;
 pub(crate) mod start;
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
@@ -27,27 +27,25 @@ use holdfast_proto::{
     v1::{self, watch_event},
 };
 use holdfast_raft::{
-    Change, ChangeKind, Compacted, KeyChange, ReadError, ReadPosition, ReadRequirement, Replica,
-    ScanContent, View,
+    Change, ChangeKind, Compacted, KeyChange, ReadPosition, ReadRequirement, Replica, ScanContent,
+    View,
 };
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use self::dispatch::{
+    ReadControl, StartPosition, Subscription, SubscriptionError, has_lost_leader,
+};
 use super::{
     Cache,
     read::{
-        answer,
-        answer::UpstreamStatus,
+        answer::{self, UpstreamStatus},
         options::{ConsistencyParams, ReadOptions},
+        scan::RowBuffer,
     },
+    target::Target,
 };
 use crate::{
-    cache::{
-        target::Target,
-        watch::dispatch::{
-            ReadControl, StartPosition, Subscription, SubscriptionError, has_lost_leader,
-        },
-    },
     error::Error,
     policy::rules::Rules,
     request::{Call, auth::Principal},
@@ -58,10 +56,6 @@ pub type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Error>>;
 const PROGRESS_DEFAULT: Duration = Duration::from_secs(5);
 const PROGRESS_MIN: Duration = Duration::from_millis(100);
 const PROGRESS_MAX: Duration = Duration::from_secs(60);
-/// Rows per read of a first state with values. Small, because each value may have the maximum size.
-const ROWS_WITH_VALUES: usize = 16;
-/// Rows per read without values.
-const ROWS: usize = 256;
 /// The estimated size of an event, excluding its key, value and tags.
 const EVENT_BYTES: usize = 192;
 
@@ -70,15 +64,9 @@ struct WatchParams {
     target: Target,
     options: ReadOptions,
     first_state: bool,
-    content: WatchContent,
+    content: ScanContent,
     progress: Duration,
     may_be_near_cache: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WatchContent {
-    Values,
-    Changes,
 }
 
 /// The state of a running watch.
@@ -102,7 +90,7 @@ struct Watch {
 /// Decides which changes a client receives, and builds their events.
 struct EventFilter {
     target: Target,
-    content: WatchContent,
+    content: ScanContent,
     principal: Arc<Principal>,
     rules: Arc<Rules>,
 }
@@ -111,17 +99,8 @@ struct EventFilter {
 struct ShardWatch {
     replica: Arc<Replica>,
     changes: Subscription,
-    /// `None` once it has been sent completely.
-    first_state: Option<FirstState>,
-}
-
-/// The progress of the scan of the entries that were stored when the watch began.
-struct FirstState {
-    ahead: VecDeque<(Key, View)>,
-    /// Where the next read starts; `None` after the last row.
-    from: Option<Bytes>,
-    /// The row limit of the next read with values.
-    rows: usize,
+    /// The scan of the entries that were stored when the watch began; `None` once all are sent.
+    first_state: Option<RowBuffer>,
 }
 
 /// The events of the next message.
@@ -151,18 +130,19 @@ impl Cache {
             Target::Key(key) => vec![self.replica_of(key)?.clone()],
             Target::Many(_) => self.all_replicas()?,
         };
-        let mut required = options.requirement.clone();
+        let mut required = options.clone();
         // A first state is a read, which a node without a leader still serves.
         if !first_state {
             for replica in &replicas {
                 check_has_leader(replica)?;
-                if let ReadRequirement::Token(token) = &mut required {
+                if let ReadRequirement::Token(token) = &mut required.requirement {
                     token.see(replica.shard(), token.watch_start(replica.shard()));
                 }
             }
         }
         for replica in &replicas {
-            self.wait_for_requirement(replica, &required, call).await?;
+            self.wait_for_local_read(replica, &required, &call.deadline)
+                .await?;
         }
 
         let wake = Arc::new(Notify::new());
@@ -180,11 +160,7 @@ impl Cache {
                 Ok(changes) => {
                     oldest.see(replica.shard(), changes.position());
                     shards.push(ShardWatch {
-                        first_state: first_state.then(|| FirstState {
-                            ahead: VecDeque::new(),
-                            from: Some(target.prefix()),
-                            rows: 1,
-                        }),
+                        first_state: first_state.then(|| RowBuffer::new(target.prefix())),
                         replica,
                         changes,
                     });
@@ -233,26 +209,6 @@ impl Cache {
         } else {
             Ok(())
         }
-    }
-
-    /// Waits until this replica reaches the token. Fails if it has caught up with the leader and still
-    /// has not, because then it never will.
-    async fn wait_for_requirement(
-        &self,
-        replica: &Replica,
-        requirement: &ReadRequirement,
-        call: &Call,
-    ) -> Result<(), Error> {
-        self.check_caught_up(replica)?;
-        let timeout = self.settings.session_wait;
-        let result = replica.wait_until_seen(requirement, timeout, &call.deadline);
-        let result = match result.await {
-            Err(ReadError::Behind { wanted, .. }) => {
-                replica.wait_until_level(wanted, &call.deadline).await
-            }
-            result => result,
-        };
-        result.map_err(|error| self.with_leader_hint(replica, error.into()))
     }
 }
 
@@ -394,32 +350,18 @@ impl ShardWatch {
         let Some(first_state) = &mut self.first_state else {
             return Ok(());
         };
-        let Some(from) = first_state.from.take() else {
+        if first_state.from.is_none() {
             self.first_state = None;
-            return Ok(());
-        };
-        let disk = |error| Error::disk(&error);
-        if let Target::Key(key) = &filter.target {
-            let view = self.replica.read(key).await.map_err(disk)?;
+        } else if let Target::Key(key) = &filter.target {
+            first_state.from = None;
+            let view = self.replica.read(key).await;
+            let view = view.map_err(|error| Error::disk(&error))?;
             first_state.ahead = view.map(|view| (key.clone(), view)).into_iter().collect();
-            return Ok(());
-        }
-        let (rows, content) = match filter.content {
-            WatchContent::Values => (first_state.rows, ScanContent::Values),
-            WatchContent::Changes => (ROWS, ScanContent::Records),
-        };
-        let read = self
-            .replica
-            .scan(filter.target.prefix(), from, rows, content);
-        let read = read.await.map_err(disk)?;
-        let bytes = read.entries.iter().map(|(_, view)| view.value_len());
-        first_state.rows = if bytes.sum::<usize>() > SCAN_MESSAGE_BYTES {
-            1
         } else {
-            (2 * first_state.rows).min(ROWS_WITH_VALUES)
-        };
-        first_state.ahead = read.entries.into();
-        first_state.from = read.next;
+            let prefix = filter.target.prefix();
+            let read = first_state.read_ahead(&self.replica, &prefix, filter.content);
+            read.await?;
+        }
         Ok(())
     }
 
@@ -503,9 +445,7 @@ impl EventFilter {
             ..UpstreamStatus::default()
         };
         let mut answer = answer::stored(view, now, status);
-        answer.value = answer
-            .value
-            .filter(|_| self.content == WatchContent::Values);
+        answer.value = answer.value.filter(|_| self.content == ScanContent::Values);
         answer
     }
 
@@ -517,14 +457,6 @@ impl EventFilter {
         scope: &Scope,
         deletes: bool,
     ) -> Option<v1::WatchEvent> {
-        let event = v1::WatchEvent {
-            cause: change.cause.into(),
-            shard: replica.shard(),
-            revision: change.revision,
-            at: timestamp(change.at),
-            removed: deletes,
-            ..Default::default()
-        };
         let named = match scope {
             Scope::All => Some(watch_event::Target::All(true)),
             Scope::Prefix(prefix) if !self.principal.may_read_under(prefix) => return None,
@@ -537,7 +469,12 @@ impl EventFilter {
         };
         Some(v1::WatchEvent {
             target: named,
-            ..event
+            cause: change.cause.into(),
+            shard: replica.shard(),
+            revision: change.revision,
+            at: timestamp(change.at),
+            removed: deletes,
+            ..Default::default()
         })
     }
 
@@ -640,9 +577,9 @@ fn check(request: v1::WatchRequest) -> Result<WatchParams, Error> {
         })?,
         first_state,
         content: if with_values {
-            WatchContent::Values
+            ScanContent::Values
         } else {
-            WatchContent::Changes
+            ScanContent::Records
         },
         progress,
     })

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use holdfast_proto::{
     Key, Revision, ShardId,
     limits::CLIENT_ID_BYTES,
-    peer::{AddBarrier, Delete, Invalidate, Outcome, Rejected, command::Op, outcome},
+    peer::{AddBarrier, Delete, Done, Invalidate, Outcome, Rejected, command::Op, outcome},
     reason, v1,
 };
 use holdfast_raft::{Deadline, Peers, Replica, WriteError};
@@ -46,13 +46,6 @@ struct ShardWrites {
     /// The index in the batch of each command.
     indexes: Vec<usize>,
     commands: Vec<(Op, Option<v1::RequestId>)>,
-}
-
-/// The outcome of a command that was applied.
-#[derive(Debug, PartialEq, Eq)]
-struct Done {
-    revision: Revision,
-    existed: bool,
 }
 
 impl Cache {
@@ -132,10 +125,8 @@ impl Cache {
         deadline: &Deadline,
     ) -> Vec<Result<Written, Error>> {
         let mut results: Vec<_> = mutations.iter().map(|_| None).collect();
-        let (mut plan, upgraded_by) = (
-            WritePlan::default(),
-            deadline.at_most(FEATURE_LEVEL_TIMEOUT),
-        );
+        let mut plan = WritePlan::default();
+        let upgraded_by = deadline.at_most(FEATURE_LEVEL_TIMEOUT);
         for (index, mutation) in mutations.into_iter().enumerate() {
             if let Err(error) = self
                 .plan(&mut plan, index, mutation, rules, &upgraded_by)
@@ -213,24 +204,16 @@ impl Cache {
         match target {
             Target::Key(key) if deletes => {
                 let replica = self.replica_of(&key)?;
-                plan.push(
-                    replica,
-                    index,
-                    Op::Delete(Delete { key: key.into() }),
-                    request_id,
-                );
+                let op = Op::Delete(Delete { key: key.into() });
+                plan.push(replica, index, op, request_id);
             }
             Target::Key(key) => {
                 let replica = self.replica_of(&key)?;
                 if rules.policy(&key).is_some() {
                     plan.refreshes.push((index, key.clone()));
                 }
-                plan.push(
-                    replica,
-                    index,
-                    Op::Invalidate(Invalidate { key: key.into() }),
-                    request_id,
-                );
+                let op = Op::Invalidate(Invalidate { key: key.into() });
+                plan.push(replica, index, op, request_id);
             }
             Target::Many(scope) => {
                 let replicas = self.all_replicas()?;
@@ -357,10 +340,7 @@ fn only(results: impl IntoIterator<Item = Result<Written, Error>>) -> Result<Wri
 
 fn done(outcome: Outcome) -> Result<Done, Error> {
     match outcome.result {
-        Some(outcome::Result::Done(done)) => Ok(Done {
-            revision: done.revision,
-            existed: done.existed,
-        }),
+        Some(outcome::Result::Done(done)) => Ok(done),
         Some(outcome::Result::Conflict(conflict)) => Err(Error::conflict(conflict.version)),
         Some(outcome::Result::Rejected(rejected)) => Err(rejection_error(rejected)),
         other => Err(Error::internal(
@@ -445,7 +425,7 @@ mod tests {
 
     #[test]
     fn an_outcome_says_whether_the_write_counts() {
-        let ok = outcome::Result::Done(holdfast_proto::peer::Done {
+        let ok = outcome::Result::Done(Done {
             revision: 9,
             existed: true,
         });

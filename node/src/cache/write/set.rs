@@ -230,10 +230,7 @@ impl RequestedLifetime {
             None => Lifetime {
                 fresh_ms: FOREVER,
                 refresh_after_ms: FOREVER,
-                stale_while_revalidate_ms: 0,
-                stale_if_error_ms: 0,
-                min_refresh_interval_ms: 0,
-                keep_ms: 0,
+                ..Lifetime::default()
             },
             Some(policy) => policy_lifetime(self.freshness, policy, now, random, computation),
         };
