@@ -5,7 +5,7 @@ use std::{io, ops::Deref, sync::Arc};
 use futures::{Stream, StreamExt as _};
 use tokio::runtime::Runtime;
 
-use crate::client::Client;
+use crate::Client;
 
 /// A blocking wrapper around a [`Client`].
 ///

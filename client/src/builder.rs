@@ -5,17 +5,17 @@ use std::{sync::Arc, time::Duration};
 use holdfast_proto::limits::DEADLINE_DEFAULT;
 
 use crate::{
-    client::{Client, ClientInner},
+    Client, Follow, InvalidEndpoint, Tls,
+    client::ClientInner,
     members::Members,
     ops::load::LoadState,
     request_id::RequestIds,
     transport::{
         call::RetryPolicy,
         hedge::Hedging,
-        node::InvalidEndpoint,
         retry::RetryBudget,
-        route::{Follow, Locality, Routes},
-        security::{Credentials, Security, Tls, TraceParent},
+        route::{Locality, Routes},
+        security::{Credentials, Security, TraceParent},
     },
 };
 

@@ -8,22 +8,13 @@ use holdfast_proto::{
     InvalidToken, Revision, Scope, ShardId, Token,
     v1::{delete_request, invalidate_request, refresh_request, watch_request},
 };
-use tonic::{Response, Status};
+use tonic::{Request, Response, Status};
 
 use crate::{
-    builder::Builder,
-    error::Error,
-    members::{Member, Members},
-    ops::{
-        cluster::Cluster,
-        load::LoadState,
-        read::{BatchGet, Get, Inspect},
-        refresh::Refresh,
-        scan::Scan,
-        upstreams::Upstreams,
-        watch::Watch,
-        write::{Delete, Invalidate, Set, Touch},
-    },
+    BatchGet, Builder, Cluster, Delete, Error, Get, Inspect, Invalidate, Member, Refresh, Scan,
+    Set, Touch, Upstreams, Value, Watch,
+    members::Members,
+    ops::load::LoadState,
     request_id::RequestIds,
     session::Session,
     transport::{
@@ -32,8 +23,8 @@ use crate::{
         deadline::Deadline,
         retry::CallKind,
         route::Routes,
+        stub::timed,
     },
-    types::value::Value,
 };
 
 /// A handle to a Holdfast cluster.
@@ -317,6 +308,22 @@ impl Client {
         S: Future<Output = Result<Response<T>, Status>>,
     {
         self.begin(kind, deadline).run(send).await
+    }
+
+    /// Runs an admin RPC with the client's timeout. Each attempt sends a copy of `message`.
+    pub(crate) async fn admin<M, T, F, S>(
+        &self,
+        kind: CallKind,
+        message: M,
+        send: F,
+    ) -> Result<T, Error>
+    where
+        M: Clone,
+        F: Fn(Connection, Request<M>) -> S,
+        S: Future<Output = Result<Response<T>, Status>>,
+    {
+        let attempt = |wire: Connection, left: Duration| send(wire, timed(message.clone(), left));
+        self.call(kind, self.deadline(None), attempt).await
     }
 
     /// Runs a read that any replica can serve from memory.

@@ -11,15 +11,14 @@ use tokio::{sync::watch, task::AbortHandle};
 use tonic::Streaming;
 
 use crate::{
+    Error, Role,
     client::ClientInner,
-    error::Error,
     ops::cluster,
     transport::{
         call::Call,
         deadline::Deadline,
         retry::{Backoff, CallKind},
     },
-    types::answer::Role,
 };
 
 /// The timeout for opening the stream.
@@ -49,18 +48,10 @@ pub struct Member {
 }
 
 /// The discovered members and the task that updates them.
+#[derive(Default)]
 pub(crate) struct Members {
     known: watch::Sender<Vec<Member>>,
     follower: OnceLock<AbortHandle>,
-}
-
-impl Default for Members {
-    fn default() -> Self {
-        Self {
-            known: watch::Sender::new(Vec::new()),
-            follower: OnceLock::new(),
-        }
-    }
 }
 
 impl Drop for Members {

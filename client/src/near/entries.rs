@@ -18,10 +18,7 @@ use bytes::Bytes;
 use holdfast_proto::{Revision, Scope, ShardId, Token};
 use tokio::time::Instant;
 
-use crate::{
-    ops::watch::{Event, Subject},
-    types::answer::{Answer, Found, State, Ttl},
-};
+use crate::{Answer, Event, Found, State, Subject, Ttl};
 
 /// The memory overhead of an entry, in addition to its key and value.
 const ENTRY_BYTES: usize = 384;

@@ -24,15 +24,7 @@ use parking_lot::Mutex;
 use tokio::{task::AbortHandle, time::Instant};
 
 use self::entries::EntryStore;
-use crate::{
-    client::Client,
-    error::Error,
-    transport::deadline::now,
-    types::{
-        answer::{Answer, Consistency, Found},
-        lookup::Lookup,
-    },
-};
+use crate::{Answer, Client, Consistency, Error, Found, Lookup, transport::deadline::now};
 
 const BYTES_MAX_DEFAULT: usize = 64 << 20;
 const STALENESS_MAX_DEFAULT: Duration = Duration::from_secs(2);

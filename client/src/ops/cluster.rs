@@ -6,15 +6,13 @@ use std::time::Duration;
 use holdfast_proto::{Revision, limits::CLIENT_MESSAGE_BYTES_MAX, v1};
 
 use crate::{
-    client::Client,
-    error::Error,
-    ops::{diagnosis::Diagnosis, snapshot::SavedSnapshot},
+    Client, Diagnosis, Error, Role, SavedSnapshot,
     transport::{
         connection::Connection,
         retry::CallKind,
         stub::{Channel, timed},
     },
-    types::answer::Role,
+    types::answer::non_empty,
 };
 
 /// The admin API for the cluster. Created by [`Client::cluster`].
@@ -93,16 +91,10 @@ impl<'a> Cluster<'a> {
 
     /// Returns the cluster's status. Works without a leader or quorum.
     pub async fn status(self) -> Result<ClusterStatus, Error> {
-        let response = self.client.call(
-            CallKind::Read,
-            self.client.deadline(None),
-            |channel, left| async move {
-                stub(channel)
-                    .status(timed(v1::StatusRequest {}, left))
-                    .await
-            },
-        );
-        Ok(response.await?.into())
+        let request = v1::StatusRequest {};
+        let send = |wire, request| async move { stub(wire).status(request).await };
+        let response = self.client.admin(CallKind::Read, request, send).await?;
+        Ok(response.into())
     }
 
     /// Adds a node as a learner and returns its ID. Nodes usually join automatically.
@@ -111,15 +103,9 @@ impl<'a> Cluster<'a> {
             name: name.to_owned(),
             peer_address: peer_address.to_owned(),
         };
-        let response = self.client.call(
-            CallKind::Write,
-            self.client.deadline(None),
-            |channel, left| {
-                let request = timed(request.clone(), left);
-                async move { stub(channel).add_member(request).await }
-            },
-        );
-        Ok(response.await?.id)
+        let send = |wire, request| async move { stub(wire).add_member(request).await };
+        let response = self.client.admin(CallKind::Write, request, send).await?;
+        Ok(response.id)
     }
 
     /// Promotes a learner to a voter once it has caught up.
@@ -127,15 +113,9 @@ impl<'a> Cluster<'a> {
         let request = v1::PromoteRequest {
             name: name.to_owned(),
         };
-        let response = self.client.call(
-            CallKind::Write,
-            self.client.deadline(None),
-            |channel, left| {
-                let request = timed(request.clone(), left);
-                async move { stub(channel).promote(request).await }
-            },
-        );
-        response.await.map(|_| ())
+        let send = |wire, request| async move { stub(wire).promote(request).await };
+        self.client.admin(CallKind::Write, request, send).await?;
+        Ok(())
     }
 
     /// Removes a member. Its ID is never reused.
@@ -153,15 +133,9 @@ impl<'a> Cluster<'a> {
             name: name.to_owned(),
             id,
         };
-        let response = self.client.call(
-            CallKind::Write,
-            self.client.deadline(None),
-            |channel, left| {
-                let request = timed(request.clone(), left);
-                async move { stub(channel).remove(request).await }
-            },
-        );
-        response.await.map(|_| ())
+        let send = |wire, request| async move { stub(wire).remove(request).await };
+        self.client.admin(CallKind::Write, request, send).await?;
+        Ok(())
     }
 
     /// Transfers leadership to the named voter, or to the most up-to-date one. Returns the new
@@ -170,15 +144,9 @@ impl<'a> Cluster<'a> {
         let request = v1::TransferLeaderRequest {
             to: to.unwrap_or_default().to_owned(),
         };
-        let response = self.client.call(
-            CallKind::Write,
-            self.client.deadline(None),
-            |channel, left| {
-                let request = timed(request.clone(), left);
-                async move { stub(channel).transfer_leader(request).await }
-            },
-        );
-        Ok(response.await?.leader)
+        let send = |wire, request| async move { stub(wire).transfer_leader(request).await };
+        let response = self.client.admin(CallKind::Write, request, send).await?;
+        Ok(response.leader)
     }
 
     /// Shuts a node down gracefully, as SIGTERM does. An empty `name` means the node that receives
@@ -187,15 +155,9 @@ impl<'a> Cluster<'a> {
         let request = v1::DrainRequest {
             name: name.to_owned(),
         };
-        let response = self.client.call(
-            CallKind::Write,
-            self.client.deadline(None),
-            |channel, left| {
-                let request = timed(request.clone(), left);
-                async move { stub(channel).drain(request).await }
-            },
-        );
-        response.await.map(|_| ())
+        let send = |wire, request| async move { stub(wire).drain(request).await };
+        self.client.admin(CallKind::Write, request, send).await?;
+        Ok(())
     }
 
     /// Streams a snapshot file of all stored data, from which `holdfastd restore` creates a new
@@ -204,15 +166,10 @@ impl<'a> Cluster<'a> {
     /// Any node can save its data, and keeps serving meanwhile. If the node can reach a quorum, the
     /// snapshot includes every write acknowledged before the call.
     pub async fn save_snapshot(self) -> Result<SavedSnapshot, Error> {
-        let parts = self.client.call(
-            CallKind::Read,
-            self.client.deadline(None),
-            |channel, left| {
-                let request = timed(v1::SaveSnapshotRequest {}, left);
-                async move { stub(channel).save_snapshot(request).await }
-            },
-        );
-        Ok(SavedSnapshot::new(parts.await?))
+        let request = v1::SaveSnapshotRequest {};
+        let send = |wire, request| async move { stub(wire).save_snapshot(request).await };
+        let parts = self.client.admin(CallKind::Read, request, send).await?;
+        Ok(SavedSnapshot::new(parts))
     }
 
     /// Collects diagnostics from the responding node. They contain no secrets or cached values.
@@ -273,7 +230,7 @@ impl From<v1::StatusResponse> for ClusterStatus {
             cluster_id: status.cluster_id,
             epoch: status.epoch,
             shards: status.shards,
-            leader: named(status.leader),
+            leader: non_empty(status.leader),
             nodes: status.nodes.into_iter().map(Into::into).collect(),
             per_shard: status.per_shard.into_iter().map(Into::into).collect(),
             expect: status.expect,
@@ -309,7 +266,7 @@ impl From<v1::ShardStatus> for ShardStatus {
     fn from(shard: v1::ShardStatus) -> Self {
         Self {
             shard: shard.shard,
-            leader: named(shard.leader),
+            leader: non_empty(shard.leader),
             term: shard.term,
             revision: shard.revision,
             voters: shard.voters,
@@ -323,10 +280,6 @@ pub(crate) fn stub(wire: Connection) -> v1::cluster_service_client::ClusterServi
     v1::cluster_service_client::ClusterServiceClient::new(wire.channel())
         .max_decoding_message_size(CLIENT_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(CLIENT_MESSAGE_BYTES_MAX)
-}
-
-fn named(name: String) -> Option<String> {
-    (!name.is_empty()).then_some(name)
 }
 
 #[cfg(test)]

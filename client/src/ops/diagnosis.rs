@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use holdfast_proto::v1::DiagnoseResponse;
 use tonic::Streaming;
 
-use crate::error::Error;
+use crate::Error;
 
 /// With thousands of upstreams the metrics alone have a few MiB.
 const BYTES_MAX: usize = 64 << 20;

@@ -5,12 +5,7 @@ use std::marker::PhantomData;
 use futures::future::BoxFuture;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{
-    client::Client,
-    error::Error,
-    ops::{read::Get, write::Set},
-    types::lookup::Lookup,
-};
+use crate::{Client, Error, Get, Lookup, Set};
 
 const CONTENT_TYPE: &str = "application/json";
 

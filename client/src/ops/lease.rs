@@ -5,23 +5,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use holdfast_proto::{limits::VALUE_BYTES_MAX, v1};
+use holdfast_proto::v1;
 
 use crate::{
-    client::Client,
-    error::Error,
+    Client, Consistency, Done, Error, FetchOnMiss, Found, Stored, Value,
     ops::{
-        read::{FetchOnMiss, ReadOptions, encoded},
-        write::kind,
+        read::{ReadOptions, encoded},
+        write::{check_value_size, done, kind, stored},
     },
     request_id::RequestIdGuard,
     transport::stub::timed,
-    types::{
-        answer,
-        answer::{Consistency, Done, Found, Stored},
-        times::{duration, times},
-        value::Value,
-    },
+    types::times::{duration, times},
 };
 
 /// A request that reads a key and tries to acquire the lease to compute its next value. Created by
@@ -170,24 +164,18 @@ impl GetLease {
     }
 
     async fn send(self) -> Result<Leased, Error> {
-        let Self {
-            client,
-            key,
-            options,
-            fetch_on_miss,
-            lasts,
-        } = self;
-        let token = options.token_for(&client);
+        let (client, options) = (&self.client, &self.options);
+        let token = options.token_for(client);
         let deadline = client.deadline(options.timeout);
         // With a request ID, a retry after a lost response is granted the same lease.
         let mutation = client.mutation(deadline).await?;
         let request = v1::GetRequest {
-            key: key.clone(),
+            key: self.key.clone(),
             consistency: options.consistency.to_wire(),
             token: encoded(token.as_ref()),
-            fetch_on_miss: FetchOnMiss::to_wire(fetch_on_miss),
+            fetch_on_miss: FetchOnMiss::to_wire(self.fetch_on_miss),
             lease: true,
-            lease_timeout: lasts.map(duration),
+            lease_timeout: self.lasts.map(duration),
             request_id: mutation.as_ref().map(RequestIdGuard::id),
             ..Default::default()
         };
@@ -200,7 +188,7 @@ impl GetLease {
         client.see(&found.token);
         let maker = match lease {
             None => Maker::Nobody,
-            Some(lease) => Maker::from_wire(lease, &client, key),
+            Some(lease) => Maker::from_wire(lease, client, self.key),
         };
         Ok(Leased { found, maker })
     }
@@ -298,12 +286,7 @@ impl CompleteLease {
             timeout,
             lease,
         } = self;
-        let size = request.value.len();
-        // As for a Set, the value might not fit in a message.
-        if size > VALUE_BYTES_MAX {
-            let message = format!("the value has {size} bytes; the limit is {VALUE_BYTES_MAX}");
-            return Err(Error::too_large(Some("value"), &message, true));
-        }
+        check_value_size(&request.value)?;
         let deadline = client.deadline(timeout);
         let mutation = client.mutation(deadline).await?;
         request.request_id = mutation.as_ref().map(RequestIdGuard::id);
@@ -316,13 +299,7 @@ impl CompleteLease {
             lease.keep();
         }
         let response = response?;
-        let token = answer::token(&response.token, true)?;
-        client.see(&token);
-        Ok(Stored {
-            version: response.version,
-            replica: answer::replica(response.replica, true)?,
-            token,
-        })
+        stored(&client, response.version, response.replica, &response.token)
     }
 }
 
@@ -347,27 +324,17 @@ impl AbandonLease {
     }
 
     /// In the response, `existed` tells whether the caller still held the lease.
-    async fn send(self) -> Result<Done, Error> {
-        let Self {
-            client,
-            mut request,
-            timeout,
-        } = self;
-        let deadline = client.deadline(timeout);
+    async fn send(mut self) -> Result<Done, Error> {
+        let client = &self.client;
+        let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
-        request.request_id = mutation.as_ref().map(RequestIdGuard::id);
+        self.request.request_id = mutation.as_ref().map(RequestIdGuard::id);
         let response = client.call(kind(mutation.as_ref()), deadline, |channel, left| {
-            let request = timed(request.clone(), left);
+            let request = timed(self.request.clone(), left);
             async move { channel.cache().abandon_lease(request).await }
         });
         let response = response.await?;
-        let token = answer::token(&response.token, true)?;
-        client.see(&token);
-        Ok(Done {
-            existed: response.existed,
-            replica: answer::replica(response.replica, true)?,
-            token,
-        })
+        done(client, response.existed, response.replica, &response.token)
     }
 }
 

@@ -10,13 +10,9 @@ use holdfast_proto::{
 };
 
 use crate::{
-    client::Client,
-    error::Error,
+    Client, Error, LastError, Replica,
     transport::{retry::CallKind, stub::timed},
-    types::{
-        answer,
-        answer::{LastError, Replica},
-    },
+    types::answer,
 };
 
 /// A request that refetches one or more keys. Created by [`Client::refresh`] and
@@ -71,14 +67,10 @@ impl Refresh {
     }
 
     async fn send(self) -> Result<Refreshed, Error> {
-        let Self {
-            client,
-            request,
-            timeout,
-        } = self;
-        let deadline = client.deadline(timeout);
+        let client = &self.client;
+        let deadline = client.deadline(self.timeout);
         let response = client.call(CallKind::Read, deadline, |channel, left| {
-            let request = timed(request.clone(), left);
+            let request = timed(self.request.clone(), left);
             async move { channel.cache().refresh(request).await }
         });
         let response = response.await?;

@@ -13,14 +13,10 @@ use holdfast_proto::{Token, limits::SCAN_LIMIT_MAX, v1};
 use tonic::{Response, Status, Streaming};
 
 use crate::{
-    client::Client,
-    error::Error,
+    Client, Consistency, Error, Page, Scanned,
     ops::read::{ReadOptions, encoded},
     transport::{retry::CallKind, stub::timed},
-    types::{
-        answer,
-        answer::{Consistency, Page, Scanned},
-    },
+    types::answer,
 };
 
 /// A request that reads keys in order. Created by [`Client::scan`]. Await it for one page, or call
@@ -112,22 +108,18 @@ impl Scan {
         }
     }
 
-    async fn send(self) -> Result<Page, Error> {
-        let Self {
-            client,
-            mut request,
-            options,
-        } = self;
-        let token = options.token_for(&client);
-        request.consistency = options.consistency.to_wire();
-        request.max_staleness = options.max_staleness();
-        request.on_behind = options.on_behind();
-        request.token = encoded(token.as_ref());
+    async fn send(mut self) -> Result<Page, Error> {
+        let (client, options) = (&self.client, &self.options);
+        let token = options.token_for(client);
+        self.request.consistency = options.consistency.to_wire();
+        self.request.max_staleness = options.max_staleness();
+        self.request.on_behind = options.on_behind();
+        self.request.token = encoded(token.as_ref());
         let response = client.call(
             CallKind::Read,
             client.deadline(options.timeout),
             |channel, left| {
-                let request = timed(request.clone(), left);
+                let request = timed(self.request.clone(), left);
                 async move { whole_page(channel.cache().scan(request).await?).await }
             },
         );

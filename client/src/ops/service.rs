@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 use futures::future::BoxFuture;
 use tower::Service;
 
-use crate::error::Error;
+use crate::Error;
 
 /// A `tower` service that sends the request it is called with. Use it to add layers such as rate
 /// limits, load shedding or metrics. Each request carries its own client.

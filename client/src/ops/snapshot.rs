@@ -6,7 +6,7 @@ use bytes::Bytes;
 use holdfast_proto::v1::SaveSnapshotResponse;
 use tonic::Streaming;
 
-use crate::error::Error;
+use crate::Error;
 
 /// The timeout for each chunk. A node creates its checkpoints before it sends the first.
 const STALLED: Duration = Duration::from_secs(60);

@@ -10,18 +10,10 @@ use holdfast_proto::{
 };
 
 use crate::{
-    client::Client,
-    error::Error,
+    Client, Error, LastError, Replica,
     ops::read::encoded,
-    transport::{
-        connection::Connection,
-        retry::CallKind,
-        stub::{Channel, timed},
-    },
-    types::{
-        answer,
-        answer::{LastError, Replica},
-    },
+    transport::{connection::Connection, retry::CallKind, stub::Channel},
+    types::answer,
 };
 
 /// The admin API for upstreams and policies. Created by [`Client::upstreams`].
@@ -160,16 +152,10 @@ impl<'a> Upstreams<'a> {
 
     /// Lists the upstreams. Works without a leader or quorum.
     pub async fn list(self) -> Result<Vec<Upstream>, Error> {
-        let response = self.client.call(
-            CallKind::Read,
-            self.client.deadline(None),
-            |channel, left| {
-                let request = timed(v1::ListRequest {}, left);
-                async move { upstreams(channel).list(request).await }
-            },
-        );
-        let listed = response.await?.upstreams;
-        Ok(listed.into_iter().map(Upstream::from).collect())
+        let request = v1::ListRequest {};
+        let send = |wire, request| async move { upstreams(wire).list(request).await };
+        let response = self.client.admin(CallKind::Read, request, send).await?;
+        Ok(response.upstreams.into_iter().map(Upstream::from).collect())
     }
 
     /// Stops all calls to the upstream until it is resumed.
@@ -177,15 +163,9 @@ impl<'a> Upstreams<'a> {
         let request = v1::PauseRequest {
             name: name.to_owned(),
         };
-        let response = self.client.call(
-            CallKind::Write,
-            self.client.deadline(None),
-            |channel, left| {
-                let request = timed(request.clone(), left);
-                async move { upstreams(channel).pause(request).await }
-            },
-        );
-        response.await.map(|_| ())
+        let send = |wire, request| async move { upstreams(wire).pause(request).await };
+        self.client.admin(CallKind::Write, request, send).await?;
+        Ok(())
     }
 
     /// Resumes calls to the upstream, even if its circuit breaker was open.
@@ -193,15 +173,9 @@ impl<'a> Upstreams<'a> {
         let request = v1::ResumeRequest {
             name: name.to_owned(),
         };
-        let response = self.client.call(
-            CallKind::Write,
-            self.client.deadline(None),
-            |channel, left| {
-                let request = timed(request.clone(), left);
-                async move { upstreams(channel).resume(request).await }
-            },
-        );
-        response.await.map(|_| ())
+        let send = |wire, request| async move { upstreams(wire).resume(request).await };
+        self.client.admin(CallKind::Write, request, send).await?;
+        Ok(())
     }
 
     /// Counts the matching entries without changing them. The node scans all its entries, which can
@@ -214,24 +188,14 @@ impl<'a> Upstreams<'a> {
             Previewed::Many(Scope::Tag(tag)) => Target::Tag(tag),
             Previewed::Match(pattern) => Target::Match(pattern),
         };
+        let token = Some(self.client.token()).filter(|token| !token.is_empty());
         let request = v1::PreviewRequest {
             target: Some(target),
-            token: encoded(
-                Some(self.client.token())
-                    .filter(|token| !token.is_empty())
-                    .as_ref(),
-            ),
+            token: encoded(token.as_ref()),
             ..Default::default()
         };
-        let response = self.client.call(
-            CallKind::Read,
-            self.client.deadline(None),
-            |channel, left| {
-                let request = timed(request.clone(), left);
-                async move { upstreams(channel).preview(request).await }
-            },
-        );
-        let response = response.await?;
+        let send = |wire, request| async move { upstreams(wire).preview(request).await };
+        let response = self.client.admin(CallKind::Read, request, send).await?;
         let token = answer::token(&response.token, false)?;
         self.client.see(&token);
         Ok(Preview {
@@ -272,7 +236,7 @@ impl From<v1::Upstream> for Upstream {
             name: upstream.name,
             kind: upstream.kind,
             paused: upstream.paused,
-            probe_at: instant(upstream.probe_at),
+            probe_at: upstream.probe_at.and_then(answer::instant),
             nodes: upstream.nodes.into_iter().map(Into::into).collect(),
         }
     }
@@ -289,15 +253,11 @@ impl From<v1::UpstreamAtNode> for UpstreamAtNode {
             calls: at.calls,
             calls_failed: at.calls_failed,
             usual_fetch: at.usual_fetch.and_then(|usual| usual.try_into().ok()),
-            last_success: instant(at.last_success),
+            last_success: at.last_success.and_then(answer::instant),
             last_failure: at.last_failure.map(Into::into),
             last_failure_cause: at.last_failure_cause,
         }
     }
-}
-
-fn instant(at: Option<prost_types::Timestamp>) -> Option<SystemTime> {
-    at.and_then(|at| at.try_into().ok())
 }
 
 fn upstreams(wire: Connection) -> v1::upstream_service_client::UpstreamServiceClient<Channel> {

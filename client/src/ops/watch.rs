@@ -26,19 +26,14 @@ use holdfast_proto::{
 use tonic::Streaming;
 
 use crate::{
-    client::Client,
-    error::Error,
+    Answer, Client, Error, Replica,
     ops::read::{ReadOptions, encoded},
     transport::{
         call::Call,
         deadline::Deadline,
         retry::{Backoff, CallKind},
     },
-    types::{
-        answer,
-        answer::{Answer, Replica},
-        times::duration,
-    },
+    types::{answer, times::duration},
 };
 
 /// The node's default progress interval.

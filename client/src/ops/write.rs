@@ -11,15 +11,10 @@ use holdfast_proto::{
 };
 
 use crate::{
-    client::Client,
-    error::{Applied, Error},
+    Applied, Client, Done, Error, Stored,
     request_id::RequestIdGuard,
     transport::{deadline::Deadline, retry::CallKind},
-    types::{
-        answer,
-        answer::{Done, Stored},
-        times::times,
-    },
+    types::{answer, times::times},
 };
 
 /// A request that replaces a key's value. Created by [`Client::set`].
@@ -107,35 +102,17 @@ impl Set {
         self
     }
 
-    async fn send(self) -> Result<Stored, Error> {
-        let Self {
-            client,
-            mut request,
-            timeout,
-        } = self;
-        // Checked here only because the value might not fit in a message. The node's limit is the
-        // same or lower.
-        if request.value.len() > VALUE_BYTES_MAX {
-            let message = format!(
-                "the value has {} bytes; the limit is {VALUE_BYTES_MAX}",
-                request.value.len()
-            );
-            return Err(Error::too_large(Some("value"), &message, true));
-        }
-        let deadline = client.deadline(timeout);
+    async fn send(mut self) -> Result<Stored, Error> {
+        let client = &self.client;
+        check_value_size(&self.request.value)?;
+        let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
-        request.request_id = mutation.as_ref().map(RequestIdGuard::id);
+        self.request.request_id = mutation.as_ref().map(RequestIdGuard::id);
         let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
-            wire.set(request.clone(), left)
+            wire.set(self.request.clone(), left)
         });
         let response = response.await?;
-        let token = answer::token(&response.token, true)?;
-        client.see(&token);
-        Ok(Stored {
-            version: response.version,
-            replica: answer::replica(response.replica, true)?,
-            token,
-        })
+        stored(client, response.version, response.replica, &response.token)
     }
 }
 
@@ -163,20 +140,16 @@ impl Touch {
         self
     }
 
-    async fn send(self) -> Result<Done, Error> {
-        let Self {
-            client,
-            mut request,
-            timeout,
-        } = self;
-        let deadline = client.deadline(timeout);
+    async fn send(mut self) -> Result<Done, Error> {
+        let client = &self.client;
+        let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
-        request.request_id = mutation.as_ref().map(RequestIdGuard::id);
+        self.request.request_id = mutation.as_ref().map(RequestIdGuard::id);
         let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
-            wire.touch(request.clone(), left)
+            wire.touch(self.request.clone(), left)
         });
         let response = response.await?;
-        done(&client, response.existed, response.replica, &response.token)
+        done(client, response.existed, response.replica, &response.token)
     }
 }
 
@@ -196,22 +169,18 @@ impl Delete {
     }
 
     async fn send(self) -> Result<Done, Error> {
-        let Self {
-            client,
-            target,
-            timeout,
-        } = self;
-        let deadline = client.deadline(timeout);
+        let client = &self.client;
+        let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
         let request = v1::DeleteRequest {
-            target: Some(target),
+            target: Some(self.target),
             request_id: mutation.as_ref().map(RequestIdGuard::id),
         };
         let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
             wire.delete(request.clone(), left)
         });
         let response = response.await?;
-        done(&client, response.existed, response.replica, &response.token)
+        done(client, response.existed, response.replica, &response.token)
     }
 }
 
@@ -231,22 +200,18 @@ impl Invalidate {
     }
 
     async fn send(self) -> Result<Done, Error> {
-        let Self {
-            client,
-            target,
-            timeout,
-        } = self;
-        let deadline = client.deadline(timeout);
+        let client = &self.client;
+        let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
         let request = v1::InvalidateRequest {
-            target: Some(target),
+            target: Some(self.target),
             request_id: mutation.as_ref().map(RequestIdGuard::id),
         };
         let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
             wire.invalidate(request.clone(), left)
         });
         let response = response.await?;
-        done(&client, response.existed, response.replica, &response.token)
+        done(client, response.existed, response.replica, &response.token)
     }
 }
 
@@ -309,7 +274,32 @@ pub(crate) fn kind(mutation: Option<&RequestIdGuard<'_>>) -> CallKind {
     }
 }
 
-fn done(
+/// Rejects a value that might not fit in a message. The node's limit is the same or lower.
+pub(super) fn check_value_size(value: &[u8]) -> Result<(), Error> {
+    let size = value.len();
+    if size > VALUE_BYTES_MAX {
+        let message = format!("the value has {size} bytes; the limit is {VALUE_BYTES_MAX}");
+        return Err(Error::too_large(Some("value"), &message, true));
+    }
+    Ok(())
+}
+
+pub(super) fn stored(
+    client: &Client,
+    version: u64,
+    replica: Option<v1::Replica>,
+    token: &[u8],
+) -> Result<Stored, Error> {
+    let token = answer::token(token, true)?;
+    client.see(&token);
+    Ok(Stored {
+        version,
+        replica: answer::replica(replica, true)?,
+        token,
+    })
+}
+
+pub(super) fn done(
     client: &Client,
     existed: bool,
     replica: Option<v1::Replica>,

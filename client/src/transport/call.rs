@@ -10,15 +10,13 @@ use tonic::{Response, Status};
 use tracing::Instrument as _;
 
 use crate::{
-    error,
-    error::{Applied, Error},
+    Applied, Error, error,
     transport::{
         connection::Connection,
         deadline::{Deadline, now},
         hedge::Hedging,
         node::{Connected, Node},
-        retry,
-        retry::{Backoff, CallKind, RetryBudget, RetryDecision},
+        retry::{self, Backoff, CallKind, RetryBudget, RetryDecision},
         route::Routes,
     },
 };

@@ -10,8 +10,7 @@ use tonic::{Response, Status};
 use crate::transport::{
     exchange::{Dispatch, Exchange},
     security::Credentials,
-    stub,
-    stub::{Channel, timed},
+    stub::{self, Channel, timed},
 };
 
 /// A larger Set is sent as a unary RPC, so that it does not delay the other calls in a batch.

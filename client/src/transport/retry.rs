@@ -7,10 +7,7 @@ use holdfast_proto::reason;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{
-    error::{Applied, Error},
-    transport::deadline::now,
-};
+use crate::{Applied, Error, transport::deadline::now};
 
 /// The first delay between rounds over the endpoints. An election usually takes a few rounds.
 const BACKOFF_FIRST: Duration = Duration::from_millis(25);

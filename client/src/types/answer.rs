@@ -6,7 +6,7 @@ use bytes::Bytes;
 use holdfast_proto::{Revision, Token, v1};
 use tokio::time::Instant;
 
-use crate::error::Error;
+use crate::Error;
 
 /// The consistency level of a read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -413,8 +413,8 @@ impl From<v1::StoredEntry> for StoredEntry {
             expires_at: entry.expires_at.and_then(instant),
             content_hash: entry.content_hash,
             in_memory: entry.in_memory,
-            etag: Some(entry.etag).filter(|etag| !etag.is_empty()),
-            last_modified: Some(entry.last_modified).filter(|at| !at.is_empty()),
+            etag: non_empty(entry.etag),
+            last_modified: non_empty(entry.last_modified),
             kept_until: entry.kept_until.and_then(instant),
             fetched_by: entry.fetched_by,
         }
@@ -526,7 +526,7 @@ pub(crate) fn token(bytes: &[u8], mutation: bool) -> Result<Token, Error> {
         .unwrap_or_default())
 }
 
-fn non_empty(word: String) -> Option<String> {
+pub(crate) fn non_empty(word: String) -> Option<String> {
     (!word.is_empty()).then_some(word)
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::types::answer::{Answer, Found, State};
+use crate::{Answer, Found, State};
 
 /// The outcome of looking up a key. Returned by [`Found::lookup`] and by typed reads.
 ///

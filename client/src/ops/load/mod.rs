@@ -16,14 +16,8 @@ use futures::future::BoxFuture;
 
 pub(crate) use self::state::LoadState;
 use crate::{
-    client::Client,
-    error::{Applied, Error},
-    ops::lease::{CompleteLease, Lease, Leased, Maker},
+    Applied, Client, CompleteLease, Error, LastError, Lease, Leased, Maker, State, Value,
     transport::deadline::Deadline,
-    types::{
-        answer::{LastError, State},
-        value::Value,
-    },
 };
 
 type Store = Box<dyn FnOnce(CompleteLease) -> CompleteLease + Send>;

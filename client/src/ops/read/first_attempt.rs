@@ -8,15 +8,15 @@ use tokio::time::{Instant, Timeout};
 use tonic::{Response, Status};
 
 use crate::{
+    Error, Found,
     client::ClientInner,
-    error::Error,
     transport::{
         call::{InFlightRead, RetryPolicy},
         deadline::Deadline,
         exchange::{CallOutcome, CallReply, Dispatch, PendingReply},
         node::Node,
     },
-    types::{answer, answer::Found},
+    types::answer,
 };
 
 /// A Get that was sent to the nearest node.

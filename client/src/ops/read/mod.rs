@@ -9,14 +9,10 @@ use futures::future::BoxFuture;
 use holdfast_proto::{Revision, Token, limits::BATCH_KEYS_MAX, reason, v1};
 
 use crate::{
-    client::Client,
-    error::Error,
+    Batch, Client, Consistency, Error, Found, Inspection,
     ops::read::first_attempt::FirstAttempt,
     transport::{deadline::Deadline, stub::timed},
-    types::{
-        answer::{Batch, Consistency, Found, Inspection},
-        times::duration,
-    },
+    types::times::duration,
 };
 
 /// A request that reads one key. Created by [`Client::get`].
@@ -319,14 +315,10 @@ impl Inspect {
     }
 
     async fn send(self) -> Result<Inspection, Error> {
-        let Self {
-            client,
-            key,
-            options,
-        } = self;
-        let token = options.token_for(&client);
+        let (client, options) = (&self.client, &self.options);
+        let token = options.token_for(client);
         let request = v1::InspectRequest {
-            key,
+            key: self.key,
             consistency: options.consistency.to_wire(),
             token: encoded(token.as_ref()),
             max_staleness: options.max_staleness(),
