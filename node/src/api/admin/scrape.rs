@@ -11,7 +11,7 @@ use prometheus_client::{
         text::{encode_eof, encode_registry},
     },
     metrics::{counter::Counter, family::Family, gauge::Gauge, info::Info},
-    registry::{Registry, Unit},
+    registry::Registry,
 };
 
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
     request::Load,
     telemetry::{
         methods::KINDS,
-        metrics::{Metrics, ShardLabel, upstream::UpstreamLabel},
+        metrics::{Metrics, Registrar, ShardLabel, upstream::UpstreamLabel},
     },
 };
 
@@ -34,7 +34,8 @@ pub(crate) struct ScrapeSources<'a> {
     pub(crate) is_ready: bool,
 }
 
-type ByShard<N, A> = Family<ShardLabel, Gauge<N, A>>;
+type ByShard = Family<ShardLabel, Gauge>;
+type Seconds<L> = Family<L, Gauge<f64, AtomicU64>>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct PeerLabel {
@@ -64,80 +65,82 @@ struct ShardUpstreamLabel {
 }
 
 /// The gauges of the replicas.
-#[derive(Default)]
 struct ReplicaGauges {
-    applied_revision: ByShard<i64, std::sync::atomic::AtomicI64>,
-    applied_index: ByShard<i64, std::sync::atomic::AtomicI64>,
-    lag: ByShard<f64, AtomicU64>,
-    is_leader: ByShard<i64, std::sync::atomic::AtomicI64>,
-    has_leader: ByShard<i64, std::sync::atomic::AtomicI64>,
-    term: ByShard<i64, std::sync::atomic::AtomicI64>,
-    clock_skewed: ByShard<i64, std::sync::atomic::AtomicI64>,
-    log_time_ahead: ByShard<f64, AtomicU64>,
-    proposals_waiting: ByShard<i64, std::sync::atomic::AtomicI64>,
-    refresh_overdue: ByShard<i64, std::sync::atomic::AtomicI64>,
-    refresh_behind: ByShard<f64, AtomicU64>,
-    feature_level: ByShard<i64, std::sync::atomic::AtomicI64>,
+    applied_revision: ByShard,
+    applied_index: ByShard,
+    lag: Seconds<ShardLabel>,
+    is_leader: ByShard,
+    has_leader: ByShard,
+    term: ByShard,
+    clock_skewed: ByShard,
+    log_time_ahead: Seconds<ShardLabel>,
+    proposals_waiting: ByShard,
+    refresh_overdue: ByShard,
+    refresh_behind: Seconds<ShardLabel>,
+    feature_level: ByShard,
     barriers: Family<BarrierLabel, Gauge>,
     breaker: Family<ShardUpstreamLabel, Gauge>,
     paused: Family<ShardUpstreamLabel, Gauge>,
-    is_diverged: ByShard<i64, std::sync::atomic::AtomicI64>,
-    is_split: ByShard<i64, std::sync::atomic::AtomicI64>,
-    memory: ByShard<i64, std::sync::atomic::AtomicI64>,
-    memory_entries: ByShard<i64, std::sync::atomic::AtomicI64>,
+    is_diverged: ByShard,
+    is_split: ByShard,
+    memory: ByShard,
+    memory_entries: ByShard,
     memory_evicted: Family<ShardLabel, Counter>,
     memory_hits: Family<ShardLabel, Counter>,
     memory_misses: Family<ShardLabel, Counter>,
-    state_disk: ByShard<i64, std::sync::atomic::AtomicI64>,
+    state_disk: ByShard,
 }
 
 impl Metrics {
     /// Encodes all metrics as text. Blocks to read sizes from the disk, so call it on a blocking
     /// thread.
     pub(crate) fn scrape(&self, sources: ScrapeSources<'_>) -> Result<String, fmt::Error> {
-        let mut registry = Registry::with_prefix("holdfast");
-        register_node(&mut registry, sources);
-        register_connections(&mut registry, sources.listeners);
-        register_load(&mut registry, sources.load);
-        register_refresh(&mut registry, sources.refresher);
+        let mut add = Registrar(Registry::with_prefix("holdfast"));
+        register_node(&mut add, sources.is_ready);
+        register_connections(&mut add, sources.listeners);
+        register_load(&mut add, sources.load);
+        register_refresh(&mut add, sources.refresher);
         if let Some(peers) = sources.replicas.peers() {
-            register_peers(
-                &mut registry,
-                &peers,
-                sources.replicas.options().disk_bytes_max,
-            );
+            register_peers(&mut add, &peers, sources.replicas.options().disk_bytes_max);
         }
-        let gauges = ReplicaGauges::default();
-        sources
-            .replicas
-            .replicas()
-            .for_each(|replica| gauges.read(replica, sources.refresher));
-        gauges.register(&mut registry);
+        let gauges = ReplicaGauges::register(&mut add);
+        for replica in sources.replicas.replicas() {
+            gauges.read(replica, sources.refresher);
+        }
 
         let mut text = String::new();
         encode_registry(&mut text, &self.registry)?;
-        encode_registry(&mut text, &registry)?;
+        encode_registry(&mut text, &add.0)?;
         encode_eof(&mut text)?;
         Ok(text)
     }
 }
 
-fn register_node(registry: &mut Registry, sources: ScrapeSources<'_>) {
+fn register_node(add: &mut Registrar, is_ready: bool) {
     let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
-    registry.register("build", "Build information", build);
-    registry.register(
-        "ready",
-        "1 if the node is ready to serve reads",
-        gauge(i64::from(sources.is_ready)),
-    );
+    add.0.register("build", "Build information", build);
+    let ready: Gauge = add.plain("ready", "1 if the node is ready to serve reads");
+    ready.set(is_ready.into());
 }
 
-fn register_connections(registry: &mut Registry, listeners: &Listeners) {
-    let open = Family::<ListenerLabel, Gauge>::default();
-    let accepted = Family::<ListenerLabel, Counter>::default();
-    let refused = Family::<ListenerLabel, Counter>::default();
-    let handshake_failures = Family::<ListenerLabel, Counter>::default();
-    let expiry = Family::<ListenerLabel, Gauge>::default();
+fn register_connections(add: &mut Registrar, listeners: &Listeners) {
+    let open: Family<ListenerLabel, Gauge> =
+        add.plain("connections", "Open connections by listener");
+    let accepted: Family<ListenerLabel, Counter> =
+        add.plain("connections_accepted", "Connections accepted by listener");
+    let refused: Family<ListenerLabel, Counter> = add.plain(
+        "connections_refused",
+        "Connections refused because the listener was at capacity",
+    );
+    let unproven: Family<ListenerLabel, Counter> = add.plain(
+        "connections_unproven",
+        "Connections that ended before their first request because of missing TLS or a rejected certificate",
+    );
+    let expiry = add.seconds(
+        "tls_certificate_expiry_timestamp",
+        "Unix time at which a listener's certificate or one of its issuers expires",
+        Family::<ListenerLabel, Gauge>::default(),
+    );
     for connections in [
         &listeners.client,
         &listeners.peer,
@@ -147,62 +150,43 @@ fn register_connections(registry: &mut Registry, listeners: &Listeners) {
         let label = ListenerLabel {
             listener: connections.listener(),
         };
-        open.get_or_create(&label)
-            .set(i64::try_from(connections.count()).unwrap_or(i64::MAX));
+        open.get_or_create(&label).set(signed(connections.count()));
         accepted
             .get_or_create(&label)
             .inc_by(connections.accepted());
         refused.get_or_create(&label).inc_by(connections.refused());
-        handshake_failures
+        unproven
             .get_or_create(&label)
             .inc_by(connections.handshake_failures());
         if let Some(at) = connections.certificate_expires_at() {
             expiry.get_or_create(&label).set(at);
         }
     }
-    registry.register("connections", "Open connections by listener", open);
-    registry.register(
-        "connections_accepted",
-        "Connections accepted by listener",
-        accepted,
-    );
-    registry.register(
-        "connections_refused",
-        "Connections refused because the listener was at capacity",
-        refused,
-    );
-    registry.register(
-        "connections_unproven",
-        "Connections that ended before their first request because of missing TLS or a rejected certificate",
-        handshake_failures,
-    );
-    registry.register_with_unit(
-        "tls_certificate_expiry_timestamp",
-        "Unix time at which a listener's certificate or one of its issuers expires",
-        Unit::Seconds,
-        expiry,
-    );
-    if let Some(descriptors) = resources::descriptors_open() {
-        let descriptors = gauge(signed(descriptors));
-        registry.register("descriptors", "Open file descriptors", descriptors);
+    if let Some(count) = resources::descriptors_open() {
+        let descriptors: Gauge = add.plain("descriptors", "Open file descriptors");
+        descriptors.set(signed(count));
     }
-    registry.register(
+    let limit: Gauge = add.plain(
         "descriptors_limit",
         "Maximum number of open file descriptors",
-        gauge(signed(resources::descriptors_max())),
     );
+    limit.set(signed(resources::descriptors_max()));
 }
 
-fn register_load(registry: &mut Registry, load: &Load) {
-    let in_flight = Family::<KindLabel, Gauge>::default();
-    let refused = Family::<KindLabel, Counter>::default();
+fn register_load(add: &mut Registrar, load: &Load) {
+    let in_flight: Family<KindLabel, Gauge> = add.plain(
+        "requests_in_flight",
+        "Requests in flight by kind; `waiting` counts requests that wait for more than memory and hold no permit",
+    );
+    let refused: Family<KindLabel, Counter> = add.plain(
+        "requests_shed",
+        "Requests refused because the limit on requests or bytes in flight was reached",
+    );
     let rooms = KINDS.map(|kind| (kind.name(), load.pool(kind)));
     for (kind, room) in rooms.into_iter().chain([("waiting", load.waiting())]) {
-        let taken = i64::try_from(room.taken()).unwrap_or(i64::MAX);
-        in_flight.get_or_create(&KindLabel { kind }).set(taken);
-        refused
-            .get_or_create(&KindLabel { kind })
-            .inc_by(room.refused());
+        let label = KindLabel { kind };
+        in_flight.get_or_create(&label).set(signed(room.taken()));
+        refused.get_or_create(&label).inc_by(room.refused());
     }
     for (kind, count) in [
         ("request_bytes", load.request_bytes().refused()),
@@ -210,41 +194,35 @@ fn register_load(registry: &mut Registry, load: &Load) {
     ] {
         refused.get_or_create(&KindLabel { kind }).inc_by(count);
     }
-    registry.register(
-        "requests_in_flight",
-        "Requests in flight by kind; `waiting` counts requests that wait for more than memory and hold no permit",
-        in_flight,
-    );
-    registry.register(
-        "requests_shed",
-        "Requests refused because the limit on requests or bytes in flight was reached",
-        refused,
-    );
-    let bytes = |bytes| gauge(i64::try_from(bytes).unwrap_or(i64::MAX));
-    registry.register_with_unit(
-        "request_in_flight",
-        "Bytes of requests in flight",
-        Unit::Bytes,
-        bytes(load.request_bytes().taken()),
-    );
-    registry.register_with_unit(
+    let requests: Gauge = add.bytes("request_in_flight", "Bytes of requests in flight");
+    requests.set(signed(load.request_bytes().taken()));
+    let answers: Gauge = add.bytes(
         "answer_in_flight",
         "Bytes of responses that clients have not read yet",
-        Unit::Bytes,
-        bytes(load.answer_bytes()),
     );
+    answers.set(signed(load.answer_bytes()));
 }
 
-fn register_refresh(registry: &mut Registry, refresher: &Refresher) {
-    let running = Family::<UpstreamLabel, Gauge>::default();
-    let waiting = Family::<UpstreamLabel, Gauge>::default();
-    let readers = Family::<UpstreamLabel, Gauge>::default();
-    let runway = Family::<UpstreamLabel, Gauge<f64, AtomicU64>>::default();
+fn register_refresh(add: &mut Registrar, refresher: &Refresher) {
+    let runway = add.seconds(
+        "upstream_runway",
+        "Time until the first value that cannot be refreshed stops being served",
+        Seconds::<UpstreamLabel>::default(),
+    );
+    let running = add.plain("flights_running", "Upstream fetches in flight");
+    let waiting = add.plain(
+        "flights_waiting",
+        "Fetches waiting for an upstream concurrency slot",
+    );
+    let readers = add.plain(
+        "flight_readers",
+        "Requests waiting for a fetch on this node or the leader",
+    );
     let now = refresher.now();
     for backlog in refresher.upstream_backlogs() {
         let label = UpstreamLabel::of(&backlog.upstream);
         let set = |gauges: &Family<UpstreamLabel, Gauge>, count: usize| {
-            gauges.get_or_create(&label).set(signed(count as u64));
+            gauges.get_or_create(&label).set(signed(count));
         };
         set(&running, backlog.flights_running);
         set(&waiting, backlog.flights_waiting);
@@ -255,59 +233,34 @@ fn register_refresh(registry: &mut Registry, refresher: &Refresher) {
             runway.get_or_create(&label).set(left);
         }
     }
-    registry.register_with_unit(
-        "upstream_runway",
-        "Time until the first value that cannot be refreshed stops being served",
-        Unit::Seconds,
-        runway,
-    );
-    registry.register("flights_running", "Upstream fetches in flight", running);
-    registry.register(
-        "flights_waiting",
-        "Fetches waiting for an upstream concurrency slot",
-        waiting,
-    );
-    registry.register(
-        "flight_readers",
-        "Requests waiting for a fetch on this node or the leader",
-        readers,
-    );
-    let dropped = Counter::<u64>::default();
-    dropped.inc_by(refresher.marks_dropped());
-    registry.register(
+    let dropped: Counter = add.plain(
         "reads_unmarked",
         "Reads that will not trigger a refresh because the table of recent reads was full",
-        dropped,
     );
+    dropped.inc_by(refresher.marks_dropped());
     let policies = Info::new([("hash", refresher.policy_hash().to_string())]);
-    registry.register(
+    add.0.register(
         "policies",
         "Hash of this node's policies; nodes with different hashes apply different policies",
         policies,
     );
 }
 
-fn register_peers(registry: &mut Registry, peers: &Peers, disk_bytes_max: u64) {
-    let permille = u64::from(peers.disk_used_permille());
-    let used = gauge(signed(peers.disk_used_bytes()));
-    registry.register_with_unit(
-        "disk_used",
-        "Disk space used by the state and the Raft log",
-        Unit::Bytes,
-        used,
-    );
-    registry.register(
+fn register_peers(add: &mut Registrar, peers: &Peers, disk_bytes_max: u64) {
+    let used: Gauge = add.bytes("disk_used", "Disk space used by the state and the Raft log");
+    used.set(signed(peers.disk_used_bytes()));
+    let permille: Gauge = add.plain(
         "disk_used_permille",
         "Disk space used, in thousandths of storage.max_bytes",
-        gauge(signed(permille)),
     );
-    registry.register_with_unit(
-        "disk_limit",
-        "storage.max_bytes",
-        Unit::Bytes,
-        gauge(signed(disk_bytes_max)),
+    permille.set(signed(peers.disk_used_permille()));
+    let limit: Gauge = add.bytes("disk_limit", "storage.max_bytes");
+    limit.set(signed(disk_bytes_max));
+    let offsets = add.seconds(
+        "clock_offset",
+        "A peer's wall clock minus this node's",
+        Seconds::<PeerLabel>::default(),
     );
-    let offsets = Family::<PeerLabel, Gauge<f64, AtomicU64>>::default();
     for member in peers.members() {
         if let Some(view) = peers.view(0, member.id) {
             // Exact enough: a millisecond in 285,000 years.
@@ -316,59 +269,118 @@ fn register_peers(registry: &mut Registry, peers: &Peers, disk_bytes_max: u64) {
                 .set(peers.clock_offset_ms(&view) as f64 / 1000.0);
         }
     }
-    registry.register_with_unit(
-        "clock_offset",
-        "A peer's wall clock minus this node's",
-        Unit::Seconds,
-        offsets,
-    );
 }
 
 impl ReplicaGauges {
+    fn register(add: &mut Registrar) -> Self {
+        // A scrape lists the metrics in this order.
+        Self {
+            applied_revision: add.plain(
+                "applied_revision",
+                "Revision that this replica has applied",
+            ),
+            applied_index: add.plain(
+                "applied_index",
+                "Index of the log entry that this replica has applied",
+            ),
+            lag: add.seconds(
+                "replica_lag",
+                "Upper bound on this replica's lag behind the leader",
+                Family::default(),
+            ),
+            is_leader: add.plain("is_leader", "1 if this node leads the shard"),
+            has_leader: add.plain("has_leader", "1 if this node knows a leader for the shard"),
+            term: add.plain("term", "Current Raft term of the shard"),
+            clock_skewed: add.plain(
+                "clock_is_skewed",
+                "1 if this leader's clock differs too much from the voters' clocks",
+            ),
+            log_time_ahead: add.seconds(
+                "log_time_ahead",
+                "How far log time is ahead of the voters' clocks",
+                Family::default(),
+            ),
+            proposals_waiting: add.plain(
+                "proposals_waiting",
+                "Writes waiting to be appended to the Raft log",
+            ),
+            refresh_overdue: add.plain(
+                "refresh_overdue",
+                "Keys that were overdue when this node became leader and are still waiting for a refresh",
+            ),
+            refresh_behind: add.seconds(
+                "refresh_behind",
+                "How far the scan for due refreshes is behind schedule",
+                Family::default(),
+            ),
+            feature_level: add.plain(
+                "feature_level",
+                "Highest feature level that every member of the shard supports; nothing newer is written",
+            ),
+            breaker: add.plain(
+                "upstream_breaker_open",
+                "1 while the upstream's circuit breaker is open",
+            ),
+            paused: add.plain(
+                "upstream_paused",
+                "1 while the upstream is paused by an operator",
+            ),
+            barriers: add.plain(
+                "barriers",
+                "Bulk invalidations and deletes still in progress; each lasts at most ten minutes",
+            ),
+            is_diverged: add.plain(
+                "state_is_diverged",
+                "1 if this replica's state differs from the majority's and is waiting for a copy from the leader",
+            ),
+            is_split: add.plain(
+                "states_are_split",
+                "1 if this leader finds no majority with the same state",
+            ),
+            memory: add.bytes("memory", "Size of the entries in memory"),
+            memory_entries: add.plain("memory_entries", "Entries in memory"),
+            memory_evicted: add.plain(
+                "memory_evicted",
+                "Entries evicted from memory, still on disk",
+            ),
+            memory_hits: add.plain("memory_hits", "Reads of a stored entry served from memory"),
+            memory_misses: add.plain("memory_misses", "Reads of a stored entry served from disk"),
+            state_disk: add.bytes("state_disk", "Size of the shard's state on disk"),
+        }
+    }
+
     fn read(&self, replica: &Replica, refresher: &Refresher) {
         let shard = ShardLabel {
             shard: replica.shard(),
         };
+        let set = |gauges: &ByShard, value: i64| {
+            gauges.get_or_create(&shard).set(value);
+        };
         let applied = replica.applied();
-        self.applied_revision
-            .get_or_create(&shard)
-            .set(signed(applied.revision));
-        self.applied_index
-            .get_or_create(&shard)
-            .set(signed(applied.index));
+        set(&self.applied_revision, signed(applied.revision));
+        set(&self.applied_index, signed(applied.index));
         // A replica without contact to a leader has an unknown lag, so omit the series.
         if let Some(lag) = replica.lag() {
             self.lag.get_or_create(&shard).set(lag.as_secs_f64());
         }
         let leader = replica.leader();
-        self.is_leader
-            .get_or_create(&shard)
-            .set(i64::from(leader.is_some_and(|leader| leader.is_self)));
-        self.has_leader
-            .get_or_create(&shard)
-            .set(i64::from(leader.is_some()));
-        self.term.get_or_create(&shard).set(signed(replica.term()));
-        self.clock_skewed
-            .get_or_create(&shard)
-            .set(i64::from(replica.clock_is_skewed()));
+        let is_leader = leader.is_some_and(|leader| leader.is_self);
+        set(&self.is_leader, i64::from(is_leader));
+        set(&self.has_leader, i64::from(leader.is_some()));
+        set(&self.term, signed(replica.term()));
+        set(&self.clock_skewed, i64::from(replica.clock_is_skewed()));
         self.log_time_ahead
             .get_or_create(&shard)
             .set(replica.log_time_ahead_ms() as f64 / 1000.0);
-        self.proposals_waiting
-            .get_or_create(&shard)
-            .set(signed(replica.proposals_waiting() as u64));
+        set(&self.proposals_waiting, signed(replica.proposals_waiting()));
         // Only for shards that this node leads.
         if let Some(backlog) = refresher.due_backlog(replica.shard()) {
-            self.refresh_overdue
-                .get_or_create(&shard)
-                .set(signed(backlog.overdue as u64));
+            set(&self.refresh_overdue, signed(backlog.overdue));
             self.refresh_behind
                 .get_or_create(&shard)
                 .set(backlog.behind_ms as f64 / 1000.0);
         }
-        self.feature_level
-            .get_or_create(&shard)
-            .set(replica.feature_level().into());
+        set(&self.feature_level, replica.feature_level().into());
         for upstream in refresher.upstream_names() {
             let record = replica.upstream(&upstream);
             let shard = replica.shard();
@@ -389,19 +401,13 @@ impl ReplicaGauges {
             let shard = replica.shard();
             self.barriers
                 .get_or_create(&BarrierLabel { shard, scope })
-                .set(signed(count as u64));
+                .set(signed(count));
         }
-        self.is_diverged
-            .get_or_create(&shard)
-            .set(i64::from(replica.is_diverged()));
-        self.is_split
-            .get_or_create(&shard)
-            .set(i64::from(replica.states_are_split()));
+        set(&self.is_diverged, i64::from(replica.is_diverged()));
+        set(&self.is_split, i64::from(replica.states_are_split()));
         let memory = replica.memory_use();
-        self.memory.get_or_create(&shard).set(signed(memory.bytes));
-        self.memory_entries
-            .get_or_create(&shard)
-            .set(signed(memory.entries));
+        set(&self.memory, signed(memory.bytes));
+        set(&self.memory_entries, signed(memory.entries));
         self.memory_evicted
             .get_or_create(&shard)
             .inc_by(memory.evicted);
@@ -410,135 +416,14 @@ impl ReplicaGauges {
             .get_or_create(&shard)
             .inc_by(memory.misses);
         match replica.disk_bytes() {
-            Ok(bytes) => _ = self.state_disk.get_or_create(&shard).set(signed(bytes)),
+            Ok(bytes) => set(&self.state_disk, signed(bytes)),
             Err(error) => {
                 tracing::warn!(%error, shard = replica.shard(), "failed to measure the size of the state on disk")
             }
         }
     }
-
-    fn register(self, registry: &mut Registry) {
-        registry.register(
-            "applied_revision",
-            "Revision that this replica has applied",
-            self.applied_revision,
-        );
-        registry.register(
-            "applied_index",
-            "Index of the log entry that this replica has applied",
-            self.applied_index,
-        );
-        registry.register_with_unit(
-            "replica_lag",
-            "Upper bound on this replica's lag behind the leader",
-            Unit::Seconds,
-            self.lag,
-        );
-        registry.register(
-            "is_leader",
-            "1 if this node leads the shard",
-            self.is_leader,
-        );
-        registry.register(
-            "has_leader",
-            "1 if this node knows a leader for the shard",
-            self.has_leader,
-        );
-        registry.register("term", "Current Raft term of the shard", self.term);
-        registry.register(
-            "clock_is_skewed",
-            "1 if this leader's clock differs too much from the voters' clocks",
-            self.clock_skewed,
-        );
-        registry.register_with_unit(
-            "log_time_ahead",
-            "How far log time is ahead of the voters' clocks",
-            Unit::Seconds,
-            self.log_time_ahead,
-        );
-        registry.register(
-            "proposals_waiting",
-            "Writes waiting to be appended to the Raft log",
-            self.proposals_waiting,
-        );
-        registry.register(
-            "refresh_overdue",
-            "Keys that were overdue when this node became leader and are still waiting for a refresh",
-            self.refresh_overdue,
-        );
-        registry.register_with_unit(
-            "refresh_behind",
-            "How far the scan for due refreshes is behind schedule",
-            Unit::Seconds,
-            self.refresh_behind,
-        );
-        registry.register(
-            "feature_level",
-            "Highest feature level that every member of the shard supports; nothing newer is written",
-            self.feature_level,
-        );
-        registry.register(
-            "upstream_breaker_open",
-            "1 while the upstream's circuit breaker is open",
-            self.breaker,
-        );
-        registry.register(
-            "upstream_paused",
-            "1 while the upstream is paused by an operator",
-            self.paused,
-        );
-        registry.register(
-            "barriers",
-            "Bulk invalidations and deletes still in progress; each lasts at most ten minutes",
-            self.barriers,
-        );
-        registry.register(
-            "state_is_diverged",
-            "1 if this replica's state differs from the majority's and is waiting for a copy from the leader",
-            self.is_diverged,
-        );
-        registry.register(
-            "states_are_split",
-            "1 if this leader finds no majority with the same state",
-            self.is_split,
-        );
-        registry.register_with_unit(
-            "memory",
-            "Size of the entries in memory",
-            Unit::Bytes,
-            self.memory,
-        );
-        registry.register("memory_entries", "Entries in memory", self.memory_entries);
-        registry.register(
-            "memory_evicted",
-            "Entries evicted from memory, still on disk",
-            self.memory_evicted,
-        );
-        registry.register(
-            "memory_hits",
-            "Reads of a stored entry served from memory",
-            self.memory_hits,
-        );
-        registry.register(
-            "memory_misses",
-            "Reads of a stored entry served from disk",
-            self.memory_misses,
-        );
-        registry.register_with_unit(
-            "state_disk",
-            "Size of the shard's state on disk",
-            Unit::Bytes,
-            self.state_disk,
-        );
-    }
 }
 
-fn gauge(value: i64) -> Gauge {
-    let gauge = Gauge::default();
-    gauge.set(value);
-    gauge
-}
-
-fn signed(value: u64) -> i64 {
-    i64::try_from(value).unwrap_or(i64::MAX)
+fn signed(value: impl TryInto<i64>) -> i64 {
+    value.try_into().unwrap_or(i64::MAX)
 }

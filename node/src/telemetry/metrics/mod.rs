@@ -145,7 +145,7 @@ pub(crate) struct ShardLabel {
 }
 
 /// Registers each metric as it is created.
-struct Registrar(Registry);
+pub(crate) struct Registrar(pub(crate) Registry);
 
 /// Makes the histograms of a family.
 #[derive(Debug, Clone)]
@@ -349,17 +349,17 @@ impl Default for Metrics {
 }
 
 impl Registrar {
-    fn plain<M: Metric + Clone + Default>(&mut self, name: &str, help: &str) -> M {
+    pub(crate) fn plain<M: Metric + Clone + Default>(&mut self, name: &str, help: &str) -> M {
         let metric = M::default();
         self.0.register(name, help, metric.clone());
         metric
     }
 
-    fn bytes<M: Metric + Clone + Default>(&mut self, name: &str, help: &str) -> M {
+    pub(crate) fn bytes<M: Metric + Clone + Default>(&mut self, name: &str, help: &str) -> M {
         self.with_unit(name, help, Unit::Bytes, M::default())
     }
 
-    fn seconds<M: Metric + Clone>(&mut self, name: &str, help: &str, metric: M) -> M {
+    pub(crate) fn seconds<M: Metric + Clone>(&mut self, name: &str, help: &str, metric: M) -> M {
         self.with_unit(name, help, Unit::Seconds, metric)
     }
 
