@@ -79,10 +79,8 @@ fn fill(
                 "given both as text and in base64; send only one",
             ));
         }
-        let mut others = field.containing_oneof().into_iter().flat_map(|oneof| {
-            let fields: Vec<_> = oneof.fields().collect();
-            fields
-        });
+        let oneof = field.containing_oneof();
+        let mut others = oneof.iter().flat_map(|oneof| oneof.fields());
         if let Some(other) = others.find(|other| message.has_field(other)) {
             let both = format!(
                 "set at most one of `{}` and `{}`",

@@ -1,8 +1,8 @@
 //! CacheService over gRPC.
 
-use std::{pin::Pin, sync::Arc};
+use std::sync::Arc;
 
-use futures::{Stream, StreamExt as _};
+use futures::{TryStreamExt as _, stream::BoxStream};
 use holdfast_proto::{
     limits::CLIENT_MESSAGE_BYTES_MAX,
     reason,
@@ -39,8 +39,8 @@ pub struct CacheServer {
 
 #[tonic::async_trait]
 impl CacheService for CacheServer {
-    type ScanStream = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;
-    type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::WatchResponse, Status>> + Send>>;
+    type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
+    type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
     type ExchangeStream = Exchange;
 
     async fn get(
@@ -141,9 +141,7 @@ impl CacheService for CacheServer {
         let (operation, request) = authorized(request)?;
         let page = self.cache.scan(request, operation.call());
         let messages = operation.run_stream(Box::pin(page)).await?;
-        Ok(Response::new(Box::pin(
-            messages.map(|message| message.map_err(Status::from)),
-        )))
+        Ok(Response::new(Box::pin(messages.map_err(Status::from))))
     }
 
     async fn watch(
@@ -153,9 +151,7 @@ impl CacheService for CacheServer {
         let (operation, request) = authorized(request)?;
         let watch = self.cache.watch(request, operation.call());
         let messages = operation.run_stream(Box::pin(watch)).await?;
-        Ok(Response::new(Box::pin(
-            messages.map(|message| message.map_err(Status::from)),
-        )))
+        Ok(Response::new(Box::pin(messages.map_err(Status::from))))
     }
 
     async fn exchange(

@@ -1,8 +1,11 @@
 //! ClusterService over gRPC.
 
-use std::{pin::Pin, sync::Arc};
+use std::sync::Arc;
 
-use futures::{Stream, StreamExt as _, stream};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
 use holdfast_proto::{
     reason,
     v1::{
@@ -69,11 +72,9 @@ impl ClusterServer {
 
 #[tonic::async_trait]
 impl ClusterService for ClusterServer {
-    type WatchMembersStream =
-        Pin<Box<dyn Stream<Item = Result<v1::WatchMembersResponse, Status>> + Send>>;
-    type SaveSnapshotStream =
-        Pin<Box<dyn Stream<Item = Result<v1::SaveSnapshotResponse, Status>> + Send>>;
-    type DiagnoseStream = Pin<Box<dyn Stream<Item = Result<v1::DiagnoseResponse, Status>> + Send>>;
+    type WatchMembersStream = BoxStream<'static, Result<v1::WatchMembersResponse, Status>>;
+    type SaveSnapshotStream = BoxStream<'static, Result<v1::SaveSnapshotResponse, Status>>;
+    type DiagnoseStream = BoxStream<'static, Result<v1::DiagnoseResponse, Status>>;
 
     async fn status(
         &self,
@@ -99,7 +100,7 @@ impl ClusterService for ClusterServer {
                 None => std::future::pending().await,
             }
         };
-        let told = told.map(|told| told.map_err(Status::from));
+        let told = told.map_err(Status::from);
         Ok(Response::new(Box::pin(told.take_until(access_changes))))
     }
 
@@ -107,8 +108,7 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<v1::AddMemberRequest>,
     ) -> Result<Response<v1::AddMemberResponse>, Status> {
-        let (operation, request) = authorized(request)?;
-        let v1::AddMemberRequest { name, peer_address } = request;
+        let (operation, v1::AddMemberRequest { name, peer_address }) = authorized(request)?;
         let change = Box::pin(async {
             let (name, peer_address) =
                 (named("name", &name)?, named("peer_address", &peer_address)?);
@@ -124,8 +124,7 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<v1::PromoteRequest>,
     ) -> Result<Response<v1::PromoteResponse>, Status> {
-        let (operation, request) = authorized(request)?;
-        let v1::PromoteRequest { name } = request;
+        let (operation, v1::PromoteRequest { name }) = authorized(request)?;
         let change = Box::pin(async {
             let promoted = self.replicas.promote(named("name", &name)?).await;
             promoted.map_err(failed)?;
@@ -138,8 +137,7 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<v1::RemoveRequest>,
     ) -> Result<Response<v1::RemoveResponse>, Status> {
-        let (operation, request) = authorized(request)?;
-        let v1::RemoveRequest { name, id } = request;
+        let (operation, v1::RemoveRequest { name, id }) = authorized(request)?;
         let change = Box::pin(async {
             let removed = self.replicas.remove(named("name", &name)?, id).await;
             removed.map_err(failed)?;
@@ -152,8 +150,7 @@ impl ClusterService for ClusterServer {
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
-        let (operation, request) = authorized(request)?;
-        let v1::TransferLeaderRequest { to } = request;
+        let (operation, v1::TransferLeaderRequest { to }) = authorized(request)?;
         let change = Box::pin(async {
             let leader = self.replicas.transfer_leader(&to).await.map_err(failed)?;
             Ok(v1::TransferLeaderResponse { leader })
@@ -188,9 +185,7 @@ impl ClusterService for ClusterServer {
                 .boxed())
         };
         let parts = operation.run_stream(saved).await?;
-        Ok(Response::new(Box::pin(
-            parts.map(|part| part.map_err(Status::from)),
-        )))
+        Ok(Response::new(Box::pin(parts.map_err(Status::from))))
     }
 
     async fn diagnose(
@@ -203,9 +198,7 @@ impl ClusterService for ClusterServer {
             Ok(stream::iter(parts).map(Ok).boxed())
         };
         let parts = operation.run_stream(told).await?;
-        Ok(Response::new(Box::pin(
-            parts.map(|part| part.map_err(Status::from)),
-        )))
+        Ok(Response::new(Box::pin(parts.map_err(Status::from))))
     }
 }
 

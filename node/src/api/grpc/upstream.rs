@@ -36,8 +36,7 @@ impl UpstreamService for UpstreamServer {
         &self,
         request: Request<v1::PauseRequest>,
     ) -> Result<Response<v1::PauseResponse>, Status> {
-        let (operation, request) = authorized(request)?;
-        let v1::PauseRequest { name } = request;
+        let (operation, v1::PauseRequest { name }) = authorized(request)?;
         let pause = Box::pin(async {
             self.cache
                 .pause_upstream(name, true, operation.call())
@@ -51,8 +50,7 @@ impl UpstreamService for UpstreamServer {
         &self,
         request: Request<v1::ResumeRequest>,
     ) -> Result<Response<v1::ResumeResponse>, Status> {
-        let (operation, request) = authorized(request)?;
-        let v1::ResumeRequest { name } = request;
+        let (operation, v1::ResumeRequest { name }) = authorized(request)?;
         let resume = Box::pin(async {
             self.cache
                 .pause_upstream(name, false, operation.call())

@@ -105,11 +105,8 @@ pub(super) async fn answer(
         admitted.operation.ended(Code::Ok, "MISS");
         return Ok(not_found());
     }
-    let read = || {
-        handler
-            .cache
-            .get_with_provenance(request.clone(), admitted.operation.call())
-    };
+    let call = admitted.operation.call();
+    let read = || handler.cache.get_with_provenance(request.clone(), call);
     let (response, provenance) = admitted.operation.run_read(read).await?;
     let answer = response.answer.unwrap_or_default();
     let is_fresh = match provenance {

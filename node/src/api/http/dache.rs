@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_proto::v1;
 use http::{Method as Verb, Response, StatusCode};
-use serde_json::{Map, json as object};
+use serde_json::Map;
 use tonic::body::Body;
 
 use super::{AdmittedRequest, HttpHandler, headers, json, json_body, plain, problem};
@@ -56,11 +56,11 @@ pub(super) fn route(verb: &Verb, path: &str) -> Result<Route, EarlyResponse> {
 
 impl Route {
     pub(super) fn method(&self) -> &'static Method {
-        Method::of(match self {
-            Self::Get(_) => "/holdfast.v1.CacheService/Get",
-            Self::Set(_) => "/holdfast.v1.CacheService/Set",
-            Self::Delete(_) => "/holdfast.v1.CacheService/Delete",
-        })
+        match self {
+            Self::Get(_) => Method::GET,
+            Self::Set(_) => Method::SET,
+            Self::Delete(_) => Method::DELETE,
+        }
     }
 }
 
@@ -95,18 +95,10 @@ async fn get(
         ..Default::default()
     };
     admitted.authorize(&request)?;
-    let read = || {
-        handler
-            .cache
-            .get(request.clone(), admitted.operation.call())
-    };
-    let answer = admitted
-        .operation
-        .run_read(read)
-        .await?
-        .answer
-        .unwrap_or_default();
-    let Some(value) = answer.value else {
+    let call = admitted.operation.call();
+    let read = || handler.cache.get(request.clone(), call);
+    let response = admitted.operation.run_read(read).await?;
+    let Some(value) = response.answer.and_then(|answer| answer.value) else {
         return Ok(plain(StatusCode::NOT_FOUND, ""));
     };
     // dache clients expect text, but another protocol may have stored binary data.
@@ -170,10 +162,8 @@ pub(super) fn refuse(error: Error) -> Response<Body> {
 }
 
 fn said(status: StatusCode, message: &str) -> Response<Body> {
-    let mut said = plain(status, object!({ "message": message }).to_string());
-    said.headers_mut()
-        .insert(http::header::CONTENT_TYPE, super::JSON);
-    said
+    let object = Map::from_iter([("message".to_owned(), message.into())]);
+    json(status, object)
 }
 
 #[cfg(test)]

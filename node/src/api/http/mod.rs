@@ -117,7 +117,7 @@ impl Route {
     fn method(&self) -> &'static Method {
         match self {
             Self::Rest(rest) => rest.method(),
-            Self::Cachish(_) => Method::of("/holdfast.v1.CacheService/Get"),
+            Self::Cachish(_) => Method::GET,
             Self::Dache(dache) => dache.method(),
         }
     }

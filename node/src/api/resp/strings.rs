@@ -217,12 +217,7 @@ async fn set(
     value: &Bytes,
     options: Options,
 ) -> Result<Reply, CommandError> {
-    let Options {
-        life,
-        if_absent,
-        if_present,
-        gives_old,
-    } = options;
+    let life = options.life;
     let mut request = v1::SetRequest {
         value: value.clone(),
         ..Default::default()
@@ -230,9 +225,9 @@ async fn set(
     life.of(&mut request)?;
     let decide = |found: Option<&CurrentEntry>| {
         let is_wanted = if found.is_some() {
-            !if_absent
+            !options.if_absent
         } else {
-            !if_present
+            !options.if_present
         };
         let mut request = request.clone();
         if let (Expiry::KeepTtl, Some(found)) = (life, found) {
@@ -241,7 +236,7 @@ async fn set(
             request.stale_while_revalidate = same.stale_while_revalidate;
             request.stale_if_error = same.stale_if_error;
         }
-        let reply = if gives_old {
+        let reply = if options.gives_old {
             bulk(found.map(|found| found.value.clone()))
         } else if is_wanted {
             Reply::OK

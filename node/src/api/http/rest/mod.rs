@@ -19,7 +19,7 @@ mod write;
 use http::{Method as Verb, Request, Response, StatusCode, header::CONTENT_TYPE};
 use tonic::body::Body;
 
-use super::{AdmittedRequest, HttpHandler, JSON, headers, plain, problem};
+use super::{AdmittedRequest, HttpHandler, JSON, headers, json, plain, problem};
 use crate::{
     api::{EarlyResponse, json as contract},
     error::Error,
@@ -108,22 +108,22 @@ pub(super) fn route<B>(request: &Request<B>) -> Result<Route, EarlyResponse> {
 impl Route {
     /// Returns the API method, for metrics, logs and admission.
     pub(super) fn method(&self) -> &'static Method {
-        Method::of(match self {
-            Self::Get(_) => "/holdfast.v1.CacheService/Get",
-            Self::Set(_) => "/holdfast.v1.CacheService/Set",
-            Self::Delete(_) | Self::DeleteMany => "/holdfast.v1.CacheService/Delete",
-            Self::Scan => "/holdfast.v1.CacheService/Scan",
-            Self::Batch => "/holdfast.v1.CacheService/BatchGet",
-            Self::Touch => "/holdfast.v1.CacheService/Touch",
-            Self::Invalidate => "/holdfast.v1.CacheService/Invalidate",
-            Self::Refresh => "/holdfast.v1.CacheService/Refresh",
-            Self::Watch => "/holdfast.v1.CacheService/Watch",
-            Self::Inspect(_) => "/holdfast.v1.CacheService/Inspect",
-            Self::Cluster => "/holdfast.v1.ClusterService/Status",
-            Self::Upstreams => "/holdfast.v1.UpstreamService/List",
-            Self::Pause(_, true) => "/holdfast.v1.UpstreamService/Pause",
-            Self::Pause(_, false) => "/holdfast.v1.UpstreamService/Resume",
-        })
+        match self {
+            Self::Get(_) => Method::GET,
+            Self::Set(_) => Method::SET,
+            Self::Delete(_) | Self::DeleteMany => Method::DELETE,
+            Self::Scan => Method::of("/holdfast.v1.CacheService/Scan"),
+            Self::Batch => Method::BATCH_GET,
+            Self::Touch => Method::TOUCH,
+            Self::Invalidate => Method::INVALIDATE,
+            Self::Refresh => Method::of("/holdfast.v1.CacheService/Refresh"),
+            Self::Watch => Method::of("/holdfast.v1.CacheService/Watch"),
+            Self::Inspect(_) => Method::of("/holdfast.v1.CacheService/Inspect"),
+            Self::Cluster => Method::of("/holdfast.v1.ClusterService/Status"),
+            Self::Upstreams => Method::of("/holdfast.v1.UpstreamService/List"),
+            Self::Pause(_, true) => Method::of("/holdfast.v1.UpstreamService/Pause"),
+            Self::Pause(_, false) => Method::of("/holdfast.v1.UpstreamService/Resume"),
+        }
     }
 }
 
@@ -148,4 +148,9 @@ pub(super) async fn answer(
         Route::Upstreams => operator::upstreams(handler, admitted).await,
         Route::Pause(name, paused) => operator::pause(handler, name, paused, admitted).await,
     }
+}
+
+/// Responds with `message`, whose type in `holdfast.v1` is `name`.
+fn json_response(name: &str, message: &impl prost::Message) -> Response<Body> {
+    json(StatusCode::OK, contract::of(name, message))
 }

@@ -4,10 +4,7 @@ use holdfast_proto::v1;
 use http::{Response, StatusCode};
 use tonic::body::Body;
 
-use super::{
-    super::{AdmittedRequest, HttpHandler, json, plain},
-    contract,
-};
+use super::{AdmittedRequest, HttpHandler, json_response, plain};
 use crate::error::Error;
 
 pub(super) async fn cluster(
@@ -17,10 +14,7 @@ pub(super) async fn cluster(
     admitted.authorize(&v1::StatusRequest {})?;
     let status = Box::pin(async { Ok(handler.replicas.status().await) });
     let status = admitted.operation.run(status).await?;
-    Ok(json(
-        StatusCode::OK,
-        contract::of("StatusResponse", &status),
-    ))
+    Ok(json_response("StatusResponse", &status))
 }
 
 pub(super) async fn upstreams(
@@ -30,7 +24,7 @@ pub(super) async fn upstreams(
     admitted.authorize(&v1::ListRequest {})?;
     let list = handler.cache.list_upstreams(admitted.operation.call());
     let list = admitted.operation.run(Box::pin(list)).await?;
-    Ok(json(StatusCode::OK, contract::of("ListResponse", &list)))
+    Ok(json_response("ListResponse", &list))
 }
 
 pub(super) async fn pause(

@@ -12,10 +12,7 @@ use http::{
 use serde_json::{Map, Value};
 use tonic::body::Body;
 
-use super::{
-    super::{AdmittedRequest, HttpHandler, json, plain, problem},
-    contract,
-};
+use super::{AdmittedRequest, HttpHandler, contract, json_response, plain, problem};
 use crate::{
     api::{
         dispatch::batch_get,
@@ -62,14 +59,8 @@ pub(super) async fn get(
     request.no_cache |= control.no_cache || control.max_age == Some(0);
     request.only_if_cached |= control.only_if_cached;
     admitted.authorize(&request)?;
-    let read = || {
-        read(
-            &handler.cache,
-            &request,
-            &control,
-            admitted.operation.call(),
-        )
-    };
+    let call = admitted.operation.call();
+    let read = || read(&handler.cache, &request, &control, call);
     let (response, provenance) = admitted.operation.run_read(read).await?;
     let is_head = head.method == Method::HEAD;
     Ok(shown(
@@ -130,12 +121,7 @@ async fn read(
 pub(super) fn level(fields: &mut Map<String, Value>, headers: &HeaderMap) -> Result<(), Error> {
     let text = |name: &HeaderName, field: &'static str| {
         let value = headers.get(name).map(HeaderValue::to_str).transpose();
-        value.map_err(|_| {
-            Error::field(
-                field,
-                "the header must contain only printable ASCII characters",
-            )
-        })
+        value.map_err(|_| not_ascii(field))
     };
     if let Some(token) = text(&TOKEN, "token")? {
         fields.insert("token".into(), token.into());
@@ -153,6 +139,11 @@ pub(super) fn level(fields: &mut Map<String, Value>, headers: &HeaderMap) -> Res
         }
     }
     Ok(())
+}
+
+pub(super) fn not_ascii(field: &'static str) -> Error {
+    let why = "the header must contain only printable ASCII characters";
+    Error::field(field, why)
 }
 
 fn shown(
@@ -330,10 +321,7 @@ pub(super) async fn batch(
     let request: v1::BatchGetRequest = contract::read("BatchGetRequest", fields)?;
     admitted.authorize(&request)?;
     let response = batch_get(&handler.cache, &admitted.operation, &request).await?;
-    Ok(json(
-        StatusCode::OK,
-        contract::of("BatchGetResponse", &response),
-    ))
+    Ok(json_response("BatchGetResponse", &response))
 }
 
 pub(super) async fn refresh(
@@ -344,10 +332,7 @@ pub(super) async fn refresh(
     admitted.authorize(&request)?;
     let refresh = handler.cache.refresh(request, admitted.operation.call());
     let response = admitted.operation.run(Box::pin(refresh)).await?;
-    Ok(json(
-        StatusCode::OK,
-        contract::of("RefreshResponse", &response),
-    ))
+    Ok(json_response("RefreshResponse", &response))
 }
 
 /// Serves the diagnostic details of a key.
@@ -363,8 +348,5 @@ pub(super) async fn inspect(
     admitted.authorize(&request)?;
     let read = handler.cache.inspect(request, admitted.operation.call());
     let response = admitted.operation.run(Box::pin(read)).await?;
-    Ok(json(
-        StatusCode::OK,
-        contract::of("InspectResponse", &response),
-    ))
+    Ok(json_response("InspectResponse", &response))
 }

@@ -9,9 +9,8 @@ use http::{
 use tonic::body::Body;
 
 use super::{
-    super::{AdmittedRequest, HttpHandler, json, plain},
-    contract,
-    read::{TOKEN, etag},
+    AdmittedRequest, HttpHandler, contract, json_response, plain,
+    read::{TOKEN, etag, not_ascii},
 };
 use crate::{
     api::http::headers::{self, Versions},
@@ -61,13 +60,9 @@ pub(super) async fn set(
         .get(CONTENT_TYPE)
         .filter(|_| request.content_type.is_empty())
     {
-        let text = content_type.to_str();
-        let text = text.map_err(|_| {
-            Error::field(
-                "content_type",
-                "the header must contain only printable ASCII characters",
-            )
-        })?;
+        let text = content_type
+            .to_str()
+            .map_err(|_| not_ascii("content_type"))?;
         request.content_type = text.to_owned();
     }
     request.key = key.into();
@@ -89,19 +84,15 @@ pub(super) async fn delete(
     key: Vec<u8>,
     admitted: AdmittedRequest,
 ) -> Result<Response<Body>, Error> {
-    if admitted
-        .head
-        .uri
-        .query()
-        .is_some_and(|query| !query.is_empty())
-    {
+    let head = &admitted.head;
+    if head.uri.query().is_some_and(|query| !query.is_empty()) {
         return Err(Error::field(
             "key",
             "a DELETE with a key in the path takes no query parameters",
         ));
     }
     for condition in [&IF_MATCH, &IF_NONE_MATCH] {
-        if admitted.head.headers.contains_key(condition) {
+        if head.headers.contains_key(condition) {
             return Err(Error::not_built("if_version"));
         }
     }
@@ -120,10 +111,7 @@ pub(super) async fn delete_many(
 ) -> Result<Response<Body>, Error> {
     let request = contract::read_query("DeleteRequest", headers::query(admitted.head.uri.query()))?;
     let written = deleted(handler, request, &admitted).await?;
-    Ok(json(
-        StatusCode::OK,
-        contract::of("DeleteResponse", &written.response),
-    ))
+    Ok(json_response("DeleteResponse", &written.response))
 }
 
 async fn deleted(
@@ -144,10 +132,7 @@ pub(super) async fn touch(
     admitted.authorize(&request)?;
     let write = handler.cache.touch(request, admitted.operation.call());
     let written = admitted.operation.run(Box::pin(write)).await?;
-    Ok(json(
-        StatusCode::OK,
-        contract::of("TouchResponse", &written.response),
-    ))
+    Ok(json_response("TouchResponse", &written.response))
 }
 
 pub(super) async fn invalidate(
@@ -159,10 +144,7 @@ pub(super) async fn invalidate(
     admitted.authorize(&request)?;
     let write = handler.cache.invalidate(request, admitted.operation.call());
     let written = admitted.operation.run(Box::pin(write)).await?;
-    Ok(json(
-        StatusCode::OK,
-        contract::of("InvalidateResponse", &written.response),
-    ))
+    Ok(json_response("InvalidateResponse", &written.response))
 }
 
 /// Builds a write's response, with the leader hint so that the client sends its next write there.
