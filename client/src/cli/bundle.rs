@@ -81,18 +81,12 @@ pub(super) async fn bundle(
     if to_stdout {
         had.write(output.writer())?;
     } else {
-        had.write_file(&file).map_err(|why| Failure::Input {
-            what: file.display().to_string(),
-            why,
-        })?;
+        had.write_file(&file)
+            .map_err(|why| Failure::file(&file, why))?;
         let files = had.files.len();
         output.line(&format!("{}  {files} files", file.display()))?;
     }
-    Ok(if is_whole {
-        Outcome::Ok
-    } else {
-        Outcome::Degraded
-    })
+    Ok(Outcome::degraded_unless(is_whole))
 }
 
 impl Bundle {

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::{
     Outcome,
-    check::CLOCKS_DIFFER,
+    check::clock_skew,
     failure::{Failure, say},
     health, json,
     output::{Output, OutputFormat, safe, time},
@@ -78,60 +78,31 @@ struct HealthJson<'a> {
     problems: &'a [String],
 }
 
-#[derive(Serialize)]
-struct LeaderJson<'a> {
-    leader: &'a str,
-}
-
-#[derive(Serialize)]
-struct NodesJson {
-    nodes: Vec<json::Object>,
-}
-
-#[derive(Serialize)]
-struct AddedJson {
-    id: u64,
-}
-
-/// An answer that says nothing but that it was done.
-#[derive(Serialize)]
-struct DoneJson {}
-
 pub(super) async fn cluster(
     client: &Client,
     command: ClusterCommand,
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
     match command {
-        ClusterCommand::Status => {
-            print_status(&client.cluster().status().await?, output)?;
-            Ok(Outcome::Ok)
-        }
+        ClusterCommand::Status => print_status(&client.cluster().status().await?, output)?,
         ClusterCommand::Health { of_self: true } => {
-            let problem = health::problem(client).await;
-            let problems: Vec<String> = problem.into_iter().collect();
-            print_health(None, &problems, output)?;
-            Ok(judged(&problems))
+            return report_health(None, health::problem(client).await.as_slice(), output);
         }
         ClusterCommand::Health { of_self: false } => {
             let status = client.cluster().status().await?;
-            let problems = status.problems();
-            print_health(status.leader.as_deref(), &problems, output)?;
-            Ok(judged(&problems))
+            return report_health(status.leader.as_deref(), &status.problems(), output);
         }
         ClusterCommand::TransferLeader { to } => {
             let leader = client.cluster().transfer_leader(to.as_deref()).await?;
-            match output.format {
-                OutputFormat::Json | OutputFormat::Jsonl => {
-                    output.object(&LeaderJson { leader: &leader })?
-                }
-                OutputFormat::Raw => output.line(&safe(&leader))?,
-                OutputFormat::Table => output.fields(&[("leader", Some(safe(&leader)))])?,
-            }
-            Ok(Outcome::Ok)
+            output.scalar(
+                "leader",
+                safe(&leader),
+                &serde_json::json!({ "leader": leader }),
+            )?;
         }
-        ClusterCommand::Recover(arguments) => Err(recover::recover(&arguments)),
+        ClusterCommand::Recover(arguments) => return Err(recover::recover(&arguments)),
     }
+    Ok(Outcome::Ok)
 }
 
 pub(super) async fn drain(
@@ -180,11 +151,7 @@ pub(super) async fn member(
 }
 
 fn print_id(id: u64, output: &mut Output) -> io::Result<()> {
-    match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&AddedJson { id }),
-        OutputFormat::Raw => output.line(&id.to_string()),
-        OutputFormat::Table => output.fields(&[("id", Some(id.to_string()))]),
-    }
+    output.scalar("id", id.to_string(), &serde_json::json!({ "id": id }))
 }
 
 fn print_status(status: &ClusterStatus, output: &mut Output) -> io::Result<()> {
@@ -221,19 +188,9 @@ fn print_status(status: &ClusterStatus, output: &mut Output) -> io::Result<()> {
         output.line(&format!("{name}: its policies differ from the leader's"))?;
     }
     for shard in &status.per_shard {
-        let ahead = Duration::from_millis(shard.log_time_ahead_ms.unsigned_abs());
-        if ahead >= CLOCKS_DIFFER {
-            let way = if shard.log_time_ahead_ms > 0 {
-                "ahead of"
-            } else {
-                "behind"
-            };
+        if let Some(skew) = clock_skew(shard) {
             output.line("")?;
-            output.line(&format!(
-                "shard {}: log time is {} {way} the clocks",
-                shard.shard,
-                time(ahead)
-            ))?;
+            output.line(&format!("shard {}: {skew}", shard.shard))?;
         }
     }
     if status.shards < 2 {
@@ -256,54 +213,46 @@ fn print_status(status: &ClusterStatus, output: &mut Output) -> io::Result<()> {
     )
 }
 
-fn judged(problems: &[String]) -> Outcome {
-    if problems.is_empty() {
-        Outcome::Ok
-    } else {
-        Outcome::Degraded
-    }
-}
-
-fn print_health(leader: Option<&str>, problems: &[String], output: &mut Output) -> io::Result<()> {
+fn report_health(
+    leader: Option<&str>,
+    problems: &[String],
+    output: &mut Output,
+) -> Result<Outcome, Failure> {
     let healthy = problems.is_empty();
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => output.object(&HealthJson {
             healthy,
             leader,
             problems,
-        }),
-        OutputFormat::Raw => output.line(if healthy { "healthy" } else { "degraded" }),
-        OutputFormat::Table if healthy => output.line("healthy"),
+        })?,
+        OutputFormat::Raw => output.line(if healthy { "healthy" } else { "degraded" })?,
+        OutputFormat::Table if healthy => output.line("healthy")?,
         OutputFormat::Table => problems
             .iter()
-            .try_for_each(|problem| output.line(&format!("degraded: {}", safe(problem)))),
+            .try_for_each(|problem| output.line(&format!("degraded: {}", safe(problem))))?,
     }
+    Ok(Outcome::degraded_unless(healthy))
 }
 
 fn print_members(nodes: &[NodeStatus], output: &mut Output) -> io::Result<()> {
     match output.format {
-        OutputFormat::Json => output.object(&NodesJson {
-            nodes: nodes.iter().map(json::node).collect(),
-        }),
-        OutputFormat::Jsonl => nodes
-            .iter()
-            .try_for_each(|node| output.object(&json::node(node))),
+        OutputFormat::Json | OutputFormat::Jsonl => {
+            output.objects("nodes", nodes.iter().map(json::node))
+        }
         OutputFormat::Raw => nodes
             .iter()
             .try_for_each(|node| output.line(&safe(&node.name))),
         OutputFormat::Table => {
             let row = |node: &NodeStatus| {
                 let healthy = if node.healthy { "yes" } else { "no" };
-                let addresses = [safe(&node.client_address), safe(&node.peer_address)];
-                let [client, peer] = addresses;
                 vec![
                     safe(&node.name),
                     node.id.to_string(),
                     node.role.as_str().to_owned(),
                     safe(&node.region),
                     healthy.to_owned(),
-                    client,
-                    peer,
+                    safe(&node.client_address),
+                    safe(&node.peer_address),
                 ]
             };
             output.table(
@@ -316,7 +265,7 @@ fn print_members(nodes: &[NodeStatus], output: &mut Output) -> io::Result<()> {
 
 fn print_done(what: &str, name: &str, output: &mut Output) -> io::Result<()> {
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&DoneJson {}),
+        OutputFormat::Json | OutputFormat::Jsonl => output.object(&serde_json::json!({})),
         OutputFormat::Raw => Ok(()),
         OutputFormat::Table => {
             say(&format!("{what} {}", safe(name)));

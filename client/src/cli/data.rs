@@ -20,8 +20,8 @@ use super::{
     output::{self, Output, OutputFormat, safe, shown},
 };
 use crate::{
-    Answer, Client, Done, Inspection, LastError, Page, Preview, Previewed, Replica, Scope, State,
-    Stored,
+    Answer, Client, Done, Inspection, LastError, Page, Preview, Previewed, Replica, Scan, Scope,
+    State, Stored,
 };
 
 pub(super) async fn get(
@@ -103,20 +103,12 @@ pub(super) async fn set(
     if arguments.if_absent {
         set = set.if_absent();
     }
-    let stored = arguments
-        .tags
-        .into_iter()
-        .fold(set, crate::Set::tag)
-        .await?;
-    self::stored(&stored, output)
+    let set = arguments.tags.into_iter().fold(set, crate::Set::tag);
+    stored(&set.await?, output)
 }
 
 pub(super) fn stored(stored: &Stored, output: &mut Output) -> Result<Outcome, Failure> {
-    match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::stored(stored))?,
-        OutputFormat::Raw => output.line(&stored.version.to_string())?,
-        OutputFormat::Table => output.fields(&[("version", Some(stored.version.to_string()))])?,
-    }
+    output.scalar("version", stored.version.to_string(), &json::stored(stored))?;
     Ok(Outcome::Ok)
 }
 
@@ -156,10 +148,7 @@ fn confirm_delete_all(client: &Client) -> Result<(), Failure> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Ok(());
     }
-    let failed = |why| Failure::Input {
-        what: "del --all".to_owned(),
-        why,
-    };
+    let failed = |why| Failure::input("del --all", why);
     let endpoints = safe(&client.endpoints().join(", "));
     let prompt = format!("Delete every key in the cluster at {endpoints}? [y/N] ");
     io::stderr().write_all(prompt.as_bytes()).map_err(failed)?;
@@ -213,8 +202,7 @@ fn bulk_done(
 
 /// Points out that a prefix which looks like a glob was matched literally.
 fn note_if_pattern(prefix: &[u8], output: &Output) {
-    let is_text = matches!(output.format, OutputFormat::Table | OutputFormat::Raw);
-    if is_text && prefix.contains(&b'*') {
+    if !output.is_json() && prefix.contains(&b'*') {
         say(
             "note: a prefix is not a pattern, so `*` matches only itself; omit it to match any ending",
         );
@@ -332,32 +320,23 @@ pub(super) async fn scan(
     if arguments.read.serves_behind() {
         scan = scan.serve_behind();
     }
-    let ScanArguments {
-        limit,
-        cursor,
-        keys_only,
-        null,
-        all,
-        read,
-        ..
-    } = arguments;
-    scan = limit.into_iter().fold(scan, crate::Scan::limit);
-    scan = cursor.into_iter().fold(scan, crate::Scan::cursor);
-    scan = read.token()?.into_iter().fold(scan, crate::Scan::token);
-    if keys_only {
+    scan = arguments.limit.into_iter().fold(scan, Scan::limit);
+    scan = arguments.cursor.into_iter().fold(scan, Scan::cursor);
+    scan = arguments.read.token()?.into_iter().fold(scan, Scan::token);
+    if arguments.keys_only {
         scan = scan.keys_only();
     }
     let mut page = scan.clone().await?;
     let mut listing = ScanPrinter {
-        keys_only,
-        null,
+        keys_only: arguments.keys_only,
+        null: arguments.null,
         printed: 0,
         output,
     };
     listing.begin()?;
     let ended = loop {
         listing.page(&page)?;
-        let Some(cursor) = page.next_cursor.clone().filter(|_| all) else {
+        let Some(cursor) = page.next_cursor.clone().filter(|_| arguments.all) else {
             break Ok(Outcome::Ok);
         };
         match scan.clone().cursor(cursor).await {
@@ -480,11 +459,7 @@ impl ScanPrinter<'_> {
 }
 
 pub(super) fn done(done: &Done, output: &mut Output) -> Result<Outcome, Failure> {
-    match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::done(done))?,
-        OutputFormat::Raw => output.line(&done.existed.to_string())?,
-        OutputFormat::Table => output.fields(&[("existed", Some(done.existed.to_string()))])?,
-    }
+    output.scalar("existed", done.existed.to_string(), &json::done(done))?;
     Ok(Outcome::Ok)
 }
 
@@ -509,85 +484,39 @@ pub(super) fn answer_fields(
 }
 
 fn inspection_fields(inspection: &Inspection) -> Vec<(&'static str, Option<String>)> {
-    let entry = inspection.entry.as_ref();
-    let tags = entry
-        .filter(|entry| !entry.tags.is_empty())
-        .map(|entry| safe(&entry.tags.join(", ")));
-    vec![
-        (
-            "shard",
-            Some(format!("{} (slot {})", inspection.shard, inspection.slot)),
-        ),
+    let shard = format!("{} (slot {})", inspection.shard, inspection.slot);
+    let mut fields = vec![
+        ("shard", Some(shard)),
         ("now", inspection.now.map(json::instant)),
-        ("origin", entry.map(|entry| entry.origin.clone())),
-        (
-            "size",
-            entry.map(|entry| {
-                format!(
-                    "{} bytes, {}",
-                    entry.size_bytes,
-                    if entry.in_memory {
-                        "in memory"
-                    } else {
-                        "on disk"
-                    }
-                )
-            }),
-        ),
-        ("changed", entry.map(|entry| entry.changed.to_string())),
-        (
-            "hash",
-            entry.map(|entry| format!("{:016x}", entry.content_hash)),
-        ),
-        ("tags", tags),
-        (
-            "fetched",
-            entry.and_then(|entry| entry.fetched_at).map(json::instant),
-        ),
-        (
-            "fetched by",
-            entry
-                .and_then(|entry| entry.fetched_by)
-                .map(|node| format!("node {node}")),
-        ),
-        (
-            "refresh",
-            entry.and_then(|entry| entry.refresh_at).map(json::instant),
-        ),
-        (
-            "fresh until",
-            entry.and_then(|entry| entry.fresh_until).map(json::instant),
-        ),
-        (
-            "stale until",
-            entry.and_then(|entry| entry.stale_until).map(json::instant),
-        ),
-        (
-            "expires",
-            entry.and_then(|entry| entry.expires_at).map(json::instant),
-        ),
-        (
-            "kept until",
-            entry.and_then(|entry| entry.kept_until).map(json::instant),
-        ),
-        (
-            "etag",
-            entry.and_then(|entry| entry.etag.as_deref()).map(safe),
-        ),
-        (
-            "tombstone",
-            inspection
-                .tombstone_revision
-                .map(|revision| revision.to_string()),
-        ),
-        (
-            "policy",
-            inspection
-                .policy
-                .as_ref()
-                .map(|policy| safe(&policy.pattern)),
-        ),
-    ]
+    ];
+    if let Some(entry) = &inspection.entry {
+        let place = if entry.in_memory {
+            "in memory"
+        } else {
+            "on disk"
+        };
+        let tags = (!entry.tags.is_empty()).then(|| safe(&entry.tags.join(", ")));
+        let fetched_by = entry.fetched_by.map(|node| format!("node {node}"));
+        fields.extend([
+            ("origin", Some(entry.origin.clone())),
+            ("size", Some(format!("{} bytes, {place}", entry.size_bytes))),
+            ("changed", Some(entry.changed.to_string())),
+            ("hash", Some(format!("{:016x}", entry.content_hash))),
+            ("tags", tags),
+            ("fetched", entry.fetched_at.map(json::instant)),
+            ("fetched by", fetched_by),
+            ("refresh", entry.refresh_at.map(json::instant)),
+            ("fresh until", entry.fresh_until.map(json::instant)),
+            ("stale until", entry.stale_until.map(json::instant)),
+            ("expires", entry.expires_at.map(json::instant)),
+            ("kept until", entry.kept_until.map(json::instant)),
+            ("etag", entry.etag.as_deref().map(safe)),
+        ]);
+    }
+    let (tombstone, policy) = (inspection.tombstone_revision, inspection.policy.as_ref());
+    fields.push(("tombstone", tombstone.map(|revision| revision.to_string())));
+    fields.push(("policy", policy.map(|policy| safe(&policy.pattern))));
+    fields
 }
 
 fn served_by(replica: &Replica) -> String {
@@ -612,10 +541,15 @@ fn served_by(replica: &Replica) -> String {
     )
 }
 
+/// Formats a failure's class and status, such as `STATUS 503`.
+pub(super) fn failure_class(error: &LastError) -> String {
+    match error.status {
+        Some(status) => format!("{} {status}", error.class),
+        None => error.class.clone(),
+    }
+}
+
 fn failing(error: &LastError) -> String {
-    let status = error
-        .status
-        .map_or_else(String::new, |status| format!(" {status}"));
     let next = error.next_attempt.map_or_else(String::new, |at| {
         format!(", next attempt {}", json::instant(at))
     });
@@ -623,7 +557,7 @@ fn failing(error: &LastError) -> String {
         0 => String::new(),
         count => format!(", {count} in a row"),
     };
-    format!("{}{status}{in_a_row}{next}", error.class)
+    format!("{}{in_a_row}{next}", failure_class(error))
 }
 
 /// The value as written, from stdin (`-`) or from a file (`@FILE`).
@@ -631,16 +565,13 @@ pub(super) fn value(written: OsString, literal: bool) -> Result<Vec<u8>, Failure
     let written = written.into_encoded_bytes();
     match written.as_slice() {
         _ if literal => Ok(written),
-        b"-" => bounded(io::stdin().lock()).map_err(|why| Failure::Input {
-            what: "stdin".to_owned(),
-            why,
-        }),
+        b"-" => bounded(io::stdin().lock()).map_err(|why| Failure::input("stdin", why)),
         [b'@', ..] => {
             let path = String::from_utf8(written[1..].to_vec())
                 .map_err(|_| Failure::usage("value", "the file name is not valid UTF-8"))?;
             File::open(expand_home(Path::new(&path)))
                 .and_then(bounded)
-                .map_err(|why| Failure::Input { what: path, why })
+                .map_err(|why| Failure::input(path, why))
         }
         _ => Ok(written),
     }

@@ -55,11 +55,6 @@ const OURS: [Reason; 6] = [
 ];
 
 #[derive(Serialize)]
-struct ReasonsJson {
-    reasons: Vec<ReasonJson>,
-}
-
-#[derive(Serialize)]
 struct ReasonJson {
     reason: &'static str,
     code: &'static str,
@@ -108,11 +103,8 @@ fn find(written: &str) -> Result<&'static Reason, Failure> {
 
 fn list(output: &mut Output) -> io::Result<()> {
     match output.format {
-        OutputFormat::Json => output.object(&ReasonsJson {
-            reasons: all().map(ReasonJson::from).collect(),
-        }),
-        OutputFormat::Jsonl => {
-            all().try_for_each(|reason| output.object(&ReasonJson::from(reason)))
+        OutputFormat::Json | OutputFormat::Jsonl => {
+            output.objects("reasons", all().map(ReasonJson::from))
         }
         OutputFormat::Raw => all().try_for_each(|reason| output.line(reason.name)),
         OutputFormat::Table => {
@@ -143,11 +135,10 @@ mod tests {
     use super::*;
 
     fn printed(format: OutputFormat, named: Option<&str>) -> String {
-        let (sink, written) = std::sync::mpsc::channel();
-        let mut output = Output::for_test(format, false, sink);
+        let (mut output, written) = Output::into_memory(format);
         errors(named, &mut output).unwrap();
         output.finish().unwrap();
-        String::from_utf8(written.into_iter().flatten().collect()).unwrap()
+        String::from_utf8(written.take()).unwrap()
     }
 
     #[test]

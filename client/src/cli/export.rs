@@ -21,7 +21,6 @@ use super::{
     json::{Object, instant},
     output::{Output, OutputFormat},
     paths,
-    snapshot::unusable,
 };
 use crate::{Client, Consistency, Error, ScanStream, Scanned};
 
@@ -89,10 +88,10 @@ pub(super) async fn export(
         say(&format!("{} entries", HumanCount(entries)));
         return Ok(Outcome::Ok);
     }
-    let destination = Destination::atomic(file).map_err(|why| unusable(file, why))?;
+    let destination = Destination::atomic(file).map_err(|why| Failure::file(file, why))?;
     let entries = match write_file(scan.stream(), destination).await {
         // Unlike on stdout, a broken pipe is an error here.
-        Err(Failure::Output(why)) => return Err(unusable(file, why)),
+        Err(Failure::Output(why)) => return Err(Failure::file(file, why)),
         written => written?,
     };
     match output.format {

@@ -1,6 +1,6 @@
 //! Reports a failed command: one line or one JSON object on stderr, and the exit code.
 
-use std::{io, io::Write as _, process::ExitCode};
+use std::{io, io::Write as _, path::Path, process::ExitCode};
 
 use holdfast_proto::reason;
 use serde::Serialize;
@@ -57,7 +57,7 @@ pub(super) enum Failure {
 }
 
 /// The contract of `-o json` for errors. Unset is null.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct ErrorJson<'a> {
     code: &'a str,
     reason: &'a str,
@@ -81,6 +81,15 @@ impl Failure {
             field: Some(field.to_owned()),
             message: message.into(),
         }
+    }
+
+    pub(super) fn input(what: impl Into<String>, why: io::Error) -> Self {
+        let what = what.into();
+        Self::Input { what, why }
+    }
+
+    pub(super) fn file(path: &Path, why: io::Error) -> Self {
+        Self::input(path.display().to_string(), why)
     }
 
     pub(super) fn report(&self, format: OutputFormat) -> ExitCode {
@@ -132,49 +141,28 @@ impl Failure {
     }
 
     fn json(&self) -> ErrorJson<'_> {
-        let message = self.to_string();
+        let (code, reason) = match self {
+            Self::Usage { .. } => ("INVALID_ARGUMENT", USAGE),
+            Self::Refused(_) => (word(Code::FailedPrecondition), reason::MEMBERSHIP),
+            Self::Unfinished(_) => (word(Code::DeadlineExceeded), reason::DEADLINE),
+            Self::Source { code, .. } => (word(*code), SOURCE),
+            Self::Input { .. } | Self::Output(_) => ("UNKNOWN", LOCAL),
+            Self::Call(error) => (word(error.code()), error.reason()),
+        };
         let bare = ErrorJson {
-            code: "UNKNOWN",
-            reason: LOCAL,
-            message,
-            field: None,
-            applied: None,
-            leader: None,
-            upstream: None,
-            class: None,
-            status: None,
-            version: None,
-            retry_after_ms: None,
-            oldest: None,
+            code,
+            reason,
+            message: self.to_string(),
+            ..ErrorJson::default()
         };
         match self {
             Self::Usage { field, .. } => ErrorJson {
-                code: "INVALID_ARGUMENT",
-                reason: USAGE,
                 field: field.as_deref(),
                 ..bare
             },
-            Self::Refused(_) => ErrorJson {
-                code: word(Code::FailedPrecondition),
-                reason: reason::MEMBERSHIP,
-                ..bare
-            },
-            Self::Unfinished(_) => ErrorJson {
-                code: word(Code::DeadlineExceeded),
-                reason: reason::DEADLINE,
-                ..bare
-            },
-            Self::Source { code, .. } => ErrorJson {
-                code: word(*code),
-                reason: SOURCE,
-                ..bare
-            },
-            Self::Input { .. } | Self::Output(_) => bare,
             Self::Call(error) => {
                 let (upstream, class, status) = upstream(error);
                 ErrorJson {
-                    code: word(error.code()),
-                    reason: error.reason(),
                     field: error.field(),
                     applied: error.applied_if_mutation().map(Applied::as_str),
                     leader: error.leader(),
@@ -187,6 +175,7 @@ impl Failure {
                     ..bare
                 }
             }
+            _ => bare,
         }
     }
 

@@ -144,13 +144,8 @@ async fn get(
             let value = answer.value.as_deref().map(output::shown_value);
             let mut fields = vec![("value", value)];
             fields.extend(answer_fields(answer, &found.replica));
-            fields.extend([
-                (
-                    "lease",
-                    lease.as_ref().map(|lease| lease.state.to_lowercase()),
-                ),
-                ("lease id", id.map(|id| id.to_string())),
-            ]);
+            fields.push(("lease", lease.map(|lease| lease.state.to_lowercase())));
+            fields.push(("lease id", id.map(|id| id.to_string())));
             output.fields(&fields)?;
         }
     }

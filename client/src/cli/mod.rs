@@ -74,6 +74,12 @@ enum Outcome {
     Plugin(u8),
 }
 
+impl Outcome {
+    fn degraded_unless(is_ok: bool) -> Self {
+        if is_ok { Self::Ok } else { Self::Degraded }
+    }
+}
+
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     let arguments = match Arguments::try_parse() {
@@ -216,14 +222,10 @@ mod tests {
 
     async fn try_run(node: &Node, line: &[&str]) -> (Result<Outcome, Failure>, String) {
         let arguments = Arguments::try_parse_from([&["holdfast"], line].concat()).unwrap();
-        let (sink, written) = std::sync::mpsc::channel();
-        let mut output = Output::for_test(arguments.format().unwrap(), false, sink);
+        let (mut output, written) = Output::into_memory(arguments.format().unwrap());
         let outcome = answer(arguments.command, &client(&[node]), &mut output).await;
         output.finish().unwrap();
-        (
-            outcome,
-            String::from_utf8(written.into_iter().flatten().collect()).unwrap(),
-        )
+        (outcome, String::from_utf8(written.take()).unwrap())
     }
 
     fn page(keys: &[&'static str], next_cursor: &'static str) -> v1::ScanResponse {

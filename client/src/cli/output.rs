@@ -2,6 +2,7 @@
 
 use std::{
     cell::RefCell,
+    collections::BTreeMap,
     io::{self, BufWriter, IsTerminal as _, Write},
     rc::Rc,
     time::Duration,
@@ -82,32 +83,38 @@ impl Output {
         &mut self.stdout
     }
 
-    /// Into memory, to be read when the output is dropped.
-    #[cfg(test)]
-    pub(super) fn for_test(
-        format: OutputFormat,
-        terminal: bool,
-        sink: std::sync::mpsc::Sender<Vec<u8>>,
-    ) -> Self {
-        struct Sink(std::sync::mpsc::Sender<Vec<u8>>);
-        impl Write for Sink {
-            fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-                self.0.send(bytes.to_vec()).map_err(io::Error::other)?;
-                Ok(bytes.len())
-            }
-            fn flush(&mut self) -> io::Result<()> {
-                Ok(())
-            }
-        }
-        Self {
-            format,
-            terminal,
-            stdout: BufWriter::new(Box::new(Sink(sink))),
+    pub(super) fn is_terminal(&self) -> bool {
+        self.terminal
+    }
+
+    pub(super) fn is_json(&self) -> bool {
+        matches!(self.format, OutputFormat::Json | OutputFormat::Jsonl)
+    }
+
+    /// Prints a result with one value: as `object` in JSON, bare with `-o raw`, else as a field.
+    pub(super) fn scalar(
+        &mut self,
+        name: &str,
+        value: String,
+        object: &impl Serialize,
+    ) -> io::Result<()> {
+        match self.format {
+            OutputFormat::Json | OutputFormat::Jsonl => self.object(object),
+            OutputFormat::Raw => self.line(&value),
+            OutputFormat::Table => self.fields(&[(name, Some(value))]),
         }
     }
 
-    pub(super) fn is_terminal(&self) -> bool {
-        self.terminal
+    /// Prints an array in the field `name` with `-o json`, else one object per line.
+    pub(super) fn objects(
+        &mut self,
+        name: &str,
+        mut objects: impl Iterator<Item: Serialize>,
+    ) -> io::Result<()> {
+        match self.format {
+            OutputFormat::Json => self.object(&BTreeMap::from([(name, Vec::from_iter(objects))])),
+            _ => objects.try_for_each(|object| self.object(&object)),
+        }
     }
 
     /// One object: over several lines with `-o json`, on one with `-o jsonl`.
@@ -308,11 +315,11 @@ mod tests {
     #[test]
     fn raw_is_exactly_the_bytes_and_a_newline_only_on_a_terminal() {
         let raw = |terminal| {
-            let (sink, written) = std::sync::mpsc::channel();
-            let mut output = Output::for_test(OutputFormat::Raw, terminal, sink);
+            let (mut output, written) = Output::into_memory(OutputFormat::Raw);
+            output.terminal = terminal;
             output.raw(b"\xff\x1b").unwrap();
             output.finish().unwrap();
-            written.into_iter().flatten().collect::<Vec<u8>>()
+            written.take()
         };
         assert_eq!(raw(false), b"\xff\x1b");
         assert_eq!(raw(true), b"\xff\x1b\n");
@@ -320,8 +327,8 @@ mod tests {
 
     #[test]
     fn a_table_is_aligned_and_its_cells_are_safe() {
-        let (sink, written) = std::sync::mpsc::channel();
-        let mut output = Output::for_test(OutputFormat::Table, true, sink);
+        let (mut output, written) = Output::into_memory(OutputFormat::Table);
+        output.terminal = true;
         output
             .table(
                 &["KEY", "VALUE"],
@@ -332,7 +339,7 @@ mod tests {
             )
             .unwrap();
         output.finish().unwrap();
-        let text = String::from_utf8(written.into_iter().flatten().collect()).unwrap();
+        let text = String::from_utf8(written.take()).unwrap();
         assert_eq!(text, "KEY  VALUE\na\\n  1\nb    22\n");
     }
 

@@ -45,10 +45,7 @@ pub(super) fn recover(arguments: &RecoverArguments) -> Failure {
         ),
         _ => why,
     };
-    Failure::Input {
-        what: SERVER.to_owned(),
-        why,
-    }
+    Failure::input(SERVER, why)
 }
 
 /// The one that was installed with this program, else whichever the shell would find.

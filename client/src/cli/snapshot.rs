@@ -82,7 +82,7 @@ pub(super) fn status(file: &Path, output: &mut Output) -> Result<Outcome, Failur
 }
 
 async fn save(client: &Client, file: PathBuf, output: &mut Output) -> Result<Outcome, Failure> {
-    let unwritten = |why| unusable(&file, why);
+    let unwritten = |why| Failure::file(&file, why);
     // Opened first: a named pipe blocks until it has a reader, which must not count as a timeout.
     let destination = Destination::atomic(&file).map_err(unwritten)?;
     let mut out = destination.file();
@@ -111,7 +111,7 @@ fn refuse_terminal(is_terminal: bool) -> Result<(), Failure> {
 async fn save_to_stdout(client: &Client, output: &mut Output) -> Result<Outcome, Failure> {
     refuse_terminal(output.is_terminal())?;
     // Half a snapshot is none: that its reader went away is an error here.
-    let unwritten = |why| unusable(Path::new("stdout"), why);
+    let unwritten = |why| Failure::input("stdout", why);
     let saved = client.cluster().save_snapshot().await?;
     take(saved, |data| output.bytes(data).map_err(unwritten)).await?;
     output.flush().map_err(unwritten)?;
@@ -152,21 +152,24 @@ async fn take_checked(
         .join()
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     taken?;
-    verified.map_err(|why| unusable(file, why))
+    verified.map_err(|why| Failure::file(file, why))
 }
 
 /// Reads all of it.
 fn check(file: &Path) -> Result<(ImageHeader, u64), Failure> {
     if file == Path::new("-") {
         refuse_terminal(io::stdin().is_terminal())?;
-        return verify(io::stdin()).map_err(|why| unusable(Path::new("stdin"), why));
+        return verify(io::stdin()).map_err(|why| Failure::input("stdin", why));
     }
-    let open = File::open(file).map_err(|why| unusable(file, why))?;
-    let size_bytes = open.metadata().map_err(|why| unusable(file, why))?.len();
+    let open = File::open(file).map_err(|why| Failure::file(file, why))?;
+    let size_bytes = open
+        .metadata()
+        .map_err(|why| Failure::file(file, why))?
+        .len();
     let bar = bar(size_bytes, "checking");
     let verified = verify(bar.wrap_read(open));
     bar.finish_and_clear();
-    verified.map_err(|why| unusable(file, why))
+    verified.map_err(|why| Failure::file(file, why))
 }
 
 /// Returns the header and the size of an undamaged snapshot.
@@ -184,13 +187,6 @@ fn bar(size_bytes: u64, what: &'static str) -> ProgressBar {
     ProgressBar::new(size_bytes)
         .with_style(style)
         .with_message(what)
-}
-
-pub(super) fn unusable(file: &Path, why: io::Error) -> Failure {
-    Failure::Input {
-        what: file.display().to_string(),
-        why,
-    }
 }
 
 fn print((header, size_bytes): &(ImageHeader, u64), output: &mut Output) -> io::Result<()> {

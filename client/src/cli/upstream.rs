@@ -31,11 +31,6 @@ pub(super) enum UpstreamCommand {
 }
 
 #[derive(Serialize)]
-struct UpstreamsJson<'a> {
-    upstreams: Vec<UpstreamJson<'a>>,
-}
-
-#[derive(Serialize)]
 struct UpstreamJson<'a> {
     name: &'a str,
     kind: &'a str,
@@ -60,10 +55,6 @@ struct AtNodeJson<'a> {
     last_failure: Option<json::Object>,
     last_failure_cause: Option<&'a str>,
 }
-
-/// An answer that says nothing but that it was done.
-#[derive(Serialize)]
-struct DoneJson {}
 
 impl<'a> From<&'a Upstream> for UpstreamJson<'a> {
     fn from(upstream: &'a Upstream) -> Self {
@@ -134,12 +125,9 @@ pub(super) async fn upstream(
 
 fn list(upstreams: &[Upstream], output: &mut Output) -> io::Result<()> {
     match output.format {
-        OutputFormat::Json => output.object(&UpstreamsJson {
-            upstreams: upstreams.iter().map(UpstreamJson::from).collect(),
-        }),
-        OutputFormat::Jsonl => upstreams
-            .iter()
-            .try_for_each(|upstream| output.object(&UpstreamJson::from(upstream))),
+        OutputFormat::Json | OutputFormat::Jsonl => {
+            output.objects("upstreams", upstreams.iter().map(UpstreamJson::from))
+        }
         OutputFormat::Raw => upstreams
             .iter()
             .try_for_each(|upstream| output.line(&safe(&upstream.name))),
@@ -183,33 +171,24 @@ fn show(upstream: &Upstream, output: &mut Output) -> io::Result<()> {
                 ("next probe", upstream.probe_at.map(json::instant)),
             ];
             for at in &upstream.nodes {
-                fields.push(("node", Some(safe(&at.node))));
-                fields.push((
-                    "in flight",
-                    Some(format!("{} of {}", at.calls_in_flight, at.max_concurrent)),
-                ));
-                fields.push((
-                    "waiting",
-                    Some(format!(
-                        "{} fetches, {} requests",
-                        at.fetches_waiting, at.requests_waiting
-                    )),
-                ));
-                fields.push((
-                    "last 10 s",
-                    Some(format!("{} calls, {} failed", at.calls, at.calls_failed)),
-                ));
-                fields.push(("usual fetch", at.usual_fetch.map(output::time)));
-                fields.push(("last success", at.last_success.map(json::instant)));
+                let in_flight = format!("{} of {}", at.calls_in_flight, at.max_concurrent);
+                let (fetches, requests) = (at.fetches_waiting, at.requests_waiting);
+                let waiting = format!("{fetches} fetches, {requests} requests");
+                let calls = format!("{} calls, {} failed", at.calls, at.calls_failed);
                 let failure = at.last_failure.as_ref().map(|failure| {
-                    let status = failure
-                        .status
-                        .map_or_else(String::new, |status| format!(" {status}"));
                     let at = failure.at.map(json::instant).unwrap_or_default();
-                    format!("{}{status} at {at}", failure.class)
+                    format!("{} at {at}", data::failure_class(failure))
                 });
-                fields.push(("last failure", failure));
-                fields.push(("cause", at.last_failure_cause.as_deref().map(safe)));
+                fields.extend([
+                    ("node", Some(safe(&at.node))),
+                    ("in flight", Some(in_flight)),
+                    ("waiting", Some(waiting)),
+                    ("last 10 s", Some(calls)),
+                    ("usual fetch", at.usual_fetch.map(output::time)),
+                    ("last success", at.last_success.map(json::instant)),
+                    ("last failure", failure),
+                    ("cause", at.last_failure_cause.as_deref().map(safe)),
+                ]);
             }
             output.fields(&fields)
         }
@@ -223,7 +202,7 @@ fn standing(upstream: &Upstream) -> String {
 
 fn done(what: &str, name: &str, output: &mut Output) -> io::Result<()> {
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&DoneJson {}),
+        OutputFormat::Json | OutputFormat::Jsonl => output.object(&serde_json::json!({})),
         OutputFormat::Raw | OutputFormat::Table => {
             say(&format!("{what} {}", safe(name)));
             Ok(())

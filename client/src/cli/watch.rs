@@ -18,27 +18,20 @@ pub(super) async fn watch(
     arguments: WatchArguments,
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
-    let WatchArguments {
-        target,
-        from,
-        first_state,
-        keys_only,
-        progress,
-    } = arguments;
-    let mut watch = match target.target()? {
+    let mut watch = match arguments.target.target()? {
         Target::Key(key) => client.watch(key),
         Target::Many(scope) => client.watch_many(scope),
     };
-    watch = from.into_iter().fold(watch, crate::Watch::after);
-    if first_state {
+    watch = arguments.from.into_iter().fold(watch, crate::Watch::after);
+    if arguments.first_state {
         watch = watch.first_state();
     }
-    if !keys_only {
+    if !arguments.keys_only {
         watch = watch.with_values();
     }
     let mut printed = WatchPrinter {
-        keys_only,
-        progress,
+        keys_only: arguments.keys_only,
+        progress: arguments.progress,
         last: None,
         output,
     };
@@ -112,8 +105,7 @@ impl WatchPrinter<'_> {
 
     /// It failed.
     fn end(&self) {
-        let is_for_people = matches!(self.output.format, OutputFormat::Table | OutputFormat::Raw);
-        if let Some(token) = self.last.as_ref().filter(|_| is_for_people) {
+        if let Some(token) = self.last.as_ref().filter(|_| !self.output.is_json()) {
             say(&format!("to resume: --from {}", json::token(token)));
         }
     }

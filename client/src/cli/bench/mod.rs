@@ -305,7 +305,7 @@ fn print(measured: &Measured, output: &mut Output) -> Result<(), Failure> {
 /// As HdrHistogram's own tools write and plot it: in ms.
 fn write_hdr(measured: &Measured, path: &PathBuf) -> Result<(), Failure> {
     use std::io::Write as _;
-    let unusable = |error| super::snapshot::unusable(path, error);
+    let unusable = |error| Failure::file(path, error);
     let mut file = std::io::BufWriter::new(std::fs::File::create(path).map_err(unusable)?);
     let mut write = || {
         writeln!(

@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
+use serde::Serialize;
+
 use crate::{
-    BreakerState, ClusterStatus, NodeStatus, Role, ShardStatus, Upstream, cli::output::time,
+    BreakerState, ClusterStatus, NodeStatus, Role, ShardStatus, Upstream,
+    cli::{data::failure_class, output::time},
 };
 
 /// Log time and clocks that differ less are nothing to speak of.
-pub(in crate::cli) const CLOCKS_DIFFER: Duration = Duration::from_secs(2);
+const CLOCKS_DIFFER: Duration = Duration::from_secs(2);
 
 /// Advice for a node's problem, selected by fragments of the problem's text. A second fragment is
 /// the wording of older nodes. `{}` stands for the node's name.
@@ -64,7 +67,8 @@ const ADVICE: [(&[&str], &str); 12] = [
 const ADVICE_ELSE: &str = "Check the node's log and /readyz on its admin port.";
 
 /// In the order of what Nagios exits with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "UPPERCASE")]
 pub(in crate::cli) enum Severity {
     Ok,
     /// Something is missing, and what clients ask is done all the same.
@@ -73,7 +77,8 @@ pub(in crate::cli) enum Severity {
     Critical,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Serialized as part of `check -o json`, a stable interface.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(in crate::cli) struct Finding {
     pub(in crate::cli) severity: Severity,
     pub(in crate::cli) problem: String,
@@ -137,6 +142,14 @@ pub(in crate::cli) fn voters_well(status: &ClusterStatus, shard: &ShardStatus) -
 /// seldom asked never opens its breaker, so its last answer counts.
 pub(in crate::cli) fn is_failing(upstream: &Upstream) -> bool {
     upstream.breaker == BreakerState::Open || upstream.ongoing_failure.is_some()
+}
+
+/// Describes how far the shard's log time is from the clocks, if that is far enough to matter.
+pub(in crate::cli) fn clock_skew(shard: &ShardStatus) -> Option<String> {
+    let ahead_ms = shard.log_time_ahead_ms;
+    let apart = Duration::from_millis(ahead_ms.unsigned_abs());
+    let way = if ahead_ms > 0 { "ahead of" } else { "behind" };
+    (apart >= CLOCKS_DIFFER).then(|| format!("log time is {} {way} the clocks", time(apart)))
 }
 
 fn of_leaders(status: &ClusterStatus) -> Option<Finding> {
@@ -224,18 +237,10 @@ fn of_clocks(status: &ClusterStatus) -> Option<Finding> {
         .per_shard
         .iter()
         .max_by_key(|shard| shard.log_time_ahead_ms.unsigned_abs())?;
-    let apart = Duration::from_millis(worst.log_time_ahead_ms.unsigned_abs());
-    let way = if worst.log_time_ahead_ms > 0 {
-        "ahead of"
-    } else {
-        "behind"
-    };
-    (apart >= CLOCKS_DIFFER).then(|| {
-        Finding::warning(
-            format!("log time is {} {way} the clocks", time(apart)),
-            "Values become stale too early or too late by this much. Check that NTP is running on all nodes.",
-        )
-    })
+    Some(Finding::warning(
+        clock_skew(worst)?,
+        "Values become stale too early or too late by this much. Check that NTP is running on all nodes.",
+    ))
 }
 
 fn of_upstream(upstream: &Upstream) -> Option<Finding> {
@@ -250,10 +255,7 @@ fn of_upstream(upstream: &Upstream) -> Option<Finding> {
         return None;
     }
     let failure = upstream.ongoing_failure.as_ref();
-    let how = failure.map_or_else(String::new, |failure| match failure.status {
-        Some(status) => format!(" ({} {status})", failure.class),
-        None => format!(" ({})", failure.class),
-    });
+    let how = failure.map_or_else(String::new, |last| format!(" ({})", failure_class(last)));
     Some(Finding::warning(
         format!("upstream {name} is failing{how}"),
         format!(

@@ -11,7 +11,7 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 
 pub(super) use self::{
-    judge::{CLOCKS_DIFFER, Finding, Severity, is_failing, judge, voters_well},
+    judge::{Finding, Severity, clock_skew, is_failing, judge, voters_well},
     nagios::report as report_to_nagios,
 };
 use super::{
@@ -54,24 +54,7 @@ struct Report {
 #[derive(Serialize)]
 struct ReportJson<'a> {
     status: &'static str,
-    findings: Vec<FindingJson<'a>>,
-}
-
-#[derive(Serialize)]
-struct FindingJson<'a> {
-    severity: &'static str,
-    problem: &'a str,
-    advice: &'a str,
-}
-
-impl<'a> From<&'a Finding> for FindingJson<'a> {
-    fn from(finding: &'a Finding) -> Self {
-        Self {
-            severity: finding.severity.as_str(),
-            problem: &finding.problem,
-            advice: &finding.advice,
-        }
-    }
+    findings: &'a [Finding],
 }
 
 pub(super) async fn check(
@@ -84,10 +67,7 @@ pub(super) async fn check(
         CheckFormat::Text => {
             let report = report?;
             print(&report, output)?;
-            Ok(match report.severity() {
-                Severity::Ok => Outcome::Ok,
-                Severity::Warning | Severity::Critical => Outcome::Degraded,
-            })
+            Ok(Outcome::degraded_unless(report.severity() == Severity::Ok))
         }
         CheckFormat::Nagios => {
             let report = report?;
@@ -148,7 +128,7 @@ fn print(report: &Report, output: &mut Output) -> io::Result<()> {
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => output.object(&ReportJson {
             status: severity,
-            findings: report.findings.iter().map(Into::into).collect(),
+            findings: &report.findings,
         }),
         OutputFormat::Raw => output.line(severity),
         OutputFormat::Table if report.findings.is_empty() => {
@@ -185,11 +165,10 @@ mod tests {
     }
 
     fn printed(report: &Report, format: OutputFormat) -> String {
-        let (sink, written) = std::sync::mpsc::channel();
-        let mut output = Output::for_test(format, false, sink);
+        let (mut output, written) = Output::into_memory(format);
         print(report, &mut output).unwrap();
         output.finish().unwrap();
-        String::from_utf8(written.into_iter().flatten().collect()).unwrap()
+        String::from_utf8(written.take()).unwrap()
     }
 
     #[test]

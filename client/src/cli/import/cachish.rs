@@ -36,7 +36,7 @@ pub(in crate::cli) struct CachishArguments {
 }
 
 /// The parts of cachish's configuration that the import needs.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 struct Config {
     #[serde(default)]
     items: Option<BTreeMap<String, IgnoredAny>>,
@@ -50,7 +50,7 @@ pub(super) fn open(arguments: &CachishArguments) -> Result<Source, Failure> {
     let directory = arguments.dir.clone().or(configured);
     let directory = directory.unwrap_or_else(|| DIRECTORY.into());
     let items = config.items.unwrap_or_default();
-    let mut files = value_files(&directory).map_err(|why| unreadable(&directory, why))?;
+    let mut files = value_files(&directory).map_err(|why| Failure::file(&directory, why))?;
     let named = items.into_keys().map(|path| {
         let file = files.remove(&file_name(&path));
         (path, file)
@@ -71,13 +71,10 @@ pub(super) fn open(arguments: &CachishArguments) -> Result<Source, Failure> {
 
 /// A mistake in it is told by its line: what stands there may be a credential.
 fn read_config(file: &Path) -> Result<Config, Failure> {
-    let text = fs::read_to_string(file).map_err(|why| unreadable(file, why))?;
+    let text = fs::read_to_string(file).map_err(|why| Failure::file(file, why))?;
     let text = text.trim_start_matches('\u{feff}');
     if text.trim().is_empty() {
-        return Ok(Config {
-            items: None,
-            cache_dir: None,
-        });
+        return Ok(Config::default());
     }
     let options = serde_saphyr::options! { with_snippet: false };
     serde_saphyr::from_str_with_options(text, options).map_err(|error| {
@@ -122,7 +119,7 @@ fn item(path: &str, file: Option<PathBuf>) -> Result<Row, Failure> {
         let written_at = open.metadata()?.modified()?;
         Ok((bounded(open)?, written_at))
     };
-    let (value, written_at) = read().map_err(|why| unreadable(&file, why))?;
+    let (value, written_at) = read().map_err(|why| Failure::file(&file, why))?;
     if serde_json::from_slice::<IgnoredAny>(&value).is_err() {
         let why = format!("{} is not JSON", file.display());
         return Ok(Row::skipped(path, SkipReason::Refused(why)));
@@ -135,13 +132,6 @@ fn item(path: &str, file: Option<PathBuf>) -> Result<Row, Failure> {
         made_at: Some(written_at),
         ..Entry::default()
     }))
-}
-
-fn unreadable(path: &Path, why: io::Error) -> Failure {
-    Failure::Input {
-        what: path.display().to_string(),
-        why,
-    }
 }
 
 #[cfg(test)]

@@ -66,11 +66,8 @@ struct Line {
 }
 
 pub(super) fn open(arguments: &JsonlArguments) -> Result<Source, Failure> {
-    let name = arguments.file.to_string_lossy().into_owned();
-    let unreadable = move |why| Failure::Input {
-        what: name.clone(),
-        why,
-    };
+    let path = arguments.file.clone();
+    let unreadable = move |why| Failure::file(&path, why);
     let input: Box<dyn io::Read + Send> = if arguments.file.as_os_str() == "-" {
         Box::new(io::stdin())
     } else {

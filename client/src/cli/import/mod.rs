@@ -42,7 +42,7 @@ use self::{
 use super::{
     Outcome,
     failure::{Failure, say},
-    output::{Output, OutputFormat, safe, shown},
+    output::{Output, safe, shown},
 };
 use crate::{Client, Error, transport::deadline};
 
@@ -175,7 +175,7 @@ pub(super) async fn import(
     let imported = import.all(source.rows, &mut tally, &bar).await;
     bar.finish_and_clear();
     if let Err(failure) = imported {
-        if matches!(output.format, OutputFormat::Table | OutputFormat::Raw) {
+        if !output.is_json() {
             say(&format!(
                 "{}; run the import again to resume",
                 tally.sentence()
@@ -184,11 +184,7 @@ pub(super) async fn import(
         return Err(failure);
     }
     tally.print(output)?;
-    Ok(if tally.is_whole() {
-        Outcome::Ok
-    } else {
-        Outcome::Degraded
-    })
+    Ok(Outcome::degraded_unless(tally.is_whole()))
 }
 
 impl Import<'_> {
