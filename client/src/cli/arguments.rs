@@ -155,9 +155,8 @@ impl Arguments {
     /// The nodes to ask. A variable that is set to nothing, as deployment tools do, is not set, and
     /// a comma at the end names no node.
     pub(super) fn endpoints(&self) -> Vec<String> {
-        let mut named = self.endpoints.iter().map(|endpoint| endpoint.trim());
+        let named = self.endpoints.iter().map(|endpoint| endpoint.trim());
         let named: Vec<String> = named
-            .by_ref()
             .filter(|endpoint| !endpoint.is_empty())
             .map(with_default_port)
             .collect();

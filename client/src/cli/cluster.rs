@@ -156,9 +156,7 @@ fn print_id(id: u64, output: &mut Output) -> io::Result<()> {
 
 fn print_status(status: &ClusterStatus, output: &mut Output) -> io::Result<()> {
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => {
-            return output.object(&json::status(status));
-        }
+        OutputFormat::Json | OutputFormat::Jsonl => return output.object(&json::status(status)),
         OutputFormat::Raw => {
             return output.line(&safe(status.leader.as_deref().unwrap_or_default()));
         }

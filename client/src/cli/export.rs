@@ -6,7 +6,6 @@ use std::{
     ffi::OsString,
     io::{BufWriter, Write},
     path::PathBuf,
-    time::SystemTime,
 };
 
 use clap::{Args, Subcommand};
@@ -60,11 +59,6 @@ struct LineJson<'a> {
     upstream: Option<&'a str>,
 }
 
-#[derive(Serialize)]
-struct ExportedJson {
-    entries: u64,
-}
-
 pub(super) async fn export(
     client: &Client,
     command: ExportCommand,
@@ -95,7 +89,9 @@ pub(super) async fn export(
         written => written?,
     };
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&ExportedJson { entries })?,
+        OutputFormat::Json | OutputFormat::Jsonl => {
+            output.object(&serde_json::json!({ "entries": entries }))?
+        }
         OutputFormat::Raw => output.line(&entries.to_string())?,
         OutputFormat::Table => output.line(&format!("{} entries", HumanCount(entries)))?,
     }
@@ -128,15 +124,14 @@ fn line(scanned: &Scanned) -> Result<LineJson<'_>, Error> {
     let entry = scanned.entry.as_ref();
     let entry = entry.ok_or_else(|| Error::malformed(unknown, false))?;
     let value = scanned.answer.value.as_deref().unwrap_or_default();
-    let at = |at: Option<SystemTime>| at.map(instant);
     Ok(LineJson {
         key: Object::from_bytes("key", &scanned.key),
         value: Object::from_bytes("value", value),
         content_type: scanned.answer.content_type.as_deref(),
         tags: &entry.tags,
-        fresh_until: at(entry.fresh_until),
-        stale_until: at(entry.stale_until),
-        expires_at: at(entry.expires_at),
+        fresh_until: entry.fresh_until.map(instant),
+        stale_until: entry.stale_until.map(instant),
+        expires_at: entry.expires_at.map(instant),
         upstream: scanned.answer.upstream.as_deref(),
     })
 }

@@ -4,7 +4,9 @@
 pub mod load;
 
 use std::{
-    path::PathBuf,
+    fs::File,
+    io::{self, BufWriter, Write as _},
+    path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -169,7 +171,7 @@ pub(super) async fn run(
     shown.abort();
     let measured = measured?;
     if let Some(path) = &arguments.hdr {
-        write_hdr(&measured, path)?;
+        write_hdr(&measured, path).map_err(|why| Failure::file(path, why))?;
     }
     print(&measured, output)?;
     match (measured.times.is_empty(), &measured.error) {
@@ -255,7 +257,7 @@ async fn show(done: Done, duration: Duration) {
     }
 }
 
-fn print(measured: &Measured, output: &mut Output) -> Result<(), Failure> {
+fn print(measured: &Measured, output: &mut Output) -> io::Result<()> {
     let us = |time: Duration| (time.as_secs_f64() * 1e7).round() / 10.0;
     let json = MeasuredJson {
         calls: measured.times.len(),
@@ -273,74 +275,61 @@ fn print(measured: &Measured, output: &mut Output) -> Result<(), Failure> {
             .map(|cpu| (cpu.as_secs_f64() * 1e8).round() / 100.0),
     };
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json)?,
-        OutputFormat::Raw => output.line(&format!("{}", json.per_second))?,
+        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json),
+        OutputFormat::Raw => output.line(&json.per_second.to_string()),
         OutputFormat::Table => {
             let time = |us: f64| Some(format!("{:.3} ms", us / 1000.0));
+            let count = |count: u64| Some(HumanCount(count).to_string());
+            let cpu = json.cpu_us.map(|us| format!("{us} µs"));
             output.fields(&[
-                ("calls", Some(HumanCount(json.calls).to_string())),
-                (
-                    "failed",
-                    (json.failed > 0).then(|| HumanCount(json.failed).to_string()),
-                ),
-                (
-                    "per second",
-                    Some(HumanCount(json.per_second as u64).to_string()),
-                ),
+                ("calls", count(json.calls)),
+                ("failed", count(json.failed).filter(|_| json.failed > 0)),
+                ("per second", count(json.per_second as u64)),
                 ("p50", time(json.p50_us)),
                 ("p90", time(json.p90_us)),
                 ("p99", time(json.p99_us)),
                 ("p99.9", time(json.p999_us)),
                 ("longest", time(json.max_us)),
-                (
-                    "server CPU per call",
-                    json.cpu_us.map(|us| format!("{us} µs")),
-                ),
-            ])?;
+                ("server CPU per call", cpu),
+            ])
         }
     }
-    Ok(())
 }
 
 /// As HdrHistogram's own tools write and plot it: in ms.
-fn write_hdr(measured: &Measured, path: &PathBuf) -> Result<(), Failure> {
-    use std::io::Write as _;
-    let unusable = |error| Failure::file(path, error);
-    let mut file = std::io::BufWriter::new(std::fs::File::create(path).map_err(unusable)?);
-    let mut write = || {
-        writeln!(
-            file,
-            "{:>12} {:>14} {:>10} {:>14}\n",
-            "Value", "Percentile", "TotalCount", "1/(1-Percentile)"
-        )?;
-        let mut count = 0;
-        for step in measured.times.iter_quantiles(5) {
-            count += step.count_since_last_iteration();
-            let (value, quantile) = (step.value_iterated_to() as f64 / 1e6, step.quantile());
-            if quantile < 1.0 {
-                writeln!(
-                    file,
-                    "{value:12.3} {quantile:2.12} {count:10} {:14.2}",
-                    1.0 / (1.0 - quantile)
-                )?
-            } else {
-                writeln!(file, "{value:12.3} {quantile:2.12} {count:10}")?
-            }
+fn write_hdr(measured: &Measured, path: &Path) -> io::Result<()> {
+    let mut file = BufWriter::new(File::create(path)?);
+    writeln!(
+        file,
+        "{:>12} {:>14} {:>10} {:>14}\n",
+        "Value", "Percentile", "TotalCount", "1/(1-Percentile)"
+    )?;
+    let mut count = 0;
+    for step in measured.times.iter_quantiles(5) {
+        count += step.count_since_last_iteration();
+        let (value, quantile) = (step.value_iterated_to() as f64 / 1e6, step.quantile());
+        if quantile < 1.0 {
+            writeln!(
+                file,
+                "{value:12.3} {quantile:2.12} {count:10} {:14.2}",
+                1.0 / (1.0 - quantile)
+            )?
+        } else {
+            writeln!(file, "{value:12.3} {quantile:2.12} {count:10}")?
         }
-        let (mean, deviation) = (measured.times.mean() / 1e6, measured.times.stdev() / 1e6);
-        writeln!(
-            file,
-            "#[Mean    = {mean:12.3}, StdDeviation   = {deviation:12.3}]"
-        )?;
-        let most = measured.times.max() as f64 / 1e6;
-        writeln!(
-            file,
-            "#[Max     = {most:12.3}, Total count    = {:12}]",
-            measured.times.len()
-        )?;
-        file.flush()
-    };
-    write().map_err(unusable)
+    }
+    let (mean, deviation) = (measured.times.mean() / 1e6, measured.times.stdev() / 1e6);
+    writeln!(
+        file,
+        "#[Mean    = {mean:12.3}, StdDeviation   = {deviation:12.3}]"
+    )?;
+    let most = measured.times.max() as f64 / 1e6;
+    writeln!(
+        file,
+        "#[Max     = {most:12.3}, Total count    = {:12}]",
+        measured.times.len()
+    )?;
+    file.flush()
 }
 
 fn size(text: &str) -> Result<usize, String> {
