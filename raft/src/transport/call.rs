@@ -64,7 +64,7 @@ pub enum CallError {
     #[error("the request was abandoned before the response arrived")]
     GivenUp,
     /// The peer responded with an error.
-    #[error("the peer refused: {}", .0.message())]
+    #[error("the peer refused: {}", .0.message().trim_start_matches(super::REFUSED))]
     Refused(Status),
     #[error("the connection failed before a response arrived: {0}")]
     Lost(String),

@@ -141,7 +141,7 @@ impl ChangeCoordinator {
         let header = peers.header(member.ok_or_else(unknown)?.id, 0);
         let asked = peers.call(header, deadline, DrainRequest::default()).await;
         let failed =
-            |error| ChangeError::Refused(format!("`{name}` did not take over leadership: {error}"));
+            |error| ChangeError::Refused(format!("`{name}` could not be drained: {error}"));
         asked.map(|_| ()).map_err(failed)
     }
 
