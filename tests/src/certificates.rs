@@ -1,4 +1,4 @@
-//! Certificate authorities of a test, and the files that nodes and clients are given.
+//! Test certificate authorities, and certificate files for nodes and clients.
 
 use std::{
     fs,
@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use holdfast_client::Tls;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 
-/// Vouches for others.
+/// A certificate authority.
 pub struct Authority {
     pem: String,
     issuer: Issuer<'static, KeyPair>,
@@ -42,12 +42,12 @@ impl Authority {
         &self.pem
     }
 
-    /// Writes `FILE.crt` and `FILE.key`; what was there is replaced by a rename, as deployments do it.
+    /// Writes `FILE.crt` and `FILE.key`, replacing existing files by rename as deployments do.
     pub fn issue(&self, directory: &Path, file: &str, names: &[&str]) -> anyhow::Result<Identity> {
         self.issue_as(directory, file, names, |_| {})
     }
 
-    /// One that ended long ago.
+    /// Issues an expired certificate.
     pub fn issue_expired(
         &self,
         directory: &Path,
@@ -83,13 +83,13 @@ impl Authority {
 }
 
 impl Identity {
-    /// As the client library takes it.
+    /// Adds this identity to a client's TLS settings.
     pub fn over(&self, tls: Tls) -> anyhow::Result<Tls> {
         Ok(tls.identity(fs::read(&self.cert)?, fs::read(&self.key)?))
     }
 }
 
-/// Another file takes the place.
+/// Replaces a file by rename.
 pub fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
     let next = file.with_extension("next");
     fs::write(&next, text).with_context(|| next.display().to_string())?;

@@ -1,7 +1,6 @@
-//! Nodes far from each other: a proxy in front of each peer port that delays what goes through it,
-//! in both directions and in order, without narrowing it. Some of them can be cut off: then nothing
-//! comes through between them and the others, no end of a connection either, until they are joined
-//! again.
+//! Simulates latency and partitions with a proxy in front of each peer port. It delays both
+//! directions without reordering or limiting bandwidth. Nothing crosses a partition until it heals,
+//! not even the close of a connection.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -49,7 +48,7 @@ struct Sockets {
 }
 
 /// A connection to a node.
-struct Way {
+struct Connection {
     to: usize,
     ports: Ports,
     accepted_at: Duration,
@@ -60,7 +59,7 @@ struct Way {
 }
 
 impl Distance {
-    /// Half of the round trip passes on each way.
+    /// Starts the proxies. Each direction is delayed by half of `round_trip`.
     pub async fn between(nodes: usize, round_trip: Duration, clock: &Clock) -> io::Result<Self> {
         let cuts = Arc::new(Cuts {
             processes: Mutex::new(vec![None; nodes]),
@@ -74,7 +73,7 @@ impl Distance {
             let address = listener.local_addr()?;
             addresses.push(address);
             let (clock, cuts) = (clock.clone(), cuts.clone());
-            let way = move |from: SocketAddr| Way {
+            let way = move |from: SocketAddr| Connection {
                 to: node,
                 ports: (from.port(), address.port()),
                 accepted_at: clock.monotonic(),
@@ -94,28 +93,28 @@ impl Distance {
         })
     }
 
-    /// Where each node is reached.
+    /// The proxy address of each node.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Where the ways to each node lead.
+    /// Sets the target of a node's proxy.
     pub fn lead_to(&self, node: usize, peer: SocketAddr) {
         let _ = self.targets[node].set(peer);
     }
 
-    /// Which process a node is, each time that it was started: who is not known is never cut off.
+    /// Records a node's process ID after each start. Unknown processes are never partitioned.
     pub fn runs_as(&self, node: usize, process: Option<u32>) {
         self.cuts.processes.lock()[node] = process;
     }
 
-    /// These nodes reach each other and nobody else, from now on.
+    /// Partitions these nodes from the rest.
     pub fn cut_off(&self, nodes: &[usize]) {
         let island = nodes.iter().copied().collect();
         self.cuts.island.send_replace(island);
     }
 
-    /// What was on its way arrives.
+    /// Heals the partition and delivers the data that was held back.
     pub fn join(&self) {
         self.cut_off(&[]);
     }
@@ -124,7 +123,7 @@ impl Distance {
 async fn accept(
     listener: TcpListener,
     target: Arc<OnceLock<SocketAddr>>,
-    way: impl Fn(SocketAddr) -> Way,
+    way: impl Fn(SocketAddr) -> Connection,
 ) {
     let mut connections = JoinSet::new();
     loop {
@@ -140,7 +139,7 @@ async fn accept(
 }
 
 /// Ends with either side.
-async fn connect(from: TcpStream, target: SocketAddr, way: Way) {
+async fn connect(from: TcpStream, target: SocketAddr, way: Connection) {
     way.is_open().await;
     let Ok(to) = TcpStream::connect(target).await else {
         return;
@@ -148,7 +147,7 @@ async fn connect(from: TcpStream, target: SocketAddr, way: Way) {
     carry(from, to, way.one_way, &way.clock, || way.is_open()).await;
 }
 
-impl Way {
+impl Connection {
     /// Waits while its ends are cut off from each other.
     async fn is_open(&self) {
         let mut island = self.cuts.island.subscribe();

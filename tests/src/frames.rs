@@ -1,5 +1,5 @@
-//! HTTP/2 by the frame (RFC 9113), for callers that no library would be: requests that stop half-way,
-//! headers without an end, answers that nobody takes. Knows as much of HPACK as a request needs.
+//! A frame-level HTTP/2 client (RFC 9113) for misbehaviour that libraries do not allow: partial
+//! requests, endless headers and unread responses. Implements only the HPACK that a request needs.
 
 use std::{io, net::SocketAddr};
 
@@ -15,7 +15,7 @@ const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
 
-/// What a frame is for.
+/// An HTTP/2 frame type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Data,
@@ -27,7 +27,7 @@ pub enum Kind {
     Other(u8),
 }
 
-/// A connection that speaks as it likes.
+/// A raw HTTP/2 connection.
 #[derive(Debug)]
 pub struct Frames {
     stream: TcpStream,
@@ -59,7 +59,7 @@ impl Kind {
 }
 
 impl Frames {
-    /// Says hello. `window`: bytes that it takes of each answer.
+    /// Connects and sends the preface. `window` is the per-stream receive window in bytes.
     pub async fn connect(address: SocketAddr, window: u32) -> io::Result<Self> {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(PREFACE).await?;
@@ -69,7 +69,7 @@ impl Frames {
         Ok(frames)
     }
 
-    /// A Get, with its whole message or without its last byte.
+    /// Sends a Get, omitting the message's last byte unless `whole` is set.
     pub async fn get(&mut self, key: &str, timeout: &str, whole: bool) -> io::Result<()> {
         let request = v1::GetRequest {
             key: key.to_owned().into(),
@@ -89,7 +89,7 @@ impl Frames {
         self.send(Kind::Data, end, stream, &body).await
     }
 
-    /// The head of a Get with further headers, and whether that is all of them. Its stream.
+    /// Starts a Get with extra headers and returns its stream ID. `all` ends the header block.
     pub async fn begin(&mut self, headers: &[(&str, &str)], all: bool) -> io::Result<u32> {
         let stream = self.next;
         self.next += 2;
@@ -110,7 +110,7 @@ impl Frames {
         Ok(stream)
     }
 
-    /// More headers of a request whose head has not ended.
+    /// Adds a header to an unfinished header block.
     pub async fn go_on(&mut self, stream: u32, name: &str, value: &str) -> io::Result<()> {
         let mut block = Vec::new();
         header(&mut block, name, value);
@@ -126,7 +126,7 @@ impl Frames {
         self.stream.write_all(&frame).await
     }
 
-    /// The next frame, with its stream; `None` when the other side has ended the connection.
+    /// The next frame and its stream ID, or `None` once the peer has closed the connection.
     pub async fn next(&mut self) -> Option<(Kind, u32)> {
         let mut head = [0; 9];
         self.stream.read_exact(&mut head).await.ok()?;
@@ -136,7 +136,7 @@ impl Frames {
         Some((Kind::of(kind), u32::from_be_bytes(stream)))
     }
 
-    /// What comes until the other side ends the connection.
+    /// Collects frames until the peer closes the connection.
     pub async fn until_ended(&mut self) -> Vec<Kind> {
         let mut seen = Vec::new();
         while let Some((kind, _)) = self.next().await {

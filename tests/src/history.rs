@@ -1,11 +1,10 @@
-//! Histories of one register each, and whether they are linearizable: whether every operation can
-//! have happened at one instant between its call and its answer. The search is Wing and Gong's with
-//! Lowe's memory of what was tried ("Testing for linearizability", 2017). Knows no cluster; values
-//! are numbers that no two writes of a history share.
+//! A linearizability checker for single-register histories, using Wing and Gong's search with
+//! Lowe's memoization ("Testing for linearizability", 2017). Every write in a history must have a
+//! distinct value.
 
 use std::{collections::HashSet, time::Duration};
 
-/// What a register holds: nothing, or what some write put there.
+/// A register's value, or `None` if it is empty.
 pub type Held = Option<u64>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,7 +15,7 @@ pub enum Action {
     Write {
         value: u64,
     },
-    /// `value`, if the register holds `if_held`.
+    /// Compare-and-swap: writes `value` if the register holds `if_held`.
     Swap {
         if_held: Held,
         value: u64,
@@ -31,15 +30,14 @@ pub enum Action {
 pub struct Operation {
     pub action: Action,
     pub called: Duration,
-    /// None: nobody knows whether it happened, or it may happen yet.
+    /// `None` if the outcome is unknown: the operation may have taken effect, or may later.
     pub answered: Option<Duration>,
 }
 
-/// Histories longer than this are searched in parts by the caller, or by other keys.
+/// The longest history to check at once. Callers split longer ones.
 pub const OPERATIONS_MAX: usize = 2_000;
 
-/// A history that nothing explains: the longest beginning that could be explained ends before one of
-/// these.
+/// A non-linearizable history. Its longest linearizable prefix ends before one of `stuck_before`.
 #[derive(Debug, Clone)]
 pub struct Violation {
     pub explained: usize,

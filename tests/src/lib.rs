@@ -1,4 +1,4 @@
-//! What whole clusters are tested with.
+//! The harness for system tests: clusters, mock upstreams, fault injection and checkers.
 
 pub mod certificates;
 pub mod cluster;

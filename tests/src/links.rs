@@ -1,7 +1,7 @@
-//! Who can see whom: a way from every node to every other one's peer port, which a test opens.
+//! Controls which nodes can discover each other, with one proxy per ordered pair of nodes.
 //!
-//! A way that is not open takes connections and ends them at once. One that was opened stays open.
-//! Nodes that have met dial each other's own addresses, which no way of these leads through.
+//! A closed link accepts connections and drops them at once. An opened link stays open. Nodes that
+//! have met dial each other directly, bypassing the links.
 
 use std::{
     net::SocketAddr,
@@ -25,17 +25,17 @@ pub struct Links {
 
 struct Link {
     address: SocketAddr,
-    way: Arc<Way>,
+    way: Arc<LinkState>,
 }
 
 #[derive(Default)]
-struct Way {
+struct LinkState {
     open: AtomicBool,
     target: OnceLock<SocketAddr>,
 }
 
 impl Links {
-    /// All closed.
+    /// Creates the links, all closed.
     pub async fn between(nodes: usize) -> std::io::Result<Self> {
         let mut accepting = JoinSet::new();
         let mut links = Vec::new();
@@ -43,7 +43,7 @@ impl Links {
             let mut row = Vec::new();
             for _ in 0..nodes {
                 let listener = TcpListener::bind("127.0.0.1:0").await?;
-                let (address, way) = (listener.local_addr()?, Arc::new(Way::default()));
+                let (address, way) = (listener.local_addr()?, Arc::new(LinkState::default()));
                 accepting.spawn(accept(listener, way.clone()));
                 row.push(Link { address, way });
             }
@@ -55,7 +55,7 @@ impl Links {
         })
     }
 
-    /// What each node is told to look for.
+    /// The discovery addresses for each node.
     pub fn discover(&self) -> Vec<Vec<SocketAddr>> {
         self.links
             .iter()
@@ -63,7 +63,7 @@ impl Links {
             .collect()
     }
 
-    /// Where the ways to each node lead.
+    /// Sets the peer address that the links to each node forward to.
     pub fn lead_to(&self, peers: &[SocketAddr]) {
         for row in &self.links {
             row.iter()
@@ -84,7 +84,7 @@ impl Links {
     }
 }
 
-async fn accept(listener: TcpListener, way: Arc<Way>) {
+async fn accept(listener: TcpListener, way: Arc<LinkState>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {

@@ -1,7 +1,5 @@
-//! A loader under the test's command: it answers as it is told, and keeps what it was asked.
-//!
-//! Promises a real server on an address that stays its own, whose connections end with it when it is
-//! killed. Must never know what asks it.
+//! A scriptable gRPC loader that records its calls. It keeps its address across restarts, and
+//! killing it closes its connections.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,11 +28,11 @@ pub struct Loader {
     running: Option<Runtime>,
 }
 
-/// One call as it arrived.
+/// A recorded call.
 #[derive(Debug, Clone)]
 pub struct Call {
     pub metadata: MetadataMap,
-    /// Of the connection.
+    /// The connection's remote address.
     pub from: Option<SocketAddr>,
     pub requests: Vec<LoadRequest>,
     pub is_batch: bool,
@@ -49,7 +47,7 @@ struct Shared {
     has_batches: Mutex<bool>,
 }
 
-/// With this value and nothing else said.
+/// A response with this value and no metadata.
 pub fn value(body: impl Into<bytes::Bytes>) -> LoadResponse {
     LoadResponse {
         result: Some(Loaded::Value(body.into())),
@@ -69,7 +67,7 @@ impl Loader {
         Ok(loader)
     }
 
-    /// Not started yet.
+    /// Creates the loader without starting it.
     pub fn down(tls: Option<ServerTlsConfig>) -> anyhow::Result<Self> {
         let shared = Shared {
             answers: Mutex::new(Arc::new(|request| Ok(value(request.key.clone())))),
@@ -90,7 +88,7 @@ impl Loader {
         format!("{scheme}://{}", self.address)
     }
 
-    /// From the next call on; an error is the key's own in a batch.
+    /// Sets the response for later calls. In a batch, an error applies only to its key.
     pub fn respond(
         &self,
         answer: impl Fn(&LoadRequest) -> Result<LoadResponse, Status> + Send + Sync + 'static,
@@ -98,12 +96,12 @@ impl Loader {
         *self.shared.answers.lock() = Arc::new(answer);
     }
 
-    /// Takes calls and never answers.
+    /// Sets whether calls are accepted but never answered.
     pub fn hang(&self, hangs: bool) {
         *self.shared.hangs.lock() = hangs;
     }
 
-    /// As one of an earlier version, or of somebody who did without.
+    /// Disables batch calls, like a loader that does not implement them.
     pub fn without_batches(&self) {
         *self.shared.has_batches.lock() = false;
     }
@@ -116,7 +114,7 @@ impl Loader {
         self.calls().pop().context("a call")
     }
 
-    /// With all its connections, which are gone when this returns: that takes a thread that may wait.
+    /// Stops the server. Blocks the thread until all its connections are closed.
     pub fn kill(&mut self) {
         if let Some(running) = self.running.take() {
             let _ = std::thread::spawn(move || drop(running)).join();

@@ -1,9 +1,7 @@
-//! An upstream under the test's command: counts what it is asked, and answers, stalls, breaks off
-//! or hangs as told.
+//! A scriptable HTTP/1.1 origin that counts requests and can respond, stall, disconnect or hang.
 //!
-//! Promises real HTTP/1.1 on a port of its own that stays its own while it is stopped. Speaks TCP
-//! itself rather than through a server library, because half of what it is for is what no library
-//! lets a server do. Must never know what asks it.
+//! It uses raw TCP because server libraries do not allow many of these faults. It keeps its port
+//! while it is stopped.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -34,7 +32,7 @@ const HEAD_BYTES_MAX: u64 = 64 << 10;
 /// Longest body read.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// A whole answer.
+/// A complete HTTP response.
 #[derive(Debug, Clone)]
 pub struct Answer {
     pub status: u16,
@@ -42,14 +40,14 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-/// What the origin does with a call.
+/// How the origin handles a request.
 #[derive(Clone)]
 pub enum Behaviour {
     Answer(Answer),
-    /// Makes the answer from the target (path and query) and the number of the call at that path,
-    /// counted from 1.
+    /// Computes the response from the target (path and query) and the request's 1-based number at
+    /// that path.
     Compute(Arc<Compute>),
-    /// Makes the answer from all of the request.
+    /// Computes the response from the whole request.
     ByRequest(Arc<ByRequest>),
     /// Does `then` once the gate opens.
     Stall {
@@ -63,7 +61,7 @@ pub enum Behaviour {
     },
     /// Chosen by the number of the call on its connection, counted from 1.
     PerConnection(Arc<Choose>),
-    /// Takes the call and never answers.
+    /// Accepts the request and never responds.
     Hang,
     /// Closes the connection without an answer.
     Close,
@@ -92,11 +90,11 @@ type ByRequest = dyn Fn(&Request) -> Answer + Send + Sync;
 
 type Choose = dyn Fn(u64) -> Behaviour + Send + Sync;
 
-/// Holds calls back until it is opened; stays open then. Clones are the same gate.
+/// Blocks requests until it is opened, then stays open. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct Gate(watch::Sender<bool>);
 
-/// One call as it arrived.
+/// A recorded request.
 #[derive(Debug, Clone)]
 pub struct Request {
     pub method: String,
@@ -142,7 +140,7 @@ impl Answer {
         )
     }
 
-    /// With one more header.
+    /// Adds a header.
     pub fn header(mut self, name: &str, value: impl Into<String>) -> Self {
         self.headers.push((name.to_owned(), value.into()));
         self
@@ -178,7 +176,7 @@ impl Behaviour {
         Self::PerConnection(Arc::new(choose))
     }
 
-    /// This, once the gate opens.
+    /// Defers this behaviour until the gate opens.
     pub fn after(self, gate: &Gate) -> Self {
         Self::Stall {
             gate: gate.clone(),
@@ -186,7 +184,7 @@ impl Behaviour {
         }
     }
 
-    /// This, that much later.
+    /// Delays this behaviour.
     pub fn delayed(self, by: Duration) -> Self {
         Self::Delay {
             by,
@@ -264,12 +262,12 @@ impl Origin {
         format!("http://{}{path}", self.address)
     }
 
-    /// From the next call on, at every path that has no behaviour of its own.
+    /// Sets the default behaviour for later requests.
     pub fn respond(&self, behaviour: Behaviour) {
         self.shared.state.lock().behaviour = behaviour;
     }
 
-    /// From the next call on, at this path, whatever the query.
+    /// Sets the behaviour for later requests to this path, ignoring the query.
     pub fn respond_at(&self, path: &str, behaviour: Behaviour) {
         self.shared
             .state
@@ -304,7 +302,7 @@ impl Origin {
         *self.shared.open.borrow()
     }
 
-    /// The most calls there were at one time.
+    /// The peak number of concurrent requests.
     pub fn calls_open_max(&self) -> usize {
         self.shared.state.lock().open_max
     }
@@ -323,7 +321,7 @@ impl Origin {
         Ok(())
     }
 
-    /// Waits until no call is open: each is answered, or whoever made it has gone.
+    /// Waits until every request has been answered or abandoned by its client.
     pub async fn idle(&self) -> anyhow::Result<()> {
         let mut open = self.shared.open.subscribe();
         let idle = timeout(PATIENCE, open.wait_for(|open| *open == 0)).await;
@@ -346,7 +344,7 @@ impl Origin {
         self.shared.state.lock().requests.back().cloned()
     }
 
-    /// Dies: drops every connection and refuses new ones. Counts and behaviours stay.
+    /// Closes all connections and refuses new ones. Keeps the counters and behaviours.
     pub async fn stop(&mut self) -> io::Result<()> {
         let Some(running) = self.running.take() else {
             return Ok(());
@@ -369,7 +367,7 @@ impl Origin {
         Ok(())
     }
 
-    /// Comes back after `stop`, at the same port.
+    /// Restarts on the same port after `stop`.
     pub fn restart(&mut self) -> io::Result<()> {
         let Some(socket) = self.reserved.take() else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Readers that go on while a test breaks other things, and may never fail.
+//! Background readers that must not fail while a test injects faults.
 
 use std::{
     sync::{
@@ -20,8 +20,8 @@ const READ_EVERY: Duration = Duration::from_millis(5);
 /// A key that is always there.
 const STEADY: &str = "steady";
 
-/// A reader for each of some nodes, that asks no other: LOCAL and SESSION at once, and SESSION with
-/// the token of the newest write.
+/// One background reader per chosen node, pinned to that node. Each makes LOCAL and SESSION reads,
+/// and SESSION reads with the newest write's token.
 pub struct Readers {
     tasks: JoinSet<anyhow::Result<u64>>,
     stop: Arc<AtomicBool>,
@@ -55,7 +55,7 @@ impl Readers {
         Self { tasks, stop }
     }
 
-    /// Ends them, and says whether any read failed.
+    /// Stops the readers and returns an error if any read failed.
     pub async fn stop(mut self) -> anyhow::Result<()> {
         self.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {

@@ -1,4 +1,4 @@
-//! Real servers that values come from, each on a port of its own and gone with the test.
+//! PostgreSQL, PgBouncer and Redis processes, each on its own port and stopped with the test.
 
 use std::{
     fs,
@@ -58,7 +58,7 @@ impl Postgres {
         Ok(made)
     }
 
-    /// One that speaks TLS to who asks for it.
+    /// Starts a server that offers TLS.
     pub async fn encrypted(identity: &Identity) -> anyhow::Result<Self> {
         let mut made = Self::make()?;
         for (name, from) in [
@@ -103,12 +103,12 @@ impl Postgres {
         self.address
     }
 
-    /// For who looks into what it wrote.
+    /// The server's data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.directory.path().join("data")
     }
 
-    /// As its superuser, for as long as the client is kept: what it locks is locked.
+    /// Connects as the superuser. The session and its locks last until the client is dropped.
     pub async fn connect(&self) -> anyhow::Result<tokio_postgres::Client> {
         connect_as_superuser(self.address).await
     }
@@ -130,8 +130,8 @@ impl Postgres {
         Ok(texts.next().context("a row")?.to_owned())
     }
 
-    /// At once, and without a checkpoint: it recovers from its log when it runs again. Its processes
-    /// end together, where a killed parent would leave the others for a while.
+    /// Stops all server processes at once, without a checkpoint, so the next start recovers from
+    /// the WAL. Killing only the parent would leave its children running for a while.
     pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             let _ = kill_process(Pid::from_child(&process), Signal::QUIT);
@@ -139,7 +139,7 @@ impl Postgres {
         }
     }
 
-    /// After `kill`, with all that was committed.
+    /// Restarts after `kill`, with all committed data.
     pub async fn resume(&mut self) -> anyhow::Result<()> {
         let port = self.address.port();
         let process = self
@@ -256,7 +256,7 @@ impl Redis {
         Self::with(&[&file.to_string_lossy(), "--sentinel"]).await
     }
 
-    /// With further options of its command line: `--requirepass`, `secret`.
+    /// Starts with extra arguments, such as `--requirepass`, `secret`.
     pub async fn with(options: &[&str]) -> anyhow::Result<Self> {
         let mut started = Self {
             address: free_ports(1)?[0],
@@ -271,14 +271,14 @@ impl Redis {
         self.address
     }
 
-    /// Runs one command, as the user that every server has.
+    /// Runs one command as the default user.
     pub async fn execute<T: FromRedisValue>(&self, command: &Cmd) -> anyhow::Result<T> {
         let client = redis::Client::open(format!("redis://{}", self.address))?;
         let mut connection = client.get_multiplexed_async_connection().await?;
         Ok(command.query_async(&mut connection).await?)
     }
 
-    /// Takes connections, and answers nothing until it goes on.
+    /// Pauses the server: connections are accepted but get no reply until `go_on`.
     pub fn hang(&self) -> anyhow::Result<()> {
         self.send(Signal::STOP)
     }
@@ -299,7 +299,7 @@ impl Redis {
         }
     }
 
-    /// After `kill`, and empty.
+    /// Restarts after `kill`, with no data.
     pub async fn resume(&mut self) -> anyhow::Result<()> {
         let (address, port) = (self.address, self.address.port().to_string());
         let process = Command::new("redis-server")

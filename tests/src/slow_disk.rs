@@ -1,5 +1,5 @@
-//! A disk whose syncs take long: a library that is loaded before the program and waits in every
-//! `fsync` and `fdatasync` for as long as a file says then. Compiled by the C compiler that the engine needs anyway.
+//! Simulates a slow disk with a preloaded library that delays every `fsync` and `fdatasync` by a
+//! duration read from a file. It is built with the C compiler that the engine already needs.
 
 use std::{
     path::{Path, PathBuf},
@@ -43,7 +43,7 @@ pub struct SlowDisk {
 }
 
 impl SlowDisk {
-    /// As fast as it is.
+    /// Compiles the library. Syncs have no added delay at first.
     pub fn build(dir: &Path) -> anyhow::Result<Self> {
         let (source, library) = (dir.join("slow_disk.c"), dir.join("slow_disk.so"));
         std::fs::write(&source, SOURCE)?;
@@ -63,14 +63,14 @@ impl SlowDisk {
         Ok(Self { library, delay })
     }
 
-    /// What each sync waits from now on.
+    /// Sets the delay of each later sync.
     pub fn wait(&self, each: Duration) -> anyhow::Result<()> {
         let new = self.delay.with_extension("new");
         std::fs::write(&new, each.as_millis().to_string())?;
         Ok(std::fs::rename(new, &self.delay)?)
     }
 
-    /// What a node is started behind.
+    /// The wrapper command for starting a node on this disk.
     pub fn wrapper(&self) -> [String; 3] {
         [
             "env".into(),

@@ -1,8 +1,7 @@
-//! How long the machine lets nobody run. What it holds up is no fault of the cluster, and its limits
-//! on time do not hold for it.
+//! Measures scheduling stalls of the machine, so that tests do not blame them on the cluster.
 //!
-//! A thread that sleeps for 10 ms at a time tells by how much it overslept. It has no work to do and
-//! is woken first: who has some waits several times as long.
+//! A thread sleeps for 10 ms at a time and records how much it oversleeps. Idle threads are woken
+//! first, so busy ones can stall several times as long.
 
 use std::{
     sync::{
@@ -24,7 +23,7 @@ const LEASE_AT_RISK: Duration = Duration::from_millis(100);
 /// On a machine that is never calm nothing can be said of elections.
 const ROUNDS: usize = 4;
 
-/// Watches the machine for as long as it lives.
+/// Measures scheduling stalls until it is dropped.
 pub struct Stalls {
     longest_ms: Arc<AtomicU64>,
 }
@@ -45,14 +44,14 @@ impl Stalls {
         Self { longest_ms }
     }
 
-    /// What to add to a limit on time.
+    /// The longest stall so far, to be added to a test's time limits.
     pub fn longest(&self) -> Duration {
         Duration::from_millis(self.longest_ms.load(Ordering::Relaxed))
     }
 }
 
-/// Nobody is elected while this goes on. If somebody is while the machine stands still, it goes on
-/// once more: a leader that nobody can hear is rightly replaced.
+/// Checks that no election happens during the operation. Retries if one coincides with a machine
+/// stall, because replacing an unresponsive leader is correct.
 pub async fn keeps_its_leader(
     cluster: &Cluster,
     mut goes_on: impl AsyncFnMut() -> anyhow::Result<()>,

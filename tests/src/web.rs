@@ -1,4 +1,4 @@
-//! Plain HTTP as its clients speak it: one request, and all of its answer.
+//! A minimal HTTP client that sends one request and buffers the whole response.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// One node's port for clients.
+/// An HTTP client for one node's client port.
 #[derive(Debug, Clone)]
 pub struct Web {
     address: SocketAddr,
@@ -30,7 +30,7 @@ impl Web {
         }
     }
 
-    /// With every request.
+    /// Adds a header to every request.
     pub fn with(mut self, name: &str, value: &str) -> Self {
         self.headers.push((name.to_owned(), value.to_owned()));
         self
@@ -99,13 +99,13 @@ impl Web {
     }
 }
 
-/// An answer's body.
+/// Parses the response body as JSON.
 pub fn json(answer: &Response<Bytes>) -> anyhow::Result<Value> {
     let text = String::from_utf8_lossy(answer.body());
     serde_json::from_str(&text).with_context(|| format!("{text:?} is no JSON"))
 }
 
-/// Of a header that is there.
+/// The value of a response header that is expected to be present.
 pub fn header<'a>(answer: &'a Response<Bytes>, name: &str) -> &'a str {
     let found = answer
         .headers()

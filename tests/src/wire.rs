@@ -1,8 +1,7 @@
-//! The contract itself, calls to one node: what a test sends is what the node gets, and what the
-//! node answers is what the test sees. No session, no other node, no request ids but those given.
-//! While leadership moves a node says UNAVAILABLE; then a read is sent again, and a mutation if it
-//! was `applied: no`. Who wants to see such an answer sends [`once`](Wire::once). Must never know
-//! how a client behaves.
+//! A raw gRPC client for one node, with no session, failover or automatic request IDs.
+//!
+//! During a leader change a node returns UNAVAILABLE. Reads are then retried, and so are mutations
+//! that report `applied: no`. Use [`once`](Wire::once) to disable retries.
 
 use std::{collections::HashMap, net::SocketAddr, time::Duration};
 
@@ -26,7 +25,7 @@ use crate::cluster::PATIENCE;
 
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// One node's door. Clones share its connection.
+/// A raw gRPC client for one node. Clones share the connection.
 #[derive(Debug, Clone)]
 pub struct Wire {
     stub: CacheServiceClient<Channel>,
@@ -34,7 +33,7 @@ pub struct Wire {
     is_patient: bool,
 }
 
-/// An error as the contract has it.
+/// The error details of a gRPC status.
 #[derive(Debug, Clone)]
 pub struct WireError {
     pub code: Code,
@@ -44,7 +43,7 @@ pub struct WireError {
 }
 
 impl Wire {
-    /// Connects with the first call. Calls have 5 s.
+    /// Connects lazily. The default deadline is 5 s.
     pub fn to(address: SocketAddr) -> anyhow::Result<Self> {
         let channel = Endpoint::new(format!("http://{address}"))?.connect_lazy();
         let stub =
@@ -62,7 +61,7 @@ impl Wire {
         self
     }
 
-    /// Each call is sent once, whatever comes of it.
+    /// Disables retries.
     pub fn once(mut self) -> Self {
         self.is_patient = false;
         self
@@ -91,7 +90,7 @@ impl Wire {
         .await
     }
 
-    /// What a SESSION read shows: its state, and its value as text.
+    /// Makes a SESSION read and returns the state and the value as text.
     pub async fn read(&self, key: &str) -> Result<(v1::State, String), Status> {
         let read = self.get(key, Consistency::Session, &Bytes::new()).await?;
         Ok((state(&read), text(&read)))
@@ -221,7 +220,7 @@ impl WireError {
         }
     }
 
-    /// Empty if it is not said.
+    /// A metadata value, or the empty string if it is absent.
     pub fn metadata(&self, name: &str) -> &str {
         self.metadata
             .get(name)
@@ -241,7 +240,7 @@ fn nobody_leads(status: &Status) -> bool {
     [reason::NO_LEADER, reason::NO_QUORUM, reason::BEHIND].contains(&&*WireError::of(status).reason)
 }
 
-/// The answer's value as text; empty for a miss.
+/// The response's value as text; empty for a miss.
 pub fn text(response: &v1::GetResponse) -> String {
     let value = response
         .answer

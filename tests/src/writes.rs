@@ -1,5 +1,5 @@
-//! A stream of writes that remembers what was acknowledged and when, for tests that break a cluster
-//! under it. Every write has its own key, so that none hides the loss of another.
+//! Background writers that record which writes were acknowledged and when, for fault tests. Each
+//! write has its own key, so that one cannot hide the loss of another.
 
 use std::{
     collections::HashSet,
@@ -21,13 +21,13 @@ use crate::cluster::PATIENCE;
 /// Keys of one read.
 const BATCH: usize = 500;
 
-/// Writers that go on until they are stopped.
+/// Background writers that run until they are stopped.
 pub struct Writes {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
 }
 
-/// What became of a stream of writes.
+/// The outcomes of a stream of writes.
 #[derive(Debug, Default, Clone)]
 pub struct Written {
     pub acknowledged: Vec<String>,
@@ -35,14 +35,14 @@ pub struct Written {
     pub refused: Vec<String>,
     /// Failed, and may have happened or may happen yet: once seen it must stay.
     pub unknown: Vec<String>,
-    seen: Arc<Mutex<Seen>>,
-    /// Has seen all that was acknowledged.
+    seen: Arc<Mutex<ObservedWrites>>,
+    /// A token that covers every acknowledged write.
     pub token: Token,
 }
 
 /// The writes of unknown outcome that a check has seen, and how far that check was.
 #[derive(Debug, Default)]
-struct Seen {
+struct ObservedWrites {
     keys: HashSet<String>,
     token: Token,
 }
@@ -108,7 +108,7 @@ impl Writes {
         Ok(())
     }
 
-    /// A key that was acknowledged last, and a token that has seen it.
+    /// The last acknowledged key, and a token that covers it.
     pub fn newest(&self) -> Option<(String, Token)> {
         let outcome = self.shared.outcome.lock();
         Some((
@@ -133,7 +133,7 @@ impl Writes {
         .unwrap_or_default()
     }
 
-    /// Ends the writers after the write that each has under way.
+    /// Stops the writers once their in-flight writes finish.
     pub async fn stop(mut self) -> Written {
         self.shared.stop.store(true, Ordering::Relaxed);
         while self.tasks.join_next().await.is_some() {}
@@ -142,7 +142,7 @@ impl Writes {
 }
 
 impl Written {
-    /// Everything of another stream as well.
+    /// Adds the outcomes of another stream.
     pub fn merge(&mut self, other: Self) {
         self.acknowledged.extend(other.acknowledged);
         self.refused.extend(other.refused);
@@ -154,8 +154,8 @@ impl Written {
         seen.token.merge(&other.token);
     }
 
-    /// Every acknowledged write is there for a client, none that was said not to be, and what an
-    /// earlier check has seen of the others.
+    /// Checks that acknowledged writes are visible, that refused ones are not, and that writes of
+    /// unknown outcome stay visible once a check has seen them.
     pub async fn check(&self, client: &Client) -> anyhow::Result<()> {
         for keys in self.acknowledged.chunks(BATCH) {
             let batch = client.batch_get(keys).token(self.token.clone()).await?;

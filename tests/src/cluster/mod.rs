@@ -1,6 +1,6 @@
-//! Clusters of real nodes on loopback: in this process for speed, or as child processes where a
-//! test must kill, pause or trace them. A node keeps its ports, its configuration file and its data
-//! directory over restarts.
+//! Clusters of real nodes on loopback. Nodes run in-process for speed, or as child processes if a
+//! test must kill, pause or trace them. A node keeps its ports, configuration file and data
+//! directory across restarts.
 
 mod process;
 mod setup;
@@ -61,7 +61,7 @@ pub struct Cluster {
     setup: Setup,
     dir: TempDir,
     nodes: Vec<Slot>,
-    /// The true time, by which the clocks of all nodes in this process go on.
+    /// The reference clock that drives the clocks of all in-process nodes.
     pub clock: Clock,
 }
 
@@ -90,7 +90,7 @@ impl Cluster {
         &self.nodes[node].file
     }
 
-    /// A directory that goes with the cluster.
+    /// A temporary directory that is removed with the cluster.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
@@ -106,7 +106,7 @@ impl Cluster {
             .join(format!("{}.log", self.nodes[node].name))
     }
 
-    /// Gives nodes that do not run other ports, in their own files and those of `told`.
+    /// Assigns new ports to stopped nodes, updating their configuration files and those of `told`.
     pub fn move_nodes(&mut self, moved: &[usize], told: &[usize]) -> anyhow::Result<()> {
         let ports = free_ports(moved.len() * 3)?;
         for (&node, ports) in moved.iter().zip(ports.chunks(3)) {
@@ -139,7 +139,7 @@ impl Cluster {
 
     // ---- starting and stopping ----
 
-    /// What is started from now on, by whoever starts or asks a node.
+    /// Sets the binaries for later node starts and commands.
     pub fn use_programs(&mut self, programs: Programs) {
         self.setup.programs = programs;
     }
@@ -148,7 +148,7 @@ impl Cluster {
         self.start_with(node, &[]).await
     }
 
-    /// Starts a child process behind another program: `strace …`, `nice …`.
+    /// Starts a child process under a wrapper command, such as `strace` or `nice`.
     pub async fn start_with(&mut self, node: usize, wrapper: &[&str]) -> anyhow::Result<()> {
         let running = match self.setup.place {
             Place::InProcess => {
@@ -162,7 +162,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts nodes of this process all at the same time.
+    /// Starts in-process nodes concurrently.
     pub async fn start_together(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
         let configs: Result<Vec<Config>, _> =
             nodes.iter().map(|&node| self.config_of(node)).collect();
@@ -218,7 +218,7 @@ impl Cluster {
             .with_context(|| format!("start {}", words.join(" ")))
     }
 
-    /// `SIGTERM`, or a clean stop in this process; says how a child ended.
+    /// Stops a node cleanly, with `SIGTERM` if it is a child process. Returns a child's exit code.
     pub async fn stop_node(&mut self, node: usize) -> anyhow::Result<Option<i32>> {
         match self.nodes[node].running.take() {
             Some(Running::Child(mut process)) => {
@@ -247,7 +247,7 @@ impl Cluster {
         }
     }
 
-    /// `SIGSTOP`; returns once every thread of the process stands still.
+    /// Sends `SIGSTOP` and waits until all the process's threads have stopped.
     pub fn pause(&self, node: usize) -> anyhow::Result<()> {
         self.send(node, rustix::process::Signal::STOP)?;
         let tasks = format!("/proc/{}/task", self.pid(node).context("a child process")?);
@@ -272,7 +272,7 @@ impl Cluster {
         self.send(node, rustix::process::Signal::CONT)
     }
 
-    /// `SIGHUP`: it reads its configuration again.
+    /// Sends `SIGHUP` to reload the configuration.
     pub fn hang_up(&self, node: usize) -> anyhow::Result<()> {
         self.send(node, rustix::process::Signal::HUP)
     }
@@ -295,7 +295,7 @@ impl Cluster {
         }
     }
 
-    /// Waits for a child to end by itself, and says how.
+    /// Waits for a child process to exit and returns its exit code.
     pub async fn ended(&mut self, node: usize) -> anyhow::Result<Option<i32>> {
         match &mut self.nodes[node].running {
             Some(Running::Child(process)) => Ok(wait(&mut process.0).await?.code()),
@@ -303,7 +303,7 @@ impl Cluster {
         }
     }
 
-    /// The node in this process.
+    /// The handle of an in-process node.
     pub fn here(&self, node: usize) -> anyhow::Result<&Node> {
         match &self.nodes[node].running {
             Some(Running::Here(node)) => Ok(node),
@@ -333,7 +333,7 @@ impl Cluster {
             .expect("addresses are endpoints")
     }
 
-    /// For a client that is let in.
+    /// A client builder with the cluster's credentials.
     pub fn builder(&self) -> Builder {
         // A test asks whom it names.
         let builder = Client::builder().follow(Follow::Leader).hedging(false);
@@ -347,7 +347,7 @@ impl Cluster {
         }
     }
 
-    /// A client of all nodes, connected otherwise and with another token.
+    /// A client of all nodes with other TLS settings and another token.
     pub fn client_as(&self, tls: Option<Tls>, token: &str) -> Client {
         let endpoints = self
             .nodes
@@ -365,17 +365,17 @@ impl Cluster {
         builder.build().expect("addresses are endpoints")
     }
 
-    /// The contract's stub, against one node.
+    /// A raw gRPC client for one node.
     pub fn wire(&self, node: usize) -> anyhow::Result<Wire> {
         Wire::to(self.nodes[node].addresses.client)
     }
 
-    /// Stubs of all nodes.
+    /// Raw gRPC clients for all nodes.
     pub fn wires(&self) -> anyhow::Result<Vec<Wire>> {
         (0..self.nodes.len()).map(|node| self.wire(node)).collect()
     }
 
-    /// For the generated gRPC clients, as any other program has them.
+    /// A channel to one node, for the generated gRPC clients.
     pub fn channel(&self, node: usize) -> tonic::transport::Channel {
         let endpoint = tonic::transport::Endpoint::from_shared(format!(
             "http://{}",
@@ -386,13 +386,13 @@ impl Cluster {
             .connect_lazy()
     }
 
-    /// Sets one machine's wall clock off by so much; for nodes in this process.
+    /// Offsets an in-process node's wall clock.
     pub fn skew_clock(&self, node: usize, by_ms: i64) {
         self.nodes[node].clock.skew_wall_ms(by_ms);
     }
 
-    /// Moves time, for nodes in this process, and waits until each of them judges by it: in its own
-    /// reads, and in what the leader stamps.
+    /// Advances the clock of in-process nodes, and waits until their reads and the leader's
+    /// timestamps reflect it.
     pub async fn advance(&self, by: Duration) -> anyhow::Result<()> {
         let now = async |client: &Client, consistency| {
             client
@@ -426,7 +426,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The command line, against one node.
+    /// Runs `holdfast` against one node.
     pub fn holdfast(&self, node: usize, arguments: &[&str]) -> anyhow::Result<Output> {
         let mut command = Command::new(self.setup.programs.holdfast);
         command
@@ -437,7 +437,7 @@ impl Cluster {
         Ok(command.output()?)
     }
 
-    /// How `holdfast cluster health` exits at one node, and what it prints.
+    /// The exit code and output of `holdfast cluster health` against one node.
     pub fn health(&self, asked: usize) -> anyhow::Result<(Option<i32>, String)> {
         let output = self.holdfast(asked, &["cluster", "health"])?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -449,7 +449,7 @@ impl Cluster {
         http_get(self.nodes[node].addresses.admin, path).await
     }
 
-    /// Until every node knows that all members understand what came with a feature level.
+    /// Waits until every node knows that all members support this feature level.
     pub async fn until_level(&self, level: u32) -> anyhow::Result<()> {
         self.until("all know what all understand", async || {
             for node in 0..self.len() {
@@ -502,7 +502,7 @@ impl Cluster {
         found.context("a leader")
     }
 
-    /// The node that leads shard 0, as each of these nodes says for itself.
+    /// The leader of shard 0, as each of these nodes reports it.
     pub async fn leader_of(&self, nodes: &[usize]) -> anyhow::Result<usize> {
         let mut found = None;
         self.until(
@@ -527,8 +527,7 @@ impl Cluster {
         found.context("a leader")
     }
 
-    /// The terms of all shards together: another leader, another number. What happens once does so
-    /// once a term.
+    /// The sum of all shards' terms. It changes whenever a leader does.
     pub async fn terms(&self) -> anyhow::Result<u64> {
         let running = (0..self.nodes.len()).filter(|&node| self.is_running(node));
         let known = running.map(|node| self.metric(node, "holdfast_term", &[]));
@@ -538,7 +537,7 @@ impl Cluster {
         Ok(newest.context("a node that tells its terms")? as u64)
     }
 
-    /// What is measured under one leader: anew, a few times, if another was elected meanwhile.
+    /// Runs a measurement, retrying a few times if an election happens during it.
     pub async fn in_one_term<T>(
         &self,
         mut measured: impl AsyncFnMut() -> anyhow::Result<T>,
@@ -553,8 +552,8 @@ impl Cluster {
         bail!("a leader was elected in each of {ROUNDS_OF_ONE_TERM} rounds")
     }
 
-    /// That an upstream was called so often since a moment with these `terms`: what a leader had
-    /// under way when it was replaced, the next one does again.
+    /// Checks the number of upstream calls since `terms` was sampled. Allows for new leaders
+    /// repeating the fetches that their predecessors had in flight.
     pub async fn check_calls(&self, calls: u64, wanted: u64, terms: u64) -> anyhow::Result<()> {
         let elections = self.terms().await?.saturating_sub(terms);
         ensure!(
@@ -572,7 +571,7 @@ impl Cluster {
             .context("a follower")
     }
 
-    /// Waits until something holds, and fails saying what did not.
+    /// Waits for a condition. On timeout, the error names `what`.
     pub async fn until(&self, what: &str, holds: impl AsyncFnMut() -> bool) -> anyhow::Result<()> {
         until(what, holds).await
     }
@@ -586,7 +585,7 @@ impl Cluster {
     }
 }
 
-/// Waits until something holds, and fails saying what did not.
+/// Waits for a condition. On timeout, the error names `what`.
 pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) -> anyhow::Result<()> {
     let waiting = async {
         while !holds().await {

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 use super::until;
 
-/// Killed with the test, whatever became of it.
+/// A child process that is killed on drop.
 pub(super) struct Process(pub(super) Child);
 
 impl Drop for Process {
@@ -17,7 +17,7 @@ impl Drop for Process {
     }
 }
 
-/// Sends a signal to it.
+/// Sends a signal to the process.
 pub(super) fn signal(child: &Child, what: Signal) -> anyhow::Result<()> {
     let pid = i32::try_from(child.id())
         .ok()
@@ -26,7 +26,7 @@ pub(super) fn signal(child: &Child, what: Signal) -> anyhow::Result<()> {
     Ok(rustix::process::kill_process(pid, what)?)
 }
 
-/// Until it has ended.
+/// Waits for the process to exit.
 pub(super) async fn wait(child: &mut Child) -> anyhow::Result<ExitStatus> {
     let mut status = None;
     until("the process ends", async || {

@@ -1,4 +1,4 @@
-//! What a cluster is started with, and the configuration files that its nodes get.
+//! Test cluster settings, and the node configuration files generated from them.
 
 use std::{
     collections::BTreeSet,
@@ -35,37 +35,37 @@ pub enum Place {
     Processes,
 }
 
-/// What a cluster is started with.
+/// The settings of a test cluster.
 #[derive(Debug, Clone)]
 pub struct Setup {
     pub programs: Programs,
     pub place: Place,
-    /// Nodes that have a configuration.
+    /// The number of nodes to configure.
     pub nodes: usize,
     pub expect: usize,
     pub shards: u32,
-    /// Where each node looks for the others; at their own addresses, where it is not said.
+    /// Each node's discovery addresses. Defaults to the nodes' peer addresses.
     pub discover: Option<Vec<Vec<SocketAddr>>>,
-    /// Where the others reach each node; at its own peer address, where it is not said.
+    /// Each node's advertised address. Defaults to its peer address.
     pub advertise: Option<Vec<SocketAddr>>,
     /// Nodes with `node.role: learner`.
     pub learners: Vec<usize>,
-    /// Where each node is; each has a zone of its own then.
+    /// Each node's region. If set, each node also gets its own zone.
     pub regions: &'static [&'static str],
     /// `cluster.leader_regions`.
     pub leader_regions: &'static [&'static str],
-    /// What is in `cluster.autopilot`.
+    /// The contents of `cluster.autopilot`.
     pub autopilot: &'static str,
     /// Data directories in memory, for tests that measure something else than the disk.
     pub in_memory: bool,
     /// Further sections of every node's configuration file: upstreams, policies, storage, …
     pub extra: String,
-    /// How the cluster's clients connect, and who they say they are.
+    /// The TLS settings and token of the cluster's clients.
     pub tls: Option<Tls>,
     pub token: String,
-    /// Nodes listen for clients of Redis too.
+    /// Whether nodes also listen for RESP clients.
     pub has_resp: bool,
-    /// Takes the place of every upstream, in nodes of this process.
+    /// Replaces every upstream of in-process nodes.
     pub source: Option<Arc<dyn Source>>,
 }
 
@@ -99,7 +99,7 @@ impl Setup {
         }
     }
 
-    /// For clients of a cluster whose configuration asks for it.
+    /// Sets the clients' credentials, for a cluster that requires them.
     pub fn secured(self, tls: Tls, token: impl Into<String>) -> Self {
         Self {
             tls: Some(tls),
@@ -108,7 +108,7 @@ impl Setup {
         }
     }
 
-    /// Values come from this process, whatever the configuration says of upstreams.
+    /// Replaces all configured upstreams with an in-process source.
     pub fn source(self, source: Arc<dyn Source>) -> Self {
         Self {
             source: Some(source),
@@ -143,7 +143,7 @@ impl Setup {
         }
     }
 
-    /// The others reach each node there, and look for it there.
+    /// Uses these addresses for both advertising and discovery.
     pub fn behind(self, addresses: &[SocketAddr]) -> Self {
         Self {
             discover: Some(vec![addresses.to_vec(); self.nodes]),
@@ -152,7 +152,7 @@ impl Setup {
         }
     }
 
-    /// Where each node looks for the others.
+    /// Sets each node's discovery addresses.
     pub fn discover(self, discover: Vec<Vec<SocketAddr>>) -> Self {
         Self {
             discover: Some(discover),
@@ -285,13 +285,13 @@ fn peers_of(setup: &Setup, number: usize, addresses: &[Addresses]) -> Vec<String
     peers.iter().map(|peer| format!("\"{peer}\"")).collect()
 }
 
-/// Ports that were free a moment ago, none of them given out before. No connection that somebody
-/// makes takes one while its node is stopped: the system takes those from above.
+/// Free ports that have not been handed out before. They are below the ephemeral range, so no
+/// outgoing connection takes one while its node is stopped.
 pub fn free_ports(count: usize) -> anyhow::Result<Vec<SocketAddr>> {
     (0..count).map(|_| free_port_and(&[])).collect()
 }
 
-/// As one of `free_ports`, with those that are so much above it.
+/// Like `free_ports`, for one port whose offsets in `above` are free too.
 pub fn free_port_and(above: &[u16]) -> anyhow::Result<SocketAddr> {
     const RANGE: Range<u16> = 10_000..32_000;
     static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());

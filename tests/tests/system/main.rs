@@ -1,4 +1,5 @@
-//! The promises, each held to by real servers. One binary, so that the workspace is linked once.
+//! System tests of the guarantees, against real servers. They form one binary, so that the
+//! workspace is linked once.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on must stop")]
 
@@ -25,25 +26,25 @@ use holdfast_tests::{
 #[cfg(feature = "rocksdb")]
 use rand::{SeedableRng, rngs::StdRng};
 
-/// What is built with the tests, never a stale one.
+/// The binaries built with the tests, so they are never stale.
 const PROGRAMS: Programs = Programs {
     holdfastd: env!("CARGO_BIN_EXE_holdfastd-under-test"),
     holdfast: env!("CARGO_BIN_EXE_holdfast-under-test"),
 };
 
-/// Three nodes in this process.
+/// Three in-process nodes.
 fn in_process() -> Setup {
     Setup::new(PROGRAMS, Place::InProcess)
 }
 
-/// Three nodes in this process that all understand everything, with this of configuration.
+/// Three in-process nodes that support every feature, with extra configuration.
 async fn cluster(extra: String) -> anyhow::Result<Cluster> {
     let cluster = in_process().extra(extra).start().await?;
     cluster.until_level(3).await?;
     Ok(cluster)
 }
 
-/// Upstream `users` behind the keys `user/*`, with this of the upstream and of the policy.
+/// Configures upstream `users` for the keys `user/*`, with extra upstream and policy settings.
 fn users(origin: &Origin, upstream: &str, policy: &str) -> String {
     let url = origin.url("/{1}");
     format!(
@@ -51,8 +52,8 @@ fn users(origin: &Origin, upstream: &str, policy: &str) -> String {
     )
 }
 
-/// What a read finds once it is stored. Where a commit takes longer than a reader waits for it, the
-/// first ones are given the value without a version or a lifetime.
+/// Reads a key once its value is stored. If a commit outlasts the reader's wait, earlier reads
+/// return the value without a version or a lifetime.
 async fn stored(client: &Client, key: &str) -> anyhow::Result<Found> {
     let mut read = None;
     until(&format!("`{key}` is stored"), async || {
@@ -70,7 +71,7 @@ fn processes() -> Setup {
     Setup::new(PROGRAMS, Place::Processes)
 }
 
-/// A number that the environment may set.
+/// Parses a number from an environment variable, if it is set.
 fn from_environment<N: std::str::FromStr>(name: &str) -> Option<N> {
     std::env::var(name).ok().map(|text| {
         text.parse()
@@ -78,7 +79,7 @@ fn from_environment<N: std::str::FromStr>(name: &str) -> Option<N> {
     })
 }
 
-/// What is random in a test is the same again with the seed that it prints.
+/// The random seed, printed so that a run can be reproduced.
 fn seed() -> u64 {
     let seed = from_environment("HOLDFAST_SEED").unwrap_or_else(rand::random);
     println!("HOLDFAST_SEED={seed}");

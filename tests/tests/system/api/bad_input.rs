@@ -1,4 +1,4 @@
-//! What a client gets wrong is told by its field, changes nothing and hurts nobody.
+//! Invalid requests get an error that names the field, change nothing and affect no other client.
 
 use std::net::SocketAddr;
 
@@ -648,7 +648,7 @@ async fn call(
         .server_streaming(
             Request::new(message),
             http::uri::PathAndQuery::from_static(method),
-            AsItIs,
+            RawCodec,
         )
         .await?;
     let mut stream = answer.into_inner();
@@ -661,9 +661,9 @@ async fn call(
 
 /// Bytes for messages.
 #[derive(Debug, Clone, Copy, Default)]
-struct AsItIs;
+struct RawCodec;
 
-impl Codec for AsItIs {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -678,7 +678,7 @@ impl Codec for AsItIs {
     }
 }
 
-impl Encoder for AsItIs {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -688,7 +688,7 @@ impl Encoder for AsItIs {
     }
 }
 
-impl Decoder for AsItIs {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 

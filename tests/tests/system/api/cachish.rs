@@ -1,4 +1,4 @@
-//! cachish's acceptance cases as its own clients see them: over plain HTTP, by configured paths.
+//! cachish's acceptance cases, run over plain HTTP on configured paths.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! dache's acceptance cases as its own clients see them, and what its client's tests mean.
+//! dache's acceptance cases and client tests, run against the compatibility API.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a read may ask for beside its key: how old, from whom, whether to wait.
+//! Per-read options: the acceptable age, where the value may come from, and whether to wait.
 
 use std::{future::IntoFuture, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The REST door: the same entries, rules and principals as through gRPC, in HTTP's own words.
+//! The REST API exposes the same entries, rules and principals as gRPC, with HTTP semantics.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Invalidate and Delete of everything of a tag, under a prefix, or at all: at once, at the cost of
-//! one command, and once and for all.
+//! Invalidate and Delete by tag, by prefix or for all keys are immediate, permanent and cost one
+//! command.
 
 use std::time::Duration;
 

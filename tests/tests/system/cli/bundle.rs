@@ -1,4 +1,4 @@
-//! What somebody sends to somebody else when a cluster has a problem: all that helps, and nothing secret.
+//! Support bundles contain the diagnostics for a cluster and no secrets.
 
 use std::{collections::BTreeMap, path::Path, process::Command};
 

@@ -1,4 +1,4 @@
-//! What is wrong with a configuration is said with file, line and reason, before any port opens.
+//! Configuration errors are reported with file, line and reason before any port is opened.
 
 use std::{
     fmt::Write as _,

@@ -1,4 +1,4 @@
-//! What a new user does first.
+//! A new user's first steps.
 
 use std::{
     fs::{self, File},

@@ -1,5 +1,5 @@
-//! The client library against whole clusters: it reads from the nearest node, nobody notices that one is
-//! gone, and its near cache claims nothing that is not so.
+//! The client library reads from the nearest node, fails over transparently and keeps its near
+//! cache consistent.
 
 use std::{
     collections::BTreeMap,

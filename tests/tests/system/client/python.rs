@@ -1,5 +1,4 @@
-//! The Python client, held to its own tests against the server of this build. They begin clusters of
-//! their own; what they test is theirs to know.
+//! Runs the Python client's test suite, which starts its own clusters, against this build's server.
 
 use std::{env, path::Path, process::Command};
 

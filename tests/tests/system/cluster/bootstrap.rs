@@ -1,5 +1,5 @@
-//! Empty nodes form one cluster, ever, whatever the order they come in, whom they see, and when
-//! they die. Who does not belong is refused, and both sides say so.
+//! Empty nodes form exactly one cluster, regardless of start order, connectivity and crashes. A
+//! node that does not belong is rejected, and both sides report it.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,4 +1,4 @@
-//! One formation, ever, whatever a peer says: a node among peers that answer what they like.
+//! A node bootstraps at most one cluster, whatever its scripted peers respond.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -33,7 +33,7 @@ const UNSEEN: u64 = 2;
 
 /// What a stranger says, and what it was asked.
 #[derive(Debug, Default)]
-struct Said {
+struct MockPeerState {
     incarnation: u64,
     address: String,
     state: NodeState,
@@ -50,16 +50,16 @@ struct Said {
 }
 
 /// A peer that says what a test makes it say.
-struct Stranger {
+struct MockPeer {
     address: SocketAddr,
-    said: Arc<Mutex<Said>>,
+    said: Arc<Mutex<MockPeerState>>,
     serving: JoinHandle<Result<(), tonic::transport::Error>>,
 }
 
-struct Speaks(Arc<Mutex<Said>>);
+struct MockPeerService(Arc<Mutex<MockPeerState>>);
 
 #[tonic::async_trait]
-impl MembershipService for Speaks {
+impl MembershipService for MockPeerService {
     async fn hello(
         &self,
         request: Request<HelloRequest>,
@@ -117,7 +117,7 @@ impl MembershipService for Speaks {
     }
 }
 
-impl Said {
+impl MockPeerState {
     fn member(&self) -> Member {
         Member {
             name: "stranger".into(),
@@ -128,19 +128,19 @@ impl Said {
     }
 }
 
-impl Stranger {
+impl MockPeer {
     async fn start(incarnation: u64) -> anyhow::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         let state = NodeState::Empty;
-        let said = Arc::new(Mutex::new(Said {
+        let said = Arc::new(Mutex::new(MockPeerState {
             incarnation,
             address: address.to_string(),
             state,
             ..Default::default()
         }));
-        let server =
-            Server::builder().add_service(MembershipServiceServer::new(Speaks(said.clone())));
+        let server = Server::builder()
+            .add_service(MembershipServiceServer::new(MockPeerService(said.clone())));
         let accepted = tokio_stream::wrappers::TcpListenerStream::new(listener).boxed();
         Ok(Self {
             address,
@@ -149,7 +149,7 @@ impl Stranger {
         })
     }
 
-    fn says(&self, change: impl FnOnce(&mut Said)) {
+    fn says(&self, change: impl FnOnce(&mut MockPeerState)) {
         change(&mut self.said.lock());
     }
 
@@ -168,7 +168,7 @@ impl Stranger {
     }
 }
 
-impl Drop for Stranger {
+impl Drop for MockPeer {
     fn drop(&mut self) {
         self.serving.abort();
     }
@@ -176,7 +176,7 @@ impl Drop for Stranger {
 
 /// One node that expects two, and a stranger in the other's place.
 async fn beside(
-    stranger: &Stranger,
+    stranger: &MockPeer,
 ) -> anyhow::Result<(Cluster, MembershipServiceClient<Channel>, Member)> {
     let setup = in_process()
         .nodes(1, 2)
@@ -235,7 +235,7 @@ async fn refusal(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_proposal_that_not_all_have_accepted_forms_nothing_and_is_never_changed()
 -> anyhow::Result<()> {
-    let stranger = Stranger::start(GREATEST).await?;
+    let stranger = MockPeer::start(GREATEST).await?;
     let (cluster, mut node, _) = beside(&stranger).await?;
     info!("--- the other one does not accept");
     cluster
@@ -299,7 +299,7 @@ async fn a_proposal_that_not_all_have_accepted_forms_nothing_and_is_never_change
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_is_not_least_proposes_nothing_and_accepts_only_what_it_sees() -> anyhow::Result<()> {
-    let stranger = Stranger::start(LEAST).await?;
+    let stranger = MockPeer::start(LEAST).await?;
     let (cluster, mut node, me) = beside(&stranger).await?;
     stranger.is_met(&cluster, 4).await?;
     assert_eq!(stranger.proposals(), [], "it is not for it to propose");
@@ -378,7 +378,7 @@ async fn who_is_not_least_proposes_nothing_and_accepts_only_what_it_sees() -> an
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_proposes_to_peers_that_see_others_or_have_accepted() -> anyhow::Result<()> {
-    let stranger = Stranger::start(GREATEST).await?;
+    let stranger = MockPeer::start(GREATEST).await?;
     stranger.says(|said| said.sees = vec![UNSEEN]);
     let (cluster, _, me) = beside(&stranger).await?;
     let disagree = "found 2 nodes; waiting until they all see each other";

@@ -1,5 +1,4 @@
-//! Threads that have their hands full with what clients asked for: who leads and who follows does
-//! not hang on them.
+//! Leadership is unaffected by threads that are saturated with client requests.
 
 use std::time::Duration;
 

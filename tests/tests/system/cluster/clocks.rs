@@ -1,5 +1,5 @@
-//! Log time goes on by one second per second whatever wall clocks say: a clock that is wrong alone is
-//! not believed, and what all of them had wrong is made up for little by little.
+//! Log time advances at one second per second regardless of wall clocks. A single wrong clock is
+//! ignored, and an error shared by all clocks is corrected gradually.
 
 use std::time::{Duration, SystemTime};
 

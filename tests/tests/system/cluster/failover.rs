@@ -1,5 +1,4 @@
-//! Nodes are killed, stopped and paused under load, and nobody who was promised anything is let
-//! down.
+//! The guarantees hold while nodes are killed, stopped and paused under load.
 
 use std::{sync::Arc, time::Duration};
 

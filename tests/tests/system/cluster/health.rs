@@ -1,4 +1,4 @@
-//! `cluster health` tells of a voter that runs and does not keep up, and why; nothing once it does.
+//! `cluster health` reports a running voter that lags, and why, until it catches up.
 
 use std::time::Duration;
 

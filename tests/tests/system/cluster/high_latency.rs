@@ -1,5 +1,5 @@
-//! Voters far from each other: a cluster whose messages take long elects, writes and reads as one
-//! whose messages do not, however long it was idle.
+//! Elections, writes and reads work with high latency between voters, even after a long idle
+//! period.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Who belongs to the cluster, who votes, and who leads: nodes join by themselves, and operators
-//! change the rest, by the command line, on any node.
+//! Members, voters and leaders: nodes join automatically, and operators make other changes with the
+//! CLI on any node.
 
 use std::{collections::BTreeMap, time::Duration};
 

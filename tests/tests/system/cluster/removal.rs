@@ -1,5 +1,5 @@
-//! Members know the truth: who was removed says so and serves nothing, who comes back with nothing
-//! or from elsewhere is in again by itself.
+//! A removed node reports its removal and serves nothing. A node that returns empty or at a new
+//! address rejoins automatically.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Nodes whose policies differ, as while a change of configuration goes from node to node: those of
-//! the node that leads a key judge its requests.
+//! While nodes have different policies during a rollout, those of a key's leader apply.
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;

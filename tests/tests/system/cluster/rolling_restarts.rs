@@ -1,5 +1,4 @@
-//! Nodes are restarted one after another, as every upgrade does it, and nobody who uses the client
-//! library notices.
+//! Rolling restarts, as in an upgrade, are invisible to users of the client library.
 
 use std::{
     sync::{

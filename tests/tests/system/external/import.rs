@@ -1,5 +1,4 @@
-//! Whoever comes from dache, cachish, Redis or another cluster brings everything along: the program as
-//! it is typed, against the real servers.
+//! Imports from dache, cachish, Redis and other clusters, using the CLI against real servers.
 
 use std::{fs, net::SocketAddr, path::Path, process::Stdio, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Behind a real web server: nginx, as Debian packages it.
+//! Holdfast with Debian's nginx.
 
 use std::{
     fs,

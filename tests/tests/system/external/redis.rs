@@ -1,4 +1,4 @@
-//! Values that are strings of a Redis, which hangs, goes away, comes back, and is not always right.
+//! The Redis upstream, including hangs, outages, recovery and bad replies.
 
 use std::{fs, future::IntoFuture, net::SocketAddr, path::Path, time::Duration};
 

@@ -1,4 +1,4 @@
-//! What the other tests run their upstreams on.
+//! Tests the server fixtures that other suites use as upstreams.
 
 use holdfast_tests::servers::{Postgres, Redis};
 

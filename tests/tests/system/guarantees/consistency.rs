@@ -1,5 +1,4 @@
-//! What reads have seen: LINEARIZABLE and SESSION on nodes that were frozen, deposed or are behind,
-//! and what still answers without a quorum.
+//! LINEARIZABLE and SESSION reads on paused, deposed and lagging nodes, and reads without a quorum.
 
 use std::{
     sync::{

@@ -1,5 +1,4 @@
-//! What a client said last wins: over any fetch that began before it, over time, and over its own
-//! retries.
+//! A client's latest write wins over earlier fetches, the passage of time and its own retries.
 
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use crate::{in_process, stored};
 
 /// What a client does while a fetch of the key is under way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Overtakes {
+enum RacingWrite {
     Set,
     SetThenDelete,
     Delete,
@@ -34,22 +33,22 @@ enum Overtakes {
 
 /// What was there before the fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Before {
+enum InitialState {
     Nothing,
     /// A value past its lifetime, which is served while it is refreshed.
     Stale,
 }
 
-const OVERTAKES: [Overtakes; 6] = [
-    Overtakes::Set,
-    Overtakes::SetThenDelete,
-    Overtakes::Delete,
-    Overtakes::Invalidate,
-    Overtakes::DeletePrefix,
-    Overtakes::InvalidateTag,
+const OVERTAKES: [RacingWrite; 6] = [
+    RacingWrite::Set,
+    RacingWrite::SetThenDelete,
+    RacingWrite::Delete,
+    RacingWrite::Invalidate,
+    RacingWrite::DeletePrefix,
+    RacingWrite::InvalidateTag,
 ];
 
-impl Overtakes {
+impl RacingWrite {
     fn keeps_what_is_stale(self) -> bool {
         matches!(self, Self::Invalidate | Self::InvalidateTag)
     }
@@ -74,7 +73,7 @@ async fn reads_waited(cluster: &Cluster) -> anyhow::Result<f64> {
 }
 
 /// Again if nobody knows whether it happened: each may happen twice.
-async fn overtake(wire: &Wire, key: &str, how: Overtakes) -> anyhow::Result<Bytes> {
+async fn overtake(wire: &Wire, key: &str, how: RacingWrite) -> anyhow::Result<Bytes> {
     let mut done = None;
     until(&format!("{how:?} of `{key}` is answered"), async || {
         let outcome = overtake_once(wire, key, how).await;
@@ -88,20 +87,20 @@ async fn overtake(wire: &Wire, key: &str, how: Overtakes) -> anyhow::Result<Byte
     Ok(done.context("an outcome")??)
 }
 
-async fn overtake_once(wire: &Wire, key: &str, how: Overtakes) -> Result<Bytes, Status> {
+async fn overtake_once(wire: &Wire, key: &str, how: RacingWrite) -> Result<Bytes, Status> {
     Ok(match how {
-        Overtakes::Set => wire.set(key, "set", None).await?.token,
-        Overtakes::SetThenDelete => {
+        RacingWrite::Set => wire.set(key, "set", None).await?.token,
+        RacingWrite::SetThenDelete => {
             wire.set(key, "set", None).await?;
             wire.delete(key, None).await?.token
         }
-        Overtakes::Delete => wire.delete(key, None).await?.token,
-        Overtakes::Invalidate => wire.invalidate(key, None).await?.token,
-        Overtakes::DeletePrefix => {
+        RacingWrite::Delete => wire.delete(key, None).await?.token,
+        RacingWrite::Invalidate => wire.invalidate(key, None).await?.token,
+        RacingWrite::DeletePrefix => {
             let prefix = delete_request::Target::Prefix(key.to_owned().into());
             wire.delete_of(prefix, None).await?.token
         }
-        Overtakes::InvalidateTag => {
+        RacingWrite::InvalidateTag => {
             let tag = invalidate_request::Target::Tag(format!("of {key}"));
             wire.invalidate_of(tag, None).await?.token
         }
@@ -113,8 +112,8 @@ async fn overtake_once(wire: &Wire, key: &str, how: Overtakes) -> Result<Bytes, 
 async fn overtaken(
     cluster: &Cluster,
     origin: &Origin,
-    how: Overtakes,
-    before: Before,
+    how: RacingWrite,
+    before: InitialState,
     node: usize,
 ) -> anyhow::Result<()> {
     let name = format!("{how:?}-{before:?}-{node}");
@@ -122,7 +121,7 @@ async fn overtaken(
     let slow = Gate::closed();
     let overtaken = Behaviour::text("overtaken").after(&slow);
     let mut calls = 0;
-    if before == Before::Stale {
+    if before == InitialState::Stale {
         origin.respond_at(&path, Behaviour::text("first"));
         let first = stored(&cluster.client(0), &key).await?.answer;
         ensure!(
@@ -151,7 +150,7 @@ async fn overtaken(
     cluster
         .until(&format!("{name}: the fetch has begun"), async || {
             // Each reader of a stale value is answered at once, and asks for another.
-            if before == Before::Stale {
+            if before == InitialState::Stale {
                 let _ = wires[node].read(&key).await;
             }
             origin.calls_of(&path) > calls
@@ -173,14 +172,17 @@ async fn overtaken(
         }
         // Without a token a value that was stored before may still be there; where nothing was,
         // nothing may come.
-        if before == Before::Nothing && how != Overtakes::Set && how != Overtakes::SetThenDelete {
+        if before == InitialState::Nothing
+            && how != RacingWrite::Set
+            && how != RacingWrite::SetThenDelete
+        {
             let (wire, key) = (wire.clone(), key.clone());
             askers.spawn(async move { wire.get(&key, Consistency::Local, &Bytes::new()).await });
         }
     }
     let asking = askers.len() as f64;
     let they_wait =
-        how != Overtakes::Set && !(how.keeps_what_is_stale() && before == Before::Stale);
+        how != RacingWrite::Set && !(how.keeps_what_is_stale() && before == InitialState::Stale);
     let mut early = None;
     if they_wait {
         let what = format!("{name}: they wait");
@@ -202,9 +204,9 @@ async fn overtaken(
     } {
         let answer = answer?.with_context(|| name.clone())?;
         let allowed: &[&str] = match (how, before) {
-            (Overtakes::Set, _) => &["set"],
+            (RacingWrite::Set, _) => &["set"],
             // Stale now, and served until the refresh that began after it.
-            (Overtakes::Invalidate | Overtakes::InvalidateTag, Before::Stale) => {
+            (RacingWrite::Invalidate | RacingWrite::InvalidateTag, InitialState::Stale) => {
                 &["first", "newest"]
             }
             _ => &["newest"],
@@ -222,7 +224,7 @@ async fn overtaken(
     );
 
     info!("--- {name}: and so it stays");
-    let lasts = if how == Overtakes::Set {
+    let lasts = if how == RacingWrite::Set {
         "set"
     } else {
         "newest"
@@ -257,7 +259,7 @@ async fn p4_what_a_client_does_during_a_slow_fetch_wins_over_it() -> anyhow::Res
     cluster.until_level(3).await?;
     for how in OVERTAKES {
         for node in 0..3 {
-            overtaken(&cluster, &origin, how, Before::Nothing, node).await?;
+            overtaken(&cluster, &origin, how, InitialState::Nothing, node).await?;
         }
     }
     cluster.stop().await
@@ -270,7 +272,7 @@ async fn what_a_client_does_during_a_slow_refresh_wins_over_it() -> anyhow::Resu
     cluster.until_level(3).await?;
     for how in OVERTAKES {
         for node in 0..3 {
-            overtaken(&cluster, &origin, how, Before::Stale, node).await?;
+            overtaken(&cluster, &origin, how, InitialState::Stale, node).await?;
         }
     }
     cluster.stop().await
@@ -293,11 +295,11 @@ async fn what_a_client_does_during_a_slow_fetch_wins_over_a_value_too_large_to_s
         .map(|wire| wire.within(Duration::from_secs(60)))
         .collect();
     for how in [
-        Overtakes::Delete,
-        Overtakes::Invalidate,
-        Overtakes::SetThenDelete,
-        Overtakes::DeletePrefix,
-        Overtakes::InvalidateTag,
+        RacingWrite::Delete,
+        RacingWrite::Invalidate,
+        RacingWrite::SetThenDelete,
+        RacingWrite::DeletePrefix,
+        RacingWrite::InvalidateTag,
     ] {
         for node in 0..3 {
             let (key, path) = (

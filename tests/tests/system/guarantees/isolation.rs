@@ -1,4 +1,4 @@
-//! A node that is left alone answers with what it has, and says so.
+//! An isolated node serves its local data and reports that it is isolated.
 
 use std::time::Duration;
 

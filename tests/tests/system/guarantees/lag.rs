@@ -1,5 +1,5 @@
-//! What an answer says of its replica's lag is never less than it is: a recorder that knows when each
-//! write was acknowledged compares it with what the answer shows.
+//! Responses never understate replica lag, checked against the recorded acknowledgement time of
+//! each write.
 
 use std::{
     sync::{

@@ -1,6 +1,6 @@
-//! P9: LINEARIZABLE is linearizable, on any node, under any fault. Clients of all nodes read, write
-//! and swap the same few keys while nodes are killed and frozen; what they were answered must have
-//! one order that explains all of it (`holdfast_tests::history`).
+//! P9: LINEARIZABLE reads are linearizable on any node under any fault. Clients of all nodes read,
+//! write and swap a few keys while nodes are killed and paused, and `holdfast_tests::history`
+//! checks the results.
 
 use std::{
     collections::HashMap,

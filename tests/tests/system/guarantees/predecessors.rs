@@ -1,16 +1,16 @@
-//! The acceptance cases of the three projects that Holdfast descends from, each under its id: `ac`
-//! of cachish, `ab` of cacheback, `ad` of dache. The clock is moved, nothing sleeps. What is not here:
+//! The acceptance cases of Holdfast's three predecessors, by ID: `ac` for cachish, `ab` for
+//! cacheback and `ad` for dache. Tests advance the clock instead of sleeping. Omitted cases:
 //!
 //! | case | why |
 //! |--|--|
-//! | ac13 | how settings are laid over each other: `node/src/config/tests` |
+//! | ac13 | configuration layering: `node/src/config/tests` |
 //! | ab06 | the instants of cacheback's record: `ab09` has the lifetime, `leases` the lease |
 //! | ab13 | reading back what was written: a Set is answered once it is committed |
 //! | ab16 | several caches in one: a key's prefix takes their place |
 //! | ab17 | the name of a task queue: there is none |
-//! | ad08 | `dache_door`; keys that logs must not show: `operation` |
+//! | ad08 | `api::dache`; keys that logs must not show: `operations` |
 //!
-//! What the doors of cachish and dache answered, in their own words: `cachish_door`, `dache_door`.
+//! `api::cachish` and `api::dache` test the compatibility APIs.
 
 use std::{process::Stdio, time::Duration};
 

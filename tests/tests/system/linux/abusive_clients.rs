@@ -1,5 +1,5 @@
-//! Clients that are slow, silent or hostile: each costs a node so much and for so long, and nobody else
-//! notices. What they do no library does, so they speak by the frame.
+//! Slow, silent and hostile clients cost a node bounded resources and time, and do not affect other
+//! clients. The tests send raw HTTP/2 frames, because no library behaves this way.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -29,14 +29,14 @@ const MEANWHILE: Duration = Duration::from_secs(3);
 const MEMORY_BYTES_MAX: usize = 512 << 20;
 
 /// One node that is attacked, and somebody who uses it.
-struct Attacked {
+struct TargetNode {
     cluster: Cluster,
     client: Client,
     address: SocketAddr,
     memory_before: usize,
 }
 
-impl Attacked {
+impl TargetNode {
     async fn start(setup: Setup) -> anyhow::Result<Self> {
         let extra = format!("{}{LIMITS}", setup.extra);
         let cluster = setup.in_memory().nodes(1, 1).extra(extra).start().await?;
@@ -86,7 +86,7 @@ impl Attacked {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_handshakes_that_never_end_are_ended() -> anyhow::Result<()> {
     let files = Files::new()?;
-    let attacked = Attacked::start(files.secured(processes())).await?;
+    let attacked = TargetNode::start(files.secured(processes())).await?;
     let silent = join_all((0..100).map(|n| async move {
         let mut silent = TcpStream::connect(attacked.address).await?;
         // Nothing, or the beginning of a hello.
@@ -109,7 +109,7 @@ async fn tls_handshakes_that_never_end_are_ended() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_idle_connections_are_fewer_and_make_room() -> anyhow::Result<()> {
-    let attacked = Attacked::start(processes()).await?;
+    let attacked = TargetNode::start(processes()).await?;
     let mut idle = Vec::new();
     for n in 0..1_000 {
         // Who is refused at once sees it now or later.
@@ -130,7 +130,7 @@ async fn requests_that_stop_half_way_take_no_place_for_long() -> anyhow::Result<
     const CONNECTIONS: usize = 30;
     /// Together more than a node has places for reads.
     const REQUESTS: usize = 250;
-    let attacked = Attacked::start(processes()).await?;
+    let attacked = TargetNode::start(processes()).await?;
     let mut slow = Vec::new();
     for _ in 0..CONNECTIONS {
         let mut frames = Frames::connect(attacked.address, 1 << 16).await?;
@@ -160,7 +160,7 @@ async fn floods_of_headers_are_cut_off() -> anyhow::Result<()> {
     const FLOODS: usize = 20;
     /// A node reads on for a while before it gives up: what it keeps is far less.
     const SENT_MAX: usize = 64 << 20;
-    let attacked = Attacked::start(processes()).await?;
+    let attacked = TargetNode::start(processes()).await?;
     let filler = "x".repeat(16_000);
     let flood = async || {
         let mut frames = Frames::connect(attacked.address, 1 << 16).await?;
@@ -196,7 +196,7 @@ async fn floods_of_headers_are_cut_off() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_never_reads_its_answers_is_disconnected() -> anyhow::Result<()> {
     const CONNECTIONS: usize = 20;
-    let attacked = Attacked::start(processes()).await?;
+    let attacked = TargetNode::start(processes()).await?;
     attacked.client.set("large", vec![7; 1 << 20]).await?;
     let mut deaf = Vec::new();
     for _ in 0..CONNECTIONS {

@@ -1,5 +1,4 @@
-//! What disks do to a cluster: they fill up, also by somebody else's files, and what is on them is
-//! cut or changed.
+//! Full disks, including ones filled by other programs, and truncated or corrupted files.
 
 use std::{
     fs,

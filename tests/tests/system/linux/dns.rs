@@ -1,4 +1,4 @@
-//! A name that leads elsewhere by now: whatever its kind, a source is found where it is.
+//! Every upstream kind follows a DNS name to its new address.
 
 use std::{fs, net::SocketAddr, time::Duration};
 
@@ -22,9 +22,9 @@ use crate::{processes, stored};
 const KINDS: [&str; 4] = ["http", "grpc", "postgres", "redis"];
 
 /// Takes connections at an address and passes them on. Gone, it ends them.
-struct Door(JoinHandle<()>);
+struct TcpProxy(JoinHandle<()>);
 
-impl Door {
+impl TcpProxy {
     async fn open(at: SocketAddr, to: SocketAddr) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(at).await?;
         Ok(Self(tokio::spawn(async move {
@@ -40,7 +40,7 @@ impl Door {
     }
 }
 
-impl Drop for Door {
+impl Drop for TcpProxy {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -75,7 +75,7 @@ async fn a_source_whose_name_leads_elsewhere_is_found_there() -> anyhow::Result<
         for (kind, &to) in real.iter().enumerate() {
             // Of another machine, so to say: the same port at another address.
             let port = ports.as_ref().map_or(to.port(), |ports| ports[kind]);
-            doors.push(Door::open(SocketAddr::from((at, port)), to).await?);
+            doors.push(TcpProxy::open(SocketAddr::from((at, port)), to).await?);
         }
         anyhow::Ok(doors)
     };

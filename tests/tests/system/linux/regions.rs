@@ -1,5 +1,5 @@
-//! Regions far from each other, and cut apart: what goes on where nobody leads, what says that it does
-//! not, and what a far read costs while all is well.
+//! Multi-region clusters: what works and what fails in a region partitioned from the leader, and
+//! the cost of remote reads in a healthy cluster.
 
 use std::{sync::Arc, time::Duration};
 
@@ -86,7 +86,7 @@ fn replica(read: v1::GetResponse) -> v1::Replica {
 }
 
 /// A BOUNDED read of a node that is cut off.
-struct Tried {
+struct ReadAttempt {
     asked_at: Duration,
     answered_at: Duration,
     answered: bool,
@@ -228,7 +228,11 @@ async fn local(wire: &Wire, recorder: &Recorder, clock: &Clock) -> anyhow::Resul
 }
 
 /// What is served is within the bound; what is not says so.
-async fn within_bound(wire: &Wire, recorder: &Recorder, clock: &Clock) -> anyhow::Result<Tried> {
+async fn within_bound(
+    wire: &Wire,
+    recorder: &Recorder,
+    clock: &Clock,
+) -> anyhow::Result<ReadAttempt> {
     let asked_at = clock.monotonic();
     let read = wire.send_get(bounded()).await;
     let answered_at = clock.monotonic();
@@ -236,7 +240,7 @@ async fn within_bound(wire: &Wire, recorder: &Recorder, clock: &Clock) -> anyhow
         Ok(read) => recorder.check(asked_at, version(read), BOUND)?,
         Err(status) => is_behind(status)?,
     }
-    Ok(Tried {
+    Ok(ReadAttempt {
         asked_at,
         answered_at,
         answered: read.is_ok(),

@@ -1,5 +1,4 @@
-//! Disks whose syncs take long: a cluster on them keeps its leader while it runs, and elects another
-//! when it is gone.
+//! A cluster with slow syncs keeps a running leader and replaces a failed one.
 
 use std::time::Duration;
 

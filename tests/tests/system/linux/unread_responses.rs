@@ -1,4 +1,4 @@
-//! A node's memory has a bound that callers cannot pass, whatever they ask for and do not take.
+//! A node's memory stays bounded when clients request responses and never read them.
 
 use std::{net::SocketAddr, time::Duration};
 

@@ -1,5 +1,5 @@
-//! No call outlives its deadline: not without a quorum, not forwarded to a leader that does not
-//! answer, not where its caller names none.
+//! No call outlives its deadline, even without a quorum, when forwarded to an unresponsive leader,
+//! or when the caller sets none.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The text of `/metrics`, read by the rules of OpenMetrics and nothing beside them: what is not as
-//! a scraper wants it is an error that names the line. Must never know which metrics there are.
+//! A strict OpenMetrics parser for `/metrics`, independent of any particular metric. Errors name
+//! the offending line.
 
 use std::collections::{BTreeMap, BTreeSet};
 

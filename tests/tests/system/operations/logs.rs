@@ -1,4 +1,4 @@
-//! What nodes say of themselves where nobody looks at a terminal: JSON, and nobody's data.
+//! Logs written to a non-terminal are JSON and contain no user data.
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;

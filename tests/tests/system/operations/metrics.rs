@@ -1,5 +1,4 @@
-//! `/metrics` of whole nodes: all that operators ask is there before it happens, moves when it
-//! does, and shows nobody's data.
+//! Metrics exist before their first event, change when it happens, and contain no user data.
 
 use std::time::Duration;
 
@@ -90,12 +89,12 @@ const OF_A_MEMBER: [&str; 14] = [
 ];
 
 /// All nodes' metrics at a moment.
-struct Before<'c> {
+struct Baseline<'c> {
     cluster: &'c Cluster,
     scrapes: Vec<Exposition>,
 }
 
-impl<'c> Before<'c> {
+impl<'c> Baseline<'c> {
     async fn now(cluster: &'c Cluster) -> anyhow::Result<Self> {
         let mut scrapes = Vec::new();
         for node in 0..cluster.len() {
@@ -242,7 +241,7 @@ async fn metrics_are_there_before_anything_happens_and_move_when_it_does() -> an
     }
 
     info!("--- writes: here, forwarded, refused");
-    let before = Before::now(&cluster).await?;
+    let before = Baseline::now(&cluster).await?;
     let mut written = Bytes::new();
     for wire in &wires {
         written = wire.set(KEY, VALUE, None).await?.token;
@@ -324,7 +323,7 @@ async fn metrics_are_there_before_anything_happens_and_move_when_it_does() -> an
     );
 
     info!("--- reads: hits, misses, the newest");
-    let before = Before::now(&cluster).await?;
+    let before = Baseline::now(&cluster).await?;
     for wire in &wires {
         ensure!(text(&wire.get(KEY, Consistency::Local, &Bytes::new()).await?) == VALUE);
         ensure!(
@@ -428,7 +427,7 @@ async fn metrics_are_there_before_anything_happens_and_move_when_it_does() -> an
 
     info!("--- a refresh, which nobody waits for");
     cluster.until_level(2).await?;
-    let before = Before::now(&cluster).await?;
+    let before = Baseline::now(&cluster).await?;
     cluster.advance(Duration::from_secs(70)).await?;
     // Past its lifetime, unless the refresh ahead was sooner than this reader.
     let seen = state(
@@ -491,7 +490,7 @@ async fn metrics_are_there_before_anything_happens_and_move_when_it_does() -> an
 
     info!("--- the next leader");
     let leader = cluster.leader_of(&[0, 1, 2]).await?;
-    let earlier = Before::now(&cluster).await?.scrapes;
+    let earlier = Baseline::now(&cluster).await?.scrapes;
     let old = earlier
         .iter()
         .filter(|scrape| scrape.get("holdfast_is_leader", SHARD) == Some(1.0))

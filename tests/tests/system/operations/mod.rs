@@ -1,5 +1,5 @@
-//! What operators touch, on whole clusters: health, probes, services and reflection, metrics, logs,
-//! deadlines, and a stop.
+//! Operating a cluster: health, probes, services and reflection, metrics, logs, deadlines and
+//! shutdown.
 
 mod deadlines;
 mod exposition;

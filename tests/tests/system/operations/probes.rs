@@ -1,5 +1,5 @@
-//! `/livez` says that the process turns, `/readyz` that it can answer reads, `/readyz/write` that
-//! writes get through; each says why not.
+//! `/livez` reports liveness, `/readyz` readiness for reads and `/readyz/write` readiness for
+//! writes. Each gives a reason when it fails.
 
 use std::{net::SocketAddr, time::Duration};
 

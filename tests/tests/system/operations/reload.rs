@@ -1,4 +1,4 @@
-//! A configuration that is read again while the node runs: by a signal, or because a file changed.
+//! Configuration reloads, triggered by a signal or a file change.
 
 use std::{fs, time::Duration};
 

@@ -1,5 +1,4 @@
-//! Which services a port has, and what reflection tells of them: clients see theirs, peers see
-//! theirs.
+//! The client and peer ports each serve and reflect only their own gRPC services.
 
 use std::collections::BTreeSet;
 

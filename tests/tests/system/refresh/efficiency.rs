@@ -1,6 +1,6 @@
-//! Values stay warm at the least cost: one call for each version, few bytes of the log, and little of
-//! anything while an upstream is gone. What it had said is served through restarts and outages, and
-//! comes back by itself.
+//! Refreshing is cheap: one upstream call per version, few log bytes, and little work during an
+//! outage. Cached values are served across restarts and outages, and refreshing resumes
+//! automatically.
 
 use std::{
     collections::HashMap,

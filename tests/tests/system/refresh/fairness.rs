@@ -1,4 +1,5 @@
-//! One upstream's trouble is its own, and a crowd of new keys does not push out those in use.
+//! A failing upstream does not affect others, and a burst of new keys does not displace those in
+//! use.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! One fetch for the whole cluster: however many ask at once, ahead of readers who never wait, and
-//! over a leader's death.
+//! Cluster-wide fetch coalescing, with concurrent readers, refresh-ahead and leader failure.
 
 pub(crate) mod efficiency;
 pub(crate) mod fairness;
@@ -94,14 +93,14 @@ async fn p5_a_thousand_first_reads_over_three_nodes_are_one_call() -> anyhow::Re
 
 /// What the readers of one node saw.
 #[derive(Debug, Default)]
-struct Watched {
+struct ReadStats {
     reads: usize,
     not_fresh: Vec<State>,
 }
 
 /// Reads every 50 ms until told to stop.
-async fn watch(wire: Wire, stop: Arc<AtomicBool>) -> anyhow::Result<Watched> {
-    let mut watched = Watched::default();
+async fn watch(wire: Wire, stop: Arc<AtomicBool>) -> anyhow::Result<ReadStats> {
+    let mut watched = ReadStats::default();
     let mut every = tokio::time::interval(Duration::from_millis(50));
     while !stop.load(Ordering::Relaxed) {
         every.tick().await;

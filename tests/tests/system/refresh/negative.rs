@@ -1,5 +1,5 @@
-//! An origin that says there is no such thing: that is an answer, for a while, and takes the place
-//! of no value unless the policy says so.
+//! Negative caching: a not-found response is cached for a while, and replaces a value only if the
+//! policy allows it.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A leader that finds millions of keys overdue does its other work meanwhile.
+//! A leader stays responsive while millions of keys are overdue for refresh.
 
 use std::{path::Path, time::Duration};
 

@@ -1,5 +1,4 @@
-//! What an upstream sends with a status that says all is well, and is no value all the same: it
-//! replaces nothing, and whoever asks is told why.
+//! An invalid value in a successful upstream response replaces nothing, and readers get the reason.
 
 use std::{collections::BTreeMap, time::Duration};
 

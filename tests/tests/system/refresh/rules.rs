@@ -1,4 +1,4 @@
-//! What a policy says of which values are refreshed ahead, and an upstream of how much it is asked.
+//! Policy rules for refresh-ahead, and limits on the load sent to an upstream.
 
 use std::time::Duration;
 

@@ -1,6 +1,5 @@
-//! When the upstream fails: the last good value goes on being served and is never touched, a
-//! failure is told by its class, tried again only when it is time, and shows no credential
-//! anywhere.
+//! When an upstream fails, the last good value is served unchanged. Failures are reported by class,
+//! retried with backoff, and never reveal credentials.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 

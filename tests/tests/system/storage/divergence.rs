@@ -1,5 +1,5 @@
-//! A voter whose state is another one than the majority's serves nothing until it has the majority's,
-//! be it the leader.
+//! A voter whose state diverges from the majority's, even the leader, serves nothing until it has
+//! the majority's state.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! What is acknowledged is on the disks of a quorum, and what the disks cannot take is refused.
+//! Acknowledged writes are on the disks of a quorum, and writes that cannot be stored are rejected.
 
 use std::{
     collections::HashMap,

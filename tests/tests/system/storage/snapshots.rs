@@ -1,4 +1,4 @@
-//! A follower that is behind catches up, whatever the log still has, and then keeps up.
+//! A lagging follower catches up and stays current, however much of the log is retained.
 
 use std::{sync::Arc, time::Duration};
 

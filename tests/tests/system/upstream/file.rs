@@ -1,4 +1,4 @@
-//! Values that are files: which of them a key can name, and that what changes is noticed.
+//! The `file` upstream: which files a key can name, and change detection.
 
 use std::{
     fs::{self, File},

@@ -1,5 +1,5 @@
-//! Values that a team's own loader makes, in whatever language: what it is told, what it may say, and
-//! what becomes of its values while it is down, hangs or is of another version.
+//! Custom gRPC loaders: their requests and responses, and cached values while a loader is down,
+//! hangs or runs another version.
 
 use std::{path::Path, time::Duration};
 

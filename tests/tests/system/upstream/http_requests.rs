@@ -1,5 +1,5 @@
-//! What the upstream `http` asks beside a plain GET: other methods and their bodies, a value deep in its
-//! answer, a Unix socket.
+//! `http` upstream requests beyond a plain GET: other methods, request bodies, nested value
+//! extraction and Unix sockets.
 
 use holdfast_node::{
     template::{BodyTemplate, UrlTemplate},

@@ -1,4 +1,4 @@
-//! The loaders that users copy, `deploy/examples`, each run as it is and read through a node.
+//! Runs each example loader in `deploy/examples` unmodified and reads through a node.
 
 use std::{
     path::Path,

@@ -1,5 +1,4 @@
-//! The search for planted secrets (P8) where they are in more than a header: in a body, with an issuer
-//! and its tokens, under a signature.
+//! P8: secrets in request bodies, OAuth 2 exchanges and signatures do not leak.
 
 use anyhow::ensure;
 use holdfast_tests::origin::{Answer, Behaviour, Origin, Request};

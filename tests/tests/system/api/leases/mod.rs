@@ -1,5 +1,5 @@
-//! Values that only applications can make: one caller makes each, and what it makes never goes over
-//! anything newer.
+//! Leases for application-computed values: one caller computes each value, and its result never
+//! overwrites a newer one.
 
 mod queueing;
 

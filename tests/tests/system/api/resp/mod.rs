@@ -1,5 +1,4 @@
-//! The RESP door, through the clients that are there: redis-cli, redis-benchmark, both of Rust and the
-//! one of Python.
+//! The RESP API, tested with redis-cli, redis-benchmark, two Rust clients and the Python client.
 
 pub(crate) mod connection;
 mod consistency;

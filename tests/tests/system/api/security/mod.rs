@@ -1,4 +1,4 @@
-//! Who is let in, what he may do, and what he is told if not: TLS, tokens, certificates.
+//! Authentication, authorization and their errors, with TLS, tokens and client certificates.
 
 mod admin_port;
 #[cfg(target_os = "linux")]

@@ -1,5 +1,5 @@
-//! Watch: every change once and in order, on whichever node one listens, or a clear word that some
-//! are not known any more.
+//! A watch on any node delivers every change once and in order, or reports that some are no longer
+//! available.
 
 #[cfg(target_os = "linux")]
 mod cut_off;

@@ -1,5 +1,4 @@
-//! What a command prints: data on stdout and nothing else, in every format, with the contract's
-//! names and types.
+//! Command output: stdout carries only data, with the API's names and types in every format.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! How a command ends: the exit code, who is named, and what a pipe that breaks does to it.
+//! Exit codes, error attribution and the handling of broken pipes.
 
 use std::{
     fs::File,

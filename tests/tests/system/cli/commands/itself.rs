@@ -1,4 +1,4 @@
-//! What the program says of itself: help, version, completion. No node is needed for it.
+//! Help, version and shell completion, none of which needs a node.
 
 use std::{path::Path, process::Command};
 

@@ -1,5 +1,4 @@
-//! The command line as a user types it: the program itself, against real nodes. What it prints and
-//! where, and how it ends.
+//! Runs the `holdfast` binary against real nodes and checks its output and exit codes.
 
 mod answers;
 mod destinations;

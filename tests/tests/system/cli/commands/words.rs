@@ -1,5 +1,4 @@
-//! What a command takes: where its words may stand, values byte by byte, times and tags, and what
-//! it refuses by its name.
+//! Argument parsing: option order, binary values, times, tags and the errors for invalid arguments.
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, process::Command, time::Duration};
 

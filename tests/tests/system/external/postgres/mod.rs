@@ -1,5 +1,5 @@
-//! Values that come from PostgreSQL: what its queries give, byte for byte; keys that mean no harm whatever
-//! is in them; and a database that hangs or is another one.
+//! The PostgreSQL upstream: byte-exact results, injection-safe keys, and databases that hang or are
+//! replaced.
 
 mod gaps;
 mod pooled;

@@ -1,4 +1,4 @@
-//! What readers of a cluster have of a database that dies, is asked for much, or has another password.
+//! Cluster reads while the database is down, is under heavy load or changes its password.
 
 use std::{fs, future::IntoFuture, path::Path, time::Duration};
 

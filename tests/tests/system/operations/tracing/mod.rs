@@ -1,5 +1,5 @@
-//! A caller's trace goes through the cluster: over the node that is asked, the leader's log and the
-//! upstream, to whatever collects it.
+//! A caller's trace propagates through the receiving node, the leader's log and the upstream, and
+//! is exported to the collector.
 
 mod exporters;
 
@@ -52,10 +52,10 @@ struct Collector {
     serving: JoinHandle<Result<(), tonic::transport::Error>>,
 }
 
-struct Keeping(Arc<Mutex<Vec<ResourceSpans>>>);
+struct SpanRecorder(Arc<Mutex<Vec<ResourceSpans>>>);
 
 #[tonic::async_trait]
-impl TraceService for Keeping {
+impl TraceService for SpanRecorder {
     async fn export(
         &self,
         request: Request<ExportTraceServiceRequest>,
@@ -70,7 +70,8 @@ impl Collector {
         let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
         let kept = Arc::new(Mutex::default());
-        let server = Server::builder().add_service(TraceServiceServer::new(Keeping(kept.clone())));
+        let server =
+            Server::builder().add_service(TraceServiceServer::new(SpanRecorder(kept.clone())));
         let accepted = tokio_stream::wrappers::TcpListenerStream::new(listener).boxed();
         let serving = tokio::spawn(server.serve_with_incoming(accepted));
         Ok(Self {

@@ -1,4 +1,4 @@
-//! What an origin says of its values: how long they are good, and that they are still the same.
+//! Freshness lifetimes and revalidation driven by the origin's response headers.
 
 mod lifetimes;
 mod outages;

@@ -1,5 +1,5 @@
-//! A cluster's data outside of its nodes: saved under load, restored into a new cluster, and got back
-//! from the one node that is left. What is damaged or wrong is refused before anything changes.
+//! Backup under load, restore into a new cluster, and recovery from a single surviving node.
+//! Corrupt or mismatched input is rejected before anything changes.
 
 mod streams;
 
@@ -100,10 +100,10 @@ async fn write_steady(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-type Shown = BTreeMap<Bytes, (Option<Bytes>, u64, StoredEntry)>;
+type EntryDump = BTreeMap<Bytes, (Option<Bytes>, u64, StoredEntry)>;
 
 /// Everything under a prefix as a node has it: value and version by a scan, and each entry's times.
-async fn shown(client: &Client, prefix: &str) -> anyhow::Result<Shown> {
+async fn shown(client: &Client, prefix: &str) -> anyhow::Result<EntryDump> {
     let scan = client.scan().prefix(prefix).limit(1000);
     let scan = scan.consistency(Consistency::Linearizable).stream();
     let scanned: Vec<_> = scan.try_collect().await?;

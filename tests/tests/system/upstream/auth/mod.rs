@@ -1,5 +1,5 @@
-//! How upstreams of the kind `http` are shown who asks: tokens of an issuer (OAuth 2), and signatures
-//! (Hawk), which an origin of the tests checks by itself.
+//! Authentication to `http` upstreams with OAuth 2 tokens and Hawk signatures, which the test
+//! origin verifies independently.
 
 mod issuers;
 

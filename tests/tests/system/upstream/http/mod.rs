@@ -1,5 +1,5 @@
-//! The upstream `http` against a real server that misbehaves in every way: what it sends, what it
-//! takes for a value, and by which class each failure is known.
+//! The `http` upstream against a misbehaving server: the requests it sends, the responses it
+//! accepts, and how it classifies failures.
 
 mod close_delimited;
 mod connections;

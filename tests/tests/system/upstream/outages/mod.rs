@@ -1,5 +1,5 @@
-//! An upstream that fails, hangs or is paused is known as such for all its keys, by every node; what
-//! an operator sees of it and may do.
+//! Every node treats a failing, hanging or paused upstream as such for all its keys. Also covers
+//! the operator's status views and controls.
 
 mod breaker;
 mod status;
