@@ -100,7 +100,7 @@ golden: deps tools
 	@HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --lib -- golden:: of_every_version
 
 bench: deps
-	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench compare --bench load --bench refresh --bench regions --bench tracing
+	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench compare --bench load --bench refresh --bench regions --bench traces
 	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench hot -- instructions
 	@$(CARGO) run $(ALL) --package holdfast-raft --example memory
 

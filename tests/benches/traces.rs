@@ -4,7 +4,7 @@
 //! same one started again: both are started several times.
 //!
 //! ```text
-//! cargo bench … --bench tracing
+//! cargo bench … --bench traces
 //! ```
 
 use std::{fs, time::Duration};
