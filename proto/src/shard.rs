@@ -42,6 +42,9 @@ impl SlotTable {
     }
 
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
+        if self.shards == 1 {
+            return 0;
+        }
         self.table[usize::from(Slot::of(key).0)]
     }
 

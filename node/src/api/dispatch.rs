@@ -247,6 +247,11 @@ impl WriteBatch {
         }
     }
 
+    /// Makes room for `writes` more, so that large requests are not moved as the batch grows.
+    pub(super) fn reserve(&mut self, writes: usize) {
+        self.mutations.reserve(writes.min(ENTRY_COMMANDS_MAX));
+    }
+
     /// Returns whether a write fits. Joining a batch shortens its timeout by an eighth at most.
     pub(super) fn has_room(&self, mutation: &Mutation, timeout: Option<Duration>) -> bool {
         let (shortest, longest) = self.timeouts_with(timeout);
@@ -275,6 +280,7 @@ impl WriteBatch {
             }
         } else {
             let mut operation = Operation::start(admission.clone(), method, timeout)?;
+            operation.reserve(self.mutations.capacity());
             operation.add(request, bytes)?;
             self.operation = Some(operation);
         }

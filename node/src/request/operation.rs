@@ -135,6 +135,11 @@ impl Operation {
         Ok(())
     }
 
+    /// Makes room for a number of requests.
+    pub(crate) fn reserve(&mut self, requests: usize) {
+        self.requests.get_mut().reserve(requests);
+    }
+
     /// Replaces the timeout that the operation was started with.
     pub(crate) fn set_timeout(&mut self, timeout: Option<Duration>) {
         (self.call.deadline, self.respond_by) =

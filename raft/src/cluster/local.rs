@@ -102,6 +102,8 @@ pub(crate) struct LocalNode {
     /// Cancelled when an operator asks the node to stop.
     drain: CancellationToken,
     membership: watch::Sender<Membership>,
+    /// Whether `membership` is `Retired`. Every request asks, and must not take the channel's lock.
+    is_out_of_service: AtomicBool,
     progress: StallTracker,
     opened: OnceLock<OpenReplicas>,
     /// The hash of this node's configured policies, set by the caller.
@@ -150,6 +152,7 @@ impl LocalNode {
             closing: AtomicBool::new(false),
             drain: CancellationToken::new(),
             membership: watch::Sender::new(Membership::Forming("starting".into())),
+            is_out_of_service: AtomicBool::new(false),
             progress: StallTracker::default(),
             opened: OnceLock::new(),
             policy_hash: AtomicU64::new(0),
@@ -222,6 +225,8 @@ impl LocalNode {
     pub(crate) fn set_membership(&self, new: Membership) {
         self.membership.send_if_modified(|membership| {
             let changed = *membership != new;
+            let is_retired = matches!(new, Membership::Retired(_));
+            self.is_out_of_service.store(is_retired, Ordering::Release);
             *membership = new;
             changed
         });
@@ -267,7 +272,11 @@ impl LocalNode {
     }
 
     /// Returns the reason this node serves no data, even if its replicas are open.
+    #[inline]
     pub(crate) fn why_retired(&self) -> Option<String> {
+        if !self.is_out_of_service.load(Ordering::Acquire) {
+            return None;
+        }
         match &*self.membership.borrow() {
             Membership::Retired(why) => Some(why.clone()),
             _ => None,

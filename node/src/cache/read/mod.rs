@@ -53,8 +53,16 @@ pub(crate) enum Lookup {
 pub(crate) enum PendingRead {
     /// A batch of one.
     Key(Box<ReadBatch>),
+    /// A LINEARIZABLE Get, whose lookup must follow a ReadIndex round.
+    ReadIndex(UnconfirmedKey),
     /// A Get with `lease`, which may have to write to the log.
     Lease,
+}
+
+pub(crate) struct UnconfirmedKey {
+    key: Key,
+    replica: Arc<Replica>,
+    options: ReadOptions,
 }
 
 /// The part of a batch that belongs to one shard.
@@ -134,6 +142,13 @@ impl Cache {
             return Ok(Lookup::Pending(PendingRead::Lease));
         }
         let key = batch.validate(request)?;
+        if batch.options.requirement == ReadRequirement::Everything {
+            return Ok(Lookup::Pending(PendingRead::ReadIndex(UnconfirmedKey {
+                replica: self.replica_of(&key)?.clone(),
+                options: batch.options.clone(),
+                key,
+            })));
+        }
         let answer = self.lookup(batch, 0, key, false)?;
         Ok(batch.finish_get(answer, request))
     }
@@ -275,10 +290,7 @@ impl ReadBatch {
 impl PendingRead {
     /// Returns whether the read waits for a ReadIndex round.
     pub(crate) fn needs_read_index(&self) -> bool {
-        matches!(self, Self::Key(batch) if batch.options.requirement == ReadRequirement::Everything)
-            && self
-                .pending()
-                .all(|key| matches!(key.stage, Stage::Consistency))
+        matches!(self, Self::ReadIndex(_))
     }
 
     /// Returns whether the read waits only for a fetch.
@@ -293,15 +305,12 @@ impl PendingRead {
             .any(|key| matches!(key.stage, Stage::Storage))
     }
 
-    fn shards(&self) -> &[ShardRead] {
-        match self {
-            Self::Key(batch) => &batch.shards,
-            Self::Lease => &[],
-        }
-    }
-
     fn pending(&self) -> impl Iterator<Item = &PendingKey> {
-        self.shards().iter().flat_map(|shard| &shard.pending)
+        let shards = match self {
+            Self::Key(batch) => &batch.shards[..],
+            Self::ReadIndex(_) | Self::Lease => &[],
+        };
+        shards.iter().flat_map(|shard| &shard.pending)
     }
 }
 

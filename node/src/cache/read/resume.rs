@@ -13,7 +13,7 @@ use holdfast_proto::{Key, Token, reason, v1};
 use holdfast_raft::{Deadline, ReadManyError, ReadRequirement, Replica};
 
 use super::{
-    Lookup, PendingKey, PendingRead, ReadBatch, ShardRead, Stage,
+    Lookup, PendingKey, PendingRead, ReadBatch, ShardRead, Stage, UnconfirmedKey,
     batch_get::response_is_full,
     forward::{Hop, ReadRoute},
     freshness::Resolved,
@@ -54,19 +54,35 @@ impl Cache {
                 let leased = Box::pin(self.get_leased(request.clone(), call));
                 (leased.await?, Provenance::Cache)
             }
-            PendingRead::Key(mut batch) => {
-                let keys = slice::from_ref(&request.key);
-                let mut results = self
-                    .resume(&mut batch, keys, Hop::Allowed, &call.deadline)
-                    .await;
-                let (answer, provenance) = results.pop().ok_or_else(missing_result)?.1?;
-                (self.get_response(&batch, answer)?, provenance)
+            PendingRead::ReadIndex(read) => {
+                let mut batch = self.read_batch();
+                batch.set_options(read.options);
+                let shard = batch.shards.push_mut(ShardRead::new(read.replica));
+                shard.pending.push(PendingKey {
+                    index: 0,
+                    key: read.key,
+                    stage: Stage::Consistency,
+                });
+                self.resume_key(&mut batch, request, call).await?
             }
+            PendingRead::Key(mut batch) => self.resume_key(&mut batch, request, call).await?,
         };
         if let Some(answer) = &mut response.answer {
             omit_known_value(answer, request);
         }
         Ok((response, provenance))
+    }
+
+    async fn resume_key(
+        &self,
+        batch: &mut ReadBatch,
+        request: &v1::GetRequest,
+        call: &Call,
+    ) -> Result<(v1::GetResponse, Provenance), Error> {
+        let keys = slice::from_ref(&request.key);
+        let mut results = self.resume(batch, keys, Hop::Allowed, &call.deadline).await;
+        let (answer, provenance) = results.pop().ok_or_else(missing_result)?.1?;
+        Ok((self.get_response(batch, answer)?, provenance))
     }
 
     /// Starts one ReadIndex round per shard for LINEARIZABLE Gets that have arrived. If the future
@@ -77,12 +93,11 @@ impl Cache {
         deadline: Deadline,
     ) -> BoxFuture<'static, bool> {
         let mut replicas: Vec<Arc<Replica>> = Vec::new();
-        for shard in reads.iter().flat_map(|read| read.shards()) {
-            if !replicas
-                .iter()
-                .any(|known| Arc::ptr_eq(known, &shard.replica))
+        for read in reads {
+            if let PendingRead::ReadIndex(UnconfirmedKey { replica, .. }) = read
+                && !replicas.iter().any(|known| Arc::ptr_eq(known, replica))
             {
-                replicas.push(shard.replica.clone());
+                replicas.push(replica.clone());
             }
         }
         self.metrics.reads_waited("read_index", reads.len() as u64);
@@ -109,13 +124,11 @@ impl Cache {
         read: PendingRead,
         request: &v1::GetRequest,
     ) -> Result<Lookup, Error> {
-        let PendingRead::Key(mut read) = read else {
+        let PendingRead::ReadIndex(read) = read else {
             return Ok(Lookup::Pending(read));
         };
-        let pending = read.shards.iter_mut().find_map(|shard| shard.pending.pop());
-        let key = pending.ok_or_else(missing_result)?.key;
         batch.set_options(read.options);
-        let answer = self.lookup(batch, 0, key, true)?;
+        let answer = self.lookup(batch, 0, read.key, true)?;
         Ok(batch.finish_get(answer, request))
     }
 

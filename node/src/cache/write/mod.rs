@@ -36,6 +36,8 @@ pub(crate) enum WriteOrder {
 /// The commands of a batch, by shard.
 #[derive(Default)]
 struct WritePlan {
+    /// The room to reserve for the first shard, which mostly gets all commands.
+    shard_capacity: usize,
     shards: Vec<ShardWrites>,
     /// Invalidated keys that have an upstream, after their index in the batch.
     refreshes: Vec<(usize, Key)>,
@@ -125,7 +127,10 @@ impl Cache {
         deadline: &Deadline,
     ) -> Vec<Result<Written, Error>> {
         let mut results: Vec<_> = mutations.iter().map(|_| None).collect();
-        let mut plan = WritePlan::default();
+        let mut plan = WritePlan {
+            shard_capacity: mutations.len(),
+            ..WritePlan::default()
+        };
         let upgraded_by = deadline.at_most(FEATURE_LEVEL_TIMEOUT);
         for (index, mutation) in mutations.into_iter().enumerate() {
             if let Err(error) = self
@@ -135,16 +140,25 @@ impl Cache {
                 results[index] = Some(Err(error.not_applied()));
             }
         }
+        let peers = match self.peers().map_err(Error::not_applied) {
+            Ok(peers) => peers,
+            Err(error) => {
+                let refuse = |result: Option<_>| result.unwrap_or_else(|| Err(error.clone()));
+                return results.into_iter().map(refuse).collect();
+            }
+        };
         let revisions = self.shard_revisions();
         let mut commits = Vec::with_capacity(plan.shards.len());
         for shard in plan.shards {
-            commits.push(self.commit_shard(shard, &revisions, deadline));
+            commits.push(self.commit_shard(shard, &revisions, &peers, deadline));
         }
-        for (index, result) in join_all(commits).await.into_iter().flatten() {
-            results[index] = Some(match results[index].take() {
-                Some(other_shards) => combine(other_shards, result),
-                None => result,
-            });
+        for (indexes, committed) in join_all(commits).await {
+            for (index, result) in indexes.into_iter().zip(committed) {
+                results[index] = Some(match results[index].take() {
+                    Some(other_shards) => combine(other_shards, result),
+                    None => result,
+                });
+            }
         }
         // The next reader should find the new value, however late it comes.
         for (index, key) in plan.refreshes {
@@ -228,26 +242,26 @@ impl Cache {
         Ok(())
     }
 
-    async fn commit_shard(
-        &self,
+    /// Returns the indexes of a shard's commands in their batch, and their results.
+    async fn commit_shard<'a>(
+        &'a self,
         shard: ShardWrites,
-        revisions: &[(ShardId, Revision)],
+        revisions: &'a [(ShardId, Revision)],
+        peers: &'a Peers,
         deadline: &Deadline,
-    ) -> Vec<(usize, Result<Written, Error>)> {
-        let (replica, indexes) = (&*shard.replica, shard.indexes.into_iter());
-        let peers = match self.peers().map_err(Error::not_applied) {
-            Ok(peers) => peers,
-            Err(error) => return indexes.map(|index| (index, Err(error.clone()))).collect(),
-        };
-        let waiting = waiting_for("commit");
+    ) -> (
+        Vec<usize>,
+        impl Iterator<Item = Result<Written, Error>> + use<'a>,
+    ) {
+        let (replica, waiting) = (shard.replica, waiting_for("commit"));
         let outcomes = replica.write_batch(shard.commands, deadline);
         let outcomes = outcomes.instrument(waiting.span()).await;
-        let acknowledge = self.acknowledger(&peers, replica, revisions);
-        let results = outcomes.into_iter().map(|outcome| match outcome {
+        let acknowledge = self.acknowledger(peers, &replica, revisions);
+        let results = outcomes.into_iter().map(move |outcome| match outcome {
             Ok(outcome) => acknowledge(outcome),
-            Err(failed) => Err(self.write_error(&peers, replica, failed)),
+            Err(failed) => Err(self.write_error(peers, &replica, failed)),
         });
-        indexes.zip(results).collect()
+        (shard.indexes, results)
     }
 
     /// Commits a lease command, whose outcomes differ from a mutation's.
@@ -308,8 +322,8 @@ impl WritePlan {
             Some(known) => &mut self.shards[known],
             None => self.shards.push_mut(ShardWrites {
                 replica: replica.clone(),
-                indexes: Vec::new(),
-                commands: Vec::new(),
+                indexes: Vec::with_capacity(self.shard_capacity),
+                commands: Vec::with_capacity(std::mem::take(&mut self.shard_capacity)),
             }),
         };
         shard.indexes.push(index);

@@ -335,19 +335,23 @@ impl Exchange {
             .batching_shard(&mutation)
             .filter(|_| trace.span().is_none());
         let Some(shard) = shard else {
-            let mut alone = Writes::new();
+            let mut alone = Writes::with_capacity(1);
             trace.enter(|| alone.batch.push(admission, mutation, timeout))?;
             alone.replies.push((id, reply));
             self.running
                 .push(trace.within(alone.commit(self.cache.clone())).boxed());
             return Ok(());
         };
+        // The rest of the message is likely to be writes too, spread over the shards.
+        let expected = 1 + self.calls.len() / (1 + self.writes.len());
         let (_, writes) = match self.writes.iter().position(|(of, _)| *of == shard) {
             Some(known) => &mut self.writes[known],
-            None => self.writes.push_mut((shard, Writes::new())),
+            None => self
+                .writes
+                .push_mut((shard, Writes::with_capacity(expected))),
         };
         if !writes.batch.has_room(&mutation, timeout) {
-            let full = std::mem::replace(writes, Writes::new());
+            let full = std::mem::replace(writes, Writes::with_capacity(expected));
             self.running.push(full.commit(self.cache.clone()).boxed());
         }
         writes.batch.push(admission, mutation, timeout)?;
@@ -443,10 +447,12 @@ impl Closing {
 }
 
 impl Writes {
-    fn new() -> Self {
+    fn with_capacity(writes: usize) -> Self {
+        let mut batch = WriteBatch::new(WriteOrder::Any);
+        batch.reserve(writes);
         Self {
-            batch: WriteBatch::new(WriteOrder::Any),
-            replies: Vec::new(),
+            batch,
+            replies: Vec::with_capacity(writes),
         }
     }
 
