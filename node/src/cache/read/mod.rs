@@ -54,15 +54,9 @@ pub(crate) enum PendingRead {
     /// A batch of one.
     Key(Box<ReadBatch>),
     /// A LINEARIZABLE Get, whose lookup must follow a ReadIndex round.
-    ReadIndex(UnconfirmedKey),
+    ReadIndex(Key),
     /// A Get with `lease`, which may have to write to the log.
     Lease,
-}
-
-pub(crate) struct UnconfirmedKey {
-    key: Key,
-    replica: Arc<Replica>,
-    options: ReadOptions,
 }
 
 /// The part of a batch that belongs to one shard.
@@ -143,11 +137,7 @@ impl Cache {
         }
         let key = batch.validate(request)?;
         if batch.options.requirement == ReadRequirement::Everything {
-            return Ok(Lookup::Pending(PendingRead::ReadIndex(UnconfirmedKey {
-                replica: self.replica_of(&key)?.clone(),
-                options: batch.options.clone(),
-                key,
-            })));
+            return Ok(Lookup::Pending(PendingRead::ReadIndex(key)));
         }
         let answer = self.lookup(batch, 0, key, false)?;
         Ok(batch.finish_get(answer, request))
@@ -252,11 +242,17 @@ impl ReadBatch {
         lease::reject_lease_fields(request)?;
         let fetch = FetchOptions::of(request)?;
         let key = Key::new(request.key.clone()).map_err(|invalid| Error::key("key", invalid))?;
+        self.use_options(request, fetch)?;
+        Ok(key)
+    }
+
+    #[inline]
+    fn use_options(&mut self, request: &v1::GetRequest, fetch: FetchOptions) -> Result<(), Error> {
         if !self.options.params.is_of(request) {
             self.set_options(ReadOptions::parse(ConsistencyParams::of(request))?);
         }
         self.options.fetch = fetch.check()?;
-        Ok(key)
+        Ok(())
     }
 
     fn set_options(&mut self, options: ReadOptions) {

@@ -13,12 +13,12 @@ use holdfast_proto::{Key, Token, reason, v1};
 use holdfast_raft::{Deadline, ReadManyError, ReadRequirement, Replica};
 
 use super::{
-    Lookup, PendingKey, PendingRead, ReadBatch, ShardRead, Stage, UnconfirmedKey,
+    Lookup, PendingKey, PendingRead, ReadBatch, ShardRead, Stage,
     batch_get::response_is_full,
     forward::{Hop, ReadRoute},
     freshness::Resolved,
     omit_known_value,
-    options::ReadOptions,
+    options::{FetchOptions, ReadOptions},
     provenance::Provenance,
     wait::KeyRead,
 };
@@ -54,13 +54,14 @@ impl Cache {
                 let leased = Box::pin(self.get_leased(request.clone(), call));
                 (leased.await?, Provenance::Cache)
             }
-            PendingRead::ReadIndex(read) => {
+            PendingRead::ReadIndex(key) => {
                 let mut batch = self.read_batch();
-                batch.set_options(read.options);
-                let shard = batch.shards.push_mut(ShardRead::new(read.replica));
+                batch.use_options(request, FetchOptions::of(request)?)?;
+                let replica = self.replica_of(&key)?.clone();
+                let shard = batch.shards.push_mut(ShardRead::new(replica));
                 shard.pending.push(PendingKey {
                     index: 0,
-                    key: read.key,
+                    key,
                     stage: Stage::Consistency,
                 });
                 self.resume_key(&mut batch, request, call).await?
@@ -94,9 +95,14 @@ impl Cache {
     ) -> BoxFuture<'static, bool> {
         let mut replicas: Vec<Arc<Replica>> = Vec::new();
         for read in reads {
-            if let PendingRead::ReadIndex(UnconfirmedKey { replica, .. }) = read
-                && !replicas.iter().any(|known| Arc::ptr_eq(known, replica))
-            {
+            let replica = match read {
+                PendingRead::ReadIndex(key) => self.replicas.of_key(key),
+                PendingRead::Key(_) | PendingRead::Lease => None,
+            };
+            let Some(replica) = replica else {
+                return std::future::ready(false).boxed();
+            };
+            if !replicas.iter().any(|known| Arc::ptr_eq(known, replica)) {
                 replicas.push(replica.clone());
             }
         }
@@ -124,11 +130,11 @@ impl Cache {
         read: PendingRead,
         request: &v1::GetRequest,
     ) -> Result<Lookup, Error> {
-        let PendingRead::ReadIndex(read) = read else {
+        let PendingRead::ReadIndex(key) = read else {
             return Ok(Lookup::Pending(read));
         };
-        batch.set_options(read.options);
-        let answer = self.lookup(batch, 0, read.key, true)?;
+        batch.use_options(request, FetchOptions::of(request)?)?;
+        let answer = self.lookup(batch, 0, key, true)?;
         Ok(batch.finish_get(answer, request))
     }
 

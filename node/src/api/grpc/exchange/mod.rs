@@ -7,6 +7,7 @@
 mod read_index;
 
 use std::{
+    cell::OnceCell,
     collections::VecDeque,
     pin::Pin,
     sync::Arc,
@@ -161,13 +162,14 @@ impl Exchange {
 
     /// Begins new calls and collects finished ones, until the message is full or nothing is ready.
     fn poll_replies(&mut self, context: &mut Context<'_>) -> Result<v1::ExchangeResponse, Status> {
-        let (cache, admission) = (self.cache.clone(), self.client.admission(&self.operations));
-        let mut reader = Reader::new(&cache, &admission);
+        // Most polls begin no call, and need neither an admission nor a reader.
+        let (cache, admitted, mut reader) = (self.cache.clone(), OnceCell::new(), None);
         let (mut message, mut bytes) = (v1::ExchangeResponse::default(), 0);
         while bytes < MESSAGE_BYTES {
             // New calls come first, because polling the running ones costs as much as a Get.
             let done = if let Some(call) = self.calls.next() {
-                self.begin(call, &admission, &mut reader, context)
+                let admission = admitted.get_or_init(|| self.client.admission(&self.operations));
+                self.begin(call, &cache, admission, &mut reader, context)
             } else if let Some(done) = self.done.pop_front() {
                 Some(done)
             } else {
@@ -184,13 +186,16 @@ impl Exchange {
             }
         }
         self.commit_writes();
-        if self
-            .rounds
-            .start(&cache, &admission, self.operations.clock())
+        if let Some(admission) = admitted.get()
+            && self
+                .rounds
+                .start(&cache, admission, self.operations.clock())
         {
             context.waker().wake_by_ref();
         }
-        set_position(&mut message, reader);
+        if let Some(reader) = reader {
+            set_position(&mut message, reader);
+        }
         Ok(message)
     }
 
@@ -220,11 +225,12 @@ impl Exchange {
 
     /// Begins a call, and returns its reply if it needs no wait.
     #[inline]
-    fn begin(
+    fn begin<'a>(
         &mut self,
         call: v1::ExchangeCall,
-        admission: &Admission,
-        reader: &mut Reader<'_>,
+        cache: &'a Cache,
+        admission: &'a Admission,
+        reader: &mut Option<Reader<'a>>,
         context: &mut Context<'_>,
     ) -> Option<Done> {
         self.in_flight += 1;
@@ -244,6 +250,7 @@ impl Exchange {
         let (mutation, reply): (_, WriteReply) = match call {
             Some(Call::Get(request)) => {
                 let header = header(Method::GET);
+                let reader = reader.get_or_insert_with(|| Reader::new(cache, admission));
                 return match reader.get(request, &header.trace) {
                     Ok(Read::Pending(get))
                         if get.read().is_some_and(PendingRead::needs_read_index) =>
