@@ -1,7 +1,7 @@
 # A fresh machine needs git, make and a Rust toolchain. Plain rules: any make, any shell.
 .POSIX:
 .SUFFIXES:
-.PHONY: help run demo dist test test-image test-upgrade soak torture install verify fmt clippy lint audit docs fix golden bench deps tools linters
+.PHONY: help run demo dist test test-image test-upgrade soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
 
 # One target directory for all checkouts and one profile for everything, so that RocksDB is compiled once.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -11,22 +11,23 @@ ALL = --locked --release --workspace --features holdfast-client/cli
 MEMORY = --locked --release --workspace --no-default-features --features holdfast-client/cli
 
 help:
-	@echo "make run           Run three nodes and a demo upstream in one process"
-	@echo "make demo          The same on the memory engine, which compiles no RocksDB"
-	@echo "make install       Install holdfast and holdfastd into cargo's bin directory"
-	@echo "make dist          Build a tarball and a Debian package"
-	@echo "make test          Run the tests; as root, install the servers that they use"
-	@echo "make lint          Check formatting and run all linters"
-	@echo "make verify        Run lint, docs and test"
-	@echo "make audit         Check dependencies for security advisories"
-	@echo "make fix           Format the code and apply clippy's fixes"
-	@echo "make golden        Rewrite the chart's golden files and add those of new formats"
-	@echo "make test-image    Build the image and test three containers; needs root or a Docker engine"
-	@echo "make test-upgrade  Upgrade from the latest release under load, and roll back"
-	@echo "make soak          Run the tests RUNS times (10), stopping at the first failure"
-	@echo "make torture       Run the fault tests for much longer"
-	@echo "make bench         Compare with etcd and Redis, and write docs/benchmarks/; takes an hour"
-	@echo "make deps          Install what the build needs; without root, name it"
+	@echo "make run             Run three nodes and a demo upstream in one process"
+	@echo "make demo            The same on the memory engine, which compiles no RocksDB"
+	@echo "make install         Install holdfast and holdfastd into cargo's bin directory"
+	@echo "make dist            Build a tarball and a Debian package"
+	@echo "make test            Run the tests; as root, install the servers that they use"
+	@echo "make lint            Check formatting and run all linters"
+	@echo "make verify          Run lint, docs and test"
+	@echo "make audit           Check dependencies for security advisories"
+	@echo "make fix             Format the code and apply clippy's fixes"
+	@echo "make golden          Rewrite the chart's golden files and add those of new formats"
+	@echo "make test-image      Build the image and test three containers; needs root or a Docker engine"
+	@echo "make test-upgrade    Upgrade from the latest release under load, and roll back"
+	@echo "make soak            Run the tests RUNS times (10), stopping at the first failure"
+	@echo "make torture         Run the fault tests for much longer"
+	@echo "make bench           Compare with etcd and Redis, and write docs/benchmarks/; takes an hour"
+	@echo "make bench-capacity  Measure memory, disk and I/O at capacity; ARGS=--help lists the options"
+	@echo "make deps            Install what the build needs; without root, name it"
 
 run: deps
 	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
@@ -103,6 +104,12 @@ bench: deps
 	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench compare --bench load --bench refresh --bench regions --bench traces
 	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench hot -- instructions
 	@$(CARGO) run $(ALL) --package holdfast-raft --example memory
+
+bench-capacity: deps
+	@sh .ci/prepare valkey
+	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
+	@PATH="$(TARGET)/valkey/bin:$$PATH" PYTHONPATH=tests/benches exec python3 -B -m capacity \
+	--holdfastd "$(TARGET)/release/holdfastd" --directory "$(TARGET)" $(ARGS)
 
 deps:
 	@sh .ci/prepare
