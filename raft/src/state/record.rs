@@ -40,7 +40,8 @@ pub(crate) const FORMAT: u8 = 1;
 /// | 6     | `instead_of`  |
 /// | 7     | `Touch`, `ProposeMany` |
 /// | 8     | `Directives`, `Withdrawn`, `ExtendStaleIfError`, `keep_ttl` |
-pub(crate) const FEATURE_LEVEL: u32 = 8;
+/// | 9     | `Evict`, the tag index, more prefix barriers, blob files |
+pub(crate) const FEATURE_LEVEL: u32 = 9;
 
 pub(crate) const APPLIED: &[u8] = b"applied";
 pub(crate) const ROSTER: &[u8] = b"roster";

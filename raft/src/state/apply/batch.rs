@@ -27,6 +27,7 @@ use crate::{
         leases::{ChangedLeases, Leases},
         memory::{Entry, Lookup, Memory},
         record::{self, DueKind, FORMAT},
+        usage::UsageDelta,
     },
     storage::{Family, StateBatch, StateStore},
 };
@@ -54,6 +55,7 @@ pub(crate) struct ApplyBatch<'a> {
     own_leases: ChangedLeases,
     /// Includes this batch's changes.
     pub(crate) lease_count: usize,
+    pub(crate) usage: UsageDelta,
     /// The roster before this batch; `None` before the first membership entry.
     roster_before: Option<Arc<RosterRecord>>,
     pub(crate) roster: Option<RosterRecord>,
@@ -90,6 +92,7 @@ pub(crate) struct FinishedBatch {
     pub events: Vec<Change>,
     pub barriers: ChangedBarriers,
     pub leases: ChangedLeases,
+    pub usage: UsageDelta,
     pub due_behind: Millis,
     pub applied: AppliedRecord,
     /// The new roster, if it changed.
@@ -103,6 +106,7 @@ impl<'a> ApplyBatch<'a> {
             memory,
             barriers,
             leases,
+            usage,
         }: &'a Generation,
         clients: &'a mut ClientTable,
         applied: AppliedRecord,
@@ -122,6 +126,7 @@ impl<'a> ApplyBatch<'a> {
             barrier_count: barriers.count(),
             own_leases: HashMap::default(),
             lease_count: leases.count(),
+            usage: usage.delta(),
             roster_before,
             roster: None,
             commands: 0,
@@ -191,6 +196,7 @@ impl<'a> ApplyBatch<'a> {
             events: self.events,
             barriers: self.own_barriers,
             leases: self.own_leases,
+            usage: self.usage,
             due_behind: self.due_behind,
             applied: self.applied,
             roster: self.roster,
@@ -380,6 +386,9 @@ impl ApplyBatch<'_> {
             }
             (None, None) => return,
         };
+        let old_bytes = old.map(|old| old.record.size_bytes);
+        self.usage
+            .replace(key, old_bytes, record.size_bytes, value.is_some());
         self.entries.insert(key.clone(), Some(entry));
     }
 
@@ -388,6 +397,7 @@ impl ApplyBatch<'_> {
         self.effects.sum.toggle(hash::entry(key, old));
         self.effects.delete(Family::Entry, key);
         self.effects.delete(Family::Value, key);
+        self.usage.remove(key, old.size_bytes);
         self.entries.insert(key.clone(), None);
     }
 

@@ -8,6 +8,7 @@ mod batch;
 pub(crate) mod clients;
 mod effects;
 pub(crate) mod error;
+mod evict;
 mod leases;
 mod members;
 mod upstreams;
@@ -154,6 +155,7 @@ impl State {
             events,
             barriers,
             leases,
+            usage,
             due_behind,
             applied,
             roster,
@@ -164,6 +166,7 @@ impl State {
         generation.memory.apply(changes);
         generation.barriers.apply(barriers);
         generation.leases.apply(leases);
+        self.commit_usage(&generation, usage);
         self.due_behind.fetch_min(due_behind, Ordering::AcqRel);
         if generation.memory.filter_is_saturated() {
             self.renew_filter();
@@ -257,6 +260,7 @@ impl ApplyBatch<'_> {
             Op::Invalidate(invalidate) => self.invalidate(&key(log_id, &invalidate.key)?),
             Op::CommitFetch(commit) => self.commit_fetch(log_id, commit),
             Op::Sweep(sweep) => self.sweep(log_id, sweep),
+            Op::Evict(evict) => self.evict(log_id, evict),
             Op::Tick(_) => Ok(self.unchanged()),
             Op::AdmitMember(admit) => self.admit_member(log_id, admit.member.as_ref()),
             Op::PromoteMember(promote) => Ok(self.promote_member(promote)),
