@@ -53,7 +53,10 @@ pub use cluster::{
 pub use compat::*;
 pub use consensus::{leadership::Leader, log::LogKept, proposer::queue::Outcomes};
 pub use error::{ChangeError, ReadError, ReadManyError, WriteError};
-pub use replica::{Inspected, ReadPosition, ReadRequirement, Replica};
+pub use replica::{
+    Inspected, ReadPosition, ReadRequirement, Replica,
+    evict::{EntryInfo, EntryPage},
+};
 pub use replicas::{OpenError, Replicas};
 pub use runtime::{
     clock::{Clock, Deadline},
@@ -65,6 +68,7 @@ pub use state::HotPaths;
 pub use state::{
     Applied, BarrierCount, Change, ChangeKind, Compacted, FeedPosition, InMemory, KeyChange,
     KeyLease, MemoryUse, Part, ScanContent, Scanned, View,
+    usage::{Quotas, Usage},
 };
-pub use storage::{Budget, Engine, Family, StateBatch, StateStore, Stores};
+pub use storage::{Budget, Engine, Family, MemoryBudget, StateBatch, StateStore, Stores};
 pub use transport::{CallError, Encrypted, Identity, PeerLinks, PeerView, Peers};

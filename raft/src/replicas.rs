@@ -38,7 +38,7 @@ use crate::{
         events::Events,
         task::{DUTY, Tasks},
     },
-    storage::{Stores, space::DiskSpace},
+    storage::{MemoryBudget, Stores, space::DiskSpace},
     transport::{Identity, Peers},
 };
 
@@ -78,7 +78,12 @@ impl Replicas {
             backup::finish(dir)?;
         }
         let space = Arc::new(DiskSpace::open(durable, options.disk_bytes_max)?);
-        let log = SharedLog::open(stores.open_log()?, clock.clone(), events.clone());
+        let log = SharedLog::open(
+            stores.open_log()?,
+            clock.clone(),
+            events.clone(),
+            stores.memory_budget().log_tail,
+        );
         let scratch = match durable {
             Some(dir) => dir.join("snapshots"),
             None => std::env::temp_dir().join(format!(
@@ -191,6 +196,11 @@ impl Replicas {
 
     pub fn options(&self) -> &Options {
         self.local.options()
+    }
+
+    /// Returns the node's memory budgets.
+    pub fn memory_budget(&self) -> MemoryBudget {
+        self.stores.memory_budget()
     }
 
     pub fn clock(&self) -> &Clock {

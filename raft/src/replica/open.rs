@@ -184,6 +184,7 @@ impl Replica {
             split: AtomicBool::new(false),
             agreed,
             refuses_values,
+            quota: Default::default(),
             tasks,
         });
         replica.note_role();

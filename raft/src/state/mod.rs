@@ -26,6 +26,7 @@ mod read;
 pub(crate) mod record;
 #[cfg(test)]
 mod tests;
+pub(crate) mod usage;
 mod write;
 
 use std::{
@@ -143,6 +144,7 @@ pub struct State {
     feed: Feed,
     /// The earliest time of a row added to the due index retroactively; `FOREVER` if none.
     due_behind: AtomicU64,
+    pub(crate) usage_totals: usage::UsageTotals,
 }
 
 /// The metadata that can be read without the writer's lock.
@@ -159,6 +161,7 @@ pub(crate) struct Generation {
     pub memory: Memory,
     pub barriers: Barriers,
     pub leases: Leases,
+    pub(crate) usage: usage::UsageCounter,
 }
 
 impl Generation {
@@ -167,6 +170,7 @@ impl Generation {
             barriers: Barriers::load(store.as_ref())?,
             leases: Leases::load(store.as_ref())?,
             memory: Memory::new(memory_bytes_max),
+            usage: Default::default(),
             store,
         })
     }
@@ -204,6 +208,7 @@ impl State {
             held: watch::Sender::new(is_diverged),
             feed: Feed::new(applied.revision),
             due_behind: AtomicU64::new(FOREVER),
+            usage_totals: Default::default(),
         }))
     }
 
@@ -335,6 +340,7 @@ impl State {
             memory: Memory::new(0),
             barriers: Barriers::default(),
             leases: Leases::default(),
+            usage: Default::default(),
         }));
     }
 }

@@ -9,7 +9,7 @@ use holdfast_proto::ShardId;
 use super::rocks::{self, RocksDisk};
 use super::{
     Family, LogStore, StateStore,
-    budget::Budget,
+    budget::{Budget, MemoryBudget},
     memory::{self, MemoryDisk},
     write_behind::WriteBehind,
 };
@@ -37,6 +37,8 @@ impl Engine {
 #[derive(Clone)]
 pub struct Stores {
     disk: Disk,
+    budget: MemoryBudget,
+    disk_quota: u64,
     /// Makes memory stores report as durable, for tests that keep them across a simulated restart.
     lasting: bool,
 }
@@ -52,16 +54,26 @@ impl Stores {
     /// Uses `data_dir/log` and `data_dir/state`, creating them as needed; the memory engine touches
     /// neither. The caller must ensure that no other process uses `data_dir`.
     pub fn open(engine: Engine, data_dir: &Path, budget: Budget) -> io::Result<Self> {
+        Self::open_within(engine, data_dir, budget.into(), u64::MAX)
+    }
+
+    /// Like [`open`](Self::open), with all of a node's memory budgets and its disk quota in bytes.
+    pub fn open_within(
+        engine: Engine,
+        data_dir: &Path,
+        budget: MemoryBudget,
+        disk_quota: u64,
+    ) -> io::Result<Self> {
         match engine {
-            Engine::Memory => Ok(Self::memory()),
+            Engine::Memory => Ok(Self::new(Disk::Memory(Arc::default()), budget, disk_quota)),
             #[cfg(feature = "rocksdb")]
-            Engine::Rocksdb => Ok(Self {
-                disk: Disk::Rocks(Arc::new(RocksDisk::new(data_dir, budget)?)),
-                lasting: false,
-            }),
+            Engine::Rocksdb => {
+                let disk = Arc::new(RocksDisk::new(data_dir, budget, disk_quota)?);
+                Ok(Self::new(Disk::Rocks(disk), budget, disk_quota))
+            }
             #[cfg(not(feature = "rocksdb"))]
             Engine::Rocksdb => {
-                let _ = (data_dir, budget);
+                let _ = data_dir;
                 Err(io::Error::new(
                     io::ErrorKind::Unsupported,
                     "this build does not include the `rocksdb` engine; rebuild with the `rocksdb` cargo feature",
@@ -72,8 +84,15 @@ impl Stores {
 
     /// Creates empty in-memory stores, whose data lives as long as this value or a clone of it.
     pub fn memory() -> Self {
+        let disk = Disk::Memory(Arc::default());
+        Self::new(disk, MemoryBudget::default(), u64::MAX)
+    }
+
+    fn new(disk: Disk, budget: MemoryBudget, disk_quota: u64) -> Self {
         Self {
-            disk: Disk::Memory(Arc::default()),
+            disk,
+            budget,
+            disk_quota,
             lasting: false,
         }
     }
@@ -85,6 +104,16 @@ impl Stores {
             lasting: true,
             ..Self::memory()
         }
+    }
+
+    /// Returns the node's memory budgets.
+    pub fn memory_budget(&self) -> MemoryBudget {
+        self.budget
+    }
+
+    /// Returns the node's disk quota in bytes, or `u64::MAX` if it has none.
+    pub fn disk_quota(&self) -> u64 {
+        self.disk_quota
     }
 
     pub fn open_log(&self) -> io::Result<Arc<dyn LogStore>> {
