@@ -122,6 +122,8 @@ pub enum Cause {
     Sweep,
     /// A bulk Invalidate, or a bulk Delete if `removed` is set.
     Barrier,
+    /// The entry was removed to free disk space or to stay within its policy's `max_bytes`.
+    Evict,
     /// A cause added in a later API version.
     Other(i32),
 }
@@ -396,6 +398,7 @@ impl From<i32> for Cause {
             Ok(Wire::Invalidate) => Self::Invalidate,
             Ok(Wire::Sweep) => Self::Sweep,
             Ok(Wire::Barrier) => Self::Barrier,
+            Ok(Wire::Evict) => Self::Evict,
             Ok(Wire::Unspecified) | Err(_) => Self::Other(cause),
         }
     }
@@ -413,6 +416,7 @@ impl Cause {
             Self::Invalidate => "INVALIDATE",
             Self::Sweep => "SWEEP",
             Self::Barrier => "BARRIER",
+            Self::Evict => "EVICT",
             Self::Other(_) => "UNKNOWN",
         }
     }

@@ -16,8 +16,8 @@ use super::{
 };
 use crate::{
     policy::{
-        ExplicitSettings, FetchOnMiss, OnNotFound, OriginHeaders, Policies, Policy, Priority, Read,
-        Refresh,
+        Eviction, ExplicitSettings, FetchOnMiss, OnNotFound, OriginHeaders, Policies, Policy,
+        Priority, Read, Refresh,
         accept::{AcceptRules, MediaRange, OnEmpty},
         default_retry_base,
         glob::Glob,
@@ -31,6 +31,7 @@ pub(super) const POLICY: SectionKeys = SectionKeys::new(&[
     "leases",
     "warm",
     "tags",
+    "max_bytes",
     "ttl",
     "min_ttl",
     "max_ttl",
@@ -58,10 +59,11 @@ pub(super) const POLICY: SectionKeys = SectionKeys::new(&[
     "redact_keys",
     "accept",
     "on_empty",
+    "eviction",
 ]);
 
-/// A policy's keys except the first five, which have no defaults.
-pub(super) const POLICY_DEFAULTS: SectionKeys = SectionKeys::new(POLICY.built.split_at(5).1);
+/// A policy's keys except the first six, which have no defaults.
+pub(super) const POLICY_DEFAULTS: SectionKeys = SectionKeys::new(POLICY.built.split_at(6).1);
 
 /// Keys that apply only to a policy with an upstream.
 const OF_UPSTREAMS: [&str; 12] = [
@@ -79,6 +81,14 @@ const OF_UPSTREAMS: [&str; 12] = [
     "on_empty",
 ];
 
+/// The keys of a policy that has neither an upstream nor leases, and only governs storage.
+const OF_STORAGE: [&str; 5] = ["match", "leases", "eviction", "max_bytes", "redact_keys"];
+
+const EVICTIONS: &[(&str, Eviction)] = &[
+    (Eviction::Refetchable.as_str(), Eviction::Refetchable),
+    (Eviction::All.as_str(), Eviction::All),
+    (Eviction::Never.as_str(), Eviction::Never),
+];
 const PRIORITIES: &[(&str, Priority)] = &[
     ("high", Priority::High),
     ("normal", Priority::Normal),
@@ -107,6 +117,8 @@ const RETRY_MULTIPLIER_MAX: f64 = 100.0;
 const POLICIES_MAX: usize = 10_000;
 /// More are not kept in a configuration.
 const WARM_MAX: usize = 10_000;
+/// A smaller quota holds hardly an entry, and is probably a size with the wrong unit.
+const QUOTA_BYTES_MIN: u64 = 1 << 10;
 
 pub(super) fn policies(
     items: Vec<Tree>,
@@ -291,6 +303,7 @@ fn policy(
         check_captures(pattern, &upstream.value, upstreams, fields.problems);
     }
     let warm = warm(&mut fields, pattern.as_ref());
+    let max_bytes = fields.size("max_bytes", QUOTA_BYTES_MIN..=u64::MAX);
     let (value_place, problems) = (fields.value_place("max_value_bytes"), fields.problems);
     let is_own_maximum = fields.has("max_value_bytes");
     let spec = upstream
@@ -305,6 +318,7 @@ fn policy(
     let policy = Policy {
         warm,
         tags,
+        max_bytes,
         upstream: upstream?.value,
         pattern: pattern.value,
         // Makes the policy the same whether or not the default is written out.
@@ -370,6 +384,9 @@ fn parameters(mut fields: Fields<'_>, default: &Policy) -> Policy {
         wanted,
         redact_keys: fields.boolean("redact_keys").unwrap_or(default.redact_keys),
         max_value_bytes: max_value_bytes.unwrap_or(default.max_value_bytes),
+        eviction: fields
+            .choice("eviction", EVICTIONS)
+            .unwrap_or(default.eviction),
         ..default.clone()
     }
 }
@@ -492,6 +509,10 @@ fn required<T, E: std::fmt::Display>(
 fn source(fields: &mut Fields<'_>, upstreams: &DeclaredUpstreams) -> Option<Located<Arc<str>>> {
     let (place, problems) = (fields.place_of("leases"), fields.problems);
     if fields.boolean("leases") != Some(true) {
+        if !fields.has("upstream") && (fields.has("eviction") || fields.has("max_bytes")) {
+            check_storage_only(fields);
+            return Some(Located::new("".into(), place));
+        }
         return required(fields, "upstream", |name| find_upstream(name, upstreams));
     }
     let of_upstreams = ["upstream"].into_iter().chain(OF_UPSTREAMS);
@@ -502,6 +523,23 @@ fn source(fields: &mut Fields<'_>, upstreams: &DeclaredUpstreams) -> Option<Loca
         problems.add(&fields.place_of(key), reason);
     }
     Some(Located::new("".into(), place))
+}
+
+/// Rejects the settings that would have no effect without an upstream or leases, such as a `ttl`,
+/// which does not apply to a Set.
+fn check_storage_only(fields: &Fields<'_>) {
+    let is_ineffective = |key: &&&str| !OF_STORAGE.contains(*key) && fields.has(key);
+    for key in POLICY.built.iter().filter(is_ineffective) {
+        let needed = if OF_UPSTREAMS.contains(key) {
+            "an `upstream`"
+        } else {
+            "an `upstream` or `leases: true`"
+        };
+        let reason = format!(
+            "`{key}` has no effect on values that clients Set; remove it, or give the policy {needed}"
+        );
+        fields.problems.add(&fields.place_of(key), reason);
+    }
 }
 
 fn find_upstream(name: &str, upstreams: &DeclaredUpstreams) -> Result<Arc<str>, String> {

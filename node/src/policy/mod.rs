@@ -42,7 +42,7 @@ pub struct Policies {
     /// One for each declared policy.
     explicit: Arc<[ExplicitSettings]>,
     prefix_index: Arc<PrefixIndex>,
-    /// Applies to values made under a lease whose key matches no policy.
+    /// Applies to keys that match no policy: to their eviction, and to values made under a lease.
     others: Arc<Policy>,
 }
 
@@ -50,7 +50,7 @@ pub struct Policies {
 #[derive(Debug, Clone)]
 pub struct Policy {
     pub pattern: Glob,
-    /// The name of a configured upstream. Empty if applications produce the values under leases.
+    /// The name of a configured upstream. Empty if applications write the values.
     pub upstream: Arc<str>,
     /// The freshness lifetime, unless the origin gives one.
     pub ttl: Duration,
@@ -99,6 +99,34 @@ pub struct Policy {
     pub redact_keys: bool,
     /// Tag templates. They use no secrets, and only captures that the pattern has.
     pub tags: Vec<TextTemplate>,
+    /// Which entries the leader may evict when the disk or `max_bytes` is full.
+    pub eviction: Eviction,
+    /// The quota on the logical size of all matching entries, over all shards.
+    pub max_bytes: Option<u64>,
+}
+
+/// Which of a policy's entries may be evicted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Eviction {
+    /// Those that can be fetched from an upstream or computed under a lease again.
+    #[default]
+    Refetchable,
+    /// Also the values that clients Set.
+    All,
+    /// None.
+    Never,
+}
+
+impl Eviction {
+    /// Returns the name used in the configuration.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Refetchable => "refetchable",
+            Self::All => "all",
+            Self::Never => "never",
+        }
+    }
 }
 
 /// Which values are refreshed ahead.
@@ -213,7 +241,13 @@ impl Policies {
             })
     }
 
-    fn position(&self, key: &[u8]) -> Option<usize> {
+    /// Returns which entries of `key` may be evicted. Without a policy, the defaults decide.
+    pub fn eviction(&self, key: &[u8]) -> Eviction {
+        self.leased(key).eviction
+    }
+
+    /// Returns the index of the first matching policy, in the order of `iter`.
+    pub(crate) fn position(&self, key: &[u8]) -> Option<usize> {
         let matches = |place: usize| self.declared[place].pattern.matches(key);
         self.prefix_index.first(key, matches)
     }
@@ -299,6 +333,8 @@ impl Policy {
             max_value_bytes: VALUE_BYTES_DEFAULT as u64,
             redact_keys: false,
             tags: Vec::new(),
+            eviction: Eviction::Refetchable,
+            max_bytes: None,
         }
     }
 

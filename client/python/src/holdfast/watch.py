@@ -51,6 +51,8 @@ class Cause(enum.Enum):
     SWEEP = "SWEEP"
     #: An `invalidate`, or a `delete` if it is removed, of many at once.
     BARRIER = "BARRIER"
+    #: The entry was removed to free disk space or to stay within its policy's `max_bytes`.
+    EVICT = "EVICT"
     #: Of a later version of the contract.
     UNKNOWN = "UNKNOWN"
 

@@ -5,6 +5,7 @@
 //! many nodes share a test process.
 
 mod durations;
+pub(crate) mod eviction;
 pub(crate) mod upstream;
 
 use std::time::Duration;
@@ -22,7 +23,7 @@ use prometheus_client::{
 };
 
 pub(crate) use self::upstream::UpstreamMetrics;
-use self::{durations::DurationHistogram, upstream::UpstreamFamilies};
+use self::{durations::DurationHistogram, eviction::EvictionFamilies, upstream::UpstreamFamilies};
 use super::methods::{METHODS, Method};
 use crate::error::Code;
 
@@ -97,6 +98,7 @@ pub struct Metrics {
     upstreams: UpstreamFamilies,
     commits: Family<OutcomeLabel, Counter>,
     leases: Family<OutcomeLabel, Counter>,
+    evictions: EvictionFamilies,
     stale_served: Histogram,
     pub(crate) log_written: Counter,
     pub(crate) log_sync_duration: Histogram,
@@ -176,6 +178,7 @@ impl Metrics {
                 "leases",
                 "Leases by outcome; held means that a reader found the lease already taken",
             ),
+            evictions: EvictionFamilies::register(&mut add),
             stale_served: add.seconds(
                 "stale_served",
                 "Time past the end of its TTL at which a stale value was served",
@@ -234,6 +237,7 @@ impl Metrics {
                 family.get_or_create(&OutcomeLabel { outcome }).inc_by(0);
             }
         }
+        self.init_evictions();
         self.init_upstreams(upstreams);
         for shard in 0..shards {
             let snapshots = [

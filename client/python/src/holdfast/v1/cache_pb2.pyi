@@ -90,6 +90,7 @@ class ChangeCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CHANGE_CAUSE_SWEEP: _ClassVar[ChangeCause]
     CHANGE_CAUSE_BARRIER: _ClassVar[ChangeCause]
     CHANGE_CAUSE_TOUCH: _ClassVar[ChangeCause]
+    CHANGE_CAUSE_EVICT: _ClassVar[ChangeCause]
 CONSISTENCY_UNSPECIFIED: Consistency
 CONSISTENCY_SESSION: Consistency
 CONSISTENCY_LOCAL: Consistency
@@ -146,6 +147,7 @@ CHANGE_CAUSE_INVALIDATE: ChangeCause
 CHANGE_CAUSE_SWEEP: ChangeCause
 CHANGE_CAUSE_BARRIER: ChangeCause
 CHANGE_CAUSE_TOUCH: ChangeCause
+CHANGE_CAUSE_EVICT: ChangeCause
 
 class RequestId(_message.Message):
     __slots__ = ("client", "seq", "done_below")
