@@ -38,6 +38,7 @@ use crate::{
         events::Events,
         task::{DUTY, Tasks},
     },
+    state::SharedBudgets,
     storage::{MemoryBudget, Stores, space::DiskSpace},
     transport::{Identity, Peers},
 };
@@ -59,6 +60,7 @@ pub struct Replicas {
     maintenance: Arc<NodeMaintenance>,
     events: Arc<dyn Events>,
     stores: Stores,
+    budgets: Arc<SharedBudgets>,
     log: SharedLog,
     snapshots: Arc<snapshot::Sender>,
     tasks: Tasks,
@@ -106,6 +108,7 @@ impl Replicas {
             contact: Arc::new(HelloExchange::new(local.clone())),
             placement: Arc::new(LeaderPlacement::new(local.clone())),
             maintenance: Arc::new(NodeMaintenance::new(local.clone(), log.clone(), space)),
+            budgets: Arc::new(SharedBudgets::new(&stores.memory_budget())),
             local,
             events,
             stores,
@@ -387,6 +390,7 @@ impl Replicas {
                 events: self.events.clone(),
                 memory_bytes_max: self.local.options().memory_bytes_max
                     / u64::from(cluster.shards.max(1)),
+                budgets: self.budgets.clone(),
                 log_kept: self.local.options().log_kept,
                 must_catch_up: !cluster.founder && !cluster.caught_up,
             };

@@ -34,7 +34,7 @@ use crate::{
         events::Events,
         task::{self, Tasks},
     },
-    state::{State, owner},
+    state::{SharedBudgets, State, owner},
     storage::{LostWrites, Stores},
     transport::Peers,
 };
@@ -50,6 +50,7 @@ pub(crate) struct ReplicaParts {
     pub(crate) snapshots: Arc<snapshot::Sender>,
     pub(crate) events: Arc<dyn Events>,
     pub(crate) memory_bytes_max: u64,
+    pub(crate) budgets: Arc<SharedBudgets>,
     pub(crate) log_kept: LogKept,
     pub(crate) must_catch_up: bool,
 }
@@ -66,13 +67,14 @@ impl Replica {
             snapshots,
             events,
             memory_bytes_max,
+            budgets,
             log_kept,
             must_catch_up,
         } = parts;
         // Use a blocking thread, so that other shards' heartbeats continue while this one loads.
         let (opening, cluster_id) = (stores.clone(), peers.identity().cluster_id.clone());
         let opened = task::blocking_io(move || {
-            let state = State::open(&opening, shard, memory_bytes_max)?;
+            let state = State::open_sharing(&opening, shard, memory_bytes_max, budgets)?;
             owner::claim(state.generation().store.as_ref(), &cluster_id)?;
             Ok((state, log.shard(shard)?))
         });

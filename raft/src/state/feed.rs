@@ -7,6 +7,9 @@
 //! ```
 //! Watchers never block apply or add to retention; one that falls behind the retained changes gets
 //! [`Compacted`]. A snapshot carries no history, so installing one restarts the feed.
+//!
+//! The feeds of a node share one [`HistoryBudget`], which drops the oldest part of any of them. Its
+//! lock is taken before a feed's.
 
 use std::{collections::VecDeque, mem, sync::Arc};
 
@@ -15,12 +18,12 @@ use holdfast_proto::{Key, Revision, Scope, peer::EntryRecord, timeline::Millis, 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{memory::Entry, read::view::View};
+use super::{memory::Entry, read::view::View, shared::SharedBudgets};
 
-/// The size limit of the retained changes, including keys and values.
-const KEPT_BYTES: usize = 64 << 20;
 /// The size at which a part is closed. A part is dropped as a whole, and a reader keeps it alive.
 const PART_BYTES: usize = 256 << 10;
+/// A part's own allocation and its places in the queues.
+const PART_OVERHEAD_BYTES: usize = 80;
 
 /// The effect of one command. Consecutive changes have consecutive revisions.
 #[derive(Debug)]
@@ -77,26 +80,40 @@ pub struct Compacted {
 }
 
 pub(super) struct Feed {
-    history: Mutex<FeedHistory>,
+    history: Arc<Mutex<FeedHistory>>,
+    budgets: Arc<SharedBudgets>,
     position: watch::Sender<FeedPosition>,
+}
+
+/// Limits the size of the changes that a node's feeds retain, including keys and values.
+pub(super) struct HistoryBudget {
+    limit: usize,
+    retained: Mutex<RetainedParts>,
+}
+
+#[derive(Default)]
+struct RetainedParts {
+    /// The history that holds each retained part, oldest part first.
+    owners: VecDeque<Arc<Mutex<FeedHistory>>>,
+    bytes: usize,
 }
 
 struct FeedHistory {
     parts: VecDeque<Arc<Part>>,
-    bytes: usize,
     /// All changes after this revision are retained.
     begins: Revision,
 }
 
 impl Feed {
     /// Creates the feed of a state at revision `at`.
-    pub(super) fn new(at: Revision) -> Self {
+    pub(super) fn new(at: Revision, budgets: Arc<SharedBudgets>) -> Self {
         let position = FeedPosition {
             newest: at,
             restarts: 0,
         };
         Self {
-            history: Mutex::new(FeedHistory::from(at)),
+            history: Arc::new(Mutex::new(FeedHistory::from(at))),
+            budgets,
             position: watch::Sender::new(position),
         }
     }
@@ -106,14 +123,16 @@ impl Feed {
         let Some(newest) = changes.last().map(|change| change.revision) else {
             return;
         };
-        self.history.lock().add(changes);
+        self.budgets
+            .history
+            .add(&self.history, Part::split(changes));
         self.position
             .send_modify(|position| position.newest = newest);
     }
 
     /// Discards the history because a snapshot replaced the state.
     pub(super) fn restart(&self, at: Revision) {
-        *self.history.lock() = FeedHistory::from(at);
+        self.budgets.history.clear(&self.history, at);
         self.position.send_modify(|position| {
             position.newest = at;
             position.restarts += 1;
@@ -139,43 +158,82 @@ impl Feed {
     }
 }
 
+impl HistoryBudget {
+    pub(super) fn new(limit: usize) -> Self {
+        Self {
+            limit,
+            retained: Mutex::default(),
+        }
+    }
+
+    pub(super) fn used(&self) -> usize {
+        self.retained.lock().bytes
+    }
+
+    /// Appends `parts` to `history` and drops older parts to make room. The new parts stay even if
+    /// they exceed the limit, because no watcher has seen them yet.
+    fn add(&self, history: &Arc<Mutex<FeedHistory>>, parts: Vec<Arc<Part>>) {
+        // Declared first, so that the parts are freed after the locks are released.
+        let mut dropped = Vec::new();
+        let mut retained = self.retained.lock();
+        retained.bytes += parts.iter().map(|part| part.bytes).sum::<usize>();
+        while retained.bytes > self.limit
+            && let Some(owner) = retained.owners.pop_front()
+        {
+            let mut owner = owner.lock();
+            if let Some(oldest) = owner.parts.pop_front() {
+                owner.begins = oldest.last();
+                retained.bytes -= oldest.bytes;
+                dropped.push(oldest);
+            }
+        }
+        let owners = parts.iter().map(|_| history.clone());
+        retained.owners.extend(owners);
+        history.lock().parts.extend(parts);
+    }
+
+    /// Empties `history`, which then begins at revision `at`.
+    fn clear(&self, history: &Arc<Mutex<FeedHistory>>, at: Revision) {
+        let mut retained = self.retained.lock();
+        let old = mem::replace(&mut *history.lock(), FeedHistory::from(at));
+        retained.owners.retain(|owner| !Arc::ptr_eq(owner, history));
+        retained.bytes -= old.parts.iter().map(|part| part.bytes).sum::<usize>();
+        drop(retained);
+    }
+}
+
 impl FeedHistory {
     fn from(at: Revision) -> Self {
         Self {
             parts: VecDeque::new(),
-            bytes: 0,
             begins: at,
         }
     }
+}
 
-    fn add(&mut self, changes: Vec<Change>) {
+impl Part {
+    fn split(changes: Vec<Change>) -> Vec<Arc<Self>> {
+        let close = |changes: Vec<Change>, bytes: usize| {
+            Arc::new(Self {
+                changes: changes.into_boxed_slice(),
+                bytes: bytes + PART_OVERHEAD_BYTES,
+            })
+        };
+        let mut parts = Vec::new();
         let (mut part, mut bytes) = (Vec::with_capacity(changes.len()), 0);
         for change in changes {
             bytes += change.bytes();
             part.push(change);
             if bytes >= PART_BYTES {
-                self.close(mem::take(&mut part), mem::take(&mut bytes));
+                parts.push(close(mem::take(&mut part), mem::take(&mut bytes)));
             }
         }
         if !part.is_empty() {
-            self.close(part, bytes);
+            parts.push(close(part, bytes));
         }
-        while self.bytes > KEPT_BYTES
-            && let Some(oldest) = self.parts.pop_front()
-        {
-            self.bytes -= oldest.bytes;
-            self.begins = oldest.last();
-        }
+        parts
     }
 
-    fn close(&mut self, changes: Vec<Change>, bytes: usize) {
-        self.bytes += bytes;
-        let changes = changes.into_boxed_slice();
-        self.parts.push_back(Arc::new(Part { changes, bytes }));
-    }
-}
-
-impl Part {
     fn last(&self) -> Revision {
         self.changes.last().map_or(0, |change| change.revision)
     }
@@ -269,5 +327,63 @@ impl std::fmt::Debug for KeyChange {
             .field("key", &self.key().escape_ascii().to_string())
             .field("is_stored", &self.is_stored)
             .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::MemoryBudget;
+
+    fn budgets(watch_history: usize) -> Arc<SharedBudgets> {
+        Arc::new(SharedBudgets::new(&MemoryBudget {
+            watch_history,
+            ..MemoryBudget::default()
+        }))
+    }
+
+    fn append(feed: &Feed, revision: Revision) {
+        feed.append(vec![Change {
+            revision,
+            at: 0,
+            cause: ChangeCause::default(),
+            what: ChangeKind::Scope {
+                scope: Scope::All,
+                deletes: true,
+            },
+        }]);
+    }
+
+    #[test]
+    fn feeds_share_one_budget_and_lose_the_oldest_part_first() {
+        let part = size_of::<Change>() + PART_OVERHEAD_BYTES;
+        let budgets = budgets(3 * part);
+        let [one, other] = [0, 0].map(|at| Feed::new(at, budgets.clone()));
+        append(&one, 1);
+        append(&other, 1);
+        append(&one, 2);
+        append(&other, 2);
+        assert_eq!(budgets.history_bytes(), 3 * part);
+        assert_eq!(one.after(0).unwrap_err(), Compacted { oldest: 1 });
+        assert!(one.after(1).unwrap().is_some());
+        assert!(other.after(0).unwrap().is_some());
+
+        other.restart(9);
+        assert_eq!(budgets.history_bytes(), part);
+        append(&other, 10);
+        append(&other, 11);
+        append(&other, 12);
+        assert_eq!(one.after(1).unwrap_err(), Compacted { oldest: 2 });
+        assert!(one.after(2).unwrap().is_none());
+        assert!(other.after(9).unwrap().is_some());
+    }
+
+    #[test]
+    fn newest_batch_is_retained_beyond_the_budget() {
+        let feed = Feed::new(0, budgets(1));
+        append(&feed, 1);
+        append(&feed, 2);
+        assert_eq!(feed.after(0).unwrap_err(), Compacted { oldest: 1 });
+        assert!(feed.after(1).unwrap().is_some());
     }
 }

@@ -7,9 +7,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use holdfast_proto::ShardId;
 
 use super::{
-    Generation, State,
+    Generation, SharedBudgets, State,
     memory::{FillTickets, LoadOutcome, Memory},
     read::{after, joined, read_entry},
     record,
@@ -19,8 +20,9 @@ use crate::storage::{Family, StateStore};
 impl State {
     /// Starts loading the stored entries into memory. Until that ends, misses read the disk.
     pub(super) fn load_memory(self: &Arc<Self>) {
-        self.read_through(|generation, keys| {
-            if let Err(error) = load(generation, keys) {
+        let (budgets, shard) = (self.budgets.clone(), self.shard);
+        self.read_through(move |generation, keys| {
+            if let Err(error) = load(generation, keys, &budgets, shard) {
                 tracing::warn!(%error, "cannot finish loading entries into memory; reads fall back to disk");
             }
         });
@@ -88,13 +90,21 @@ enum LoadProgress {
     Full(Bytes),
 }
 
-fn load(generation: &Generation, keys: StoredKeys<'_>) -> io::Result<()> {
+fn load(
+    generation: &Generation,
+    keys: StoredKeys<'_>,
+    budgets: &SharedBudgets,
+    shard: ShardId,
+) -> io::Result<()> {
     let mut from = Bytes::new();
     let all = loop {
+        let permit = budgets.load_permit(shard);
         if (keys.is_replaced)() {
             break false;
         }
-        match load_part(generation, &from)? {
+        let progress = load_part(generation, &from)?;
+        drop(permit);
+        match progress {
             LoadProgress::All => break true,
             LoadProgress::To(next) => from = next,
             // Only the keys are needed from here on.
@@ -111,7 +121,7 @@ fn load(generation: &Generation, keys: StoredKeys<'_>) -> io::Result<()> {
 
 /// Loads one range of entries. One thread reads ahead while another inserts into memory.
 fn load_part(generation: &Generation, from: &[u8]) -> io::Result<LoadProgress> {
-    const READ_AHEAD: usize = 8;
+    const READ_AHEAD: usize = 4;
     // Tickets must be taken before the store is read.
     let tickets = generation.memory.tickets();
     std::thread::scope(|scope| {

@@ -24,6 +24,7 @@ mod memory;
 pub(crate) mod owner;
 mod read;
 pub(crate) mod record;
+mod shared;
 #[cfg(test)]
 mod tests;
 pub(crate) mod usage;
@@ -67,7 +68,7 @@ use self::{
     memory::Memory,
     write::{Writer, applied_of},
 };
-pub(crate) use self::{read::OldBarrier, write::InstallMode};
+pub(crate) use self::{read::OldBarrier, shared::SharedBudgets, write::InstallMode};
 use crate::storage::{StateStore, Stores};
 
 /// A replica's applied position. A read that starts now sees everything up to it.
@@ -128,6 +129,7 @@ pub struct State {
     shard: ShardId,
     stores: Stores,
     memory_bytes_max: u64,
+    budgets: Arc<SharedBudgets>,
     generation: ArcSwap<Generation>,
     visible: AtomicU64,
     applied: watch::Sender<Applied>,
@@ -177,17 +179,41 @@ impl Generation {
 }
 
 impl State {
+    /// Opens a state that shares its budgets with no other.
+    #[cfg(test)]
     pub fn open(stores: &Stores, shard: ShardId, memory_bytes_max: u64) -> io::Result<Arc<Self>> {
         let state = Self::unloaded(stores, shard, memory_bytes_max)?;
         state.load_memory();
         Ok(state)
     }
 
-    /// Like `open`, but does not start loading the memory tier, so misses read the disk.
+    /// Opens one of a node's states, and starts loading its memory tier.
+    pub(crate) fn open_sharing(
+        stores: &Stores,
+        shard: ShardId,
+        memory_bytes_max: u64,
+        budgets: Arc<SharedBudgets>,
+    ) -> io::Result<Arc<Self>> {
+        let state = Self::new(stores, shard, memory_bytes_max, budgets)?;
+        state.load_memory();
+        Ok(state)
+    }
+
+    /// Opens a state on its own and does not load its memory tier, so misses read the disk.
     pub(crate) fn unloaded(
         stores: &Stores,
         shard: ShardId,
         memory_bytes_max: u64,
+    ) -> io::Result<Arc<Self>> {
+        let budgets = Arc::new(SharedBudgets::new(&stores.memory_budget()));
+        Self::new(stores, shard, memory_bytes_max, budgets)
+    }
+
+    fn new(
+        stores: &Stores,
+        shard: ShardId,
+        memory_bytes_max: u64,
+        budgets: Arc<SharedBudgets>,
     ) -> io::Result<Arc<Self>> {
         let store = stores.open_state(shard)?;
         let writer = Writer::load(store.as_ref())?;
@@ -206,7 +232,8 @@ impl State {
             writer: Mutex::new(writer),
             hashes: Mutex::default(),
             held: watch::Sender::new(is_diverged),
-            feed: Feed::new(applied.revision),
+            feed: Feed::new(applied.revision, budgets.clone()),
+            budgets,
             due_behind: AtomicU64::new(FOREVER),
             usage_totals: Default::default(),
         }))
