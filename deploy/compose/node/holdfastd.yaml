@@ -13,7 +13,7 @@ cluster:
 security:
   insecure: true
 
-# The default is half of the memory, which is too much for three nodes on one machine.
+# By default a node sizes itself for all of the memory, which is too much for three nodes on one machine.
 memory:
   max_bytes: 256MiB
 

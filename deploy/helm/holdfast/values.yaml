@@ -58,7 +58,7 @@ persistence:
     whenDeleted: Retain
     whenScaled: Retain
 
-# A node uses half of its memory limit for values, or half of the machine's memory if there is no limit.
+# A node sizes its budgets to fit the memory limit, or the machine's memory if there is none. Half is for values.
 resources:
   requests:
     cpu: 250m

@@ -7,6 +7,7 @@
 //! | 1 | a port in use, storage that does not open, a fatal failure of the node |
 //! | 2 | invalid configuration or command line; no port was opened |
 
+mod allocators;
 pub mod dev;
 mod offline;
 mod process;
@@ -89,6 +90,7 @@ struct RunArguments {
 
 /// Runs `holdfastd` and exits the process.
 pub fn main() -> ! {
+    allocators::configure();
     let arguments = Arguments::parse();
     let ended = match arguments.command {
         None => match arguments.run.config() {
@@ -125,6 +127,8 @@ async fn run(run: RunArguments) -> Result<(), CliError> {
     let mut signals = Signals::new()?;
     let (mut source, config) =
         ConfigWatcher::load(run.data_dir.config.clone(), run.overrides()).await?;
+    allocators::start_releasing(server::memory_budget(&config).limit)
+        .map_err(StartError::Threads)?;
     let node = tokio::select! {
         node = Node::start(config, Clock::system()) => node?,
         () = signals.received() => return Ok(()),

@@ -15,6 +15,7 @@ mod error;
 mod fields;
 mod layers;
 mod limits;
+mod memory;
 mod policies;
 mod quantity;
 mod secrets;
@@ -67,6 +68,9 @@ pub struct Config {
     pub policies: Policies,
     pub storage: Storage,
     pub memory: Memory,
+    /// `memory.limit`, for the whole process. If unset, it is what the cgroup or the machine has,
+    /// or less if `memory.max_bytes` is set.
+    pub memory_limit: Option<u64>,
     pub reads: Reads,
     pub security: Security,
     pub tls: Tls,
@@ -161,7 +165,7 @@ pub enum Engine {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Memory {
-    /// Half of what the cgroup or the machine has if unset.
+    /// The size of the memory tier. Up to half of the memory limit if unset.
     pub max_bytes: Option<u64>,
 }
 
@@ -228,7 +232,10 @@ impl Config {
             ("`advertise`", self.advertise != new.advertise),
             ("`cluster`", self.cluster != new.cluster),
             ("`storage`", self.storage != new.storage),
-            ("`memory`", self.memory != new.memory),
+            (
+                "`memory`",
+                self.memory != new.memory || self.memory_limit != new.memory_limit,
+            ),
             ("`reads`", self.reads != new.reads),
             ("`security`", self.security != new.security),
         ];

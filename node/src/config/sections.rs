@@ -13,12 +13,12 @@ use holdfast_proto::{input::expand_home, limits::VALUE_BYTES_MAX};
 use holdfast_raft::Autopilot;
 
 use super::{
-    Address, Advertise, Cluster, Config, Drain, Engine, Listen, Memory, Node, Places, Reads, Role,
+    Address, Advertise, Cluster, Config, Drain, Engine, Listen, Node, Places, Reads, Role,
     Security, Storage, access, doors,
     error::{ConfigError, Place, Problems},
     fields::{Fields, Located, SectionKeys, WAIT_MAX, check_name},
     layers::Environment,
-    limits, policies, secrets, shown, tls,
+    limits, memory, policies, secrets, shown, tls,
     tree::{Tree, Value},
     upstreams,
 };
@@ -58,7 +58,6 @@ pub(super) const CLUSTER: SectionKeys = SectionKeys::new(&[
 pub(super) const AUTOPILOT: SectionKeys = SectionKeys::new(&["promote", "replace_dead_after"]);
 pub(super) const STORAGE: SectionKeys =
     SectionKeys::new(&["engine", "max_bytes", "log_keep_entries", "log_keep_bytes"]);
-pub(super) const MEMORY: SectionKeys = SectionKeys::new(&["max_bytes"]);
 pub(super) const READS: SectionKeys = SectionKeys::new(&["session_wait"]);
 pub(super) const SECURITY: SectionKeys = SectionKeys::new(&["insecure"]);
 pub(super) const DRAIN: SectionKeys = SectionKeys::new(&["endpoints_lag"]);
@@ -77,7 +76,7 @@ const STORAGE_BYTES_MIN: u64 = 16 << 20;
 /// One log entry may be as large as the largest value.
 const LOG_KEEP_BYTES_MIN: u64 = VALUE_BYTES_MAX as u64;
 /// A larger size is probably a wrong unit.
-const SIZE_MAX: u64 = 1 << 50;
+pub(super) const SIZE_MAX: u64 = 1 << 50;
 /// A supervisor would stop waiting for the node before a longer lag ends.
 const ENDPOINTS_LAG_MAX: Duration = Duration::from_secs(300);
 const SESSION_WAIT_DEFAULT: Duration = Duration::from_millis(100);
@@ -129,11 +128,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
         &declared,
         &problems,
     );
-    let memory = Memory {
-        max_bytes: top
-            .section("memory", &MEMORY)
-            .size("max_bytes", VALUE_BYTES_MAX as u64..=SIZE_MAX),
-    };
+    let (memory, memory_limit) = memory::memory(top.section("memory", &memory::MEMORY));
     let reads = Reads {
         session_wait: top
             .section("reads", &READS)
@@ -168,6 +163,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
         policies,
         storage,
         memory,
+        memory_limit,
         reads,
         security,
         tls,

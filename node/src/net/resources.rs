@@ -17,7 +17,7 @@ const MEMORY_BYTES_UNKNOWN: u64 = 2 << 30;
 pub(crate) fn memory_bytes() -> u64 {
     let machine = fs::read_to_string("/proc/meminfo")
         .ok()
-        .and_then(|text| total_of_meminfo(&text));
+        .and_then(|text| size_field(&text, "MemTotal:"));
     let cgroup = fs::read_to_string("/proc/self/cgroup")
         .ok()
         .and_then(|text| least_limit(&text, Path::new("/sys/fs/cgroup")));
@@ -26,6 +26,11 @@ pub(crate) fn memory_bytes() -> u64 {
         .chain(cgroup)
         .min()
         .unwrap_or(MEMORY_BYTES_UNKNOWN)
+}
+
+/// Returns the process's resident memory, or `None` if the system does not report it.
+pub(crate) fn resident_bytes() -> Option<u64> {
+    size_field(&fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
 }
 
 /// Returns the size of the file system that holds `path`, which must exist.
@@ -85,10 +90,9 @@ pub(crate) fn raise_descriptors() {
     }
 }
 
-fn total_of_meminfo(text: &str) -> Option<u64> {
-    let line = text
-        .lines()
-        .find_map(|line| line.strip_prefix("MemTotal:"))?;
+/// Returns the bytes in a line such as `MemTotal: 4039588 kB`.
+fn size_field(text: &str, name: &str) -> Option<u64> {
+    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace()
         .next()?
         .parse::<u64>()
@@ -163,7 +167,7 @@ mod tests {
     #[test]
     fn the_machine_has_memory_and_disk() {
         assert_eq!(
-            total_of_meminfo("MemTotal:       4039588 kB\nMemFree: 1 kB\n"),
+            size_field("MemTotal:       4039588 kB\nMemFree: 1 kB\n", "MemTotal:"),
             Some(4_039_588 * 1024)
         );
         assert!(memory_bytes() > 0 && disk_bytes(Path::new("/")).unwrap() > 0);

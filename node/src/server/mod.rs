@@ -7,6 +7,7 @@
 //! Configuration errors are reported before any port opens, and shutdown takes bounded time. There
 //! is no process-global state, so many nodes can share a process.
 
+mod memory;
 mod raft_threads;
 mod reload;
 #[cfg(test)]
@@ -17,8 +18,8 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use holdfast_raft::{
-    Budget, Clock, IdentityError, LogKept, Membership, OpenError, Options, PeerLinks, Replicas,
-    Stores, task::Tasks,
+    Clock, IdentityError, LogKept, Membership, MemoryBudget, OpenError, Options, PeerLinks,
+    Replicas, Stores, task::Tasks,
 };
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -32,6 +33,7 @@ use tonic_health::{
 use tower::Layer as _;
 use tracing::Span;
 
+pub(crate) use self::memory::memory_budget;
 use self::raft_threads::{OnRuntime, RaftThreads};
 pub use self::reload::ReloadError;
 use crate::{
@@ -57,13 +59,6 @@ use crate::{
     upstream::{Shared, Upstream, Upstreams},
 };
 
-/// A client's request is small or carries one value.
-const CLIENT_WINDOWS: Http2Windows = Http2Windows {
-    stream: 2 << 20,
-    connection: 16 << 20,
-    // The HTTP/2 minimum, since anyone can start a frame on each of thousands of connections.
-    frame: 16 << 10,
-};
 /// Sized for the bandwidth-delay product of a fast link to a distant region.
 const PEER_WINDOWS: Http2Windows = Http2Windows {
     stream: 16 << 20,
@@ -175,7 +170,8 @@ impl Node {
 
     async fn open(config: Config, clock: Clock) -> Result<Self, StartError> {
         let engine = engine(&config)?;
-        let shared = Shared::new(clock.clone());
+        let budget = memory_budget(&config);
+        let shared = Shared::new(clock.clone()).with_body_bytes(budget.requests);
         let upstreams = upstreams(&config, &shared)?;
         if engine == holdfast_raft::Engine::Rocksdb
             || !matches!(config.places.data_dir, Place::Default(_))
@@ -197,10 +193,16 @@ impl Node {
                 .map(|upstream| upstream.name.as_str()),
         );
         let peer_links = Arc::new(PeerLinks::with_detours(config.detours.clone()));
-        let options =
-            options(&config, engine, addresses, &peer_links).map_err(StartError::Storage)?;
-        let stores = Stores::open(engine, &config.node.data_dir, Budget::default())
+        let options = options(&config, engine, &budget, addresses, &peer_links)
             .map_err(StartError::Storage)?;
+        memory::report(&budget);
+        let stores = Stores::open_within(
+            engine,
+            &config.node.data_dir,
+            budget,
+            options.disk_bytes_max,
+        )
+        .map_err(StartError::Storage)?;
         let raft_threads = RaftThreads::start().map_err(StartError::Threads)?;
         let opening = Replicas::open(options, stores, clock.clone(), metrics.clone());
         let opened = raft_threads.run(opening).await;
@@ -450,7 +452,7 @@ impl NodeComponents {
             http: self.http_service(Http::new(self.cachish.clone())),
         };
         let known = self.listeners.client.clone();
-        let protocol = Protocol::Either(CLIENT_WINDOWS);
+        let protocol = Protocol::Either(client_windows(&self.replicas.memory_budget()));
         Ok(ServerHandle::start(self.metrics.clone(), |drain, close| {
             net::serve(listener, protocol, known, service, (drain, close))
         }))
@@ -581,6 +583,7 @@ fn engine(config: &Config) -> Result<holdfast_raft::Engine, ConfigError> {
 fn options(
     config: &Config,
     engine: holdfast_raft::Engine,
+    budget: &MemoryBudget,
     addresses: ListenAddresses,
     peer_links: &Arc<PeerLinks>,
 ) -> io::Result<Options> {
@@ -609,7 +612,7 @@ fn options(
             .map(Address::to_string)
             .collect(),
         shards: u32::from(config.cluster.shards),
-        memory_bytes_max: config.memory.max_bytes.unwrap_or_else(memory_bytes_default),
+        memory_bytes_max: budget.values as u64,
         disk_bytes_max,
         log_kept: LogKept {
             entries: config.storage.log_keep_entries,
@@ -619,10 +622,17 @@ fn options(
     })
 }
 
-/// Returns half of the available memory. The rest is for the storage engine, requests in flight and
-/// the page cache.
-pub(crate) fn memory_bytes_default() -> u64 {
-    resources::memory_bytes() / 2
+/// Returns the flow control windows of a client connection. Bytes within them are buffered before
+/// a request reserves them, so they shrink with the budget for requests.
+fn client_windows(budget: &MemoryBudget) -> Http2Windows {
+    let connection = (budget.requests / 4).min(16 << 20) as u32;
+    Http2Windows {
+        // A client's request is small or carries one value.
+        stream: connection / 8,
+        connection,
+        // The HTTP/2 minimum, since anyone can start a frame on each of thousands of connections.
+        frame: 16 << 10,
+    }
 }
 
 /// Formats an advertised address, replacing port 0 with the bound port.

@@ -11,9 +11,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const SMALL_BYTES: u64 = 64 << 10;
 /// Bytes that a fetch may hold without a reservation. An upstream runs few fetches at once.
 pub(super) const UNBUDGETED_BYTES: u64 = 1 << 20;
-/// The total for one upstream's larger bodies: two of the largest configurable size, or one such
+/// The largest total for one upstream's larger bodies: two of the largest configurable size, or one such
 /// body and its decompressed form.
-const BUDGET_BYTES: u64 = 128 << 20;
+pub(super) const BUDGET_BYTES: u64 = 128 << 20;
 const KIB: u64 = 1 << 10;
 
 /// Limits work on large bodies to half of the node's processors, across all upstreams.
@@ -22,7 +22,10 @@ pub(super) struct BodyWorkers(Arc<Semaphore>);
 
 /// The memory budget for one upstream's bodies.
 #[derive(Debug)]
-pub(super) struct BodyBudget(Arc<Semaphore>);
+pub(super) struct BodyBudget {
+    bytes: u64,
+    free_kib: Arc<Semaphore>,
+}
 
 /// A reservation in a [`BodyBudget`], released on drop.
 pub(super) type BodyPermit = OwnedSemaphorePermit;
@@ -55,18 +58,17 @@ impl Default for BodyWorkers {
 }
 
 impl BodyBudget {
+    pub(super) fn new(bytes: u64) -> Self {
+        let free_kib = Arc::new(Semaphore::new(bytes.div_ceil(KIB) as usize));
+        Self { bytes, free_kib }
+    }
+
     /// Waits to reserve `bytes`, capped at the whole budget. A fetch must reserve only once, so
     /// that it never waits while holding a reservation.
     pub(super) async fn reserve(&self, bytes: u64) -> Option<BodyPermit> {
-        let kib = bytes.min(BUDGET_BYTES).div_ceil(KIB);
+        let kib = bytes.min(self.bytes).div_ceil(KIB);
         let kib = u32::try_from(kib).unwrap_or(u32::MAX);
-        self.0.clone().acquire_many_owned(kib).await.ok()
-    }
-}
-
-impl Default for BodyBudget {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new((BUDGET_BYTES / KIB) as usize)))
+        self.free_kib.clone().acquire_many_owned(kib).await.ok()
     }
 }
 
@@ -104,7 +106,7 @@ mod tests {
 
     #[tokio::test]
     async fn room_is_bounded_and_comes_back() {
-        let budget = BodyBudget::default();
+        let budget = BodyBudget::new(BUDGET_BYTES);
         let all = budget.reserve(u64::MAX).await.unwrap();
         let more = tokio::time::timeout(Duration::from_millis(50), budget.reserve(1)).await;
         assert!(more.is_err());

@@ -32,7 +32,7 @@ use super::process::{CliError, Signals, load, path_parser};
 use crate::{
     config::{Config, ConfigError, Overrides, Place},
     net::{BoundSocket, ListenError, resources},
-    server::{Node, StartError, memory_bytes_default},
+    server::{Node, StartError, memory_budget},
 };
 
 const PORTS_PER_NODE: u16 = 10;
@@ -118,10 +118,13 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), CliError> {
             Ok(config)
         })
         .collect();
+    let configs = configs?;
+    let limits = configs.iter().map(|config| memory_budget(config).limit);
+    super::allocators::start_releasing(limits.sum()).map_err(StartError::Threads)?;
 
     let mut nodes = Vec::new();
     let outcome = tokio::select! {
-        outcome = run_cluster(configs?, &clock, &mut nodes, &arguments) => outcome,
+        outcome = run_cluster(configs, &clock, &mut nodes, &arguments) => outcome,
         () = signals.received() => Ok(()),
     };
     tokio::select! {
@@ -283,13 +286,14 @@ impl Arguments {
         Ok(config)
     }
 
-    /// Divides one node's default memory and disk limits among the nodes of this process.
+    /// Divides the memory limit and the default disk limit among the nodes of this process.
     fn share(&self, config: &mut Config, data_dir: &Path) {
         let nodes = u64::from(self.nodes);
-        config
-            .memory
-            .max_bytes
-            .get_or_insert_with(|| memory_bytes_default() / nodes);
+        // `memory.max_bytes` is per node, and so is the limit that it implies.
+        if config.memory_limit.is_some() || config.memory.max_bytes.is_none() {
+            let limit = config.memory_limit.unwrap_or_else(resources::memory_bytes);
+            config.memory_limit = Some(limit / nodes);
+        }
         if config.storage.max_bytes.is_none() {
             config.storage.max_bytes = resources::disk_bytes(data_dir)
                 .ok()

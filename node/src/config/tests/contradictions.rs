@@ -166,6 +166,25 @@ fn a_size_that_holds_nothing_or_that_nobody_has_is_a_slip() {
 }
 
 #[test]
+fn memory_limit_must_leave_room_beside_the_memory_tier() {
+    refused("memory: {limit: 64MiB}\n", 1, "must be from 201326592 to");
+    refused(
+        "memory:\n  max_bytes: 200MiB\n  limit: 256MiB\n",
+        3,
+        "must exceed `memory.max_bytes` (200 MiB) by at least 128 MiB",
+    );
+    fits("memory: {limit: 256MiB, max_bytes: 128MiB}\n");
+    fits("memory: {max_bytes: 100TiB}\n");
+}
+
+#[test]
+fn memory_limit_changes_only_with_a_restart() {
+    let [old, new] = ["1GiB", "2GiB"].map(|limit| load(&format!("memory: {{limit: {limit}}}\n")));
+    assert_eq!(new.memory_limit, Some(2 << 30));
+    assert_eq!(old.needs_restart_for(&new), ["`memory`"]);
+}
+
+#[test]
 fn what_is_no_answer_to_want_is_refused() {
     let http = |line: &str| format!("{UPSTREAM}      {line}\n");
     for (line, said) in [

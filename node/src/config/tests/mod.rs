@@ -85,6 +85,7 @@ fn without_places(config: &Config) -> String {
         policies,
         storage,
         memory,
+        memory_limit,
         reads,
         security,
         tls,
@@ -99,7 +100,7 @@ fn without_places(config: &Config) -> String {
         shown: _,
     } = config;
     format!(
-        "{node:?} {listen:?} {advertise:?} {cluster:?} {secrets:?} {upstreams:?} {policies:?} {storage:?} {memory:?} {reads:?} {security:?} {tls:?} {access:?} {logging:?} {drain:?} {cachish:?} {limits:?}"
+        "{node:?} {listen:?} {advertise:?} {cluster:?} {secrets:?} {upstreams:?} {policies:?} {storage:?} {memory:?} {memory_limit:?} {reads:?} {security:?} {tls:?} {access:?} {logging:?} {drain:?} {cachish:?} {limits:?}"
     )
 }
 
@@ -244,7 +245,7 @@ fn the_documented_examples_load_and_show_the_defaults() {
 #[test]
 fn every_key_is_documented() {
     use super::{
-        access, doors, limits,
+        access, doors, limits, memory,
         policies::POLICY,
         secrets::SECRET,
         sections::*,
@@ -261,7 +262,7 @@ fn every_key_is_documented() {
         CLUSTER,
         AUTOPILOT,
         STORAGE,
-        MEMORY,
+        memory::MEMORY,
         READS,
         SECURITY,
         SECRET,

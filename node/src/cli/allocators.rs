@@ -1,0 +1,138 @@
+//! Keeps the process's resident memory close to the memory in use. Rust code allocates with
+//! mimalloc, and RocksDB with the C library's `malloc`.
+//!
+//! Both allocators keep freed memory for reuse, which saves page faults, and release it only in the
+//! course of later calls. One thread therefore releases it for them: at once when the process grows
+//! near its limit, and otherwise every few seconds.
+
+use std::{io, thread, time::Duration};
+
+use holdfast_raft::Clock;
+
+use crate::net::resources;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often memory is released far from the limit.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(5);
+/// Near the limit, memory is released whenever the process has grown by this much.
+const GROWTH_BYTES: u64 = 2 << 20;
+/// A release walks the free lists under their locks. The pause after it is this many times as long.
+const PAUSE_FACTOR: u32 = 30;
+
+/// Sets the allocators' options. Call it before any thread starts.
+pub(super) fn configure() {
+    // One byte in use keeps a whole 2 MiB page resident. A kernel that refuses costs only memory.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    glibc::configure();
+}
+
+/// Starts the thread that releases freed memory. It runs until the process exits.
+pub(super) fn start_releasing(limit: usize) -> io::Result<()> {
+    let releasing = thread::Builder::new().name("allocators".into());
+    let detached = releasing.spawn(move || keep_releasing(limit as u64));
+    detached.map(drop)
+}
+
+fn keep_releasing(limit: u64) {
+    let clock = Clock::system();
+    let (mut due, mut lowest) = (clock.monotonic() + RELEASE_INTERVAL, 0);
+    let mut pause = CHECK_INTERVAL;
+    loop {
+        thread::sleep(pause);
+        pause = CHECK_INTERVAL;
+        // This allocates, without which mimalloc would ignore this thread's calls.
+        let resident = resources::resident_bytes().unwrap_or(0);
+        lowest = resident.min(lowest);
+        let now = clock.monotonic();
+        if now < due && !is_urgent(resident, lowest, limit) {
+            continue;
+        }
+        release();
+        let took = clock.monotonic().saturating_sub(now);
+        pause = (took * PAUSE_FACTOR).clamp(CHECK_INTERVAL, RELEASE_INTERVAL);
+        due = now + RELEASE_INTERVAL;
+        lowest = resources::resident_bytes().unwrap_or(0);
+    }
+}
+
+/// Returns whether the process is near `limit` and has grown from `lowest`, its smallest size since
+/// the last release.
+fn is_urgent(resident: u64, lowest: u64, limit: u64) -> bool {
+    resident > limit / 4 * 3 && resident >= lowest + GROWTH_BYTES
+}
+
+fn release() {
+    ffi::mi_collect(true);
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    ffi::malloc_trim(0);
+}
+
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod glibc {
+    use std::{env, ffi::c_int, thread};
+
+    const M_TRIM_THRESHOLD: c_int = -1;
+    const M_MMAP_THRESHOLD: c_int = -3;
+    const M_ARENA_MAX: c_int = -8;
+
+    /// Sets each option unless the operator has set its environment variable.
+    pub(super) fn configure() {
+        let processors = thread::available_parallelism().map_or(1, usize::from);
+        let arenas = (processors / 2).clamp(2, 8) as c_int;
+        for (variable, option, value) in [
+            // An arena reuses only its own free memory. The default is eight per processor.
+            ("MALLOC_ARENA_MAX", M_ARENA_MAX, arenas),
+            // Above RocksDB's 1 MiB write buffer blocks, which are reused all the time. By default
+            // this threshold rises to 32 MiB, and the next to 64 MiB per arena.
+            ("MALLOC_MMAP_THRESHOLD_", M_MMAP_THRESHOLD, 2 << 20),
+            ("MALLOC_TRIM_THRESHOLD_", M_TRIM_THRESHOLD, 4 << 20),
+        ] {
+            if env::var_os(variable).is_none() {
+                super::ffi::mallopt(option, value);
+            }
+        }
+    }
+}
+
+#[allow(
+    unsafe_code,
+    reason = "no crate offers these functions without an `unsafe` call"
+)]
+mod ffi {
+    // SAFETY: The signatures are those of `mimalloc.h` and `malloc.h`. The functions take no
+    // pointers, accept any argument, lock what they change and leave memory in use alone.
+    unsafe extern "C" {
+        pub(super) safe fn mi_collect(force: bool);
+        #[cfg(all(target_os = "linux", target_env = "gnu"))]
+        pub(super) safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
+        #[cfg(all(target_os = "linux", target_env = "gnu"))]
+        pub(super) safe fn mallopt(
+            option: std::ffi::c_int,
+            value: std::ffi::c_int,
+        ) -> std::ffi::c_int;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn release_is_urgent_only_while_growing_near_the_limit() {
+        let urgent =
+            |resident: u64, lowest: u64| is_urgent(resident << 20, lowest << 20, 256 << 20);
+        assert!(urgent(200, 190));
+        assert!(!urgent(200, 200), "an idle process has nothing new to free");
+        assert!(!urgent(150, 50));
+    }
+
+    #[test]
+    fn release_keeps_memory_in_use() {
+        let kept = vec![7_u8; 1 << 20];
+        drop(vec![1_u8; 1 << 20]);
+        release();
+        assert!(kept.iter().all(|byte| *byte == 7));
+    }
+}

@@ -1,0 +1,58 @@
+//! A node's budgets follow its memory limit, whatever its shard count.
+
+use anyhow::ensure;
+use holdfast_tests::cluster::{Cluster, sum_of};
+
+use crate::in_process;
+
+const MIB: f64 = (1 << 20) as f64;
+const BUDGET: &str = "holdfast_memory_budget_bytes";
+const USED: &str = "holdfast_memory_budget_used_bytes";
+
+async fn one_node(shards: u32, config: &str) -> anyhow::Result<Cluster> {
+    let setup = in_process().nodes(1, 1).shards(shards);
+    setup.extra(config).start().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn budgets_add_up_to_less_than_the_limit() -> anyhow::Result<()> {
+    for (config, values) in [
+        ("memory: {limit: 256MiB}\n", 96.0),
+        ("memory: {max_bytes: 128MiB}\n", 128.0),
+    ] {
+        let cluster = one_node(1, config).await?;
+        let (_, page) = cluster.admin(0, "/metrics").await?;
+        let limit = sum_of(&page, "holdfast_memory_limit_bytes", &[]);
+        ensure!(limit == 256.0 * MIB, "{config}{page}");
+        ensure!(sum_of(&page, BUDGET, &["\"values\""]) == values * MIB);
+        ensure!(sum_of(&page, BUDGET, &[]) < limit, "{config}{page}");
+        cluster.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shards_share_the_budgets() -> anyhow::Result<()> {
+    let cluster = one_node(8, "memory: {max_bytes: 8MiB}\n").await?;
+    let client = cluster.client(0);
+    for n in 0..200 {
+        client.set(format!("k{n}"), vec![7_u8; 200 << 10]).await?;
+    }
+    let (_, page) = cluster.admin(0, "/metrics").await?;
+    for label in ["\"values\"", "\"watch_history\""] {
+        let [used, budget] = [USED, BUDGET].map(|name| sum_of(&page, name, &[label]));
+        ensure!(0.0 < used && used <= budget, "{label}: {used} of {budget}");
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn largest_value_fits_the_smallest_budgets() -> anyhow::Result<()> {
+    let config = "memory: {max_bytes: 8MiB}\npolicies: [{match: large, max_value_bytes: 8MiB}]\n";
+    let cluster = one_node(4, config).await?;
+    let client = cluster.client(0);
+    let value = vec![7_u8; 8 << 20];
+    client.set("large", value.clone()).await?;
+    ensure!(client.get("large").await?.answer.value.as_deref() == Some(&value[..]));
+    cluster.stop().await
+}
