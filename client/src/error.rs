@@ -69,7 +69,7 @@ pub enum Error {
         retry_after: Option<Duration>,
         context: Context,
     },
-    /// The cluster has reached its disk limit.
+    /// The disk limit or the `max_bytes` of the key's policy is reached, and nothing can be evicted.
     #[error("{context}")]
     DiskFull { context: Context },
     /// The node cannot serve the request now: there is no leader or quorum, the node is not ready,

@@ -111,7 +111,7 @@ class Overloaded(Error):
 
 
 class DiskFull(Error):
-    """The cluster's disks are at their limit."""
+    """The disk limit or the `max_bytes` of the key's policy is reached, and nothing can be evicted."""
 
     is_retryable = True
 

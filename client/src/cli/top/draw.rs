@@ -34,6 +34,7 @@ BACKLOG          queued fetches
 READERS          requests waiting for a fetch
 CALLS/S, FAILED  upstream calls over the last 10 seconds
 OVERDUE          keys with a late refresh, in shards that the node leads
+EVICTED          entries evicted per second, in shards that the node leads
 
 To see request rates, pass the nodes' admin addresses: --metrics HOST:PORT,...";
 
@@ -276,6 +277,7 @@ mod tests {
                         requests: 1_200.0 * second as f64,
                         fresh: 1_000.0 * second as f64,
                         miss: 2.0 * second as f64,
+                        evicted: 40.0 * second as f64,
                         ..NodeCounters::default()
                     }),
                 )],
@@ -303,8 +305,8 @@ mod tests {
             "orders       paused         3/32        2        1      4.0      0%",
             "profiles     ok             3/32        2        1      4.0      0%",
             "",
-            "REQUESTS TO             REQ/S   FRESH   STALE  ON ERROR    MISS  FAILED  OVERDUE",
-            "127.0.0.1:7402           1200    1000       0         0     2.0       0        0",
+            "REQUESTS TO           REQ/S  FRESH  STALE ON ERROR   MISS FAILED OVERDUE EVICTED",
+            "127.0.0.1:7402         1200   1000      0        0    2.0      0       0      40",
             "",
             "voter c: it does not answer",
             "upstream orders is paused",

@@ -39,6 +39,8 @@ pub(super) struct NodeCounters {
     pub(super) miss: f64,
     /// Keys that are overdue for a refresh now, of the shards it leads.
     pub(super) overdue: f64,
+    /// Entries that the node evicted as a leader.
+    pub(super) evicted: f64,
 }
 
 /// `host:port`, or a URL; without a path it is the one that nodes have.
@@ -102,6 +104,8 @@ impl NodeCounters {
                 counted.count(labels, value);
             } else if let Some((_, value)) = sample(line, "holdfast_refresh_overdue") {
                 counted.overdue += value;
+            } else if let Some((_, value)) = sample(line, "holdfast_evicted_entries_total") {
+                counted.evicted += value;
             }
         }
         counted
@@ -128,13 +132,13 @@ impl NodeCounters {
     }
 }
 
-/// The labels and the value of a line, if it is of that series. None of its labels has a comma or a
-/// brace in it: their values are all words of ours.
+/// Returns the labels and the value of a line, if it is of that series. The labels end at the last
+/// brace, because a policy's pattern may contain one.
 fn sample<'l>(line: &'l str, name: &str) -> Option<(&'l str, f64)> {
     let (labels, value) = line
         .strip_prefix(name)?
         .strip_prefix('{')?
-        .split_once('}')?;
+        .rsplit_once('}')?;
     Some((labels, value.split_whitespace().next()?.parse().ok()?))
 }
 
@@ -155,6 +159,8 @@ holdfast_requests_total{method="health",state="",code="OK"} 1000
 holdfast_refresh_overdue{shard="0"} 4
 holdfast_refresh_overdue{shard="1"} 5
 holdfast_refresh_overdue_of_another_kind{shard="1"} 5
+holdfast_evicted_entries_total{policy="",reason="disk"} 20
+holdfast_evicted_entries_total{policy="{a} 1/*",reason="policy"} 7
 # EOF
 "#;
 
@@ -168,6 +174,7 @@ holdfast_refresh_overdue_of_another_kind{shard="1"} 5
             stale_on_error: 3.0,
             miss: 1.0,
             overdue: 9.0,
+            evicted: 27.0,
         };
         assert_eq!(NodeCounters::on(PAGE), counted);
         assert_eq!(NodeCounters::on("<html>"), NodeCounters::default());

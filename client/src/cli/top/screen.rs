@@ -122,13 +122,14 @@ const UPSTREAMS: &[Column] = &[
 ];
 const ANSWERS: &[Column] = &[
     text("REQUESTS TO", 0),
-    number("REQ/S", 8),
-    number("FRESH", 7),
-    number("STALE", 7),
-    number("ON ERROR", 9),
-    number("MISS", 7),
-    number("FAILED", 7),
-    number("OVERDUE", 8),
+    number("REQ/S", 7),
+    number("FRESH", 6),
+    number("STALE", 6),
+    number("ON ERROR", 8),
+    number("MISS", 6),
+    number("FAILED", 6),
+    number("OVERDUE", 7),
+    number("EVICTED", 7),
 ];
 
 impl Screen {
@@ -281,6 +282,7 @@ impl Screen {
             Cell::rate(rate(|counted| counted.miss)),
             Cell::rate(failed).bad_if(failed.is_some_and(|failed| failed > 0.0)),
             Cell::count(now.overdue as u64),
+            Cell::rate(rate(|counted| counted.evicted)),
         ]
     }
 }

@@ -1,7 +1,7 @@
 //! Renders `/metrics`: the node's counters, and gauges of its current state. The gauges are rebuilt
 //! for each scrape, so a removed replica, peer or leader leaves no stale series.
 
-use std::{fmt, sync::atomic::AtomicU64};
+use std::{collections::HashSet, fmt, sync::atomic::AtomicU64};
 
 use holdfast_proto::{ShardId, timeline::FOREVER};
 use holdfast_raft::{Peers, Replica, Replicas};
@@ -16,6 +16,7 @@ use prometheus_client::{
 
 use crate::{
     net::{Listeners, resources},
+    policy::rules::Rules,
     refresh::Refresher,
     request::Load,
     telemetry::{
@@ -50,6 +51,11 @@ struct ListenerLabel {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct KindLabel {
     kind: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct PolicyLabel {
+    policy: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -89,6 +95,7 @@ struct ReplicaGauges {
     memory_hits: Family<ShardLabel, Counter>,
     memory_misses: Family<ShardLabel, Counter>,
     state_disk: ByShard,
+    evictions_applied: Family<ShardLabel, Counter>,
 }
 
 impl Metrics {
@@ -103,6 +110,11 @@ impl Metrics {
         if let Some(peers) = sources.replicas.peers() {
             register_peers(&mut add, &peers, sources.replicas.options().disk_bytes_max);
         }
+        register_capacity(
+            &mut add,
+            sources.replicas,
+            &sources.refresher.current_rules(),
+        );
         let gauges = ReplicaGauges::register(&mut add);
         for replica in sources.replicas.replicas() {
             gauges.read(replica, sources.refresher);
@@ -271,6 +283,60 @@ fn register_peers(add: &mut Registrar, peers: &Peers, disk_bytes_max: u64) {
     }
 }
 
+/// Registers the logical sizes that eviction compares with their limits. A size that is still being
+/// counted has no series, because a partial sum would look like free space.
+fn register_capacity(add: &mut Registrar, replicas: &Replicas, rules: &Rules) {
+    let stored: ByShard = add.bytes(
+        "stored",
+        "Logical size of the shard's entries: keys, values and 64 bytes each",
+    );
+    let policy_stored: Family<PolicyLabel, Gauge> = add.bytes(
+        "policy_stored",
+        "Logical size of the entries of a policy that has max_bytes, over all shards",
+    );
+    let policy_limit: Family<PolicyLabel, Gauge> =
+        add.bytes("policy_limit", "The policy's max_bytes");
+    let mut usages = Vec::new();
+    let mut capacities = Vec::new();
+    for replica in replicas.replicas() {
+        let usage = replica.usage();
+        if let Some(usage) = &usage {
+            let shard = replica.shard();
+            stored
+                .get_or_create(&ShardLabel { shard })
+                .set(signed(usage.total_bytes));
+        }
+        usages.push(usage);
+        capacities.extend(replica.disk_capacity());
+    }
+    if let Some(bytes) = capacities.into_iter().min() {
+        let capacity: Gauge = add.bytes(
+            "capacity",
+            "Logical size of all shards' entries at which eviction starts",
+        );
+        capacity.set(signed(bytes));
+    }
+    // A policy from the command line may shadow one with the same pattern.
+    let mut patterns = HashSet::new();
+    for (class, policy) in rules.policies().enumerate() {
+        let is_shadowed = !patterns.insert(policy.pattern.as_str());
+        let Some(max_bytes) = policy.max_bytes.filter(|_| !is_shadowed) else {
+            continue;
+        };
+        let label = PolicyLabel {
+            policy: policy.pattern.as_str().to_owned(),
+        };
+        policy_limit.get_or_create(&label).set(signed(max_bytes));
+        let bytes: Option<u64> = usages
+            .iter()
+            .map(|usage| usage.as_ref()?.class_bytes.get(class).copied())
+            .sum();
+        if let Some(bytes) = bytes {
+            policy_stored.get_or_create(&label).set(signed(bytes));
+        }
+    }
+}
+
 impl ReplicaGauges {
     fn register(add: &mut Registrar) -> Self {
         // A scrape lists the metrics in this order.
@@ -346,6 +412,10 @@ impl ReplicaGauges {
             memory_hits: add.plain("memory_hits", "Reads of a stored entry served from memory"),
             memory_misses: add.plain("memory_misses", "Reads of a stored entry served from disk"),
             state_disk: add.bytes("state_disk", "Size of the shard's state on disk"),
+            evictions_applied: add.plain(
+                "evictions_applied",
+                "Entries that this replica removed because a leader evicted them",
+            ),
         }
     }
 
@@ -415,6 +485,9 @@ impl ReplicaGauges {
         self.memory_misses
             .get_or_create(&shard)
             .inc_by(memory.misses);
+        self.evictions_applied
+            .get_or_create(&shard)
+            .inc_by(replica.evicted_entries());
         match replica.disk_bytes() {
             Ok(bytes) => set(&self.state_disk, signed(bytes)),
             Err(error) => {

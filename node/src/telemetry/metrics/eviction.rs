@@ -18,11 +18,6 @@ pub(super) struct EvictionFamilies {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct PolicyLabel {
-    policy: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct EvictionLabels {
     policy: String,
     reason: &'static str,
@@ -33,7 +28,7 @@ impl Metrics {
     /// empty if they match none. `reason` is `disk` or `policy`.
     pub fn evicted(&self, policy: &str, reason: &'static str, entries: u64, bytes: u64) {
         let labels = EvictionLabels {
-            policy: escaped(policy),
+            policy: policy.to_owned(),
             reason,
         };
         let families = &self.evictions;
@@ -62,22 +57,6 @@ impl EvictionFamilies {
             ),
         }
     }
-}
-
-impl PolicyLabel {
-    pub(crate) fn of(pattern: &str) -> Self {
-        Self {
-            policy: escaped(pattern),
-        }
-    }
-}
-
-/// Escapes a label value, which the encoder writes verbatim. A pattern may contain any character.
-fn escaped(pattern: &str) -> String {
-    pattern
-        .replace('\\', r"\\")
-        .replace('"', r#"\""#)
-        .replace('\n', r"\n")
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! many nodes share a test process.
 
 mod durations;
-pub(crate) mod eviction;
+mod eviction;
 pub(crate) mod upstream;
 
 use std::time::Duration;
