@@ -246,6 +246,41 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastDiskNearlyFull", alertstate="firing", instance="node1:7402", job="holdfast", severity="warning"}', value: 1}
 
+  - name: DiskNearlyFull ignores a full cache and fires when eviction cannot keep up
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_disk_used_permille{instance="node1:7402", job="holdfast"}', values: "940x60"}
+      - {series: 'holdfast_capacity_bytes{instance="node1:7402", job="holdfast"}', values: "600x60"}
+      - {series: 'holdfast_stored_bytes{instance="node1:7402", job="holdfast", shard="0"}', values: "290x60"}
+      - {series: 'holdfast_stored_bytes{instance="node1:7402", job="holdfast", shard="1"}', values: "290x30 500x30"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastDiskNearlyFull", alertstate="firing"}
+        eval_time: 30m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastDiskNearlyFull", alertstate="firing"}
+        eval_time: 50m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastDiskNearlyFull", alertstate="firing", instance="node1:7402", job="holdfast", severity="warning"}', value: 1}
+
+  - name: PolicyQuotaFull ignores a policy that evicts or is idle and fires on refused writes
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_policy_limit_bytes{instance="node1:7402", job="holdfast", policy="user/*"}', values: "1000x90"}
+      - {series: 'holdfast_policy_stored_bytes{instance="node1:7402", job="holdfast", policy="user/*"}', values: "990x90"}
+      - {series: 'holdfast_evicted_entries_total{instance="node1:7402", job="holdfast", policy="user/*", reason="policy"}', values: "0+10x30 300x60"}
+      - {series: 'holdfast_requests_total{instance="node1:7402", job="holdfast", method="Set", state="ERROR", code="RESOURCE_EXHAUSTED"}', values: "0+1x30 30x29 30+5x30"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastPolicyQuotaFull", alertstate="firing"}
+        eval_time: 30m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastPolicyQuotaFull", alertstate="firing"}
+        eval_time: 58m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastPolicyQuotaFull", alertstate="firing"}
+        eval_time: 80m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastPolicyQuotaFull", alertstate="firing", job="holdfast", policy="user/*", severity="warning"}', value: 1}
+
   - name: DiskFull fires unless the disk clears in time
     interval: 1m
     input_series:

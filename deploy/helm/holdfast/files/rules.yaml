@@ -159,17 +159,21 @@ groups:
 
       # ---- disk ----
 
-      # Holdfast reclaims space from 95%. A disk that stays above 90% is filling with live data.
+      # A full cache may use up to 95% for good. That is a problem only if eviction cannot keep the entries within the
+      # capacity, or if the node reports no capacity.
       - alert: HoldfastDiskNearlyFull
-        expr: holdfast_disk_used_permille / 1000 > 0.9 < 1
+        expr: |
+          holdfast_disk_used_permille / 1000 > 0.9 < 1
+          unless
+          sum without (shard) (holdfast_stored_bytes) <= holdfast_capacity_bytes
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its disk"
+          summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its disk and cannot evict enough"
           description: >-
-            When any voter reaches 100%, the cluster rejects new values. Enlarge the disks, raise `storage.max_bytes`,
-            delete unused keys or shorten `stale_if_error`. If the state and the log are small, other files are filling
-            the file system.
+            When any voter reaches 100%, the cluster rejects new values. Values that clients Set are evicted only under
+            a policy with `eviction: all`. Allow that, delete unused keys, or enlarge the disks and raise
+            `storage.max_bytes`. If the state and the log are small, other files are filling the file system.
 
       - alert: HoldfastDiskFull
         expr: holdfast_disk_used_permille >= 1000
@@ -179,8 +183,27 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full and the cluster rejects new values"
           description: >-
-            Set fails, and fetched values are returned to readers but not stored. Reads and deletes still work. Delete
-            keys by prefix or tag, enlarge the disk, or remove other files from it. Writes then resume automatically.
+            Eviction cannot free enough space. Set fails, and fetched values are returned to readers but not stored.
+            Reads and deletes still work. Delete keys by prefix or tag, set `eviction: all` in a policy, enlarge the
+            disk, or remove other files from it. Writes then resume automatically.
+
+      # A policy that evicts stays near its quota without refusing anything.
+      - alert: HoldfastPolicyQuotaFull
+        expr: |
+          (
+            max by (cluster, namespace, job, policy) (holdfast_policy_stored_bytes / holdfast_policy_limit_bytes) > 0.95
+            unless
+            sum by (cluster, namespace, job, policy) (rate(holdfast_evicted_entries_total[5m])) > 0
+          )
+          and on (cluster, namespace, job)
+          sum by (cluster, namespace, job) (rate(holdfast_requests_total{code="RESOURCE_EXHAUSTED"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Policy {{ $labels.policy }} of {{ $labels.job }} is at its quota and rejects new keys"
+          description: >-
+            The policy has nothing left to evict, so new keys and larger values fail with DISK_FULL. Other policies are
+            not affected. Delete some of its keys, raise its `max_bytes`, or set `eviction: all` in it.
 
       # ---- upstreams and refreshes ----
 
