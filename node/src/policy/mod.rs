@@ -246,6 +246,12 @@ impl Policies {
         self.leased(key).eviction
     }
 
+    /// Returns whether any policy, or the default for keys without one, evicts values that clients Set.
+    pub fn evicts_client_values(&self) -> bool {
+        let mut all = self.iter().chain([&*self.others]);
+        all.any(|policy| policy.eviction == Eviction::All)
+    }
+
     /// Returns the index of the first matching policy, in the order of `iter`.
     pub(crate) fn position(&self, key: &[u8]) -> Option<usize> {
         let matches = |place: usize| self.declared[place].pattern.matches(key);
