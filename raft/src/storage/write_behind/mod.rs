@@ -7,11 +7,17 @@
 //! ```
 //! A state is durable only as of its last flush, so this keeps the guarantees of [`StateStore`]. A
 //! repeatedly written record reaches the engine once, and records reach it in key order.
+//!
+//! A buffer's size follows from the node's [`WriteBehindBudget`], and can be exceeded by one batch.
+
+mod budget;
+mod sorted;
+#[cfg(test)]
+mod tests;
 
 use std::{
-    collections::{BTreeMap, btree_map, hash_map::Entry},
+    collections::hash_map::Entry,
     io,
-    iter::Peekable,
     path::Path,
     sync::{
         Arc,
@@ -24,11 +30,13 @@ use bytes::Bytes;
 use foldhash::HashMap;
 use parking_lot::{Mutex, RwLock};
 
+pub(super) use self::budget::WriteBehindBudget;
+use self::{
+    budget::BudgetShare,
+    sorted::{SortedChanges, SortedRun},
+};
 use super::{Family, Record, RowKey, Scan, StateBatch, StateChange, StateStore};
 
-/// The buffer's size per state. It can be exceeded by one batch, and a second buffer exists while
-/// the first is drained. The engine's own buffer is a few times larger.
-const KEPT_BYTES: usize = 8 << 20;
 /// The overhead per buffered record.
 const RECORD_BYTES: usize = 128;
 
@@ -42,6 +50,7 @@ pub(super) struct WriteBehind<S> {
 struct Inner<S> {
     engine: Arc<S>,
     kept: RwLock<Buffers>,
+    share: BudgetShare,
     /// Whether a write to the engine failed, which invalidates the buffers.
     has_failed: AtomicBool,
 }
@@ -57,7 +66,11 @@ struct Buffers {
 #[derive(Default)]
 struct WriteBuffer {
     families: [HashMap<RowKey, BufferedChange>; Family::ALL.len()],
+    /// Locked only by scans, which share the buffer; a write has it to itself.
+    sorted: [Mutex<SortedChanges>; Family::ALL.len()],
     bytes: usize,
+    /// The size of the overwritten changes that `sorted` may still hold.
+    replaced_bytes: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -69,10 +82,11 @@ enum BufferedChange {
 }
 
 impl<S: StateStore> WriteBehind<S> {
-    pub(super) fn new(engine: Arc<S>) -> Self {
+    pub(super) fn new(engine: Arc<S>, budget: Arc<WriteBehindBudget>) -> Self {
         let inner = Inner {
             engine,
             kept: RwLock::default(),
+            share: BudgetShare::new(budget),
             has_failed: AtomicBool::new(false),
         };
         Self {
@@ -82,7 +96,7 @@ impl<S: StateStore> WriteBehind<S> {
     }
 
     fn is_full(&self) -> bool {
-        self.inner.kept.read().new.bytes >= KEPT_BYTES
+        self.inner.kept.read().new.bytes >= self.inner.share.buffer_bytes()
     }
 
     /// Writes all buffered changes to the engine before returning.
@@ -124,6 +138,8 @@ impl<S> Drop for WriteBehind<S> {
     /// Joins the thread, so that it does not hold a handle that keeps the engine open.
     fn drop(&mut self) {
         end(self.passing.get_mut().take());
+        let bytes = self.inner.kept.read().new.bytes;
+        self.inner.share.resize(bytes, 0);
     }
 }
 
@@ -153,6 +169,7 @@ impl<S: StateStore> Inner<S> {
         let passed = self.engine.write(changes.batch());
         self.has_failed.store(passed.is_err(), Ordering::Release);
         self.kept.write().passing = None;
+        self.share.resize(changes.bytes, 0);
         passed
     }
 }
@@ -183,16 +200,14 @@ impl<S: StateStore> StateStore for WriteBehind<S> {
 
     fn scan<'a>(&'a self, family: Family, from: &[u8], end: Option<&[u8]>) -> Scan<'a> {
         let kept = self.inner.kept.read();
-        let changed = kept.range(family, from, end);
         // Hold the lock, so that the buffers and the engine show the same moment.
         let stored = self.inner.engine.scan(family, from, end);
-        if changed.is_empty() {
-            return stored;
-        }
-        Box::new(MergedScan {
-            stored: stored.peekable(),
-            changed: changed.into_iter().peekable(),
-        })
+        let new = kept.new.runs(family, from, end);
+        let passing = kept.passing.clone();
+        drop(kept);
+        let passing = passing.map_or_else(Vec::new, |passing| passing.runs(family, from, end));
+        let runs = passing.into_iter().chain(new);
+        runs.fold(stored, |older, run| run.overlay(older, from, end))
     }
 
     fn write(&self, batch: StateBatch) -> io::Result<()> {
@@ -206,9 +221,12 @@ impl<S: StateStore> StateStore for WriteBehind<S> {
             self.drain_in_background()?;
         }
         let mut kept = self.inner.kept.write();
+        let bytes_before = kept.new.bytes;
         for change in batch.changes {
             kept.new.add(change);
         }
+        kept.new.release_replaced();
+        self.inner.share.resize(bytes_before, kept.new.bytes);
         drop(kept);
         self.inner.check()
     }
@@ -246,24 +264,6 @@ impl Buffers {
             .or_else(passing)?;
         Some(change.record().cloned())
     }
-
-    /// Collects and sorts the changes in a range. They are few: nearly all scans are of the due
-    /// index.
-    fn range(
-        &self,
-        family: Family,
-        from: &[u8],
-        end: Option<&[u8]>,
-    ) -> BTreeMap<Bytes, BufferedChange> {
-        let is_within = |key: &[u8]| key >= from && end.is_none_or(|end| key < end);
-        let mut all = BTreeMap::new();
-        for changes in self.passing.as_deref().into_iter().chain([&self.new]) {
-            let changes = changes.families[family as usize].iter();
-            let changes = changes.filter(|(key, _)| is_within(key));
-            all.extend(changes.map(|(key, change)| (Bytes::copy_from_slice(key), change.clone())));
-        }
-        all
-    }
 }
 
 impl WriteBuffer {
@@ -277,10 +277,14 @@ impl WriteBuffer {
             StateChange::DeleteRange(..) => return,
         };
         let row_bytes = RECORD_BYTES + key.len();
+        self.sorted[family as usize]
+            .get_mut()
+            .record(&key, change.record());
         match self.families[family as usize].entry(key) {
             Entry::Occupied(mut row) => {
                 let kept = row.get_mut();
                 self.bytes -= kept.bytes();
+                self.replaced_bytes += row_bytes + kept.bytes();
                 if let (BufferedChange::PutNew(_), BufferedChange::Delete) = (&*kept, &change) {
                     self.bytes -= row_bytes;
                     row.remove();
@@ -302,6 +306,21 @@ impl WriteBuffer {
                 row.insert(change);
             }
         }
+    }
+
+    /// Drops the sorted copies once they may hold overwritten changes of half the buffer's size.
+    fn release_replaced(&mut self) {
+        if self.replaced_bytes > self.bytes / 2 {
+            self.replaced_bytes = 0;
+            self.sorted = Default::default();
+        }
+    }
+
+    /// Returns runs that hold every change in `from..end`, oldest first.
+    fn runs(&self, family: Family, from: &[u8], end: Option<&[u8]>) -> Vec<Arc<SortedRun>> {
+        let all = self.families[family as usize].iter();
+        let all = all.map(|(key, change)| (key, change.record()));
+        self.sorted[family as usize].lock().runs(all, from, end)
     }
 
     /// Builds a batch in key order, so that each insert lands next to the previous one.
@@ -331,63 +350,5 @@ impl BufferedChange {
 
     fn bytes(&self) -> usize {
         self.record().map_or(0, Record::size_bytes)
-    }
-}
-
-/// A scan of the engine, overlaid with the buffered changes.
-struct MergedScan<'a> {
-    stored: Peekable<Scan<'a>>,
-    changed: Peekable<btree_map::IntoIter<Bytes, BufferedChange>>,
-}
-
-impl Iterator for MergedScan<'_> {
-    type Item = io::Result<(Bytes, Bytes)>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            let stored = match self.stored.peek() {
-                Some(Ok((key, _))) => Some(key),
-                Some(Err(_)) => return self.stored.next(),
-                None => None,
-            };
-            let Some((changed, _)) = self.changed.peek() else {
-                return self.stored.next();
-            };
-            if stored.is_some_and(|stored| stored < changed) {
-                return self.stored.next();
-            }
-            if stored == Some(changed) {
-                self.stored.next();
-            }
-            let (key, change) = self.changed.next()?;
-            if let Some(record) = change.record() {
-                return Some(Ok((key, record.clone().into_bytes())));
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::storage::memory::MemoryDisk;
-
-    #[test]
-    fn a_batch_that_is_taken_at_once_leaves_the_engine_to_the_next_one_however_large_it_is() {
-        let engine = MemoryDisk::default().open_state(0).unwrap();
-        let behind = WriteBehind::new(engine.clone());
-        let engine_has_it_after = |batch| {
-            behind.write(batch).unwrap();
-            end(behind.passing.lock().take());
-            engine.get(Family::Value, b"large").unwrap().is_some()
-        };
-        let mut large = StateBatch::default();
-        large.put(Family::Value, "large", vec![7; KEPT_BYTES]);
-
-        assert!(behind.takes_at_once());
-        assert!(!engine_has_it_after(large));
-        assert!(!behind.takes_at_once());
-        assert!(engine_has_it_after(StateBatch::default()));
-        assert!(behind.takes_at_once());
     }
 }
