@@ -6,6 +6,7 @@
 //! | `Entry`     | the key                          | `EntryRecord`                                            |
 //! | `Value`     | the key                          | the value's bytes                                        |
 //! | `Due`       | kind, instant (u64 BE), the key  | nothing: the index of scheduled work                     |
+//! | `Due`       | `g`, the tag's length (u16 BE), the tag, the key | nothing: the tag index                   |
 //! | `Barrier`   | `a`, or `p` and the prefix, or `t` and the tag | `BarrierRecord`                            |
 //! | `Lease`     | the key                          | `LeaseRecord`                                            |
 //! | `Tombstone` | the key                          | `TombstoneRecord`                                        |
@@ -13,6 +14,7 @@
 //! | `Client`    | `o`, client, seq (u64 BE)        | `Outcome`                                                |
 //! | `System`    | `applied`                        | `AppliedRecord`                                          |
 //! | `System`    | `roster`                         | `RosterRecord`, in shard 0                               |
+//! | `System`    | `tag-index`                      | `TagIndexRecord`                                         |
 //! | `System`    | `cluster`                        | `ClusterRecord`: the id alone                            |
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -40,14 +42,19 @@ pub(crate) const FORMAT: u8 = 1;
 /// | 6     | `instead_of`  |
 /// | 7     | `Touch`, `ProposeMany` |
 /// | 8     | `Directives`, `Withdrawn`, `ExtendStaleIfError`, `keep_ttl` |
-/// | 9     | `Evict`, the tag index, more prefix barriers, blob files |
+/// | 9     | `Evict`, the tag index and `IndexTags`, more prefix barriers, their early retirement, blob files |
 pub(crate) const FEATURE_LEVEL: u32 = 9;
+/// The first feature level at which apply maintains the tag index.
+pub(crate) const TAG_INDEX_SINCE_LEVEL: u32 = 9;
 
 pub(crate) const APPLIED: &[u8] = b"applied";
 pub(crate) const ROSTER: &[u8] = b"roster";
 /// Present if the state has diverged from the majority.
 pub(crate) const DIVERGED: &[u8] = b"diverged";
 pub(crate) const CLUSTER: &[u8] = b"cluster";
+pub(crate) const TAG_INDEX: &[u8] = b"tag-index";
+/// The first byte of the tag index's rows, which differs from every `DueKind`.
+const TAG_ROW: u8 = b'g';
 
 pub(crate) type ClientId = [u8; CLIENT_ID_BYTES];
 
@@ -145,6 +152,24 @@ pub(crate) fn parse_due_key(row: &Bytes) -> Option<(Millis, Bytes)> {
     Some((u64::from_be_bytes(at), row.slice(9..)))
 }
 
+/// Returns the tag index's row for an entry, or with an empty `key` the prefix of a tag's rows.
+pub(crate) fn tag_key(tag: &str, key: &[u8]) -> Bytes {
+    let mut out = BytesMut::with_capacity(3 + tag.len() + key.len());
+    out.put_u8(TAG_ROW);
+    out.put_u16(tag.len() as u16);
+    out.put_slice(tag.as_bytes());
+    out.put_slice(key);
+    out.freeze()
+}
+
+/// Returns the smallest key that follows all keys with this prefix; `None` if there is none.
+pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|&byte| byte != u8::MAX)?;
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    Some(end)
+}
+
 pub(crate) fn barrier_key(scope: &Scope) -> Bytes {
     let (kind, of) = match scope {
         Scope::All => (b'a', &b""[..]),
@@ -234,6 +259,12 @@ mod tests {
             let (row_a, row_b) = (due_key(DueKind::Refresh, a, &key), due_key(DueKind::Refresh, b, &key));
             prop_assert_eq!(a.cmp(&b), row_a.cmp(&row_b));
             prop_assert_eq!(parse_due_key(&row_a), Some((a, Bytes::from(key))));
+        }
+
+        #[test]
+        fn a_prefix_range_holds_exactly_the_keys_with_the_prefix(prefix in proptest::collection::vec(253..=255u8, 0..3), key in proptest::collection::vec(253..=255u8, 0..4)) {
+            let is_within = key >= prefix && prefix_end(&prefix).is_none_or(|end| key < end);
+            prop_assert_eq!(is_within, key.starts_with(&prefix));
         }
 
         #[test]

@@ -1,9 +1,8 @@
 //! The leader's background work on barriers: applies each one to the stored entries that it covers
-//! ("settles" it), then retires it.
+//! ("settles" it), then retires it. It also backfills the tag index.
 
 use std::{io, sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use holdfast_proto::{
     Revision,
     peer::{self, SettledBarrier, command::Op},
@@ -13,45 +12,61 @@ use holdfast_proto::{
 use crate::{
     replica::Replica,
     runtime::task::{blocking_io, every},
-    state::OldBarrier,
+    state::{OldBarrier, record::TAG_INDEX_SINCE_LEVEL},
 };
 
 const SETTLE_EVERY: Duration = Duration::from_millis(1000);
-/// The rows scanned between two commits.
-const ROWS: usize = 4_096;
-/// The keys per commit. Each one that is not in memory is read from disk while other writes wait.
-const KEYS: usize = 128;
 /// The timeout of one commit.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a failed commit is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// After a full pass, pause for this multiple of its read time, in case barriers keep arriving.
+/// After a pass, pause for this multiple of its read time, in case barriers keep arriving.
 const PAUSE_FACTOR: u32 = 9;
 /// Barriers retired in one commit.
 const RETIRE_BATCH: usize = 1_000;
+/// The time that one round spends on the tag index's backfill, so that barriers do not wait for it.
+const BACKFILL_FOR: Duration = Duration::from_millis(500);
+
+/// The leader's positions in the due index of barriers.
+#[derive(Default)]
+struct BarrierCursor {
+    /// All barriers before this time are settled.
+    settled_to: Millis,
+    /// All barriers before this time are retired.
+    retired_to: Millis,
+}
 
 impl Replica {
     pub(crate) async fn settle(self: Arc<Self>) {
         let mut every = every(SETTLE_EVERY);
         let mut rests_until = Duration::ZERO;
-        // All barriers created before this time are retired.
-        let mut retired_to: Millis = 0;
+        let mut cursor = BarrierCursor::default();
+        let mut has_tag_index = false;
         loop {
             every.tick().await;
             if self.leads().is_none() {
-                retired_to = 0;
+                cursor = BarrierCursor::default();
                 continue;
             }
-            let newest = self.state.newest_barrier();
-            if newest > self.settled() && self.monotonic() >= rests_until && self.has_barriers() {
-                match self.settle_all(newest, &mut retired_to).await {
+            if !has_tag_index && self.feature_level() >= TAG_INDEX_SINCE_LEVEL {
+                match self.backfill_tag_index().await {
+                    Ok(is_complete) => has_tag_index = is_complete,
+                    Err(error) => {
+                        tracing::warn!(%error, shard = self.shard, "cannot index the tags of stored entries; retrying");
+                    }
+                }
+            }
+            // Only settled barriers can be retired to free memory.
+            let is_due = self.monotonic() >= rests_until || self.state.excess_barrier_bytes() > 0;
+            if self.state.newest_barrier() > self.settled() && is_due && self.has_barriers() {
+                match self.settle_all(&mut cursor).await {
                     Ok(read_for) => rests_until = self.monotonic() + read_for * PAUSE_FACTOR,
                     Err(error) => {
                         tracing::warn!(%error, shard = self.shard, "cannot apply bulk deletes and invalidations to stored entries; retrying");
                     }
                 }
             }
-            if let Err(error) = self.retire(&mut retired_to).await {
+            if let Err(error) = self.retire(&mut cursor.retired_to).await {
                 tracing::warn!(%error, shard = self.shard, "cannot retire completed bulk deletes and invalidations");
             }
         }
@@ -62,54 +77,63 @@ impl Replica {
         self.state.applied_record().settled_revision
     }
 
-    /// Settles all barriers up to `newest` in one pass, retiring earlier ones along the way.
-    /// Returns the time spent reading.
-    async fn settle_all(&self, newest: Revision, retired_to: &mut Millis) -> io::Result<Duration> {
+    /// Settles the current barriers in one pass, retiring earlier ones along the way. Returns the
+    /// time spent reading.
+    async fn settle_all(&self, cursor: &mut BarrierCursor) -> io::Result<Duration> {
+        let (state, from) = (self.state.clone(), cursor.settled_to);
+        let mut pass = blocking_io(move || state.settle_pass(from)).await?;
         let mut read_for = Duration::ZERO;
-        let mut from = Some(Bytes::new());
-        while let Some(start) = from {
+        while !pass.is_done() {
             let (state, began) = (self.state.clone(), self.monotonic());
-            let covered = blocking_io(move || state.covered(&start, ROWS)).await?;
+            let read = blocking_io(move || pass.next_keys(&state).map(|keys| (pass, keys)));
+            let (rest, keys) = read.await?;
+            pass = rest;
             read_for += self.monotonic().saturating_sub(began);
-            from = covered.next;
-            for keys in covered.keys.chunks(KEYS) {
+            if !keys.is_empty() {
                 let settle = peer::Settle {
-                    keys: keys.to_vec(),
+                    keys,
                     settled_revision: 0,
                 };
                 self.propose_with_retry(Op::Settle(settle)).await?;
             }
-            self.retire(retired_to).await?;
+            self.retire(&mut cursor.retired_to).await?;
         }
         let all = peer::Settle {
             keys: Vec::new(),
-            settled_revision: newest,
+            settled_revision: pass.revision,
         };
         self.propose_with_retry(Op::Settle(all)).await?;
+        cursor.settled_to = pass.next_from;
         Ok(read_for)
     }
 
-    /// Retires the barriers that are settled and too old to fence any fetch.
+    /// Retires the settled barriers that are too old to fence any fetch, or take too much memory.
     async fn retire(&self, retired_to: &mut Millis) -> io::Result<()> {
         loop {
-            let (from, now, settled) = (*retired_to, self.applied().log_time, self.settled());
-            let state = self.state.clone();
-            let mut old = blocking_io(move || state.old_barriers(from, now, RETIRE_BATCH)).await?;
-            let is_last = old.len() < RETIRE_BATCH;
-            old.retain(|barrier| barrier.revision <= settled);
-            let Some(last) = old.last() else {
+            let (state, from) = (self.state.clone(), *retired_to);
+            let old = blocking_io(move || state.retirable_barriers(from, RETIRE_BATCH)).await?;
+            let Some(since) = old.last().map(|last| last.since) else {
                 return Ok(());
             };
-            let since = last.since;
             let barriers = old.into_iter().map(SettledBarrier::from).collect();
             self.propose_with_retry(Op::RetireBarriers(peer::RetireBarriers { barriers }))
                 .await?;
             // More barriers may have this timestamp.
             *retired_to = since;
-            if is_last {
-                return Ok(());
-            }
         }
+    }
+
+    /// Continues the tag index's backfill for one round. Returns whether the index is complete.
+    async fn backfill_tag_index(&self) -> io::Result<bool> {
+        let until = self.monotonic() + BACKFILL_FOR;
+        while self.monotonic() < until {
+            let state = self.state.clone();
+            let Some(step) = blocking_io(move || state.unindexed_tags()).await? else {
+                return Ok(true);
+            };
+            self.propose_with_retry(Op::IndexTags(step)).await?;
+        }
+        Ok(false)
     }
 
     /// Retries `op` for as long as this node leads, so that under load one failure does not lose the

@@ -386,6 +386,8 @@ impl ApplyBatch<'_> {
             }
             (None, None) => return,
         };
+        let old_tags = old.map_or(&[][..], |old| &old.record.tags);
+        self.move_tag_rows(key, old_tags, &record.tags);
         let old_bytes = old.map(|old| old.record.size_bytes);
         self.usage
             .replace(key, old_bytes, record.size_bytes, value.is_some());
@@ -394,6 +396,7 @@ impl ApplyBatch<'_> {
 
     pub(crate) fn remove_entry(&mut self, key: &Key, old: &EntryRecord) {
         self.move_due_rows(key, Some(record::due_rows(old)), None);
+        self.move_tag_rows(key, &old.tags, &[]);
         self.effects.sum.toggle(hash::entry(key, old));
         self.effects.delete(Family::Entry, key);
         self.effects.delete(Family::Value, key);
@@ -472,8 +475,8 @@ impl ApplyBatch<'_> {
         }
     }
 
-    /// Replaces a fence that has outlasted any fetch with a shard-wide one at `revision`. Its age
-    /// is in log time, which may have jumped forward, so older fetches may still be in flight.
+    /// Replaces a fence with a shard-wide one at `revision`. Older fetches may still be in flight:
+    /// the fence may have been removed early, or log time may have jumped forward.
     pub(crate) fn raise_shard_fence(&mut self, revision: Revision) {
         if self.applied.feature_level >= 2 {
             let applied = &mut self.applied;

@@ -11,6 +11,7 @@ pub(crate) mod error;
 mod evict;
 mod leases;
 mod members;
+mod tag_index;
 mod upstreams;
 
 use std::sync::{Arc, atomic::Ordering};
@@ -271,6 +272,7 @@ impl ApplyBatch<'_> {
             }
             Op::Settle(settle) => self.settle(log_id, settle),
             Op::RetireBarriers(retire) => self.retire_barriers(log_id, retire),
+            Op::IndexTags(index) => self.index_tags(log_id, index),
             Op::SetBreaker(breaker) => Ok(self.set_breaker(breaker)),
             Op::PauseUpstream(pause) => Ok(self.pause_upstream(pause)),
             Op::AcquireLease(acquire) => self.acquire_lease(log_id, acquire),
@@ -672,7 +674,8 @@ impl ApplyBatch<'_> {
     /// Invalidates or deletes everything in a scope, at a cost independent of its size.
     fn add_barrier(&mut self, scope: &Scope, deletes: bool) -> Result<Outcome, ApplyError> {
         let old = self.barrier(scope);
-        if old.is_none() && *self.barrier_count.of(scope) >= barriers::count_max(scope) {
+        let count_max = barriers::count_max(scope, self.applied.feature_level);
+        if old.is_none() && *self.barrier_count.of(scope) >= count_max {
             return Ok(rejected(
                 reason::OVERLOADED,
                 "too many prefixes or tags were invalidated or deleted in the last ten minutes",
@@ -708,7 +711,8 @@ impl ApplyBatch<'_> {
         Ok(self.unchanged())
     }
 
-    /// Removes barriers whose covered entries the leader has settled.
+    /// Removes barriers whose covered entries the leader has settled. The shard-wide fence takes
+    /// over from them.
     fn retire_barriers(
         &mut self,
         log_id: LogId,
@@ -718,7 +722,7 @@ impl ApplyBatch<'_> {
             let scope = scope(log_id, settled.scope.as_ref())?;
             if let Some(barrier) = self.barrier(&scope)
                 && barriers::revision(&barrier) == settled.revision
-                && self.applied.log_time_ms >= barriers::old_at_ms(&barrier)
+                && barriers::may_retire(&barrier, &self.applied)
             {
                 self.put_barrier(scope, None);
                 self.raise_shard_fence(settled.revision);
@@ -732,6 +736,7 @@ impl ApplyBatch<'_> {
             return Err(ApplyError::FeatureLevel { level });
         }
         self.applied.feature_level = self.applied.feature_level.max(level);
+        self.complete_empty_tag_index();
         Ok(self.unchanged())
     }
 }

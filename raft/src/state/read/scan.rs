@@ -80,13 +80,12 @@ impl Generation {
         let mut rows = Vec::new();
         let mut looked_at = 0;
         let mut from = Bytes::copy_from_slice(from.max(prefix));
+        // Without a bound, the engine would walk the deleted keys that follow the prefix.
+        let end = record::prefix_end(prefix);
         'anew: loop {
             let retirements = self.barriers.retirements();
-            for row in self.store.scan(Family::Entry, &from, None) {
+            for row in self.store.scan(Family::Entry, &from, end.as_deref()) {
                 let (key, record) = row?;
-                if !key.starts_with(prefix) {
-                    break;
-                }
                 let record: EntryRecord = record::decode("entry", &record)?;
                 let cover = self.cover_of_record(&key, &record);
                 // A barrier was retired, so this row may predate its settlement. Keep the rows

@@ -1,7 +1,7 @@
 //! Tests that barriers act like commands on each covered entry, settled or not; that they fence
 //! older fetches; and that they are retired.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_proto::{
     Key, Scope,
@@ -106,6 +106,34 @@ fn tag(tag: &str) -> Scope {
 
 fn phase(state: &State, of: &str, now: u64) -> Option<Phase> {
     state.get(&key(of)).unwrap().map(|view| view.phase(now))
+}
+
+fn raise_level(state: &Arc<State>, level: u32) {
+    let raise = Op::RaiseFeatureLevel(peer::RaiseFeatureLevel { level });
+    applied(state, 1, 1_000, raise);
+}
+
+/// Applies commands in one log entry.
+fn apply_all(state: &Arc<State>, ops: impl IntoIterator<Item = Op>) {
+    let entry = entry(state.applied().index + 1, ops.into_iter().collect());
+    state.apply(&[entry]).unwrap();
+}
+
+/// Returns the keys that a pass finds, and the number of pages that it reads.
+fn covered(state: &State) -> (Vec<Bytes>, usize) {
+    let mut pass = state.settle_pass(0).unwrap();
+    let (mut keys, mut pages) = (Vec::new(), 0);
+    while !pass.is_done() {
+        keys.extend(pass.next_keys(state).unwrap());
+        pages += 1;
+    }
+    (keys, pages)
+}
+
+fn tag_rows(state: &State) -> Vec<Bytes> {
+    let store = state.generation().store.clone();
+    let rows = store.scan(Family::Due, b"g", Some(b"h"));
+    rows.map(|row| row.unwrap().0).collect()
 }
 
 fn is_fenced(outcome: &Option<peer::outcome::Result>) -> bool {
@@ -316,13 +344,12 @@ async fn what_is_settled_is_due_and_what_is_deleted_is_gone_from_the_store() {
     applied(&state, 1, 2_500, delete(tag("u")));
     let due = |state: &State| state.due(DueKind::Refresh, 0, None, 9_000, 10).unwrap();
     assert!(due(&state).is_empty());
-    let covered = state.covered(b"", 10).unwrap();
-    assert_eq!((covered.keys.len(), covered.next), (2, None));
+    assert_eq!(covered(&state), (vec!["a".into(), "b".into()], 1));
 
     applied(&state, 1, 3_000, settle(&["a", "b", "nobody's"]));
     assert_eq!(state.applied().revision, 4, "nobody sees a difference");
     assert_eq!(due(&state), vec![(2_000, key("a"))]);
-    assert!(state.covered(b"", 10).unwrap().keys.is_empty());
+    assert!(covered(&state).0.is_empty());
     let store = state.generation().store.clone();
     for family in [Family::Entry, Family::Value] {
         assert!(store.get(family, b"b").unwrap().is_none());
@@ -424,6 +451,100 @@ async fn they_are_bounded_and_one_that_is_refused_may_be_asked_for_again() {
     applied(&state, 1, 1_000 + KEPT_MS, retire(nth(0), 1));
     let done = ask(1, 1_000 + KEPT_MS, nth(PREFIX_BARRIERS_MAX));
     assert!(matches!(done, peer::outcome::Result::Done(_)), "{done:?}");
+}
+
+#[tokio::test]
+async fn a_pass_reads_only_the_scopes_of_unsettled_barriers() {
+    let state = empty();
+    raise_level(&state, 9);
+    apply_all(&state, (0..10_000).map(|n| set(&format!("b/{n}"), &["tt"])));
+    apply_all(&state, [set("a/1", &[]), set("c", &["t"])]);
+    let scopes = [prefix("a/"), prefix("a/1"), tag("t"), tag("none")];
+    apply_all(&state, scopes.map(invalidate));
+    assert_eq!(covered(&state), (vec!["a/1".into(), "c".into()], 1));
+
+    let pass = state.settle_pass(0).unwrap();
+    apply_all(&state, [settle_up_to(&["a/1", "c"], pass.revision)]);
+    assert_eq!(covered(&state), (vec![], 0));
+    for scope in [tag("tt"), prefix("b/")] {
+        apply_all(&state, [delete(scope)]);
+        assert!(!state.settle_pass(pass.next_from).unwrap().is_done());
+        let keys: BTreeSet<Bytes> = covered(&state).0.into_iter().collect();
+        assert_eq!(keys.len(), 10_000);
+    }
+}
+
+#[tokio::test]
+async fn the_tag_index_follows_puts_and_removals() {
+    let state = empty();
+    raise_level(&state, 9);
+    assert_eq!(state.unindexed_tags().unwrap(), None);
+    apply_all(&state, KEYS.map(|key| set(key, &["t", "u"])));
+    let removed = Op::Delete(peer::Delete { key: "b".into() });
+    apply_all(&state, [set("a", &["u", "v"]), set("ab", &[]), removed]);
+    apply_all(&state, [delete(tag("t")), settle(&KEYS)]);
+    let rows = ["u", "v"].map(|tag| record::tag_key(tag, b"a"));
+    assert_eq!(tag_rows(&state), rows);
+}
+
+#[tokio::test]
+async fn the_backfill_indexes_older_entries_and_resumes_after_a_restart() {
+    let stores = Stores::memory();
+    let state = State::open(&stores, 0, 1 << 20).unwrap();
+    raise_level(&state, 8);
+    apply_all(&state, (0..3_000).map(|n| set(&format!("k{n:04}"), &["t"])));
+    assert!(tag_rows(&state).is_empty());
+    raise_level(&state, 9);
+    let first = state.unindexed_tags().unwrap().unwrap();
+    // This entry changes between the leader's read and the command.
+    apply_all(&state, [set("k0000", &["u"]), Op::IndexTags(first.clone())]);
+    apply_all(&state, [invalidate(tag("t"))]);
+    assert_eq!(covered(&state).0.len(), 2_999, "the index is not used yet");
+    state.flush().unwrap();
+    drop(state);
+
+    let state = opened(&stores).await;
+    let mut indexed = first.keys.len();
+    while let Some(step) = state.unindexed_tags().unwrap() {
+        indexed += step.keys.len();
+        apply_all(&state, [Op::IndexTags(step)]);
+    }
+    assert_eq!(indexed, 3_000);
+    let rows = tag_rows(&state);
+    assert_eq!(rows.len(), 3_000);
+    assert_eq!(rows.last(), Some(&record::tag_key("u", b"k0000")));
+}
+
+#[tokio::test]
+async fn settled_barriers_are_retired_early_when_they_take_too_much_memory() {
+    const COUNT: usize = 5 * PREFIX_BARRIERS_MAX;
+    let state = empty();
+    raise_level(&state, 9);
+    let nth = |n: usize| Scope::prefix(format!("p{n:04}")).unwrap();
+    apply_all(&state, (0..COUNT).map(nth).map(invalidate));
+    assert_eq!(state.barrier_count().prefixes, COUNT);
+    assert_eq!(state.retirable_barriers(0, COUNT).unwrap(), []);
+    apply_all(&state, [retire(nth(0), 1)]);
+    assert_eq!(state.barrier_count().prefixes, COUNT, "it is not settled");
+
+    apply_all(&state, [settle_up_to(&[], COUNT as u64)]);
+    let old = state.retirable_barriers(0, COUNT).unwrap();
+    assert!((1..COUNT / 2).contains(&old.len()), "{}", old.len());
+    let retirements = old.into_iter().map(|old| retire(old.scope, old.revision));
+    apply_all(&state, retirements);
+    assert_eq!(state.excess_barrier_bytes(), 0);
+    assert_eq!(state.retirable_barriers(0, COUNT).unwrap(), []);
+    let late = applied(&state, 1, 1_000, fetched("p0000/k", &[], 0));
+    assert!(is_fenced(&late), "{late:?}");
+}
+
+#[tokio::test]
+async fn no_barrier_is_retired_early_below_level_9() {
+    let state = empty();
+    raise_level(&state, 8);
+    apply_all(&state, [invalidate(prefix("a")), settle_up_to(&[], 1)]);
+    apply_all(&state, [retire(prefix("a"), 1)]);
+    assert_eq!(state.barrier_count().prefixes, 1);
 }
 
 fn scope() -> impl Strategy<Value = Scope> {

@@ -8,6 +8,10 @@
 //! ```text
 //! AddBarrier ─► covers old entries, fences old fetches ─► entries settled, 10 minutes pass ─► retired
 //! ```
+//! If barriers take too much memory, the leader retires the oldest settled ones early, so that one
+//! client's barriers do not cause another's to be refused. The shard-wide fence then rejects every
+//! fetch that started before them.
+//!
 //! Only a scope's last Delete is kept: an entry not settled between two Deletes counts as deleted
 //! by the second, and fences older fetches up to it. Invalidates that may be unsettled are all
 //! kept, because an entry is stale from the first one after its last change. Beyond a few, every
@@ -15,8 +19,10 @@
 //!
 //! [`Settle`]: holdfast_proto::peer::Settle
 
+mod settle;
+
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, HashMap},
     io,
     sync::atomic::{AtomicU64, AtomicUsize, Ordering},
 };
@@ -26,7 +32,7 @@ use bytes::Bytes;
 use holdfast_proto::{
     Revision, Scope,
     limits::{PREFIX_BARRIERS_MAX, TAG_BARRIERS_MAX, TOMBSTONE_KEPT},
-    peer::{BarrierRecord, EntryRecord, Invalidation},
+    peer::{AppliedRecord, BarrierRecord, EntryRecord, Invalidation},
     timeline::{FOREVER, Millis, Timeline, after},
 };
 
@@ -35,6 +41,12 @@ use crate::storage::{Family, StateStore};
 
 /// The maximum number of earlier Invalidates kept per scope.
 pub(super) const EARLIER_MAX: usize = 8;
+/// The first feature level at which prefixes have the limit of tags.
+const MORE_PREFIXES_SINCE_LEVEL: u32 = 9;
+/// The first feature level at which a settled barrier can be retired at any age.
+const RETIRES_EARLY_SINCE_LEVEL: u32 = 9;
+/// The memory of one barrier, excluding its prefix or tag.
+const BARRIER_BYTES: usize = 160;
 
 /// The barriers of one state. Reads are lock-free, and only apply writes.
 #[derive(Default)]
@@ -42,22 +54,27 @@ pub(crate) struct Barriers {
     /// The highest revision of any barrier so far. Entries changed later are not covered.
     newest: AtomicU64,
     wide: ArcSwap<WideBarriers>,
+    prefixes: papaya::HashMap<Bytes, BarrierRecord>,
     tags: papaya::HashMap<String, BarrierRecord>,
     tag_count: AtomicUsize,
     /// The number of batches that have retired barriers.
     retirements: AtomicU64,
+    /// The highest revision of any barrier retired since these were loaded.
+    newest_retired: AtomicU64,
+    bytes: AtomicUsize,
 }
 
 /// The barriers that a batch changed; `None` means retired.
 pub(super) type ChangedBarriers = HashMap<Scope, Option<BarrierRecord>>;
 
-/// The "all" and prefix barriers, which are few and are replaced as a whole.
+/// The "all" barrier and a summary of the prefix barriers, which are replaced as a whole.
 #[derive(Clone, Default)]
 struct WideBarriers {
     all: Option<BarrierRecord>,
-    prefixes: HashMap<Bytes, BarrierRecord>,
-    /// The distinct prefix lengths.
-    lengths: BTreeSet<usize>,
+    prefix_count: usize,
+    /// The number of prefixes of each length. A key is looked up once for each length up to its own,
+    /// however many prefixes there are.
+    lengths: BTreeMap<usize, usize>,
 }
 
 /// A borrowed scope that contains an entry.
@@ -98,11 +115,20 @@ impl BarrierCount {
 }
 
 /// Returns the maximum number of barriers of this scope's kind.
-pub(super) fn count_max(scope: &Scope) -> usize {
+pub(super) fn count_max(scope: &Scope, feature_level: u32) -> usize {
     match scope {
         Scope::All => 1,
-        Scope::Prefix(_) => PREFIX_BARRIERS_MAX,
-        Scope::Tag(_) => TAG_BARRIERS_MAX,
+        Scope::Prefix(_) if feature_level < MORE_PREFIXES_SINCE_LEVEL => PREFIX_BARRIERS_MAX,
+        Scope::Prefix(_) | Scope::Tag(_) => TAG_BARRIERS_MAX,
+    }
+}
+
+/// Estimates the memory of a scope's barrier.
+fn size_bytes(scope: &Scope) -> usize {
+    match scope {
+        Scope::All => BARRIER_BYTES,
+        Scope::Prefix(prefix) => BARRIER_BYTES + prefix.len(),
+        Scope::Tag(tag) => BARRIER_BYTES + tag.len(),
     }
 }
 
@@ -117,36 +143,35 @@ impl Barriers {
             barriers
                 .newest
                 .fetch_max(revision(&barrier), Ordering::Release);
-            match scope {
-                Scope::Tag(tag) => barriers.change_tag(tag, Some(barrier)),
-                scope => wide.change(scope, Some(barrier)),
-            }
+            barriers.change(&mut wide, scope, Some(barrier));
         }
-        barriers.wide.store(wide.measured().into());
+        barriers.wide.store(wide.into());
         Ok(barriers)
     }
 
     /// Publishes a batch's changes. Call this after the memory tier has the batch's entries, so
     /// that everything a retired barrier covered is already settled there.
     pub(super) fn apply(&self, changes: ChangedBarriers) {
+        if changes.is_empty() {
+            return;
+        }
         // Increment before removing: a reader that sees the new count also sees the settled
         // entries.
         if changes.values().any(Option::is_none) {
             self.retirements.fetch_add(1, Ordering::SeqCst);
         }
         let newest = changes.values().flatten().map(revision).max().unwrap_or(0);
-        let mut wide = None;
+        let mut wide = WideBarriers::clone(&self.wide.load());
         for (scope, barrier) in changes {
-            match scope {
-                Scope::Tag(tag) => self.change_tag(tag, barrier),
-                scope => wide
-                    .get_or_insert_with(|| WideBarriers::clone(&self.wide.load()))
-                    .change(scope, barrier),
+            if barrier.is_none()
+                && let Some(retired) = self.get(&scope)
+            {
+                self.newest_retired
+                    .fetch_max(revision(&retired), Ordering::SeqCst);
             }
+            self.change(&mut wide, scope, barrier);
         }
-        if let Some(wide) = wide {
-            self.wide.store(wide.measured().into());
-        }
+        self.wide.store(wide.into());
         // Publish last, so that a reader that sees this revision finds all barriers up to it.
         self.newest.fetch_max(newest, Ordering::SeqCst);
     }
@@ -155,7 +180,7 @@ impl Barriers {
         let wide = self.wide.load();
         BarrierCount {
             all: usize::from(wide.all.is_some()),
-            prefixes: wide.prefixes.len(),
+            prefixes: wide.prefix_count,
             tags: self.tag_count.load(Ordering::Relaxed),
         }
     }
@@ -165,11 +190,21 @@ impl Barriers {
         self.newest.load(Ordering::SeqCst)
     }
 
+    /// Returns the revision of the newest retired barrier. Read after a lookup, it covers each
+    /// barrier that the lookup missed, even before the shard-wide fence is published.
+    pub(super) fn newest_retired(&self) -> Revision {
+        self.newest_retired.load(Ordering::SeqCst)
+    }
+
+    /// Returns the estimated memory of all barriers.
+    fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
     pub(super) fn get(&self, scope: &Scope) -> Option<BarrierRecord> {
-        let wide = self.wide.load();
         match scope {
-            Scope::All => wide.all.clone(),
-            Scope::Prefix(prefix) => wide.prefixes.get(prefix).cloned(),
+            Scope::All => self.wide.load().all.clone(),
+            Scope::Prefix(prefix) => self.prefixes.pin().get(prefix).cloned(),
             Scope::Tag(tag) => self.tags.pin().get(tag).cloned(),
         }
     }
@@ -185,9 +220,12 @@ impl Barriers {
         if let Some(barrier) = &wide.all {
             each(ScopeRef::All, barrier);
         }
-        for prefix in wide.lengths.iter().map_while(|&length| key.get(..length)) {
-            if let Some(barrier) = wide.prefixes.get(prefix) {
-                each(ScopeRef::Prefix(prefix), barrier);
+        if wide.prefix_count > 0 {
+            let known = self.prefixes.pin();
+            for prefix in wide.lengths.keys().map_while(|&length| key.get(..length)) {
+                if let Some(barrier) = known.get(prefix) {
+                    each(ScopeRef::Prefix(prefix), barrier);
+                }
             }
         }
         if self.tag_count.load(Ordering::Relaxed) == 0 {
@@ -232,36 +270,44 @@ impl Barriers {
         cover
     }
 
-    fn change_tag(&self, tag: String, barrier: Option<BarrierRecord>) {
-        let tags = self.tags.pin();
-        if let Some(barrier) = barrier {
-            let is_new = tags.insert(tag, barrier).is_none();
-            self.tag_count
-                .fetch_add(usize::from(is_new), Ordering::Relaxed);
-        } else if tags.remove(&tag).is_some() {
-            self.tag_count.fetch_sub(1, Ordering::Relaxed);
+    /// Sets or removes a barrier. The caller publishes `wide`.
+    fn change(&self, wide: &mut WideBarriers, scope: Scope, barrier: Option<BarrierRecord>) {
+        let (existed, exists) = (self.get(&scope).is_some(), barrier.is_some());
+        if existed != exists {
+            self.recount(wide, &scope, exists);
         }
-    }
-}
-
-impl WideBarriers {
-    fn change(&mut self, scope: Scope, barrier: Option<BarrierRecord>) {
         match (scope, barrier) {
-            (Scope::All, barrier) => self.all = barrier,
+            (Scope::All, barrier) => wide.all = barrier,
             (Scope::Prefix(prefix), Some(barrier)) => {
                 // Copy, or the slice would keep the whole log entry alive for minutes.
                 let prefix = Bytes::copy_from_slice(&prefix);
-                self.prefixes.insert(prefix, barrier);
+                self.prefixes.pin().insert(prefix, barrier);
             }
-            (Scope::Prefix(prefix), None) => _ = self.prefixes.remove(&prefix),
-            (Scope::Tag(_), _) => {}
+            (Scope::Prefix(prefix), None) => _ = self.prefixes.pin().remove(&prefix),
+            (Scope::Tag(tag), Some(barrier)) => _ = self.tags.pin().insert(tag, barrier),
+            (Scope::Tag(tag), None) => _ = self.tags.pin().remove(&tag),
         }
     }
 
-    /// Recomputes `lengths` after the prefixes changed.
-    fn measured(mut self) -> Self {
-        self.lengths = self.prefixes.keys().map(Bytes::len).collect();
-        self
+    /// Updates the counts for a barrier that is added or removed.
+    fn recount(&self, wide: &mut WideBarriers, scope: &Scope, is_added: bool) {
+        let moved = |count: usize, by: usize| if is_added { count + by } else { count - by };
+        let bytes = moved(self.bytes(), size_bytes(scope));
+        self.bytes.store(bytes, Ordering::Relaxed);
+        match scope {
+            Scope::All => {}
+            Scope::Prefix(prefix) => {
+                wide.prefix_count = moved(wide.prefix_count, 1);
+                let of_length = moved(wide.lengths.remove(&prefix.len()).unwrap_or(0), 1);
+                if of_length > 0 {
+                    wide.lengths.insert(prefix.len(), of_length);
+                }
+            }
+            Scope::Tag(_) => {
+                let count = moved(self.tag_count.load(Ordering::Relaxed), 1);
+                self.tag_count.store(count, Ordering::Relaxed);
+            }
+        }
     }
 }
 
@@ -290,6 +336,13 @@ pub(super) fn invalidate(barrier: &mut BarrierRecord, by: BarrierStamp, settled:
 pub(super) fn old_at_ms(barrier: &BarrierRecord) -> Millis {
     let last = barrier.invalidated_at_ms.max(barrier.deleted_at_ms);
     after(last, TOMBSTONE_KEPT.as_millis() as Millis)
+}
+
+/// Returns whether apply retires a barrier when the leader proposes that.
+pub(super) fn may_retire(barrier: &BarrierRecord, applied: &AppliedRecord) -> bool {
+    let is_settled = revision(barrier) <= applied.settled_revision;
+    applied.log_time_ms >= old_at_ms(barrier)
+        || (is_settled && applied.feature_level >= RETIRES_EARLY_SINCE_LEVEL)
 }
 
 /// The combined effect of barriers on one entry, independent of the order they are added in.
