@@ -18,7 +18,9 @@ pub enum WriteError {
     Unreachable,
     #[error("too many writes are queued")]
     Overloaded,
-    #[error("a voter's disk is at its limit; values are refused until space is freed")]
+    #[error(
+        "a voter's disk is at its limit and eviction cannot free space; delete keys, raise `storage.max_bytes`, or give a policy `eviction: all`"
+    )]
     DiskFull,
     #[error("the deadline passed before the write left this node")]
     DeadlineBefore,
@@ -38,6 +40,16 @@ pub enum WriteError {
 }
 
 impl WriteError {
+    /// The leader's refusal of a value at the quota of its key's class.
+    pub(crate) fn quota_exceeded() -> Self {
+        Self::Remote {
+            reason: reason::DISK_FULL.into(),
+            message: "the key's policy has reached its `max_bytes` and has nothing to evict; delete keys, raise `max_bytes`, or set `eviction: all`".into(),
+            not_applied: true,
+            leader: None,
+        }
+    }
+
     /// Returns true if the write certainly was not, and will not be, applied.
     pub fn not_applied(&self) -> bool {
         match self {

@@ -1,5 +1,5 @@
-//! Last-read times of keys. The leader compares them with each key's last refresh, followers report
-//! them, and every node sends them to a new leader.
+//! Last-read times of keys, and the intervals between their reads. The leader uses them for refreshes
+//! and eviction, followers report them, and every node sends the times to a new leader.
 //!
 //! The read path locks at most once per key and tick, never blocks, and does not allocate for a
 //! known key. Memory is bounded. A read may be dropped under lock contention or when memory is
@@ -16,9 +16,10 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 const STRIPES: usize = 64;
-/// Keys per stripe and generation. A full generation evicts the previous one. In total this holds
-/// at least a million keys in at most 80 MiB.
-const MARKED_MAX: usize = 16 * 1024;
+/// The size of a hash table bucket that holds a key's hash and its `PackedAccess`.
+const BUCKET_BYTES: usize = 17;
+/// Reads that are closer together are one read, seen by two nodes or at two stages.
+const SAME_READ_MS: Millis = 20;
 /// Maximum keys of each kind (read, due) that a stripe holds for the next report.
 const REPORTED_MAX: usize = 1024;
 /// Size of the lock-free table that deduplicates reads within a tick.
@@ -29,6 +30,18 @@ const RECENT_LOW_BITS: u64 = 0xffff;
 /// A key's hash. Colliding keys share an access time, which costs at most an extra refresh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct KeyHash(pub(crate) u64);
+
+/// What is known of a key's reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Access {
+    pub(crate) at: Millis,
+    /// The moving average of the time between reads; `None` after a single read.
+    pub(crate) interval: Option<Millis>,
+}
+
+/// An `Access` as 48 bits of time and the leading 16 bits of the interval as a float.
+#[derive(Clone, Copy)]
+struct PackedAccess(u64);
 
 pub(crate) struct AccessTimes {
     tick: AtomicU64,
@@ -53,10 +66,12 @@ impl ReadReport {
 
 #[derive(Default)]
 struct Stripe {
-    /// Last read time by key hash.
-    marked: HashMap<u64, Millis>,
+    /// Keys per generation.
+    marked_max: usize,
+    /// By key hash.
+    marked: HashMap<u64, PackedAccess>,
     /// The previous generation, dropped when `marked` is full.
-    marked_before: HashMap<u64, Millis>,
+    marked_before: HashMap<u64, PackedAccess>,
     read: PendingReads,
     due: PendingReads,
 }
@@ -80,18 +95,49 @@ impl KeyHash {
     }
 }
 
-impl Default for AccessTimes {
-    fn default() -> Self {
+impl From<Access> for PackedAccess {
+    fn from(access: Access) -> Self {
+        let interval = access.interval.unwrap_or(0) as f32;
+        Self(access.at.min(u64::MAX >> 16) << 16 | u64::from(interval.to_bits() >> 16))
+    }
+}
+
+impl From<PackedAccess> for Access {
+    fn from(PackedAccess(packed): PackedAccess) -> Self {
+        let interval = f32::from_bits((packed as u32) << 16) as Millis;
         Self {
-            tick: AtomicU64::new(1),
-            recent: (0..RECENT).map(|_| AtomicU64::new(0)).collect(),
-            stripes: (0..STRIPES).map(|_| Mutex::default()).collect(),
-            dropped: AtomicU64::new(0),
+            at: packed >> 16,
+            interval: (interval > 0).then_some(interval),
         }
     }
 }
 
 impl AccessTimes {
+    /// Creates a table whose two generations take at most `bytes_max`.
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        // A hash table has a power of two of buckets, and fills seven eighths of them.
+        let buckets = (bytes_max / (2 * STRIPES * BUCKET_BYTES)).max(8);
+        let stripe = || Stripe {
+            marked_max: (1 << buckets.ilog2()) / 8 * 7,
+            ..Stripe::default()
+        };
+        Self {
+            tick: AtomicU64::new(1),
+            recent: (0..RECENT).map(|_| AtomicU64::new(0)).collect(),
+            stripes: (0..STRIPES).map(|_| Mutex::new(stripe())).collect(),
+            dropped: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the memory that the two generations take.
+    pub(crate) fn bytes(&self) -> usize {
+        let capacity = |stripe: &Mutex<Stripe>| {
+            let stripe = stripe.lock();
+            stripe.marked.capacity() + stripe.marked_before.capacity()
+        };
+        self.stripes.iter().map(capacity).sum::<usize>() * BUCKET_BYTES * 8 / 7
+    }
+
     /// Starts a new deduplication interval.
     pub(crate) fn tick(&self) {
         self.tick.fetch_add(1, Ordering::Relaxed);
@@ -168,9 +214,11 @@ impl AccessTimes {
 
     /// Returns the key's last known read time.
     pub(crate) fn read_at(&self, key: KeyHash) -> Option<Millis> {
-        let stripe = self.stripes[key.stripe()].lock();
-        let known = stripe.marked.get(&key.0);
-        known.or_else(|| stripe.marked_before.get(&key.0)).copied()
+        self.access(key).map(|access| access.at)
+    }
+
+    pub(crate) fn access(&self, key: KeyHash) -> Option<Access> {
+        self.stripes[key.stripe()].lock().access(key)
     }
 
     /// Returns all access times, one stripe at a time so that no lock is held for long.
@@ -182,7 +230,8 @@ impl AccessTimes {
                 .iter()
                 .filter(|(key, _)| !stripe.marked.contains_key(key));
             let all = stripe.marked.iter().chain(older);
-            all.map(|(&key, &at)| (KeyHash(key), at)).collect()
+            all.map(|(&key, &read)| (KeyHash(key), Access::from(read).at))
+                .collect()
         })
     }
 
@@ -201,12 +250,23 @@ impl AccessTimes {
 }
 
 impl Stripe {
+    fn access(&self, key: KeyHash) -> Option<Access> {
+        let known = self.marked.get(&key.0);
+        Some((*known.or_else(|| self.marked_before.get(&key.0))?).into())
+    }
+
     fn mark(&mut self, key: KeyHash, at: Millis) {
-        if self.marked.len() >= MARKED_MAX && !self.marked.contains_key(&key.0) {
+        let mut access = self.access(key).unwrap_or(Access { at, interval: None });
+        let gap = at.abs_diff(access.at);
+        if gap >= SAME_READ_MS {
+            let average = |interval: Millis| interval - interval / 4 + gap / 4;
+            access.interval = Some(access.interval.map_or(gap, average));
+        }
+        access.at = access.at.max(at);
+        if self.marked.len() >= self.marked_max && !self.marked.contains_key(&key.0) {
             self.marked_before = std::mem::take(&mut self.marked);
         }
-        let known = self.marked.entry(key.0).or_insert(at);
-        *known = at.max(*known);
+        self.marked.insert(key.0, access.into());
     }
 
     /// Returns false if the key does not fit in the next report.
@@ -241,13 +301,15 @@ pub(super) fn own_key(key: &[u8]) -> Option<Key> {
 mod tests {
     use super::*;
 
+    const BYTES_MAX: usize = 2 << 20;
+
     fn hashed(n: usize) -> KeyHash {
         KeyHash::of(&n.to_be_bytes())
     }
 
     #[test]
     fn a_read_counts_once_a_tick_and_a_due_one_beside_it() {
-        let marks = AccessTimes::default();
+        let marks = AccessTimes::new(BYTES_MAX);
         assert!(!marks.is_repeated(hashed(1), false));
         assert!(marks.is_repeated(hashed(1), false));
         assert!(!marks.is_repeated(hashed(1), true));
@@ -258,7 +320,7 @@ mod tests {
 
     #[test]
     fn the_last_read_counts_in_whatever_order_reads_are_told() {
-        let marks = AccessTimes::default();
+        let marks = AccessTimes::new(BYTES_MAX);
         assert_eq!(marks.read_at(hashed(1)), None);
         marks.try_mark(hashed(1), 2_000);
         marks.mark(hashed(1), 1_000);
@@ -270,8 +332,22 @@ mod tests {
     }
 
     #[test]
+    fn interval_follows_separate_reads_only() {
+        let marks = AccessTimes::new(BYTES_MAX);
+        let after = |at| {
+            marks.mark(hashed(1), 1_800_000_000_000 + at);
+            marks.access(hashed(1)).unwrap().interval
+        };
+        assert_eq!([0, 5].map(after), [None, None]);
+        assert_eq!(
+            [1_029, 1_029, 6_149].map(after),
+            [1_024, 1_024, 2_048].map(Some)
+        );
+    }
+
+    #[test]
     fn what_is_invalidated_is_reported_though_its_read_was_just_now() {
-        let marks = AccessTimes::default();
+        let marks = AccessTimes::new(BYTES_MAX);
         let key = 1usize.to_be_bytes();
         assert!(!marks.is_repeated(hashed(1), true));
         marks.try_report(hashed(1), &key, true, 1);
@@ -283,25 +359,17 @@ mod tests {
 
     #[test]
     fn marks_are_bounded_and_the_newest_stay() {
-        let marks = AccessTimes::default();
-        let many = 4 * STRIPES * MARKED_MAX;
+        let marks = AccessTimes::new(BYTES_MAX);
+        let many = BYTES_MAX / 4;
         (0..many).for_each(|n| marks.mark(hashed(n), 1));
-        let kept: usize = marks
-            .stripes
-            .iter()
-            .map(|stripe| {
-                let stripe = stripe.lock();
-                stripe.marked.len() + stripe.marked_before.len()
-            })
-            .sum();
-        assert!(kept <= 2 * STRIPES * MARKED_MAX, "{kept}");
+        assert!((BYTES_MAX / 4..=BYTES_MAX).contains(&marks.bytes()));
         assert!((many - 1000..many).all(|n| marks.read_at(hashed(n)).is_some()));
         assert!(marks.read_at(hashed(0)).is_none());
     }
 
     #[test]
     fn reports_are_bounded_deduplicated_and_due_ones_come_sooner() {
-        let marks = AccessTimes::default();
+        let marks = AccessTimes::new(BYTES_MAX);
         for n in 0..3 * STRIPES * REPORTED_MAX {
             let key = n.to_be_bytes();
             marks.try_report(KeyHash::of(&key), &key, false, 1);

@@ -1,9 +1,10 @@
-//! The refresh engine: fetches values from upstreams, on a miss and ahead of expiry. It has four parts:
+//! The refresh engine: fetches values from upstreams, on a miss and ahead of expiry. Its parts:
 //!
 //! - `scheduler` decides which keys the leader refreshes, and when.
 //! - `fetch` queues and runs *flights*, one shared fetch per key, and commits their results.
 //! - `breaker` holds back calls to failing upstreams and keys.
 //! - `remote` carries followers' fetch requests and read reports to the leader.
+//! - `eviction` removes the entries that are read least when space runs out.
 //!
 //! Only the leader of a key's shard calls the upstream, with at most one flight per key and term. A
 //! fetch that fails, or that a newer change overtakes, leaves the stored value unchanged. All queues
@@ -12,6 +13,7 @@
 mod access_times;
 mod backlog;
 mod breaker;
+mod eviction;
 mod fetch;
 mod remote;
 mod scheduler;
@@ -23,13 +25,16 @@ mod tests;
 
 use std::{
     collections::{HashMap, HashSet},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
 use holdfast_proto::{
-    Key, ShardId,
+    Key, Revision, ShardId,
     timeline::{Millis, after},
     v1::Origin,
 };
@@ -59,7 +64,7 @@ pub use self::{
 };
 use crate::{
     policy::{
-        Policy,
+        Eviction, Policy,
         rules::{CurrentRules, Rules},
     },
     telemetry::{metrics::Metrics, trace::Trace},
@@ -95,6 +100,8 @@ pub struct Refresher {
     metrics: Arc<Metrics>,
     clock: Clock,
     marks: AccessTimes,
+    /// Whether a policy lets values that clients set be evicted, so that their reads matter.
+    evicts_client_values: AtomicBool,
     links: LeaderLinks,
     hints: mpsc::Sender<Key>,
     hinted: Mutex<mpsc::Receiver<Key>>,
@@ -128,6 +135,12 @@ pub(crate) fn is_due(view: &View, policy: &Policy, now: Millis) -> bool {
     view.is_due(now) || is_plain && now >= after(set_at, policy.refresh_after_plain())
 }
 
+fn evicts_client_values(rules: &Rules) -> bool {
+    rules
+        .policies()
+        .any(|policy| policy.eviction == Eviction::All)
+}
+
 impl Policy {
     fn rank(&self, cause: FetchCause) -> FetchRank {
         FetchRank {
@@ -147,7 +160,10 @@ impl Refresher {
         replicas.set_policy_hash(rules.load().hash());
         let (hints, hinted) = mpsc::channel(HINTS);
         let tasks = Tasks::new(metrics.clone());
+        let evicts_client_values = evicts_client_values(&rules.load()).into();
         Arc::new(Self {
+            marks: AccessTimes::new(replicas.memory_budget().read_tracking),
+            evicts_client_values,
             replicas,
             rules,
             other_rules: Notify::new(),
@@ -155,7 +171,6 @@ impl Refresher {
             flight_joined: Notify::new(),
             metrics,
             clock,
-            marks: AccessTimes::default(),
             links: LeaderLinks::default(),
             hints,
             hinted: Mutex::new(hinted),
@@ -176,6 +191,7 @@ impl Refresher {
         self.duty("refresh.pace", Self::pace);
         self.duty("refresh.extend", Self::extend_stale_windows);
         self.duty("refresh.changes", Self::follow_changes);
+        self.duty("refresh.evict", Self::evict);
         self.duty("refresh.start", |this| async move {
             if !this.wait_for_membership().await {
                 return;
@@ -265,7 +281,15 @@ impl Refresher {
         true
     }
 
-    /// Records a read of a key that has an upstream. `due` means that it is past its refresh point.
+    /// Records a read of a key without an upstream, if its entry may be evictable.
+    #[inline]
+    pub(crate) fn note_use(&self, key: &Key, view: &View) {
+        if view.origin() == Origin::Fetched || self.evicts_client_values.load(Ordering::Relaxed) {
+            self.note_read(key, false);
+        }
+    }
+
+    /// Records a read of a key. `due` means that it is past its refresh point.
     /// Never blocks, and is bounded and deduplicated.
     pub fn note_read(&self, key: &Key, due: bool) {
         let hashed = KeyHash::of(key);
@@ -311,6 +335,8 @@ impl Refresher {
     pub(crate) fn rules_changed(&self) {
         let rules = self.rules.load();
         self.replicas.set_policy_hash(rules.hash());
+        self.evicts_client_values
+            .store(evicts_client_values(&rules), Ordering::Relaxed);
         self.other_rules.notify_one();
         for (name, queue) in self.queues.load().iter() {
             if let Some(upstream) = rules.upstream(name) {
@@ -333,6 +359,20 @@ impl Refresher {
     /// Returns the key's last read time known to this node.
     pub(crate) fn read_at(&self, key: &Key) -> Option<Millis> {
         self.marks.read_at(KeyHash::of(key))
+    }
+
+    /// Returns the memory that the record of reads takes.
+    pub(crate) fn read_tracking_bytes(&self) -> usize {
+        self.marks.bytes()
+    }
+
+    /// Returns the revision at which the oldest running fetch of a shard started.
+    fn oldest_fetch(&self, shard: ShardId) -> Option<Revision> {
+        let queues = self.queues.load();
+        let each = queues
+            .values()
+            .filter_map(|queue| queue.oldest_start(shard));
+        each.min()
     }
 
     /// Returns whether this node knows of a fetch of the key that is in flight.

@@ -2,10 +2,12 @@
 //! forwarded once to the leader (`write`). Reads wait as their consistency level requires (`read`)
 //! and then use the local state (`lookup`). Background work is in `tasks`.
 
+pub(crate) mod evict;
 mod forward;
 mod leader;
 mod lookup;
 mod open;
+mod quota;
 mod read;
 mod tasks;
 mod write;
@@ -29,8 +31,8 @@ use holdfast_proto::{
 use openraft::type_config::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
-use self::forward::Forwarder;
 pub(crate) use self::open::ReplicaParts;
+use self::{forward::Forwarder, quota::QuotaState};
 pub use self::{lookup::Inspected, read::ReadRequirement};
 use crate::{
     consensus::{
@@ -113,6 +115,7 @@ pub struct Replica {
     agreed: Arc<MajorityHash>,
     /// The leader's latest decision on full disks, made here or received in a heartbeat.
     refuses_values: Arc<AtomicBool>,
+    quota: QuotaState,
     tasks: Tasks,
 }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use holdfast_proto::{
-    peer::{Command, Outcome, ProposeRequest, command::Op, commit_fetch},
+    peer::{Command, Outcome, ProposeRequest, command::Op},
     v1::RequestId,
 };
 
@@ -71,23 +71,28 @@ impl Replica {
         only(self.propose_together(vec![command], timeout).await)
     }
 
-    /// Proposes commands on this node, in one log entry. A full disk refuses those that store a value.
+    /// Proposes commands on this node, in one log entry, except those that a quota refuses.
     pub(crate) async fn propose_together(
         &self,
         mut commands: Vec<Command>,
         timeout: Duration,
     ) -> Outcomes {
-        if !commands.iter().any(has_value) || !self.disk_full() {
+        if !self.is_at_a_quota(&commands) {
             return self.proposer.propose(commands, timeout).await;
         }
-        let refused: Vec<bool> = commands.iter().map(has_value).collect();
-        commands.retain(|command| !has_value(command));
+        let deadline = self.clock.deadline(timeout);
+        // Half of the time is left for the commit, or for the refusal to reach the client.
+        let refusals = Box::pin(self.check_quotas(&commands, timeout / 2)).await;
+        let mut is_admitted = refusals.iter().map(Option::is_none);
+        commands.retain(|_| is_admitted.next().unwrap_or(true));
         let mut outcomes = Vec::new();
         if !commands.is_empty() {
-            outcomes = self.proposer.propose(commands, timeout).await;
+            outcomes = self.proposer.propose(commands, deadline.left()).await;
         }
-        for (position, _) in refused.iter().enumerate().filter(|(_, refused)| **refused) {
-            outcomes.insert(position, Err(WriteError::DiskFull));
+        for (position, refusal) in refusals.into_iter().enumerate() {
+            if let Some(error) = refusal {
+                outcomes.insert(position, Err(error));
+            }
         }
         outcomes
     }
@@ -140,16 +145,6 @@ fn is_retryable(outcomes: &Outcomes) -> bool {
         )
     };
     outcomes.iter().all(is_absent) && outcomes.iter().any(needs_leader)
-}
-
-fn has_value(command: &Command) -> bool {
-    match &command.op {
-        Some(Op::Set(_) | Op::CompleteLease(_)) => true,
-        Some(Op::CommitFetch(commit)) => {
-            !matches!(commit.result, Some(commit_fetch::Result::Withdrawn(_)))
-        }
-        _ => false,
-    }
 }
 
 fn command((op, request_id): (Op, Option<RequestId>)) -> Command {

@@ -18,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use foldhash::HashMap;
 use holdfast_proto::{
-    Key,
+    Key, Revision,
     peer::{FailureRecord, LeaseRecord, SweepKey},
     timeline::Millis,
 };
@@ -124,6 +124,13 @@ impl Leases {
             changed: lease.record.id,
         });
         swept.take(limit).collect()
+    }
+
+    /// Returns the revision at which the oldest unexpired lease was granted.
+    pub(crate) fn oldest(&self, now: Millis) -> Option<Revision> {
+        let out = self.out.pin();
+        let running = out.values().filter(|lease| now < lease.until());
+        running.map(|lease| lease.record.revision).min()
     }
 
     fn put(&self, key: Bytes, record: LeaseRecord) {

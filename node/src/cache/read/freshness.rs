@@ -223,6 +223,9 @@ impl Cache {
         now: Millis,
         policy: Option<&Policy>,
     ) -> v1::Answer {
+        if policy.is_none() {
+            self.refresher.note_use(key, view);
+        }
         let due = policy.map_or_else(
             // Readers of a value computed under a lease need to know when it is due.
             || view.is_due(now),

@@ -300,10 +300,7 @@ impl Refresher {
             return FetchOutcome::NoPolicy.into();
         };
         for _ in 0..ATTEMPTS_MAX {
-            flight.begin_attempt();
-            // Taken before reading the entry: any later change to the key wins over the fetched
-            // value.
-            let started = flight.replica.applied().revision;
+            let started = flight.begin_attempt();
             let stored = match flight.replica.peek(&flight.key).await {
                 Ok(stored) if flight.replica.leads() == Some(flight.term) => stored,
                 // Leadership may have lapsed only briefly, and nothing else would request the key again.

@@ -56,15 +56,17 @@ impl Refresher {
     pub(crate) fn apply_report(self: &Arc<Self>, report: ReadReport) {
         let rules = self.rules.load();
         let hear = |(key, read_at): &(Key, Millis), due: bool| {
-            let (Some(replica), Some(policy)) = (self.replicas.of_key(key), rules.policy(key))
-            else {
+            let Some(replica) = self.replicas.of_key(key) else {
                 return;
             };
             // A report may be late, and the key refreshed since.
             let read_at = replica.now().min(*read_at);
             self.marks.mark(KeyHash::of(key), read_at);
             // A key that was not due when it was read may have become due in transit.
-            if due || policy.refresh != Refresh::Never {
+            if rules
+                .policy(key)
+                .is_some_and(|policy| due || policy.refresh != Refresh::Never)
+            {
                 self.request_refresh(key, FetchCause::Requested);
             }
         };

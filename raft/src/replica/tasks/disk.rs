@@ -2,13 +2,16 @@
 //!
 //! One voter over its `storage.max_bytes` blocks new values everywhere, because they would not be
 //! durable there. A full file system is a local fault: values are accepted while a quorum has free
-//! space, and a leader on a full disk transfers leadership.
+//! space, and a leader on a full disk transfers leadership. Eviction follows the same rule.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
 use holdfast_proto::peer::Header;
 
-use crate::replica::Replica;
+use crate::{
+    replica::{Replica, quota::REPLACE_PERCENT},
+    transport::PeerView,
+};
 
 const FULL_PERMILLE: u32 = 1000;
 /// How long a voter's disk report is valid, so that a dead voter does not block writes.
@@ -26,8 +29,8 @@ enum DiskStatus {
 }
 
 impl DiskStatus {
-    fn of(used_permille: u32, file_system_is_full: bool) -> Self {
-        match (used_permille >= FULL_PERMILLE, file_system_is_full) {
+    fn of(is_over_limit: bool, file_system_is_full: bool) -> Self {
+        match (is_over_limit, file_system_is_full) {
             (_, true) => Self::Full,
             (true, false) => Self::OverLimit,
             (false, false) => Self::HasRoom,
@@ -43,7 +46,41 @@ fn accept_values(disks: &[DiskStatus]) -> bool {
         && (count(DiskStatus::Full) == 0 || count(DiskStatus::HasRoom) >= quorum)
 }
 
+/// Returns the largest capacity that a quorum of the voters has. 0 stands for an unknown one.
+fn quorum_capacity(mut capacities: Vec<u64>) -> Option<u64> {
+    capacities.retain(|&bytes| bytes > 0);
+    capacities.sort_unstable();
+    capacities
+        .get(capacities.len().checked_sub(1)? / 2)
+        .copied()
+}
+
 impl Replica {
+    /// Returns the logical bytes of all shards above which eviction starts, once a voter has
+    /// estimated that. Only the leader has the reports of all voters.
+    pub fn disk_capacity(&self) -> Option<u64> {
+        let capacity = |voter| {
+            if voter == self.node_id() {
+                return Some(self.peers.disk_capacity());
+            }
+            Some(self.recent_view(voter)?.disk_capacity)
+        };
+        let voters: Vec<_> = self.voters().into_iter().filter_map(capacity).collect();
+        let file_systems = voters.iter().map(|voter| voter.file_system_bytes);
+        let quotas = voters.iter().map(|voter| voter.quota_bytes);
+        let known = quotas.filter(|&bytes| bytes > 0);
+        known.chain(quorum_capacity(file_systems.collect())).min()
+    }
+
+    /// Returns true if the voters are at most a little over their quotas, and a quorum of their file
+    /// systems has space.
+    pub(in crate::replica) fn takes_replacements(&self) -> bool {
+        let limit = REPLACE_PERCENT as u32 * 10;
+        let voters = self.voters().into_iter();
+        let disks: Vec<_> = voters.map(|voter| self.disk_under(voter, limit)).collect();
+        accept_values(&disks)
+    }
+
     /// Returns true if the disk reports known here rule out new values. Deletes and sweeps continue.
     pub fn disk_full(&self) -> bool {
         let disks: Vec<DiskStatus> = self
@@ -62,9 +99,10 @@ impl Replica {
 
     /// Recomputes `refuses_values`, unless another node leads.
     pub(crate) fn update_disk_decision(&self) {
+        let expects_space = self.expects_disk_space();
         if self.leader().is_none_or(|leader| leader.is_self) {
             self.refuses_values
-                .store(self.disk_full(), Ordering::Relaxed);
+                .store(!expects_space && self.disk_full(), Ordering::Relaxed);
         }
     }
 
@@ -109,17 +147,26 @@ impl Replica {
     }
 
     fn disk_of(&self, voter: u64) -> DiskStatus {
-        if voter == self.peers.identity().node_id {
-            let peers = &self.peers;
-            return DiskStatus::of(peers.disk_used_permille(), peers.file_system_is_full());
+        self.disk_under(voter, FULL_PERMILLE)
+    }
+
+    fn disk_under(&self, voter: u64, limit_permille: u32) -> DiskStatus {
+        let of = |used, is_full| DiskStatus::of(used >= limit_permille, is_full);
+        if voter == self.node_id() {
+            return of(
+                self.peers.disk_used_permille(),
+                self.peers.file_system_is_full(),
+            );
         }
+        self.recent_view(voter).map_or(DiskStatus::Unknown, |view| {
+            of(view.disk_used_permille, view.file_system_is_full)
+        })
+    }
+
+    fn recent_view(&self, voter: u64) -> Option<PeerView> {
         let now = self.clock.monotonic();
-        match self.peers.view(self.shard, voter) {
-            Some(view) if now.saturating_sub(view.heard_at) < REPORT_COUNTS_FOR => {
-                DiskStatus::of(view.disk_used_permille, view.file_system_is_full)
-            }
-            _ => DiskStatus::Unknown,
-        }
+        let view = self.peers.view(self.shard, voter)?;
+        (now.saturating_sub(view.heard_at) < REPORT_COUNTS_FOR).then_some(view)
     }
 }
 
@@ -129,6 +176,14 @@ mod tests {
         DiskStatus::{Full, HasRoom, OverLimit, Unknown},
         *,
     };
+
+    #[test]
+    fn one_small_file_system_does_not_shrink_the_cache() {
+        assert_eq!(quorum_capacity(vec![5, 900, 800]), Some(800));
+        assert_eq!(quorum_capacity(vec![5, 900]), Some(5));
+        assert_eq!(quorum_capacity(vec![0, 700, 0]), Some(700));
+        assert_eq!(quorum_capacity(vec![0]), None);
+    }
 
     #[test]
     fn values_go_on_where_a_quorum_has_room_and_nobody_is_over_its_limit() {

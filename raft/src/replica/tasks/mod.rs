@@ -49,6 +49,7 @@ impl Replica {
         self.duty("replica.pace", Self::keep_pace);
         self.duty("replica.tick", Self::tick);
         self.duty("replica.sweep", Self::sweep);
+        self.duty("replica.usage", Self::count_usage);
         self.duty("replica.settle", Self::settle);
         self.duty("replica.purge", Self::purge);
         self.duty("replica.judge", Self::judge_states);

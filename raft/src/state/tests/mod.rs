@@ -2,6 +2,7 @@
 
 mod barriers;
 mod changes;
+mod eviction;
 mod hash;
 mod leases;
 mod reads;

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::{Key, ShardId, timeline::Millis};
+use holdfast_proto::{Key, Revision, ShardId, timeline::Millis};
 use holdfast_raft::{Clock, Replica};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
@@ -144,6 +144,8 @@ pub(crate) struct Flight {
     is_wanted_again: AtomicBool,
     /// The upstream reported a change since the current attempt began.
     is_notified: AtomicBool,
+    /// The revision at which the current attempt began; the maximum before the first.
+    started: AtomicU64,
     reporter: ProgressReporter,
     /// Cancels the task that runs the flight.
     stop: Notify,
@@ -424,6 +426,16 @@ impl FetchQueue {
             .collect()
     }
 
+    /// Returns the revision at which the oldest attempt of a shard's flights began.
+    pub(crate) fn oldest_start(&self, shard: ShardId) -> Option<Revision> {
+        let flights = self.flights.lock();
+        let own = flights
+            .all()
+            .filter(|flight| flight.replica.shard() == shard);
+        own.map(|flight| flight.started.load(Ordering::Relaxed))
+            .min()
+    }
+
     pub(crate) fn limits(&self) -> Limits {
         self.flights.lock().slots.limits()
     }
@@ -603,6 +615,7 @@ impl Flight {
             is_forced: AtomicBool::new(false),
             is_wanted_again: AtomicBool::new(false),
             is_notified: AtomicBool::new(false),
+            started: AtomicU64::new(Revision::MAX),
             reporter: ProgressReporter::default(),
             stop: Notify::new(),
         }
@@ -647,11 +660,15 @@ impl Flight {
         self.reporter.called();
     }
 
-    /// Starts an attempt, which serves every request so far.
-    pub(crate) fn begin_attempt(&self) {
+    /// Starts an attempt, which serves every request so far. Returns the applied revision: any later
+    /// change to the key wins over the fetched value.
+    pub(crate) fn begin_attempt(&self) -> Revision {
         // A swap, unlike a store, is ordered before the attempt's read of the state.
         self.is_wanted_again.swap(false, Ordering::AcqRel);
         self.is_notified.swap(false, Ordering::AcqRel);
+        let started = self.replica.applied().revision;
+        self.started.store(started, Ordering::Relaxed);
+        started
     }
 
     pub(crate) fn need(&self) -> Need {

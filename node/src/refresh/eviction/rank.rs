@@ -1,0 +1,229 @@
+//! Orders entries for eviction, and finds the cutoff that frees a number of bytes in bounded memory.
+//!
+//! Entries go by idle time, longest first. Pure LRU would let keys that are read once displace those
+//! that are read regularly, so a short interval between a key's reads lowers its score. An entry that
+//! is read neither less recently nor less often than another never goes before it.
+
+use holdfast_proto::{timeline::Millis, v1::Origin};
+use holdfast_raft::EntryInfo;
+
+use crate::{
+    policy::{Eviction, Policy, Refresh},
+    refresh::access_times::Access,
+};
+
+/// The weight of the idle time of a key that was not read repeatedly.
+const ONE_READ_WEIGHT: u64 = 16;
+/// The read that caused a fetch may take this long to be reported by a follower.
+const REPORT_LAG_MS: Millis = 2_000;
+/// Scores are told apart to this many bits after their leading one, which is about 3 %.
+const PRECISION_BITS: u32 = 5;
+/// The ranks of one tier.
+const TIER_RANKS: usize = 64 << PRECISION_BITS;
+
+/// An entry's place in the eviction order. Higher ranks go first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank(usize);
+
+/// The bytes of the evictable entries, by rank.
+pub(super) struct RankHistogram(Vec<u64>);
+
+/// Selects all entries above a rank, and some at that rank.
+#[derive(Debug)]
+pub(super) struct Cutoff {
+    rank: Rank,
+    bytes_at_rank: u64,
+    bytes_left: u64,
+}
+
+impl Rank {
+    /// Returns `None` if the entry may not be evicted. `is_protected` entries go after all others.
+    pub(super) fn of(
+        entry: &EntryInfo,
+        policy: &Policy,
+        is_protected: bool,
+        access: impl FnOnce() -> Option<Access>,
+        now: Millis,
+    ) -> Option<Self> {
+        let is_fetched = entry.origin == Origin::Fetched;
+        match policy.eviction {
+            Eviction::All => {}
+            Eviction::Refetchable if is_fetched => {}
+            Eviction::Refetchable | Eviction::Never => return None,
+        }
+        let (used_at, interval) = match access() {
+            None => (entry.changed_at, None),
+            // A refresh is not a use.
+            Some(read) if is_fetched => {
+                let is_new = now.saturating_sub(entry.changed_at) < REPORT_LAG_MS
+                    && policy.refresh != Refresh::Always;
+                let missed_at = if is_new { entry.changed_at } else { 0 };
+                (read.at.max(missed_at), read.interval)
+            }
+            // A client's write is one.
+            Some(read) => {
+                let between = read.at.abs_diff(entry.changed_at);
+                let interval = read.interval.unwrap_or(between);
+                (read.at.max(entry.changed_at), Some(interval))
+            }
+        };
+        let score = if now < entry.expires_at {
+            score(now.saturating_sub(used_at), interval)
+        } else {
+            u64::MAX
+        };
+        let tier = if is_protected { 0 } else { TIER_RANKS };
+        Some(Self(tier + logarithm(score)))
+    }
+}
+
+/// Estimates the time until a key's next read, in arbitrary units.
+fn score(idle: Millis, interval: Option<Millis>) -> u64 {
+    let unrepeated = idle.saturating_mul(ONE_READ_WEIGHT);
+    interval.map_or(unrepeated, |interval| {
+        unrepeated.min(interval.saturating_add(idle / 2))
+    })
+}
+
+/// Maps a score to `0..TIER_RANKS`, keeping the order.
+fn logarithm(score: u64) -> usize {
+    let shift = (score | 1).ilog2().saturating_sub(PRECISION_BITS);
+    ((u64::from(shift) << PRECISION_BITS) + (score >> shift)) as usize
+}
+
+impl Default for RankHistogram {
+    fn default() -> Self {
+        Self(vec![0; 2 * TIER_RANKS])
+    }
+}
+
+impl RankHistogram {
+    pub(super) fn add(&mut self, rank: Rank, bytes: u64) {
+        self.0[rank.0] += bytes;
+    }
+
+    pub(super) fn total_bytes(&self) -> u64 {
+        self.0.iter().sum()
+    }
+
+    /// Returns the cutoff that selects `bytes`, or everything if there is less.
+    pub(super) fn cutoff(&self, bytes: u64) -> Cutoff {
+        let (mut rank, mut bytes_at_rank) = (self.0.len() - 1, bytes);
+        while rank > 0 && self.0[rank] < bytes_at_rank {
+            bytes_at_rank -= self.0[rank];
+            rank -= 1;
+        }
+        Cutoff {
+            rank: Rank(rank),
+            bytes_at_rank,
+            bytes_left: bytes,
+        }
+    }
+}
+
+impl Cutoff {
+    /// Returns whether an entry is selected, and counts it if so.
+    pub(super) fn takes(&mut self, rank: Rank, bytes: u64) -> bool {
+        if self.is_reached() || rank < self.rank || rank == self.rank && self.bytes_at_rank == 0 {
+            return false;
+        }
+        if rank == self.rank {
+            self.bytes_at_rank = self.bytes_at_rank.saturating_sub(bytes);
+        }
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        true
+    }
+
+    pub(super) fn is_reached(&self) -> bool {
+        self.bytes_left == 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::{Key, timeline::FOREVER};
+
+    use super::*;
+    use crate::policy::Policies;
+
+    const NOW: Millis = 1_000_000;
+
+    fn rank(
+        origin: Origin,
+        eviction: Eviction,
+        is_protected: bool,
+        read: Option<(Millis, Option<Millis>)>,
+    ) -> Option<Rank> {
+        let entry = EntryInfo {
+            key: Key::new("k").unwrap(),
+            bytes: 100,
+            origin,
+            changed: 1,
+            changed_at: NOW - 500_000,
+            expires_at: FOREVER,
+            has_failure: false,
+        };
+        let policy = Policy {
+            eviction,
+            ..Policies::default().leased(b"k").clone()
+        };
+        let access = read.map(|(idle, interval)| Access {
+            at: NOW - idle,
+            interval,
+        });
+        Rank::of(&entry, &policy, is_protected, || access, NOW)
+    }
+
+    #[test]
+    fn client_values_are_evictable_only_by_choice() {
+        let is_evictable = |origin, eviction| rank(origin, eviction, false, None).is_some();
+        for origin in [Origin::Plain, Origin::Set] {
+            assert!(!is_evictable(origin, Eviction::Refetchable));
+            assert!(is_evictable(origin, Eviction::All));
+        }
+        assert!(is_evictable(Origin::Fetched, Eviction::Refetchable));
+        assert!(!is_evictable(Origin::Fetched, Eviction::Never));
+    }
+
+    #[test]
+    fn idle_and_rarely_read_entries_go_first() {
+        let fetched = |protected, read| rank(Origin::Fetched, Eviction::All, protected, read);
+        let order = [
+            fetched(false, None),
+            fetched(false, Some((20_000, None))),
+            fetched(false, Some((10_000, None))),
+            fetched(false, Some((20_000, Some(30_000)))),
+            fetched(false, Some((20_000, Some(1_000)))),
+            fetched(false, Some((10, None))),
+            fetched(true, None),
+            fetched(true, Some((10, None))),
+        ];
+        assert!(order.is_sorted_by(|first, next| first > next), "{order:?}");
+    }
+
+    #[test]
+    fn logarithm_keeps_the_order_within_a_tier() {
+        let scores = (0..200).chain((8..64).flat_map(|bits| [(1 << bits) - 1, 1 << bits]));
+        let ranks: Vec<_> = scores.chain([u64::MAX]).map(logarithm).collect();
+        assert!(ranks.is_sorted());
+        assert!(logarithm(u64::MAX) < TIER_RANKS);
+        assert!(logarithm(1_000_000) < logarithm(1_040_000));
+    }
+
+    #[test]
+    fn cutoff_takes_the_highest_ranks_in_any_scan_order() {
+        let ranks = [3, 7, 7, 9, 1, 7, 8].map(Rank);
+        let mut histogram = RankHistogram::default();
+        ranks.iter().for_each(|&rank| histogram.add(rank, 10));
+        let taken = |bytes| {
+            let mut cutoff = histogram.cutoff(bytes);
+            let taken = ranks.iter().filter(|&&rank| cutoff.takes(rank, 10));
+            taken.map(|rank| rank.0).collect::<Vec<_>>()
+        };
+        assert_eq!(taken(0), [0; 0]);
+        assert_eq!(taken(20), [9, 8]);
+        assert_eq!(taken(30), [7, 9, 8]);
+        assert_eq!(taken(25), [7, 9, 8]);
+        assert_eq!(taken(1_000), [3, 7, 7, 9, 1, 7, 8]);
+    }
+}

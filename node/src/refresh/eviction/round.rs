@@ -1,0 +1,147 @@
+//! One round of eviction over the shards that this node leads. A first pass over the entries finds
+//! the cutoff, and a second evicts those beyond it. A round frees at least a twentieth of what it
+//! scans if enough is evictable, so its cost per evicted entry does not grow with the cache.
+
+use std::{
+    collections::{HashMap, HashSet},
+    io,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use holdfast_proto::{Key, timeline::Millis, v1::Origin};
+use holdfast_raft::{EntryInfo, Replica};
+
+use super::{
+    Limit,
+    rank::{Rank, RankHistogram},
+};
+use crate::{
+    policy::{Policy, rules::Rules},
+    refresh::{Refresher, access_times::KeyHash},
+};
+
+/// The keys per commit. Each one that is not in memory is read from disk while other writes wait.
+const KEYS_PER_COMMIT: usize = 256;
+
+pub(super) struct EvictionRound<'a> {
+    refresher: &'a Refresher,
+    rules: &'a Rules,
+    limit: Limit,
+    prefix: Bytes,
+    warm: HashSet<&'a Key>,
+    shards: Vec<LedShard<'a>>,
+}
+
+/// A shard as of the start of the round, so that both passes rank its entries alike.
+struct LedShard<'a> {
+    replica: &'a Arc<Replica>,
+    now: Millis,
+    /// The upstreams that are paused or whose breaker is not closed.
+    failing: Vec<&'a str>,
+}
+
+impl<'a> EvictionRound<'a> {
+    pub(super) fn new(
+        refresher: &'a Refresher,
+        rules: &'a Rules,
+        limit: Limit,
+        led: &[&'a Arc<Replica>],
+    ) -> Self {
+        let policy = match limit {
+            Limit::Disk => None,
+            Limit::Policy(index) => rules.policies().nth(index),
+        };
+        let shard = |&replica: &&'a Arc<Replica>| {
+            let upstreams = rules.policies().map(|policy| &*policy.upstream);
+            LedShard {
+                replica,
+                now: replica.now(),
+                failing: upstreams
+                    .filter(|name| replica.upstream(name).is_some())
+                    .collect(),
+            }
+        };
+        Self {
+            refresher,
+            rules,
+            limit,
+            prefix: policy.map_or_else(Bytes::new, |policy| policy.pattern.literal_prefix().into()),
+            warm: rules.policies().flat_map(|policy| &policy.warm).collect(),
+            shards: led.iter().map(shard).collect(),
+        }
+    }
+
+    /// Evicts `bytes`, but leaves `kept_bytes` of evictable entries. Returns false if there were not
+    /// enough.
+    pub(super) async fn run(&self, bytes: u64, kept_bytes: u64) -> io::Result<bool> {
+        let mut histogram = RankHistogram::default();
+        for shard in &self.shards {
+            let mut next = Some(Bytes::new());
+            while let Some(from) = next {
+                let page = shard.replica.entry_page(self.prefix.clone(), from).await?;
+                for entry in &page.entries {
+                    if let Some(rank) = self.rank(shard, entry) {
+                        histogram.add(rank, entry.bytes);
+                    }
+                }
+                next = page.next;
+            }
+        }
+        let available = histogram.total_bytes().saturating_sub(kept_bytes);
+        let mut cutoff = histogram.cutoff(bytes.min(available));
+        for shard in &self.shards {
+            let (mut next, mut chosen) = (Some(Bytes::new()), Vec::new());
+            while let Some(from) = next.filter(|_| !cutoff.is_reached()) {
+                let page = shard.replica.entry_page(self.prefix.clone(), from).await?;
+                for entry in page.entries {
+                    let rank = self.rank(shard, &entry);
+                    if rank.is_some_and(|rank| cutoff.takes(rank, entry.bytes)) {
+                        chosen.push(entry);
+                    }
+                    if chosen.len() == KEYS_PER_COMMIT {
+                        self.commit(shard, std::mem::take(&mut chosen)).await?;
+                    }
+                }
+                next = page.next;
+            }
+            if !chosen.is_empty() {
+                self.commit(shard, chosen).await?;
+            }
+        }
+        Ok(available >= bytes)
+    }
+
+    fn rank(&self, shard: &LedShard<'_>, entry: &EntryInfo) -> Option<Rank> {
+        if let Limit::Policy(index) = self.limit
+            && self.rules.policy_set().position(&entry.key) != Some(index)
+        {
+            return None;
+        }
+        let policy: &Policy = self.rules.leased(&entry.key);
+        let is_failing = entry.has_failure || shard.failing.contains(&&*policy.upstream);
+        let is_protected =
+            entry.origin == Origin::Fetched && is_failing || self.warm.contains(&entry.key);
+        let access = || self.refresher.marks.access(KeyHash::of(&entry.key));
+        Rank::of(entry, policy, is_protected, access, shard.now)
+    }
+
+    async fn commit(&self, shard: &LedShard<'_>, chosen: Vec<EntryInfo>) -> io::Result<()> {
+        let oldest_fetch = self.refresher.oldest_fetch(shard.replica.shard());
+        let evicted = shard.replica.evict(chosen, oldest_fetch).await;
+        let mut by_policy: HashMap<Option<usize>, (u64, u64)> = HashMap::new();
+        for entry in evicted.map_err(io::Error::other)? {
+            let position = self.rules.policy_set().position(&entry.key);
+            let (entries, bytes) = by_policy.entry(position).or_default();
+            *entries += 1;
+            *bytes += entry.bytes;
+        }
+        for (position, (entries, bytes)) in by_policy {
+            let policy = position.and_then(|index| self.rules.policies().nth(index));
+            let pattern = policy.map_or_else(String::new, |policy| policy.pattern.to_string());
+            let metrics = &self.refresher.metrics;
+            metrics.evicted(&pattern, self.limit.name(), entries, bytes);
+        }
+        Ok(())
+    }
+}

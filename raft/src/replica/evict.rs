@@ -1,0 +1,166 @@
+//! What the leader needs for eviction: the shard's usage, its entries in pages, and the command.
+//! The caller decides which entries go.
+
+use std::{io, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use holdfast_proto::{
+    Key, Revision,
+    peer::{EntryRecord, Evict, SweepKey, command::Op, outcome},
+    timeline::{Millis, Timeline},
+    v1::Origin,
+};
+
+use super::Replica;
+use crate::{
+    error::WriteError,
+    runtime::task::{blocking_io, every},
+    state::{
+        record,
+        usage::{Quotas, Usage, entry_bytes},
+    },
+    storage::Family,
+};
+
+const EVICTS_SINCE_LEVEL: u32 = 9;
+const PAGE_ENTRIES: usize = 2_048;
+const EVICT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often to check whether a snapshot has replaced the counted state.
+const COUNT_EVERY: Duration = Duration::from_millis(500);
+
+/// A stored entry as of its own last change, ignoring barriers.
+#[derive(Debug, Clone)]
+pub struct EntryInfo {
+    pub key: Key,
+    /// The logical size, as [`Usage`] counts it.
+    pub bytes: u64,
+    pub origin: Origin,
+    pub changed: Revision,
+    pub changed_at: Millis,
+    pub expires_at: Millis,
+    /// Whether its last fetch failed.
+    pub has_failure: bool,
+}
+
+/// Entries in key order.
+#[derive(Debug, Default)]
+pub struct EntryPage {
+    pub entries: Vec<EntryInfo>,
+    /// The start of the next page; `None` at the end.
+    pub next: Option<Bytes>,
+}
+
+impl Replica {
+    /// Returns true if all members support eviction.
+    pub fn can_evict(&self) -> bool {
+        self.feature_level() >= EVICTS_SINCE_LEVEL
+    }
+
+    /// Returns the logical size of the shard's entries, once they have been counted after a start.
+    pub fn usage(&self) -> Option<Usage> {
+        self.state.usage(self.quota.classes.load().as_ref())
+    }
+
+    /// Returns the number of entries that this replica has evicted since it started.
+    pub fn evicted_entries(&self) -> u64 {
+        self.state.evicted_entries()
+    }
+
+    /// Replaces the quotas. They take effect once the entries have been counted under them.
+    pub fn set_quotas(&self, quotas: Option<Arc<Quotas>>) {
+        self.quota.classes.store(quotas);
+        self.quota.classes_changed.notify_one();
+    }
+
+    /// Returns a page of the entries under `prefix`, starting at `from`. Reads no values.
+    pub async fn entry_page(&self, prefix: Bytes, from: Bytes) -> io::Result<EntryPage> {
+        let generation = self.state.generation();
+        blocking_io(move || {
+            let (start, end) = (from.max(prefix.clone()), prefix_end(&prefix));
+            let mut page = EntryPage::default();
+            for row in generation.store.scan(Family::Entry, &start, end.as_deref()) {
+                let (key, bytes) = row?;
+                if page.entries.len() == PAGE_ENTRIES {
+                    page.next = Some(key);
+                    break;
+                }
+                let entry: EntryRecord = record::decode("entry", &bytes)?;
+                page.entries
+                    .extend(Key::new(key).ok().map(|key| EntryInfo::new(key, &entry)));
+            }
+            Ok(page)
+        })
+        .await
+    }
+
+    /// Evicts entries, and returns those that had not changed and are gone. `oldest_fetch` is the
+    /// revision at which the shard's oldest running fetch started. Fails unless this node leads.
+    pub async fn evict(
+        &self,
+        mut entries: Vec<EntryInfo>,
+        oldest_fetch: Option<Revision>,
+    ) -> Result<Vec<EntryInfo>, WriteError> {
+        let chosen = |entry: &EntryInfo| SweepKey {
+            key: entry.key.as_bytes().clone(),
+            changed: entry.changed,
+        };
+        let applied = self.applied();
+        let oldest_lease = self.state.generation().leases.oldest(applied.log_time);
+        let running = oldest_fetch.into_iter().chain(oldest_lease);
+        let op = Op::Evict(Evict {
+            keys: entries.iter().map(chosen).collect(),
+            fence_revision: running.fold(applied.revision, Revision::min),
+        });
+        let outcome = self.propose_own(op, EVICT_TIMEOUT).await?;
+        let Some(outcome::Result::Done(done)) = outcome.result else {
+            return Ok(Vec::new());
+        };
+        self.note_eviction();
+        // The change lists the removed keys in the order of the command.
+        let before = done.revision.saturating_sub(1);
+        if let Ok(Some(part)) = self.changes_after(before)
+            && let Some(change) = part.after(before).first()
+        {
+            let mut removed = change.keys().iter().peekable();
+            entries.retain(|entry| removed.next_if(|gone| gone.key() == &*entry.key).is_some());
+        }
+        Ok(entries)
+    }
+
+    /// Counts the entries after a start, a snapshot or a change of quotas.
+    pub(super) async fn count_usage(self: Arc<Self>) {
+        let mut every = every(COUNT_EVERY);
+        loop {
+            tokio::select! {
+                _ = every.tick() => {}
+                () = self.quota.classes_changed.notified() => {}
+            }
+            let (state, quotas) = (self.state.clone(), self.quota.classes.load_full());
+            if !state.is_counted(quotas.as_ref())
+                && let Err(error) = blocking_io(move || state.count_usage(quotas)).await
+            {
+                tracing::warn!(%error, shard = self.shard, "cannot count the stored entries; eviction waits for that");
+            }
+        }
+    }
+}
+
+impl EntryInfo {
+    fn new(key: Key, entry: &EntryRecord) -> Self {
+        Self {
+            bytes: entry_bytes(&key, entry.size_bytes),
+            origin: entry.origin(),
+            changed: entry.changed,
+            changed_at: entry.changed_at_ms,
+            expires_at: Timeline::from(entry).expires_at(),
+            has_failure: entry.failure.is_some(),
+            key,
+        }
+    }
+}
+
+/// Returns the first key after all those with this prefix, if there is one.
+fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|&byte| byte < u8::MAX)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat())
+}

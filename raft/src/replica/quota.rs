@@ -1,0 +1,141 @@
+//! Admits values at the disk quota and at the quotas of key classes, on the leader.
+//!
+//! A write that finds a quota full waits while eviction or compaction may make room. After that, a
+//! new key is refused, and a replacement is accepted up to a margin above the quota. Commands that
+//! store no value, such as deletes and revalidations, are always accepted.
+
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use bytes::Bytes;
+use holdfast_proto::{
+    Key,
+    peer::{Command, command::Op, commit_fetch},
+};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::Replica;
+use crate::{
+    error::WriteError,
+    state::usage::{ClassQuota, Quotas},
+};
+
+/// Replacements are accepted up to this share of a quota.
+pub(super) const REPLACE_PERCENT: u64 = 120;
+/// How long a full disk gets to reclaim space before writes stop waiting for it.
+const RECLAIM_TIME: Duration = Duration::from_secs(3);
+/// Writes wait for a full disk for this long after an eviction, whose space compaction will return.
+const EVICTION_COUNTS_FOR: Duration = Duration::from_secs(15);
+/// How long a write waits for eviction in its class.
+const CLASS_WAIT: Duration = Duration::from_secs(2);
+const POLL_EVERY: Duration = Duration::from_millis(5);
+
+/// The quotas of one replica, and its progress in making room.
+#[derive(Default)]
+pub(super) struct QuotaState {
+    pub(super) classes: ArcSwapOption<Quotas>,
+    pub(super) classes_changed: Notify,
+    disk: Mutex<DiskRelief>,
+}
+
+/// In monotonic time.
+#[derive(Default)]
+struct DiskRelief {
+    full_since: Option<Duration>,
+    evicted_at: Option<Duration>,
+}
+
+impl Replica {
+    /// Returns the error for each command that a quota refuses, or nothing if all are admitted. Waits
+    /// for room for at most `patience`.
+    pub(super) async fn check_quotas(
+        &self,
+        commands: &[Command],
+        patience: Duration,
+    ) -> Vec<Option<WriteError>> {
+        let quotas = self.quota.classes.load_full();
+        let classes: Vec<Option<&ClassQuota>> = commands
+            .iter()
+            .map(|command| Some(quotas.as_ref()?.class_of(value_of(command)?.0)?.1))
+            .collect();
+        let began = self.clock.monotonic();
+        loop {
+            let waited = self.clock.monotonic().saturating_sub(began);
+            let mut full = classes.iter().flatten().filter(|class| class.is_at(100));
+            if waited >= CLASS_WAIT {
+                full.by_ref().for_each(|class| class.set_stuck());
+            }
+            let waits_for_class = full.any(|class| !class.is_stuck());
+            if waited >= patience || !waits_for_class && !self.expects_disk_space() {
+                break;
+            }
+            if let Some(quotas) = quotas.as_ref().filter(|_| waits_for_class) {
+                quotas.signal_pressure();
+            }
+            tokio::time::sleep(POLL_EVERY).await;
+        }
+
+        let (is_disk_full, takes_replacements) = (self.disk_full(), self.takes_replacements());
+        let mut refusals = Vec::with_capacity(commands.len());
+        for (command, class) in commands.iter().zip(classes) {
+            let class = class.filter(|class| class.is_at(100));
+            let Some((key, size)) = value_of(command).filter(|_| is_disk_full || class.is_some())
+            else {
+                refusals.push(None);
+                continue;
+            };
+            let old = self.stored_size(key).await;
+            let fits = |class: &ClassQuota| {
+                old.is_some_and(|old| size as u64 <= old || !class.is_at(REPLACE_PERCENT))
+            };
+            refusals.push(if is_disk_full && !(old.is_some() && takes_replacements) {
+                Some(WriteError::DiskFull)
+            } else {
+                (!class.is_none_or(fits)).then(WriteError::quota_exceeded)
+            });
+        }
+        refusals
+    }
+
+    /// Returns whether a command stores a value while some quota is full.
+    pub(super) fn is_at_a_quota(&self, commands: &[Command]) -> bool {
+        let quotas = self.quota.classes.load();
+        commands.iter().any(|command| value_of(command).is_some())
+            && (quotas.as_deref().is_some_and(Quotas::has_full_class) || self.disk_full())
+    }
+
+    /// Returns true if the disks are full, but compaction or eviction is likely to change that soon.
+    /// Also tracks how long they have been full, so call it regularly.
+    pub(super) fn expects_disk_space(&self) -> bool {
+        let (is_full, now) = (self.disk_full(), self.clock.monotonic());
+        let mut disk = self.quota.disk.lock();
+        disk.full_since = is_full.then(|| disk.full_since.unwrap_or(now));
+        let is_within = |at: Option<Duration>, time| at.is_some_and(|at| now < at + time);
+        is_within(disk.full_since, RECLAIM_TIME)
+            || is_full && is_within(disk.evicted_at, EVICTION_COUNTS_FOR)
+    }
+
+    pub(super) fn note_eviction(&self) {
+        self.quota.disk.lock().evicted_at = Some(self.clock.monotonic());
+    }
+
+    async fn stored_size(&self, key: &Bytes) -> Option<u64> {
+        let key = Key::new(key.clone()).ok()?;
+        Some(self.peek(&key).await.ok()??.size_bytes())
+    }
+}
+
+/// Returns the key and the value's size, if the command may add an entry.
+fn value_of(command: &Command) -> Option<(&Bytes, usize)> {
+    match command.op.as_ref()? {
+        Op::Set(set) => Some((&set.key, set.value.len())),
+        Op::CompleteLease(complete) => Some((&complete.key, complete.value.len())),
+        Op::CommitFetch(commit) => match commit.result.as_ref()? {
+            commit_fetch::Result::Fetched(fetched) => Some((&commit.key, fetched.value.len())),
+            commit_fetch::Result::NotFound(_) => Some((&commit.key, 0)),
+            _ => None,
+        },
+        _ => None,
+    }
+}

@@ -1,0 +1,323 @@
+//! Counts the logical size of a shard's entries, in total and for each class of keys that has a quota.
+//!
+//! The counts are local and are not stored. After a start, a snapshot or a change of quotas, one scan
+//! counts a consistent view of the store, and apply adds every later change.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
+    },
+};
+
+use holdfast_proto::peer::EntryRecord;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::{Generation, State, record};
+use crate::storage::Family;
+
+/// What an entry counts for besides its key and value.
+const ENTRY_OVERHEAD_BYTES: u64 = 64;
+/// The rows between two checks that the scanned store is still in use.
+const CHECK_EVERY: usize = 256;
+
+/// The logical size of one shard's entries.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub total_bytes: u64,
+    /// By class of [`Quotas`]. Classes without a quota count as 0.
+    pub class_bytes: Vec<u64>,
+}
+
+/// Byte quotas for classes of keys. All replicas of a node share one value, so a quota covers all
+/// shards.
+pub struct Quotas {
+    classify: Box<Classifier>,
+    classes: Vec<ClassQuota>,
+    /// Signals that a write waits for eviction.
+    pressure: Notify,
+}
+
+type Classifier = dyn Fn(&[u8]) -> Option<usize> + Send + Sync;
+
+pub(crate) struct ClassQuota {
+    max_bytes: Option<u64>,
+    used_bytes: AtomicI64,
+    /// A write waited for eviction in vain, and the class has been full since.
+    is_stuck: AtomicBool,
+}
+
+/// The counts of one generation.
+#[derive(Default)]
+pub(crate) struct UsageCounter(Mutex<Counts>);
+
+#[derive(Default)]
+struct Counts {
+    sums: UsageDelta,
+    has_total: bool,
+    has_classes: bool,
+}
+
+/// Changes to the counts.
+#[derive(Default)]
+pub(crate) struct UsageDelta {
+    quotas: Option<Arc<Quotas>>,
+    total_bytes: i64,
+    /// Shorter than the list of classes if the last ones are unchanged.
+    class_bytes: Vec<i64>,
+    removed_bytes: u64,
+    evicted_entries: u64,
+}
+
+/// Counters that outlast a generation.
+#[derive(Default)]
+pub(crate) struct UsageTotals {
+    removed_bytes: AtomicU64,
+    evicted_entries: AtomicU64,
+}
+
+/// Returns the logical size of an entry.
+pub(crate) fn entry_bytes(key: &[u8], value_bytes: u64) -> u64 {
+    value_bytes.saturating_add(key.len() as u64 + ENTRY_OVERHEAD_BYTES)
+}
+
+impl Quotas {
+    /// `classify` returns a key's index in `max_bytes`, where `None` is a class without a quota.
+    pub fn new(
+        max_bytes: impl IntoIterator<Item = Option<u64>>,
+        classify: impl Fn(&[u8]) -> Option<usize> + Send + Sync + 'static,
+    ) -> Self {
+        let class = |max_bytes| ClassQuota {
+            max_bytes,
+            used_bytes: AtomicI64::new(0),
+            is_stuck: AtomicBool::new(false),
+        };
+        Self {
+            classify: Box::new(classify),
+            classes: max_bytes.into_iter().map(class).collect(),
+            pressure: Notify::new(),
+        }
+    }
+
+    /// Resolves when a write waits for room in a class.
+    pub async fn pressure(&self) {
+        self.pressure.notified().await;
+    }
+
+    pub(crate) fn signal_pressure(&self) {
+        self.pressure.notify_one();
+    }
+
+    pub(crate) fn has_full_class(&self) -> bool {
+        self.classes.iter().any(|class| class.is_at(100))
+    }
+
+    /// Returns the key's class, if that has a quota.
+    pub(crate) fn class_of(&self, key: &[u8]) -> Option<(usize, &ClassQuota)> {
+        let index = (self.classify)(key)?;
+        let class = self.classes.get(index)?;
+        class.max_bytes.map(|_| (index, class))
+    }
+
+    fn add(&self, class_bytes: impl Iterator<Item = i64>) {
+        for (class, bytes) in self.classes.iter().zip(class_bytes) {
+            class.used_bytes.fetch_add(bytes, Ordering::Relaxed);
+            if !class.is_at(100) {
+                class.is_stuck.store(false, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+impl ClassQuota {
+    /// Returns whether the class uses at least `percent` of its quota.
+    pub(crate) fn is_at(&self, percent: u64) -> bool {
+        let used = u128::from(unsigned(self.used_bytes.load(Ordering::Relaxed)));
+        self.max_bytes
+            .is_some_and(|max| used * 100 >= u128::from(max) * u128::from(percent))
+    }
+
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.is_stuck.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_stuck(&self) {
+        self.is_stuck.store(self.is_at(100), Ordering::Relaxed);
+    }
+}
+
+impl UsageCounter {
+    /// Returns an empty change. Call it under the writer's lock, which keeps the quotas from changing.
+    pub(crate) fn delta(&self) -> UsageDelta {
+        UsageDelta::under(self.0.lock().sums.quotas.clone())
+    }
+}
+
+impl Counts {
+    fn is_current(&self, quotas: Option<&Arc<Quotas>>) -> bool {
+        let is_same = self.sums.quotas.as_ref().map(Arc::as_ptr) == quotas.map(Arc::as_ptr);
+        self.has_total && self.has_classes && is_same
+    }
+
+    fn add(&mut self, delta: &UsageDelta) {
+        let sums = &mut self.sums;
+        sums.total_bytes += delta.total_bytes;
+        for (index, bytes) in delta.class_bytes.iter().enumerate() {
+            *sums.class_mut(index) += bytes;
+        }
+        if let Some(quotas) = &sums.quotas {
+            quotas.add(delta.class_bytes.iter().copied());
+        }
+    }
+
+    /// Withdraws this shard's bytes from the old quotas, and starts at 0 under the new ones.
+    fn reset_classes(&mut self, quotas: Option<Arc<Quotas>>) {
+        let counted = std::mem::take(&mut self.sums.class_bytes);
+        self.has_classes = quotas.is_none();
+        if let Some(old) = std::mem::replace(&mut self.sums.quotas, quotas) {
+            old.add(counted.into_iter().map(|bytes| -bytes));
+        }
+    }
+}
+
+impl Drop for Counts {
+    fn drop(&mut self) {
+        self.reset_classes(None);
+    }
+}
+
+impl UsageDelta {
+    fn under(quotas: Option<Arc<Quotas>>) -> Self {
+        Self {
+            quotas,
+            ..Self::default()
+        }
+    }
+
+    /// Counts a written entry. `old` and `new` are the sizes of its values.
+    #[inline]
+    pub(crate) fn replace(&mut self, key: &[u8], old: Option<u64>, new: u64, has_new_value: bool) {
+        if let Some(old) = old {
+            self.removed_bytes += entry_bytes(key, if has_new_value { old } else { 0 });
+        }
+        let old = old.map_or(0, |old| entry_bytes(key, old));
+        self.add(key, entry_bytes(key, new) as i64 - old as i64);
+    }
+
+    pub(crate) fn remove(&mut self, key: &[u8], value_bytes: u64) {
+        let bytes = entry_bytes(key, value_bytes);
+        self.removed_bytes += bytes;
+        self.add(key, -(bytes as i64));
+    }
+
+    pub(crate) fn count_evictions(&mut self, entries: usize) {
+        self.evicted_entries += entries as u64;
+    }
+
+    #[inline]
+    fn add(&mut self, key: &[u8], bytes: i64) {
+        self.total_bytes += bytes;
+        let quotas = self.quotas.as_ref().filter(|_| bytes != 0);
+        if let Some((index, _)) = quotas.and_then(|quotas| quotas.class_of(key)) {
+            *self.class_mut(index) += bytes;
+        }
+    }
+
+    fn class_mut(&mut self, index: usize) -> &mut i64 {
+        if self.class_bytes.len() <= index {
+            self.class_bytes.resize(index + 1, 0);
+        }
+        &mut self.class_bytes[index]
+    }
+}
+
+impl State {
+    /// Returns the logical size of all entries, once they are counted.
+    pub(crate) fn stored_bytes(&self) -> Option<u64> {
+        let generation = self.generation.load();
+        let counts = generation.usage.0.lock();
+        counts.has_total.then(|| unsigned(counts.sums.total_bytes))
+    }
+
+    /// Returns the logical bytes that were overwritten or removed since the start.
+    pub(crate) fn removed_bytes(&self) -> u64 {
+        self.usage_totals.removed_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn evicted_entries(&self) -> u64 {
+        self.usage_totals.evicted_entries.load(Ordering::Relaxed)
+    }
+
+    /// Returns the counts. The classes are missing until they have been counted under `quotas`.
+    pub(crate) fn usage(&self, quotas: Option<&Arc<Quotas>>) -> Option<Usage> {
+        let generation = self.generation.load();
+        let counts = generation.usage.0.lock();
+        let mut class_bytes = Vec::new();
+        if let Some(quotas) = quotas.filter(|_| counts.is_current(quotas)) {
+            class_bytes.extend(counts.sums.class_bytes.iter().copied().map(unsigned));
+            class_bytes.resize(quotas.classes.len(), 0);
+        }
+        counts.has_total.then(|| Usage {
+            total_bytes: unsigned(counts.sums.total_bytes),
+            class_bytes,
+        })
+    }
+
+    pub(crate) fn is_counted(&self, quotas: Option<&Arc<Quotas>>) -> bool {
+        self.generation.load().usage.0.lock().is_current(quotas)
+    }
+
+    /// Counts the stored entries under `quotas`. Blocks; only one call may run at a time. Returns
+    /// early if the store is replaced or closed.
+    pub(crate) fn count_usage(&self, quotas: Option<Arc<Quotas>>) -> io::Result<()> {
+        let writer = self.writer.lock();
+        let generation = self.generation();
+        let mut counts = generation.usage.0.lock();
+        let had_total = counts.has_total;
+        counts.reset_classes(quotas.clone());
+        if !had_total {
+            counts.sums.total_bytes = 0;
+        } else if counts.has_classes {
+            return Ok(());
+        }
+        drop(counts);
+        // Opened under the lock, so that each change is either in the scan or added by apply.
+        let rows = generation.store.scan(Family::Entry, b"", None);
+        drop(writer);
+
+        let mut found = UsageDelta::under(quotas);
+        for (number, row) in rows.enumerate() {
+            if number % CHECK_EVERY == 0 && !Arc::ptr_eq(&self.generation.load(), &generation) {
+                return Ok(());
+            }
+            let (key, bytes) = row?;
+            let entry: EntryRecord = record::decode("entry", &bytes)?;
+            found.replace(&key, None, entry.size_bytes, true);
+        }
+        if had_total {
+            found.total_bytes = 0;
+        }
+        let mut counts = generation.usage.0.lock();
+        counts.add(&found);
+        (counts.has_total, counts.has_classes) = (true, true);
+        Ok(())
+    }
+
+    /// Adds the changes of an applied batch.
+    pub(super) fn commit_usage(&self, generation: &Generation, delta: UsageDelta) {
+        generation.usage.0.lock().add(&delta);
+        let UsageTotals {
+            removed_bytes,
+            evicted_entries,
+        } = &self.usage_totals;
+        removed_bytes.fetch_add(delta.removed_bytes, Ordering::Relaxed);
+        evicted_entries.fetch_add(delta.evicted_entries, Ordering::Relaxed);
+    }
+}
+
+/// A count is negative while changes have been added and the scan has not.
+fn unsigned(bytes: i64) -> u64 {
+    u64::try_from(bytes).unwrap_or(0)
+}
