@@ -114,10 +114,11 @@ impl Queues {
         None
     }
 
-    /// Drops stale tokens if there are many.
+    /// Drops stale tokens if there are many, and frees the room of entries that are gone.
     pub(super) fn tidy(&mut self, table: &Table, token_of: impl Fn(&[u8]) -> KeyToken) {
         let tokens = self.small.tokens.len() + self.main.tokens.len();
-        if tokens <= 2 * table.len() + STALE_MIN {
+        let has_shrunk = table.shrink(&token_of);
+        if !has_shrunk && tokens <= 2 * table.len() + STALE_MIN {
             return;
         }
         for kind in [QueueKind::Small, QueueKind::Main] {
@@ -126,6 +127,11 @@ impl Queues {
                 let mut entries = table.of_token(token, kind, &token_of);
                 entries.any(|found| stood_for.insert(found.place()))
             });
+        }
+        if has_shrunk {
+            self.small.tokens.shrink_to_fit();
+            self.main.tokens.shrink_to_fit();
+            self.ghost = Ghost::default();
         }
     }
 
@@ -285,6 +291,17 @@ mod tests {
         assert!(ghost.0.contains(&Some(last)));
         let old = (0..10 * GHOST_MIN).map(|i| token_of(format!("key{i}").as_bytes()));
         assert!(old.filter(|token| ghost.0.contains(&Some(*token))).count() < 4);
+    }
+
+    #[test]
+    fn a_segment_frees_the_room_of_evicted_entries() {
+        let mut segment = Segment::default();
+        (0..1_000).for_each(|i| segment.insert(&format!("key{i}")));
+        (0..990).for_each(|_| drop(segment.evict()));
+        segment.queues.tidy(&segment.table, token_of);
+        assert!(!segment.table.shrink(token_of));
+        assert!(segment.queues.small.tokens.capacity() < 100);
+        assert_eq!(std::iter::from_fn(|| segment.evict()).count(), 10);
     }
 
     #[test]

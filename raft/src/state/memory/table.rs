@@ -33,6 +33,8 @@ const FINGERPRINT_SHIFT: u32 = 3;
 /// A prime, so that every bit of the token affects the fingerprint.
 const FINGERPRINTS: u32 = 8_191;
 const SLOTS_MIN: usize = 8;
+/// Keeps a small table from shrinking and growing in turn.
+const SPARE_SLOTS: usize = 64;
 
 /// The part of a key's hash that identifies it in the table and the queues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -146,6 +148,17 @@ impl Table {
         let larger = places.rebuilt(token_of);
         larger.insert(token, entry, kind);
         self.places.store(Arc::new(larger));
+    }
+
+    /// Rebuilds a table that is mostly empty, and returns whether it did. Entries are charged for
+    /// their own slots only.
+    pub(super) fn shrink(&self, token_of: impl Fn(&[u8]) -> KeyToken) -> bool {
+        let places = self.places.load();
+        let is_sparse = places.marks.len() > 3 * places.used.load(Ordering::Relaxed) + SPARE_SLOTS;
+        if is_sparse {
+            self.places.store(Arc::new(places.rebuilt(token_of)));
+        }
+        is_sparse
     }
 
     /// Replaces the entry with the same key, and returns the old entry and its queue.
