@@ -7,6 +7,9 @@
 //! Messages share a stream, which is replaced every few seconds. Until the leader accepts the
 //! stream, which older versions never do, each message is a unary call.
 //!
+//! Each size class has its own queue and stream, so that a small write never shares a message with a
+//! large one, which may have to wait on the leader.
+//!
 //! A command is sent at most once. `NeverSent` means that no command of the message was sent.
 
 use std::{pin::pin, sync::Arc, time::Duration};
@@ -21,9 +24,12 @@ use tokio::sync::{mpsc, watch};
 use crate::{
     consensus::{
         leadership::{Leader, LeaderClock},
-        proposer::queue::{
-            CommandQueue, MANY_COMMANDS, Outcomes, PendingProposal, ProposalBatch, fail_all,
-            respond_each,
+        proposer::{
+            lanes::WriteSize,
+            queue::{
+                CommandQueue, MANY_COMMANDS, Outcomes, PendingProposal, ProposalBatch, fail_all,
+                respond_each,
+            },
         },
     },
     error::WriteError,
@@ -59,7 +65,8 @@ pub(super) struct LeaderRoute {
 }
 
 pub(super) struct Forwarder {
-    queue: CommandQueue,
+    /// Indexed by [`WriteSize`].
+    queues: [CommandQueue; 3],
     route: LeaderRoute,
 }
 
@@ -73,13 +80,17 @@ struct OpenStream {
 
 impl Forwarder {
     pub(super) fn start(tasks: &Tasks, route: LeaderRoute) -> Self {
-        let (queue, waiting) = CommandQueue::new();
-        tasks.essential("forwarder", forward_all(route.clone(), waiting));
-        Self { queue, route }
+        let queues = std::array::from_fn(|_| {
+            let (queue, waiting) = CommandQueue::new();
+            tasks.essential("forwarder", forward_all(route.clone(), waiting));
+            queue
+        });
+        Self { queues, route }
     }
 
     pub(super) async fn forward(&self, commands: Vec<Command>, timeout: Duration) -> Outcomes {
-        self.queue.outcomes_of(commands, timeout).await
+        let queue = &self.queues[WriteSize::of(&commands).0 as usize];
+        queue.outcomes_of(commands, timeout).await
     }
 
     /// Resolves when a response from `old` can no longer be expected.

@@ -1,5 +1,5 @@
-//! Looks up keys in the local state: in memory or, failing that, with one disk read on a blocking
-//! thread. Nothing here waits for other nodes; consistency waits are in `read`.
+//! Looks up keys in the local state: in memory or, failing that, on the node's pool of threads
+//! for disk reads. Nothing here waits for other nodes; consistency waits are in `read`.
 
 use std::io;
 
@@ -12,6 +12,9 @@ use crate::{
     runtime::task::blocking_io,
     state::{InMemory, KeyLease, ScanContent, Scanned, View, record::DueKind},
 };
+
+/// The entries of a batch of keys, in order.
+type Views = Vec<Result<Option<View>, ReadManyError>>;
 
 /// Everything that a replica stores for a key.
 pub struct Inspected {
@@ -29,7 +32,7 @@ impl Replica {
             InMemory::Absent => Ok(None),
             InMemory::Unknown => {
                 let (state, key) = (self.state.clone(), key.clone());
-                blocking_io(move || state.get(&key)).await
+                self.on_disk(move || state.get(&key)).await
             }
         }
     }
@@ -46,27 +49,14 @@ impl Replica {
         keys: &[Key],
         bytes_max: usize,
     ) -> Vec<Result<Option<View>, ReadManyError>> {
-        let mut unknown = Vec::new();
-        let mut found: Vec<Result<Option<View>, ReadManyError>> = keys
-            .iter()
-            .enumerate()
-            .map(|(place, key)| match self.state.get_in_memory(key) {
-                InMemory::Found(view) => Ok(Some(view)),
-                InMemory::Absent => Ok(None),
-                InMemory::Unknown => {
-                    unknown.push((place, key.clone()));
-                    Ok(None)
-                }
-            })
-            .collect();
+        let (found, unknown) = self.read_all_in_memory(keys);
         if unknown.is_empty() {
             return found;
         }
-        let places: Vec<usize> = unknown.iter().map(|&(place, _)| place).collect();
-        let state = self.state.clone();
-        let read = blocking_io(move || {
+        let (state, stored) = (self.state.clone(), keys_at(keys, &unknown));
+        let read = self.on_disk(move || {
             let mut bytes = 0;
-            let read = unknown.iter().map(|(_, key)| {
+            let read = stored.iter().map(|key| {
                 if bytes > bytes_max {
                     return Err(ReadManyError::OverBound);
                 }
@@ -74,18 +64,83 @@ impl Replica {
                 bytes += view.as_ref().map_or(0, View::value_len);
                 Ok(view)
             });
-            Ok(read.collect::<Vec<_>>())
+            Ok(read.collect::<Views>())
         });
-        match read.await {
-            Ok(read) => places
-                .into_iter()
-                .zip(read)
-                .for_each(|(place, view)| found[place] = view),
-            Err(error) => places.into_iter().for_each(|place| {
-                found[place] = Err(io::Error::new(error.kind(), error.to_string()).into())
-            }),
+        merged(found, unknown, read.await)
+    }
+
+    /// Like `read_many`, for a caller that has reserved no memory. Returns `None` if the disk is
+    /// needed and the values exceed `bytes_max`. No value beyond that bound is read.
+    pub async fn read_within(
+        &self,
+        keys: &[Key],
+        bytes_max: usize,
+    ) -> Option<Vec<Result<Option<View>, ReadManyError>>> {
+        let (found, unknown) = self.read_all_in_memory(keys);
+        if unknown.is_empty() {
+            return Some(found);
         }
-        found
+        let pinned: usize = found.iter().flatten().flatten().map(View::value_len).sum();
+        let mut left = bytes_max.checked_sub(pinned)?;
+        let (state, stored) = (self.state.clone(), keys_at(keys, &unknown));
+        let read = self.on_disk(move || {
+            let read = stored.iter().map(|key| match state.get_within(key, left) {
+                Ok(view) => {
+                    let view = view?;
+                    left = left.checked_sub(view.as_ref().map_or(0, View::value_len))?;
+                    Some(Ok(view))
+                }
+                Err(error) => Some(Err(ReadManyError::Disk(error))),
+            });
+            Ok(read.collect::<Option<Views>>())
+        });
+        Some(merged(found, unknown, read.await.transpose()?))
+    }
+
+    /// Returns the total size of the keys' values, without reading them. An entry that cannot be
+    /// read counts as empty.
+    pub async fn value_bytes(&self, keys: &[Key]) -> usize {
+        let size = |view: View| usize::try_from(view.size_bytes()).unwrap_or_default();
+        let (mut bytes, mut stored) = (0, Vec::new());
+        for key in keys {
+            match self.in_memory(key) {
+                InMemory::Found(view) => bytes += size(view),
+                InMemory::Absent => {}
+                InMemory::Unknown => stored.push(key.clone()),
+            }
+        }
+        if stored.is_empty() {
+            return bytes;
+        }
+        let state = self.state.clone();
+        let on_disk = self.on_disk(move || {
+            let records = stored.iter().filter_map(|key| state.record(key).ok()?);
+            Ok(records.map(size).sum::<usize>())
+        });
+        bytes + on_disk.await.unwrap_or_default()
+    }
+
+    /// Returns the entries that memory has, and the indexes of the keys that need the disk.
+    fn read_all_in_memory(&self, keys: &[Key]) -> (Views, Vec<usize>) {
+        let (mut found, mut unknown) = (Vec::with_capacity(keys.len()), Vec::new());
+        for (index, key) in keys.iter().enumerate() {
+            found.push(Ok(match self.state.get_in_memory(key) {
+                InMemory::Found(view) => Some(view),
+                InMemory::Absent => None,
+                InMemory::Unknown => {
+                    unknown.push(index);
+                    None
+                }
+            }));
+        }
+        (found, unknown)
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        self.throttles.disk_reads.run(read).await
     }
 
     /// Returns the entry without counting an access or caching it. Omits the value if that is only
@@ -96,7 +151,7 @@ impl Replica {
             InMemory::Absent => Ok(None),
             InMemory::Unknown => {
                 let (state, key) = (self.state.clone(), key.clone());
-                blocking_io(move || state.record(&key)).await
+                self.on_disk(move || state.record(&key)).await
             }
         }
     }
@@ -125,7 +180,7 @@ impl Replica {
             return view.changed() > revision;
         }
         let (state, key) = (self.state.clone(), key.clone());
-        let changed = blocking_io(move || {
+        let changed = self.on_disk(move || {
             let entry = state.changed(&key)?;
             let tombstone = state
                 .tombstone(&key)?
@@ -155,7 +210,7 @@ impl Replica {
         Ok(Inspected {
             view,
             in_memory,
-            tombstone: blocking_io(move || state.tombstone(&key)).await?,
+            tombstone: self.on_disk(move || state.tombstone(&key)).await?,
         })
     }
 
@@ -169,7 +224,8 @@ impl Replica {
         shown: ScanContent,
     ) -> io::Result<Scanned> {
         let state = self.state.clone();
-        blocking_io(move || state.scan(&prefix, &from, limit, shown)).await
+        self.on_disk(move || state.scan(&prefix, &from, limit, shown))
+            .await
     }
 
     /// Returns the keys due for refresh in `[from, until]`, ordered by time and then by key. At the
@@ -181,7 +237,29 @@ impl Replica {
         until: Millis,
         limit: usize,
     ) -> io::Result<Vec<(Millis, Key)>> {
+        // The scheduler makes one such read at a time, and must not queue behind clients.
         let state = self.state.clone();
         blocking_io(move || state.due(DueKind::Refresh, from, after.as_ref(), until, limit)).await
     }
+}
+
+fn keys_at(keys: &[Key], indexes: &[usize]) -> Vec<Key> {
+    indexes.iter().map(|&index| keys[index].clone()).collect()
+}
+
+/// Puts the results of a disk read at their indexes among the entries that memory had.
+fn merged(mut found: Views, indexes: Vec<usize>, read: io::Result<Views>) -> Views {
+    match read {
+        Ok(read) => {
+            for (index, view) in indexes.into_iter().zip(read) {
+                found[index] = view;
+            }
+        }
+        Err(error) => {
+            for index in indexes {
+                found[index] = Err(io::Error::new(error.kind(), error.to_string()).into());
+            }
+        }
+    }
+    found
 }

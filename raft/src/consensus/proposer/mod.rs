@@ -4,6 +4,7 @@
 //! Once a command has left the queue, only openraft's `ForwardToLeader` proves that it was not
 //! applied.
 
+pub(crate) mod lanes;
 pub(crate) mod queue;
 pub(crate) mod spans;
 

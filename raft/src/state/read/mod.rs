@@ -65,23 +65,40 @@ impl State {
     /// Reads an entry from memory or disk. An entry from disk is cached unless a change raced with
     /// it.
     pub(crate) fn get(&self, key: &Key) -> io::Result<Option<View>> {
+        Ok(self.get_within(key, usize::MAX)?.flatten())
+    }
+
+    /// Like `get`, but returns `None` without reading the value if that exceeds `bytes_max`.
+    pub(crate) fn get_within(
+        &self,
+        key: &Key,
+        bytes_max: usize,
+    ) -> io::Result<Option<Option<View>>> {
         let generation = self.generation.load_full();
-        let look_up = || -> io::Result<Option<Entry>> {
-            match generation.memory.get(key) {
-                Lookup::Found(entry) => Ok(Some(entry)),
-                Lookup::Absent => Ok(None),
+        generation.barriers.read(|| {
+            let entry = match generation.memory.get(key) {
+                Lookup::Found(entry) => Some(entry),
+                Lookup::Absent => None,
                 Lookup::Unknown(ticket) => {
-                    let entry = read_entry(generation.store.as_ref(), key)?;
+                    let store = generation.store.as_ref();
+                    let Some(record) = read_record(store, key)? else {
+                        return Ok(Some(None));
+                    };
+                    if record.size_bytes > bytes_max as u64 {
+                        return Ok(None);
+                    }
+                    let entry = match joined(key, &record, store.get(Family::Value, key)?)? {
+                        Some(entry) => Some(entry),
+                        None => read_entry(store, key)?,
+                    };
                     if let Some(entry) = &entry {
                         generation.memory.fill(ticket, entry.clone());
                     }
-                    Ok(entry)
+                    entry
                 }
-            }
-        };
-        generation
-            .barriers
-            .read(|| Ok(look_up()?.and_then(|entry| generation.view(entry))))
+            };
+            Ok(Some(entry.and_then(|entry| generation.view(entry))))
+        })
     }
 
     /// Reads an entry's record, without reading the value from disk or affecting the memory tier.
