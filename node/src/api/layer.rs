@@ -14,14 +14,13 @@ use std::{
 use bytes::Bytes;
 use http::{HeaderMap, header::AUTHORIZATION};
 use http_body::{Frame, SizeHint};
-use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Status, body::Body};
 use tower::{Layer, Service};
 
 use crate::{
     error::{Code, Error},
     net::Caller,
-    request::{Operation, Operations, Permit},
+    request::{Operation, Operations, Permit, ResponseReservation},
     telemetry::{
         methods::{Kind, Method},
         request,
@@ -95,7 +94,7 @@ pub(crate) struct ResponseBody {
 /// Response bytes with their reservation. HTTP/2 may buffer them long after the body is dropped.
 struct ReservedBytes {
     bytes: Bytes,
-    _reservation: Option<OwnedSemaphorePermit>,
+    _reservation: Option<ResponseReservation>,
     _operation: Arc<Operation>,
 }
 
@@ -279,7 +278,7 @@ impl ResponseBody {
         };
         let permit = operation.call().permit();
         Bytes::from_owner(ReservedBytes {
-            _reservation: permit.and_then(|permit| permit.split_reservation(bytes.len())),
+            _reservation: permit.map(|permit| permit.split_reservation(bytes.len())),
             _operation: operation,
             bytes,
         })

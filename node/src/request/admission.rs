@@ -30,6 +30,9 @@ pub(crate) struct Admission {
     pub(super) caller: Option<Caller>,
     /// The node that admitted the request and forwarded it here.
     pub(super) via: Option<u64>,
+    /// The requests came over a Redis connection. It reserves their bytes before it reads them, and
+    /// its client neither sets a deadline nor retries.
+    pub(super) is_redis: bool,
     /// Monotonic time.
     arrived: Duration,
 }
@@ -184,8 +187,15 @@ impl Admission {
             rejected,
             caller,
             via: None,
+            is_redis: false,
             arrived: operations.clock.monotonic(),
         }
+    }
+
+    /// Marks the requests as those of a Redis connection.
+    pub(crate) fn over_redis(mut self) -> Self {
+        self.is_redis = true;
+        self
     }
 
     /// Charges one request and checks its permission. A refusal is recorded here.

@@ -9,6 +9,9 @@
 //! cheap. The last quarter of each pool is reserved for connections that hold little of it, so one
 //! connection cannot starve the others.
 //!
+//! A large read reserves `disk_reads` before it reads, then `answers`, and only then releases the
+//! former. Nobody waits in the opposite order, so reads queue but never deadlock.
+//!
 //! A client that has not read its response long after its deadline is disconnected when its slot or its
 //! buffers are needed. Nothing milder works: without HTTP/2 window, the response is never polled again.
 
@@ -21,10 +24,14 @@ use std::{
     time::Duration,
 };
 
+use holdfast_proto::limits::{CLIENT_MESSAGE_BYTES_MAX, DEADLINE_DEFAULT};
 use holdfast_raft::{Clock, Deadline};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::{
+    byte_budget::{ByteBudget, Reservation},
+    watch_buffers::{WatchBuffers, WatchReservation},
+};
 use crate::{
     net::Caller,
     telemetry::methods::{KINDS, Kind},
@@ -40,6 +47,12 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 const HOLDER_SHARDS: u64 = 16;
 /// Responses up to this size reserve no buffer space; the number of slots bounds them.
 const SMALL_RESPONSE_BYTES: usize = 16 << 10;
+/// The same for the messages of endless streams, which have more slots.
+const SMALL_EVENT_BYTES: usize = 4 << 10;
+/// Larger requests leave a part of the request buffers to smaller ones.
+const SMALL_REQUEST_BYTES: usize = 8 << 10;
+/// How long a read without a client's deadline stays in a queue that moves.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Limits on the operations and bytes in flight on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,11 +73,17 @@ pub struct Limits {
 #[derive(Debug)]
 pub struct Load {
     clock: Clock,
-    limits: Limits,
     pools: [CapacityPool; KINDS.len()],
     waiting: CapacityPool,
     request_bytes: CapacityPool,
-    answers: Arc<Semaphore>,
+    /// Large requests that can wait in their sockets: those of Redis and HTTP/1 clients.
+    uploads: ByteBudget,
+    /// What Redis connections have read ahead.
+    backlogs: ByteBudget,
+    /// The values of reads that have no response buffers yet.
+    disk_reads: ByteBudget,
+    watches: Arc<WatchBuffers>,
+    answers: ByteBudget,
     answers_refused: AtomicU64,
     lists: Vec<Mutex<HashMap<u64, PermitHolder>>>,
     next: AtomicU64,
@@ -97,9 +116,29 @@ pub(crate) struct Permit {
     number: u64,
     caller: Option<Caller>,
     request_bytes: AtomicUsize,
-    answer: Mutex<Option<OwnedSemaphorePermit>>,
+    held: Mutex<Holdings>,
+    /// Whether the deadline is extended while the operation is in a queue that moves.
+    is_patient: bool,
     /// How many parts of the operation are waiting. The slot is released while there are any.
     parked: AtomicUsize,
+}
+
+/// What a permit holds of each byte budget.
+#[derive(Debug, Default)]
+struct Holdings {
+    upload: Reservation,
+    read: Reservation,
+    answer: Reservation,
+    events: Vec<WatchReservation>,
+    /// The extended deadline of a patient operation.
+    extension: Option<Deadline>,
+}
+
+/// The buffer space of a part of a response, released on drop.
+#[derive(Debug)]
+pub(crate) struct ResponseReservation {
+    _answer: Reservation,
+    _events: Vec<WatchReservation>,
 }
 
 /// A permit that is in the waiting pool until this guard is dropped.
@@ -129,6 +168,15 @@ impl Default for Limits {
 
 impl Load {
     pub fn new(limits: Limits, clock: Clock) -> Arc<Self> {
+        Self::with_bytes(limits, limits.answer_bytes, limits.answer_bytes, clock)
+    }
+
+    pub(super) fn with_bytes(
+        limits: Limits,
+        disk_read_bytes: usize,
+        watch_bytes: usize,
+        clock: Clock,
+    ) -> Arc<Self> {
         let of = |kind| match kind {
             Kind::Read => limits.reads,
             Kind::Write => limits.writes,
@@ -138,12 +186,15 @@ impl Load {
             Kind::Endless => limits.endless,
         };
         Arc::new(Self {
+            watches: WatchBuffers::new(watch_bytes, clock.clone()),
             clock,
-            limits,
             pools: KINDS.map(|kind| CapacityPool::of(of(kind))),
             waiting: CapacityPool::of(limits.waiting),
             request_bytes: CapacityPool::of(limits.request_bytes),
-            answers: Arc::new(Semaphore::new(limits.answer_bytes)),
+            uploads: ByteBudget::new(limits.request_bytes / 2),
+            backlogs: ByteBudget::new(limits.request_bytes / 2),
+            disk_reads: ByteBudget::new(disk_read_bytes),
+            answers: ByteBudget::new(limits.answer_bytes),
             answers_refused: AtomicU64::new(0),
             lists: (0..HOLDER_SHARDS).map(|_| Mutex::default()).collect(),
             next: AtomicU64::new(0),
@@ -165,9 +216,30 @@ impl Load {
 
     /// Returns the bytes reserved for responses that have not been sent yet.
     pub(crate) fn answer_bytes(&self) -> usize {
-        self.limits
-            .answer_bytes
-            .saturating_sub(self.answers.available_permits())
+        self.answers.used()
+    }
+
+    /// Returns the bytes of all requests in flight, including those that are still arriving.
+    pub(crate) fn request_bytes_used(&self) -> usize {
+        self.request_bytes.taken() + self.uploads.used() + self.backlogs.used()
+    }
+
+    /// Returns the bytes reserved for values that are being read from disk.
+    pub(crate) fn disk_read_bytes(&self) -> usize {
+        self.disk_reads.used()
+    }
+
+    /// Returns the bytes reserved for messages that watchers have not read yet.
+    pub(crate) fn watch_bytes(&self) -> usize {
+        self.watches.budget().used()
+    }
+
+    pub(crate) fn uploads(&self) -> &ByteBudget {
+        &self.uploads
+    }
+
+    pub(crate) fn backlogs(&self) -> &ByteBudget {
+        &self.backlogs
     }
 
     /// Returns how many responses timed out waiting for buffer space.
@@ -197,7 +269,8 @@ impl Load {
             number,
             caller,
             request_bytes: AtomicUsize::new(0),
-            answer: Mutex::default(),
+            held: Mutex::default(),
+            is_patient: false,
             parked: AtomicUsize::new(0),
         })
     }
@@ -289,6 +362,10 @@ impl CapacityPool {
             has if has > self.limit / 16 => self.limit - self.limit / 4,
             _ => self.limit,
         };
+        self.take_within(more, limit)
+    }
+
+    fn take_within(&self, more: usize, limit: usize) -> bool {
         self.taken
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |now| {
                 now.checked_add(more).filter(|sum| *sum <= limit)
@@ -312,6 +389,18 @@ impl CapacityPool {
 }
 
 impl Permit {
+    /// Lets a read outlast its deadline while it is in a queue that moves.
+    pub(super) fn with_patience(mut self, is_patient: bool) -> Self {
+        self.is_patient = is_patient && self.kind == Kind::Read;
+        self
+    }
+
+    /// Returns the extended deadline, unless it has passed.
+    pub(super) fn extension(&self) -> Option<Deadline> {
+        let extension = self.held.lock().extension.clone();
+        extension.filter(|deadline| !deadline.has_passed())
+    }
+
     /// Extends the permit to one more request.
     pub(super) fn grow(&self) -> Result<(), Full> {
         self.load.take_slot(self.kind, self.caller.as_ref())?;
@@ -326,8 +415,24 @@ impl Permit {
     /// Reserves `bytes` more of the request buffers.
     pub(crate) fn reserve_request_bytes(&self, bytes: usize) -> Result<(), Full> {
         let pool = &self.load.request_bytes;
+        // A single request arrives in frames, and a batch in whole requests.
+        let size = match self.operations() {
+            1 => self.request_bytes.load(Ordering::Relaxed) + bytes,
+            _ => bytes,
+        };
+        let mut limit = pool.limit;
+        if size > SMALL_REQUEST_BYTES {
+            if self.held.lock().upload.bytes() > 0 {
+                return Ok(());
+            }
+            limit = (limit - limit / 4)
+                .max(CLIENT_MESSAGE_BYTES_MAX + (1 << 20))
+                .min(limit);
+        }
         match self.kind {
-            Kind::Read | Kind::Write if !pool.take(bytes, 0) => return Err(pool.refuse()),
+            Kind::Read | Kind::Write if !pool.take_within(bytes, limit) => {
+                return Err(pool.refuse());
+            }
             Kind::Read | Kind::Write => {}
             // Probes and operators must get through when the buffers are full.
             Kind::Operator | Kind::Probe | Kind::Transfer => {
@@ -336,6 +441,25 @@ impl Permit {
             Kind::Endless => return Ok(()),
         }
         self.request_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Waits for room for the `missing` bytes of a large body, if the request buffers are filling up.
+    /// Until then a body counts as it arrives, so that a declared length alone holds nothing.
+    pub(super) async fn pace_upload(
+        &self,
+        missing: usize,
+        deadline: &Deadline,
+    ) -> Result<(), Full> {
+        let (pool, uploads) = (&self.load.request_bytes, &self.load.uploads);
+        if missing <= SMALL_REQUEST_BYTES
+            || !pool.is_half_full()
+            || self.held.lock().upload.bytes() > 0
+        {
+            return Ok(());
+        }
+        let reserved = Box::pin(deadline.limit(uploads.reserve(missing))).await;
+        self.held.lock().upload = reserved.map_err(|_| pool.refuse())?;
         Ok(())
     }
 
@@ -376,37 +500,104 @@ impl Permit {
         Ok(())
     }
 
-    /// Reserves buffer space for a response without waiting.
-    pub(crate) fn try_reserve_response(&self, bytes: usize) -> Result<(), Full> {
-        if bytes <= SMALL_RESPONSE_BYTES {
-            return Ok(());
-        }
-        let permits = u32::try_from(bytes).map_err(|_| Full)?;
-        match self.load.answers.clone().try_acquire_many_owned(permits) {
-            Ok(permit) => self.hold(permit),
-            Err(_) => return Err(Full),
+    /// Waits until `bytes` of values may be read from disk. Gives up what the permit held before.
+    pub(super) async fn reserve_read(&self, bytes: usize, deadline: &Deadline) -> Result<(), Full> {
+        let budget = &self.load.disk_reads;
+        self.shrink_response(0);
+        if !budget.try_cover(&mut self.held.lock().read, bytes) {
+            self.release_read();
+            let reserved = Box::pin(self.wait_for(budget, bytes, deadline)).await?;
+            self.held.lock().read = reserved;
         }
         Ok(())
     }
 
-    /// Waits for buffer space for a response. The caller should not hold the response meanwhile.
+    pub(super) fn holds_read(&self) -> bool {
+        self.held.lock().read.bytes() > 0
+    }
+
+    pub(super) fn release_read(&self) {
+        self.held.lock().read = Reservation::default();
+    }
+
+    /// Grows the buffer space for the response to `bytes`, without waiting.
+    pub(crate) fn try_reserve_response(&self, bytes: usize) -> Result<(), Full> {
+        let is_reserved = bytes <= SMALL_RESPONSE_BYTES
+            || self
+                .load
+                .answers
+                .try_cover(&mut self.held.lock().answer, bytes);
+        is_reserved.then_some(()).ok_or(Full)
+    }
+
+    /// Grows the buffer space for the response to `bytes`. While the caller waits, it should hold the
+    /// response only under [`Self::reserve_read`].
     pub(crate) async fn reserve_response(
         &self,
         bytes: usize,
         deadline: &Deadline,
     ) -> Result<(), Full> {
-        let permits = u32::try_from(bytes).map_err(|_| Full)?;
-        let mut waiting = Box::pin(self.load.answers.clone().acquire_many_owned(permits));
+        if self.try_reserve_response(bytes).is_err() {
+            self.shrink_response(0);
+            let reserved = Box::pin(self.wait_for(&self.load.answers, bytes, deadline)).await?;
+            self.held.lock().answer = reserved;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn holds_response(&self) -> bool {
+        self.held.lock().answer.bytes() > 0
+    }
+
+    pub(super) fn shrink_response(&self, bytes: usize) {
+        self.held.lock().answer.shrink_to(bytes);
+    }
+
+    /// Waits for buffer space for the next message of an endless stream.
+    pub(super) async fn reserve_events(&self, bytes: usize) -> Result<(), Full> {
+        if bytes > SMALL_EVENT_BYTES {
+            let reserved = self.load.watches.reserve(bytes, self.caller.as_ref());
+            let reserved = reserved.await?;
+            self.held.lock().events.push(reserved);
+        }
+        Ok(())
+    }
+
+    /// Returns whether a watcher may have to wait for buffer space.
+    pub(crate) fn watch_buffers_are_busy(&self) -> bool {
+        self.load.watches.budget().is_half_full()
+    }
+
+    /// Splits off the reservation for `bytes` of the response, to be held as long as those bytes.
+    pub(crate) fn split_reservation(&self, bytes: usize) -> ResponseReservation {
+        let mut held = self.held.lock();
+        ResponseReservation {
+            _answer: held.answer.split(bytes),
+            _events: std::mem::take(&mut held.events),
+        }
+    }
+
+    async fn wait_for(
+        &self,
+        budget: &ByteBudget,
+        bytes: usize,
+        deadline: &Deadline,
+    ) -> Result<Reservation, Full> {
+        let mut reserve = std::pin::pin!(budget.reserve(bytes));
+        let (queue_by, mut served) = (self.load.clock.deadline(QUEUE_TIMEOUT), budget.served());
         loop {
             self.load.disconnect_overdue();
-            let patience = deadline.left().min(SCAN_INTERVAL);
-            match tokio::time::timeout(patience, &mut waiting).await {
-                Ok(Ok(permit)) => {
-                    self.hold(permit);
-                    return Ok(());
-                }
-                Err(_) if !deadline.has_passed() => {}
-                Ok(Err(_)) | Err(_) => {
+            let extension = self.extension().map(|deadline| deadline.left());
+            let left = deadline.left().max(extension.unwrap_or_default());
+            let reserved = tokio::time::timeout(left.min(SCAN_INTERVAL), &mut reserve).await;
+            let before = std::mem::replace(&mut served, budget.served());
+            if self.is_patient && before != served && !queue_by.has_passed() {
+                self.extend_deadline();
+            }
+            match reserved {
+                Ok(reserved) => return Ok(reserved),
+                Err(_) if !deadline.has_passed() || self.extension().is_some() => {}
+                Err(_) => {
                     self.load.answers_refused.fetch_add(1, Ordering::Relaxed);
                     return Err(Full);
                 }
@@ -414,22 +605,11 @@ impl Permit {
         }
     }
 
-    /// Splits off the reservation for `bytes` of the response, to be held as long as those bytes.
-    pub(crate) fn split_reservation(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let mut answer = self.answer.lock();
-        let held = answer.as_mut()?;
-        if held.num_permits() <= bytes {
-            answer.take()
-        } else {
-            held.split(bytes)
-        }
-    }
-
-    fn hold(&self, permit: OwnedSemaphorePermit) {
-        let mut answer = self.answer.lock();
-        match answer.as_mut() {
-            Some(held) => held.merge(permit),
-            None => *answer = Some(permit),
+    fn extend_deadline(&self) {
+        let clock = &self.load.clock;
+        self.held.lock().extension = Some(clock.deadline(DEADLINE_DEFAULT));
+        if let Some(holder) = self.load.list(self.number).lock().get_mut(&self.number) {
+            holder.until = clock.monotonic() + DEADLINE_DEFAULT + READ_GRACE;
         }
     }
 }
@@ -581,7 +761,7 @@ mod tests {
         assert_eq!(second.reserve_response(1 << 19, &soon).await, Err(Full));
         assert_eq!(load.answers_refused(), 1);
 
-        let frame = first.split_reservation((1 << 20) - 100).unwrap();
+        let frame = first.split_reservation((1 << 20) - 100);
         drop(first);
         assert_eq!(
             load.answer_bytes(),
@@ -592,6 +772,55 @@ mod tests {
         assert_eq!(load.answer_bytes(), 0);
         let later = clock.deadline(LONG);
         second.reserve_response(1 << 19, &later).await.unwrap();
+    }
+
+    #[test]
+    fn large_requests_leave_room_for_small_ones() {
+        let (load, _) = load(Limits::default());
+        let write = |bytes| {
+            let permit = admit(&load, Kind::Write)?;
+            permit.reserve_request_bytes(bytes).map(|()| permit)
+        };
+        let large: Vec<Permit> = (0..256).map_while(|_| write(1 << 20).ok()).collect();
+        assert_eq!(large.len(), 192);
+        assert!(write(100).is_ok() && admit(&load, Kind::Read).is_ok());
+    }
+
+    #[tokio::test]
+    async fn disk_reads_and_watches_take_no_response_buffers() {
+        let (load, clock) = load(LIMITS);
+        let (read, watch) = (admit(&load, Kind::Read), admit(&load, Kind::Endless));
+        let (read, watch) = (read.unwrap(), watch.unwrap());
+        let later = clock.deadline(LONG);
+        read.reserve_read(8 << 20, &later).await.unwrap();
+        watch.reserve_events(8 << 20).await.unwrap();
+        assert_eq!(
+            (load.disk_read_bytes(), load.watch_bytes()),
+            (1 << 20, 1 << 20)
+        );
+        let hit = admit(&load, Kind::Read).unwrap();
+        hit.try_reserve_response(1 << 20).unwrap();
+        drop((read, watch));
+        assert_eq!((load.disk_read_bytes(), load.watch_bytes()), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn a_patient_read_outlasts_its_deadline_while_the_queue_moves() {
+        let (load, clock) = load(LIMITS);
+        let [first, second, third] =
+            [(); 3].map(|()| admit(&load, Kind::Read).unwrap().with_patience(true));
+        let deadline = clock.deadline(LONG);
+        first.reserve_read(1 << 20, &deadline).await.unwrap();
+        let mut last = Box::pin(third.reserve_read(1 << 20, &deadline));
+        let mut next = Box::pin(second.reserve_read(1 << 20, &deadline));
+        assert!(futures::poll!(&mut next).is_pending() && futures::poll!(&mut last).is_pending());
+        first.release_read();
+        next.await.unwrap();
+        clock.advance(LONG);
+        let waited = tokio::time::timeout(2 * SCAN_INTERVAL, &mut last).await;
+        assert!(waited.is_err(), "it is still in the queue");
+        second.release_read();
+        last.await.unwrap();
     }
 
     #[test]

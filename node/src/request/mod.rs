@@ -6,22 +6,25 @@
 
 mod admission;
 pub mod auth;
+mod byte_budget;
 mod capacity;
 mod log;
 mod operation;
 pub(crate) mod raft_events;
 mod response;
 mod waits;
+mod watch_buffers;
 
 use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use holdfast_raft::{Clock, task};
+use holdfast_raft::{Clock, MemoryBudget, task};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::{
     admission::{Admission, ClientSession, ForwardedRequest, Recorder, RequestInfo},
-    capacity::Permit,
+    byte_budget::Reservation,
+    capacity::{Permit, ResponseReservation},
     waits::{Waiting, add_client_name, waiting_for},
 };
 use self::{auth::Access, log::RequestLog};
@@ -51,8 +54,28 @@ pub struct Operations {
 
 impl Operations {
     pub fn new(limits: Limits, metrics: Arc<Metrics>, clock: Clock) -> Arc<Self> {
+        Self::with_load(Load::new(limits, clock.clone()), metrics, clock)
+    }
+
+    /// Like [`new`](Self::new) with the default limits, but takes the bytes from a node's budgets.
+    pub fn with_budget(budget: MemoryBudget, metrics: Arc<Metrics>, clock: Clock) -> Arc<Self> {
+        let limits = Limits {
+            request_bytes: budget.requests,
+            answer_bytes: budget.responses,
+            ..Limits::default()
+        };
+        let load = Load::with_bytes(
+            limits,
+            budget.disk_reads,
+            budget.watch_queues,
+            clock.clone(),
+        );
+        Self::with_load(load, metrics, clock)
+    }
+
+    fn with_load(load: Arc<Load>, metrics: Arc<Metrics>, clock: Clock) -> Arc<Self> {
         Arc::new(Self {
-            load: Load::new(limits, clock.clone()),
+            load,
             timeouts: ArcSwap::default(),
             metrics,
             clock,

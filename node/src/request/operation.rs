@@ -16,7 +16,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use holdfast_proto::{
-    limits::{DEADLINE_DEFAULT, FETCH_TIMEOUT_MAX, SCAN_MESSAGE_BYTES},
+    limits::{DEADLINE_DEFAULT, FETCH_TIMEOUT_MAX, SCAN_MESSAGE_BYTES, VALUE_BYTES_DEFAULT},
     reason,
 };
 use holdfast_raft::{Clock, Deadline, task};
@@ -88,6 +88,7 @@ impl Operation {
         method: &'static Method,
         timeout: Option<Duration>,
     ) -> Result<Self, Error> {
+        let is_patient = timeout.is_none() || admission.is_redis;
         let timeout = bounded(method, timeout);
         let mut permit = None;
         if admission.via.is_none() {
@@ -97,7 +98,7 @@ impl Operation {
             };
             let load = &admission.operations.load;
             match load.admit(method.kind, held_for, admission.caller.clone()) {
-                Ok(admitted) => permit = Some(Arc::new(admitted)),
+                Ok(admitted) => permit = Some(Arc::new(admitted.with_patience(is_patient))),
                 Err(Full) => return Err(admission.refuse(method, Subject::None, too_many())),
             }
         }
@@ -230,8 +231,8 @@ impl Operation {
     }
 
     /// Like [`run_read`](Self::run_read), for a read that has begun. If the response buffers are full,
-    /// the response is dropped and read `again` once there is space. Otherwise clients that do not
-    /// read could pin any amount of memory.
+    /// a response whose values are not reserved is dropped and read `again` once there is space.
+    /// Otherwise clients that do not read could pin any amount of memory.
     pub(crate) async fn run_read_from<T, F>(
         self: &Arc<Self>,
         read: impl Future<Output = Result<T, Error>>,
@@ -242,25 +243,34 @@ impl Operation {
         F: Future<Output = Result<T, Error>>,
     {
         let buffered = async {
-            let response = read.await?;
-            let (permit, bytes) = (self.call.permit(), response.bytes());
+            let mut response = read.await?;
+            let bytes = response.bytes();
             self.hold(bytes)?;
-            let Some(permit) = permit.filter(|permit| permit.try_reserve_response(bytes).is_err())
-            else {
+            let Some(permit) = self.call.permit() else {
                 return Ok(response);
             };
-            drop(response);
-            let full = |Full| self.overloaded("response buffers are full; retry later");
-            let space = permit.reserve_response(bytes, &self.call.deadline);
-            Box::pin(space).await.map_err(full)?;
-            let response = Box::pin(again()).await?;
-            let more = response.bytes().saturating_sub(bytes);
-            permit
-                .try_reserve_response(more)
-                .map(|()| response)
-                .map_err(full)
+            if permit.try_reserve_response(bytes).is_err() {
+                if !permit.holds_read() {
+                    drop(response);
+                    self.reserve_response(bytes).await?;
+                    response = Box::pin(again()).await?;
+                }
+                let bytes = response.bytes();
+                self.reserve_response(bytes).await?;
+            }
+            permit.release_read();
+            Ok(response)
         };
         self.run(Box::pin(buffered)).await
+    }
+
+    /// Waits until the response has `bytes` of buffer space.
+    pub(crate) async fn reserve_response(&self, bytes: usize) -> Result<(), Error> {
+        let Some(permit) = self.call.permit() else {
+            return Ok(());
+        };
+        let reserved = permit.reserve_response(bytes, &self.call.deadline).await;
+        reserved.map_err(|Full| self.overloaded("response buffers are full; retry later"))
     }
 
     /// Runs a request with a streaming response, and records it when the stream ends.
@@ -276,10 +286,19 @@ impl Operation {
         let begun = self.wait(work).await;
         let parts = begun.inspect_err(|error| self.ended(error.code(), ""))?;
         let operation = self.clone();
-        let taken = stream::unfold(Some((parts, operation)), |state| async {
-            let (mut parts, operation) = state?;
-            match operation.next_part(&mut parts).await {
-                Some(Ok(part)) => Some((Ok(part), Some((parts, operation)))),
+        let taken = stream::unfold(Some((parts, operation, false)), |state| async {
+            let (mut parts, operation, is_over) = state?;
+            // The end of a stream must not wait for capacity.
+            let next = if is_over {
+                None
+            } else {
+                operation.next_part(&mut parts).await
+            };
+            match next {
+                Some(Ok(part)) => {
+                    let is_over = part.is_last();
+                    Some((Ok(part), Some((parts, operation, is_over))))
+                }
                 Some(Err(error)) => {
                     operation.ended(error.code(), "");
                     Some((Err(error), None))
@@ -306,27 +325,31 @@ impl Operation {
             permit.note_progress();
             return parts.next().await;
         }
-        let full = |Full| self.overloaded("response buffers are full; retry later");
         // Endless streams are mostly idle and share their events, so they reserve nothing in advance.
         if self.method.kind == Kind::Endless {
             let part = parts.next().await?;
             let bytes = part.as_ref().map_or(0, Answered::bytes);
-            if permit.try_reserve_response(bytes).is_ok() {
-                return Some(part);
-            }
-            let patience = self.clock().deadline(STALL_TIMEOUT);
-            let room = permit.reserve_response(bytes, &patience).await;
-            return Some(part.and_then(|part| room.map(|()| part).map_err(full)));
+            let full = |Full| self.overloaded("watch buffers are full; resume from the last token");
+            let room = permit.reserve_events(bytes).await.map_err(full);
+            return Some(room.and(part));
         }
-        let room = permit.reserve_response(SCAN_MESSAGE_BYTES, &self.call.deadline);
-        if let Err(error) = room.await.map_err(full) {
+        // A diagnosis reads no values, and must get through when the disk has stalled.
+        if self.method.kind == Kind::Read
+            && let Err(error) = self.call.reserve_read(VALUE_BYTES_DEFAULT).await
+        {
             return Some(Err(error));
         }
-        let part = parts.next().await?;
-        let bytes = part.as_ref().map_or(0, Answered::bytes);
-        drop(permit.split_reservation(SCAN_MESSAGE_BYTES.saturating_sub(bytes)));
-        let more = permit.try_reserve_response(bytes.saturating_sub(SCAN_MESSAGE_BYTES));
-        Some(part.and_then(|part| more.map(|()| part).map_err(full)))
+        let part = parts.next().await;
+        let (bytes, is_last) = match &part {
+            Some(Ok(part)) => (part.bytes(), part.is_last()),
+            Some(Err(_)) | None => (0, true),
+        };
+        let room = self.reserve_response(bytes).await;
+        // A scan reads ahead, so one over large values keeps its reservation between messages.
+        if is_last || bytes <= SCAN_MESSAGE_BYTES {
+            permit.release_read();
+        }
+        Some(room.and(part?))
     }
 
     /// Runs `work` until the deadline, without recording its result.
@@ -365,7 +388,14 @@ impl Operation {
 
     /// Fails if `work` is not done before the response is due.
     async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        self.respond_by.limit(work).await.map_err(|_| {
+        let mut work = std::pin::pin!(work);
+        let mut done = self.respond_by.limit(work.as_mut()).await.ok();
+        while done.is_none()
+            && let Some(extension) = self.call.permit().and_then(Permit::extension)
+        {
+            done = extension.limit(work.as_mut()).await.ok();
+        }
+        done.ok_or_else(|| {
             if self.method.is_mutation {
                 Error::deadline().maybe_applied()
             } else {
@@ -386,9 +416,19 @@ impl Operation {
             return Ok(());
         }
         self.hold(bytes)?;
-        let permit = self.call.permit();
+        let permit = self.call.permit().filter(|_| !self.admission.is_redis);
         let reserved = permit.map_or(Ok(()), |permit| permit.reserve_request_bytes(bytes));
         reserved.map_err(|Full| self.overloaded("request buffers are full; retry later"))
+    }
+
+    /// Waits until the `missing` bytes of the request's body may be read. Only for a request that has
+    /// its connection to itself: an unread HTTP/2 stream would use up the window of the others.
+    pub(crate) async fn pace_upload(&self, missing: usize) -> Result<(), Error> {
+        let Some(permit) = self.call.permit() else {
+            return Ok(());
+        };
+        let paced = permit.pace_upload(missing, &self.call.deadline).await;
+        paced.map_err(|Full| self.overloaded("request buffers are full; retry later"))
     }
 
     /// Records the outcome. Only the first call has an effect.
@@ -482,6 +522,17 @@ impl Call {
 
     pub(crate) fn permit(&self) -> Option<&Permit> {
         self.permit.as_deref()
+    }
+
+    /// Waits until `bytes` of values may be read from disk. They stay reserved until the response has
+    /// its buffer space.
+    pub(crate) async fn reserve_read(&self, bytes: usize) -> Result<(), Error> {
+        let Some(permit) = self.permit() else {
+            return Ok(());
+        };
+        let reserved = permit.reserve_read(bytes, &self.deadline).await;
+        let message = "buffers for disk reads are full; retry later";
+        reserved.map_err(|Full| Error::new(reason::OVERLOADED, message))
     }
 }
 
@@ -717,6 +768,31 @@ mod tests {
         let (answered, ()) = tokio::join!(waits, frees);
         answered.unwrap();
         assert_eq!(reads.get(), 4);
+    }
+
+    #[tokio::test]
+    async fn a_reserved_read_waits_for_response_buffers_and_is_read_once() {
+        let limits = Limits {
+            answer_bytes: 1 << 20,
+            ..Limits::default()
+        };
+        let operations = Operations::new(limits, Arc::new(Metrics::new()), Clock::system());
+        let (unread, reader) = (begin(&operations, GET, None), begin(&operations, GET, None));
+        unread.reserve_response(1 << 20).await.unwrap();
+        let reads = std::cell::Cell::new(0);
+        let read = || async {
+            reads.set(reads.get() + 1);
+            reader.call().reserve_read(1 << 19).await?;
+            let mut large = answer(v1::State::Fresh);
+            large.answer.as_mut().unwrap().value = Some(vec![7; 1 << 19].into());
+            Ok(large)
+        };
+        let mut waits = Box::pin(reader.run_read(read));
+        assert!(futures::poll!(&mut waits).is_pending());
+        assert_eq!(operations.load().disk_read_bytes(), 1 << 19);
+        drop(unread);
+        waits.await.unwrap();
+        assert_eq!((reads.get(), operations.load().disk_read_bytes()), (1, 0));
     }
 
     #[test]

@@ -14,6 +14,11 @@ pub trait Answered {
     fn bytes(&self) -> usize {
         0
     }
+
+    /// Returns whether this part is known to end its stream.
+    fn is_last(&self) -> bool {
+        false
+    }
 }
 
 impl Answered for v1::Answer {
@@ -46,6 +51,10 @@ impl Answered for v1::BatchGetResponse {
 impl Answered for v1::ScanResponse {
     fn bytes(&self) -> usize {
         self.encoded_len()
+    }
+
+    fn is_last(&self) -> bool {
+        self.replica.is_some()
     }
 }
 

@@ -24,7 +24,7 @@ use std::{
 };
 
 use ::http::{
-    HeaderMap, HeaderName, Request, Response, StatusCode,
+    HeaderMap, HeaderName, Request, Response, StatusCode, Version,
     header::{
         CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, HeaderValue, ORIGIN, X_CONTENT_TYPE_OPTIONS,
     },
@@ -219,7 +219,16 @@ impl AdmittedRequest {
         let declared = declared.and_then(|bytes| usize::try_from(bytes).ok());
         let capacity = declared.unwrap_or(usize::MAX).min(CLIENT_MESSAGE_BYTES_MAX);
         let mut whole = BytesMut::new();
-        while let Some(frame) = self.body.frame().await {
+        loop {
+            // A body without a declared length counts as small until it has grown.
+            let is_sized = declared.is_some() || whole.len() > GROWING_BODY_BYTES_MAX;
+            if is_sized && self.head.version < Version::HTTP_2 {
+                let missing = capacity.saturating_sub(whole.len());
+                self.operation.pace_upload(missing).await?;
+            }
+            let Some(frame) = self.body.frame().await else {
+                return Ok(whole.freeze());
+            };
             let frame = frame.map_err(|status| {
                 let broken = || Error::new(reason::INVALID_FIELD, "the request body is incomplete");
                 error_of(&status).unwrap_or_else(broken)
@@ -238,7 +247,6 @@ impl AdmittedRequest {
             }
             whole.extend_from_slice(&data);
         }
-        Ok(whole.freeze())
     }
 
     /// Reads the body as a JSON object. An empty body is an empty object.

@@ -8,22 +8,17 @@ use std::{collections::VecDeque, future::pending, io, sync::Arc, time::Duration}
 use bytes::{BufMut as _, Bytes, BytesMut};
 use holdfast_proto::limits::DEADLINE_DEFAULT;
 use holdfast_raft::{Clock, Deadline};
-use tokio::{
-    io::{AsyncReadExt as _, ReadHalf},
-    sync::{OwnedSemaphorePermit, Semaphore},
-};
+use tokio::io::{AsyncReadExt as _, ReadHalf};
 
-use super::parser::{Parser, ProtocolError};
-use crate::net::MaybeTlsStream;
+use super::parser::{Parser, ProtocolError, WORD_BYTES};
+use crate::{
+    net::MaybeTlsStream,
+    request::{Operations, Reservation},
+};
 
 /// An incomplete command or a backlog of this size needs no budget, and no authentication.
 const SMALL_BYTES: usize = 64 << 10;
-/// A command with more words keeps its budget while it runs, because each key becomes a request.
-const UNBUDGETED_WORDS: usize = 4096;
 const READ_BYTES: usize = 16 << 10;
-/// The node's budgets, for large incomplete commands and for backlogs.
-const ALL_COMMANDS_BYTES: usize = 64 << 20;
-const ALL_BACKLOGS_BYTES: usize = 256 << 20;
 /// One connection's backlog, behind a slow command and behind replies that the client does not read.
 const WAITING_BACKLOG_BYTES: usize = 16 << 20;
 const BLOCKED_BACKLOG_BYTES: usize = 64 << 20;
@@ -37,13 +32,6 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Failed writes leave the reads behind them at least this much time, and the other way round.
 const TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
-/// The node's budgets for input, in KiB.
-#[derive(Clone)]
-pub(super) struct InputBudget {
-    commands: Arc<Semaphore>,
-    backlogs: Arc<Semaphore>,
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CommandKind {
     Read,
@@ -53,18 +41,19 @@ pub(super) enum CommandKind {
 pub(super) struct Input {
     stream: ReadHalf<MaybeTlsStream>,
     clock: Clock,
-    budget: InputBudget,
+    operations: Arc<Operations>,
     buffer: BytesMut,
     parser: Parser,
     /// When the commands in `buffer` arrived.
     arrival: Arrival,
     /// The budget and the deadline of the incomplete command.
-    command_permit: Option<OwnedSemaphorePermit>,
+    command_permit: Reservation,
     command_deadline: Option<Deadline>,
-    running_permit: Option<OwnedSemaphorePermit>,
+    /// The budget of the large commands that are running.
+    running_permit: Reservation,
     backlog: VecDeque<(Arrival, BytesMut)>,
     backlog_bytes: usize,
-    backlog_permit: Option<OwnedSemaphorePermit>,
+    backlog_permit: Reservation,
     /// Reading ahead reached the end of the stream.
     is_closed: bool,
 }
@@ -77,30 +66,25 @@ struct Arrival {
     lost: [Duration; 2],
 }
 
-impl InputBudget {
-    pub(super) fn new() -> Self {
-        Self {
-            commands: Arc::new(Semaphore::new(ALL_COMMANDS_BYTES >> 10)),
-            backlogs: Arc::new(Semaphore::new(ALL_BACKLOGS_BYTES >> 10)),
-        }
-    }
-}
-
 impl Input {
-    pub(super) fn new(stream: ReadHalf<MaybeTlsStream>, clock: Clock, budget: InputBudget) -> Self {
+    pub(super) fn new(
+        stream: ReadHalf<MaybeTlsStream>,
+        clock: Clock,
+        operations: Arc<Operations>,
+    ) -> Self {
         Self {
             stream,
             clock,
-            budget,
+            operations,
             buffer: BytesMut::new(),
             parser: Parser::default(),
             arrival: Arrival::default(),
-            command_permit: None,
+            command_permit: Reservation::default(),
             command_deadline: None,
-            running_permit: None,
+            running_permit: Reservation::default(),
             backlog: VecDeque::new(),
             backlog_bytes: 0,
-            backlog_permit: None,
+            backlog_permit: Reservation::default(),
             is_closed: false,
         }
     }
@@ -108,12 +92,12 @@ impl Input {
     /// Returns the next command if it is complete.
     pub(super) fn next(&mut self) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         let command = self.parser.next(&mut self.buffer)?;
-        if command.is_some() {
-            let is_huge = command
-                .as_ref()
-                .is_some_and(|words| words.len() > UNBUDGETED_WORDS);
-            if let Some(permit) = self.command_permit.take().filter(|_| is_huge) {
-                merge(&mut self.running_permit, permit);
+        if let Some(words) = &command {
+            if self.command_permit.bytes() > 0 {
+                let bytes = words.iter().map(|word| word.len() + WORD_BYTES);
+                self.command_permit.shrink_to(bytes.sum());
+                self.running_permit
+                    .merge(std::mem::take(&mut self.command_permit));
             }
             self.command_deadline = None;
         }
@@ -128,7 +112,7 @@ impl Input {
 
     /// Receives more bytes. Returns false if the connection should close.
     pub(super) async fn receive(&mut self, is_authenticated: impl FnOnce() -> bool) -> bool {
-        self.running_permit = None;
+        self.running_permit = Reservation::default();
         let is_partial = !self.buffer.is_empty() || !self.parser.is_between();
         // The listener limits the time between commands.
         let mut deadline = None;
@@ -138,25 +122,25 @@ impl Input {
         }
         if self.parser.bytes_held(&self.buffer) > SMALL_BYTES {
             // The whole command is reserved at once, so that two commands never wait for each other.
-            let more = kib_missing(
-                &self.command_permit,
-                self.parser.bytes_at_most(&self.buffer),
-            );
+            let bytes = self.parser.bytes_at_most(&self.buffer);
             let Some(deadline) = deadline.as_ref().filter(|_| is_authenticated()) else {
                 return false;
             };
-            let acquire = self.budget.commands.clone().acquire_many_owned(more);
-            let Ok(Ok(permit)) = deadline.limit(acquire).await else {
-                return false;
-            };
-            merge(&mut self.command_permit, permit);
+            let uploads = self.operations.load().uploads();
+            if !uploads.try_cover(&mut self.command_permit, bytes) {
+                self.command_permit = Reservation::default();
+                let Ok(reserved) = deadline.limit(uploads.reserve(bytes)).await else {
+                    return false;
+                };
+                self.command_permit = reserved;
+            }
         }
         if let Some((arrival, bytes)) = self.backlog.pop_front() {
             self.buffer.extend_from_slice(&bytes);
             self.arrival = arrival;
             self.backlog_bytes -= bytes.len();
             if self.backlog.is_empty() {
-                (self.backlog, self.backlog_permit) = (VecDeque::new(), None);
+                (self.backlog, self.backlog_permit) = (VecDeque::new(), Reservation::default());
             }
             return true;
         }
@@ -193,7 +177,7 @@ impl Input {
             result = commands => result,
             never = read_ahead => never,
         };
-        self.running_permit = None;
+        self.running_permit = Reservation::default();
         (result, started)
     }
 
@@ -240,10 +224,13 @@ impl Input {
     async fn fill_backlog(&mut self, limit: usize) {
         while !self.is_closed {
             let after_read = self.backlog_bytes + READ_BYTES;
-            let more = kib_missing(&self.backlog_permit, after_read.saturating_sub(SMALL_BYTES));
-            match self.budget.backlogs.clone().try_acquire_many_owned(more) {
-                Ok(permit) if after_read <= limit => merge(&mut self.backlog_permit, permit),
-                _ => return,
+            let budgeted = after_read.saturating_sub(SMALL_BYTES);
+            let backlogs = self.operations.load().backlogs();
+            if after_read > limit
+                || budgeted > backlogs.limit()
+                || !backlogs.try_cover(&mut self.backlog_permit, budgeted)
+            {
+                return;
             }
             // The parser's buffer lends its spare capacity.
             let start = self.buffer.len();
@@ -285,19 +272,6 @@ impl Arrival {
     fn timeout(&self, kind: CommandKind) -> Duration {
         let left = DEADLINE_DEFAULT.saturating_sub(self.lost.iter().sum());
         left.max(TIMEOUT_MIN.saturating_sub(self.lost[kind as usize]))
-    }
-}
-
-/// Returns how many KiB a permit lacks to cover `bytes`.
-fn kib_missing(permit: &Option<OwnedSemaphorePermit>, bytes: usize) -> u32 {
-    let held = permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-    u32::try_from(bytes.div_ceil(1024).saturating_sub(held)).unwrap_or(u32::MAX)
-}
-
-fn merge(held: &mut Option<OwnedSemaphorePermit>, more: OwnedSemaphorePermit) {
-    match held {
-        Some(held) => held.merge(more),
-        None => *held = Some(more),
     }
 }
 

@@ -25,9 +25,7 @@ use holdfast_raft::Clock;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use self::{
-    acknowledged::AcknowledgedWrites, cursors::Cursors, input::InputBudget, pipeline::Pipeline,
-};
+use self::{acknowledged::AcknowledgedWrites, cursors::Cursors, pipeline::Pipeline};
 use crate::{
     cache::Cache,
     net::{Caller, MaybeTlsStream},
@@ -37,6 +35,8 @@ use crate::{
 /// The writes in flight of all connections. Further writes wait, because Redis clients do not retry.
 /// This is half of the node's limit, beyond which writes are refused.
 const WRITES_IN_FLIGHT_MAX: usize = 1024;
+/// The MGETs of more than one batch that run at once. Between batches, no budget covers their values.
+const LONG_MGETS_MAX: usize = 4;
 
 /// The state that all connections share.
 pub(crate) struct Resp {
@@ -45,8 +45,8 @@ pub(crate) struct Resp {
     clock: Clock,
     cursors: Cursors,
     acknowledged: AcknowledgedWrites,
-    input_budget: InputBudget,
     write_slots: Semaphore,
+    long_mget_slots: Semaphore,
     /// Counts the write batches that ended without a timeout or an outage.
     commits: AtomicU64,
 }
@@ -59,8 +59,8 @@ impl Resp {
             clock,
             cursors: Cursors::default(),
             acknowledged: AcknowledgedWrites::new(),
-            input_budget: InputBudget::new(),
             write_slots: Semaphore::new(WRITES_IN_FLIGHT_MAX),
+            long_mget_slots: Semaphore::new(LONG_MGETS_MAX),
             commits: AtomicU64::new(0),
         })
     }

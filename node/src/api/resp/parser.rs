@@ -11,7 +11,7 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 const WORDS_MAX: i64 = 1 << 18;
 const INLINE_WORDS_MAX: usize = 4_096;
 /// The approximate memory that a word takes besides its bytes.
-const WORD_BYTES: usize = 64;
+pub(super) const WORD_BYTES: usize = 64;
 /// Shorter words are copied, so that they do not pin the read buffer.
 const COPIED_BYTES: usize = 16 << 10;
 

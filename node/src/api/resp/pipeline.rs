@@ -51,7 +51,7 @@ impl Pipeline {
     pub(super) fn new(resp: Arc<Resp>, stream: MaybeTlsStream, caller: Caller) -> Self {
         let (reader, stream) = tokio::io::split(stream);
         Self {
-            input: Input::new(reader, resp.clock.clone(), resp.input_budget.clone()),
+            input: Input::new(reader, resp.clock.clone(), resp.operations.clone()),
             session: Session::new(resp, caller),
             peeked: None,
             stream,
@@ -241,7 +241,12 @@ impl Pipeline {
     }
 
     async fn flush_if_full(&mut self) -> io::Result<()> {
-        if self.output.len() >= FLUSH_BYTES {
+        // The next command must not wait for buffer space while this connection holds some.
+        if self.session.holds_buffers() {
+            self.flush().await?;
+            // The allocation has outlived its reservation.
+            self.output = BytesMut::new();
+        } else if self.output.len() >= FLUSH_BYTES {
             self.flush().await?;
         }
         Ok(())
@@ -249,6 +254,7 @@ impl Pipeline {
 
     async fn flush(&mut self) -> io::Result<()> {
         if self.output.is_empty() {
+            self.session.release_buffers();
             return Ok(());
         }
         while !self.output.is_empty() {

@@ -42,6 +42,15 @@ impl Reply {
         matches!(self, Self::Error(_))
     }
 
+    /// Returns a bound on the encoded size of a bulk string or a null.
+    fn bulk_bytes(&self) -> usize {
+        const FRAMING_BYTES: usize = 16;
+        match self {
+            Self::Bulk(bytes) => bytes.len() + FRAMING_BYTES,
+            _ => FRAMING_BYTES,
+        }
+    }
+
     pub(super) fn write(&self, protocol: Protocol, out: &mut BytesMut) {
         match self {
             Self::Simple(text) => line(out, b'+', text),
@@ -49,6 +58,7 @@ impl Reply {
             Self::Error(text) => line(out, b'-', &text.replace(['\r', '\n'], " ")),
             Self::Integer(number) => line(out, b':', &number.to_string()),
             Self::Bulk(bytes) => {
+                out.reserve(self.bulk_bytes());
                 line(out, b'$', &bytes.len().to_string());
                 out.put_slice(bytes);
                 out.put_slice(b"\r\n");
@@ -59,6 +69,8 @@ impl Reply {
             }),
             Self::Array(replies) => {
                 line(out, b'*', &replies.len().to_string());
+                // Growing by doubling would take up to twice the reserved buffer space.
+                out.reserve(replies.iter().map(Self::bulk_bytes).sum());
                 replies.iter().for_each(|reply| reply.write(protocol, out));
             }
             Self::Map(pairs) => {

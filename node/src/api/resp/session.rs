@@ -25,7 +25,7 @@ use crate::{
     cache::{Mutation, PendingRead, WriteOrder},
     error::{Code, Error},
     net::Caller,
-    request::{Admission, ClientSession, Operation, RequestInfo, auth::ClientRequest},
+    request::{Admission, ClientSession, Operation, Permit, RequestInfo, auth::ClientRequest},
     telemetry::{methods::Method, trace::Trace},
 };
 
@@ -98,7 +98,7 @@ impl Session {
     }
 
     pub(super) fn admission(&mut self) -> Admission {
-        self.client.admission(&self.resp.operations)
+        self.client.admission(&self.resp.operations).over_redis()
     }
 
     pub(super) fn is_authenticated(&mut self) -> bool {
@@ -119,6 +119,21 @@ impl Session {
     /// Releases the buffer space of the replies, which have been sent.
     pub(super) fn release_buffers(&mut self) {
         self.buffered.clear();
+    }
+
+    /// Returns whether the latest reply has reserved buffer space.
+    pub(super) fn holds_buffers(&self) -> bool {
+        let latest = self.buffered.last();
+        let permit = latest.and_then(|operation| operation.call().permit());
+        permit.is_some_and(Permit::holds_response)
+    }
+
+    /// Grows the buffer space of the latest batch to `bytes`, for a reply that includes earlier ones.
+    pub(super) async fn reserve_reply(&mut self, bytes: usize) -> Result<(), Error> {
+        match self.buffered.last() {
+            Some(operation) => operation.reserve_response(bytes).await,
+            None => Ok(()),
+        }
     }
 
     /// Makes later reads at least as new as a response's token.
@@ -201,6 +216,10 @@ impl Session {
             keys: keys.to_vec(),
             ..Default::default()
         };
+        // This batch must not wait for buffer space that an earlier one of its command holds.
+        if self.holds_buffers() {
+            self.buffered.pop();
+        }
         let operation = self.begin(Method::BATCH_GET, &request)?;
         let response = dispatch::batch_get(&self.resp.cache, &operation, &request).await?;
         self.saw(&response.token);

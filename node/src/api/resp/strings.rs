@@ -168,6 +168,14 @@ fn bulk(value: Option<Bytes>) -> Reply {
 /// Redis has no per-key errors, so a key is nil only if it has no value. Any other failure fails the
 /// whole command.
 async fn mget(session: &mut Session, keys: &[Bytes]) -> Result<Reply, CommandError> {
+    let (resp, is_long) = (session.resp.clone(), keys.len() > BATCH_KEYS_MAX);
+    let _slot = if is_long {
+        let slot = session.deadline.limit(resp.long_mget_slots.acquire()).await;
+        let message = "too many long MGETs are in flight; retry later";
+        Some(slot.map_err(|_| Error::new(reason::OVERLOADED, message))?)
+    } else {
+        None
+    };
     let (mut values, mut bytes) = (Vec::with_capacity(keys.len()), 0);
     for keys in keys.chunks(BATCH_KEYS_MAX) {
         for (key, result) in keys.iter().zip(session.batch_get(keys).await?) {
@@ -186,6 +194,9 @@ async fn mget(session: &mut Session, keys: &[Bytes]) -> Result<Reply, CommandErr
         if bytes > BATCH_BYTES_MAX {
             return Err(mget_too_large().into());
         }
+    }
+    if is_long {
+        session.reserve_reply(bytes).await?;
     }
     Ok(Reply::Array(values))
 }

@@ -8,8 +8,10 @@ use holdfast_proto::{
 };
 
 use super::{
+    PendingKey, ReadBatch, Stage,
     forward::Hop,
     options::{ConsistencyParams, FetchOptions, ReadOptions},
+    storage::UNRESERVED_BYTES,
 };
 use crate::{cache::Cache, error::Error, request::Call};
 
@@ -66,7 +68,8 @@ impl Cache {
             results.push(v1::BatchGetResult { result });
         }
         if is_pending {
-            let resumed = Box::pin(self.resume(&mut batch, keys, hop, &call.deadline));
+            let is_large = self.release_hits(&mut batch, keys, &mut results)?;
+            let resumed = Box::pin(self.resume(&mut batch, keys, hop, is_large, call));
             for (index, result) in resumed.await {
                 results[index] = slot(match result {
                     Ok((answer, _)) => KeyResult::Answer(answer),
@@ -81,6 +84,54 @@ impl Cache {
             replica: Some(replica),
             token,
         })
+    }
+
+    /// Makes the large memory hits of a batch that needs the disk pending again, and returns whether
+    /// there were any. A batch that waits would otherwise keep them in memory after their eviction.
+    fn release_hits(
+        &self,
+        batch: &mut ReadBatch,
+        keys: &[Bytes],
+        results: &mut [v1::BatchGetResult],
+    ) -> Result<bool, Error> {
+        let needs_disk = |key: &PendingKey| matches!(key.stage, Stage::Storage);
+        if !batch
+            .shards
+            .iter()
+            .any(|shard| shard.pending.iter().any(needs_disk))
+        {
+            return Ok(false);
+        }
+        let (mut kept, mut is_large) = (0, false);
+        for (index, result) in results.iter_mut().enumerate() {
+            let bytes = match &result.result {
+                Some(KeyResult::Answer(answer)) if answer.stored => {
+                    answer.value.as_ref().map_or(0, Bytes::len)
+                }
+                _ => 0,
+            };
+            if kept + bytes <= UNRESERVED_BYTES {
+                kept += bytes;
+                continue;
+            }
+            let key =
+                Key::new(keys[index].clone()).map_err(|invalid| Error::key("keys", invalid))?;
+            let id = self.replica_of(&key)?.shard();
+            if let Some(shard) = batch
+                .shards
+                .iter_mut()
+                .find(|shard| shard.replica.shard() == id)
+            {
+                shard.local_keys -= 1;
+                shard.pending.push(PendingKey {
+                    index,
+                    key,
+                    stage: Stage::Storage,
+                });
+                (result.result, is_large) = (None, true);
+            }
+        }
+        Ok(is_large)
     }
 }
 

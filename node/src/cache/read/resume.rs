@@ -8,18 +8,17 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, join_all},
 };
-use holdfast_proto::limits::BATCH_BYTES_MAX;
 use holdfast_proto::{Key, Token, reason, v1};
-use holdfast_raft::{Deadline, ReadManyError, ReadRequirement, Replica};
+use holdfast_raft::{Deadline, ReadRequirement, Replica};
 
 use super::{
     Lookup, PendingKey, PendingRead, ReadBatch, ShardRead, Stage,
-    batch_get::response_is_full,
     forward::{Hop, ReadRoute},
     freshness::Resolved,
     omit_known_value,
     options::{FetchOptions, ReadOptions},
     provenance::Provenance,
+    storage::StorageRead,
     wait::KeyRead,
 };
 use crate::{
@@ -39,6 +38,7 @@ struct ReadContext<'a> {
     options: &'a ReadOptions,
     hop: Hop,
     deadline: &'a Deadline,
+    storage: &'a StorageRead<'a>,
 }
 
 impl Cache {
@@ -81,7 +81,7 @@ impl Cache {
         call: &Call,
     ) -> Result<(v1::GetResponse, Provenance), Error> {
         let keys = slice::from_ref(&request.key);
-        let mut results = self.resume(batch, keys, Hop::Allowed, &call.deadline).await;
+        let mut results = self.resume(batch, keys, Hop::Allowed, false, call).await;
         let (answer, provenance) = results.pop().ok_or_else(missing_result)?.1?;
         Ok((self.get_response(batch, answer)?, provenance))
     }
@@ -139,18 +139,22 @@ impl Cache {
     }
 
     /// Returns the results of the batch's pending keys, in no order. `keys` are all requested keys.
+    /// `is_large` means that their values must be reserved even if memory has them.
     pub(super) async fn resume(
         &self,
         batch: &mut ReadBatch,
         keys: &[Bytes],
         hop: Hop,
-        deadline: &Deadline,
+        is_large: bool,
+        call: &Call,
     ) -> Vec<KeyResult> {
+        let storage = StorageRead::new(&batch.shards, is_large, call);
         let context = ReadContext {
             rules: &batch.rules,
             options: &batch.options,
             hop,
-            deadline,
+            deadline: &call.deadline,
+            storage: &storage,
         };
         let mut shards = Vec::new();
         for shard in batch
@@ -227,15 +231,14 @@ impl Cache {
         if keys.is_empty() {
             return;
         }
-        let views = shard.replica.read_many(&keys, BATCH_BYTES_MAX).await;
+        let views = context.storage.read(&shard.replica, &keys).await;
         shard.now = shard.replica.now();
         let (rules, fetch) = (context.rules, &context.options.fetch);
         for ((index, key), view) in indexes.into_iter().zip(keys).zip(views) {
             match view.map(|view| self.evaluate(shard, rules, fetch, &key, view)) {
                 Ok(Ok(answer)) => results.push((index, Ok((answer, Provenance::Cache)))),
                 Ok(Err(stage)) => shard.pending.push(PendingKey { index, key, stage }),
-                Err(ReadManyError::OverBound) => results.push((index, Err(response_is_full()))),
-                Err(ReadManyError::Disk(error)) => results.push((index, Err(Error::disk(&error)))),
+                Err(error) => results.push((index, Err(error))),
             }
         }
     }

@@ -48,7 +48,7 @@ use super::{
 use crate::{
     error::Error,
     policy::rules::Rules,
-    request::{Call, auth::Principal},
+    request::{Call, Permit, auth::Principal},
 };
 
 pub type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Error>>;
@@ -58,6 +58,9 @@ const PROGRESS_MIN: Duration = Duration::from_millis(100);
 const PROGRESS_MAX: Duration = Duration::from_secs(60);
 /// The estimated size of an event, excluding its key, value and tags.
 const EVENT_BYTES: usize = 192;
+/// Where a message is cut while the watch buffers are busy. Small events then need no buffer space,
+/// and a watcher that waits for it holds little more than one value.
+const BUSY_MESSAGE_BYTES: usize = 2 << 10;
 
 /// A validated Watch request.
 struct WatchParams {
@@ -81,6 +84,7 @@ struct Watch {
     progress: Duration,
     /// Cancelled when the client's identity or permissions may have changed.
     until_access_changes: Option<CancellationToken>,
+    call: Call,
     /// The first state and a token have been sent.
     has_begun: bool,
     /// The request has the form that near caches send.
@@ -104,10 +108,10 @@ struct ShardWatch {
 }
 
 /// The events of the next message.
-#[derive(Default)]
 struct EventBatch {
     events: Vec<v1::WatchEvent>,
     bytes: usize,
+    bytes_max: usize,
 }
 
 impl Cache {
@@ -187,6 +191,7 @@ impl Cache {
             wake,
             progress,
             until_access_changes: call.until_access_changes(),
+            call: call.clone(),
             has_begun: false,
             may_be_near_cache,
         };
@@ -223,7 +228,11 @@ impl Watch {
             // Taken before reading, so that the events are at least this recent.
             let read_positions: Vec<ReadPosition> =
                 self.replicas().map(Replica::standing).collect();
-            let mut message = EventBatch::default();
+            let is_busy = self
+                .call
+                .permit()
+                .is_some_and(Permit::watch_buffers_are_busy);
+            let mut message = EventBatch::new(is_busy);
             for n in 0..self.shards.len() {
                 let turn = (self.turn + n) % self.shards.len();
                 self.shards[turn]
@@ -493,6 +502,18 @@ impl EventFilter {
 }
 
 impl EventBatch {
+    fn new(is_busy: bool) -> Self {
+        Self {
+            events: Vec::new(),
+            bytes: 0,
+            bytes_max: if is_busy {
+                BUSY_MESSAGE_BYTES
+            } else {
+                SCAN_MESSAGE_BYTES
+            },
+        }
+    }
+
     fn push(&mut self, event: v1::WatchEvent) {
         let key = match &event.target {
             Some(watch_event::Target::Key(key) | watch_event::Target::Prefix(key)) => key.len(),
@@ -509,7 +530,7 @@ impl EventBatch {
     }
 
     fn is_full(&self) -> bool {
-        self.bytes >= SCAN_MESSAGE_BYTES
+        self.bytes >= self.bytes_max
     }
 }
 

@@ -1,0 +1,102 @@
+//! Reads the stored entries of a batch, reserving the bytes of large values before it reads them.
+//!
+//! A batch reserves once for all its shards. If each shard reserved its own bytes, two batches could
+//! each hold a part of the budget and wait for the rest.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use holdfast_proto::{Key, limits::BATCH_BYTES_MAX};
+use holdfast_raft::{ReadManyError, Replica, View};
+use tokio::sync::OnceCell;
+
+use super::{ShardRead, Stage, batch_get::response_is_full};
+use crate::{error::Error, request::Call};
+
+/// The values that a batch may hold without a reservation. Small reads then take one trip to the disk.
+pub(super) const UNRESERVED_BYTES: usize = 64 << 10;
+
+/// The storage stage of one batch.
+pub(super) struct StorageRead<'a> {
+    call: &'a Call,
+    /// The keys that may reach the storage stage, by shard.
+    shards: Vec<(Arc<Replica>, Vec<Key>)>,
+    /// The batch is known to exceed [`UNRESERVED_BYTES`].
+    is_large: bool,
+    /// The bytes of each shard's values, once they are reserved.
+    reserved: OnceCell<Result<Vec<usize>, Error>>,
+}
+
+impl<'a> StorageRead<'a> {
+    pub(super) fn new(shards: &[ShardRead], is_large: bool, call: &'a Call) -> Self {
+        let unread = |shard: &ShardRead| {
+            let pending = shard.pending.iter();
+            let keys = pending.filter(|key| !matches!(key.stage, Stage::Upstream(..)));
+            let keys: Vec<Key> = keys.map(|pending| pending.key.clone()).collect();
+            (!keys.is_empty()).then(|| (shard.replica.clone(), keys))
+        };
+        Self {
+            call,
+            shards: shards.iter().filter_map(unread).collect(),
+            is_large,
+            reserved: OnceCell::new(),
+        }
+    }
+
+    /// Returns the entries of one shard's keys, in order.
+    pub(super) async fn read(
+        &self,
+        replica: &Replica,
+        keys: &[Key],
+    ) -> Vec<Result<Option<View>, Error>> {
+        let mut views = None;
+        if !self.is_large {
+            let bytes_max = UNRESERVED_BYTES / self.shards.len().max(1);
+            views = replica.read_within(keys, bytes_max).await;
+        }
+        let views = match views {
+            Some(views) => views,
+            None => match Box::pin(self.allowance(replica)).await {
+                Ok(bytes_max) => replica.read_many(keys, bytes_max).await,
+                Err(error) => return vec![Err(error); keys.len()],
+            },
+        };
+        let convert = |error: ReadManyError| match error {
+            ReadManyError::OverBound => response_is_full(),
+            ReadManyError::Disk(error) => Error::disk(&error),
+        };
+        views
+            .into_iter()
+            .map(|view| view.map_err(convert))
+            .collect()
+    }
+
+    /// Waits for the batch's reservation, and returns how many bytes a shard may read. If the values do
+    /// not fit into one response, each shard gets its proportion of it.
+    async fn allowance(&self, replica: &Replica) -> Result<usize, Error> {
+        let reserved = self.reserved.get_or_init(|| self.reserve()).await;
+        let sizes = reserved.as_ref().map_err(Error::clone)?;
+        let total: usize = sizes.iter().sum();
+        let mut shards = self.shards.iter();
+        Ok(
+            match shards.position(|(of, _)| of.shard() == replica.shard()) {
+                Some(own) if total > BATCH_BYTES_MAX => {
+                    sizes[own].saturating_mul(BATCH_BYTES_MAX) / total
+                }
+                _ => BATCH_BYTES_MAX,
+            },
+        )
+    }
+
+    async fn reserve(&self) -> Result<Vec<usize>, Error> {
+        let mut sizes = Vec::with_capacity(self.shards.len());
+        for (replica, keys) in &self.shards {
+            sizes.push(replica.value_bytes(keys));
+        }
+        let sizes = join_all(sizes).await;
+        // A shard stops only after the value that exceeds its allowance.
+        let bytes = sizes.iter().sum::<usize>().min(2 * BATCH_BYTES_MAX);
+        self.call.reserve_read(bytes).await?;
+        Ok(sizes)
+    }
+}
