@@ -206,6 +206,20 @@ impl Replicas {
         self.stores.memory_budget()
     }
 
+    /// Returns the bytes in use of the budgets that this crate enforces, under the names of
+    /// [`MemoryBudget::by_name`].
+    pub fn memory_used(&self) -> [(&'static str, usize); 6] {
+        let values = self.replicas().map(|replica| replica.memory_use().bytes);
+        [
+            ("values", values.sum::<u64>() as usize),
+            ("block_cache", self.stores.block_cache_bytes()),
+            ("write_buffers", self.stores.write_buffer_bytes()),
+            ("write_behind", self.stores.write_behind_bytes()),
+            ("log_tail", self.log.tail_bytes()),
+            ("watch_history", self.budgets.history_bytes()),
+        ]
+    }
+
     pub fn clock(&self) -> &Clock {
         self.local.clock()
     }
@@ -377,6 +391,7 @@ impl Replicas {
             peers.acknowledged().read(dir)?;
         }
         let pace = Arc::new(SharedTimeouts::default());
+        self.stores.set_shards(cluster.shards.max(1));
         let mut replicas = Vec::new();
         for shard in 0..cluster.shards.max(1) {
             let parts = ReplicaParts {

@@ -54,7 +54,7 @@ use crate::{
     },
     policy::rules::{CurrentRules, Rules},
     refresh::Refresher,
-    request::{Limits, Operations},
+    request::Operations,
     telemetry::metrics::Metrics,
     upstream::{Shared, Upstream, Upstreams},
 };
@@ -226,7 +226,7 @@ impl Node {
             metrics.clone(),
         );
 
-        let operations = Operations::new(Limits::default(), metrics.clone(), clock.clone());
+        let operations = Operations::with_budget(budget, metrics.clone(), clock.clone());
         let readiness = Readiness::new(replicas.clone());
         let listeners = Listeners::new(&config.limits, &clock);
         let shown = Arc::new(AdminState {

@@ -11,7 +11,7 @@ use super::{
     Family, LogStore, StateStore,
     budget::{Budget, MemoryBudget},
     memory::{self, MemoryDisk},
-    write_behind::WriteBehind,
+    write_behind::{WriteBehind, WriteBehindBudget},
 };
 
 /// A storage engine.
@@ -39,6 +39,7 @@ pub struct Stores {
     disk: Disk,
     budget: MemoryBudget,
     disk_quota: u64,
+    write_behind: Arc<WriteBehindBudget>,
     /// Makes memory stores report as durable, for tests that keep them across a simulated restart.
     lasting: bool,
 }
@@ -93,6 +94,7 @@ impl Stores {
             disk,
             budget,
             disk_quota,
+            write_behind: Arc::new(WriteBehindBudget::new(budget.write_behind)),
             lasting: false,
         }
     }
@@ -116,6 +118,38 @@ impl Stores {
         self.disk_quota
     }
 
+    /// Sets the number of states that divide the engine's budgets. Call it before opening them.
+    pub(crate) fn set_shards(&self, shards: u32) {
+        match &self.disk {
+            Disk::Memory(_) => _ = shards,
+            #[cfg(feature = "rocksdb")]
+            Disk::Rocks(disk) => disk.set_shards(shards),
+        }
+    }
+
+    /// Returns the bytes in the block cache.
+    pub(crate) fn block_cache_bytes(&self) -> usize {
+        match &self.disk {
+            Disk::Memory(_) => 0,
+            #[cfg(feature = "rocksdb")]
+            Disk::Rocks(disk) => disk.block_cache_bytes(),
+        }
+    }
+
+    /// Returns the bytes in the engine's write buffers.
+    pub(crate) fn write_buffer_bytes(&self) -> usize {
+        match &self.disk {
+            Disk::Memory(_) => 0,
+            #[cfg(feature = "rocksdb")]
+            Disk::Rocks(disk) => disk.write_buffer_bytes(),
+        }
+    }
+
+    /// Returns the size of the records that have not been passed to the engine yet.
+    pub(crate) fn write_behind_bytes(&self) -> usize {
+        self.write_behind.used_bytes()
+    }
+
     pub fn open_log(&self) -> io::Result<Arc<dyn LogStore>> {
         match &self.disk {
             Disk::Memory(disk) => Ok(disk.open_log()?),
@@ -127,9 +161,9 @@ impl Stores {
     /// Opens a shard's state as of its last flush, or empty if it was never flushed.
     pub fn open_state(&self, shard: ShardId) -> io::Result<Arc<dyn StateStore>> {
         match &self.disk {
-            Disk::Memory(disk) => disk.open_state(shard).map(buffered),
+            Disk::Memory(disk) => disk.open_state(shard).map(|engine| self.buffered(engine)),
             #[cfg(feature = "rocksdb")]
-            Disk::Rocks(disk) => disk.open_state(shard).map(buffered),
+            Disk::Rocks(disk) => disk.open_state(shard).map(|engine| self.buffered(engine)),
         }
     }
 
@@ -162,9 +196,13 @@ impl Stores {
         from_dir: &Path,
     ) -> io::Result<Arc<dyn StateStore>> {
         match &self.disk {
-            Disk::Memory(disk) => disk.install_state(shard, from_dir).map(buffered),
+            Disk::Memory(disk) => disk
+                .install_state(shard, from_dir)
+                .map(|engine| self.buffered(engine)),
             #[cfg(feature = "rocksdb")]
-            Disk::Rocks(disk) => disk.install_state(shard, from_dir).map(buffered),
+            Disk::Rocks(disk) => disk
+                .install_state(shard, from_dir)
+                .map(|engine| self.buffered(engine)),
         }
     }
 
@@ -199,8 +237,8 @@ impl Stores {
             Disk::Rocks(_) => true,
         }
     }
-}
 
-fn buffered<S: StateStore>(engine: Arc<S>) -> Arc<dyn StateStore> {
-    Arc::new(WriteBehind::new(engine))
+    fn buffered<S: StateStore>(&self, engine: Arc<S>) -> Arc<dyn StateStore> {
+        Arc::new(WriteBehind::new(engine, self.write_behind.clone()))
+    }
 }
