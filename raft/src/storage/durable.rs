@@ -4,6 +4,7 @@
 use std::{
     fs::{self, File},
     io::{self, Write},
+    os::unix::fs::MetadataExt,
     path::Path,
 };
 
@@ -80,14 +81,15 @@ pub(super) fn remove_directory(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the total size of the files under a directory, ignoring any removed meanwhile.
+/// Returns the space that the files under a directory take, ignoring any removed meanwhile. A file
+/// counts with its allocated blocks, or with its length if the file system allocates lazily.
 pub(super) fn size_bytes(directory: &Path) -> io::Result<u64> {
     let mut total = 0;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         match entry.metadata() {
             Ok(found) if found.is_dir() => total += size_bytes(&entry.path())?,
-            Ok(found) => total += found.len(),
+            Ok(found) => total += found.len().max(found.blocks() * 512),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }

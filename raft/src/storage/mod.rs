@@ -34,6 +34,7 @@ mod memory;
 pub(crate) mod permissions;
 #[cfg(feature = "rocksdb")]
 mod poison;
+pub(crate) mod reclaim;
 #[cfg(feature = "rocksdb")]
 mod rocks;
 mod row;
@@ -48,9 +49,11 @@ use std::{io, ops::Range, path::Path};
 use bytes::Bytes;
 use holdfast_proto::ShardId;
 
-pub use budget::Budget;
+pub use budget::{Budget, MemoryBudget};
+pub use reclaim::{Footprint, ReclaimStep};
 use row::RowKey;
 pub(crate) use row::{Record, ShortBytes};
+pub use space::DiskCapacity;
 pub use stores::{Engine, Stores};
 
 /// The Raft logs of all shards of a node, with one writer (the sync thread) and many readers.
@@ -131,6 +134,21 @@ pub trait StateStore: Send + Sync + 'static {
 
     /// Reclaims the space of deleted records. Slow: call it on a background thread.
     fn compact(&self) -> io::Result<()>;
+
+    /// Returns what the store's records take on disk, without reading them.
+    #[doc(hidden)]
+    fn footprint(&self) -> io::Result<Footprint> {
+        Ok(Footprint {
+            table_bytes: self.disk_bytes()?,
+            ..Footprint::default()
+        })
+    }
+
+    /// Flushes, and reclaims one kind of garbage. Slow: call it on a background thread.
+    #[doc(hidden)]
+    fn reclaim(&self, _step: ReclaimStep) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// An iterator over the records of one family, in key order.

@@ -26,6 +26,20 @@ const RESERVE_SHARE: u64 = 64;
 const RESERVE_BYTES_MIN: u64 = 8 << 20;
 const RESERVE_BYTES_MAX: u64 = 256 << 20;
 const BALLAST_BYTES_MAX: u64 = 64 << 20;
+/// The share of a limit for live data. The rest is for the log, garbage and compactions.
+const LIVE_SHARE: f64 = 0.62;
+/// A database's manifest, options and own log, and the unused ends of its files' last blocks.
+const DATABASE_BYTES: u64 = 384 << 10;
+
+/// How many logical bytes (keys, values and an overhead per entry) a node can hold before eviction
+/// must start. Zero means unknown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct DiskCapacity {
+    /// Under `storage.max_bytes`.
+    pub quota_bytes: u64,
+    /// Under the space that the file system has for this node.
+    pub file_system_bytes: u64,
+}
 
 /// A measurement of disk usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -36,6 +50,9 @@ pub(crate) struct DiskUsage {
     pub(crate) used_permille: u32,
     /// Whether the file system has no space left for values.
     pub(crate) file_system_is_full: bool,
+    /// The tighter limit.
+    pub(crate) limit_bytes: u64,
+    pub(crate) capacity: DiskCapacity,
 }
 
 /// The disk space tracker of one node.
@@ -45,6 +62,23 @@ pub(crate) struct DiskSpace {
     max_bytes: u64,
     used_bytes: AtomicU64,
     is_out_of_space: AtomicBool,
+    density: Mutex<Option<Density>>,
+}
+
+/// How the node's entries take up disk space.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Density {
+    /// Logical bytes per byte on disk, without garbage.
+    pub(crate) logical_per_byte: f64,
+    pub(crate) shards: u64,
+}
+
+impl Density {
+    fn capacity(self, limit_bytes: u64) -> u64 {
+        let limit = limit_bytes as f64;
+        let live = (limit * LIVE_SHARE - (self.shards * DATABASE_BYTES) as f64).max(limit / 8.0);
+        ((live * self.logical_per_byte) as u64).max(1)
+    }
 }
 
 struct Ballast {
@@ -64,6 +98,7 @@ impl DiskSpace {
             max_bytes,
             used_bytes: AtomicU64::new(0),
             is_out_of_space: AtomicBool::new(false),
+            density: Mutex::new(None),
         })
     }
 
@@ -72,16 +107,29 @@ impl DiskSpace {
         self.used_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    /// Records the latest estimate, from which the next measurement derives the capacity.
+    pub(crate) fn set_density(&self, density: Density) {
+        *self.density.lock() = Some(density);
+    }
+
     /// Measures free space. Deletes the ballast if the disk is full, and recreates it when there is
     /// space again. Blocks, so call it off the async threads.
     pub(crate) fn measure(&self) -> io::Result<DiskUsage> {
         let used_bytes = self.used_bytes.load(Ordering::Relaxed);
-        let Some(ballast) = &self.ballast else {
-            return Ok(usage(used_bytes, self.max_bytes, None));
-        };
-        let room = ballast.adjust()?;
-        self.is_out_of_space.store(room.is_out(), Ordering::Relaxed);
-        Ok(usage(used_bytes, self.max_bytes, Some(room)))
+        let room = self.ballast.as_ref().map(Ballast::adjust).transpose()?;
+        self.is_out_of_space
+            .store(room.is_some_and(FreeSpace::is_out), Ordering::Relaxed);
+        let density = *self.density.lock();
+        let capacity = density.map_or_else(DiskCapacity::default, |density| DiskCapacity {
+            quota_bytes: density.capacity(self.max_bytes),
+            file_system_bytes: room.map_or(0, |room| {
+                density.capacity(used_bytes.saturating_add(room.for_values()))
+            }),
+        });
+        Ok(DiskUsage {
+            capacity,
+            ..usage(used_bytes, self.max_bytes, room)
+        })
     }
 
     /// Returns whether the ballast is gone and less than half of its space remains.
@@ -143,6 +191,8 @@ fn usage(used_bytes: u64, max_bytes: u64, room: Option<FreeSpace>) -> DiskUsage 
         used_bytes,
         used_permille: of_bound(max_bytes).max(by_file_system),
         file_system_is_full: for_values == 0,
+        limit_bytes: max_bytes.min(used_bytes.saturating_add(for_values)),
+        capacity: DiskCapacity::default(),
     }
 }
 
@@ -291,6 +341,24 @@ mod tests {
         assert_eq!(fill(5, false), (true, false));
         assert_eq!(fill(4, false), (true, true));
         assert_eq!(fill(21, false), (false, false));
+    }
+
+    #[test]
+    fn capacity_is_unknown_until_estimated_and_follows_compression() {
+        let space = DiskSpace::open(None, 1000 * MIB).unwrap();
+        assert_eq!(space.measure().unwrap().capacity, DiskCapacity::default());
+        for (logical_per_byte, expected) in [(1.0, 600..650), (10.0, 6000..6500)] {
+            space.set_density(Density {
+                logical_per_byte,
+                shards: 1,
+            });
+            let capacity = space.measure().unwrap().capacity;
+            assert!(
+                expected.contains(&(capacity.quota_bytes / MIB)),
+                "{capacity:?}"
+            );
+            assert_eq!(capacity.file_system_bytes, 0);
+        }
     }
 
     #[test]

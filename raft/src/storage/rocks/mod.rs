@@ -1,9 +1,11 @@
 //! The RocksDB engine, and the only module that uses RocksDB. One database holds all shards' logs,
-//! and each shard's state has its own. They share a block cache and a write buffer limit.
+//! and each shard's state has its own. They share a block cache and a write buffer budget.
 
+mod compaction;
 mod generations;
 mod log;
 mod settings;
+mod sizes;
 mod state;
 mod synced;
 #[cfg(test)]
@@ -21,10 +23,11 @@ use std::{
 use holdfast_proto::ShardId;
 use parking_lot::Mutex;
 
-use super::{budget::Budget, durable, space};
+use super::{budget::MemoryBudget, durable, space};
 use generations::Generations;
 use log::RocksLog;
 use settings::SharedResources;
+use sizes::Sizes;
 use state::RocksState;
 
 pub(super) use state::read_checkpoint;
@@ -41,13 +44,33 @@ pub(super) struct RocksDisk {
 }
 
 impl RocksDisk {
-    pub(super) fn new(data_dir: &Path, budget: Budget) -> io::Result<Self> {
+    pub(super) fn new(data_dir: &Path, budget: MemoryBudget, disk_quota: u64) -> io::Result<Self> {
         durable::create_directory(data_dir)?;
+        let sizes = Sizes::new(
+            budget.write_buffers,
+            disk_quota,
+            space::total_bytes(data_dir)?,
+        );
         Ok(Self {
             data_dir: data_dir.to_owned(),
-            shared: SharedResources::new(budget, space::total_bytes(data_dir)?),
+            shared: SharedResources::new(budget.block_cache, sizes),
             states: Mutex::default(),
         })
+    }
+
+    /// Sets the number of states that divide the budgets. It applies to those opened afterwards.
+    pub(super) fn set_shards(&self, shards: u32) {
+        self.shared.set_shards(shards);
+    }
+
+    /// Returns the bytes in the block cache.
+    pub(super) fn block_cache_bytes(&self) -> usize {
+        self.shared.block_cache_bytes()
+    }
+
+    /// Returns the bytes in the write buffers of the log and all states.
+    pub(super) fn write_buffer_bytes(&self) -> usize {
+        self.shared.write_buffer_bytes()
     }
 
     pub(super) fn open_log(&self) -> io::Result<Arc<RocksLog>> {

@@ -1,54 +1,90 @@
 //! RocksDB options and the reasons for them. All others keep their defaults, which include
-//! verifying checksums on read.
+//! verifying checksums on read. Files describe their own format, so a database that was written
+//! with other options opens with these, and the reverse.
 
-use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, LogLevel,
-    Options, WriteBufferManager,
+use std::{
+    collections::HashMap,
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicU32, Ordering},
 };
 
-use super::waiting::SpaceWaiter;
-use crate::storage::{Family, budget::Budget};
+use parking_lot::Mutex;
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
+    DBRecoveryMode, LogLevel, LruCacheOptions, Options, WriteBufferManager,
+};
+
+use super::{
+    sizes::{LOG_BUFFERS, Sizes},
+    waiting::SpaceWaiter,
+};
+use crate::storage::Family;
 
 pub(super) const LOG_ENTRIES: &str = "entries";
 pub(super) const LOG_MARKS: &str = "marks";
 
+const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
-/// A write buffer is at most 1/1024 of the file system, so that the buffers fit in the space
-/// reserved for flushing them (`space.rs`).
-const BUFFER_SHARE: u64 = 1024;
-const BUFFER_PARTS: usize = 16;
+/// The smallest log entry that goes to a blob file. Only the ticks of an idle shard are smaller.
+const LOG_BLOB_BYTES_MIN: u64 = 96;
+/// The smallest value that goes to a blob file: one that would fill a block by itself.
+const VALUE_BLOB_BYTES_MIN: u64 = 4096;
+/// A lookup that misses the cache reads one partition of an index or filter.
+const PARTITION_BYTES: usize = 2 * KIB;
 
 /// The resources that a node's databases share, which bounds memory for any number of shards.
 pub(super) struct SharedResources {
     cache: Cache,
-    write_buffers: WriteBufferManager,
+    sizes: Sizes,
+    shards: AtomicU32,
+    /// Only counts: the sizes of the log's families limit its buffers.
+    log_buffers: WriteBufferManager,
+    /// The buffers of the newest database in each shard's directory.
+    state_buffers: Mutex<HashMap<PathBuf, WriteBufferManager>>,
     pub(super) waiting: SpaceWaiter,
-    /// A sixteenth of a full write buffer: a MiB on all but small disks.
-    part: usize,
 }
 
 impl SharedResources {
-    pub(super) fn new(budget: Budget, disk_bytes: u64) -> Self {
-        let part = usize::try_from(disk_bytes / BUFFER_SHARE).unwrap_or(usize::MAX) / BUFFER_PARTS;
-        let part = part.clamp(MIB / BUFFER_PARTS, MIB);
+    pub(super) fn new(block_cache_bytes: usize, sizes: Sizes) -> Self {
+        let mut cache = LruCacheOptions::default();
+        cache.set_capacity(block_cache_bytes);
+        // A block that is larger than its shard cannot stay. Few threads read from disk.
+        cache.set_num_shard_bits(if block_cache_bytes < 128 * MIB { 2 } else { 4 });
+        let log_bytes = in_memory(8 * sizes.log_buffer());
         Self {
+            cache: Cache::new_lru_cache_opts(&cache),
+            sizes,
+            shards: AtomicU32::new(1),
+            log_buffers: WriteBufferManager::new_write_buffer_manager(log_bytes, false),
+            state_buffers: Mutex::default(),
             waiting: SpaceWaiter::default(),
-            part,
-            cache: Cache::new_lru_cache(budget.block_cache_bytes),
-            // At the limit a database flushes rather than stalling writers, because the sync thread
-            // is one of them.
-            write_buffers: WriteBufferManager::new_write_buffer_manager(
-                budget.write_buffer_bytes.min(256 * part),
-                false,
-            ),
         }
     }
 
-    pub(super) fn log(&self) -> Options {
-        let mut options = self.database(Options::default());
+    pub(super) fn set_shards(&self, shards: u32) {
+        self.shards.store(shards, Ordering::Relaxed);
+    }
+
+    pub(super) fn sizes(&self) -> Sizes {
+        self.sizes.with_shards(self.shards.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn block_cache_bytes(&self) -> usize {
+        self.cache.get_usage()
+    }
+
+    pub(super) fn write_buffer_bytes(&self) -> usize {
+        let states = self.state_buffers.lock();
+        let all = states.values().chain([&self.log_buffers]);
+        all.map(WriteBufferManager::get_usage).sum()
+    }
+
+    pub(super) fn log(&self) -> Result<Options, rocksdb::Error> {
+        let mut options = self.database("")?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
+        options.set_write_buffer_manager(&self.log_buffers);
         // A crash tears only the end of the last WAL; damage elsewhere must stop the node rather
         // than shorten the log. This mode treats any damage in the last 32 KiB as torn, so `wal.rs`
         // checks first.
@@ -60,54 +96,64 @@ impl SharedResources {
         options.set_recycle_log_file_num(0);
         // Marks change often but never fill their buffer, so without a limit they would pin every
         // WAL.
-        options.set_max_total_wal_size(128 * self.part as u64);
+        options.set_max_total_wal_size(2 * self.sizes.log_buffer());
         options.set_max_open_files(256);
-        options
+        // All databases share their threads. This makes it one for flushes and two for compactions,
+        // so that a long compaction of a state leaves one to the log.
+        options.set_max_background_jobs(3);
+        Ok(options)
     }
 
     pub(super) fn log_families(&self) -> Vec<ColumnFamilyDescriptor> {
-        let mut entries = self.family(Filter::None);
+        let buffer = in_memory(self.sizes.log_buffer());
+        let family = |buffer| {
+            let mut options = self.family(Filter::None, buffer);
+            options.set_max_write_buffer_number(LOG_BUFFERS);
+            // These tables are tiny, and the sync thread must not wait for a compaction.
+            options.set_level_zero_slowdown_writes_trigger(200);
+            options.set_level_zero_stop_writes_trigger(400);
+            options
+        };
+        let mut entries = family(buffer);
         entries.set_compression_type(DBCompressionType::None);
-        // Most entries are purged before their buffer is full and so are never written a second
-        // time.
-        entries.set_write_buffer_size(64 * self.part);
-        entries.set_max_write_buffer_number(4);
-        let mut marks = self.family(Filter::None);
-        marks.set_write_buffer_size(self.part);
+        // Compactions then move only keys, and a file goes as a whole once its entries are purged.
+        entries.set_enable_blob_files(true);
+        entries.set_min_blob_size(LOG_BLOB_BYTES_MIN);
+        entries.set_blob_file_size(self.sizes.log_buffer());
         vec![
-            ColumnFamilyDescriptor::new(
-                rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
-                self.family(Filter::None),
-            ),
+            self.unused_family(),
             ColumnFamilyDescriptor::new(LOG_ENTRIES, entries),
-            ColumnFamilyDescriptor::new(LOG_MARKS, marks),
+            ColumnFamilyDescriptor::new(LOG_MARKS, family(buffer / 16)),
         ]
     }
 
-    pub(super) fn state(&self, create: bool) -> Result<Options, rocksdb::Error> {
+    /// Returns the options of a new database for the shard whose directory is `root`.
+    pub(super) fn state(&self, root: &Path, create: bool) -> Result<Options, rocksdb::Error> {
         // A flush on close would make a clean restart resume from a different point than a crash.
-        // Without it, both load the last flush and replay the log. The binding has no setter for
-        // this option.
-        let options =
-            Options::default().get_options_from_string("avoid_flush_during_shutdown=true")?;
-        let mut options = self.database(options);
+        // Without it, both load the last flush and replay the log.
+        let mut options = self.database("avoid_flush_during_shutdown=true")?;
         options.create_if_missing(create);
         options.create_missing_column_families(create);
         // `applied` and its effects are in different families and must be durable together.
         options.set_atomic_flush(true);
-        options.set_max_open_files(512);
+        let sizes = self.sizes();
+        // The manager only starts flushes. Its own stall would last as long as any iterator holds a
+        // flushed buffer; the limit of two buffers per family stalls only until a flush ends.
+        let buffers =
+            WriteBufferManager::new_write_buffer_manager(in_memory(sizes.state_buffer()), false);
+        options.set_write_buffer_manager(&buffers);
+        self.state_buffers.lock().insert(root.to_owned(), buffers);
+        options.set_max_open_files(sizes.open_files_per_state());
+        options.set_max_background_jobs(2);
+        options.set_writable_file_max_buffer_size(256 << 10);
         Ok(options)
     }
 
     pub(super) fn state_families(&self) -> Vec<ColumnFamilyDescriptor> {
-        let unused = ColumnFamilyDescriptor::new(
-            rocksdb::DEFAULT_COLUMN_FAMILY_NAME,
-            self.family(Filter::None),
-        );
         Family::ALL
             .iter()
             .map(|family| ColumnFamilyDescriptor::new(family.name(), self.state_family(*family)))
-            .chain([unused])
+            .chain([self.unused_family()])
             .collect()
     }
 
@@ -118,51 +164,100 @@ impl SharedResources {
             Family::Entry | Family::Value | Family::Tombstone | Family::Client => Filter::Bloom,
             Family::Due | Family::Barrier | Family::Lease | Family::System => Filter::None,
         };
-        let mut options = self.family(filter);
+        let sizes = self.sizes();
+        let buffer = in_memory(sizes.state_buffer()).min(32 * MIB);
+        let mut options = self.family(filter, buffer);
         options.set_compression_type(DBCompressionType::Lz4);
-        options.set_write_buffer_size(if family == Family::Value {
-            32 * self.part
-        } else {
-            16 * self.part
-        });
+        options.set_target_file_size_base(sizes.state_file());
+        options.set_max_bytes_for_level_base(sizes.base_level());
+        options.set_max_compaction_bytes(sizes.compaction());
         // Refreshes rewrite records across the key space, so each level 0 compaction rewrites the
         // whole next level. Doubling the trigger makes that rarer; filters spare reads the extra
         // files.
         if family == Family::Entry {
             options.set_level_zero_file_num_compaction_trigger(8);
         }
+        if family == Family::Value {
+            // A value is read only after its entry was found, so the last level needs no filter.
+            options.set_optimize_filters_for_hits(true);
+            // Garbage collection stays off: it would copy old values in every compaction, whether
+            // or not there is garbage. `compaction.rs` turns it on when there is.
+            options.set_enable_blob_files(true);
+            options.set_min_blob_size(VALUE_BLOB_BYTES_MIN);
+            options.set_blob_file_size(sizes.state_file());
+            options.set_blob_compression_type(DBCompressionType::Lz4);
+        }
         options
     }
 
-    fn database(&self, mut options: Options) -> Options {
+    /// Returns the options of all databases, and `more` of those that the binding has no setter for.
+    fn database(&self, more: &str) -> Result<Options, rocksdb::Error> {
+        // Preallocated blocks count toward the quota, and come to megabytes for each database.
+        let named = format!("allow_fallocate=false;{more}");
+        let mut options = Options::default().get_options_from_string(named)?;
+        let sizes = self.sizes();
         options.set_paranoid_checks(true);
-        options.set_write_buffer_manager(&self.write_buffers);
-        options.set_max_background_jobs(2);
+        options.set_max_manifest_file_size(in_memory(sizes.manifest()));
+        options.set_max_file_opening_threads(1);
+        // With more shards, some would overflow and close files long before the limit.
+        options.set_table_cache_num_shard_bits(2);
+        options.set_compaction_readahead_size(512 * KIB);
         // RocksDB's own LOG: kept small, without its periodic statistics.
         options.set_log_level(LogLevel::Warn);
         options.set_keep_log_file_num(2);
-        options.set_max_log_file_size(MIB);
+        options.set_max_log_file_size(in_memory(sizes.info_log()));
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
-        options
+        Ok(options)
     }
 
-    fn family(&self, filter: Filter) -> Options {
+    /// Its buffer is small because, after a full disk, RocksDB resumes only when there is space for
+    /// the largest buffer.
+    fn unused_family(&self) -> ColumnFamilyDescriptor {
+        let options = self.family(Filter::None, 64 * KIB);
+        ColumnFamilyDescriptor::new(rocksdb::DEFAULT_COLUMN_FAMILY_NAME, options)
+    }
+
+    fn family(&self, filter: Filter, buffer_bytes: usize) -> Options {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
-        // Indexes and filters grow with the data: in the cache they are part of the budget.
+        // Indexes and filters grow with the data: in the cache they are part of the budget. Only
+        // the lists of their partitions are pinned.
         table.set_cache_index_and_filter_blocks(true);
-        table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        table.set_cache_index_and_filter_blocks_with_high_priority(true);
+        table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        table.set_metadata_block_size(PARTITION_BYTES);
+        table.set_pin_top_level_index_and_filter(true);
         if let Filter::Bloom = filter {
             table.set_bloom_filter(10.0, false);
+            table.set_partition_filters(true);
         }
         let mut options = Options::default();
         options.set_block_based_table_factory(&table);
-        // Set this for unused families too: after a full disk, RocksDB resumes only when there is
-        // space for the largest buffer.
-        options.set_write_buffer_size(self.part);
+        options.set_write_buffer_size(buffer_bytes);
+        // A family takes a whole block for its first records, and a state has eight families.
+        options.set_arena_block_size((buffer_bytes / 64).clamp(4 * KIB, 256 * KIB));
         options
     }
+}
+
+/// Returns the options for reading a few records of a checkpoint. By default, RocksDB would open
+/// every table and hold its index.
+pub(super) fn checkpoint() -> (Options, Vec<ColumnFamilyDescriptor>) {
+    let mut table = BlockBasedOptions::default();
+    table.set_block_cache(&Cache::new_lru_cache(MIB));
+    table.set_cache_index_and_filter_blocks(true);
+    let mut options = Options::default();
+    options.set_block_based_table_factory(&table);
+    options.set_max_open_files(32);
+    options.set_max_file_opening_threads(1);
+    let families =
+        Family::ALL.map(|family| ColumnFamilyDescriptor::new(family.name(), options.clone()));
+    (options, families.into())
+}
+
+fn in_memory(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
 #[derive(Clone, Copy)]

@@ -12,10 +12,19 @@ use rocksdb::{
     checkpoint::Checkpoint,
 };
 
-use super::{generations::Generations, io_error, settings::SharedResources, waiting::SpaceWaiter};
+use super::{
+    compaction::Compactor,
+    generations::Generations,
+    io_error,
+    settings::{self, SharedResources},
+    waiting::SpaceWaiter,
+};
 use crate::{
     error::invalid_data,
-    storage::{Family, Scan, StateBatch, StateChange, StateStore, durable, poison::Poison},
+    storage::{
+        Family, Footprint, ReclaimStep, Scan, StateBatch, StateChange, StateStore, durable,
+        poison::Poison,
+    },
 };
 
 pub(in crate::storage) struct RocksState {
@@ -23,6 +32,9 @@ pub(in crate::storage) struct RocksState {
     // is removed.
     db: DB,
     place: GenerationDir,
+    generation: u64,
+    /// The most live bytes that one round of blob garbage collection copies.
+    relocation_bytes: u64,
     waiting: SpaceWaiter,
     pub(super) poison: Poison,
 }
@@ -39,7 +51,7 @@ impl RocksState {
             generation: generations.path(number),
             retired: AtomicBool::new(false),
         };
-        let options = shared.state(create).map_err(io_error)?;
+        let options = shared.state(&place.root, create).map_err(io_error)?;
         let db = DB::open_cf_descriptors(&options, &place.generation, shared.state_families())
             .map_err(io_error)?;
         // RocksDB creates the first generation's directory but does not sync its parent.
@@ -47,6 +59,8 @@ impl RocksState {
         Ok(Self {
             db,
             place,
+            generation: number,
+            relocation_bytes: shared.sizes().relocation(),
             waiting: shared.waiting.clone(),
             poison: Poison::default(),
         })
@@ -61,6 +75,57 @@ impl RocksState {
         self.db
             .cf_handle(family.name())
             .expect("the database was opened with all its families")
+    }
+
+    fn compactor(&self, family: Family) -> Compactor<'_> {
+        Compactor {
+            db: &self.db,
+            family: self.family(family),
+            name: family.name(),
+            waiting: &self.waiting,
+        }
+    }
+
+    /// Builds the batch for one attempt to write `changes`.
+    fn batch(&self, changes: &[StateChange]) -> WriteBatch {
+        let mut batch = WriteBatch::default();
+        for change in changes {
+            match change {
+                StateChange::Put(family, key, value) | StateChange::PutNew(family, key, value) => {
+                    batch.put_cf(self.family(*family), &**key, value.clone().into_bytes())
+                }
+                StateChange::Delete(family, key) => batch.delete_cf(self.family(*family), &**key),
+                // RocksDB rejects the whole batch if a range ends before it begins.
+                StateChange::DeleteRange(_, from, end) if from >= end => {}
+                StateChange::DeleteRange(family, from, end) => {
+                    batch.delete_range_cf(self.family(*family), from, end)
+                }
+            }
+        }
+        batch
+    }
+
+    /// Merges the families that hold entries, and all others that have many deletions.
+    fn merge(&self) -> io::Result<()> {
+        let tables = self.db.live_files().map_err(io_error)?;
+        for family in Family::ALL {
+            let compactor = self.compactor(family);
+            if matches!(family, Family::Entry | Family::Value)
+                || compactor.deleted_bytes(&tables)? > 0
+            {
+                compactor.merge()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Collects the oldest blob files, which have had the longest to become garbage.
+    fn collect_blobs(&self) -> io::Result<()> {
+        let values = self.compactor(Family::Value);
+        let blobs = values.blobs()?;
+        let copied = self.relocation_bytes.min(blobs.live_bytes / 3);
+        let share = (copied + 1) as f64 / (blobs.live_bytes + 1) as f64;
+        values.collect_blobs(((blobs.live_bytes + blobs.garbage_bytes) as f64 * share) as u64)
     }
 }
 
@@ -121,25 +186,10 @@ impl StateStore for RocksState {
 
     fn write(&self, batch: StateBatch) -> io::Result<()> {
         self.poison.check()?;
-        let mut prepared = WriteBatch::default();
-        for change in batch.changes {
-            match change {
-                StateChange::Put(family, key, value) | StateChange::PutNew(family, key, value) => {
-                    prepared.put_cf(self.family(family), &*key, value.into_bytes())
-                }
-                StateChange::Delete(family, key) => prepared.delete_cf(self.family(family), &*key),
-                // RocksDB rejects the whole batch if a range ends before it begins.
-                StateChange::DeleteRange(_, from, end) if from >= end => {}
-                StateChange::DeleteRange(family, from, end) => {
-                    prepared.delete_range_cf(self.family(family), from, end)
-                }
-            }
-        }
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         let written = self.waiting.for_space("the state", &self.db, || {
-            let again = WriteBatch::from_data(prepared.data());
-            self.db.write_opt(again, &options)
+            self.db.write_opt(self.batch(&batch.changes), &options)
         });
         self.poison.watch(written)
     }
@@ -168,11 +218,37 @@ impl StateStore for RocksState {
 
     fn compact(&self) -> io::Result<()> {
         self.flush()?;
-        Family::ALL.iter().for_each(|family| {
-            self.db
-                .compact_range_cf(self.family(*family), None::<&[u8]>, None::<&[u8]>)
-        });
+        for family in Family::ALL {
+            self.compactor(family).merge()?;
+        }
+        let values = self.compactor(Family::Value);
+        if values.blobs()?.garbage_bytes > 0 {
+            values.collect_blobs(u64::MAX)?;
+        }
         self.poison.check()
+    }
+
+    fn footprint(&self) -> io::Result<Footprint> {
+        self.poison.check()?;
+        let tables = self.db.live_files().map_err(io_error)?;
+        let blobs = self.compactor(Family::Value).blobs()?;
+        let deleted = Family::ALL.map(|family| self.compactor(family).deleted_bytes(&tables));
+        Ok(Footprint {
+            generation: self.generation,
+            table_bytes: tables.iter().map(|table| table.size as u64).sum(),
+            deleted_row_bytes: deleted.into_iter().sum::<io::Result<u64>>()?,
+            blob_files: blobs.files,
+            blob_bytes: blobs.live_bytes,
+            blob_garbage_bytes: blobs.garbage_bytes,
+        })
+    }
+
+    fn reclaim(&self, step: ReclaimStep) -> io::Result<()> {
+        self.flush()?;
+        match step {
+            ReclaimStep::Merge => self.merge(),
+            ReclaimStep::CollectBlobs => self.collect_blobs(),
+        }
     }
 }
 
@@ -182,9 +258,8 @@ pub(in crate::storage) fn read_checkpoint(
     family: Family,
     key: &[u8],
 ) -> io::Result<Option<Bytes>> {
-    let families = Family::ALL.map(Family::name);
-    let db = DB::open_cf_for_read_only(&rocksdb::Options::default(), dir, families, false)
-        .map_err(io_error)?;
+    let (options, families) = settings::checkpoint();
+    let db = DB::open_cf_descriptors_read_only(&options, dir, families, false).map_err(io_error)?;
     let handle = db
         .cf_handle(family.name())
         .ok_or_else(|| invalid_data("a checkpoint lacks a column family"))?;

@@ -8,11 +8,12 @@ use tempfile::TempDir;
 
 use super::RocksDisk;
 use crate::storage::{
-    Budget, Family, LogBatch, LogMark, LogStore, LostWrites, StateBatch, StateStore,
+    Budget, Family, LogBatch, LogMark, LogStore, LostWrites, MemoryBudget, ReclaimStep, StateBatch,
+    StateStore,
 };
 
 fn disk(at: &Path) -> RocksDisk {
-    RocksDisk::new(at, Budget::default()).unwrap()
+    RocksDisk::new(at, MemoryBudget::default(), u64::MAX).unwrap()
 }
 
 /// The files as a kill -9 at this moment leaves them: what a process has in its memory is not among
@@ -369,7 +370,9 @@ fn purged_entries_leave_the_disk() {
         Budget {
             block_cache_bytes: 1 << 20,
             write_buffer_bytes: 1 << 20,
-        },
+        }
+        .into(),
+        u64::MAX,
     )
     .unwrap();
     let log = disk.open_log().unwrap();
@@ -393,6 +396,69 @@ fn purged_entries_leave_the_disk() {
             .map(|index| (index, entry(index, 20_000)))
             .collect::<Vec<_>>()
     );
+}
+
+#[test]
+fn quiet_shard_does_not_hold_the_purged_entries_of_a_busy_one() {
+    let home = tempfile::tempdir().unwrap();
+    let disk = RocksDisk::new(home.path(), MemoryBudget::default(), 16 << 20).unwrap();
+    let log = disk.open_log().unwrap();
+    for index in 1..=100 {
+        let mut batch = LogBatch::default();
+        batch.put(0, index, entry(index, 100_000));
+        batch.put(1, index, entry(index, 200));
+        log.write(batch, false).unwrap();
+    }
+    let mut batch = LogBatch::default();
+    batch.purge_to(0, 100);
+    log.write(batch, true).unwrap();
+    log.compact().unwrap();
+    let left = log.disk_bytes().unwrap();
+    assert!(left < 2_000_000, "{left} bytes");
+    let expected: Vec<_> = (1..=100).map(|index| (index, entry(index, 200))).collect();
+    assert_eq!(log.read(1, 0..u64::MAX, usize::MAX).unwrap(), expected);
+}
+
+#[test]
+fn scattered_blob_garbage_is_collected_and_checkpoints_keep_the_rest() {
+    let noise = |key: u64| -> Bytes {
+        let hash = |word: u64| xxhash_rust::xxh3::xxh3_64(&(key << 32 | word).to_le_bytes());
+        (0..2500)
+            .flat_map(|word| hash(word).to_le_bytes())
+            .collect()
+    };
+    let home = tempfile::tempdir().unwrap();
+    let disk = RocksDisk::new(home.path(), MemoryBudget::default(), 16 << 20).unwrap();
+    let state = disk.open_state(0).unwrap();
+    for key in 0..400u64 {
+        let mut batch = StateBatch::default();
+        batch.put(Family::Value, key.to_be_bytes(), noise(key));
+        state.write(batch).unwrap();
+    }
+    state.flush().unwrap();
+    let mut batch = StateBatch::default();
+    for key in (0..400u64).step_by(2) {
+        batch.delete(Family::Value, key.to_be_bytes());
+    }
+    state.write(batch).unwrap();
+
+    state.reclaim(ReclaimStep::Merge).unwrap();
+    let merged = state.footprint().unwrap();
+    assert!(merged.blob_garbage_bytes >= 4_000_000, "{merged:?}");
+    assert_eq!(merged.deleted_row_bytes, 0);
+    for _ in 0..8 {
+        state.reclaim(ReclaimStep::CollectBlobs).unwrap();
+    }
+    let collected = state.footprint().unwrap();
+    assert!(collected.blob_garbage_bytes < 400_000, "{collected:?}");
+
+    let copy = home.path().join("copy");
+    state.checkpoint(&copy).unwrap();
+    let installed = disk.install_state(1, &copy).unwrap();
+    for key in 0..400u64 {
+        let value = installed.get(Family::Value, &key.to_be_bytes()).unwrap();
+        assert!(value == (key % 2 == 1).then(|| noise(key)), "key {key}");
+    }
 }
 
 #[test]

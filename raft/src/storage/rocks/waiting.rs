@@ -33,6 +33,10 @@ impl SpaceWaiter {
         self.stopped.store(true, Ordering::Relaxed);
     }
 
+    pub(super) fn is_stopped(&self) -> bool {
+        self.stopped.load(Ordering::Relaxed)
+    }
+
     pub(super) fn resume(&self) {
         self.stopped.store(false, Ordering::Relaxed);
     }
@@ -68,14 +72,14 @@ impl SpaceWaiter {
 
     fn waits(&self, database: &DB, last_tries: u32) -> bool {
         let has_space = || free_bytes(database.path()).is_ok_and(|free| free > 0);
-        !self.stopped.load(Ordering::Relaxed) || last_tries > 0 && has_space()
+        !self.is_stopped() || last_tries > 0 && has_space()
     }
 
     fn until_writable(&self, database: &DB, last_tries: &mut u32) {
         loop {
             std::thread::sleep(TRY_EVERY);
             let full = write_nothing(database).is_err_and(|error| is_no_space(&error));
-            if self.stopped.load(Ordering::Relaxed) {
+            if self.is_stopped() {
                 *last_tries = last_tries.saturating_sub(1);
             }
             if !full || !self.waits(database, *last_tries) {

@@ -8,6 +8,8 @@
 //! and cut at its ends. Synced positions are also recorded separately (`synced.rs`), and the WAL is
 //! checked before RocksDB replays it (`wal.rs`), so a corrupt log does not open and lost
 //! acknowledged writes are reported.
+//!
+//! An entry is written to the WAL and, unless it is purged before the next flush, to a blob file.
 
 mod recovery;
 
@@ -26,10 +28,11 @@ use rocksdb::{
 };
 
 use super::{
+    compaction::Compactor,
     io_error,
     settings::{LOG_ENTRIES, LOG_MARKS, SharedResources},
     synced::{SyncedChange, SyncedFile},
-    waiting::{SpaceWaiter, is_no_space},
+    waiting::SpaceWaiter,
 };
 use crate::{
     error::invalid_data,
@@ -39,12 +42,16 @@ use crate::{
 const MARK: u8 = 0;
 const ENTRY: u8 = 1;
 const KEY_BYTES: usize = 13;
+/// The most that a row adds to a batch besides its record.
+const ROW_BYTES: usize = 32;
 
 pub(in crate::storage) struct RocksLog {
     db: DB,
     directory: PathBuf,
     writer: Mutex<Writer>,
     waiting: SpaceWaiter,
+    /// The size of a write buffer, and so of a blob file.
+    buffer_bytes: u64,
     pub(super) poison: Poison,
 }
 
@@ -58,9 +65,13 @@ struct Writer {
     /// A lower bound on each shard's indexes. A purge deletes from here rather than from 0, because
     /// overlapping range tombstones would pile up and slow every read.
     floors: HashMap<ShardId, u64>,
-    /// Purges whose files can be deleted once a sync has made the purge durable. Deleting them
-    /// earlier could leave a hole in the log.
-    reclaimable: HashMap<ShardId, u64>,
+}
+
+/// A change in RocksDB's terms.
+enum Row {
+    Entry(Vec<u8>, Bytes),
+    Mark(Vec<u8>, Bytes),
+    DeleteEntries(Vec<u8>, Vec<u8>),
 }
 
 impl RocksLog {
@@ -72,13 +83,13 @@ impl RocksLog {
             last: HashMap::new(),
             unsynced: BTreeMap::new(),
             floors: HashMap::new(),
-            reclaimable: HashMap::new(),
         };
         let log = Self {
             db,
             directory: directory.to_owned(),
             writer: Mutex::new(writer),
             waiting: shared.waiting.clone(),
+            buffer_bytes: shared.sizes().log_buffer(),
             poison: Poison::default(),
         };
         let mut given_back = LogBatch::default();
@@ -97,10 +108,9 @@ impl RocksLog {
             .expect("the database was opened with all its families")
     }
 
-    /// Converts changes to a RocksDB batch, in one pass because each must see those before it.
-    fn prepare(&self, changes: Vec<LogChange>, writer: &mut Writer) -> io::Result<WriteBatch> {
-        let (entries, marks) = (self.family(LOG_ENTRIES), self.family(LOG_MARKS));
-        let mut prepared = WriteBatch::default();
+    /// Converts changes to rows, in one pass because each must see those before it.
+    fn prepare(&self, changes: Vec<LogChange>, writer: &mut Writer) -> io::Result<Vec<Row>> {
+        let mut prepared = Vec::with_capacity(changes.len());
         for change in changes {
             let unsynced = writer.unsynced.entry(change.shard()).or_default();
             if let LogChange::SetMark(_, LogMark::Vote, vote) = &change {
@@ -111,35 +121,41 @@ impl RocksLog {
                     writer.last.insert(shard, Some(index));
                     let floor = self.floor(shard, writer)?;
                     *floor = index.min(*floor);
-                    prepared.put_cf(entries, key(shard, ENTRY, index), entry);
+                    prepared.push(Row::Entry(key(shard, ENTRY, index), entry));
                 }
                 LogChange::TruncateFrom(shard, index) => {
                     let last = self.last_index(shard, writer)?;
                     *last = last.and_then(|last| index.checked_sub(1).map(|to| to.min(last)));
-                    prepared.delete_range_cf(
-                        entries,
-                        key(shard, ENTRY, index).as_slice(),
-                        end_of(shard).as_slice(),
-                    );
+                    prepared.push(Row::DeleteEntries(key(shard, ENTRY, index), end_of(shard)));
                 }
                 LogChange::PurgeTo(shard, index) => {
                     let floor = self.floor(shard, writer)?;
                     if *floor <= index {
-                        prepared.delete_range_cf(
-                            entries,
-                            key(shard, ENTRY, *floor),
-                            after(shard, index),
-                        );
+                        let from = key(shard, ENTRY, *floor);
+                        prepared.push(Row::DeleteEntries(from, after(shard, index)));
                         *floor = index.saturating_add(1);
-                        writer.reclaimable.insert(shard, index);
                     }
                 }
                 LogChange::SetMark(shard, mark, record) => {
-                    prepared.put_cf(marks, mark_key(shard, mark), record)
+                    prepared.push(Row::Mark(mark_key(shard, mark), record));
                 }
             }
         }
         Ok(prepared)
+    }
+
+    /// Builds the batch for one attempt to write `rows`, whose records total `size_bytes`.
+    fn batch(&self, rows: &[Row], size_bytes: usize) -> WriteBatch {
+        let (entries, marks) = (self.family(LOG_ENTRIES), self.family(LOG_MARKS));
+        let mut batch = WriteBatch::with_capacity_bytes(size_bytes + (rows.len() + 1) * ROW_BYTES);
+        for row in rows {
+            match row {
+                Row::Entry(key, entry) => batch.put_cf(entries, key, entry),
+                Row::Mark(key, record) => batch.put_cf(marks, key, record),
+                Row::DeleteEntries(from, end) => batch.delete_range_cf(entries, from, end),
+            }
+        }
+        batch
     }
 
     fn floor<'a>(&self, shard: ShardId, writer: &'a mut Writer) -> io::Result<&'a mut u64> {
@@ -179,20 +195,6 @@ impl RocksLog {
         writer.synced.advance(sequence, changed)
     }
 
-    /// Removes table files that hold nothing but purged entries, without reading them.
-    fn reclaim(&self, writer: &mut Writer) -> io::Result<()> {
-        let entries = self.family(LOG_ENTRIES);
-        for (shard, index) in writer.reclaimable.drain() {
-            let (from, to) = (key(shard, ENTRY, 0), key(shard, ENTRY, index));
-            match self.db.delete_file_in_range_cf(entries, from, to) {
-                // Compaction will reclaim the space later.
-                Err(error) if is_no_space(&error) => {}
-                result => result.map_err(io_error)?,
-            }
-        }
-        Ok(())
-    }
-
     fn first(&self, shard: ShardId) -> io::Result<Option<u64>> {
         let mut entries = self.entries(shard, 0, end_of(shard));
         entries.seek_to_first();
@@ -217,19 +219,17 @@ impl LogStore for RocksLog {
         self.poison.check()?;
         let mut options = WriteOptions::default();
         options.set_sync(sync);
+        let size_bytes = batch.size_bytes();
         let prepared = self
             .poison
             .watch(self.prepare(batch.changes, &mut writer))?;
         let written = self.waiting.for_space("the log", &self.db, || {
-            let again = WriteBatch::from_data(prepared.data());
-            self.db.write_opt(again, &options)
+            self.db
+                .write_opt(self.batch(&prepared, size_bytes), &options)
         });
         self.poison.watch(written)?;
         if sync {
             self.poison.watch(self.note_synced(&mut writer))?;
-        }
-        if sync && !writer.reclaimable.is_empty() {
-            self.poison.watch(self.reclaim(&mut writer))?;
         }
         Ok(())
     }
@@ -320,10 +320,18 @@ impl LogStore for RocksLog {
             self.db.flush_cfs_opt(&families, &FlushOptions::default())
         });
         self.poison.watch(flushed)?;
-        families.iter().for_each(|family| {
-            self.db
-                .compact_range_cf(*family, None::<&[u8]>, None::<&[u8]>)
-        });
+        let entries = Compactor {
+            db: &self.db,
+            family: self.family(LOG_ENTRIES),
+            name: LOG_ENTRIES,
+            waiting: &self.waiting,
+        };
+        entries.rewrite()?;
+        // Shards share files, so a few entries of a quiet shard can hold many of a busy one.
+        let blobs = entries.blobs()?;
+        if blobs.garbage_bytes > blobs.live_bytes.max(2 * self.buffer_bytes) {
+            entries.collect_blobs(u64::MAX)?;
+        }
         Ok(())
     }
 }

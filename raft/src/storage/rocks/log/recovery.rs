@@ -38,12 +38,13 @@ pub(super) fn open(directory: &Path, shared: &SharedResources) -> io::Result<(DB
 }
 
 fn open_database(directory: &Path, shared: &SharedResources) -> io::Result<DB> {
-    DB::open_cf_descriptors(&shared.log(), directory, shared.log_families()).map_err(io_error)
+    let options = shared.log().map_err(io_error)?;
+    DB::open_cf_descriptors(&options, directory, shared.log_families()).map_err(io_error)
 }
 
 /// Returns the last sequence number before the first unreadable record. Changes no file.
 fn intact_sequence(directory: &Path, shared: &SharedResources) -> Result<u64, rocksdb::Error> {
-    let mut options = shared.log();
+    let mut options = shared.log()?;
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     let db = DB::open_cf_descriptors_read_only(&options, directory, shared.log_families(), false)?;
     Ok(db.latest_sequence_number())
