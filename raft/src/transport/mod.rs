@@ -47,7 +47,7 @@ use self::{roster::PeerRejection, round_trips::RoundTrips};
 use crate::{
     runtime::{clock::Clock, events::Events},
     state::{State, record::FEATURE_LEVEL},
-    storage::space::DiskUsage,
+    storage::space::{DiskCapacity, DiskUsage},
 };
 
 /// The version of the peer protocol.
@@ -88,6 +88,7 @@ pub struct PeerView {
     pub sync_time: Duration,
     pub disk_used_permille: u32,
     pub file_system_is_full: bool,
+    pub disk_capacity: DiskCapacity,
     /// The peer lost acknowledged log entries, and does not vote until it has them again.
     pub log_is_short: bool,
     pub feature_level: u32,
@@ -118,6 +119,7 @@ pub struct Peers {
     disk_used_bytes: AtomicU64,
     disk_used_permille: AtomicU32,
     file_system_is_full: AtomicBool,
+    disk_capacity: Mutex<DiskCapacity>,
     /// The number of replicas that have lost acknowledged log entries.
     short_logs: AtomicU32,
     /// When each rejection was last logged, in monotonic time.
@@ -147,6 +149,7 @@ impl Peers {
             disk_used_bytes: AtomicU64::new(0),
             disk_used_permille: AtomicU32::new(0),
             file_system_is_full: AtomicBool::new(false),
+            disk_capacity: Mutex::default(),
             short_logs: AtomicU32::new(0),
             logged: Mutex::default(),
         }
@@ -182,10 +185,13 @@ impl Peers {
 
     pub fn reply(&self, state: Option<&State>) -> ReplyHeader {
         let applied = state.map(State::applied).unwrap_or_default();
+        let capacity = self.disk_capacity();
         ReplyHeader {
             now_ms: self.clock.wall_ms(),
             disk_used_permille: self.disk_used_permille.load(Ordering::Relaxed),
             file_system_full: self.file_system_is_full(),
+            quota_capacity_bytes: capacity.quota_bytes,
+            file_system_capacity_bytes: capacity.file_system_bytes,
             log_is_short: self.short_logs.load(Ordering::Relaxed) > 0,
             feature_level: FEATURE_LEVEL,
             applied_index: applied.index,
@@ -314,6 +320,10 @@ impl Peers {
             sync_time: Duration::from_millis(reply.sync_ms.into()),
             disk_used_permille: reply.disk_used_permille,
             file_system_is_full: reply.file_system_full,
+            disk_capacity: DiskCapacity {
+                quota_bytes: reply.quota_capacity_bytes,
+                file_system_bytes: reply.file_system_capacity_bytes,
+            },
             log_is_short: reply.log_is_short,
             feature_level: reply.feature_level,
             applied_index: reply.applied_index,
@@ -418,6 +428,12 @@ impl Peers {
             .store(fill.used_permille, Ordering::Relaxed);
         self.file_system_is_full
             .store(fill.file_system_is_full, Ordering::Relaxed);
+        *self.disk_capacity.lock() = fill.capacity;
+    }
+
+    /// Returns how many logical bytes this node can hold before eviction must start.
+    pub fn disk_capacity(&self) -> DiskCapacity {
+        *self.disk_capacity.lock()
     }
 
     /// Returns the size of this node's state and log files.

@@ -42,7 +42,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use self::{
     sync_times::SyncTimes,
-    tail::{LogSize, Tail, TailState},
+    tail::{LogSize, Tail, TailBudget, TailState},
     thread::{Syncer, Write},
 };
 use super::{
@@ -63,12 +63,26 @@ const QUEUE: usize = 8192;
 const READ_AHEAD_BYTES: usize = 2 << 20;
 /// A purge costs a flush, so it waits until it can remove an eighth of the retained amount.
 const PURGE_SHARE: u64 = 8;
+/// Subscribers to the turnover wake at most once for this many bytes.
+const TURNOVER_STEP_BYTES: u64 = 256 << 10;
 
 /// How much log a replica retains for followers that need to catch up.
 #[derive(Debug, Clone, Copy)]
 pub struct LogKept {
     pub entries: u64,
     pub bytes: u64,
+}
+
+/// How much log a replica retains when the disk limits it. The default retains nothing.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct SpacePurge {
+    pub(crate) keep_bytes: u64,
+    /// A responsive follower that lags by no more than this keeps the entries that it needs.
+    pub(crate) lag_bytes: u64,
+    /// Whether a follower that receives a snapshot keeps the entries after it.
+    pub(crate) spares_snapshots: bool,
+    /// A smaller purge is not worth its flush.
+    pub(crate) min_bytes: u64,
 }
 
 /// The log's owner is recorded under the shard that every node has.
@@ -90,11 +104,24 @@ struct Inner {
     /// When the write in flight began, or 0 if there is none. A watchdog reads it.
     writing_since_ms: AtomicU64,
     sync_times: SyncTimes,
+    tails: Arc<TailBudget>,
+    /// The bytes written or purged so far.
+    turnover: watch::Sender<u64>,
+    /// The bytes purged since the last compaction.
+    purged_bytes: AtomicU64,
     failed: watch::Sender<Option<String>>,
     thread: parking_lot::Mutex<Option<std::thread::JoinHandle<()>>>,
 }
 
 impl Inner {
+    fn add_turnover(&self, bytes: u64) {
+        self.turnover.send_if_modified(|total| {
+            let step = *total / TURNOVER_STEP_BYTES;
+            *total += bytes;
+            *total / TURNOVER_STEP_BYTES != step
+        });
+    }
+
     fn store(&self) -> io::Result<Arc<dyn LogStore>> {
         self.store
             .read()
@@ -104,7 +131,13 @@ impl Inner {
 }
 
 impl SharedLog {
-    pub(crate) fn open(store: Arc<dyn LogStore>, clock: Clock, events: Arc<dyn Events>) -> Self {
+    /// Starts the sync thread. The tails of all shards keep `tail_bytes` of synced entries.
+    pub(crate) fn open(
+        store: Arc<dyn LogStore>,
+        clock: Clock,
+        events: Arc<dyn Events>,
+        tail_bytes: usize,
+    ) -> Self {
         let (queue, writes) = mpsc::channel(QUEUE);
         let inner = Arc::new(Inner {
             store: RwLock::new(Some(store)),
@@ -113,6 +146,9 @@ impl SharedLog {
             clock,
             writing_since_ms: AtomicU64::new(0),
             sync_times: SyncTimes::default(),
+            tails: Arc::new(TailBudget::new(tail_bytes)),
+            turnover: watch::Sender::new(0),
+            purged_bytes: AtomicU64::new(0),
             failed: watch::Sender::new(None),
             thread: parking_lot::Mutex::new(None),
         });
@@ -135,7 +171,8 @@ impl SharedLog {
         let vote = mark::<peer::Vote>(store.as_ref(), shard, LogMark::Vote)?
             .map(|vote| vote_from(Some(vote)).map_err(io::Error::other))
             .transpose()?;
-        let state = TailState::new(last, purged, vote, stored_size(store.as_ref(), shard)?);
+        let size = stored_size(store.as_ref(), shard)?;
+        let state = TailState::new(last, purged, vote, size, self.inner.tails.clone());
         let tail = Arc::new(Tail {
             state: RwLock::new(state),
         });
@@ -221,8 +258,24 @@ impl SharedLog {
         self.inner.store()?.disk_bytes()
     }
 
+    /// Returns the bytes of the entries that all shards hold in memory.
+    pub(crate) fn tail_bytes(&self) -> usize {
+        self.inner.tails.used_bytes()
+    }
+
+    /// Subscribes to the total of bytes written or purged, which indicates when disk usage changes.
+    pub(crate) fn turnover(&self) -> watch::Receiver<u64> {
+        self.inner.turnover.subscribe()
+    }
+
+    /// Returns the size of the purged entries whose space [`compact`](Self::compact) would return.
+    pub(crate) fn purged_bytes(&self) -> u64 {
+        self.inner.purged_bytes.load(Ordering::Relaxed)
+    }
+
     /// Reclaims the space of purged entries. Blocks, so keep it off the async threads.
     pub(crate) fn compact(&self) -> io::Result<()> {
+        self.inner.purged_bytes.store(0, Ordering::Relaxed);
         self.inner.store()?.compact()
     }
 
@@ -397,9 +450,9 @@ impl RaftLogStorage<Types> for ShardLog {
     }
 
     async fn purge(&mut self, to: LogId) -> io::Result<()> {
-        self.tail.state.write().purge_to(to);
+        let bytes = self.tail.state.write().purge_to(to);
         let shard = self.shard;
-        self.log.enqueue(Write::Purge { shard, to }).await
+        self.log.enqueue(Write::Purge { shard, to, bytes }).await
     }
 }
 

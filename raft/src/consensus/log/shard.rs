@@ -34,6 +34,21 @@ impl ShardLog {
             .max(state.size.keep_from(kept.bytes))
     }
 
+    /// Returns the first index to retain so that at most `bytes` remain. It may lie beyond the log.
+    pub(crate) fn keep_at_most(&self, bytes: u64) -> u64 {
+        self.tail.state.read().size.keep_at_most(bytes)
+    }
+
+    /// Returns the approximate size of the entries that are not purged.
+    pub(crate) fn retained_bytes(&self) -> u64 {
+        self.tail.state.read().size.retained()
+    }
+
+    /// Returns the approximate size of the retained entries in `from..to`.
+    pub(crate) fn bytes_between(&self, from: u64, to: u64) -> u64 {
+        self.tail.state.read().size.between(from, to)
+    }
+
     /// Returns the first index that is not purged.
     pub(crate) fn first_index(&self) -> u64 {
         self.tail.state.read().first_index()
@@ -83,15 +98,16 @@ impl ShardLog {
             index,
             "removing uncommitted log entries that conflict with applied ones"
         );
-        {
+        let bytes = {
             let mut state = self.tail.state.write();
             state.truncate_from(index);
-            state.purge_to(applied);
+            let bytes = state.purge_to(applied);
             state.last = Some(applied);
-        }
+            bytes
+        };
         let (shard, from, to) = (self.shard, index, applied);
         self.log.enqueue(Write::Truncate { shard, from }).await?;
-        self.log.enqueue(Write::Purge { shard, to }).await?;
+        self.log.enqueue(Write::Purge { shard, to, bytes }).await?;
         let (done, durable) = oneshot::channel();
         self.log.enqueue(Write::Barrier { done }).await?;
         durable

@@ -1,15 +1,46 @@
 //! The in-memory tail of a shard's log: all unsynced entries, and as many synced ones as fit. Also
 //! tracks the log's size by index, for retention by bytes.
 
-use std::collections::VecDeque;
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
 
 use openraft::entry::RaftEntry;
 use parking_lot::RwLock;
 
 use crate::consensus::types::{Entry, LogId, Vote, entry_bytes};
 
-/// Synced entries kept in memory for replication and apply.
-const TAIL_BYTES: usize = 32 << 20;
+/// The memory for the tails of all shards, which keep synced entries for replication and apply.
+pub(super) struct TailBudget {
+    max_bytes: usize,
+    used_bytes: AtomicUsize,
+    tails: AtomicUsize,
+}
+
+impl TailBudget {
+    pub(super) fn new(max_bytes: usize) -> Self {
+        Self {
+            max_bytes,
+            used_bytes: AtomicUsize::new(0),
+            tails: AtomicUsize::new(0),
+        }
+    }
+
+    pub(super) fn used_bytes(&self) -> usize {
+        self.used_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if a tail of `bytes` must shrink. A small one need not: the large ones shrink
+    /// at their next sync, which ticks bring about on an idle shard too.
+    fn is_exceeded_by(&self, bytes: usize) -> bool {
+        let tails = self.tails.load(Ordering::Relaxed).max(1);
+        self.used_bytes() > self.max_bytes && bytes > self.max_bytes / tails / 2
+    }
+}
 
 pub(super) struct Tail {
     pub(super) state: RwLock<TailState>,
@@ -20,6 +51,7 @@ pub(super) struct TailState {
     pub(super) first: u64,
     pub(super) entries: VecDeque<Entry>,
     bytes: usize,
+    budget: Arc<TailBudget>,
     /// Entries below this index are in the store.
     synced_to: u64,
     pub(super) last: Option<LogId>,
@@ -43,7 +75,9 @@ impl TailState {
         purged: Option<LogId>,
         vote: Option<Vote>,
         size: LogSize,
+        budget: Arc<TailBudget>,
     ) -> Self {
+        budget.tails.fetch_add(1, Ordering::Relaxed);
         let first = last
             .as_ref()
             .or(purged.as_ref())
@@ -52,6 +86,7 @@ impl TailState {
             first,
             entries: VecDeque::new(),
             bytes: 0,
+            budget,
             synced_to: first,
             last,
             purged,
@@ -71,6 +106,9 @@ impl TailState {
         self.size
             .push(entry.log_id().index(), entry_bytes(&entry) as u64);
         self.bytes += entry_bytes(&entry);
+        self.budget
+            .used_bytes
+            .fetch_add(entry_bytes(&entry), Ordering::Relaxed);
         self.last = Some(entry.log_id());
         self.entries.push_back(entry);
     }
@@ -88,16 +126,21 @@ impl TailState {
         }
     }
 
-    /// Evicts stored entries, oldest first, while the tail is over its limit.
+    /// Evicts stored entries, oldest first, while the tails are over their budget.
     fn trim(&mut self) {
-        while self.bytes > TAIL_BYTES && self.first < self.synced_to {
+        while self.budget.is_exceeded_by(self.bytes) && self.first < self.synced_to {
             self.pop_front();
         }
     }
 
+    fn release(&mut self, bytes: usize) {
+        self.bytes -= bytes;
+        self.budget.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
     fn pop_front(&mut self) {
         if let Some(entry) = self.entries.pop_front() {
-            self.bytes -= entry_bytes(&entry);
+            self.release(entry_bytes(&entry));
             self.first += 1;
         }
     }
@@ -109,7 +152,7 @@ impl TailState {
             .is_some_and(|entry| entry.log_id().index() >= from)
         {
             if let Some(entry) = self.entries.pop_back() {
-                self.bytes -= entry_bytes(&entry);
+                self.release(entry_bytes(&entry));
                 self.size.pop(entry_bytes(&entry) as u64);
             }
         }
@@ -118,7 +161,9 @@ impl TailState {
         self.synced_to = self.synced_to.min(from);
     }
 
-    pub(super) fn purge_to(&mut self, to: LogId) {
+    /// Returns the approximate size of the purged entries.
+    pub(super) fn purge_to(&mut self, to: LogId) -> u64 {
+        let retained = self.size.retained();
         while self
             .entries
             .front()
@@ -138,6 +183,14 @@ impl TailState {
         }
         self.size.purge_to(to.index());
         self.purged = Some(to);
+        retained.saturating_sub(self.size.retained())
+    }
+}
+
+impl Drop for TailState {
+    fn drop(&mut self) {
+        self.release(self.bytes);
+        self.budget.tails.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -153,7 +206,9 @@ pub(super) struct LogSize {
 
 /// A new mark is added after this many entries or bytes, whichever comes first.
 const MARK_ENTRIES: u64 = 256;
-const MARK_BYTES: u64 = 4 << 20;
+const MARK_BYTES: u64 = 16 << 10;
+/// In a large log, the bytes between marks are this fraction of its size.
+const MARK_SHARE: u64 = 1024;
 /// The number of marks for a log that exists at startup.
 const MARKS_AT_START: u64 = 64;
 
@@ -175,8 +230,9 @@ impl LogSize {
     }
 
     fn push(&mut self, index: u64, bytes: u64) {
+        let mark_bytes = MARK_BYTES.max(self.retained() / MARK_SHARE);
         let due = |&(marked, before): &(u64, u64)| {
-            index - marked >= MARK_ENTRIES || self.total - before >= MARK_BYTES
+            index - marked >= MARK_ENTRIES || self.total - before >= mark_bytes
         };
         if self.marks.back().is_none_or(due) {
             self.marks.push_back((index, self.total));
@@ -214,6 +270,20 @@ impl LogSize {
             .take_while(|(_, before)| *before <= surplus)
             .last()
             .map_or(0, |&(index, _)| index)
+    }
+
+    /// Returns the first index to retain so that at most `bytes` remain, or `u64::MAX` if even the
+    /// last mark interval is larger.
+    pub(super) fn keep_at_most(&self, bytes: u64) -> u64 {
+        let surplus = self.total.saturating_sub(bytes);
+        let first = self.marks.partition_point(|(_, before)| *before < surplus);
+        self.marks.get(first).map_or(u64::MAX, |&(index, _)| index)
+    }
+
+    /// Returns the size of the entries that are not purged, accurate to one mark interval.
+    pub(super) fn retained(&self) -> u64 {
+        let first = self.marks.front();
+        first.map_or(0, |&(_, before)| self.total.saturating_sub(before))
     }
 
     /// Returns the size of the entries `from..to`, accurate to one mark interval.

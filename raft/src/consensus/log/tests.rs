@@ -101,7 +101,7 @@ fn counting() -> Arc<Counting> {
 }
 
 fn open(store: &Arc<Counting>) -> SharedLog {
-    SharedLog::open(store.clone(), Clock::system(), Arc::new(()))
+    SharedLog::open(store.clone(), Clock::system(), Arc::new(()), 32 << 20)
 }
 
 fn log_id(term: u64, index: u64) -> LogId {
@@ -283,6 +283,29 @@ async fn a_log_of_large_entries_is_purged_by_its_bytes_after_a_restart_too() {
         .expect("truncated");
     assert!(!log.is_worth_purging(log.keep_from(KEPT), KEPT));
     shared.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shards_share_one_tail_budget() {
+    const BUDGET: usize = 1 << 20;
+    let shared = SharedLog::open(counting(), Clock::system(), Arc::new(()), BUDGET);
+    let mut logs: Vec<_> = (0..8)
+        .map(|shard| shared.shard(shard).expect("a shard's log"))
+        .collect();
+    for round in [0..100, 100..101] {
+        for log in &mut logs {
+            fill(log, round.clone(), 10_000).await;
+        }
+    }
+    let used = shared.tail_bytes();
+    assert!((BUDGET / 2..=BUDGET).contains(&used), "{used}");
+    for log in &mut logs {
+        let entries = log.try_get_log_entries(0..101).await.expect("entries");
+        assert_eq!(entries.len(), 101);
+    }
+    shared.close().await;
+    drop(logs);
+    assert_eq!(shared.tail_bytes(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -58,6 +58,8 @@ pub(super) enum Write {
     Purge {
         shard: ShardId,
         to: LogId,
+        /// The approximate size of the purged entries.
+        bytes: u64,
     },
     /// Completes once everything before it is durable.
     Barrier {
@@ -189,7 +191,10 @@ impl Syncer {
                     self.log.sync_times.add(took);
                     self.events.log_synced(took);
                 }
+                let purged = waiting.purged_bytes;
                 waiting.succeed();
+                self.log.purged_bytes.fetch_add(purged, Ordering::Relaxed);
+                self.log.add_turnover(bytes + purged);
             }
             Err(error) => {
                 tracing::error!(%error, "cannot write the log; stopping this node");
@@ -238,7 +243,8 @@ impl Syncer {
                 waiting.durable = true;
             }
             // The purge mark goes first, in the same batch as the deletion.
-            Write::Purge { shard, to } => {
+            Write::Purge { shard, to, bytes } => {
+                waiting.purged_bytes += bytes;
                 batch.set_mark(shard, LogMark::Purged, record::encode(&log_id_to(&to)));
                 batch.purge_to(shard, to.index());
             }
@@ -265,6 +271,7 @@ struct BatchWaiters {
     marks: Vec<oneshot::Sender<io::Result<()>>>,
     barriers: Vec<oneshot::Sender<()>>,
     durable: bool,
+    purged_bytes: u64,
 }
 
 impl BatchWaiters {

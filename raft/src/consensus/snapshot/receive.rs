@@ -11,8 +11,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{STALLED, SnapshotError};
 
-/// The limit on files in a snapshot. A RocksDB checkpoint has a few hundred at most.
-const FILES_MAX: usize = 100_000;
+/// The limit on files in a snapshot. Terabytes of large values take about as many blob files.
+const FILES_MAX: usize = 300_000;
 
 /// Writes, verifies and syncs each file before starting the next.
 pub(super) async fn receive_files(

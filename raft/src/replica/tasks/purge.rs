@@ -9,7 +9,9 @@ use std::{
     time::Duration,
 };
 
-use crate::{replica::Replica, runtime::task::every};
+use holdfast_proto::limits::APPEND_BATCH_BYTES;
+
+use crate::{consensus::log::SpacePurge, replica::Replica, runtime::task::every};
 
 const PURGE_EVERY: Duration = Duration::from_millis(500);
 /// A flush of a full write buffer takes seconds on a slow disk.
@@ -17,6 +19,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 /// openraft drops a trigger while an older snapshot build runs, which may not reach far enough. The
 /// trigger is repeated after this long.
 const TRIGGER_AGAIN: Duration = Duration::from_millis(500);
+/// A follower that has been silent for longer than this does not hold the log.
+const FOLLOWER_COUNTS_FOR: Duration = Duration::from_secs(2);
 
 impl Replica {
     pub(crate) async fn purge(self: Arc<Self>) {
@@ -25,26 +29,52 @@ impl Replica {
             every.tick().await;
             let _alone = self.log.lock_purge().await;
             let kept = self.log.keep_from(self.log_kept).min(self.applied().index);
-            let keep_from = self.pins.keep_from(kept);
+            // A purge for space may retain far less, so a pin lasts until its follower is near the end.
+            let near_end = self.log.keep_at_most(APPEND_BATCH_BYTES as u64);
+            let caught_up = near_end.min(self.applied().index).max(kept);
+            let keep_from = self.pins.keep_from(caught_up).min(kept);
             if self.log.is_worth_purging(keep_from, self.log_kept) {
                 self.purge_before(keep_from).await;
             }
         }
     }
 
-    /// Purges all applied entries, except those that a follower needs after its snapshot. If the
-    /// disk is full, purges those too, and the follower gets another snapshot.
-    pub(crate) async fn purge_for_space(&self) {
+    /// Returns the approximate size of this replica's log.
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.log.retained_bytes()
+    }
+
+    /// Purges applied entries to keep the log within its share of the disk.
+    pub(crate) async fn purge_for_space(&self, limits: SpacePurge) {
         let _alone = self.log.lock_purge().await;
-        let applied = self.applied().index;
-        let keep_from = if self.disk_full() {
-            applied
-        } else {
-            self.pins.keep_from(applied)
-        };
-        if keep_from > self.log.first_index() {
+        let kept = self.log.keep_at_most(limits.keep_bytes);
+        let mut keep_from = kept.min(self.applied().index);
+        if let Some(needed) = self.needed_by_followers(limits.lag_bytes) {
+            keep_from = keep_from.min(needed);
+        }
+        if limits.spares_snapshots {
+            keep_from = self.pins.keep_from(keep_from);
+        }
+        // openraft postpones a purge while its entries are in flight.
+        let requested = self.keep_from.load(Ordering::Relaxed);
+        let first = requested.max(self.log.first_index());
+        if keep_from > first && self.log.bytes_between(first, keep_from) >= limits.min_bytes {
             self.purge_before(keep_from).await;
         }
+    }
+
+    /// Returns the lowest match index of the responsive followers that lag by at most `lag_bytes`.
+    fn needed_by_followers(&self, lag_bytes: u64) -> Option<u64> {
+        let (now, oldest) = (self.clock.monotonic(), self.log.keep_at_most(lag_bytes));
+        let is_responsive = |follower: u64| {
+            let view = self.peers.view(self.shard, follower);
+            view.is_some_and(|view| now.saturating_sub(view.heard_at) < FOLLOWER_COUNTS_FOR)
+        };
+        self.matched()
+            .into_iter()
+            .filter(|&(follower, index)| index + 1 >= oldest && is_responsive(follower))
+            .map(|(_, index)| index)
+            .min()
     }
 
     async fn purge_before(&self, keep_from: u64) {

@@ -1,11 +1,16 @@
 //! Node-wide background tasks for membership, disk space and stalled disks. Each runs as a separate
 //! task, because the stall detector must not wait for anything that needs the disk.
 
-use std::{sync::Arc, time::Duration};
+mod measure;
+mod reclaim;
+
+use std::{io, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use holdfast_proto::peer::{Member, RaiseFeatureLevel, Standing, command::Op};
+use tokio::sync::{Notify, Semaphore, watch};
 
+use self::measure::Measurement;
 use super::{
     local::{LocalNode, OpenReplicas},
     membership::{Reconciler, health},
@@ -20,21 +25,23 @@ use crate::{
 
 const GUARD_EVERY: Duration = Duration::from_millis(200);
 const MAINTAIN_EVERY: Duration = Duration::from_millis(200);
-/// How often free space is measured. The log and states are measured every fifth time.
-const MEASURE_EVERY: Duration = Duration::from_millis(200);
-const ADD_UP_EVERY: u32 = 5;
 /// A sync in flight for longer than this means a stalled disk, on which a node must not lead.
 const STALL: Duration = Duration::from_secs(2);
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(500);
-/// The disk usage at which the node reclaims space automatically.
-const COMPACT_PERMILLE: u32 = 950;
-const COMPACT_EVERY: Duration = Duration::from_secs(15);
+/// Measuring, compacting the log and compacting the states.
+const STORE_USERS: u32 = 3;
 
 pub(crate) struct NodeMaintenance {
     local: Arc<LocalNode>,
     log: SharedLog,
     space: Arc<DiskSpace>,
     reconciler: Reconciler,
+    /// The latest size of the log and the states.
+    measured: watch::Sender<Measurement>,
+    /// Asks for a measurement ahead of time.
+    remeasure: Notify,
+    /// Blocking work on the stores holds a permit, because it outlives a cancelled task.
+    store_users: Arc<Semaphore>,
 }
 
 impl NodeMaintenance {
@@ -44,7 +51,30 @@ impl NodeMaintenance {
             local,
             log,
             space,
+            measured: watch::Sender::new(Measurement::default()),
+            remeasure: Notify::new(),
+            store_users: Arc::new(Semaphore::new(STORE_USERS as usize)),
         }
+    }
+
+    /// Waits until the stopped tasks have released the stores.
+    pub(crate) async fn released_stores(&self) {
+        let _ = self.store_users.acquire_many(STORE_USERS).await;
+    }
+
+    /// Runs blocking work that uses the stores.
+    async fn on_stores<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let permit = self.store_users.clone().acquire_owned().await;
+        let permit = permit.map_err(io::Error::other)?;
+        task::blocking_io(move || {
+            let result = work();
+            drop(permit);
+            result
+        })
+        .await
     }
 
     pub(crate) async fn maintain(self: Arc<Self>) {
@@ -150,76 +180,6 @@ impl NodeMaintenance {
         let local = self.local.clone();
         if let Err(error) = task::blocking_io(move || local.identity().set_cluster(cluster)).await {
             tracing::warn!(%error, "cannot record that this node has caught up");
-        }
-    }
-
-    pub(crate) async fn measure_disk(self: Arc<Self>) {
-        let mut every = every(MEASURE_EVERY);
-        let mut measured = 0u32;
-        loop {
-            every.tick().await;
-            let Some(opened) = self.local.opened() else {
-                continue;
-            };
-            if measured.is_multiple_of(ADD_UP_EVERY) {
-                self.measure_usage(opened).await;
-            }
-            measured = measured.wrapping_add(1);
-            let space = self.space.clone();
-            match task::blocking(move || space.measure()).await {
-                Ok(Ok(fill)) => opened.peers.set_disk(fill),
-                Ok(Err(error)) => tracing::warn!(%error, "measuring the disk failed"),
-                Err(_) => {}
-            }
-            for replica in opened.replicas() {
-                replica.update_disk_decision();
-                replica.hand_over_for_space().await;
-            }
-        }
-    }
-
-    async fn measure_usage(&self, opened: &OpenReplicas) {
-        let log = self.log.clone();
-        let states: Vec<_> = opened.replicas().map(|one| one.state().clone()).collect();
-        let added_up = task::blocking_io(move || {
-            log.sync_positions()?;
-            let mut bytes = log.disk_bytes()?;
-            for state in &states {
-                bytes += state.disk_bytes()?;
-            }
-            Ok(bytes)
-        });
-        if let Ok(bytes) = added_up.await {
-            self.space.set_used(bytes);
-        }
-    }
-
-    /// Reclaims disk space when little is left. A separate task, so that measurements continue.
-    pub(crate) async fn keep_space(self: Arc<Self>) {
-        let mut every = every(COMPACT_EVERY);
-        loop {
-            every.tick().await;
-            match self.local.opened() {
-                Some(opened) if opened.peers.disk_used_permille() >= COMPACT_PERMILLE => {
-                    self.reclaim_space(opened).await
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// Purges the log entries that the states have flushed, and compacts both.
-    async fn reclaim_space(&self, opened: &OpenReplicas) {
-        for replica in opened.replicas() {
-            replica.purge_for_space().await;
-            let state = replica.state().clone();
-            if let Ok(Err(error)) = task::blocking(move || state.compact()).await {
-                tracing::warn!(%error, shard = replica.shard(), "compaction failed");
-            }
-        }
-        let log = self.log.clone();
-        if let Ok(Err(error)) = task::blocking(move || log.compact()).await {
-            tracing::warn!(%error, "compacting the log failed");
         }
     }
 

@@ -1,0 +1,90 @@
+//! Measures disk usage and publishes it to the peers and to the tasks that reclaim space. A small
+//! quota can fill within a fraction of a second, so writes bring the next measurement forward.
+
+use std::{sync::Arc, time::Duration};
+
+use super::NodeMaintenance;
+use crate::{
+    cluster::local::OpenReplicas,
+    runtime::task::{self, every},
+    storage::space::DiskUsage,
+};
+
+/// How often free space is measured. The log and states are measured every fifth time.
+const MEASURE_EVERY: Duration = Duration::from_millis(200);
+const ADD_UP_EVERY: u32 = 5;
+/// The files are also measured whenever the log has turned over this fraction of the limit.
+const TURNOVER_SHARE: u64 = 64;
+/// Listing the files on schedule takes at most this fraction of the time, however many there are.
+const LISTING_SHARE: u32 = 20;
+const LISTING_PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// The disk usage after the files were last listed.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Measurement {
+    pub(super) usage: DiskUsage,
+    pub(super) log_bytes: u64,
+}
+
+impl NodeMaintenance {
+    pub(crate) async fn measure_disk(self: Arc<Self>) {
+        let mut every = every(MEASURE_EVERY);
+        let mut turnover = self.log.turnover();
+        let (mut ticks, mut turnover_due, mut listing_due) = (0u32, u64::MAX, Duration::ZERO);
+        loop {
+            let is_early = tokio::select! {
+                _ = every.tick() => false,
+                () = self.remeasure.notified() => true,
+                _ = async { turnover.wait_for(|bytes| *bytes >= turnover_due).await.is_ok() } => true,
+            };
+            let Some(opened) = self.local.opened() else {
+                continue;
+            };
+            let is_scheduled = !is_early && ticks.is_multiple_of(ADD_UP_EVERY);
+            ticks = ticks.wrapping_add(u32::from(!is_early));
+            if is_scheduled {
+                let log = self.log.clone();
+                let _ = self.on_stores(move || log.sync_positions()).await;
+            }
+            let (clock, mut log_bytes) = (self.local.clock(), None);
+            let began = clock.monotonic();
+            if is_early || is_scheduled && began >= listing_due {
+                let step = self.measured.borrow().usage.limit_bytes / TURNOVER_SHARE;
+                turnover_due = turnover.borrow().saturating_add(step.max(1));
+                log_bytes = self.measure_files(opened).await;
+                let took = clock.monotonic().saturating_sub(began);
+                listing_due = began + (took * LISTING_SHARE).min(LISTING_PAUSE_MAX);
+            }
+            let space = self.space.clone();
+            match task::blocking_io(move || space.measure()).await {
+                Ok(usage) => {
+                    opened.peers.set_disk(usage);
+                    if let Some(log_bytes) = log_bytes {
+                        self.measured.send_replace(Measurement { usage, log_bytes });
+                    }
+                }
+                Err(error) => tracing::warn!(%error, "measuring the disk failed"),
+            }
+            for replica in opened.replicas() {
+                replica.update_disk_decision();
+                replica.hand_over_for_space().await;
+            }
+        }
+    }
+
+    /// Records the size of the log and the states, and returns the log's.
+    async fn measure_files(&self, opened: &OpenReplicas) -> Option<u64> {
+        let log = self.log.clone();
+        let states: Vec<_> = opened.replicas().map(|one| one.state().clone()).collect();
+        let added_up = self.on_stores(move || {
+            let mut state_bytes = 0;
+            for state in &states {
+                state_bytes += state.disk_bytes()?;
+            }
+            Ok((log.disk_bytes()?, state_bytes))
+        });
+        let (log_bytes, state_bytes) = added_up.await.ok()?;
+        self.space.set_used(log_bytes + state_bytes);
+        Some(log_bytes)
+    }
+}
