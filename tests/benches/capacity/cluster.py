@@ -17,6 +17,7 @@ from pathlib import Path
 from .report import BenchmarkError, progress
 
 START_SECONDS = 60
+METRIC_SECONDS = 10
 # A node has settled once it writes less than SETTLED_BYTES in SETTLED_SECONDS. Idle ticks stay far below that.
 SETTLED_BYTES = 1_000_000
 SETTLED_SECONDS = 5
@@ -63,14 +64,16 @@ class Node(Server):
         return request(self.admin_port, "GET", "/readyz/write")[0] == 200
 
     def metric(self, name: str, label: str = "") -> float:
-        """Sums the series of `holdfast_<name>` whose labels contain `label`."""
-        self.check_running()
-        text = request(self.admin_port, "GET", "/metrics")[1]
-        series = re.findall(rf"(?m)^holdfast_{name}(\{{.*\}})? (\S+)$", text)
-        samples = [float(sample) for labels, sample in series if label in labels]
-        if not samples:
-            raise BenchmarkError(f"{self.log.stem} does not export holdfast_{name} {label}; use a newer holdfastd")
-        return sum(samples)
+        """Sums the series of `holdfast_<name>` whose labels contain `label`. Some appear only after the start."""
+        deadline = time.monotonic() + METRIC_SECONDS
+        while time.monotonic() < deadline:
+            self.check_running()
+            text = request(self.admin_port, "GET", "/metrics")[1]
+            series = re.findall(rf"(?m)^holdfast_{name}(\{{.*\}})? (\S+)$", text)
+            if samples := [float(sample) for labels, sample in series if label in labels]:
+                return sum(samples)
+            time.sleep(0.5)
+        raise BenchmarkError(f"{self.log.stem} does not export holdfast_{name} {label}; use a newer holdfastd")
 
     def memory_bytes(self, field: str) -> int:
         """Returns a field of /proc/PID/status, such as VmRSS."""
