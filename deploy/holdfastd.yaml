@@ -243,7 +243,8 @@ cluster:
 ##       ## The same as for `http`. Default: none.
 ##       proxy: http://proxy.example.com:3128
 
-## Defaults for all policies. Accepts every policy key except match, upstream, leases, warm and tags.
+## Defaults for all policies. Accepts every policy key except match, upstream, leases, warm, tags and
+## max_bytes. Its `eviction` also applies to keys that match no policy.
 # policy_defaults:
 #   stale_if_error: 30d
 
@@ -322,6 +323,13 @@ cluster:
 #     on_empty: store
 #     ## The largest value to store, at most 8MiB. A larger fetched value is only returned to the waiting readers.
 #     max_value_bytes: 1MiB
+#     ## Which entries may be evicted when the disk or max_bytes is full, least recently read first. refetchable: values
+#     ## from an upstream or a lease. all: also values that clients Set. never: none. A policy that sets only eviction or
+#     ## max_bytes needs no upstream.
+#     eviction: refetchable
+#     ## A quota on all matching entries: their keys, values and 64 bytes each. If nothing can be evicted, new keys are
+#     ## rejected. Default: none.
+#     # max_bytes: 10GiB
 #     ## If true, the log shows a hash of each key instead of the key.
 #     redact_keys: false
 #     ## Tags for the entries. {key} and {1} are inserted without encoding. Default: none.
@@ -334,6 +342,7 @@ storage:
   ## space also counts, whatever filled the disk; the tighter limit applies.
   # max_bytes: 100GiB
   ## How much Raft log to keep for lagging nodes. A node that is further behind receives a snapshot.
+  ## The log of all shards also stays within about an eighth of the disk budget.
   log_keep_entries: 100000
   log_keep_bytes: 512MiB
 

@@ -52,10 +52,10 @@ pub const CLIENTS_MAX: usize = 100_000;
 pub const CLIENT_IDLE: Duration = Duration::from_secs(600);
 /// Log time a Delete goes on fencing older fetches: longer than any fetch may take.
 pub const TOMBSTONE_KEPT: Duration = Duration::from_secs(600);
-/// Tags that may be invalidated or deleted within [`TOMBSTONE_KEPT`], in each shard.
+/// Tag barriers in each shard, and from feature level 9 on also prefix barriers. A barrier is kept
+/// for [`TOMBSTONE_KEPT`], unless the leader retires it early to free memory.
 pub const TAG_BARRIERS_MAX: usize = 1_000_000;
-/// And prefixes: each read of an entry that is older than the last of them is compared with as many
-/// of them as have different lengths.
+/// Prefix barriers in each shard below feature level 9.
 pub const PREFIX_BARRIERS_MAX: usize = 1_024;
 /// Longest name of an upstream.
 pub const UPSTREAM_NAME_BYTES_MAX: usize = 256;

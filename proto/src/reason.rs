@@ -44,7 +44,7 @@ pub const ACCESS_CHANGED: &str = "ACCESS_CHANGED";
 pub const UPSTREAM_FAILED: &str = "UPSTREAM_FAILED";
 /// Too many requests, or fetches, in flight or waiting.
 pub const OVERLOADED: &str = "OVERLOADED";
-/// The disk is at `storage.max_bytes`.
+/// The disk or a policy's quota is full, and nothing can be evicted.
 pub const DISK_FULL: &str = "DISK_FULL";
 /// The call's time ran out.
 pub const DEADLINE: &str = "DEADLINE";
@@ -201,8 +201,8 @@ pub const REASONS: [Reason; 24] = [
     Reason {
         name: DISK_FULL,
         code: Code::ResourceExhausted,
-        meaning: "Disk usage has reached `storage.max_bytes`. New values are refused; reads and deletes still work.",
-        advice: "Delete unneeded keys, or add disk space and raise `storage.max_bytes`. Writes resume automatically once space is available.",
+        meaning: "`storage.max_bytes` or the `max_bytes` of the key's policy is reached, and nothing can be evicted. New values are refused; reads and deletes still work.",
+        advice: "Delete unneeded keys, raise the limit that the message names, or set `eviction: all` in the keys' policy. Writes resume automatically once space is available.",
     },
     Reason {
         name: DEADLINE,

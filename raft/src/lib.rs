@@ -70,5 +70,7 @@ pub use state::{
     KeyLease, MemoryUse, Part, ScanContent, Scanned, View,
     usage::{Quotas, Usage},
 };
-pub use storage::{Budget, Engine, Family, MemoryBudget, StateBatch, StateStore, Stores};
+pub use storage::{
+    Budget, DiskCapacity, Engine, Family, MemoryBudget, StateBatch, StateStore, Stores,
+};
 pub use transport::{CallError, Encrypted, Identity, PeerLinks, PeerView, Peers};

@@ -32,7 +32,7 @@ use crate::{
     },
     consensus::{election::timeouts::SharedTimeouts, log::SharedLog, snapshot},
     error::{ChangeError, invalid_data},
-    replica::{Replica, ReplicaParts},
+    replica::{Replica, ReplicaParts, Throttles},
     runtime::{
         clock::{Clock, Deadline},
         events::Events,
@@ -391,6 +391,7 @@ impl Replicas {
             peers.acknowledged().read(dir)?;
         }
         let pace = Arc::new(SharedTimeouts::default());
+        let throttles = Arc::new(Throttles::default());
         self.stores.set_shards(cluster.shards.max(1));
         let mut replicas = Vec::new();
         for shard in 0..cluster.shards.max(1) {
@@ -401,6 +402,7 @@ impl Replicas {
                 log: self.log.clone(),
                 peers: peers.clone(),
                 pace: pace.clone(),
+                throttles: throttles.clone(),
                 snapshots: self.snapshots.clone(),
                 events: self.events.clone(),
                 memory_bytes_max: self.local.options().memory_bytes_max
@@ -475,6 +477,7 @@ impl Replicas {
         self.local.begin_to_close();
         self.stores.stop_waiting();
         self.tasks.stop().await;
+        self.maintenance.released_stores().await;
         for replica in self.replicas() {
             if let Err(error) = replica.close().await {
                 tracing::error!(%error, shard = replica.shard(), "closing a replica failed");

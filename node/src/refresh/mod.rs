@@ -64,7 +64,7 @@ pub use self::{
 };
 use crate::{
     policy::{
-        Eviction, Policy,
+        Policy,
         rules::{CurrentRules, Rules},
     },
     telemetry::{metrics::Metrics, trace::Trace},
@@ -136,9 +136,7 @@ pub(crate) fn is_due(view: &View, policy: &Policy, now: Millis) -> bool {
 }
 
 fn evicts_client_values(rules: &Rules) -> bool {
-    rules
-        .policies()
-        .any(|policy| policy.eviction == Eviction::All)
+    rules.policy_set().evicts_client_values()
 }
 
 impl Policy {

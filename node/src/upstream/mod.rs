@@ -51,7 +51,7 @@ use holdfast_raft::Clock;
 use tracing::Span;
 
 use self::{
-    bodies::BodyWorkers,
+    bodies::{BUDGET_BYTES, BodyBudget, BodyWorkers},
     file::{FileSpec, InvalidFile},
     grpc::{GrpcSpec, InvalidGrpc},
     http::{HttpSpec, InvalidHttp, OwnListeners},
@@ -184,6 +184,8 @@ pub struct Shared {
     own_listeners: OwnListeners,
     system_roots: SystemRoots,
     workers: BodyWorkers,
+    /// The budget of each upstream for large bodies.
+    body_bytes: u64,
 }
 
 /// Why an upstream cannot be built.
@@ -274,7 +276,20 @@ impl Shared {
             own_listeners: OwnListeners::default(),
             system_roots: SystemRoots::default(),
             workers: BodyWorkers::default(),
+            body_bytes: BUDGET_BYTES,
         }
+    }
+
+    /// Lowers each upstream's budget for large bodies to `bytes`.
+    pub(crate) fn with_body_bytes(self, bytes: usize) -> Self {
+        Self {
+            body_bytes: self.body_bytes.min(bytes as u64),
+            ..self
+        }
+    }
+
+    fn body_budget(&self) -> BodyBudget {
+        BodyBudget::new(self.body_bytes)
     }
 
     /// Returns a copy for a configuration reload, which reads the system's root certificates again.

@@ -10,6 +10,7 @@ mod open;
 mod quota;
 mod read;
 mod tasks;
+mod throttles;
 mod write;
 
 use std::{
@@ -31,9 +32,9 @@ use holdfast_proto::{
 use openraft::type_config::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
-pub(crate) use self::open::ReplicaParts;
 use self::{forward::Forwarder, quota::QuotaState};
 pub use self::{lookup::Inspected, read::ReadRequirement};
+pub(crate) use self::{open::ReplicaParts, throttles::Throttles};
 use crate::{
     consensus::{
         RaftHandle,
@@ -88,6 +89,7 @@ pub struct Replica {
     leader_clock: Arc<LeaderClock>,
     proposer: Proposer,
     forwarder: Forwarder,
+    throttles: Arc<Throttles>,
     proof: Arc<LeaderProof>,
     read_rounds: ReadRounds,
     snapshots: Arc<snapshot::Sender>,

@@ -12,7 +12,7 @@ use holdfast_proto::ShardId;
 use tokio::sync::watch;
 
 use super::{
-    Replica,
+    Replica, Throttles,
     forward::{Forwarder, LeaderRoute},
 };
 use crate::{
@@ -51,6 +51,7 @@ pub(crate) struct ReplicaParts {
     pub(crate) events: Arc<dyn Events>,
     pub(crate) memory_bytes_max: u64,
     pub(crate) budgets: Arc<SharedBudgets>,
+    pub(crate) throttles: Arc<Throttles>,
     pub(crate) log_kept: LogKept,
     pub(crate) must_catch_up: bool,
 }
@@ -68,6 +69,7 @@ impl Replica {
             events,
             memory_bytes_max,
             budgets,
+            throttles,
             log_kept,
             must_catch_up,
         } = parts;
@@ -162,6 +164,7 @@ impl Replica {
             campaign,
             proposer: Proposer::start(&tasks, raft.clone(), leader_clock.clone()),
             forwarder: Forwarder::start(&tasks, to_leader),
+            throttles,
             read_rounds: ReadRounds::start(&tasks, proof.clone()),
             proof,
             clock,

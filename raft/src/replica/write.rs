@@ -77,10 +77,16 @@ impl Replica {
         mut commands: Vec<Command>,
         timeout: Duration,
     ) -> Outcomes {
+        let deadline = self.clock.deadline(timeout);
+        let wait = || (self.pace().round_trip, timeout);
+        let _lane = match self.throttles.proposed.enter(&commands, wait).await {
+            Ok(permit) => permit,
+            Err(error) => return vec![Err(error); commands.len()],
+        };
+        let timeout = deadline.left();
         if !self.is_at_a_quota(&commands) {
             return self.proposer.propose(commands, timeout).await;
         }
-        let deadline = self.clock.deadline(timeout);
         // Half of the time is left for the commit, or for the refusal to reach the client.
         let refusals = Box::pin(self.check_quotas(&commands, timeout / 2)).await;
         let mut is_admitted = refusals.iter().map(Option::is_none);
@@ -98,6 +104,11 @@ impl Replica {
     }
 
     async fn send(&self, leader: Leader, commands: Vec<Command>, deadline: &Deadline) -> Outcomes {
+        let wait = || (self.pace().round_trip, deadline.left());
+        let _lane = match self.throttles.sent.enter(&commands, wait).await {
+            Ok(permit) => permit,
+            Err(error) => return vec![Err(error); commands.len()],
+        };
         if leader.is_self {
             return self.propose_together(commands, deadline.left()).await;
         }

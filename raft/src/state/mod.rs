@@ -355,6 +355,11 @@ impl State {
         self.generation().store.compact()
     }
 
+    /// Returns the current store, for reclaiming its disk space.
+    pub(crate) fn store(&self) -> Arc<dyn StateStore> {
+        self.generation().store.clone()
+    }
+
     pub fn disk_bytes(&self) -> io::Result<u64> {
         self.generation().store.disk_bytes()
     }

@@ -1,5 +1,5 @@
 //! Keys and records in a state batch. Many are overwritten or deleted before they reach the engine
-//! (`write_behind.rs`), so short ones are stored inline and derived ones are encoded lazily.
+//! (`write_behind`), so short ones are stored inline and derived ones are encoded lazily.
 
 use std::{borrow::Borrow, fmt, hash::Hash, ops::Deref};
 

@@ -37,6 +37,7 @@ fn log_entries() {
         ("log/commands.6", ops_of_level_6()),
         ("log/commands.7", ops_of_level_7()),
         ("log/commands.8", ops_of_level_8()),
+        ("log/commands.9", ops_of_level_9()),
     ] {
         let commands = peer::LogEntry {
             format: u32::from(record::FORMAT),
@@ -104,6 +105,7 @@ fn the_state() {
                     DueKind::Barrier,
                 ];
                 assert_eq!(kinds.map(|kind| kind as u8), *b"rxtb");
+                golden("state/tag-key.9", &record::tag_key("team", b"user/7"));
             }
             Family::Barrier => {
                 stored("state/barrier.3", &barrier_record());
@@ -143,6 +145,7 @@ fn the_state() {
                 };
                 stored("state/applied.1", &of_level_1);
                 stored("state/roster.1", &roster());
+                stored("state/tag-index.9", &tag_index_record());
             }
         }
     }
@@ -455,6 +458,29 @@ fn ops_of_level_3() -> Vec<Op> {
             paused: true,
         }),
     ]
+}
+
+fn ops_of_level_9() -> Vec<Op> {
+    vec![
+        Op::Evict(peer::Evict {
+            keys: vec![peer::SweepKey {
+                key: "user/7".into(),
+                changed: 5,
+            }],
+            fence_revision: 4,
+        }),
+        Op::IndexTags(peer::IndexTags {
+            keys: vec!["user/7".into()],
+            progress: Some(tag_index_record()),
+        }),
+    ]
+}
+
+fn tag_index_record() -> peer::TagIndexRecord {
+    peer::TagIndexRecord {
+        next: "user/8".into(),
+        is_complete: true,
+    }
 }
 
 fn ops_of_level_8() -> Vec<Op> {
@@ -869,6 +895,8 @@ fn reply_header() -> peer::ReplyHeader {
         applied_index: 7,
         revision: 5,
         file_system_full: true,
+        quota_capacity_bytes: 0,
+        file_system_capacity_bytes: 0,
         log_is_short: true,
         sync_ms: 2,
         held_us: Some(300),

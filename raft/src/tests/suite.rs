@@ -31,6 +31,7 @@ impl StoreBuilder<Types, ShardLog, StateMachine, TempDir> for Builder {
             stores.open_log().expect("a log"),
             Clock::system(),
             Arc::new(()),
+            stores.memory_budget().log_tail,
         );
         let space = Arc::new(DiskSpace::open(None, u64::MAX).expect("a disk"));
         let scratch = dir.path().join("snapshots");

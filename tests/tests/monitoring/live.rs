@@ -37,7 +37,7 @@ pub(crate) async fn pages() -> anyhow::Result<Vec<String>> {
     origin.respond(Behaviour::text("Ada"));
     let url = origin.url("/{1}");
     let extra = format!(
-        "tls: {{client: {{cert: \"{certificate}\", key: \"{key}\", mode: permissive}}}}\nupstreams: {{users: {{http: {{url: \"{url}\"}}}}}}\npolicies: [{{match: \"user/*\", upstream: users, ttl: 1s}}]"
+        "tls: {{client: {{cert: \"{certificate}\", key: \"{key}\", mode: permissive}}}}\nupstreams: {{users: {{http: {{url: \"{url}\"}}}}}}\npolicies: [{{match: \"user/*\", upstream: users, ttl: 1s, max_bytes: 1MiB}}]"
     );
     let cluster = Setup::new(PROGRAMS, Place::InProcess)
         .extra(extra)
@@ -58,7 +58,11 @@ pub(crate) async fn pages() -> anyhow::Result<Vec<String>> {
             }
         }
         let has_runway = |page: &String| page.contains("\nholdfast_upstream_runway_seconds{");
-        pages.len() == cluster.len() && pages.iter().any(has_runway)
+        let has_usage = |page: &String| {
+            page.contains("\nholdfast_policy_stored_bytes{")
+                && page.contains("\nholdfast_capacity_bytes ")
+        };
+        pages.len() == cluster.len() && pages.iter().any(has_runway) && pages.iter().any(has_usage)
     })
     .await?;
     ensure!(!pages.is_empty());

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on must stop")]
 
 mod api;
+mod capacity;
 mod cli;
 mod client;
 mod cluster;

@@ -5,6 +5,7 @@
 //! data through the same REST front end as on the client port, behind [`guard`].
 
 mod guard;
+mod memory;
 mod page;
 mod scrape;
 

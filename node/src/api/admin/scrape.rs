@@ -106,6 +106,7 @@ impl Metrics {
         register_node(&mut add, sources.is_ready);
         register_connections(&mut add, sources.listeners);
         register_load(&mut add, sources.load);
+        super::memory::register(&mut add, sources);
         register_refresh(&mut add, sources.refresher);
         if let Some(peers) = sources.replicas.peers() {
             register_peers(&mut add, &peers, sources.replicas.options().disk_bytes_max);
@@ -207,7 +208,7 @@ fn register_load(add: &mut Registrar, load: &Load) {
         refused.get_or_create(&KindLabel { kind }).inc_by(count);
     }
     let requests: Gauge = add.bytes("request_in_flight", "Bytes of requests in flight");
-    requests.set(signed(load.request_bytes().taken()));
+    requests.set(signed(load.request_bytes_used()));
     let answers: Gauge = add.bytes(
         "answer_in_flight",
         "Bytes of responses that clients have not read yet",
@@ -497,6 +498,6 @@ impl ReplicaGauges {
     }
 }
 
-fn signed(value: impl TryInto<i64>) -> i64 {
+pub(super) fn signed(value: impl TryInto<i64>) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
 }

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     cache::Cache,
     error::Error,
-    policy::{Policy, Refresh},
+    policy::{Eviction, Policies, Policy, Refresh},
     refresh::Failure,
     request::Call,
 };
@@ -107,12 +107,14 @@ impl Cache {
         };
         let lease = replica.lease(&key, live);
         let lease = lease.and_then(|lease| describe_lease(&lease, now));
+        let eviction = describe_eviction(rules.policy_set(), &key);
+        let why = explain(&facts).into_iter().chain(eviction).chain(lease);
         let (position, token) = self.position(&*self.peers()?, &[(replica, read_position)]);
         Ok(v1::InspectResponse {
             answer: Some(answer),
             replica: Some(v1::Replica { stale, ..position }),
             token: token.with_other_shards(&revisions).encode(),
-            why: explain(&facts).into_iter().chain(lease).collect(),
+            why: why.collect(),
             shard: replica.shard(),
             slot: Slot::of(&key).0.into(),
             now: timestamp(now),
@@ -197,7 +199,7 @@ fn explain(facts: &KeyFacts<'_>) -> Vec<String> {
             policy.pattern.as_str(),
             policy.upstream
         ),
-        (None, _) => "no policy matches: only clients change this key".into(),
+        (None, _) => "the key has no upstream: only clients change it".into(),
     });
     why.extend(
         facts
@@ -205,6 +207,21 @@ fn explain(facts: &KeyFacts<'_>) -> Vec<String> {
             .and_then(|record| describe_upstream(record, facts.now)),
     );
     why
+}
+
+/// Describes the key's eviction setting and quota, unless both are the defaults.
+fn describe_eviction(policies: &Policies, key: &[u8]) -> Option<String> {
+    let eviction = policies.eviction(key);
+    let setting = format!("`eviction: {}`", eviction.as_str());
+    let is_set = eviction != Eviction::default();
+    let Some(policy) = policies.first(key) else {
+        return is_set.then(|| format!("`policy_defaults` has {setting}"));
+    };
+    let text = format!("policy `{}` has {setting}", policy.pattern);
+    match policy.max_bytes {
+        Some(bytes) => Some(format!("{text} and a quota of {bytes} bytes")),
+        None => is_set.then_some(text),
+    }
 }
 
 /// Describes a lease, unless it has ended.
@@ -382,7 +399,7 @@ mod tests {
             [
                 "fresh; never expires",
                 "a client set the value",
-                "no policy matches: only clients change this key"
+                "the key has no upstream: only clients change it"
             ]
         );
     }

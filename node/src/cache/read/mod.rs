@@ -17,6 +17,7 @@ pub(super) mod options;
 pub(crate) mod provenance;
 mod resume;
 pub(super) mod scan;
+mod storage;
 mod wait;
 
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! Tests of configuration loading, from the user's point of view.
 
 mod contradictions;
+mod eviction;
 mod loaders;
 mod postgres;
 mod refusals;

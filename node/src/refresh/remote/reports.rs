@@ -11,7 +11,7 @@ use holdfast_proto::{Key, ShardId, peer::ReportReadsRequest, timeline::Millis};
 use holdfast_raft::{Leader, Replica, task};
 
 use crate::{
-    policy::Refresh,
+    policy::{Refresh, rules::Rules},
     refresh::{
         LastReport, Refresher,
         access_times::{KeyHash, ReadReport},
@@ -81,6 +81,10 @@ impl Refresher {
         if !hashes.is_empty() {
             self.heard_of.lock().insert(shard);
         }
+    }
+
+    pub(crate) fn current_rules(&self) -> Arc<Rules> {
+        self.rules.load_full()
     }
 
     pub(crate) fn policy_hash(&self) -> u64 {

@@ -107,7 +107,7 @@ impl Kind for FileSpec {
             spec: self.clone(),
             tracked: Arc::default(),
             threads: Arc::new(Semaphore::new(parts.limits.max_concurrent)),
-            budget: BodyBudget::default(),
+            budget: parts.shared.body_budget(),
             workers: parts.shared.workers.clone(),
             clock: parts.shared.clock.clone(),
         }))

@@ -24,7 +24,7 @@ use super::{
     request::OriginRequest,
 };
 use crate::upstream::{
-    FetchFailed,
+    FetchFailed, Shared,
     bodies::{BodyBudget, BodyPermit, UNBUDGETED_BYTES},
     cause,
 };
@@ -62,13 +62,13 @@ pub(super) enum RequestError {
 
 impl Client {
     /// Creates a client that keeps up to `idle_max` idle connections.
-    pub(super) fn new(name: &str, dialer: Dialer, idle_max: usize, clock: &Clock) -> Self {
+    pub(super) fn new(name: &str, dialer: Dialer, idle_max: usize, shared: &Shared) -> Self {
         Self {
             name: name.to_owned(),
             dialer,
             pool: Pool::with_idle_max(idle_max),
-            budget: BodyBudget::default(),
-            clock: clock.clone(),
+            budget: shared.body_budget(),
+            clock: shared.clock.clone(),
         }
     }
 

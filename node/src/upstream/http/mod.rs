@@ -166,7 +166,7 @@ impl Http {
             headers,
             secrets: secrets.clone(),
             // One connection for each call that may run at once.
-            client: Client::new(name, dialer, limits.max_concurrent, clock),
+            client: Client::new(name, dialer, limits.max_concurrent, shared),
             workers: shared.workers.clone(),
             own_listeners: shared.own_listeners.clone(),
             down_until: spec.urls.iter().map(|_| AtomicU64::new(0)).collect(),

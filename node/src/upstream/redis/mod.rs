@@ -169,7 +169,7 @@ impl Redis {
             key: spec.key.clone(),
             time_to_live: spec.time_to_live,
             bytes_max: spec.bounds.max_body_bytes,
-            budget: BodyBudget::default(),
+            budget: parts.shared.body_budget(),
         })
     }
 

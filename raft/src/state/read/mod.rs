@@ -23,14 +23,6 @@ use super::{
 };
 use crate::storage::{Family, StateStore};
 
-/// One page of the keys that barriers cover.
-#[derive(Default)]
-pub(crate) struct CoveredKeys {
-    pub keys: Vec<Bytes>,
-    /// The start of the next page; `None` at the end.
-    pub next: Option<Bytes>,
-}
-
 /// A barrier that has outlasted any fetch.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct OldBarrier {
@@ -146,7 +138,7 @@ impl State {
         generation.barriers.each_on(key, tags, |_, barrier| {
             newest = newest.max(barriers::revision(barrier));
         });
-        newest
+        newest.max(generation.barriers.newest_retired())
     }
 
     /// Returns the lease on a key, given its current entry; `None` if a later change has voided it.
@@ -170,28 +162,6 @@ impl State {
     /// Returns the highest revision of any barrier so far.
     pub(crate) fn newest_barrier(&self) -> Revision {
         self.generation.load().barriers.newest()
-    }
-
-    /// Scans `limit` entries starting at `from`, and returns the keys that barriers cover.
-    pub(crate) fn covered(&self, from: &[u8], limit: usize) -> io::Result<CoveredKeys> {
-        let generation = self.generation();
-        let mut covered = CoveredKeys::default();
-        for (n, row) in generation
-            .store
-            .scan(Family::Entry, from, None)
-            .take(limit)
-            .enumerate()
-        {
-            let (key, row) = row?;
-            if n + 1 == limit {
-                covered.next = Some(after(&key));
-            }
-            let record: EntryRecord = record::decode("entry", &row)?;
-            if !generation.cover_of_record(&key, &record).is_nothing() {
-                covered.keys.push(key);
-            }
-        }
-        Ok(covered)
     }
 
     /// Returns the barriers whose fencing period ended in `[from, now]`, oldest first.

@@ -274,7 +274,7 @@ struct RocksScan<'a> {
 
 enum ScanPosition {
     /// The seek to this key is deferred: it reads the disk, and creating a scan blocks writers
-    /// (`write_behind.rs`).
+    /// (`write_behind`).
     Before(Vec<u8>),
     /// On the record that was returned last.
     Given,

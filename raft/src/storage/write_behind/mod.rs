@@ -249,6 +249,15 @@ impl<S: StateStore> StateStore for WriteBehind<S> {
         self.inner.engine.disk_bytes()
     }
 
+    fn footprint(&self) -> io::Result<super::Footprint> {
+        self.inner.engine.footprint()
+    }
+
+    fn reclaim(&self, step: super::ReclaimStep) -> io::Result<()> {
+        self.drain()?;
+        self.inner.engine.reclaim(step)
+    }
+
     fn compact(&self) -> io::Result<()> {
         self.drain()?;
         self.inner.engine.compact()

@@ -21,7 +21,7 @@ const CONNECTIONS: usize = 20;
 const CALL_DEADLINE: Duration = Duration::from_secs(20);
 
 const MEMORY_BYTES_MAX: usize = 64 << 20;
-/// The allowance in `docs/limits.md` for requests and responses. It also covers engine buffers here.
+/// A generous allowance for requests, responses and engine buffers.
 const ON_TOP_BYTES_MAX: usize = 512 << 20;
 
 type Answer = Result<Streaming<BatchGetResponse>, Status>;

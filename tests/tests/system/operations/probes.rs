@@ -9,7 +9,10 @@ use holdfast_tests::cluster::Cluster;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tracing::info;
 
-use crate::in_process;
+use crate::{
+    capacity::fill::{fill_quota, noise},
+    in_process,
+};
 
 /// Status, head and body of one request.
 async fn asked(
@@ -154,12 +157,14 @@ async fn a_cluster_whose_disks_are_full_is_not_ready_to_write_and_not_healthy() 
     let client = cluster.client_of_all();
 
     info!("--- fill");
-    let (mut stored, mut refused) = (0, false);
+    let value = |seed| noise(seed, 1_000_000);
+    let mut stored = fill_quota(&client, 16 << 20, value).await?;
+    let mut refused = false;
     for node in 0..3 {
         cluster
             .until(&format!("node {node} says that it is full"), async || {
                 // Log that nobody needs gives way to more of them.
-                match client.set(format!("k{stored}"), vec![7; 1_000_000]).await {
+                match client.set(format!("k{stored}"), value(stored)).await {
                     Ok(_) => stored += 1,
                     Err(error) => refused |= matches!(error, Error::DiskFull { .. }),
                 }

@@ -14,7 +14,11 @@ use holdfast_client::{Applied, Client, Code, Consistency, Error};
 use holdfast_tests::cluster::{Cluster, until};
 use tracing::info;
 
-use crate::{PROGRAMS, processes};
+use crate::{
+    PROGRAMS,
+    capacity::fill::{fill_quota, noise},
+    processes,
+};
 
 const SETS: u64 = 100;
 const CALLERS: u64 = 64;
@@ -251,25 +255,11 @@ async fn p10_a_full_disk_refuses_values_only_and_clears_by_itself() -> anyhow::R
     let client = cluster.client_of_all();
 
     info!("--- fill");
-    let mut stored = 0;
-    let refused = loop {
-        match client
-            .set(format!("k{stored}"), incompressible(stored))
-            .await
-        {
-            Ok(_) => stored += 1,
-            // Log that nobody needs gives way to values: only they fill a disk for good.
-            Err(Error::DiskFull { .. }) if (stored + SLACK) * VALUE_BYTES < DISK_BYTES_MAX => {
-                settable(&client).await?
-            }
-            Err(error) => break error,
-        }
-        ensure!(
-            stored * VALUE_BYTES < 3 * DISK_BYTES_MAX,
-            "{stored} values are three times the limit, and none was refused"
-        );
-    };
-    is_disk_full(&refused)?;
+    let stored = fill_quota(&client, DISK_BYTES_MAX, incompressible).await?;
+    ensure!(
+        (stored + SLACK) * VALUE_BYTES >= DISK_BYTES_MAX,
+        "only {stored} values fit"
+    );
 
     info!("--- full");
     for node in 0..cluster.len() {
@@ -341,14 +331,7 @@ pub(crate) fn is_disk_full(error: &Error) -> anyhow::Result<()> {
 
 /// Bytes of xorshift64: the engine's compression must not make them fit.
 fn incompressible(seed: usize) -> Vec<u8> {
-    let mut state = 0x9E37_79B9_7F4A_7C15 ^ (seed as u64 + 1);
-    let next = std::iter::repeat_with(move || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()
-    });
-    next.flatten().take(VALUE_BYTES).collect()
+    noise(seed, VALUE_BYTES)
 }
 
 /// Whoever made the directory, and whatever the umask.

@@ -52,6 +52,8 @@ export function cache() {
     chart("Reads per second, by state", FRESHNESS.map((state) => [state, () => rate("holdfast_requests_total", { ...get, state })])),
     chart("Read latency (ms)", [["p50", () => quantile(0.5, "holdfast_request_duration_seconds", get)], ["p99", () => quantile(0.99, "holdfast_request_duration_seconds", get)]]),
     chart("Writes per second", ["Set", "Delete", "Invalidate"].map((method) => [method, () => rate("holdfast_requests_total", { method })])),
+    chart("Evictions per second", [["entries", () => rate("holdfast_evictions_applied_total")]]),
+    chart("Stored data (MiB)", ["stored", "capacity"].map((name) => [name, () => looks.slice(1).map((look) => sum(look, `holdfast_${name}_bytes`) / 2 ** 20)])),
     chart("Requests in flight", [["reads", () => looks.slice(1).map((look) => sum(look, "holdfast_requests_in_flight", { kind: "read" }))], ["waiting", () => looks.slice(1).map((look) => sum(look, "holdfast_requests_in_flight", { kind: "waiting" }))]]),
   );
   const facts = element("p", { class: "faint" });

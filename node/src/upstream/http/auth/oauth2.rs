@@ -187,7 +187,7 @@ impl TokenSource {
         Ok(Self {
             name: parts.name.to_owned(),
             request: request(auth, secret)?,
-            client: Client::new(parts.name, dialer, 1, clock),
+            client: Client::new(parts.name, dialer, 1, parts.shared),
             // Leaves the other half for the fetch itself.
             timeout: bounds.fetch_timeout / 2,
             kept: Mutex::default(),

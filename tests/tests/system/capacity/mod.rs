@@ -1,0 +1,10 @@
+//! A full cache: eviction, disk space, memory budgets and fairness between clients.
+
+#[cfg(feature = "rocksdb")]
+mod disk;
+#[cfg(feature = "rocksdb")]
+mod eviction;
+mod fairness;
+pub(crate) mod fill;
+mod invalidation;
+mod memory;
