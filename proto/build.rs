@@ -1,5 +1,7 @@
 //! Compiles the `.proto` files with protox, so that no protoc is needed on the machine.
 
+#![forbid(unsafe_code)]
+
 use prost::Message as _;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -1,5 +1,7 @@
 //! Reads feature flags from an in-process cache that tracks the cluster at `HOLDFAST_ENDPOINTS`.
 
+#![forbid(unsafe_code)]
+
 use std::{error::Error, time::Duration};
 
 use holdfast_client::Client;

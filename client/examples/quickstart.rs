@@ -1,5 +1,7 @@
 //! Writes, reads and deletes a key in the cluster at `HOLDFAST_ENDPOINTS`.
 
+#![forbid(unsafe_code)]
+
 use std::{error::Error, time::Duration};
 
 use holdfast_client::{Client, Lookup};

@@ -1,6 +1,8 @@
 //! Passes a session token between two services in a header, so that the second service sees the
 //! first one's writes. Uses the cluster at `HOLDFAST_ENDPOINTS`.
 
+#![forbid(unsafe_code)]
+
 use std::error::Error;
 
 use holdfast_client::Client;

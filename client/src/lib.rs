@@ -105,6 +105,8 @@
 //! nodes advertise are unreachable, for example behind a load balancer, restrict the client to its
 //! endpoints with [`Builder::follow`].
 
+#![forbid(unsafe_code)]
+
 #[cfg(feature = "blocking")]
 mod blocking;
 mod builder;

@@ -1,5 +1,7 @@
 //! The `holdfast` CLI. It is implemented in the library, so that other binaries can embed it.
 
+#![forbid(unsafe_code)]
+
 /// As in the server, mimalloc cuts the cost of freeing memory on another thread by a third.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

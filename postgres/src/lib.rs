@@ -4,6 +4,8 @@
 //! `sslmode` and `target_session_attrs` values, certificate files and the `PG*` variables. Errors
 //! never quote a part of the URL that may be a password.
 
+#![forbid(unsafe_code)]
+
 mod connector;
 mod options;
 mod tls;

@@ -5,6 +5,8 @@
 //! `v1` is what applications and operators see, `peer` what nodes say to each other and write down.
 //! The `.proto` files are the source; fields are never renumbered or reused.
 
+#![forbid(unsafe_code)]
+
 pub mod codec;
 pub mod image;
 pub mod input;

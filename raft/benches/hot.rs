@@ -6,6 +6,8 @@
 //! cargo bench … --bench hot -- instructions    counts, by valgrind, into `docs/benchmarks/instructions.md`
 //! ```
 
+#![forbid(unsafe_code)]
+
 use std::{hint::black_box, process::Command};
 
 use bytes::Bytes;

@@ -4,6 +4,8 @@
 //! cargo run --release -p holdfast-raft --no-default-features --example memory
 //! ```
 
+#![forbid(unsafe_code)]
+
 use std::time::Duration;
 
 use bytes::Bytes;

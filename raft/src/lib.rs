@@ -21,6 +21,8 @@
 //!
 //! No openraft type appears on disk or in the public API.
 
+#![forbid(unsafe_code)]
+
 mod backup;
 mod cluster;
 mod compat;

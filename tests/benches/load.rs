@@ -2,6 +2,8 @@
 //! and how long they take, with 1 and 64 callers. All processes and all callers share the machine's
 //! cores: read the ratios, not the digits. A call that fails is counted and shown.
 
+#![forbid(unsafe_code)]
+
 use std::{
     sync::{
         Arc,

@@ -12,6 +12,8 @@
 //! measured: on two cores HTTP on both sides takes more than all the rest.
 //! `HOLDFAST_BENCH_KEYS` and `HOLDFAST_BENCH_NODES` change how many there are.
 
+#![forbid(unsafe_code)]
+
 use std::{
     collections::BTreeSet,
     fmt::Display,

@@ -5,6 +5,8 @@
 //! cargo bench … --bench regions
 //! ```
 
+#![forbid(unsafe_code)]
+
 use std::{
     io::{BufRead, BufReader},
     process::{Child, Command, Stdio},

@@ -7,6 +7,8 @@
 //! cargo bench … --bench traces
 //! ```
 
+#![forbid(unsafe_code)]
+
 use std::{fs, time::Duration};
 
 use anyhow::Context as _;

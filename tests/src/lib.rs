@@ -1,5 +1,7 @@
 //! The harness for system tests: clusters, mock upstreams, fault injection and checkers.
 
+#![forbid(unsafe_code)]
+
 pub mod certificates;
 pub mod cluster;
 pub mod distance;

@@ -445,6 +445,7 @@ impl Refresher {
             upstream,
             self.metrics.upstream(upstream),
             self.clock.clone(),
+            self.replicas.memory_budget().requests,
         );
         if let Some(upstream) = self.rules.load().upstream(upstream) {
             new.set_limits(upstream.limits());
@@ -487,13 +488,15 @@ impl Refresher {
         self.tasks.duty(name, span, move || run(this.clone()));
     }
 
-    /// Waits for the next tick, at a slower rate if no upstream is configured.
-    async fn tick(&self, every: &mut Interval) {
+    /// Waits for the next tick, at a slower rate if no upstream is configured. Returns the interval.
+    async fn tick(&self, every: &mut Interval) -> Duration {
         let has_upstreams = self.rules.load().upstreams().next().is_some();
         if has_upstreams {
             every.tick().await;
+            every.period()
         } else {
             task::until_next(WITHOUT_UPSTREAMS_EVERY).await;
+            WITHOUT_UPSTREAMS_EVERY
         }
     }
 

@@ -60,25 +60,36 @@ impl Replica {
             .map(|command| Some(quotas.as_ref()?.class_of(value_of(command)?.0)?.1))
             .collect();
         let began = self.clock.monotonic();
-        loop {
+        // Only a quota that was still full when the wait ended refuses. Another write may fill one
+        // just after that, which is no sign that eviction has failed.
+        let (was_disk_full, full_classes) = loop {
+            let was_disk_full = self.disk_full();
+            let full_classes: Vec<_> = classes
+                .iter()
+                .map(|class| class.filter(|class| class.is_at(100)))
+                .collect();
             let waited = self.clock.monotonic().saturating_sub(began);
-            let mut full = classes.iter().flatten().filter(|class| class.is_at(100));
-            if waited >= CLASS_WAIT {
-                full.by_ref().for_each(|class| class.set_stuck());
-            }
-            let waits_for_class = full.any(|class| !class.is_stuck());
+            let waits_for_class = if waited < CLASS_WAIT {
+                full_classes.iter().flatten().any(|class| !class.is_stuck())
+            } else {
+                for class in full_classes.iter().flatten() {
+                    class.set_stuck();
+                }
+                false
+            };
             if waited >= patience || !waits_for_class && !self.expects_disk_space() {
-                break;
+                break (was_disk_full, full_classes);
             }
             if let Some(quotas) = quotas.as_ref().filter(|_| waits_for_class) {
                 quotas.signal_pressure();
             }
             tokio::time::sleep(POLL_EVERY).await;
-        }
+        };
 
-        let (is_disk_full, takes_replacements) = (self.disk_full(), self.takes_replacements());
+        let is_disk_full = was_disk_full && self.disk_full();
+        let takes_replacements = self.takes_replacements();
         let mut refusals = Vec::with_capacity(commands.len());
-        for (command, class) in commands.iter().zip(classes) {
+        for (command, class) in commands.iter().zip(full_classes) {
             let class = class.filter(|class| class.is_at(100));
             let Some((key, size)) = value_of(command).filter(|_| is_disk_full || class.is_some())
             else {

@@ -18,7 +18,7 @@ use holdfast_proto::{Key, Revision, Scope, peer::EntryRecord, timeline::Millis, 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{memory::Entry, read::view::View, shared::SharedBudgets};
+use super::{budgets::SharedBudgets, memory::Entry, read::view::View};
 
 /// The size at which a part is closed. A part is dropped as a whole, and a reader keeps it alive.
 const PART_BYTES: usize = 256 << 10;

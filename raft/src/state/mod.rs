@@ -14,6 +14,7 @@
 mod apply;
 mod barriers;
 mod bench_support;
+mod budgets;
 mod closed;
 mod diverged;
 mod feed;
@@ -24,7 +25,6 @@ mod memory;
 pub(crate) mod owner;
 mod read;
 pub(crate) mod record;
-mod shared;
 #[cfg(test)]
 mod tests;
 pub(crate) mod usage;
@@ -68,7 +68,7 @@ use self::{
     memory::Memory,
     write::{Writer, applied_of},
 };
-pub(crate) use self::{read::OldBarrier, shared::SharedBudgets, write::InstallMode};
+pub(crate) use self::{budgets::SharedBudgets, read::OldBarrier, write::InstallMode};
 use crate::storage::{StateStore, Stores};
 
 /// A replica's applied position. A read that starts now sees everything up to it.

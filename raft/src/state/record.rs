@@ -42,7 +42,7 @@ pub(crate) const FORMAT: u8 = 1;
 /// | 6     | `instead_of`  |
 /// | 7     | `Touch`, `ProposeMany` |
 /// | 8     | `Directives`, `Withdrawn`, `ExtendStaleIfError`, `keep_ttl` |
-/// | 9     | `Evict`, the tag index and `IndexTags`, more prefix barriers, their early retirement, blob files |
+/// | 9     | `Evict`, the tag index and `IndexTags`, more prefix barriers, their early retirement |
 pub(crate) const FEATURE_LEVEL: u32 = 9;
 /// The first feature level at which apply maintains the tag index.
 pub(crate) const TAG_INDEX_SINCE_LEVEL: u32 = 9;

@@ -88,7 +88,6 @@ pub struct PeerView {
     pub sync_time: Duration,
     pub disk_used_permille: u32,
     pub file_system_is_full: bool,
-    pub disk_capacity: DiskCapacity,
     /// The peer lost acknowledged log entries, and does not vote until it has them again.
     pub log_is_short: bool,
     pub feature_level: u32,
@@ -100,13 +99,19 @@ pub struct PeerView {
     pub diverged: bool,
 }
 
+/// A peer's latest response header. Callers can build a [`PeerView`], so it cannot gain fields.
+struct PeerReport {
+    view: PeerView,
+    capacity: DiskCapacity,
+}
+
 /// A node's connections to its peers, and what it knows about them.
 pub struct Peers {
     clock: Clock,
     identity: Identity,
     events: Arc<dyn Events>,
     channels: Channels,
-    views: Mutex<HashMap<(ShardId, u64), PeerView>>,
+    views: Mutex<HashMap<(ShardId, u64), PeerReport>>,
     roster: Roster,
     acknowledged: Acknowledged,
     /// Excludes the peer's processing time.
@@ -320,10 +325,6 @@ impl Peers {
             sync_time: Duration::from_millis(reply.sync_ms.into()),
             disk_used_permille: reply.disk_used_permille,
             file_system_is_full: reply.file_system_full,
-            disk_capacity: DiskCapacity {
-                quota_bytes: reply.quota_capacity_bytes,
-                file_system_bytes: reply.file_system_capacity_bytes,
-            },
             log_is_short: reply.log_is_short,
             feature_level: reply.feature_level,
             applied_index: reply.applied_index,
@@ -331,7 +332,12 @@ impl Peers {
             state_hash: reply.state_hash,
             diverged: reply.diverged,
         };
-        self.views.lock().insert((shard, from), view);
+        let capacity = DiskCapacity {
+            quota_bytes: reply.quota_capacity_bytes,
+            file_system_bytes: reply.file_system_capacity_bytes,
+        };
+        let report = PeerReport { view, capacity };
+        self.views.lock().insert((shard, from), report);
     }
 
     /// Records a round trip: `took`, minus the time for which the peer held the request.
@@ -349,7 +355,14 @@ impl Peers {
     }
 
     pub fn view(&self, shard: ShardId, peer: u64) -> Option<PeerView> {
-        self.views.lock().get(&(shard, peer)).copied()
+        let views = self.views.lock();
+        views.get(&(shard, peer)).map(|report| report.view)
+    }
+
+    /// Returns the disk capacity that a peer last reported.
+    pub(crate) fn reported_capacity(&self, shard: ShardId, peer: u64) -> Option<DiskCapacity> {
+        let views = self.views.lock();
+        views.get(&(shard, peer)).map(|report| report.capacity)
     }
 
     /// Returns a peer's wall clock minus ours.

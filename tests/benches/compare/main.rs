@@ -8,6 +8,8 @@
 //! Servers and callers share the machine's cores, so compare ratios and CPU rather than absolute rates.
 //! Needs Debian's `etcd-server`, `redis-server` and `linux-perf`, and reports any that is missing.
 
+#![forbid(unsafe_code)]
+
 mod callers;
 mod growth;
 mod noop;

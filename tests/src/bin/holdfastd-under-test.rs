@@ -1,6 +1,8 @@
 //! The server as a child process of the tests: the same `main` as `holdfastd`, built with the tests
 //! so that it is never stale.
 
+#![forbid(unsafe_code)]
+
 #[global_allocator]
 static ALLOCATOR: holdfast_node::Allocator = holdfast_node::Allocator;
 

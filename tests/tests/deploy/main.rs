@@ -2,6 +2,7 @@
 //! holdfastd itself, as a pod runs it. Needs no cluster. Must never know how a node works: only its programs
 //! are run.
 
+#![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on must stop")]
 
 mod chart;

@@ -1,6 +1,7 @@
 //! What lies in `deploy/monitoring`, held to by Prometheus' own tools and a running cluster: rules
 //! that fire when they should and not otherwise, and dashboards that name nothing which is not there.
 
+#![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on must stop")]
 
 mod dashboard;

@@ -1,6 +1,7 @@
 //! System tests of the guarantees, against real servers. They form one binary, so that the
 //! workspace is linked once.
 
+#![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on must stop")]
 
 mod api;

@@ -1,6 +1,8 @@
 //! Nodes of today and of an earlier commit in one cluster and on one disk, as in every upgrade.
 //! `make test-upgrade` builds the earlier ones once, and runs this.
 
+#![forbid(unsafe_code)]
+
 mod applications;
 
 use anyhow::{Context, bail, ensure};

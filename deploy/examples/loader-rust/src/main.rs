@@ -1,5 +1,7 @@
 //! A loader: the prices of a shop, which only this program knows. Takes the address to listen on.
 
+#![forbid(unsafe_code)]
+
 use std::{collections::HashMap, env, error::Error};
 
 use holdfast_proto::v1::{

@@ -207,8 +207,17 @@ impl Input {
             } else {
                 SMALL_BYTES
             };
-            self.fill_backlog(limit).await;
-            tokio::time::sleep(BLOCKED_TIMEOUT).await;
+            // Other connections may hold the budget for backlogs only briefly.
+            let mut stuck_for = Duration::ZERO;
+            while stuck_for < BLOCKED_TIMEOUT {
+                let before = self.backlog_bytes;
+                self.fill_backlog(limit).await;
+                if self.backlog_bytes > before {
+                    stuck_for = Duration::ZERO;
+                }
+                tokio::time::sleep(READ_AHEAD_AFTER).await;
+                stuck_for += READ_AHEAD_AFTER;
+            }
         };
         tokio::select! {
             biased;

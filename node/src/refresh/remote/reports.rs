@@ -21,8 +21,8 @@ use crate::{
 
 /// The batching interval for due keys.
 const DUE_EVERY: Duration = Duration::from_millis(50);
-/// Read keys are included once in this many intervals: about once a second.
-const READ_EVERY: u32 = 20;
+/// The batching interval for read keys.
+const READ_EVERY: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// Access times per message: about 800 KiB.
 const MARKS_MAX: usize = 50_000;
@@ -32,13 +32,16 @@ const KEYS_MAX: usize = 4_000;
 impl Refresher {
     pub(crate) async fn report_reads(self: Arc<Self>) {
         let mut every = task::every(DUE_EVERY);
-        let mut round = 0u32;
+        let mut waited = Duration::ZERO;
         loop {
-            self.tick(&mut every).await;
+            waited += self.tick(&mut every).await;
             self.marks.tick();
             self.sync_access_times().await;
-            round = round.wrapping_add(1);
-            let report = self.marks.take_report(round.is_multiple_of(READ_EVERY));
+            let has_reads = waited >= READ_EVERY;
+            if has_reads {
+                waited = Duration::ZERO;
+            }
+            let report = self.marks.take_report(has_reads);
             let by_shard = self.by_shard(report).into_iter();
             let reports = by_shard.map(|(shard, report)| self.report(shard, report));
             futures::future::join_all(reports).await;

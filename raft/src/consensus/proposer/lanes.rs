@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use holdfast_proto::peer::Command;
+use holdfast_proto::peer::{Command, command::Op};
 use prost::Message as _;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -43,7 +43,7 @@ pub(crate) struct WriteLanes {
 impl WriteSize {
     /// Returns the class of a batch, and its bytes.
     pub(crate) fn of(commands: &[Command]) -> (Self, usize) {
-        let bytes: usize = commands.iter().map(Command::encoded_len).sum();
+        let bytes = commands.iter().map(lane_bytes).sum::<usize>();
         let size = match bytes / commands.len().max(1) {
             LARGE_BYTES.. => Self::Large,
             MEDIUM_BYTES.. => Self::Medium,
@@ -95,6 +95,15 @@ impl WriteLanes {
     }
 }
 
+/// Returns the bytes that count against a lane. Commands that free space count none, because the writes
+/// in a lane may be waiting for that space.
+fn lane_bytes(command: &Command) -> usize {
+    match command.op {
+        Some(Op::Evict(_) | Op::Sweep(_)) => 0,
+        _ => command.encoded_len(),
+    }
+}
+
 /// Returns a batch's share of a lane of `WINDOW` permits. A batch wider than the lane takes all of it.
 fn share_of_lane(bytes: usize, round_trip: Duration) -> u32 {
     let millis = usize::try_from(round_trip.as_millis()).unwrap_or(usize::MAX);
@@ -107,6 +116,7 @@ fn share_of_lane(bytes: usize, round_trip: Duration) -> u32 {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use holdfast_proto::peer::Evict;
 
     use super::*;
 
@@ -146,6 +156,16 @@ mod tests {
         let hurried = || (Duration::ZERO, Duration::from_millis(1));
         let late = lanes.enter(&largest, hurried).await.unwrap_err();
         assert!(late.not_applied());
+    }
+
+    #[tokio::test]
+    async fn an_eviction_passes_a_full_lane() {
+        let (lanes, mut eviction) = (WriteLanes::of_leader(), batch(1, 50_000));
+        let _full = lanes.enter(&batch(50, 50_000), patient).await.unwrap();
+        assert!(lanes.enter(&eviction, patient).now_or_never().is_none());
+        eviction[0].op = Some(Op::Evict(Evict::default()));
+        let entered = lanes.enter(&eviction, patient).now_or_never();
+        assert!(matches!(entered, Some(Ok(None))));
     }
 
     #[test]

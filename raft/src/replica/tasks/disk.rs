@@ -63,7 +63,8 @@ impl Replica {
             if voter == self.node_id() {
                 return Some(self.peers.disk_capacity());
             }
-            Some(self.recent_view(voter)?.disk_capacity)
+            self.recent_view(voter)?;
+            self.peers.reported_capacity(self.shard, voter)
         };
         let voters: Vec<_> = self.voters().into_iter().filter_map(capacity).collect();
         let file_systems = voters.iter().map(|voter| voter.file_system_bytes);

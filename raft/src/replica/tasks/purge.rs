@@ -49,11 +49,12 @@ impl Replica {
         let _alone = self.log.lock_purge().await;
         let kept = self.log.keep_at_most(limits.keep_bytes);
         let mut keep_from = kept.min(self.applied().index);
-        if let Some(needed) = self.needed_by_followers(limits.lag_bytes) {
-            keep_from = keep_from.min(needed);
-        }
+        // Pins come first: given a lagging follower's own index, they would count it as caught up.
         if limits.spares_snapshots {
             keep_from = self.pins.keep_from(keep_from);
+        }
+        if let Some(needed) = self.needed_by_followers(limits.lag_bytes) {
+            keep_from = keep_from.min(needed);
         }
         // openraft postpones a purge while its entries are in flight.
         let requested = self.keep_from.load(Ordering::Relaxed);

@@ -144,7 +144,9 @@ impl SharedResources {
         options.set_write_buffer_manager(&buffers);
         self.state_buffers.lock().insert(root.to_owned(), buffers);
         options.set_max_open_files(sizes.open_files_per_state());
-        options.set_max_background_jobs(2);
+        // Collecting blobs is one compaction that can take minutes. Without a second one, level 0
+        // would fill up meanwhile and stop writes.
+        options.set_max_background_jobs(3);
         options.set_writable_file_max_buffer_size(256 << 10);
         Ok(options)
     }

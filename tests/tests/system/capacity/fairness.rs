@@ -23,7 +23,7 @@ const MB: usize = 1_000_000;
 
 /// Nodes whose budgets are all at their minimum of 8 to 12 MiB.
 fn small_nodes() -> Setup {
-    in_process().resp().extra("memory: {max_bytes: 4MiB}")
+    in_process().resp().extra("memory: {max_bytes: 8MiB}")
 }
 
 async fn connect(cluster: &Cluster, node: usize) -> anyhow::Result<RespConnection> {
@@ -33,20 +33,23 @@ async fn connect(cluster: &Cluster, node: usize) -> anyhow::Result<RespConnectio
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batch_readers_beyond_the_budgets_are_all_answered() -> anyhow::Result<()> {
     const READERS: usize = 24;
+    const BATCH_KEYS: usize = 8;
     let cluster = small_nodes().nodes(1, 1).shards(4).start().await?;
-    let keys: Vec<String> = (0..8).map(|n| format!("large/{n}")).collect();
+    // Two batches do not fit into memory together.
+    let keys: Vec<String> = (0..2 * BATCH_KEYS).map(|n| format!("large/{n}")).collect();
     let value = "v".repeat(MB);
     for key in &keys {
         cluster.client(0).set(key, vec![b'v'; MB]).await?;
     }
-    let mget = format!("MGET {}", keys.join(" "));
-    let expected = RespReply::Array(vec![RespReply::Bulk(value); keys.len()]);
-    let read = async || {
+    let expected = RespReply::Array(vec![RespReply::Bulk(value); BATCH_KEYS]);
+    let read = async |reader: usize| {
+        let batch = &keys[reader % 2 * BATCH_KEYS..][..BATCH_KEYS];
+        let mget = format!("MGET {}", batch.join(" "));
         let reply = connect(&cluster, 0).await?.call(&mget).await?;
         ensure!(reply == expected, "{:.200}", format!("{reply:?}"));
         anyhow::Ok(())
     };
-    try_join_all((0..READERS).map(|_| read())).await?;
+    try_join_all((0..READERS).map(read)).await?;
     let misses = cluster.metric(0, "holdfast_memory_misses_total", &[]);
     ensure!(misses.await? > 0.0, "nothing was read from disk");
     cluster.stop().await

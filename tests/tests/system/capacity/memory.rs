@@ -1,7 +1,10 @@
 //! A node's budgets follow its memory limit, whatever its shard count.
 
 use anyhow::ensure;
-use holdfast_tests::cluster::{Cluster, sum_of};
+use holdfast_tests::{
+    cluster::{Cluster, sum_of},
+    origin::Origin,
+};
 
 use crate::in_process;
 
@@ -48,8 +51,13 @@ async fn shards_share_the_budgets() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn largest_value_fits_the_smallest_budgets() -> anyhow::Result<()> {
-    let config = "memory: {max_bytes: 8MiB}\npolicies: [{match: large, max_value_bytes: 8MiB}]\n";
-    let cluster = one_node(4, config).await?;
+    // Only a policy with an upstream can raise the size limit of a Set.
+    let origin = Origin::start().await?;
+    let config = format!(
+        "memory: {{max_bytes: 8MiB}}\nupstreams: {{files: {{http: {{url: \"{}\"}}}}}}\npolicies: [{{match: large, upstream: files, ttl: 1h, max_value_bytes: 8MiB}}]\n",
+        origin.url("/large")
+    );
+    let cluster = one_node(4, &config).await?;
     let client = cluster.client(0);
     let value = vec![7_u8; 8 << 20];
     client.set("large", value.clone()).await?;

@@ -158,7 +158,14 @@ async fn a_cluster_whose_disks_are_full_is_not_ready_to_write_and_not_healthy() 
 
     info!("--- fill");
     let value = |seed| noise(seed, 1_000_000);
+    client.set("grown", "v").await?;
     let mut stored = fill_quota(&client, 16 << 20, value).await?;
+    // One full disk stops new keys, and the others may be just short of full. A replacement fills
+    // them too, unless they are far enough over the quota to refuse it.
+    match client.set("grown", value(1_000)).await {
+        Ok(_) | Err(Error::DiskFull { .. }) => {}
+        Err(error) => return Err(error.into()),
+    }
     let mut refused = false;
     for node in 0..3 {
         cluster

@@ -266,7 +266,7 @@ async fn p10_a_full_disk_refuses_values_only_and_clears_by_itself() -> anyhow::R
         let client = cluster.client(node);
         is_disk_full(
             &client
-                .set("k0", incompressible(0))
+                .set("new", incompressible(0))
                 .await
                 .err()
                 .context("a Set on a full disk")?,
@@ -287,6 +287,8 @@ async fn p10_a_full_disk_refuses_values_only_and_clears_by_itself() -> anyhow::R
         cli.status.code() == Some(4) && said["reason"] == "DISK_FULL" && said["applied"] == "no",
         "the command line said {said}"
     );
+    let replaced = client.set("k0", incompressible(stored)).await;
+    replaced.context("a replacement on a full disk")?;
 
     info!("--- delete");
     for key in 0..stored {

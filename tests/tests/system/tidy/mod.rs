@@ -149,6 +149,19 @@ fn nothing_is_left_unfinished() {
     );
 }
 
+/// The workspace's lint is `deny`, which an attribute can override.
+#[test]
+fn only_the_allocators_allow_unsafe_code() {
+    let is_override = |line: &str| line.contains("unsafe_code") && !line.starts_with("#![forbid(");
+    assert_none(
+        "unsafe code is allowed outside node/src/cli/allocators.rs",
+        sources_outside_tidy()
+            .iter()
+            .filter(|source| !source.is_in(&["node/src/cli/allocators.rs"]))
+            .flat_map(|source| source.find(is_override)),
+    );
+}
+
 #[test]
 fn no_path_attribute_leaves_its_crate() {
     assert_none(

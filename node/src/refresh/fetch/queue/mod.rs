@@ -41,9 +41,9 @@ use crate::{
 /// Maximum readers on this node that wait for one upstream, which has about 10,000 flights when it
 /// is saturated.
 const READERS_MAX: usize = 12_000;
-/// Budget per upstream for fetched values awaiting their commit, in units of `COMMIT_UNIT_BYTES`.
-const COMMITS_MAX: u32 = 1_024;
-/// The budget totals 64 MiB. When it is used up, flights keep their slots until there is capacity.
+/// The largest budget per upstream for fetched values awaiting their commit, in units: 64 MiB.
+const COMMITS_MAX: usize = 1_024;
+/// The unit of that budget. When it is used up, flights keep their slots until there is capacity.
 const COMMIT_UNIT_BYTES: usize = 64 << 10;
 /// After this many consecutive soft timeouts, an upstream counts as slow for all its keys.
 const SLOW_AFTER: u32 = 3;
@@ -65,6 +65,8 @@ pub(crate) struct FetchQueue {
     readers: Semaphore,
     /// The budget for values that are fetched but not yet committed.
     commits: Semaphore,
+    /// The size of that budget.
+    commit_units: u32,
     clock: Clock,
     /// Consecutive soft waits that timed out.
     soft_timeouts: AtomicU32,
@@ -200,14 +202,22 @@ struct KeyClaim {
 }
 
 impl FetchQueue {
-    pub(crate) fn new(upstream: &str, metrics: UpstreamMetrics, clock: Clock) -> Arc<Self> {
+    /// Creates a queue whose values take at most `commit_bytes` while they await their commit.
+    pub(crate) fn new(
+        upstream: &str,
+        metrics: UpstreamMetrics,
+        clock: Clock,
+        commit_bytes: usize,
+    ) -> Arc<Self> {
+        let commit_units = (commit_bytes / COMMIT_UNIT_BYTES).clamp(1, COMMITS_MAX);
         Arc::new(Self {
             upstream: upstream.into(),
             gate: UpstreamGate::default(),
             metrics,
             in_flight: Arc::default(),
             readers: Semaphore::new(READERS_MAX),
-            commits: Semaphore::new(COMMITS_MAX as usize),
+            commits: Semaphore::new(commit_units),
+            commit_units: commit_units as u32,
             clock,
             soft_timeouts: AtomicU32::new(0),
             next_probe_ms: AtomicU64::new(0),
@@ -272,8 +282,8 @@ impl FetchQueue {
 
     /// Waits for the budget to commit a value of `bytes` bytes.
     pub(crate) async fn reserve_commit_budget(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
-        let units = u32::try_from(bytes.div_ceil(COMMIT_UNIT_BYTES)).unwrap_or(COMMITS_MAX);
-        let units = units.clamp(1, COMMITS_MAX);
+        let units = u32::try_from(bytes.div_ceil(COMMIT_UNIT_BYTES)).unwrap_or(u32::MAX);
+        let units = units.clamp(1, self.commit_units);
         self.commits.acquire_many(units).await.ok()
     }
 

@@ -183,7 +183,8 @@ async fn a_watch_goes_on_across_a_compaction_and_one_from_before_it_is_told_wher
 -> anyhow::Result<()> {
     let cluster = in_process()
         .nodes(1, 1)
-        .extra("storage: {log_keep_entries: 10}")
+        // This limit gives the watch history 64 MiB on any machine.
+        .extra("storage: {log_keep_entries: 10}\nmemory: {limit: 4GiB}")
         .start()
         .await?;
     cluster.until_level(3).await?;
