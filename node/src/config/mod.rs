@@ -68,9 +68,6 @@ pub struct Config {
     pub policies: Policies,
     pub storage: Storage,
     pub memory: Memory,
-    /// `memory.limit`, for the whole process. If unset, it is what the cgroup or the machine has,
-    /// or less if `memory.max_bytes` is set.
-    pub memory_limit: Option<u64>,
     pub reads: Reads,
     pub security: Security,
     pub tls: Tls,
@@ -209,6 +206,15 @@ pub struct Places {
 }
 
 impl Config {
+    /// Returns `memory.limit`, the limit for the whole process, if it is set.
+    pub fn memory_limit(&self) -> Option<u64> {
+        self.policies.node.memory_limit
+    }
+
+    pub fn set_memory_limit(&mut self, bytes: Option<u64>) {
+        self.policies.node.memory_limit = bytes;
+    }
+
     /// Loads and validates a configuration. Of `environment`, it uses the `HOLDFAST__` variables
     /// and those that secrets refer to.
     pub fn load(
@@ -234,7 +240,7 @@ impl Config {
             ("`storage`", self.storage != new.storage),
             (
                 "`memory`",
-                self.memory != new.memory || self.memory_limit != new.memory_limit,
+                self.memory != new.memory || self.memory_limit() != new.memory_limit(),
             ),
             ("`reads`", self.reads != new.reads),
             ("`security`", self.security != new.security),

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     policy::{
         Eviction, ExplicitSettings, FetchOnMiss, OnNotFound, OriginHeaders, Policies, Policy,
-        Priority, Read, Refresh,
+        Priority, Read, Refresh, Retention,
         accept::{AcceptRules, MediaRange, OnEmpty},
         default_retry_base,
         glob::Glob,
@@ -122,12 +122,16 @@ const QUOTA_BYTES_MIN: u64 = 1 << 10;
 
 pub(super) fn policies(
     items: Vec<Tree>,
-    defaults: Fields<'_>,
+    mut defaults: Fields<'_>,
     redact_keys: bool,
     upstreams: &DeclaredUpstreams,
     problems: &Problems,
 ) -> Policies {
     let inherited = explicit_settings(&defaults, ExplicitSettings::default());
+    let default_retention = Retention {
+        eviction: defaults.choice("eviction", EVICTIONS).unwrap_or_default(),
+        max_bytes: None,
+    };
     let defaults = parameters(defaults, &Policy::new(Glob::default(), ""));
     if let Some(item) = items.get(POLICIES_MAX) {
         problems.add(
@@ -135,13 +139,15 @@ pub(super) fn policies(
             format!("there are more than {POLICIES_MAX} policies"),
         );
     }
-    let read: Vec<(Policy, Place, ExplicitSettings)> = items
+    let read: Vec<(Policy, Place, (ExplicitSettings, Retention))> = items
         .into_iter()
         .filter_map(|item| {
             let fields = Fields::open("policies[]", item, &POLICY, problems);
             let explicit = explicit_settings(&fields, inherited);
-            let (policy, place) = policy(fields, &defaults, explicit, upstreams)?;
-            Some((policy, place, explicit))
+            let eviction = default_retention.eviction;
+            let (policy, place, retention) =
+                policy(fields, &defaults, eviction, explicit, upstreams)?;
+            Some((policy, place, (explicit, retention)))
         })
         .collect();
     for (at, (policy, place, _)) in read.iter().enumerate() {
@@ -158,15 +164,17 @@ pub(super) fn policies(
             problems.add(place, reason);
         }
     }
-    let policies = read.into_iter().map(|(mut policy, _, explicit)| {
-        policy.redact_keys |= redact_keys;
-        (policy, explicit)
-    });
+    let policies = read
+        .into_iter()
+        .map(|(mut policy, _, (explicit, retention))| {
+            policy.redact_keys |= redact_keys;
+            (policy, explicit, retention)
+        });
     let others = Policy {
         redact_keys: defaults.redact_keys || redact_keys,
         ..defaults
     };
-    Policies::new(policies, others)
+    Policies::new(policies, (others, default_retention))
 }
 
 fn explicit_settings(fields: &Fields<'_>, inherited: ExplicitSettings) -> ExplicitSettings {
@@ -290,9 +298,10 @@ impl PolicyDurations {
 fn policy(
     mut fields: Fields<'_>,
     defaults: &Policy,
+    default_eviction: Eviction,
     explicit: ExplicitSettings,
     upstreams: &DeclaredUpstreams,
-) -> Option<(Policy, Place)> {
+) -> Option<(Policy, Place, Retention)> {
     if !fields.is_section {
         return None;
     }
@@ -303,7 +312,12 @@ fn policy(
         check_captures(pattern, &upstream.value, upstreams, fields.problems);
     }
     let warm = warm(&mut fields, pattern.as_ref());
-    let max_bytes = fields.size("max_bytes", QUOTA_BYTES_MIN..=u64::MAX);
+    let retention = Retention {
+        eviction: fields
+            .choice("eviction", EVICTIONS)
+            .unwrap_or(default_eviction),
+        max_bytes: fields.size("max_bytes", QUOTA_BYTES_MIN..=u64::MAX),
+    };
     let (value_place, problems) = (fields.value_place("max_value_bytes"), fields.problems);
     let is_own_maximum = fields.has("max_value_bytes");
     let spec = upstream
@@ -318,14 +332,13 @@ fn policy(
     let policy = Policy {
         warm,
         tags,
-        max_bytes,
         upstream: upstream?.value,
         pattern: pattern.value,
         // Makes the policy the same whether or not the default is written out.
         retry_base: Some(parameters.retry_base()),
         ..parameters
     };
-    Some((policy, pattern.place))
+    Some((policy, pattern.place, retention))
 }
 
 /// Parses the settings that `policy_defaults` also accepts, falling back to `default`.
@@ -384,9 +397,6 @@ fn parameters(mut fields: Fields<'_>, default: &Policy) -> Policy {
         wanted,
         redact_keys: fields.boolean("redact_keys").unwrap_or(default.redact_keys),
         max_value_bytes: max_value_bytes.unwrap_or(default.max_value_bytes),
-        eviction: fields
-            .choice("eviction", EVICTIONS)
-            .unwrap_or(default.eviction),
         ..default.clone()
     }
 }

@@ -121,7 +121,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     let declared = upstreams::upstreams(top.take("upstreams"), &node.region, &secrets, &problems);
     let logging = logging(top.section("logging", &LOGGING));
     let defaults = top.section("policy_defaults", &policies::POLICY_DEFAULTS);
-    let policies = policies::policies(
+    let mut policies = policies::policies(
         top.list("policies"),
         defaults,
         logging.redact_keys,
@@ -129,6 +129,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
         &problems,
     );
     let (memory, memory_limit) = memory::memory(top.section("memory", &memory::MEMORY));
+    policies.node.memory_limit = memory_limit;
     let reads = Reads {
         session_wait: top
             .section("reads", &READS)
@@ -163,7 +164,6 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
         policies,
         storage,
         memory,
-        memory_limit,
         reads,
         security,
         tls,

@@ -41,9 +41,25 @@ pub struct Policies {
     declared: Arc<[Policy]>,
     /// One for each declared policy.
     explicit: Arc<[ExplicitSettings]>,
+    /// One for each declared policy, and then one for all other keys.
+    retention: Arc<[Retention]>,
     prefix_index: Arc<PrefixIndex>,
-    /// Applies to keys that match no policy: to their eviction, and to values made under a lease.
+    /// Applies to values made under a lease whose key matches no policy.
     others: Arc<Policy>,
+    pub(crate) node: NodeSettings,
+}
+
+/// Settings that `Config` carries here, because its own fields are public and so cannot grow. They
+/// may differ between nodes, so `Debug`, and with it the policy hash, leaves them out.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct NodeSettings {
+    pub(crate) memory_limit: Option<u64>,
+}
+
+impl std::fmt::Debug for NodeSettings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("NodeSettings").finish_non_exhaustive()
+    }
 }
 
 /// One policy, every parameter resolved.
@@ -99,16 +115,20 @@ pub struct Policy {
     pub redact_keys: bool,
     /// Tag templates. They use no secrets, and only captures that the pattern has.
     pub tags: Vec<TextTemplate>,
-    /// Which entries the leader may evict when the disk or `max_bytes` is full.
-    pub eviction: Eviction,
+}
+
+/// The space that a policy's entries may take, and whether they give way. It is kept beside
+/// [`Policy`], whose fields are public and so cannot grow.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Retention {
+    pub(crate) eviction: Eviction,
     /// The quota on the logical size of all matching entries, over all shards.
-    pub max_bytes: Option<u64>,
+    pub(crate) max_bytes: Option<u64>,
 }
 
 /// Which of a policy's entries may be evicted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Eviction {
+pub(crate) enum Eviction {
     /// Those that can be fetched from an upstream or computed under a lease again.
     #[default]
     Refetchable,
@@ -120,7 +140,7 @@ pub enum Eviction {
 
 impl Eviction {
     /// Returns the name used in the configuration.
-    pub const fn as_str(self) -> &'static str {
+    pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Refetchable => "refetchable",
             Self::All => "all",
@@ -241,15 +261,21 @@ impl Policies {
             })
     }
 
-    /// Returns which entries of `key` may be evicted. Without a policy, the defaults decide.
-    pub fn eviction(&self, key: &[u8]) -> Eviction {
-        self.leased(key).eviction
+    /// Returns the retention of the key's policy, or the default one.
+    pub(crate) fn retention(&self, key: &[u8]) -> Retention {
+        self.retention[self.position(key).unwrap_or(self.declared.len())]
+    }
+
+    /// Returns the quota of each declared policy.
+    pub(crate) fn quotas(&self) -> impl Iterator<Item = Option<u64>> {
+        let declared = self.retention.iter().take(self.declared.len());
+        declared.map(|retention| retention.max_bytes)
     }
 
     /// Returns whether any policy, or the default for keys without one, evicts values that clients Set.
-    pub fn evicts_client_values(&self) -> bool {
-        let mut all = self.iter().chain([&*self.others]);
-        all.any(|policy| policy.eviction == Eviction::All)
+    pub(crate) fn evicts_client_values(&self) -> bool {
+        let mut all = self.retention.iter();
+        all.any(|retention| retention.eviction == Eviction::All)
     }
 
     /// Returns the index of the first matching policy, in the order of `iter`.
@@ -263,16 +289,19 @@ impl Policies {
     }
 
     pub(crate) fn new(
-        declared: impl Iterator<Item = (Policy, ExplicitSettings)>,
-        others: Policy,
+        declared: impl Iterator<Item = (Policy, ExplicitSettings, Retention)>,
+        (others, others_retention): (Policy, Retention),
     ) -> Self {
-        let (declared, explicit): (Vec<_>, Vec<_>) = declared.unzip();
+        let (declared, explicit, mut retention): (Vec<Policy>, Vec<_>, Vec<_>) = declared.collect();
+        retention.push(others_retention);
         let patterns = declared.iter().map(|policy| &policy.pattern);
         Self {
             prefix_index: Arc::new(PrefixIndex::of(patterns)),
             declared: declared.into(),
             explicit: explicit.into(),
+            retention: retention.into(),
             others: Arc::new(others),
+            node: NodeSettings::default(),
         }
     }
 }
@@ -294,9 +323,9 @@ impl FromIterator<Policy> for Policies {
                 stale_if_error: policy.stale_if_error != default.stale_if_error,
                 on_not_found: policy.on_not_found != default.on_not_found,
             };
-            (policy, explicit)
+            (policy, explicit, Retention::default())
         });
-        Self::new(declared, default.clone())
+        Self::new(declared, (default.clone(), Retention::default()))
     }
 }
 
@@ -339,8 +368,6 @@ impl Policy {
             max_value_bytes: VALUE_BYTES_DEFAULT as u64,
             redact_keys: false,
             tags: Vec::new(),
-            eviction: Eviction::Refetchable,
-            max_bytes: None,
         }
     }
 

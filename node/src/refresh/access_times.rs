@@ -334,7 +334,7 @@ mod tests {
     #[test]
     fn interval_follows_separate_reads_only() {
         let marks = AccessTimes::new(BYTES_MAX);
-        let after = |at| {
+        let after = |at: Millis| {
             marks.mark(hashed(1), 1_800_000_000_000 + at);
             marks.access(hashed(1)).unwrap().interval
         };

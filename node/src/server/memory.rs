@@ -7,7 +7,7 @@ use crate::{config::Config, net::resources};
 /// Returns the budgets of a node with this configuration on this machine.
 pub(crate) fn memory_budget(config: &Config) -> MemoryBudget {
     divide(
-        config.memory_limit.map(size),
+        config.memory_limit().map(size),
         config.memory.max_bytes.map(size),
         size(resources::memory_bytes()),
     )

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use holdfast_proto::{
     Key, Revision,
     peer::{EntryRecord, Evict, SweepKey, command::Op, outcome},
-    timeline::{Millis, Timeline},
+    timeline::Millis,
     v1::Origin,
 };
 
@@ -37,7 +37,6 @@ pub struct EntryInfo {
     pub origin: Origin,
     pub changed: Revision,
     pub changed_at: Millis,
-    pub expires_at: Millis,
     /// Whether its last fetch failed.
     pub has_failure: bool,
 }
@@ -152,7 +151,6 @@ impl EntryInfo {
             origin: entry.origin(),
             changed: entry.changed,
             changed_at: entry.changed_at_ms,
-            expires_at: Timeline::from(entry).expires_at(),
             has_failure: entry.failure.is_some(),
             key,
         }

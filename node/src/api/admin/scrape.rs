@@ -319,9 +319,13 @@ fn register_capacity(add: &mut Registrar, replicas: &Replicas, rules: &Rules) {
     }
     // A policy from the command line may shadow one with the same pattern.
     let mut patterns = HashSet::new();
-    for (class, policy) in rules.policies().enumerate() {
+    for (class, (policy, quota)) in rules
+        .policies()
+        .zip(rules.policy_set().quotas())
+        .enumerate()
+    {
         let is_shadowed = !patterns.insert(policy.pattern.as_str());
-        let Some(max_bytes) = policy.max_bytes.filter(|_| !is_shadowed) else {
+        let Some(max_bytes) = quota.filter(|_| !is_shadowed) else {
             continue;
         };
         let label = PolicyLabel {

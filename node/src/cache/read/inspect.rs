@@ -18,7 +18,7 @@ use super::{
 use crate::{
     cache::Cache,
     error::Error,
-    policy::{Eviction, Policies, Policy, Refresh},
+    policy::{Eviction, Policies, Policy, Refresh, Retention},
     refresh::Failure,
     request::Call,
 };
@@ -211,14 +211,17 @@ fn explain(facts: &KeyFacts<'_>) -> Vec<String> {
 
 /// Describes the key's eviction setting and quota, unless both are the defaults.
 fn describe_eviction(policies: &Policies, key: &[u8]) -> Option<String> {
-    let eviction = policies.eviction(key);
+    let Retention {
+        eviction,
+        max_bytes,
+    } = policies.retention(key);
     let setting = format!("`eviction: {}`", eviction.as_str());
     let is_set = eviction != Eviction::default();
     let Some(policy) = policies.first(key) else {
         return is_set.then(|| format!("`policy_defaults` has {setting}"));
     };
     let text = format!("policy `{}` has {setting}", policy.pattern);
-    match policy.max_bytes {
+    match max_bytes {
         Some(bytes) => Some(format!("{text} and a quota of {bytes} bytes")),
         None => is_set.then_some(text),
     }

@@ -290,9 +290,11 @@ impl Arguments {
     fn share(&self, config: &mut Config, data_dir: &Path) {
         let nodes = u64::from(self.nodes);
         // `memory.max_bytes` is per node, and so is the limit that it implies.
-        if config.memory_limit.is_some() || config.memory.max_bytes.is_none() {
-            let limit = config.memory_limit.unwrap_or_else(resources::memory_bytes);
-            config.memory_limit = Some(limit / nodes);
+        if config.memory_limit().is_some() || config.memory.max_bytes.is_none() {
+            let limit = config
+                .memory_limit()
+                .unwrap_or_else(resources::memory_bytes);
+            config.set_memory_limit(Some(limit / nodes));
         }
         if config.storage.max_bytes.is_none() {
             config.storage.max_bytes = resources::disk_bytes(data_dir)

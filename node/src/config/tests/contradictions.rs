@@ -180,7 +180,7 @@ fn memory_limit_must_leave_room_beside_the_memory_tier() {
 #[test]
 fn memory_limit_changes_only_with_a_restart() {
     let [old, new] = ["1GiB", "2GiB"].map(|limit| load(&format!("memory: {{limit: {limit}}}\n")));
-    assert_eq!(new.memory_limit, Some(2 << 30));
+    assert_eq!(new.memory_limit(), Some(2 << 30));
     assert_eq!(old.needs_restart_for(&new), ["`memory`"]);
 }
 

@@ -10,8 +10,8 @@ fn storage_policy_needs_no_upstream_and_keeps_the_defaults() {
     )
     .policies;
     let settings = |key: &[u8]| {
-        let policy = policies.first(key).unwrap();
-        (policy.eviction, policy.max_bytes)
+        let retention = policies.retention(key);
+        (retention.eviction, retention.max_bytes)
     };
     assert_eq!(settings(b"a/1"), (Eviction::Refetchable, Some(2 << 20)));
     assert_eq!(settings(b"b"), (Eviction::All, None));
@@ -25,9 +25,9 @@ fn default_eviction_also_covers_keys_without_a_policy() {
         "policy_defaults: {eviction: all}\npolicies: [{match: a/*, eviction: never}, {match: b/*, leases: true}]\n",
     )
     .policies;
-    assert_eq!(policies.eviction(b"a/1"), Eviction::Never);
-    assert_eq!(policies.eviction(b"b/1"), Eviction::All);
-    assert_eq!(policies.eviction(b"c"), Eviction::All);
+    assert_eq!(policies.retention(b"a/1").eviction, Eviction::Never);
+    assert_eq!(policies.retention(b"b/1").eviction, Eviction::All);
+    assert_eq!(policies.retention(b"c").eviction, Eviction::All);
     let defaults_only = load("policy_defaults: {eviction: all}\n").policies;
     assert!(defaults_only.evicts_client_values());
 }

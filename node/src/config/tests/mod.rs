@@ -86,7 +86,6 @@ fn without_places(config: &Config) -> String {
         policies,
         storage,
         memory,
-        memory_limit,
         reads,
         security,
         tls,
@@ -100,6 +99,7 @@ fn without_places(config: &Config) -> String {
         files: _,
         shown: _,
     } = config;
+    let memory_limit = config.memory_limit();
     format!(
         "{node:?} {listen:?} {advertise:?} {cluster:?} {secrets:?} {upstreams:?} {policies:?} {storage:?} {memory:?} {memory_limit:?} {reads:?} {security:?} {tls:?} {access:?} {logging:?} {drain:?} {cachish:?} {limits:?}"
     )

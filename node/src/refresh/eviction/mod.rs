@@ -92,7 +92,7 @@ impl Evictor {
     /// Takes the current rules, and gives their quotas to the replicas.
     fn new(refresher: &Refresher) -> Self {
         let rules = refresher.rules.load_full();
-        let max_bytes = || rules.policies().map(|policy| policy.max_bytes);
+        let max_bytes = || rules.policy_set().quotas();
         let quotas = max_bytes().any(|quota| quota.is_some()).then(|| {
             let policies = rules.policy_set().clone();
             Arc::new(Quotas::new(max_bytes(), move |key| policies.position(key)))
@@ -115,10 +115,14 @@ impl Evictor {
             return;
         };
         let rules = self.rules.clone();
-        let quotas = rules.policies().enumerate().filter_map(|(index, policy)| {
-            let start = percent(policy.max_bytes?, QUOTA_START_PERCENT);
-            Some((Limit::Policy(index), start))
-        });
+        let quotas = rules
+            .policy_set()
+            .quotas()
+            .enumerate()
+            .filter_map(|(index, quota)| {
+                let start = percent(quota?, QUOTA_START_PERCENT);
+                Some((Limit::Policy(index), start))
+            });
         let disk = first.disk_capacity().map(|start| (Limit::Disk, start));
         let limits: Vec<_> = quotas.chain(disk).collect();
         for (limit, start) in limits {

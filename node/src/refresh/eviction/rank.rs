@@ -8,7 +8,7 @@ use holdfast_proto::{timeline::Millis, v1::Origin};
 use holdfast_raft::EntryInfo;
 
 use crate::{
-    policy::{Eviction, Policy, Refresh},
+    policy::{Eviction, Refresh},
     refresh::access_times::Access,
 };
 
@@ -40,13 +40,14 @@ impl Rank {
     /// Returns `None` if the entry may not be evicted. `is_protected` entries go after all others.
     pub(super) fn of(
         entry: &EntryInfo,
-        policy: &Policy,
+        eviction: Eviction,
+        refresh: Refresh,
         is_protected: bool,
         access: impl FnOnce() -> Option<Access>,
         now: Millis,
     ) -> Option<Self> {
         let is_fetched = entry.origin == Origin::Fetched;
-        match policy.eviction {
+        match eviction {
             Eviction::All => {}
             Eviction::Refetchable if is_fetched => {}
             Eviction::Refetchable | Eviction::Never => return None,
@@ -56,7 +57,7 @@ impl Rank {
             // A refresh is not a use.
             Some(read) if is_fetched => {
                 let is_new = now.saturating_sub(entry.changed_at) < REPORT_LAG_MS
-                    && policy.refresh != Refresh::Always;
+                    && refresh != Refresh::Always;
                 let missed_at = if is_new { entry.changed_at } else { 0 };
                 (read.at.max(missed_at), read.interval)
             }
@@ -67,11 +68,7 @@ impl Rank {
                 (read.at.max(entry.changed_at), Some(interval))
             }
         };
-        let score = if now < entry.expires_at {
-            score(now.saturating_sub(used_at), interval)
-        } else {
-            u64::MAX
-        };
+        let score = score(now.saturating_sub(used_at), interval);
         let tier = if is_protected { 0 } else { TIER_RANKS };
         Some(Self(tier + logarithm(score)))
     }
@@ -141,10 +138,9 @@ impl Cutoff {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_proto::{Key, timeline::FOREVER};
+    use holdfast_proto::Key;
 
     use super::*;
-    use crate::policy::Policies;
 
     const NOW: Millis = 1_000_000;
 
@@ -160,18 +156,20 @@ mod tests {
             origin,
             changed: 1,
             changed_at: NOW - 500_000,
-            expires_at: FOREVER,
             has_failure: false,
-        };
-        let policy = Policy {
-            eviction,
-            ..Policies::default().leased(b"k").clone()
         };
         let access = read.map(|(idle, interval)| Access {
             at: NOW - idle,
             interval,
         });
-        Rank::of(&entry, &policy, is_protected, || access, NOW)
+        Rank::of(
+            &entry,
+            eviction,
+            Refresh::OnAccess,
+            is_protected,
+            || access,
+            NOW,
+        )
     }
 
     #[test]

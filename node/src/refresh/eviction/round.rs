@@ -123,7 +123,15 @@ impl<'a> EvictionRound<'a> {
         let is_protected =
             entry.origin == Origin::Fetched && is_failing || self.warm.contains(&entry.key);
         let access = || self.refresher.marks.access(KeyHash::of(&entry.key));
-        Rank::of(entry, policy, is_protected, access, shard.now)
+        let eviction = self.rules.policy_set().retention(&entry.key).eviction;
+        Rank::of(
+            entry,
+            eviction,
+            policy.refresh,
+            is_protected,
+            access,
+            shard.now,
+        )
     }
 
     async fn commit(&self, shard: &LedShard<'_>, chosen: Vec<EntryInfo>) -> io::Result<()> {
