@@ -350,7 +350,7 @@ memory:
   ## Memory for the whole process, at least 192MiB. All budgets derive from it. Default: the cgroup's limit or the
   ## machine's memory. If max_bytes is set, the default is at most max_bytes plus as much again, or plus 128MiB.
   # limit: 8GiB
-  ## The part of the limit that holds cached entries. Default: half of it, or less of a limit below 320MiB.
+  ## The part of the limit that holds cached entries. Default: half of it, or less of a limit below 352MiB.
   # max_bytes: 4GiB
 
 reads:

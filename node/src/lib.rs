@@ -30,9 +30,7 @@ pub mod upstream;
 mod cli;
 mod compat;
 
-pub use cli::main;
+pub use cli::{allocators::Allocator, main};
 #[doc(hidden)]
 pub use compat::*;
-/// What the server's programs allocate with.
-pub use mimalloc::MiMalloc as Allocator;
 pub use server::{Node, StartError};

@@ -1,13 +1,18 @@
-//! Keeps the process's resident memory close to the memory in use. Rust code allocates with
-//! mimalloc, and RocksDB with the C library's `malloc`.
+//! Keeps the process's resident memory close to the memory in use. Small Rust objects come from
+//! mimalloc. Large ones, and all of RocksDB's, come from the C library's `malloc`.
 //!
 //! Both allocators keep freed memory for reuse, which saves page faults, and release it only in the
 //! course of later calls. One thread therefore releases it for them: at once when the process grows
 //! near its limit, and otherwise every few seconds.
 
-use std::{io, thread, time::Duration};
+use std::{
+    alloc::{GlobalAlloc, Layout, System},
+    io, thread,
+    time::Duration,
+};
 
 use holdfast_raft::Clock;
+use mimalloc::MiMalloc;
 
 use crate::net::resources;
 
@@ -18,6 +23,66 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(5);
 const GROWTH_BYTES: u64 = 2 << 20;
 /// A release walks the free lists under their locks. The pause after it is this many times as long.
 const PAUSE_FACTOR: u32 = 30;
+
+/// The largest allocation that mimalloc serves.
+const SMALL_BYTES: usize = 8 << 10;
+
+/// The global allocator of the server's programs.
+///
+/// mimalloc is faster, but gives each thread pages of its own, and a freed block stays resident
+/// until its whole page is free. Values are allocated on many threads and evicted in any order, so
+/// with large blocks that multiplies the memory in use. `malloc` shares and merges free space.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Allocator;
+
+#[allow(unsafe_code, reason = "`GlobalAlloc` is an unsafe trait")]
+// SAFETY: Each call is passed on with the caller's guarantees. A block's size selects its allocator,
+// and callers must free a block with the size that it has.
+unsafe impl GlobalAlloc for Allocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        if layout.size() <= SMALL_BYTES {
+            unsafe { MiMalloc.alloc(layout) }
+        } else {
+            unsafe { System.alloc(layout) }
+        }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        if layout.size() <= SMALL_BYTES {
+            unsafe { MiMalloc.alloc_zeroed(layout) }
+        } else {
+            unsafe { System.alloc_zeroed(layout) }
+        }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        if layout.size() <= SMALL_BYTES {
+            unsafe { MiMalloc.dealloc(block, layout) }
+        } else {
+            unsafe { System.dealloc(block, layout) }
+        }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+        match (layout.size() <= SMALL_BYTES, new_size <= SMALL_BYTES) {
+            (true, true) => unsafe { MiMalloc.realloc(block, layout, new_size) },
+            (false, false) => unsafe { System.realloc(block, layout, new_size) },
+            // SAFETY: The caller guarantees that the new size is valid with the old alignment.
+            _ => unsafe {
+                let moved = self.alloc(Layout::from_size_align_unchecked(new_size, layout.align()));
+                if !moved.is_null() {
+                    moved.copy_from_nonoverlapping(block, layout.size().min(new_size));
+                    self.dealloc(block, layout);
+                }
+                moved
+            },
+        }
+    }
+}
 
 /// Sets the allocators' options. Call it before any thread starts.
 pub(super) fn configure() {
@@ -126,6 +191,24 @@ mod tests {
         assert!(urgent(200, 190));
         assert!(!urgent(200, 200), "an idle process has nothing new to free");
         assert!(!urgent(150, 50));
+    }
+
+    #[test]
+    #[allow(unsafe_code, reason = "`GlobalAlloc` has only unsafe methods")]
+    fn block_keeps_its_bytes_when_it_changes_allocator() {
+        let mut layout = Layout::from_size_align(100, 64).unwrap();
+        // SAFETY: The block is always passed with its layout, and is read within its first 100 bytes.
+        unsafe {
+            let mut block = Allocator.alloc_zeroed(layout);
+            block.add(99).write(7);
+            for size in [SMALL_BYTES, SMALL_BYTES + 1, 4 << 20, 100] {
+                block = Allocator.realloc(block, layout, size);
+                layout = Layout::from_size_align(size, 64).unwrap();
+                assert_eq!(block.addr() % 64, 0);
+                assert_eq!((block.read(), block.add(99).read()), (0, 7));
+            }
+            Allocator.dealloc(block, layout);
+        }
     }
 
     #[test]

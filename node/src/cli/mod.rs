@@ -7,7 +7,7 @@
 //! | 1 | a port in use, storage that does not open, a fatal failure of the node |
 //! | 2 | invalid configuration or command line; no port was opened |
 
-mod allocators;
+pub(crate) mod allocators;
 pub mod dev;
 mod offline;
 mod process;

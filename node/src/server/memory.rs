@@ -4,12 +4,16 @@ use holdfast_raft::MemoryBudget;
 
 use crate::{config::Config, net::resources};
 
+/// The fixed memory of each further shard: its database, its Raft group and their threads.
+const SHARD_BYTES: usize = 3 << 19;
+
 /// Returns the budgets of a node with this configuration on this machine.
 pub(crate) fn memory_budget(config: &Config) -> MemoryBudget {
     divide(
         config.memory_limit().map(size),
         config.memory.max_bytes.map(size),
         size(resources::memory_bytes()),
+        config.cluster.shards,
     )
 }
 
@@ -34,9 +38,18 @@ pub(super) fn report(budget: &MemoryBudget) {
     }
 }
 
-fn divide(limit: Option<usize>, values: Option<usize>, available: usize) -> MemoryBudget {
+fn divide(
+    limit: Option<usize>,
+    values: Option<usize>,
+    available: usize,
+    shards: u16,
+) -> MemoryBudget {
     let Some(values) = values else {
-        return MemoryBudget::from_limit(limit.unwrap_or(available));
+        let limit = limit.unwrap_or(available);
+        let fixed = SHARD_BYTES * usize::from(shards.saturating_sub(1));
+        let mut budget = MemoryBudget::from_limit(limit - fixed.min(limit / 2));
+        budget.limit = limit;
+        return budget;
     };
     // Without a limit, the memory tier keeps the share that it has by default: half.
     let implied = values.saturating_add(values.max(MemoryBudget::OVERHEAD_MIN));
@@ -54,7 +67,7 @@ mod tests {
     /// Returns the limit and the memory tier on a machine with 4 GiB. All sizes are in MiB.
     fn divided(limit: Option<usize>, values: Option<usize>) -> (usize, usize) {
         let bytes = |mib: usize| mib << 20;
-        let budget = divide(limit.map(bytes), values.map(bytes), bytes(4096));
+        let budget = divide(limit.map(bytes), values.map(bytes), bytes(4096), 1);
         (budget.limit >> 20, budget.values >> 20)
     }
 
@@ -62,6 +75,12 @@ mod tests {
     fn limit_defaults_to_the_available_memory() {
         assert_eq!(divided(None, None), (4096, 2048));
         assert_eq!(divided(Some(1024), None), (1024, 512));
+    }
+
+    #[test]
+    fn shards_take_their_fixed_memory_from_the_default_tier() {
+        let budget = divide(Some(256 << 20), None, usize::MAX, 33);
+        assert_eq!((budget.limit >> 20, budget.values >> 20), (256, 32));
     }
 
     #[test]

@@ -12,7 +12,7 @@ const MIB: usize = 1 << 20;
 /// The resident code, the threads and the fixed tables of an idle node.
 const PROGRAM_BYTES: usize = 40 * MIB;
 /// What the default size of the memory tier leaves of a small limit.
-const BESIDE_VALUES_BYTES: usize = 160 * MIB;
+const BESIDE_VALUES_BYTES: usize = 176 * MIB;
 /// The largest client message, with room for small ones beside it.
 const MESSAGES_BYTES_MIN: usize = CLIENT_MESSAGE_BYTES_MAX + 2 * MIB;
 
@@ -60,7 +60,7 @@ impl MemoryBudget {
     /// its minimum.
     pub const OVERHEAD_MIN: usize = 128 * MIB;
 
-    /// Divides `limit`. The memory tier gets half of it, or less of a limit below 320 MiB.
+    /// Divides `limit`. The memory tier gets half of it, or less of a limit below 352 MiB.
     pub fn from_limit(limit: usize) -> Self {
         let values = limit.saturating_sub(BESIDE_VALUES_BYTES);
         Self::with_values(limit, values.clamp(limit / 8, limit / 2))
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn memory_tier_defaults_to_half_unless_the_limit_is_small() {
         let values = |mib| MemoryBudget::from_limit(mib * MIB).values / MIB;
-        assert_eq!([64, 256, 320, 2048].map(values), [8, 96, 160, 1024]);
+        assert_eq!([64, 256, 352, 2048].map(values), [8, 80, 176, 1024]);
     }
 
     #[test]

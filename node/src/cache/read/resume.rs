@@ -164,9 +164,15 @@ impl Cache {
         {
             shards.push(Box::pin(async move {
                 let mut results = Vec::with_capacity(shard.pending.len());
-                self.resume_consistency(shard, context, &mut results).await;
+                // Boxed, because many reads of many shards may queue for the disk at once.
+                let is_unconfirmed = |key: &PendingKey| matches!(key.stage, Stage::Consistency);
+                if shard.pending.iter().any(is_unconfirmed) {
+                    Box::pin(self.resume_consistency(shard, context, &mut results)).await;
+                }
                 self.resume_storage(shard, context, &mut results).await;
-                self.resume_upstream(shard, context, &mut results).await;
+                if !shard.pending.is_empty() {
+                    Box::pin(self.resume_upstream(shard, context, &mut results)).await;
+                }
                 shard.advance(keys, &results);
                 results
             }));
@@ -181,9 +187,6 @@ impl Cache {
         results: &mut Vec<KeyResult>,
     ) {
         let (indexes, keys) = shard.take_pending(|stage| matches!(stage, Stage::Consistency));
-        if keys.is_empty() {
-            return;
-        }
         let ReadContext {
             options,
             hop,

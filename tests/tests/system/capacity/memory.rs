@@ -20,7 +20,7 @@ async fn one_node(shards: u32, config: &str) -> anyhow::Result<Cluster> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn budgets_add_up_to_less_than_the_limit() -> anyhow::Result<()> {
     for (config, values) in [
-        ("memory: {limit: 256MiB}\n", 96.0),
+        ("memory: {limit: 256MiB}\n", 80.0),
         ("memory: {max_bytes: 128MiB}\n", 128.0),
     ] {
         let cluster = one_node(1, config).await?;
