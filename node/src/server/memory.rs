@@ -5,7 +5,7 @@ use holdfast_raft::MemoryBudget;
 use crate::{config::Config, net::resources};
 
 /// The fixed memory of each further shard: its database, its Raft group and their threads.
-const SHARD_BYTES: usize = 3 << 19;
+const SHARD_BYTES: usize = 2 << 20;
 
 /// Returns the budgets of a node with this configuration on this machine.
 pub(crate) fn memory_budget(config: &Config) -> MemoryBudget {
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn shards_take_their_fixed_memory_from_the_default_tier() {
-        let budget = divide(Some(256 << 20), None, usize::MAX, 33);
+        let budget = divide(Some(256 << 20), None, usize::MAX, 25);
         assert_eq!((budget.limit >> 20, budget.values >> 20), (256, 32));
     }
 

@@ -110,11 +110,11 @@ impl Replica {
             keys: entries.iter().map(chosen).collect(),
             fence_revision: running.fold(applied.revision, Revision::min),
         });
+        self.note_eviction(entries.iter().map(|entry| &entry.key));
         let outcome = self.propose_own(op, EVICT_TIMEOUT).await?;
         let Some(outcome::Result::Done(done)) = outcome.result else {
             return Ok(Vec::new());
         };
-        self.note_eviction();
         // The change lists the removed keys in the order of the command.
         let before = done.revision.saturating_sub(1);
         if let Ok(Some(part)) = self.changes_after(before)

@@ -1,8 +1,9 @@
 //! Admits values at the disk quota and at the quotas of key classes, on the leader.
 //!
 //! A write that finds a quota full waits while eviction or compaction may make room. After that, a
-//! new key is refused, and a replacement is accepted up to a margin above the quota. Commands that
-//! store no value, such as deletes and revalidations, are always accepted.
+//! new key is refused unless eviction is under way and only slow. Such keys and replacements are
+//! accepted up to a margin above the quota. Commands that store no value, such as deletes and
+//! revalidations, are always accepted.
 
 use std::time::Duration;
 
@@ -25,8 +26,8 @@ use crate::{
 pub(super) const REPLACE_PERCENT: u64 = 120;
 /// How long a full disk gets to reclaim space before writes stop waiting for it.
 const RECLAIM_TIME: Duration = Duration::from_secs(3);
-/// Writes wait for a full disk for this long after an eviction, whose space compaction will return.
-const EVICTION_COUNTS_FOR: Duration = Duration::from_secs(15);
+/// How long an eviction counts as under way. Its commit and the compaction may be slow.
+const EVICTION_COUNTS_FOR: Duration = Duration::from_secs(10);
 /// How long a write waits for eviction in its class.
 const CLASS_WAIT: Duration = Duration::from_secs(2);
 const POLL_EVERY: Duration = Duration::from_millis(5);
@@ -43,7 +44,13 @@ pub(super) struct QuotaState {
 #[derive(Default)]
 struct DiskRelief {
     full_since: Option<Duration>,
-    evicted_at: Option<Duration>,
+    evicting_until: Duration,
+}
+
+impl DiskRelief {
+    fn is_evicting(&self, now: Duration) -> bool {
+        now < self.evicting_until
+    }
 }
 
 impl Replica {
@@ -68,15 +75,15 @@ impl Replica {
                 .iter()
                 .map(|class| class.filter(|class| class.is_at(100)))
                 .collect();
-            let waited = self.clock.monotonic().saturating_sub(began);
-            let waits_for_class = if waited < CLASS_WAIT {
-                full_classes.iter().flatten().any(|class| !class.is_stuck())
-            } else {
-                for class in full_classes.iter().flatten() {
+            let now = self.clock.monotonic();
+            let waited = now.saturating_sub(began);
+            let mut waits_for_class = false;
+            for class in full_classes.iter().flatten() {
+                if waited >= CLASS_WAIT && !class.is_evicting(now) {
                     class.set_stuck();
                 }
-                false
-            };
+                waits_for_class |= class.is_evicting(now) || !class.is_stuck();
+            }
             if waited >= patience || !waits_for_class && !self.expects_disk_space() {
                 break (was_disk_full, full_classes);
             }
@@ -87,7 +94,8 @@ impl Replica {
         };
 
         let is_disk_full = was_disk_full && self.disk_full();
-        let takes_replacements = self.takes_replacements();
+        let (takes_replacements, now) = (self.takes_replacements(), self.clock.monotonic());
+        let is_evicting = self.quota.disk.lock().is_evicting(now);
         let mut refusals = Vec::with_capacity(commands.len());
         for (command, class) in commands.iter().zip(full_classes) {
             let class = class.filter(|class| class.is_at(100));
@@ -98,9 +106,11 @@ impl Replica {
             };
             let old = self.stored_size(key).await;
             let fits = |class: &ClassQuota| {
-                old.is_some_and(|old| size as u64 <= old || !class.is_at(REPLACE_PERCENT))
+                old.is_some_and(|old| size as u64 <= old)
+                    || (old.is_some() || class.is_evicting(now)) && !class.is_at(REPLACE_PERCENT)
             };
-            refusals.push(if is_disk_full && !(old.is_some() && takes_replacements) {
+            let fits_disk = (old.is_some() || is_evicting) && takes_replacements;
+            refusals.push(if is_disk_full && !fits_disk {
                 Some(WriteError::DiskFull)
             } else {
                 (!class.is_none_or(fits)).then(WriteError::quota_exceeded)
@@ -122,13 +132,19 @@ impl Replica {
         let (is_full, now) = (self.disk_full(), self.clock.monotonic());
         let mut disk = self.quota.disk.lock();
         disk.full_since = is_full.then(|| disk.full_since.unwrap_or(now));
-        let is_within = |at: Option<Duration>, time| at.is_some_and(|at| now < at + time);
-        is_within(disk.full_since, RECLAIM_TIME)
-            || is_full && is_within(disk.evicted_at, EVICTION_COUNTS_FOR)
+        disk.full_since
+            .is_some_and(|since| now < since + RECLAIM_TIME || disk.is_evicting(now))
     }
 
-    pub(super) fn note_eviction(&self) {
-        self.quota.disk.lock().evicted_at = Some(self.clock.monotonic());
+    /// Records that these keys are being evicted, which makes room on disk and in their classes.
+    pub(super) fn note_eviction<'k>(&self, keys: impl Iterator<Item = &'k Key>) {
+        let until = self.clock.monotonic() + EVICTION_COUNTS_FOR;
+        self.quota.disk.lock().evicting_until = until;
+        if let Some(quotas) = &*self.quota.classes.load() {
+            for (_, class) in keys.filter_map(|key| quotas.class_of(key)) {
+                class.set_evicting_until(until);
+            }
+        }
     }
 
     async fn stored_size(&self, key: &Bytes) -> Option<u64> {

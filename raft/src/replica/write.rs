@@ -79,14 +79,7 @@ impl Replica {
     ) -> Outcomes {
         let deadline = self.clock.deadline(timeout);
         let wait = || (self.pace().round_trip, timeout);
-        // Writes hold their lane while they wait for room, so an eviction must not queue there.
-        let evicts = |command: &Command| matches!(command.op, Some(Op::Evict(_)));
-        let queued: &[Command] = if commands.iter().all(evicts) {
-            &[]
-        } else {
-            &commands
-        };
-        let _lane = match self.throttles.proposed.enter(queued, wait).await {
+        let _lane = match self.throttles.proposed.enter(&commands, wait).await {
             Ok(permit) => permit,
             Err(error) => return vec![Err(error); commands.len()],
         };

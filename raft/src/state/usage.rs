@@ -9,6 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use holdfast_proto::peer::EntryRecord;
@@ -47,6 +48,8 @@ pub(crate) struct ClassQuota {
     used_bytes: AtomicI64,
     /// A write waited for eviction in vain, and the class has been full since.
     is_stuck: AtomicBool,
+    /// The monotonic time until which an eviction in this class is likely to make room.
+    evicting_until: Mutex<Duration>,
 }
 
 /// The counts of one generation.
@@ -93,6 +96,7 @@ impl Quotas {
             max_bytes,
             used_bytes: AtomicI64::new(0),
             is_stuck: AtomicBool::new(false),
+            evicting_until: Mutex::default(),
         };
         Self {
             classify: Box::new(classify),
@@ -137,6 +141,14 @@ impl ClassQuota {
         let used = u128::from(unsigned(self.used_bytes.load(Ordering::Relaxed)));
         self.max_bytes
             .is_some_and(|max| used * 100 >= u128::from(max) * u128::from(percent))
+    }
+
+    pub(crate) fn is_evicting(&self, now: Duration) -> bool {
+        now < *self.evicting_until.lock()
+    }
+
+    pub(crate) fn set_evicting_until(&self, until: Duration) {
+        *self.evicting_until.lock() = until;
     }
 
     pub(crate) fn is_stuck(&self) -> bool {

@@ -156,6 +156,15 @@ impl Cache {
             deadline: &call.deadline,
             storage: &storage,
         };
+        // A batch that queues here holds no state for each of its shards yet.
+        let needs_storage = |key: &PendingKey| matches!(key.stage, Stage::Storage);
+        if batch
+            .shards
+            .iter()
+            .all(|shard| shard.pending.iter().all(needs_storage))
+        {
+            storage.reserve_early().await;
+        }
         let mut shards = Vec::new();
         for shard in batch
             .shards

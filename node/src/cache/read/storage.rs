@@ -43,6 +43,13 @@ impl<'a> StorageRead<'a> {
         }
     }
 
+    /// Waits for the reservation if the batch is known to need one. [`Self::read`] reports a failure.
+    pub(super) async fn reserve_early(&self) {
+        if self.is_large && !self.shards.is_empty() {
+            Box::pin(self.reserved.get_or_init(|| self.reserve())).await;
+        }
+    }
+
     /// Returns the entries of one shard's keys, in order.
     pub(super) async fn read(
         &self,

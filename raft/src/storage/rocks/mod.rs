@@ -10,6 +10,7 @@ mod state;
 mod synced;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod waiting;
 mod wal;
 
@@ -39,6 +40,7 @@ pub(super) const VERSION: &str = "rocksdb 11.8.1";
 pub(super) struct RocksDisk {
     data_dir: PathBuf,
     shared: SharedResources,
+    threads: threads::BackgroundThreads,
     /// The latest handle of each shard. The lock serializes opens and installs.
     states: Mutex<HashMap<ShardId, Weak<RocksState>>>,
 }
@@ -54,6 +56,7 @@ impl RocksDisk {
         Ok(Self {
             data_dir: data_dir.to_owned(),
             shared: SharedResources::new(budget.block_cache, sizes),
+            threads: threads::BackgroundThreads::claim()?,
             states: Mutex::default(),
         })
     }
@@ -61,6 +64,7 @@ impl RocksDisk {
     /// Sets the number of states that divide the budgets. It applies to those opened afterwards.
     pub(super) fn set_shards(&self, shards: u32) {
         self.shared.set_shards(shards);
+        self.threads.set_shards(shards);
     }
 
     /// Returns the bytes in the block cache.

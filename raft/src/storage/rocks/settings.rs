@@ -98,8 +98,7 @@ impl SharedResources {
         // WAL.
         options.set_max_total_wal_size(2 * self.sizes.log_buffer());
         options.set_max_open_files(256);
-        // All databases share their threads. This makes it one for flushes and two for compactions,
-        // so that a long compaction of a state leaves one to the log.
+        // One flush and two compactions, on the threads that `threads.rs` provides.
         options.set_max_background_jobs(3);
         Ok(options)
     }

@@ -164,9 +164,25 @@ async fn nodes_survive_disks_without_a_byte_and_go_on() -> anyhow::Result<()> {
     let client = cluster.client_of_all();
     set_keys(&client).await?;
 
+    // Enough log that a node with a full disk flushes its state in order to purge it.
+    client.set("large", vec![7; 300_000]).await?;
+    for node in 0..cluster.len() {
+        let client = cluster.client(node);
+        client
+            .get("large")
+            .consistency(Consistency::Linearizable)
+            .await?;
+    }
+
     info!("--- what was put aside is taken too");
     for node in 0..cluster.len() {
-        fill(&cluster, node)?;
+        // Otherwise it would finish that flush in the space of its ballast.
+        cluster.pause(node)?;
+        let ballast = neighbour(&cluster, node)?.with_file_name("ballast");
+        let (removed, filled) = (fs::remove_file(ballast), fill(&cluster, node));
+        cluster.resume(node)?;
+        removed?;
+        filled?;
         until("space is given up", async || {
             cluster.log_of(node).contains("the disk is full")
         })
