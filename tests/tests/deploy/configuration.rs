@@ -235,7 +235,7 @@ fn only_what_needs_a_restart_restarts_the_nodes() {
     };
     let before = pods("region=");
     for (section, change) in CHANGES {
-        let needs_restart = restarts.contains(&format!("(\"`{section}`\""));
+        let needs_restart = restarts.contains(&format!("\"`{section}`\","));
         assert_eq!(
             pods(change) != before,
             needs_restart,

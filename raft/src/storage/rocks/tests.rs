@@ -444,7 +444,9 @@ fn scattered_blob_garbage_is_collected_and_checkpoints_keep_the_rest() {
 
     state.reclaim(ReclaimStep::Merge).unwrap();
     let merged = state.footprint().unwrap();
-    assert!(merged.blob_garbage_bytes >= 4_000_000, "{merged:?}");
+    // All deleted values are found. A few have a file to themselves, which goes at once.
+    assert!(merged.blob_bytes < 4_100_000, "{merged:?}");
+    assert!(merged.blob_garbage_bytes > 3_000_000, "{merged:?}");
     assert_eq!(merged.deleted_row_bytes, 0);
     for _ in 0..8 {
         state.reclaim(ReclaimStep::CollectBlobs).unwrap();
