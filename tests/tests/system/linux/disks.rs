@@ -164,8 +164,11 @@ async fn nodes_survive_disks_without_a_byte_and_go_on() -> anyhow::Result<()> {
     let client = cluster.client_of_all();
     set_keys(&client).await?;
 
-    // Enough log that a node with a full disk flushes its state in order to purge it.
-    client.set("large", vec![7; 300_000]).await?;
+    // Enough log that a node with a full disk flushes its state in order to purge it. The last
+    // applied entry is never purged, so the bytes are spread over several.
+    for _ in 0..6 {
+        client.set("large", vec![7; 50_000]).await?;
+    }
     for node in 0..cluster.len() {
         let client = cluster.client(node);
         client
