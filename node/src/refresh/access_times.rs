@@ -31,7 +31,7 @@ const RECENT_LOW_BITS: u64 = 0xffff;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct KeyHash(pub(crate) u64);
 
-/// What is known of a key's reads.
+/// The time of a key's last read, and how often it is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Access {
     pub(crate) at: Millis,

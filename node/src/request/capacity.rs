@@ -78,7 +78,7 @@ pub struct Load {
     request_bytes: CapacityPool,
     /// Large requests that can wait in their sockets: those of Redis and HTTP/1 clients.
     uploads: ByteBudget,
-    /// What Redis connections have read ahead.
+    /// The bytes that Redis connections have read ahead.
     backlogs: ByteBudget,
     /// The values of reads that have no response buffers yet.
     disk_reads: ByteBudget,
@@ -123,7 +123,7 @@ pub(crate) struct Permit {
     parked: AtomicUsize,
 }
 
-/// What a permit holds of each byte budget.
+/// A permit's share of each byte budget.
 #[derive(Debug, Default)]
 struct Holdings {
     upload: Reservation,

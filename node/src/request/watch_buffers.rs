@@ -33,7 +33,7 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct WatchBuffers {
     clock: Clock,
     budget: ByteBudget,
-    /// Who holds or awaits each reservation, and the monotonic time at which it last made progress.
+    /// Each reservation's holder or waiter, and the monotonic time of its last progress.
     holders: Mutex<HashMap<u64, (Caller, Duration)>>,
     next: AtomicU64,
     /// The monotonic time of the last scan for stalled watchers.

@@ -1,4 +1,4 @@
-//! What the leader needs for eviction: the shard's usage, its entries in pages, and the command.
+//! The replica's eviction API: the shard's usage, its entries in pages, and the command.
 //! The caller decides which entries go.
 
 use std::{io, sync::Arc, time::Duration};

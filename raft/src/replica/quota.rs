@@ -1,7 +1,7 @@
 //! Admits values at the disk quota and at the quotas of key classes, on the leader.
 //!
 //! A write that finds a quota full waits while eviction or compaction may make room. After that, a
-//! new key is refused unless eviction is under way and only slow. Such keys and replacements are
+//! new key is refused unless eviction is in progress but slow. Such keys and replacements are
 //! accepted up to a margin above the quota. Commands that store no value, such as deletes and
 //! revalidations, are always accepted.
 
@@ -26,7 +26,7 @@ use crate::{
 pub(super) const REPLACE_PERCENT: u64 = 120;
 /// How long a full disk gets to reclaim space before writes stop waiting for it.
 const RECLAIM_TIME: Duration = Duration::from_secs(3);
-/// How long an eviction counts as under way. Its commit and the compaction may be slow.
+/// How long an eviction counts as in progress. Its commit and the compaction may be slow.
 const EVICTION_COUNTS_FOR: Duration = Duration::from_secs(10);
 /// How long a write waits for eviction in its class.
 const CLASS_WAIT: Duration = Duration::from_secs(2);

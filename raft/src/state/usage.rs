@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use super::{Generation, State, record};
 use crate::storage::Family;
 
-/// What an entry counts for besides its key and value.
+/// The bytes charged to an entry besides its key and value.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
 /// The rows between two checks that the scanned store is still in use.
 const CHECK_EVERY: usize = 256;

@@ -11,7 +11,7 @@ use holdfast_proto::limits::{CLIENT_MESSAGE_BYTES_MAX, VALUE_BYTES_MAX};
 const MIB: usize = 1 << 20;
 /// The resident code, the threads and the fixed tables of an idle node.
 const PROGRAM_BYTES: usize = 40 * MIB;
-/// What the default size of the memory tier leaves of a small limit.
+/// The part of a small limit that the default memory tier leaves for everything else.
 const BESIDE_VALUES_BYTES: usize = 176 * MIB;
 /// The largest client message, with room for small ones beside it.
 const MESSAGES_BYTES_MIN: usize = CLIENT_MESSAGE_BYTES_MAX + 2 * MIB;

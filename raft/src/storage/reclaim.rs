@@ -25,7 +25,7 @@ const RELAXED_PAUSE: Duration = Duration::from_secs(2);
 const FRUITLESS_STEPS_MAX: u32 = 12;
 const FRUITLESS_PAUSE: Duration = Duration::from_secs(60);
 
-/// What a state's records take on disk.
+/// The disk space that a state's records take.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Footprint {
     /// Changes when a snapshot replaces the state.
