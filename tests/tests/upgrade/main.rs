@@ -5,6 +5,8 @@
 
 mod applications;
 
+use std::path::Path;
+
 use anyhow::{Context, bail, ensure};
 use holdfast_tests::{
     cluster::{Cluster, Place, Programs, Setup, until},
@@ -188,6 +190,59 @@ async fn a_lone_node_goes_on_with_what_an_earlier_one_wrote_and_back_unless_its_
     let read = cluster.client(0).get("by").await?;
     ensure!(read.value_str() == Some("today"), "{read:?}");
     cluster.stop().await
+}
+
+fn count_blob_files(directory: &Path) -> anyhow::Result<usize> {
+    let mut count = 0;
+    for entry in directory.read_dir()? {
+        let path = entry?.path();
+        if path.is_dir() {
+            count += count_blob_files(&path)?;
+        } else if path.extension().is_some_and(|it| it == "blob") {
+            count += 1;
+        }
+    }
+    Ok(count)
+}
+
+/// No feature level gates blob files, so the latest release must read them after a rollback.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blob_files_survive_a_rollback() -> anyhow::Result<()> {
+    let earlier = earlier()?;
+    let mut cluster = setup(earlier).start().await?;
+    replace(&mut cluster, 0, TODAY).await?;
+    let clients = vec![cluster.client_of_all(); 2];
+    let writes = Writes::start(clients, "large/", 64 * 1024, &cluster.clock);
+    writes.more(100).await?;
+    let written = writes.stop().await;
+    let leader = cluster.leader().await?;
+    let applied = cluster.metric(leader, APPLIED, &[]).await?;
+    until("node 0 has applied every write", async || {
+        let own = cluster.metric(0, APPLIED, &[]).await;
+        own.is_ok_and(|own| own >= applied)
+    })
+    .await?;
+
+    ensure!(cluster.stop_node(0).await? == Some(0));
+    let blob_files = count_blob_files(&cluster.data_dir(0).join("state"))?;
+    ensure!(blob_files > 0, "the node wrote no blob file");
+    // Without its peers, the node can serve only what its own files hold.
+    for node in [1, 2] {
+        cluster.stop_node(node).await?;
+    }
+    for programs in [earlier, TODAY] {
+        cluster.use_programs(programs);
+        cluster.start_node(0).await?;
+        cluster.ready(0).await?;
+        let client = cluster.client(0);
+        for key in &written.acknowledged {
+            let read = client.get(key).await?.answer.value.unwrap_or_default();
+            ensure!(read.starts_with(key.as_bytes()), "{key} has another value");
+            ensure!(read.len() == 64 * 1024, "{key} has {} bytes", read.len());
+        }
+        ensure!(cluster.stop_node(0).await? == Some(0));
+    }
+    Ok(())
 }
 
 /// Stops a node until the log has forgotten what it misses, and starts it again as `programs`: `leader`
