@@ -42,6 +42,12 @@ impl Session {
         if !seen.token.covers(token) {
             seen.token.merge(token);
             seen.encoded = None;
+        } else if token
+            .seen()
+            .any(|(shard, _)| token.watch_start(shard) > seen.token.watch_start(shard))
+        {
+            // Only watch hints change, which reads do not carry.
+            seen.token.merge(token);
         }
     }
 
@@ -76,6 +82,17 @@ mod tests {
             (session.token().epoch(), session.token().revision(0)),
             (2, 1)
         );
+    }
+
+    #[test]
+    fn read_of_an_old_entry_moves_only_the_watch_start() {
+        let session = Session::default();
+        session.see(&token(1, 7));
+        let mut read = token(1, 90);
+        read.narrow(0, 3);
+        session.see(&read);
+        assert_eq!(session.token().watch_start(0), 90);
+        assert_eq!(session.encoded(), token(1, 7).encode());
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! What a session has seen: `{epoch, shard → revision}`, opaque to clients, merged by maximum.
 //!
 //! A token is also a watch position. That differs from the session's revision in shards that the
-//! operation did not touch, and where writes were applied during a read. The differences are encoded
-//! as *watch hints*: pairs with shard numbers that no cluster has. Clients and nodes that predate them
-//! pass them on, and they stay valid when merged by maximum.
+//! operation did not touch, where a read returned older entries than the shard's newest, and where
+//! writes were applied during a read. The differences are encoded as *watch hints*: pairs with shard
+//! numbers that no cluster has. Clients and nodes that predate them pass them on, and they stay valid
+//! when merged by maximum.
 
 use bytes::{Buf, Bytes};
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
@@ -15,13 +16,15 @@ use crate::{Revision, ShardId, shard::SLOTS};
 const FORMAT: u8 = 1;
 
 /// Pairs from this number on are watch hints. A hint's number is its base plus the shard.
-const HINTS: u32 = 3072;
+const HINTS: u32 = 2816;
+/// Where a watch starts in a shard that the token has seen less far.
+const SKIP_TO: u32 = HINTS;
 /// Where a watch starts in a shard that the token has not seen.
-const UNSEEN_START: u32 = HINTS;
+const UNSEEN_START: u32 = HINTS + Token::SHARDS_MAX;
 /// Where a watch starts in a shard that the token has seen further.
-const REWIND_TO: u32 = HINTS + Token::SHARDS_MAX;
+const REWIND_TO: u32 = HINTS + 2 * Token::SHARDS_MAX;
 /// The seen revision that `REWIND_TO` belongs to. Seeing a later one cancels the rewind.
-const REWIND_FROM: u32 = HINTS + 2 * Token::SHARDS_MAX;
+const REWIND_FROM: u32 = HINTS + 3 * Token::SHARDS_MAX;
 /// The encoded pair (4095, 1), which sorts last. Only older clients keep it and send it back.
 const NEAR_CACHE_MARK: [u8; 3] = [0xff, 0x1f, 0x01];
 
@@ -29,9 +32,9 @@ const NEAR_CACHE_MARK: [u8; 3] = [0xff, 0x1f, 0x01];
 pub struct Token {
     epoch: u64,
     /// In the order of the shards, of which there are few.
-    seen: SmallVec<[(ShardId, Revision); 2]>,
-    /// Sorted by number; only those that are in effect.
-    hints: Vec<(u32, Revision)>,
+    seen: SmallVec<[(ShardId, Revision); 1]>,
+    /// Sorted by number; only those that are in effect. With one shard, a read's token mostly has one.
+    hints: SmallVec<[(u32, Revision); 1]>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -46,7 +49,7 @@ impl Token {
         Self {
             epoch,
             seen: SmallVec::new(),
-            hints: Vec::new(),
+            hints: SmallVec::new(),
         }
     }
 
@@ -88,23 +91,40 @@ impl Token {
     /// Returns the revision after which a watch from this token begins; 0 if the token has none.
     pub fn watch_start(&self, shard: ShardId) -> Revision {
         let hint = |base| hint(&self.hints, base, shard);
-        let start = hint(REWIND_TO).or_else(|| hint(UNSEEN_START));
+        let start = [SKIP_TO, REWIND_TO, UNSEEN_START]
+            .into_iter()
+            .find_map(hint);
         start.unwrap_or_else(|| self.revision(shard))
     }
 
-    /// Makes a watch begin after `start` in a shard that the token has seen, at the latest after the
-    /// revision seen. What the token requires of reads does not change.
+    /// Makes a watch begin after `start` in a shard that the token has seen. What the token requires
+    /// of reads does not change.
     pub fn set_watch_start(&mut self, shard: ShardId, start: Revision) {
         if shard >= Self::SHARDS_MAX {
             return;
         }
-        let (to, from) = (REWIND_TO + shard, REWIND_FROM + shard);
+        let [skip, to, from] = [SKIP_TO, REWIND_TO, REWIND_FROM].map(|base| base + shard);
         self.hints
-            .retain(|&(number, _)| number != to && number != from);
+            .retain(|hint| ![skip, to, from].contains(&hint.0));
         let seen = self.revision(shard);
         if start < seen {
             self.raise_hint(to, start);
             self.raise_hint(from, seen);
+        } else if start > seen && self.place(shard).is_ok() {
+            self.raise_hint(skip, start);
+        }
+    }
+
+    /// Lowers what the token requires of reads in a shard to at most `revision`. The watch start does
+    /// not move.
+    pub fn narrow(&mut self, shard: ShardId, revision: Revision) {
+        if let Ok(known) = self.place(shard)
+            && revision < self.seen[known].1
+            && shard < Self::SHARDS_MAX
+        {
+            let start = self.watch_start(shard);
+            self.seen[known].1 = revision;
+            self.set_watch_start(shard, start);
         }
     }
 
@@ -128,9 +148,12 @@ impl Token {
     }
 
     fn drop_obsolete_hints(&mut self) {
-        let is_in_effect = |&(number, _): &(u32, Revision)| {
+        let is_in_effect = |&(number, revision): &(u32, Revision)| {
             let shard = number % Self::SHARDS_MAX;
             match number - shard {
+                SKIP_TO => self
+                    .place(shard)
+                    .is_ok_and(|known| self.seen[known].1 < revision),
                 UNSEEN_START => self.place(shard).is_err(),
                 REWIND_TO | REWIND_FROM => {
                     let seen = self.revision(shard);
@@ -294,6 +317,45 @@ mod tests {
         assert_eq!([0, 1].map(|shard| token.watch_start(shard)), [9, 20]);
     }
 
+    fn read_token(required: Revision, start: Revision) -> Token {
+        let mut token = Token::new(1);
+        token.see(0, start);
+        token.narrow(0, required);
+        token
+    }
+
+    #[test]
+    fn narrowing_keeps_the_watch_start() {
+        let token = read_token(5, 100);
+        assert_eq!((token.revision(0), token.watch_start(0)), (5, 100));
+        assert_eq!(token.encode()[..], *b"\x01\x01\x00\x05\x80\x16\x64");
+        assert_eq!(token.encode_for_read()[..], *b"\x01\x01\x00\x05");
+        assert_eq!(read_token(200, 100).revision(0), 100);
+
+        for required in [5, 90, 95] {
+            let mut rewound = read_token(100, 100);
+            rewound.set_watch_start(0, 90);
+            rewound.narrow(0, required);
+            assert_eq!(
+                (rewound.revision(0), rewound.watch_start(0)),
+                (required, 90)
+            );
+        }
+    }
+
+    #[test]
+    fn merged_token_starts_after_the_later_operation() {
+        for (other, expected) in [
+            (read_token(3, 120), (5, 120)),
+            (read_token(50, 50), (50, 100)),
+            (read_token(110, 110), (110, 110)),
+        ] {
+            let mut token = read_token(5, 100);
+            token.merge(&other);
+            assert_eq!((token.revision(0), token.watch_start(0)), expected);
+        }
+    }
+
     #[test]
     fn decoding_drops_what_only_older_near_caches_need() {
         let mut position = Token::new(1);
@@ -309,7 +371,7 @@ mod tests {
         let token = Token {
             epoch: 3,
             seen: [(0, 300), (7, 1)].into_iter().collect(),
-            hints: Vec::new(),
+            hints: SmallVec::new(),
         };
         let kept = crate::test_support::golden("client/token.1", &token.encode());
         assert_eq!(Token::decode(&kept), Ok(Some(token)));

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 _FORMAT = 1
 _SHARDS_MAX = 4096
 #: Pairs from this number on are not shards: they tell a node where a watch starts.
-_HINTS = 3072
+_HINTS = 2816
 #: A pair that only older near caches send back.
 _NEAR_CACHE_MARK = 4095
 
@@ -40,7 +40,7 @@ class Token:
         """
         if other.epoch != self.epoch:
             return max(self, other, key=lambda token: token.epoch)
-        if all(self.seen.get(shard, 0) >= revision for shard, revision in other.seen.items()):
+        if _covers(self.seen, other.seen) and _covers(self._hints, other._hints):
             return self
         return Token(self.epoch, _maxima(self.seen, other.seen), _maxima(self._hints, other._hints))
 
@@ -78,6 +78,10 @@ class Token:
             return cls.decode(base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True))
         except binascii.Error:
             raise InvalidToken("invalid session token") from None
+
+
+def _covers(one: Mapping[int, int], other: Mapping[int, int]) -> bool:
+    return all(one.get(number, 0) >= revision for number, revision in other.items())
 
 
 def _maxima(one: Mapping[int, int], other: Mapping[int, int]) -> dict[int, int]:
