@@ -161,6 +161,21 @@ impl Replica {
         self.state.peek_in_memory(key)
     }
 
+    /// Returns a revision from which a key is absent: that of its last removal, or a later one if
+    /// that is no longer known. Call this after a lookup has missed the key.
+    pub fn last_removal(&self, key: &Key) -> Revision {
+        self.state.last_removal(key)
+    }
+
+    /// Returns a revision that covers the key's last change or removal, without reading the disk.
+    pub fn last_change(&self, key: &Key) -> Revision {
+        match self.in_memory(key) {
+            InMemory::Found(view) => view.changed(),
+            InMemory::Absent => self.last_removal(key),
+            InMemory::Unknown => self.visible(),
+        }
+    }
+
     /// Returns true if a value that was requested at `revision` and never stored may be outdated:
     /// this replica has since applied a change to the key or to one of `tags`, or can no longer
     /// tell. For stored values, use `entry_changed_since`.

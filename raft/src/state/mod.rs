@@ -4,9 +4,9 @@
 //! apply:   raise `visible` ─► batch into the store ─► memory ─► publish `applied`
 //! read:    memory ─► (only if evicted or not yet loaded) store ─► then read `visible` for the response's token
 //! ```
-//! With this order, a response's token is never older than its data. It may name a revision that
-//! the read did not see, which only makes a later read wait. Waits compare with `applied`, up to
-//! which everything is readable.
+//! With this order, `visible` is never older than a response's data. A read of single keys narrows
+//! its token to their last changes, which `removals` keeps for absent keys. Waits compare with
+//! `applied`, up to which everything is readable.
 //!
 //! A snapshot replaces the store and the memory tier together, as one [`Generation`]. A read uses
 //! one generation throughout.
@@ -25,6 +25,7 @@ mod memory;
 pub(crate) mod owner;
 mod read;
 pub(crate) mod record;
+mod removals;
 #[cfg(test)]
 mod tests;
 pub(crate) mod usage;
@@ -66,6 +67,7 @@ use self::{
     feed::Feed,
     leases::Leases,
     memory::Memory,
+    removals::Removals,
     write::{Writer, applied_of},
 };
 pub(crate) use self::{budgets::SharedBudgets, read::OldBarrier, write::InstallMode};
@@ -163,15 +165,22 @@ pub(crate) struct Generation {
     pub memory: Memory,
     pub barriers: Barriers,
     pub leases: Leases,
+    pub removals: Removals,
     pub(crate) usage: usage::UsageCounter,
 }
 
 impl Generation {
-    pub(crate) fn new(store: Arc<dyn StateStore>, memory_bytes_max: u64) -> io::Result<Self> {
+    /// Loads the structures of a store that is at `revision`.
+    pub(crate) fn new(
+        store: Arc<dyn StateStore>,
+        revision: Revision,
+        memory_bytes_max: u64,
+    ) -> io::Result<Self> {
         Ok(Self {
             barriers: Barriers::load(store.as_ref())?,
             leases: Leases::load(store.as_ref())?,
             memory: Memory::new(memory_bytes_max),
+            removals: Removals::after(revision),
             usage: Default::default(),
             store,
         })
@@ -219,11 +228,12 @@ impl State {
         let writer = Writer::load(store.as_ref())?;
         let applied = applied_of(&writer.published.applied);
         let is_diverged = diverged::is_marked(store.as_ref())?;
+        let generation = Generation::new(store, applied.revision, memory_bytes_max)?;
         Ok(Arc::new(Self {
             shard,
             stores: stores.clone(),
             memory_bytes_max,
-            generation: ArcSwap::from_pointee(Generation::new(store, memory_bytes_max)?),
+            generation: ArcSwap::from_pointee(generation),
             visible: AtomicU64::new(applied.revision),
             applied: watch::Sender::new(applied),
             flushed_index: AtomicU64::new(applied.index),
@@ -372,6 +382,7 @@ impl State {
             memory: Memory::new(0),
             barriers: Barriers::default(),
             leases: Leases::default(),
+            removals: Removals::after(self.visible()),
             usage: Default::default(),
         }));
     }

@@ -78,7 +78,7 @@ impl State {
         }
         let store = self.stores.install_state(self.shard, dir)?;
         *writer = Writer::load(store.as_ref())?;
-        let generation = Generation::new(store, self.memory_bytes_max)?;
+        let generation = Generation::new(store, there.revision, self.memory_bytes_max)?;
         let record = writer.published.applied.clone();
         self.visible.store(record.revision, Ordering::Release);
         self.generation.store(Arc::new(generation));

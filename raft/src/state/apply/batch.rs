@@ -27,6 +27,7 @@ use crate::{
         leases::{ChangedLeases, Leases},
         memory::{Entry, Lookup, Memory},
         record::{self, DueKind, FORMAT},
+        removals::Removals,
         usage::UsageDelta,
     },
     storage::{Family, StateBatch, StateStore},
@@ -43,6 +44,7 @@ pub(crate) struct ApplyBatch<'a> {
     memory: &'a Memory,
     barriers: &'a Barriers,
     leases: &'a Leases,
+    removals: &'a Removals,
     pub(crate) clients: &'a mut ClientTable,
     pub(crate) applied: AppliedRecord,
     pub(crate) effects: BatchEffects,
@@ -106,6 +108,7 @@ impl<'a> ApplyBatch<'a> {
             memory,
             barriers,
             leases,
+            removals,
             usage,
         }: &'a Generation,
         clients: &'a mut ClientTable,
@@ -117,6 +120,7 @@ impl<'a> ApplyBatch<'a> {
             memory,
             barriers,
             leases,
+            removals,
             clients,
             effects: BatchEffects::new(HashSum(applied.hash_sum)),
             applied,
@@ -218,7 +222,7 @@ impl ApplyBatch<'_> {
             return Ok(Some(stored));
         }
         if let Some(deleted) = cover.deleted() {
-            self.remove_entry(key, &stored.record);
+            self.remove_entry(key, &stored.record, deleted.revision);
             // A prefix or "all" barrier fences the key for as long as a tombstone would. A tag
             // barrier does not, because the tags are removed with the entry.
             if self.newest_barrier(key, &[]) < deleted.revision {
@@ -394,7 +398,9 @@ impl ApplyBatch<'_> {
         self.entries.insert(key.clone(), Some(entry));
     }
 
-    pub(crate) fn remove_entry(&mut self, key: &Key, old: &EntryRecord) {
+    /// Removes an entry. A replica that has applied `absent_from` no longer serves it.
+    pub(crate) fn remove_entry(&mut self, key: &Key, old: &EntryRecord, absent_from: Revision) {
+        self.removals.record(key, absent_from);
         self.move_due_rows(key, Some(record::due_rows(old)), None);
         self.move_tag_rows(key, &old.tags, &[]);
         self.effects.sum.toggle(hash::entry(key, old));

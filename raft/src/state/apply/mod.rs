@@ -401,7 +401,7 @@ impl ApplyBatch<'_> {
         let existed = self.live(old.as_ref()).is_some();
         self.applied.revision += 1;
         if let Some(old) = &old {
-            self.remove_entry(key, &old.record);
+            self.remove_entry(key, &old.record, self.applied.revision);
         }
         self.void_lease(key);
         self.emit_key_change(ChangeCause::Delete, key, old.as_ref());
@@ -663,7 +663,8 @@ impl ApplyBatch<'_> {
         self.applied.revision += 1;
         let mut events = Vec::with_capacity(removed.len());
         for (key, old) in removed {
-            self.remove_entry(&key, &old.record);
+            // A replica that has the last change finds the entry expired, even before this sweep.
+            self.remove_entry(&key, &old.record, old.record.changed);
             events.push(self.key_change(&key, Some(&old)));
             self.keep_fence(&key, old.record.changed, old.record.changed_at_ms)?;
         }

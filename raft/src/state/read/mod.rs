@@ -126,6 +126,11 @@ impl State {
         })
     }
 
+    /// Returns a revision from which a key is absent. Call this after a lookup has missed the key.
+    pub(crate) fn last_removal(&self, key: &Key) -> Revision {
+        self.generation.load().removals.last(key)
+    }
+
     /// Returns the revision that fences fetches of a key apart from its entry and tombstone: that
     /// of the newest matching barrier, or the shard-wide fence.
     pub(crate) fn external_fence<'a>(
@@ -221,6 +226,10 @@ impl Generation {
     pub(super) fn view(&self, entry: Entry) -> Option<View> {
         let head = entry.head();
         let cover = self.cover(&entry, &head);
+        // Apply records this removal only when it settles the barrier.
+        if let Some(deleted) = cover.deleted() {
+            self.removals.record(entry.key(), deleted.revision);
+        }
         View::settled(entry, head, &cover)
     }
 

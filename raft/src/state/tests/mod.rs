@@ -6,6 +6,7 @@ mod eviction;
 mod hash;
 mod leases;
 mod reads;
+mod removals;
 mod revalidation;
 mod touch;
 
@@ -200,7 +201,7 @@ async fn a_state_that_takes_the_place_of_a_diverged_one_is_not_marked() {
     let stores = Stores::memory();
     let state = State::open(&stores, 0, 1 << 20).unwrap();
     let diverged = state.generation();
-    let another = Generation::new(diverged.store.clone(), 1 << 20).unwrap();
+    let another = Generation::new(diverged.store.clone(), 0, 1 << 20).unwrap();
     state.generation.store(Arc::new(another));
     state.remember_divergence(&diverged).unwrap();
     drop((state, diverged));

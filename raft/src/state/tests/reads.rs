@@ -111,7 +111,7 @@ fn counted(state: &State, memory_bytes: u64, gone: &'static [&'static str]) -> A
         scanned: AtomicU64::new(0),
         retiring: OnceLock::new(),
     });
-    let generation = Generation::new(store.clone(), memory_bytes).unwrap();
+    let generation = Generation::new(store.clone(), state.visible(), memory_bytes).unwrap();
     state.generation.store(Arc::new(generation));
     store
 }
