@@ -27,6 +27,7 @@ use super::{
     read::{
         answer::{self, UpstreamStatus},
         options::{ConsistencyParams, FetchOptions, ReadOptions},
+        session::request_token,
     },
     times::millis,
     write::{
@@ -126,7 +127,10 @@ impl Cache {
         let read_position = replica.standing();
         let (answer, lease) = self.answer_leased(&request, replica, deadline).await?;
         let read_position = read_position.showing(answer.version);
-        let (position, token) = self.position(&*self.peers()?, &[(replica, read_position)]);
+        let (position, mut token) = self.position(&*self.peers()?, &[(replica, read_position)]);
+        let session = request_token(&request.options).revision(replica.shard());
+        let changed = replica.last_change(&request.key);
+        token.narrow(replica.shard(), changed.max(session));
         Ok(v1::GetResponse {
             answer: Some(answer),
             replica: Some(position),

@@ -14,6 +14,7 @@ use holdfast_raft::{Inspected, KeyLease, View};
 use super::{
     answer::{self, UpstreamStatus},
     options::{ConsistencyParams, ReadOptions},
+    session::{last_change, request_token},
 };
 use crate::{
     cache::Cache,
@@ -109,7 +110,10 @@ impl Cache {
         let lease = lease.and_then(|lease| describe_lease(&lease, now));
         let eviction = describe_eviction(rules.policy_set(), &key);
         let why = explain(&facts).into_iter().chain(eviction).chain(lease);
-        let (position, token) = self.position(&*self.peers()?, &[(replica, read_position)]);
+        let (position, mut token) = self.position(&*self.peers()?, &[(replica, read_position)]);
+        let session = request_token(&options).revision(replica.shard());
+        let changed = last_change(replica, &key, view.as_ref());
+        token.narrow(replica.shard(), changed.max(session));
         Ok(v1::InspectResponse {
             answer: Some(answer),
             replica: Some(v1::Replica { stale, ..position }),

@@ -17,6 +17,7 @@ pub(super) mod options;
 pub(crate) mod provenance;
 mod resume;
 pub(super) mod scan;
+pub(super) mod session;
 mod storage;
 mod wait;
 
@@ -39,6 +40,10 @@ pub(crate) struct ReadBatch {
     rules: Arc<Rules>,
     /// The options of the latest read. Consecutive reads mostly have the same session token.
     options: ReadOptions,
+    /// The token that came with those options.
+    session: Token,
+    /// A read came from a near cache that predates watch hints, and accepts no token that has one.
+    omits_watch_hints: bool,
     /// The revisions of all shards before the first lookup.
     revisions: Vec<(ShardId, Revision)>,
     shards: Vec<ShardRead>,
@@ -65,6 +70,8 @@ struct ShardRead {
     replica: Arc<Replica>,
     /// Taken before the first lookup, so that a response claims no more than its answers reflect.
     read_position: ReadPosition,
+    /// The revision that the response's token requires for this replica's answers.
+    required: Revision,
     now: Millis,
     /// Whether the leader has other policies than this node. Computed on first use.
     leader_policies_differ: Option<bool>,
@@ -121,6 +128,8 @@ impl Cache {
         ReadBatch {
             rules: self.rules.load_full(),
             options: ReadOptions::default(),
+            session: Token::default(),
+            omits_watch_hints: false,
             revisions: self.shard_revisions(),
             shards: Vec::new(),
         }
@@ -170,16 +179,19 @@ impl Cache {
             match replica.read_in_memory(&key) {
                 // Raising the shared position for a newer entry would skip changes to other keys.
                 InMemory::Found(view) if view.version() <= shard.read_position.revision => {
-                    self.evaluate(shard, rules, fetch, &key, Some(view))
+                    self.evaluate_in_session(shard, rules, fetch, &key, Some(view))
                 }
-                InMemory::Absent => self.evaluate(shard, rules, fetch, &key, None),
+                InMemory::Absent => self.evaluate_in_session(shard, rules, fetch, &key, None),
                 InMemory::Found(_) | InMemory::Unknown => Err(Stage::Storage),
             }
         } else {
             Err(Stage::Consistency)
         };
         match evaluated {
-            Ok(answer) => Ok(Some(answer)),
+            Ok(answer) => {
+                shard.require(batch.session.revision(replica.shard()));
+                Ok(Some(answer))
+            }
             Err(stage) => {
                 shard.pending.push(PendingKey { index, key, stage });
                 Ok(None)
@@ -218,6 +230,11 @@ impl Cache {
             local.extend(first.map(|first| (&**first, first.standing())));
         }
         let (mut position, mut token) = self.position(&*self.peers()?, &local);
+        if !batch.omits_watch_hints {
+            for shard in shards() {
+                token.narrow(shard.replica.shard(), shard.required);
+            }
+        }
         position.stale = shards().any(|shard| shard.is_behind);
         if let Some((leader, _)) = forwarded.peek().filter(|_| local.is_empty()) {
             position = leader.clone();
@@ -259,7 +276,9 @@ impl ReadBatch {
     fn set_options(&mut self, options: ReadOptions) {
         if Token::is_from_older_near_cache(&options.params.token) {
             self.revisions.clear();
+            self.omits_watch_hints = true;
         }
+        self.session = session::request_token(&options);
         self.options = options;
     }
 
@@ -279,6 +298,8 @@ impl ReadBatch {
             shards: waiting.map(ShardRead::split_pending).collect(),
             rules: self.rules.clone(),
             options: self.options.clone(),
+            session: self.session.clone(),
+            omits_watch_hints: self.omits_watch_hints,
             revisions: self.revisions.clone(),
         })))
     }
@@ -320,6 +341,7 @@ impl ShardRead {
         Self {
             replica,
             read_position,
+            required: 0,
             now,
             leader_policies_differ: None,
             pending: Vec::new(),
@@ -373,6 +395,8 @@ mod tests {
         let mut batch = ReadBatch {
             rules: Arc::default(),
             options: ReadOptions::default(),
+            session: Token::default(),
+            omits_watch_hints: false,
             revisions: Vec::new(),
             shards: Vec::new(),
         };

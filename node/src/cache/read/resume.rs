@@ -18,6 +18,7 @@ use super::{
     omit_known_value,
     options::{FetchOptions, ReadOptions},
     provenance::Provenance,
+    session::reflects_replica,
     storage::StorageRead,
     wait::KeyRead,
 };
@@ -171,6 +172,7 @@ impl Cache {
             .iter_mut()
             .filter(|shard| !shard.pending.is_empty())
         {
+            shard.require(batch.session.revision(shard.replica.shard()));
             shards.push(Box::pin(async move {
                 let mut results = Vec::with_capacity(shard.pending.len());
                 // Boxed, because many reads of many shards may queue for the disk at once.
@@ -247,7 +249,7 @@ impl Cache {
         shard.now = shard.replica.now();
         let (rules, fetch) = (context.rules, &context.options.fetch);
         for ((index, key), view) in indexes.into_iter().zip(keys).zip(views) {
-            match view.map(|view| self.evaluate(shard, rules, fetch, &key, view)) {
+            match view.map(|view| self.evaluate_in_session(shard, rules, fetch, &key, view)) {
                 Ok(Ok(answer)) => results.push((index, Ok((answer, Provenance::Cache)))),
                 Ok(Err(stage)) => shard.pending.push(PendingKey { index, key, stage }),
                 Err(error) => results.push((index, Err(error))),
@@ -277,13 +279,19 @@ impl Cache {
                     hop: context.hop,
                     deadline: context.deadline,
                 };
-                (index, self.resolve(read, *wait, reason).await)
+                let resolved = self.resolve(read, *wait, reason).await;
+                (index, replica.last_change(&key), resolved)
             });
         }
         let resolved = join_all(waits).await;
-        for (index, resolved) in resolved {
+        for (index, changed, resolved) in resolved {
             let result = resolved.and_then(|(resolved, provenance)| match resolved {
-                Resolved::Local(answer) => Ok((answer, provenance)),
+                Resolved::Local(answer) => {
+                    if reflects_replica(&answer) {
+                        shard.require(changed);
+                    }
+                    Ok((answer, provenance))
+                }
                 Resolved::Leader(response) => {
                     shard.local_keys -= 1;
                     let mut answers = shard.take_forwarded(response, provenance);

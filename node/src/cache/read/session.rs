@@ -1,0 +1,60 @@
+//! Decides what the session token of a read requires: the last changes that its answers reflect, so
+//! that writes to other keys cannot block the session's later reads.
+//!
+//! The token also keeps what the request's token required in the same shards, because a client without
+//! a library may keep only its latest token. It never requires more than this replica has.
+
+use holdfast_proto::{Key, Revision, Token, v1};
+use holdfast_raft::{Replica, View};
+
+use super::{
+    ShardRead, Stage,
+    options::{FetchOptions, ReadOptions},
+};
+use crate::{cache::Cache, policy::rules::Rules};
+
+impl Cache {
+    /// Evaluates an entry like [`Self::evaluate`], and records the change that the answer reflects.
+    #[inline]
+    pub(super) fn evaluate_in_session(
+        &self,
+        shard: &mut ShardRead,
+        rules: &Rules,
+        fetch: &FetchOptions,
+        key: &Key,
+        view: Option<View>,
+    ) -> Result<v1::Answer, Stage> {
+        let changed = last_change(&shard.replica, key, view.as_ref());
+        let evaluated = self.evaluate(shard, rules, fetch, key, view);
+        if evaluated.as_ref().is_ok_and(reflects_replica) {
+            shard.require(changed);
+        }
+        evaluated
+    }
+}
+
+impl ShardRead {
+    /// Makes the response's token require a revision of this shard.
+    #[inline]
+    pub(super) fn require(&mut self, revision: Revision) {
+        self.required = self.required.max(revision);
+    }
+}
+
+/// Returns the token that a request carried, at any consistency level; empty if there is none.
+pub(in crate::cache) fn request_token(options: &ReadOptions) -> Token {
+    let token = Token::decode(&options.params.token);
+    token.ok().flatten().unwrap_or_default()
+}
+
+/// Returns the revision of the last change that a lookup reflects, given the entry that it found.
+#[inline]
+pub(super) fn last_change(replica: &Replica, key: &Key, view: Option<&View>) -> Revision {
+    view.map_or_else(|| replica.last_removal(key), View::changed)
+}
+
+/// Returns whether an answer shows a stored entry or its absence, as opposed to an unstored fetch.
+#[inline]
+pub(super) fn reflects_replica(answer: &v1::Answer) -> bool {
+    answer.stored || matches!(answer.state(), v1::State::Miss | v1::State::Placeholder)
+}
