@@ -1,17 +1,12 @@
-//! What is deployed, held to the programs that read it: the real helm, the schemas of Kubernetes, and
-//! holdfastd itself, as a pod runs it. Needs no cluster. Must never know how a node works: only its programs
-//! are run.
+//! Checks the deployment files with the programs that read them: helm, the Kubernetes schemas and
+//! holdfastd. These tests need no cluster; those that do are in `tests/kubernetes`.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on must stop")]
 
 mod chart;
 mod configuration;
-#[cfg(feature = "rocksdb")]
-mod kubelet;
 mod kubernetes;
-#[cfg(feature = "rocksdb")]
-mod lifecycle;
 mod manifests;
 mod notes;
 
