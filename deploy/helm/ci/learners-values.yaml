@@ -11,6 +11,7 @@ tls:
   issuerRef: {name: cache-ca, kind: ClusterIssuer}
 externalAccess: {enabled: true, domain: us.cache.example.com}
 config:
+  failover: {after: 10s}
   tls:
     peer:
       allowed_names: ["*.eu.cache.example.com", "*.us.cache.example.com"]

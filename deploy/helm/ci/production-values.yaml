@@ -15,6 +15,8 @@ secrets:
   web_token: {name: cache-credentials, key: web}
 
 config:
+  # Keep serving and refreshing values in us-east if eu-west is lost.
+  failover: {after: 10s}
   upstreams:
     profiles:
       http:
@@ -27,6 +29,7 @@ config:
       web: {tokens: [web_token], read: ["user/*"]}
 
 persistence: {size: 50Gi}
+backup: {enabled: true, keep: 3, size: 200Gi}
 resources:
   requests: {cpu: "1", memory: 8Gi}
   limits: {memory: 8Gi}

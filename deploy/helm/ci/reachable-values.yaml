@@ -8,6 +8,7 @@ externalAccess:
   domain: eu.cache.example.com
   annotations: {service.beta.kubernetes.io/aws-load-balancer-type: nlb}
 config:
+  failover: {after: 10s}
   tls:
     peer:
       allowed_names: ["*.eu.cache.example.com", "*.us.cache.example.com"]

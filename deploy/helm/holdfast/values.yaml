@@ -1,15 +1,19 @@
 # The defaults install three voters without TLS or authentication, open to the pod network.
 # Unknown and conflicting values are rejected.
 
+# Read only by a parent chart, for `condition: holdfast.enabled`.
+enabled: true
+
 # Number of voters: 1, 3, 5 or 7. Three tolerate one failure, five tolerate two, and one tolerates none.
-# 0 installs only learners, which join the voters listed in `peers`.
+# 0 installs only learners, which join the voters listed in `peers`. With `peers`, this is the release's share of
+# the voters, and may be even.
 replicaCount: 3
 # Region of the voters. Responses report it.
 region: ""
 
 # Learners replicate all data and never vote. Use them for local reads in another region, where a voter would slow down
 # every write. Each region gets a StatefulSet and a Service, and may override the voters' `resources`, `nodeSelector`,
-# `tolerations` and `affinity`.
+# `tolerations`, `affinity` and `topologySpreadConstraints`, and set a `zone`.
 #   learners:
 #     - region: us-east
 #       replicaCount: 2
@@ -17,10 +21,18 @@ region: ""
 learners: []
 
 # Contents of holdfastd.yaml, such as upstreams, policies, auth and limits; see `holdfastd default-config`. Templates
-# such as "{{ .Release.Namespace }}" are expanded. The chart sets node names, ports and members, and rejects them here.
-# Changes to upstreams, policy_defaults, policies, secrets, tls, auth, limits, logging, drain and doors are reloaded
-# about a minute after an upgrade. Any other change causes a rolling restart.
+# such as "{{ .Release.Namespace }}" are expanded. The chart sets and rejects `listen`, `advertise`, `storage.engine`,
+# all of `node` except `zone`, and `cluster.expect` unless there are `peers`.
+# Changes to upstreams, policy_defaults, policies, secrets, tls, auth, limits, logging, drain, doors and failover are
+# reloaded about a minute after an upgrade. Any other change causes a rolling restart.
 config: {}
+
+# Hooks that fail an install or upgrade before it changes anything. `helm upgrade --no-hooks` skips them once.
+checks:
+  # Runs `holdfastd check-config` on the new configuration.
+  config: true
+  # Refuses to remove the pod of a voter that is still a member.
+  scaleDown: true
 
 # Credentials that `config` refers to, for upstreams (`${secret:NAME}`) and clients (`tokens: [NAME]`). Each is a key of
 # an existing Kubernetes Secret. The whole Secret is mounted, so using another of its keys or changing a value needs no
@@ -40,6 +52,8 @@ tls:
     name: ""
     kind: Issuer
     group: cert-manager.io
+  # More names for the client certificate of `source: certManager`, such as that of a load balancer.
+  extraDnsNames: []
   # Secret names for `source: secrets`. Each holds tls.crt, tls.key and ca.crt. README.md lists the DNS names that the
   # certificates need.
   secrets:
@@ -50,7 +64,10 @@ tls:
 persistence:
   # false: keep data in memory only. A restarted node copies it from the others, as long as a quorum stays up.
   enabled: true
+  # To change it later, see "Grow the volumes" in docs/kubernetes.md.
   size: 10Gi
+  # Annotations of the claims. They cannot change after the install.
+  annotations: {}
   # "" selects the default storage class.
   storageClass: ""
   # What happens to the volumes when the release is deleted or scaled down: Retain or Delete.
@@ -70,6 +87,44 @@ nodeSelector: {}
 tolerations: []
 # Default: prefer a different machine for each voter, and for each learner of a region.
 affinity: {}
+# Default: prefer an even spread over zones. A constraint without a labelSelector gets that of its StatefulSet.
+topologySpreadConstraints: []
+priorityClassName: ""
+
+podAnnotations: {}
+podLabels: {}
+# Each key replaces a default of all pods, and null removes one. The defaults meet the Pod Security Standard `restricted`:
+#   {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch,
+#    seccompProfile: {type: RuntimeDefault}}
+# OpenShift assigns the IDs itself: {runAsUser: null, runAsGroup: null, fsGroup: null}
+podSecurityContext: {}
+# The same for the containers: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+securityContext: {}
+
+# Holdfast does not call the Kubernetes API, so the account needs no permissions.
+serviceAccount:
+  create: false
+  # Default: the release's full name if it is created, otherwise the namespace's default account.
+  name: ""
+  annotations: {}
+  # Mounts the account's token in the nodes' pods, for sidecars.
+  automount: false
+
+# Passed to the pods or the StatefulSets as they are.
+runtimeClassName: ""
+schedulerName: ""
+dnsPolicy: ""
+dnsConfig: {}
+hostAliases: []
+terminationGracePeriodSeconds: 60
+updateStrategy: {}
+
+# Pods of hooks, `helm test`, backup, restore and recovery. Restore and recovery use the node's `resources`.
+jobs:
+  podAnnotations: {}
+  podLabels: {}
+  # Default: requests of 10m and 32Mi, and a limit of 128Mi.
+  resources: {}
 
 # The Service that applications connect to.
 service:
@@ -77,6 +132,19 @@ service:
   annotations: {}
   # Also serve the Redis protocol, on port 6379.
   redis: false
+  labels: {}
+  externalTrafficPolicy: ""
+  trafficDistribution: ""
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
+  # These two apply to all Services. An IPv6-only cluster needs `ipFamilies: [IPv6]`.
+  ipFamilies: []
+  ipFamilyPolicy: ""
+
+# The IP address that nodes listen on. Default: "::" if `service` asks for IPv6 or dual-stack, otherwise 0.0.0.0.
+listenAddress: ""
+# The cluster's DNS domain, for the names in certificates.
+clusterDomain: cluster.local
 
 # Creates a Service for each pod, so that nodes and clients in other Kubernetes clusters can reach it as POD.DOMAIN. The
 # Services are annotated for external-dns; without it, create the DNS records yourself. Requires TLS.
@@ -85,8 +153,11 @@ externalAccess:
   domain: ""
   type: LoadBalancer
   annotations: {}
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
 
-# Peer addresses of voters outside this release, for `replicaCount: 0`: [holdfast-0.eu.example.com:7401]
+# Peer addresses of voters outside this release: [holdfast-0.eu.example.com:7401]. If this release has voters too, set
+# `config.cluster.expect` to the total. Pod names must be unique across the releases.
 peers: []
 
 networkPolicy:
@@ -97,6 +168,8 @@ networkPolicy:
   # Additional sources for the admin port, such as Prometheus, in the same form. The admin port is open to all pods only while
   # both lists are empty.
   monitoring: []
+  # Sources outside this release that may reach the peer port, in the same form. Also applies with `externalAccess`.
+  peers: []
 
 podDisruptionBudget:
   enabled: true
@@ -139,16 +212,49 @@ image:
 global:
   # Overrides image.registry for all charts of an umbrella chart.
   imageRegistry: ""
+  imagePullSecrets: []
 
+# Neither name can change after the install.
+nameOverride: ""
 fullnameOverride: ""
 commonLabels: {}
+commonAnnotations: {}
+# A variable replaces one of the chart's that has the same name.
 extraEnv: []
+extraEnvFrom: []
+extraInitContainers: []
+extraContainers: []
 extraArgs: []
 extraVolumes: []
 extraVolumeMounts: []
 # Additional manifests. Templates in them are expanded.
 extraObjects: []
 
-# After a permanent loss of quorum: the surviving voter to rebuild the cluster from. See README.md.
+# A CronJob that saves verified snapshots to a volume. docs/kubernetes.md has this and the following procedures.
+backup:
+  enabled: false
+  schedule: "0 3 * * *"
+  timeZone: ""
+  # Number of snapshots to keep. The volume needs room for one more.
+  keep: 7
+  activeDeadlineSeconds: 21600
+  # Default: the chart creates a claim, which outlives the release.
+  existingClaim: ""
+  size: 30Gi
+  storageClass: ""
+
+# Stops all nodes and keeps their volumes.
+suspend: false
+
+# Stops all nodes and restores a snapshot into the first voter's empty volume.
+restore:
+  # A file on the backup volume, such as latest.snap.
+  snapshot: ""
+  # The claim that holds it. Default: that of `backup`.
+  existingClaim: ""
+
+# After a permanent loss of quorum: stops all nodes and rebuilds the cluster from one surviving voter or learner.
 recovery:
   pod: ""
+  # Only reports what that pod has and what may be lost.
+  dryRun: false

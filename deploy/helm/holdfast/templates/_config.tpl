@@ -1,6 +1,6 @@
 {{- /*
 What becomes holdfastd.yaml: the chart's own settings, and over them `config` of the values. Who a pod is and where it
-listens are variables of the pod (statefulset.yaml), so that one file is right for all.
+listens are variables of the pod (_pods.tpl), so that one file is right for all.
 */ -}}
 
 {{- define "holdfast.config" -}}
@@ -15,7 +15,7 @@ All but what holdfastd reads again while it runs. The pods' template carries a c
 them. A section that is new to holdfastd is in it until it is left out here.
 */ -}}
 {{- define "holdfast.configOfStart" -}}
-{{- omit (include "holdfast.config" . | fromYaml) "secrets" "upstreams" "policy_defaults" "policies" "tls" "auth" "limits" "logging" "drain" "doors" | toYaml -}}
+{{- omit (include "holdfast.config" . | fromYaml) "secrets" "upstreams" "policy_defaults" "policies" "tls" "auth" "limits" "logging" "drain" "doors" "failover" | toYaml -}}
 {{- end }}
 
 {{- define "holdfast.ownConfig" -}}
@@ -24,7 +24,7 @@ cluster:
   # Also the most voters there are: all nodes have to know when it grows.
   expect: {{ max 1 .Values.replicaCount }}
   # One name for all pods. It is resolved again at each dial.
-  discover: {{ .Values.peers | default (list (printf "%s:7401" $domain)) | toJson }}
+  discover: {{ concat (ternary list (list (printf "%s:7401" $domain)) (empty .Values.replicaCount)) (.Values.peers | default list) | uniq | toJson }}
 # Services and load balancers go on sending for a while to a pod that is told to stop.
 drain: {endpoints_lag: 5s}
 {{- if not .Values.persistence.enabled }}
@@ -34,7 +34,7 @@ storage: {engine: memory}
 {{- with .Values.secrets }}
 secrets:
   {{- range $name, $from := . }}
-  {{ $name }}: {file: {{ printf "/secrets/%s/%s" $from.name $from.key | quote }}}
+  {{ quote $name }}: {file: {{ printf "/secrets/%s/%s" $from.name $from.key | quote }}}
   {{- end }}
 {{- end }}
 {{- if eq .Values.tls.source "none" }}

@@ -1,8 +1,18 @@
-{{- /* Names, labels, and the groups of nodes. What becomes holdfastd.yaml is in _config.tpl. */ -}}
+{{- /*
+Names, labels and the groups of nodes.
+
+`helm upgrade --reuse-values` keeps the defaults of the previously installed chart. Every template must therefore
+tolerate the absence of a value that an earlier chart lacked, as in `(.Values.backup).keep | default 7`.
+*/ -}}
+
+{{- define "holdfast.appName" -}}
+{{ .Values.nameOverride | default .Chart.Name }}
+{{- end }}
 
 {{- /* Short enough for what is put behind it: `-headless`, a region. */ -}}
 {{- define "holdfast.name" -}}
-{{- $usual := ternary .Release.Name (printf "%s-%s" .Release.Name .Chart.Name) (contains .Chart.Name .Release.Name) -}}
+{{- $app := include "holdfast.appName" . -}}
+{{- $usual := ternary .Release.Name (printf "%s-%s" .Release.Name $app) (contains $app .Release.Name) -}}
 {{- .Values.fullnameOverride | default $usual | trunc 43 | trimSuffix "-" -}}
 {{- end }}
 
@@ -13,8 +23,8 @@
 
 {{- /* What never changes in the life of a release. Selectors and the labels of volume claims cannot: no version here. */ -}}
 {{- define "holdfast.selector" -}}
-app.kubernetes.io/name: {{ .Chart.Name }}
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/name: {{ include "holdfast.appName" . }}
+app.kubernetes.io/instance: {{ .Release.Name | toYaml }}
 {{- end }}
 
 {{- define "holdfast.labels" -}}
@@ -32,28 +42,47 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- end }}
 
+{{- /* An `annotations` field with `commonAnnotations` and the given maps, or nothing: (list $ MAP...). */ -}}
+{{- define "holdfast.annotations" -}}
+{{- $all := deepCopy ((first .).Values.commonAnnotations | default dict) -}}
+{{- range rest . }}{{ $all = mergeOverwrite $all (. | default dict) }}{{ end -}}
+{{- with $all }}{{ toYaml (dict "annotations" .) | nindent 2 }}{{ end -}}
+{{- end }}
+
+{{- /* The non-empty entries of a map as fields, each on a new line: (list INDENT MAP). */ -}}
+{{- define "holdfast.fields" -}}
+{{- range $key, $value := last . -}}
+{{-   if $value }}{{ toYaml (dict $key $value) | nindent (first $) }}{{ end -}}
+{{- end -}}
+{{- end }}
+
+{{- /* Non-empty while all nodes are meant to be stopped. */ -}}
+{{- define "holdfast.stopped" -}}
+{{- if or .Values.suspend .Values.recovery.pod (.Values.restore).snapshot }}true{{ end -}}
+{{- end }}
+
 {{- /*
-The voters, then the learners of each region: a list of {name, component, role, region, replicaCount, resources, nodeSelector,
-tolerations, affinity}. What a region does not say is as for the voters. Each becomes a StatefulSet, a Service and a budget.
+The voters, then the learners of each region: a list of {name, component, role, region, zone, replicaCount} and the
+scheduling values, which a region inherits from the voters. Each becomes a StatefulSet, a Service and a budget.
 */ -}}
 {{- define "holdfast.groups" -}}
 {{- $name := include "holdfast.name" . -}}
 {{- $voters := pick .Values "region" "replicaCount" "resources" "nodeSelector" "tolerations" "affinity" -}}
+{{- $_ := set $voters "topologySpreadConstraints" (.Values.topologySpreadConstraints | default list) -}}
 {{- $groups := list -}}
 {{- if .Values.replicaCount -}}
 {{-   $groups = append $groups (merge (dict "name" $name "component" "voters" "role" "voter") $voters) -}}
 {{- end -}}
 {{- range $learner := .Values.learners -}}
-{{-   $group := dict "name" (printf "%s-%s" $name .region) "component" (printf "learners-%s" .region) "role" "learner" -}}
+{{-   $group := dict "name" (printf "%s-%s" $name .region) "component" (printf "learners-%s" .region) "role" "learner" "zone" .zone -}}
 {{-   if gt (len $group.name) 52 -}}
 {{-     fail (printf "learners: the StatefulSet name `%s` is longer than 52 characters; set a shorter fullnameOverride" $group.name) -}}
 {{-   end -}}
 {{-   range $groups -}}
 {{-     if eq .name $group.name }}{{ fail (printf "learners: region `%s` is listed twice; list it once with a larger replicaCount" $learner.region) }}{{ end -}}
 {{-   end -}}
-{{-   range $key, $value := $voters -}}
-{{-     $_ := set $group $key (ternary (get $learner $key) $value (hasKey $learner $key)) -}}
-{{-   end -}}
+{{-   range $key, $value := $voters }}{{ $_ := set $group $key $value }}{{ end -}}
+{{-   range $key, $value := $learner }}{{ $_ := set $group $key $value }}{{ end -}}
 {{-   $groups = append $groups $group -}}
 {{- end -}}
 {{- toYaml $groups -}}
@@ -71,26 +100,34 @@ tolerations, affinity}. What a region does not say is as for the voters. Each be
 {{- $names | uniq | sortAlpha | toJson -}}
 {{- end }}
 
-{{- define "holdfast.image" -}}
-{{- with .Values.image -}}
-{{ $.Values.global.imageRegistry | default .registry }}/{{ .repository }}
-{{- if .digest }}@{{ .digest }}{{ else }}:{{ .tag | default $.Chart.AppVersion }}{{ end }}
-{{- end }}
+{{- define "holdfast.backupClaim" -}}
+{{ (.Values.backup).existingClaim | default (printf "%s-backup" (include "holdfast.name" .)) }}
 {{- end }}
 
-{{- /* No root, no privileges, nothing written but to volumes: the strictest of the Pod Security Standards. */ -}}
-{{- define "holdfast.podSecurityContext" -}}
-runAsNonRoot: true
-runAsUser: 65532
-runAsGroup: 65532
-fsGroup: 65532
-# Avoids changing the owner of every file at each start.
-fsGroupChangePolicy: OnRootMismatch
-seccompProfile: {type: RuntimeDefault}
+{{- /* The spec of a node's data claim. A StatefulSet cannot change it. */ -}}
+{{- define "holdfast.dataClaimSpec" -}}
+accessModes: [ReadWriteOnce]
+{{- include "holdfast.fields" (list 0 (dict "storageClassName" .Values.persistence.storageClass)) }}
+resources: {requests: {storage: {{ .Values.persistence.size }}}}
 {{- end }}
 
-{{- define "holdfast.securityContext" -}}
-allowPrivilegeEscalation: false
-readOnlyRootFilesystem: true
-capabilities: {drop: [ALL]}
+{{- /* The release's StatefulSets in the cluster: a YAML list of {name, replicas, size}. Empty for `helm template`. */ -}}
+{{- define "holdfast.installedSets" -}}
+{{- $selector := include "holdfast.selector" . | fromYaml -}}
+{{- $sets := list -}}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items -}}
+{{-   if deepEqual (omit (.spec.selector.matchLabels | default dict) "app.kubernetes.io/component") $selector -}}
+{{-     $set := dict "name" .metadata.name "replicas" .spec.replicas -}}
+{{-     range .spec.volumeClaimTemplates }}{{ $_ := set $set "size" .spec.resources.requests.storage }}{{ end -}}
+{{-     $sets = append $sets $set -}}
+{{-   end -}}
+{{- end -}}
+{{- toYaml $sets -}}
+{{- end }}
+
+{{- /* A quantity in bytes, because the API server normalizes quantities: 1.5Gi is read back as 1536Mi. */ -}}
+{{- define "holdfast.bytes" -}}
+{{- $units := dict "m" 0.001 "" 1 "k" 1e3 "K" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15
+  "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 -}}
+{{- mulf (regexFind "^[0-9.]+" .) (get $units (regexFind "[A-Za-z]*$" .)) | ceil | int64 -}}
 {{- end }}

@@ -11,6 +11,7 @@ metadata:
   name: {{ $name }}-self-signed
   labels:
     {{- include "holdfast.labels" . | nindent 4 }}
+  {{- include "holdfast.annotations" (list $) }}
 spec:
   selfSigned: {}
 ---
@@ -20,6 +21,7 @@ metadata:
   name: {{ $name }}-ca
   labels:
     {{- include "holdfast.labels" . | nindent 4 }}
+  {{- include "holdfast.annotations" (list $) }}
 spec:
   isCA: true
   commonName: {{ $name }}
@@ -35,17 +37,20 @@ metadata:
   name: {{ $name }}-ca
   labels:
     {{- include "holdfast.labels" . | nindent 4 }}
+  {{- include "holdfast.annotations" (list $) }}
 spec:
   ca: {secretName: {{ $name }}-ca}
 {{- end }}
 {{- $podNames := include "holdfast.podNames" . | fromJsonArray }}
 {{- /* localhost: for `kubectl port-forward`, and `holdfast` inside a pod. */ -}}
-{{- $clientNames := concat (list "localhost") $podNames }}
+{{- $clusterDomain := .Values.clusterDomain | default "cluster.local" }}
+{{- $clientNames := concat (list "localhost") $podNames (list (printf "*.%s.%s" (include "holdfast.domain" .) $clusterDomain)) }}
 {{- range include "holdfast.groups" . | fromYamlArray }}
-{{-   $clientNames = concat $clientNames (list .name (printf "%s.%s" .name $namespace) (printf "%s.%s.svc" .name $namespace)) }}
+{{-   $clientNames = concat $clientNames (list .name (printf "%s.%s" .name $namespace) (printf "%s.%s.svc" .name $namespace) (printf "%s.%s.svc.%s" .name $namespace $clusterDomain)) }}
 {{- end }}
+{{- $clientNames = concat $clientNames (.Values.tls.extraDnsNames | default list) | uniq }}
 {{- $certificates := dict
-  "client" (dict "dnsNames" $clientNames "ipAddresses" (list "127.0.0.1") "usages" (list "server auth"))
+  "client" (dict "dnsNames" $clientNames "ipAddresses" (list "127.0.0.1" "::1") "usages" (list "server auth"))
   "peer" (dict "dnsNames" (append $podNames (include "holdfast.domain" .)) "usages" (list "server auth" "client auth"))
   "operator" (dict "dnsNames" (list (include "holdfast.operator" .)) "usages" (list "client auth")) }}
 {{- range $of, $names := $certificates }}
@@ -56,6 +61,7 @@ metadata:
   name: {{ $name }}-{{ $of }}
   labels:
     {{- include "holdfast.labels" $ | nindent 4 }}
+  {{- include "holdfast.annotations" (list $) }}
 spec:
   secretName: {{ include "holdfast.tlsSecret" (list $ $of) }}
   {{- toYaml $names | nindent 2 }}

@@ -10,6 +10,7 @@ metadata:
     {{- with .labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
+  {{- include "holdfast.annotations" (list $) }}
 spec:
   selector:
     matchLabels:
@@ -40,6 +41,7 @@ metadata:
     {{- with .labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
+  {{- include "holdfast.annotations" (list $) }}
 spec:
   {{- $.Files.Get "files/rules.yaml" | trim | nindent 2 }}
 {{- end }}
@@ -58,6 +60,7 @@ metadata:
     {{- with $labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
+  {{- include "holdfast.annotations" (list $) }}
 data:
   {{ $name }}-{{ base $path }}: |
     {{- toString $file | trim | nindent 4 }}

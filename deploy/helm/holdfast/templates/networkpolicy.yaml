@@ -5,6 +5,7 @@ metadata:
   name: {{ include "holdfast.name" . }}
   labels:
     {{- include "holdfast.labels" . | nindent 4 }}
+  {{- include "holdfast.annotations" (list $) }}
 spec:
   podSelector:
     matchLabels:
@@ -15,15 +16,22 @@ spec:
       {{- with .Values.networkPolicy.clients }}
       from:
         {{- toYaml . | nindent 8 }}
-        # The command line runs in the nodes' pods and in `helm test`.
+        # The command line runs in the nodes' pods, in `helm test` and in backups.
         - podSelector:
             matchLabels:
               {{- include "holdfast.selector" $ | nindent 14 }}
-        - podSelector: {matchLabels: {app.kubernetes.io/instance: {{ $.Release.Name }}, app.kubernetes.io/component: test}}
+        {{- range list "test" "backup" }}
+        - podSelector:
+            matchLabels:
+              {{- include "holdfast.jobLabels" (list $ .) | nindent 14 }}
+        {{- end }}
       {{- end }}
     - ports: [{port: peer}]
-      {{- if not .Values.externalAccess.enabled }}
+      {{- if or .Values.networkPolicy.peers (not .Values.externalAccess.enabled) }}
       from:
+        {{- with .Values.networkPolicy.peers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         - podSelector:
             matchLabels:
               {{- include "holdfast.selector" . | nindent 14 }}

@@ -8,6 +8,7 @@ metadata:
   labels:
     {{- include "holdfast.labels" $ | nindent 4 }}
     app.kubernetes.io/component: {{ .component }}
+  {{- include "holdfast.annotations" (list $) }}
 spec:
   maxUnavailable: {{ $.Values.podDisruptionBudget.maxUnavailable }}
   # A pod that is not ready must not block draining its machine.

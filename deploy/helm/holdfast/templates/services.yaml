@@ -1,6 +1,7 @@
 {{- $name := include "holdfast.name" . }}
 {{- $grpc := ternary "grpc" "tls" (eq .Values.tls.source "none") }}
 {{- $http := ternary "http" "https" (eq .Values.tls.source "none") }}
+{{- $families := include "holdfast.fields" (list 2 (pick .Values.service "ipFamilies" "ipFamilyPolicy")) }}
 # Peer discovery and Prometheus scraping. Includes pods that are not ready.
 apiVersion: v1
 kind: Service
@@ -9,8 +10,10 @@ metadata:
   labels:
     {{- include "holdfast.labels" . | nindent 4 }}
     app.kubernetes.io/component: headless
+  {{- include "holdfast.annotations" (list .) }}
 spec:
   clusterIP: None
+  {{- $families }}
   publishNotReadyAddresses: true
   selector:
     {{- include "holdfast.selector" . | nindent 4 }}
@@ -28,12 +31,14 @@ metadata:
   labels:
     {{- include "holdfast.labels" $ | nindent 4 }}
     app.kubernetes.io/component: {{ .component }}
-  {{- with $.Values.service.annotations }}
-  annotations:
+    {{- with $.Values.service.labels }}
     {{- toYaml . | nindent 4 }}
-  {{- end }}
+    {{- end }}
+  {{- include "holdfast.annotations" (list $ $.Values.service.annotations) }}
 spec:
   type: {{ $.Values.service.type }}
+  {{- $families }}
+  {{- include "holdfast.fields" (list 2 (pick $.Values.service "externalTrafficPolicy" "loadBalancerClass" "loadBalancerSourceRanges" "trafficDistribution")) }}
   selector:
     {{- include "holdfast.selector" $ | nindent 4 }}
     app.kubernetes.io/component: {{ .component }}
@@ -54,13 +59,12 @@ metadata:
   labels:
     {{- include "holdfast.labels" $ | nindent 4 }}
     app.kubernetes.io/component: {{ $group.component }}
-  annotations:
-    external-dns.alpha.kubernetes.io/hostname: {{ $pod }}.{{ $.Values.externalAccess.domain }}
-    {{- with $.Values.externalAccess.annotations }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- $hostname := dict "external-dns.alpha.kubernetes.io/hostname" (printf "%s.%s" $pod $.Values.externalAccess.domain) }}
+  {{- include "holdfast.annotations" (list $ $hostname $.Values.externalAccess.annotations) }}
 spec:
   type: {{ $.Values.externalAccess.type }}
+  {{- $families }}
+  {{- include "holdfast.fields" (list 2 (pick $.Values.externalAccess "loadBalancerClass" "loadBalancerSourceRanges")) }}
   # Peers must reach a node before it can become ready.
   publishNotReadyAddresses: true
   selector:

@@ -1,0 +1,2 @@
+# A new release from a backup.
+restore: {snapshot: latest.snap, existingClaim: cache-backups}

@@ -1,0 +1,49 @@
+{{- /* Asks the running cluster whether a pod that this upgrade removes is still a voter. */ -}}
+{{- if and (dig "scaleDown" true (.Values.checks | default dict)) .Values.replicaCount (not (include "holdfast.stopped" .)) }}
+{{- $name := include "holdfast.name" . }}
+{{- $namespace := .Release.Namespace }}
+{{- $wanted := dict }}
+{{- range include "holdfast.groups" . | fromYamlArray }}{{ $_ := set $wanted .name .replicaCount }}{{ end }}
+{{- $installed := lookup "v1" "ConfigMap" $namespace $name }}
+
+{{- $before := dict }}
+{{- if not $installed }}
+{{- /* Rendered without access to the cluster, as by Argo CD: any voter up to the maximum may exist. */}}
+{{-   $_ := set $before $name 7 }}
+{{- else if not (or (lookup "batch/v1" "Job" $namespace (printf "%s-recovery" $name)) (lookup "batch/v1" "Job" $namespace (printf "%s-restore" $name))) }}
+{{-   range include "holdfast.installedSets" . | fromYamlArray }}{{ $_ := set $before .name .replicas }}{{ end }}
+{{- /* Stopped voters are still members. */}}
+{{-   if and (hasKey $before $name) (not (get $before $name)) (not .Values.peers) }}
+{{-     $_ := set $before $name (get $installed.data "holdfastd.yaml" | fromYaml).cluster.expect }}
+{{-   end }}
+{{- end }}
+{{- $leaving := list }}
+{{- range $set, $count := $before }}
+{{-   range untilStep (get $wanted $set | int) (int $count) 1 }}{{ $leaving = append $leaving (printf "%s-%d" $set .) }}{{ end }}
+{{- end }}
+
+{{- if $leaving }}
+{{- $args := concat (list "check-scale-down") (ternary (list "--best-effort") list (empty $installed)) $leaving }}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-check-scale-down
+  labels:
+    {{- include "holdfast.ownLabels" . | nindent 4 }}
+  {{- include "holdfast.annotations" (list . (include "holdfast.hook" (list "pre-upgrade" 1) | fromYaml)) }}
+spec:
+  backoffLimit: 2
+  ttlSecondsAfterFinished: 86400
+  # A refusal is final. Only a failure to connect is retried.
+  podFailurePolicy:
+    rules:
+      - action: FailJob
+        onExitCodes: {operator: In, values: [6]}
+  template:
+    metadata:
+      {{- /* The installed NetworkPolicy, of whichever chart version, admits the component `test`. */}}
+      {{- include "holdfast.jobPodMetadata" (list . "test" dict) | nindent 6 }}
+    spec:
+      {{- include "holdfast.clientPod" (dict "root" . "args" $args "serviceAccount" (include "holdfast.hookServiceAccount" .) "optionalCertificate" true) | nindent 6 }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,38 @@
+{{- /* Rejects values that conflict with each other or with the installed release. Renders nothing. */ -}}
+{{- $config := .Values.config | default dict }}
+{{- $owned := dict
+  "node.name" "each node is named after its pod"
+  "node.role" "use `replicaCount` and `learners`"
+  "node.region" "use `region` and `learners`"
+  "node.data_dir" "use `persistence`"
+  "storage.engine" "use `persistence.enabled`" }}
+{{- range $path, $advice := $owned }}
+{{-   $keys := splitList "." $path }}
+{{-   if hasKey (get $config (first $keys) | default dict) (last $keys) }}{{ fail (printf "config.%s is set by the chart: %s" $path $advice) }}{{ end }}
+{{- end }}
+{{- if $config.listen }}{{ fail "config.listen is set by the chart: use `listenAddress`, `service.ipFamilies` and `service.redis`" }}{{ end }}
+{{- if $config.advertise }}{{ fail "config.advertise is set by the chart: use `externalAccess`, or HOLDFAST__ADVERTISE__* in `extraEnv`" }}{{ end }}
+
+{{- $expect := ($config.cluster).expect }}
+{{- if and $expect (not .Values.peers) }}
+{{-   fail "config.cluster.expect is set by the chart unless there are `peers`: use `replicaCount`" }}
+{{- else if and .Values.peers .Values.replicaCount (lt (int $expect) (int .Values.replicaCount)) }}
+{{-   fail "voters with `peers` need config.cluster.expect: set it to the number of voters in all releases, or set replicaCount=0 for learners only" }}
+{{- end }}
+
+{{- range list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" }}
+{{-   if hasKey ($.Values.podLabels | default dict) . }}{{ fail (printf "podLabels: `%s` is a selector label; use another key" .) }}{{ end }}
+{{- end }}
+
+{{- if not .Values.persistence.enabled }}
+{{-   if or (include "holdfast.stopped" .) (.Values.backup).enabled }}
+{{-     fail "suspend, backup, restore and recovery need data on volumes: set persistence.enabled=true" }}
+{{-   end }}
+{{- else }}
+{{-   $size := .Values.persistence.size }}
+{{-   range include "holdfast.installedSets" . | fromYamlArray }}
+{{-     if and .size (ne (include "holdfast.bytes" .size) (include "holdfast.bytes" $size)) }}
+{{-       fail (printf "persistence.size is %s, but the StatefulSet `%s` has %s, which Kubernetes cannot change. Expand each data claim with `kubectl patch pvc`, run `kubectl -n %s delete statefulset %s --cascade=orphan`, which leaves the pods running, and upgrade again. See \"Grow the volumes\" in docs/kubernetes.md" $size .name .size $.Release.Namespace .name) }}
+{{-     end }}
+{{-   end }}
+{{- end }}
