@@ -42,8 +42,8 @@ mod tests;
 mod transport;
 
 pub use backup::{
-    FoundError, Founded, FoundedShard, ImagePart, Recovered, Recovery, SaveError, recover, restore,
-    restore_stream,
+    FoundError, Founded, FoundedShard, ImagePart, Lineage, Recovered, Recovery, RecoveryReport,
+    SaveError, recover, recover_as, request_rejoin, restore, restore_stream,
 };
 pub use cluster::{
     identity::IdentityError,

@@ -5,6 +5,7 @@
 use std::{
     io,
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
 use futures::Stream;
@@ -20,7 +21,7 @@ use holdfast_proto::{
 use tokio::sync::watch;
 
 use crate::{
-    backup::{self, ImagePart, SaveError, SnapshotExport},
+    backup::{self, ImagePart, SaveError, SnapshotExport, rejoin},
     cluster::{
         bootstrap::Bootstrap,
         identity::{IdentityError, IdentityFile},
@@ -36,12 +37,15 @@ use crate::{
     runtime::{
         clock::{Clock, Deadline},
         events::Events,
-        task::{DUTY, Tasks},
+        task::{DUTY, Tasks, every},
     },
     state::SharedBudgets,
     storage::{MemoryBudget, Stores, space::DiskSpace},
     transport::{Identity, Peers},
 };
+
+/// How often a node that is out of service checks whether it may rejoin.
+const REJOIN_POLL_EVERY: Duration = Duration::from_millis(250);
 
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -75,6 +79,9 @@ impl Replicas {
         events: Arc<dyn Events>,
     ) -> Result<Arc<Self>, OpenError> {
         let durable = stores.is_durable().then_some(options.data_dir.as_path());
+        if let Some(dir) = durable {
+            rejoin::set_aside_if_due(dir, &options.name)?;
+        }
         let identity = IdentityFile::open(durable, &options.name)?;
         if let Some(dir) = durable {
             backup::finish(dir)?;
@@ -160,6 +167,12 @@ impl Replicas {
         self.duty("measure the disk", node, NodeMaintenance::measure_disk);
         self.duty("keep space", node, NodeMaintenance::keep_space);
         self.duty("maintain membership", node, NodeMaintenance::maintain);
+        self.duty("await the leader", node, NodeMaintenance::await_leader);
+        self.duty(
+            "notify former members",
+            node,
+            NodeMaintenance::notify_former_members,
+        );
         self.duty("place leaders", &self.placement, LeaderPlacement::keep);
         let contact = &self.contact;
         self.duty("greet members", contact, HelloExchange::greet);
@@ -243,9 +256,16 @@ impl Replicas {
     }
 
     /// Returns the reason this node is out of service, even if its replicas are open: it was
-    /// removed, is a copy, or lost acknowledged log entries.
+    /// removed, is a copy, lost acknowledged log entries, or was superseded by a recovery. In the
+    /// last case, the text starts with `superseded by epoch `.
     pub fn why_retired(&self) -> Option<String> {
         self.local.why_retired()
+    }
+
+    /// Returns the reason this starting node should get no traffic yet: the cluster has, or may have,
+    /// a leader that has not reached it. Once `None` for a member, it stays `None`.
+    pub fn why_awaiting_leader(&self) -> Option<String> {
+        self.maintenance.why_awaiting_leader()
     }
 
     /// Sets the policy hash that this node reports in the cluster status.
@@ -347,6 +367,19 @@ impl Replicas {
     }
 
     // ---- joining a cluster ----
+
+    /// Resolves when this node is superseded and may join the successor. The node's owner then
+    /// closes it and opens it again, which sets its data aside.
+    pub async fn ready_to_rejoin(&self) {
+        let mut membership = self.membership();
+        let _ = membership
+            .wait_for(|membership| matches!(membership, Membership::Retired(_)))
+            .await;
+        let mut every = every(REJOIN_POLL_EVERY);
+        while !rejoin::is_due(self.local.durable_dir(), &self.local.identity().record()) {
+            every.tick().await;
+        }
+    }
 
     async fn form_or_join(&self) -> io::Result<()> {
         match self.local.opened() {

@@ -19,6 +19,9 @@ pub(super) struct RecoverArguments {
     /// Perform the recovery. Without this, only report the node's state and what may be lost
     #[arg(long)]
     yes: bool,
+    /// Create an independent cluster and leave the original running, for a rehearsal on a copy
+    #[arg(long)]
+    fork: bool,
 }
 
 /// Becomes `holdfastd recover`, whose words and exit code are the answer. Comes back only if there is
@@ -36,6 +39,9 @@ pub(super) fn recover(arguments: &RecoverArguments) -> Failure {
     }
     if arguments.yes {
         server.arg("--yes");
+    }
+    if arguments.fork {
+        server.arg("--fork");
     }
     let why = server.exec();
     let why = match why.kind() {

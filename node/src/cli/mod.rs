@@ -36,6 +36,9 @@ use crate::{
 
 /// How long the runtime waits for tasks that are still running after shutdown.
 const RUNTIME_TIMEOUT: Duration = Duration::from_millis(500);
+/// How often a restart within the process is retried, in case a port or a lock is still held.
+const RESTART_RETRIES: u32 = 20;
+const RESTART_PAUSE: Duration = Duration::from_millis(500);
 
 /// Run a node of Holdfast, a replicated, durable cache.
 ///
@@ -65,8 +68,18 @@ enum Command {
     Dev(dev::Arguments),
     /// Restore a snapshot into an empty data directory, as the first node of a new cluster
     Restore(offline::Restore),
-    /// Turn a surviving node into a new single-node cluster after a permanent loss of quorum
+    /// Turn a surviving node into a new cluster that replaces one without a quorum
     Recover(offline::Recover),
+    /// Let a superseded voter set its data aside and join the recovered cluster
+    Rejoin(DataDir),
+}
+
+/// The reason a running node stops.
+enum StopCause {
+    Requested,
+    Failed(String),
+    /// The node starts again, to join the cluster that superseded its own.
+    Rejoin,
 }
 
 /// Options for running a node.
@@ -105,6 +118,7 @@ pub fn main() -> ! {
         Some(Command::Dev(arguments)) => with_runtime(dev::run(arguments)),
         Some(Command::Restore(arguments)) => offline::restore(&arguments),
         Some(Command::Recover(arguments)) => offline::recover(&arguments),
+        Some(Command::Rejoin(data_dir)) => offline::rejoin(&data_dir),
     };
     match ended {
         Ok(()) => exit(0),
@@ -125,32 +139,64 @@ fn exit(code: u8) -> ! {
 async fn run(run: RunArguments) -> Result<(), CliError> {
     resources::raise_descriptors();
     let mut signals = Signals::new()?;
-    let (mut source, config) =
-        ConfigWatcher::load(run.data_dir.config.clone(), run.overrides()).await?;
+    let load_config = || ConfigWatcher::load(run.data_dir.config.clone(), run.overrides());
+    let (mut source, mut config) = load_config().await?;
     allocators::start_releasing(server::memory_budget(&config).limit)
         .map_err(StartError::Threads)?;
-    let node = tokio::select! {
-        node = Node::start(config, Clock::system()) => node?,
-        () = signals.received() => return Ok(()),
-    };
-    let why = loop {
+    let mut retries = 0;
+    loop {
+        let node = tokio::select! {
+            node = start(&config, retries) => node?,
+            () = signals.received() => return Ok(()),
+        };
+        let cause = serve(&node, &mut source, &mut signals).await;
+        config = node.current_config();
+        // A second signal skips the graceful shutdown.
+        let is_interrupted = tokio::select! {
+            () = node.stop() => false,
+            () = signals.received() => true,
+        };
+        match cause {
+            StopCause::Failed(why) => return Err(CliError::Ended(why)),
+            StopCause::Rejoin if !is_interrupted => {}
+            StopCause::Rejoin | StopCause::Requested => return Ok(()),
+        }
+        tracing::info!("restarting to join the recovered cluster");
+        retries = RESTART_RETRIES;
+        // As at any restart, changes such as a new `node.role` take effect.
+        match load_config().await {
+            Ok(loaded) => (source, config) = loaded,
+            Err(error) => tracing::error!(%error, "keeping the previous configuration"),
+        }
+    }
+}
+
+async fn start(config: &Config, retries: u32) -> Result<Node, StartError> {
+    for _ in 0..retries {
+        match Node::start(config.clone(), Clock::system()).await {
+            Ok(node) => return Ok(node),
+            Err(error) => tracing::warn!(%error, "cannot restart yet"),
+        }
+        tokio::time::sleep(RESTART_PAUSE).await;
+    }
+    Node::start(config.clone(), Clock::system()).await
+}
+
+/// Applies configuration changes until the node must stop.
+async fn serve(node: &Node, source: &mut ConfigWatcher, signals: &mut Signals) -> StopCause {
+    loop {
         tokio::select! {
-            why = node.failed() => break Some(why),
-            () = signals.received() => break None,
-            () = node.asked_to_drain() => break None,
+            why = node.failed() => return StopCause::Failed(why),
+            () = signals.received() => return StopCause::Requested,
+            () = node.asked_to_drain() => return StopCause::Requested,
+            () = node.ready_to_rejoin() => return StopCause::Rejoin,
             // The node logs and counts a failed reload.
             read = source.changed() => match read {
                 Ok(config) => _ = node.reload(config),
                 Err(error) => node.reload_failed(&error),
             },
         }
-    };
-    // A second signal skips the graceful shutdown.
-    tokio::select! {
-        () = node.stop() => {}
-        () = signals.received() => {}
     }
-    why.map_or(Ok(()), |why| Err(CliError::Ended(why)))
 }
 
 fn check(file: &Path) -> Result<(), CliError> {

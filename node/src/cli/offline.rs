@@ -1,5 +1,5 @@
-//! `restore` and `recover`, which create a new cluster in the data directory of a stopped node.
-//! Both print the result and the operator's next steps to stdout.
+//! `restore` and `recover`, which create a new cluster in the data directory of a stopped node, and
+//! `rejoin`. All print the result and the operator's next steps to stdout.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -8,7 +8,7 @@ use std::{
 };
 
 use clap::Args;
-use holdfast_raft::{Clock, FoundError, Founded, Recovered, Recovery};
+use holdfast_raft::{Clock, FoundError, Founded, Lineage, Recovered, Recovery};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::process::{CliError, DataDir, load, path_parser};
@@ -33,6 +33,9 @@ pub(crate) struct Recover {
     /// Perform the recovery; without this flag, only report the data found and what may be lost
     #[arg(long)]
     yes: bool,
+    /// Create an independent cluster and leave the original running, for a rehearsal on a copy
+    #[arg(long)]
+    fork: bool,
 }
 
 pub(crate) fn restore(arguments: &Restore) -> Result<(), CliError> {
@@ -70,20 +73,27 @@ pub(crate) fn recover(arguments: &Recover) -> Result<(), CliError> {
     } else {
         Recovery::Tried
     };
+    let lineage = if arguments.fork {
+        Lineage::Fork
+    } else {
+        Lineage::Successor
+    };
     let bar = bar("{wide_bar} log entry {pos} of {len}");
-    let recovered = holdfast_raft::recover(
+    let report = holdfast_raft::recover_as(
         &config.node.data_dir,
+        lineage,
         recovery,
         &Clock::system(),
         progress_callback(&bar),
     );
     bar.finish_and_clear();
+    let report = report?;
     let Recovered {
         founded,
         old_cluster_id,
         doubts,
         replaced,
-    } = recovered?;
+    } = report.recovered;
     println!("this node's data from cluster {old_cluster_id}:");
     for (number, shard) in founded.shards.iter().enumerate() {
         println!(
@@ -97,16 +107,47 @@ pub(crate) fn recover(arguments: &Recover) -> Result<(), CliError> {
         "may be lost: any write that the other nodes acknowledged and this node did not receive"
     );
     doubts.iter().for_each(|doubt| println!("  {doubt}"));
+    if arguments.fork {
+        println!("the new cluster is a fork, which does not affect cluster {old_cluster_id}");
+    } else {
+        println!(
+            "the new cluster supersedes cluster {old_cluster_id} and stops it even if it still has a quorum; to rehearse on a copy, use --fork"
+        );
+        print_nodes(
+            "learners that set their data aside and rejoin by themselves",
+            &report.rejoining,
+        );
+        print_nodes(
+            "voters that are fenced until you run `holdfastd rejoin` on them",
+            &report.fenced,
+        );
+    }
     let Some(replaced) = replaced else {
         return Err(CliError::Unconfirmed);
     };
     println!("{}", describe_cluster(&founded));
     println!(
-        "`{}` is the only node. Start it, then start new nodes with empty data directories so that they join. Nodes of the old cluster are refused until their data directories are deleted. The previous data is kept in {}; delete it once the cluster is healthy.",
+        "`{}` is the only voter; start it. Nodes in its region with `node.role: voter` become voters as they join, up to `cluster.expect`. The cluster tolerates a failure once it has three, so change the role of learners or add nodes with empty data directories. The previous data is kept in {}; delete it once the cluster is healthy.",
         founded.name,
         replaced.display()
     );
     Ok(())
+}
+
+pub(crate) fn rejoin(data_dir: &DataDir) -> Result<(), CliError> {
+    let config = load_durable_config(data_dir, &data_dir.overrides())?;
+    let successor = holdfast_raft::request_rejoin(&config.node.data_dir)?;
+    println!(
+        "the node joins cluster {successor}: now if it is running, or else when it starts. Its previous data is kept in a directory named `epoch-N` in {}.",
+        config.node.data_dir.display()
+    );
+    Ok(())
+}
+
+fn print_nodes(heading: &str, names: &[String]) {
+    if !names.is_empty() {
+        println!("  {heading}: {}", names.join(", "));
+    }
 }
 
 /// Loads the configuration and rejects the memory engine, which has no data directory.

@@ -336,6 +336,17 @@ impl Node {
         self.parts.replicas.asked_to_drain().await;
     }
 
+    /// Waits until this node is superseded and may join the recovered cluster. Stop it and start it
+    /// again to do so.
+    pub async fn ready_to_rejoin(&self) {
+        self.parts.replicas.ready_to_rejoin().await;
+    }
+
+    /// Returns the configuration in effect.
+    pub(crate) fn current_config(&self) -> Config {
+        self.config.lock().clone()
+    }
+
     /// Waits for a fatal failure and returns its reason.
     pub async fn failed(&self) -> String {
         let mut membership = self.parts.replicas.membership();

@@ -4,12 +4,15 @@
 //! save      checkpoints of all shards ─► one file
 //! restore   that file ──────────────────────────────┐
 //! recover   a surviving node's states and whole log ┴─► new_cluster ─► staging: moved into place
+//! rejoin    a superseded node's data ─► staging: set aside
 //! ```
 //! The new cluster has a new ID and a later epoch, so it refuses the old cluster's nodes and tokens.
+//! Only a recovered cluster supersedes the old one.
 //! Restore and recover run offline and change nothing until the new data is completely built.
 
 mod new_cluster;
 mod recover;
+pub(crate) mod rejoin;
 mod restore;
 mod save;
 mod staging;
@@ -22,7 +25,8 @@ use std::{
 use holdfast_proto::{Revision, image::ImageError, peer::LogId, timeline::Millis};
 
 pub use self::{
-    recover::{Recovered, Recovery, recover},
+    recover::{Lineage, Recovered, Recovery, RecoveryReport, recover, recover_as},
+    rejoin::request_rejoin,
     restore::{restore, restore_stream},
     save::{ImagePart, SaveError},
 };

@@ -14,7 +14,7 @@ use holdfast_proto::{
     ShardId,
     peer::{
         AppliedRecord, ClusterRecord, GroupMember, IdentityRecord, LogId, Member, Membership,
-        RosterRecord, Vote, VoterSet,
+        Predecessor, RosterRecord, Vote, VoterSet,
     },
 };
 
@@ -34,6 +34,7 @@ pub(super) fn create_cluster(
     stores: &Stores,
     states: Vec<Arc<State>>,
     epoch: u64,
+    predecessors: Vec<Predecessor>,
     node: Member,
     clock: &Clock,
 ) -> io::Result<(IdentityRecord, Founded)> {
@@ -58,6 +59,7 @@ pub(super) fn create_cluster(
         founder: false,
         caught_up: true,
         roster: Some(roster),
+        predecessors,
     };
     let founded = Founded {
         name: member.name.clone(),

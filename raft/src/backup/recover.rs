@@ -12,7 +12,7 @@ use std::{
 
 use holdfast_proto::{
     ShardId,
-    peer::{self, ClusterRecord, IdentityRecord, LogId, Member},
+    peer::{self, ClusterRecord, IdentityRecord, LogId, Member, Predecessor},
 };
 
 use super::{FoundError, Founded, MEMORY_BYTES, ProgressFn, new_cluster::create_cluster, staging};
@@ -28,6 +28,8 @@ use crate::{
 const COPY: &str = "copy";
 /// The most log data held in memory at a time.
 const BATCH_BYTES: usize = 4 << 20;
+/// The number of consecutive recoveries that a cluster remembers.
+const PREDECESSORS_MAX: usize = 8;
 
 /// The result of a recovery.
 #[derive(Debug, Clone)]
@@ -49,13 +51,47 @@ pub enum Recovery {
     Tried,
 }
 
-/// Makes the node in `data_dir` a single-node cluster that includes every entry in its log.
+/// How a recovered cluster relates to the cluster that the node belonged to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Lineage {
+    /// It supersedes that cluster, whose nodes go out of service when they learn of it.
+    Successor,
+    /// It is independent, and that cluster can keep running.
+    Fork,
+}
+
+/// The result of a recovery, and its effect on the other members. A fork has no effect on them.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct RecoveryReport {
+    pub recovered: Recovered,
+    /// The names of the learners, which rejoin by themselves.
+    pub rejoining: Vec<String>,
+    /// The names of the voters, which stay out of service until an operator lets them rejoin.
+    pub fenced: Vec<String>,
+}
+
+/// Makes the node in `data_dir` a single-node cluster that includes every entry in its log and
+/// supersedes its previous cluster.
 pub fn recover(
     data_dir: &Path,
     recovery: Recovery,
     clock: &Clock,
     progress: impl ProgressFn,
 ) -> Result<Recovered, FoundError> {
+    let report = recover_as(data_dir, Lineage::Successor, recovery, clock, progress)?;
+    Ok(report.recovered)
+}
+
+/// Like [`recover`], with a choice of lineage.
+pub fn recover_as(
+    data_dir: &Path,
+    lineage: Lineage,
+    recovery: Recovery,
+    clock: &Clock,
+    progress: impl ProgressFn,
+) -> Result<RecoveryReport, FoundError> {
     let failed = |error| FoundError::io(data_dir, error);
     if !data_dir.is_dir() {
         let message = format!("data directory {} does not exist", data_dir.display());
@@ -75,7 +111,14 @@ pub fn recover(
         return Err(FoundError::Refused(message));
     };
     staging::begin(data_dir).map_err(failed)?;
-    let recovered = build(data_dir, &identity, &cluster, (recovery, clock), &progress);
+    let recovered = build(
+        data_dir,
+        &identity,
+        &cluster,
+        (lineage, recovery),
+        clock,
+        &progress,
+    );
     if recovered.is_err() || recovery == Recovery::Tried {
         staging::undo(data_dir).map_err(failed)?;
     }
@@ -86,9 +129,10 @@ fn build(
     data_dir: &Path,
     identity: &IdentityRecord,
     cluster: &ClusterRecord,
-    (recovery, clock): (Recovery, &Clock),
+    (lineage, recovery): (Lineage, Recovery),
+    clock: &Clock,
     progress: &impl ProgressFn,
-) -> io::Result<Recovered> {
+) -> io::Result<RecoveryReport> {
     let anew = data_dir.join(STAGING_DIR);
     let old = Stores::open(Engine::Rocksdb, data_dir, Budget::default())?;
     let new = Stores::open(Engine::Rocksdb, &anew, Budget::default())?;
@@ -134,18 +178,53 @@ fn build(
         learner_only: false,
         ..me.cloned().unwrap_or_default()
     };
-    let (founder, founded) = create_cluster(&new, states, cluster.epoch, node, clock)?;
+    let (mut former, mut predecessors) = (Vec::<Member>::new(), Vec::new());
+    if lineage == Lineage::Successor {
+        former.clone_from(&in_state.members);
+        former.retain(|member| member.id != cluster.node_id);
+        predecessors = predecessors_after(cluster, former.clone());
+    }
+    let names = |is_voter: bool| -> Vec<String> {
+        let members = former.iter();
+        let members = members.filter(|member| in_state.voters.contains(&member.id) == is_voter);
+        members.map(|member| member.name.clone()).collect()
+    };
+    let epoch = latest_epoch(identity, cluster);
+    let (founder, founded) = create_cluster(&new, states, epoch, predecessors, node, clock)?;
     drop(new);
     let replaced = match recovery {
         Recovery::CarriedOut => staging::commit(data_dir, &founder)?,
         Recovery::Tried => None,
     };
-    Ok(Recovered {
-        founded,
-        old_cluster_id: cluster.cluster_id.clone(),
-        doubts,
-        replaced: replaced.map(|name| data_dir.join(name)),
+    Ok(RecoveryReport {
+        recovered: Recovered {
+            founded,
+            old_cluster_id: cluster.cluster_id.clone(),
+            doubts,
+            replaced: replaced.map(|name| data_dir.join(name)),
+        },
+        rejoining: names(false),
+        fenced: names(true),
     })
+}
+
+/// Returns the predecessors of the cluster that supersedes `cluster`.
+fn predecessors_after(cluster: &ClusterRecord, members: Vec<Member>) -> Vec<Predecessor> {
+    let mut predecessors = cluster.predecessors.clone();
+    predecessors.push(Predecessor {
+        cluster_id: cluster.cluster_id.clone(),
+        members,
+    });
+    let too_many = predecessors.len().saturating_sub(PREDECESSORS_MAX);
+    predecessors.split_off(too_many)
+}
+
+/// Returns the latest epoch that the node knows of. The new one must be later, even if this
+/// machine's clock is behind.
+fn latest_epoch(identity: &IdentityRecord, cluster: &ClusterRecord) -> u64 {
+    let superseded = identity.superseded.as_ref();
+    let successor = superseded.and_then(|superseded| superseded.successor.as_ref());
+    successor.map_or(cluster.epoch, |known| known.epoch.max(cluster.epoch))
 }
 
 fn check_owner(log: &dyn LogStore, cluster: &ClusterRecord) -> io::Result<()> {

@@ -164,7 +164,9 @@ fn build(
             name: name.to_owned(),
             ..Default::default()
         };
-        let (identity, founded) = create_cluster(&stores, states, header.epoch, node, clock)?;
+        // The original may still be running, so it is not a predecessor.
+        let (identity, founded) =
+            create_cluster(&stores, states, header.epoch, Vec::new(), node, clock)?;
         drop(stores);
         staging::commit(data_dir, &identity)?;
         Ok(founded)

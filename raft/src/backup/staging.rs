@@ -15,7 +15,7 @@ use std::{fs, io, path::Path};
 use holdfast_proto::peer::IdentityRecord;
 
 use crate::{
-    cluster::identity::{IDENTITY, STAGING_DIR},
+    cluster::identity::{IDENTITY, STAGING_DIR, read_identity},
     state::record,
     storage::{durable::replace_file, permissions},
     transport::ACKNOWLEDGED,
@@ -54,20 +54,33 @@ pub(super) fn commit(data_dir: &Path, identity: &IdentityRecord) -> io::Result<O
 /// Returns the old data's new name. The data directory must have an identity.
 pub(crate) fn finish(data_dir: &Path) -> io::Result<Option<String>> {
     let anew = data_dir.join(STAGING_DIR);
-    let kept = match fs::read(anew.join(REPLACED).join(IDENTITY)) {
-        Ok(bytes) => {
-            let replaced: IdentityRecord = record::decode("identity", &bytes.into())?;
+    let kept = match replaced_identity(data_dir)? {
+        Some(replaced) => {
             let epoch = replaced.cluster.map_or(0, |cluster| cluster.epoch);
-            let kept = format!("epoch-{epoch}");
+            let kept = unused_name(data_dir, epoch);
             fs::rename(anew.join(REPLACED), data_dir.join(&kept))?;
             sync(data_dir)?;
             Some(kept)
         }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(error),
+        None => None,
     };
     remove(&anew)?;
     Ok(kept)
+}
+
+/// Returns the old identity that an unfinished run has moved away.
+pub(super) fn replaced_identity(data_dir: &Path) -> io::Result<Option<IdentityRecord>> {
+    read_identity(&data_dir.join(STAGING_DIR).join(REPLACED))
+}
+
+/// Returns a name for an epoch's data. The plain one is taken if an operator copied that data back.
+fn unused_name(data_dir: &Path, epoch: u64) -> String {
+    let (mut name, mut copy) = (format!("epoch-{epoch}"), 1_u64);
+    while data_dir.join(&name).exists() {
+        copy += 1;
+        name = format!("epoch-{epoch}.{copy}");
+    }
+    name
 }
 
 /// Rolls back an uncommitted run: removes the staged data and moves the old data back.

@@ -11,7 +11,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use holdfast_proto::peer::{ClusterRecord, Formation, IdentityRecord, Retired};
+use holdfast_proto::peer::{ClusterRecord, Formation, IdentityRecord, Retired, Superseded};
 use parking_lot::Mutex;
 
 use crate::{
@@ -140,7 +140,23 @@ impl IdentityFile {
     pub(crate) fn set_cluster(&self, cluster: ClusterRecord) -> io::Result<()> {
         let _changing = self.changing.lock();
         let mut record = self.record();
-        record.cluster = Some(cluster);
+        if record.cluster.replace(cluster).is_none() {
+            // A rejoining node joins no cluster but the successor.
+            record.superseded = None;
+        }
+        self.store(record)
+    }
+
+    /// Durably records the cluster's successor and, for a member, why it is out of service.
+    pub(crate) fn supersede(
+        &self,
+        superseded: Superseded,
+        retired: Option<Retired>,
+    ) -> io::Result<()> {
+        let _changing = self.changing.lock();
+        let mut record = self.record();
+        record.superseded = Some(superseded);
+        record.retired = retired;
         self.store(record)
     }
 

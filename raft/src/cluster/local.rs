@@ -84,8 +84,8 @@ pub enum Membership {
     Forming(String),
     /// The node belongs to a cluster and its replicas are open.
     Member,
-    /// The node is out of service and serves no data: it was removed, is a copy of another node, or
-    /// lost acknowledged log entries. The text says which, and what to do.
+    /// The node is out of service and serves no data: it was removed, is a copy of another node,
+    /// lost acknowledged log entries, or was superseded. The text says which, and what to do.
     Retired(String),
     /// The node hit a fatal error.
     Failed(String),

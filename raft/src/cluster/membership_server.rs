@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use holdfast_proto::peer::{
-    AcceptRequest, AcceptResponse, ChangeMemberRequest, ChangeMemberResponse, DrainRequest,
-    DrainResponse, HelloRequest, HelloResponse, JoinRequest, JoinResponse, Member, NodeState,
-    ReportRequest, ReportResponse, join_response, membership_service_server::MembershipService,
+    AcceptRequest, AcceptResponse, ChangeMemberRequest, ChangeMemberResponse, ClusterRecord,
+    DrainRequest, DrainResponse, HelloRequest, HelloResponse, JoinRequest, JoinResponse, Member,
+    NodeState, ReportRequest, ReportResponse, join_response,
+    membership_service_server::MembershipService,
 };
 use tonic::{Request, Response, Status};
 
@@ -13,6 +14,7 @@ use super::{
     bootstrap::{Bootstrap, discovery::state_of},
     local::LocalNode,
     membership::{self, Admission, ChangeCoordinator, HelloExchange, MemberChange},
+    succession,
 };
 use crate::{state::record::FEATURE_LEVEL, transport::Peers};
 
@@ -55,7 +57,8 @@ impl MembershipServer {
     }
 
     /// Returns the reason for refusing the sender of a `Hello`, or an empty string.
-    fn hello_refusal(&self, caller: &HelloRequest, cluster_id: &str) -> String {
+    fn hello_refusal(&self, caller: &HelloRequest, cluster: &ClusterRecord) -> String {
+        let cluster_id = cluster.cluster_id.as_str();
         let member = caller.self_.clone().unwrap_or_default();
         if caller.state() != NodeState::Formed {
             return self.refusal(&member);
@@ -63,12 +66,20 @@ impl MembershipServer {
         if caller.cluster_id == cluster_id {
             return String::new();
         }
-        let refusal = format!(
-            "cluster ID mismatch: `{}` belongs to cluster {cluster_id}, and `{other}` to {}. To join `{other}` to {cluster_id}, delete the data directory of `{other}`",
-            self.local.options().name,
-            caller.cluster_id,
-            other = member.name
-        );
+        let mut predecessors = cluster.predecessors.iter();
+        let refusal = if predecessors.any(|old| old.cluster_id == caller.cluster_id) {
+            format!(
+                "`{}` belongs to cluster {}, which a recovery replaced with cluster {cluster_id}. If it keeps serving, it runs an earlier release: stop it and upgrade it",
+                member.name, caller.cluster_id
+            )
+        } else {
+            format!(
+                "cluster ID mismatch: `{}` belongs to cluster {cluster_id}, and `{other}` to {}. To join `{other}` to {cluster_id}, delete the data directory of `{other}`",
+                self.local.options().name,
+                caller.cluster_id,
+                other = member.name
+            )
+        };
         if self
             .local
             .peers()
@@ -92,17 +103,30 @@ impl MembershipService for MembershipServer {
         request: Request<HelloRequest>,
     ) -> Result<Response<HelloResponse>, Status> {
         let caller = request.into_inner();
+        if let Some(successor) = &caller.successor {
+            succession::learn(&self.local, successor);
+        }
+        let successor = succession::announcement(&self.local);
+        let is_former_member = successor
+            .as_ref()
+            .is_some_and(|successor| successor.replaces.contains(&caller.cluster_id));
         if self.local.is_closing() || self.local.is_retired() {
-            return Err(Status::unavailable(
-                "this node is not an active member of a cluster",
-            ));
+            if !is_former_member {
+                return Err(Status::unavailable(
+                    "this node is not an active member of a cluster",
+                ));
+            }
+            return Ok(Response::new(HelloResponse {
+                successor,
+                ..Default::default()
+            }));
         }
         self.bootstrap.invite(&caller);
         let record = self.local.identity().record();
         let state = state_of(&record);
         let (cluster_id, refusal) = match record.cluster {
             Some(cluster) => {
-                let refusal = self.hello_refusal(&caller, &cluster.cluster_id);
+                let refusal = self.hello_refusal(&caller, &cluster);
                 (cluster.cluster_id, refusal)
             }
             None => Default::default(),
@@ -129,6 +153,7 @@ impl MembershipService for MembershipServer {
                 .map_or(0, |verdict| verdict.standing.into()),
             standing_reason: verdict.map(|verdict| verdict.reason).unwrap_or_default(),
             feature_level: FEATURE_LEVEL,
+            successor,
         }))
     }
 

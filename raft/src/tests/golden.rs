@@ -208,9 +208,36 @@ fn who_a_node_is() {
                     standing: peer::Standing::Removed.into(),
                     reason: "it was removed".into(),
                 }),
+                superseded: None,
             },
         );
     }
+    stored(
+        "node/identity.3",
+        &peer::IdentityRecord {
+            name: member.name.clone(),
+            incarnation: member.incarnation,
+            accepted: None,
+            cluster: Some(peer::ClusterRecord {
+                predecessors: vec![peer::Predecessor {
+                    cluster_id: "first".into(),
+                    members: vec![member.clone()],
+                }],
+                ..cluster()
+            }),
+            retired: None,
+            superseded: Some(peer::Superseded {
+                successor: Some(peer::Successor {
+                    cluster_id: "third".into(),
+                    epoch: 4,
+                    replaces: vec!["first".into(), "second".into()],
+                    peer_addresses: vec!["10.0.0.3:7401".into()],
+                }),
+                peers: vec![member],
+                rejoins: true,
+            }),
+        },
+    );
     stored(
         "node/acknowledged.1",
         &peer::AcknowledgedRecord {
@@ -314,6 +341,7 @@ fn what_peers_say() {
                 shards: 2,
                 node_id: 4,
                 roster: Some(roster()),
+                predecessors: Vec::new(),
             })),
         },
     );
@@ -841,6 +869,7 @@ fn cluster() -> peer::ClusterRecord {
         founder: true,
         caught_up: true,
         roster: Some(roster()),
+        predecessors: Vec::new(),
     }
 }
 

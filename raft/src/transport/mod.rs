@@ -60,6 +60,8 @@ const LOGGED_MAX: usize = 64;
 const REFUSED: &str = "peer refused: ";
 /// The metadata key that marks a rejection which a new handshake may resolve.
 const STRANGER: &str = "holdfast-stranger";
+/// The start of the rejection of a sender from another cluster.
+const OTHER_CLUSTER: &str = "the sender belongs to cluster";
 const WHY_CLOSED: &str =
     "peer traffic is suspended: this node's disk is stalled or the node is out of service";
 
@@ -224,7 +226,7 @@ impl Peers {
             )
         } else if header.cluster_id != mine.cluster_id {
             format!(
-                "the sender belongs to cluster {}, but the receiver to {}",
+                "{OTHER_CLUSTER} {}, but the receiver to {}",
                 header.cluster_id, mine.cluster_id
             )
         } else if header.epoch != mine.epoch {
@@ -289,13 +291,18 @@ impl Peers {
     /// this process, which also reveals this node's membership status. Otherwise logs the
     /// rejection.
     pub(crate) fn note_refusal(&self, by: u64, address: &str, status: &Status) {
-        if status.metadata().contains_key(STRANGER) {
+        if needs_handshake(status) {
             self.roster.reset_handshake(by);
             return;
         }
-        if let Some(refusal) = status.message().strip_prefix(REFUSED)
-            && self.is_news(refusal)
-        {
+        let Some(refusal) = status.message().strip_prefix(REFUSED) else {
+            return;
+        };
+        if refusal.starts_with(OTHER_CLUSTER) {
+            // The peer's response to a `Hello` says whether its cluster has superseded this one.
+            self.roster.reset_handshake(by);
+        }
+        if self.is_news(refusal) {
             tracing::warn!(by, address, %refusal, "a peer refused this node");
         }
     }
@@ -479,6 +486,11 @@ impl Peers {
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)
     }
+}
+
+/// Returns true if a peer rejected a request because it does not know this process.
+pub(crate) fn needs_handshake(status: &Status) -> bool {
+    status.metadata().contains_key(STRANGER)
 }
 
 fn ahead_ms(wall: Millis, monotonic: Duration) -> i64 {

@@ -4,11 +4,11 @@
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use futures::future::join_all;
-use holdfast_proto::peer::{HelloRequest, HelloResponse, IdentityRecord, NodeState};
+use holdfast_proto::peer::{HelloRequest, HelloResponse, IdentityRecord, NodeState, Successor};
 
 use super::DiscoveredNode;
 use crate::{
-    cluster::local::LocalNode,
+    cluster::{local::LocalNode, succession},
     transport::{CallError, call_address},
 };
 
@@ -68,6 +68,21 @@ pub(crate) async fn probe(
     ask(local, probe, address, timeout).await.ok()
 }
 
+/// Sends a `Hello` that only announces a successor. Unlike the others, it invites no empty node.
+pub(crate) async fn announce(
+    local: &LocalNode,
+    address: &str,
+    successor: Successor,
+    timeout: Duration,
+) -> Option<HelloResponse> {
+    let notice = HelloRequest {
+        is_probe: true,
+        successor: Some(successor),
+        ..Default::default()
+    };
+    ask(local, notice, address, timeout).await.ok()
+}
+
 async fn ask(
     local: &LocalNode,
     hello: HelloRequest,
@@ -75,7 +90,11 @@ async fn ask(
     timeout: Duration,
 ) -> Result<HelloResponse, CallError> {
     let deadline = local.clock().deadline(timeout);
-    call_address(address, &local.options().peer_links, &deadline, hello).await
+    let response = call_address(address, &local.options().peer_links, &deadline, hello).await?;
+    if let Some(successor) = &response.successor {
+        succession::learn(local, successor);
+    }
+    Ok(response)
 }
 
 /// Builds the request that describes this node.
@@ -94,6 +113,7 @@ fn hello(local: &LocalNode) -> HelloRequest {
         log_is_short: logs.clone().any(|replica| replica.log_is_short()),
         last_index: logs.map(|replica| replica.highest_log_index()).collect(),
         is_probe: false,
+        successor: succession::announcement(local),
     }
 }
 

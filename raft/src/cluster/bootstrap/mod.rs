@@ -7,6 +7,8 @@
 //!   └──(sees a formed cluster: joins)──► member      FORMED ◄──(every member of F accepted F)┘
 //! ```
 //!
+//! A node that was superseded joins only the successor, and takes no part in forming a cluster.
+//!
 //! The result is the node's durable `ClusterRecord`. The caller opens the replicas.
 
 pub(crate) mod discovery;
@@ -28,6 +30,7 @@ use self::{
 use super::{
     identity::random_cluster_id,
     local::{LocalNode, Membership},
+    succession,
 };
 use crate::transport::call_address;
 
@@ -80,9 +83,17 @@ impl Bootstrap {
     async fn discover(&self) -> Vec<DiscoveredNode> {
         let invited = self.invited_by.lock().clone();
         let names = self.local.options().discover.iter().cloned().chain(invited);
-        let (met, silent) = discovery::all(&self.local, names.collect()).await;
+        let mut names: Vec<String> = names.collect();
+        if let Some(successor) = succession::successor(&self.local) {
+            names.extend(successor.peer_addresses);
+        }
+        let (mut met, silent) = discovery::all(&self.local, names).await;
         *self.silent.lock() = silent;
-        *self.sees.lock() = rules::sees(&self.mine(), &met);
+        match succession::successor(&self.local) {
+            // `sees` stays empty, so no proposal can include this node.
+            Some(successor) => met.retain(|met| met.hello.cluster_id == successor.cluster_id),
+            None => *self.sees.lock() = rules::sees(&self.mine(), &met),
+        }
         met
     }
 
@@ -95,6 +106,17 @@ impl Bootstrap {
     }
 
     async fn take_step(&self, met: &[DiscoveredNode]) -> io::Result<Option<ClusterRecord>> {
+        if met.is_empty()
+            && let Some(successor) = succession::successor(&self.local)
+        {
+            let waiting = format!(
+                "waiting to join the recovered cluster {}, last seen at {}; if it has moved, add it to `cluster.discover`",
+                successor.cluster_id,
+                successor.peer_addresses.join(", ")
+            );
+            self.report_wait(&waiting, false);
+            return Ok(None);
+        }
         let mut accepted = BTreeSet::new();
         loop {
             match rules::decide(&self.mine(), met, &accepted) {
@@ -186,6 +208,7 @@ impl Bootstrap {
             founder: true,
             caught_up: true,
             roster: None,
+            predecessors: Vec::new(),
         })
     }
 
@@ -306,5 +329,6 @@ fn member_of(joined: Joined) -> ClusterRecord {
         founder: false,
         caught_up: false,
         roster: joined.roster,
+        predecessors: joined.predecessors,
     }
 }

@@ -17,7 +17,7 @@ use super::{
     status::request_report, unexpected,
 };
 use crate::{
-    cluster::{bootstrap::discovery, local::LocalNode},
+    cluster::{bootstrap::discovery, local::LocalNode, succession},
     error::{ChangeError, WriteError},
     replica::{ReadRequirement, Replica},
     runtime::clock::Deadline,
@@ -174,6 +174,12 @@ impl ChangeCoordinator {
         shard: ShardId,
         change: MemberChange,
     ) -> Result<ChangeOutcome, ChangeError> {
+        // A superseded sole voter could still commit the change.
+        if succession::successor(&self.local).is_some()
+            && let Some(why) = self.local.why_retired()
+        {
+            return Err(ChangeError::Refused(why));
+        }
         let deadline = self.local.clock().deadline(CHANGE_TIMEOUT);
         loop {
             let (Some(peers), Some(group)) = (self.local.peers(), self.local.replica(shard)) else {
@@ -234,12 +240,14 @@ impl ChangeCoordinator {
         }
         let id = self.admit_here(first, &peers, member).await?;
         let identity = peers.identity();
+        let cluster = self.local.identity().record().cluster;
         Ok(Admission::Here(Joined {
             cluster_id: identity.cluster_id.clone(),
             epoch: identity.epoch,
             shards: self.local.shards(),
             node_id: id,
             roster: Some(RosterRecord::clone(&first.state().roster())),
+            predecessors: cluster.unwrap_or_default().predecessors,
         }))
     }
 

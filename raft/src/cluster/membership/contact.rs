@@ -146,7 +146,8 @@ impl HelloExchange {
         let (peers, roster) = (&opened.peers, opened.peers.roster());
         if answer.cluster_id != peers.identity().cluster_id {
             let refusal = &answer.refusal;
-            if !refusal.is_empty() && peers.is_news(refusal) {
+            // A node that this response has just fenced has logged a better remedy.
+            if !refusal.is_empty() && !self.local.is_retired() && peers.is_news(refusal) {
                 tracing::warn!(address = dialled, %refusal, "discovered a node of another cluster");
             }
             return;

@@ -1,8 +1,10 @@
-//! Node-wide background tasks for membership, disk space and stalled disks. Each runs as a separate
-//! task, because the stall detector must not wait for anything that needs the disk.
+//! Node-wide background tasks for startup, membership, disk space and stalled disks. Each runs as a
+//! separate task, because the stall detector must not wait for anything that needs the disk.
 
+mod former_members;
 mod measure;
 mod reclaim;
+mod startup;
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -10,7 +12,7 @@ use futures::future::join_all;
 use holdfast_proto::peer::{Member, RaiseFeatureLevel, Standing, command::Op};
 use tokio::sync::{Notify, Semaphore, watch};
 
-use self::measure::Measurement;
+use self::{measure::Measurement, startup::StartupGate};
 use super::{
     local::{LocalNode, OpenReplicas},
     membership::{Reconciler, health},
@@ -36,6 +38,7 @@ pub(crate) struct NodeMaintenance {
     log: SharedLog,
     space: Arc<DiskSpace>,
     reconciler: Reconciler,
+    startup: StartupGate,
     /// The latest size of the log and the states.
     measured: watch::Sender<Measurement>,
     /// Asks for a measurement ahead of time.
@@ -48,6 +51,7 @@ impl NodeMaintenance {
     pub(crate) fn new(local: Arc<LocalNode>, log: SharedLog, space: Arc<DiskSpace>) -> Self {
         Self {
             reconciler: Reconciler::new(local.clone()),
+            startup: StartupGate::default(),
             local,
             log,
             space,

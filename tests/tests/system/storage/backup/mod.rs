@@ -1,6 +1,7 @@
 //! Backup under load, restore into a new cluster, and recovery from a single surviving node.
 //! Corrupt or mismatched input is rejected before anything changes.
 
+mod promotion;
 mod streams;
 
 use std::{
@@ -279,14 +280,10 @@ async fn one_node_of_three_is_a_cluster_again_with_all_that_it_had() -> anyhow::
         .await?;
     assert_eq!(last.answer.value.as_deref(), Some(&b"word"[..]));
 
-    info!("--- a node of the old cluster is refused");
+    info!("--- a node of the old cluster is fenced");
     cluster.start_node(lost[0]).await?;
-    let refused = async || {
-        cluster
-            .log_of(lost[0])
-            .contains("delete the data directory of")
-    };
-    cluster.until("it says why", refused).await?;
+    let is_fenced = async || cluster.log_of(lost[0]).contains("superseded by epoch");
+    cluster.until("it says why", is_fenced).await?;
     assert_eq!(client.cluster().status().await?.nodes.len(), 1);
 
     info!("--- new ones join");
