@@ -1,7 +1,8 @@
 //! Readiness checks for the HTTP probes and the gRPC health service.
 //!
 //! Reads need only a member that has caught up, not a leader, a quorum or an upstream. Writes also
-//! need a leader and enough disk space.
+//! need a leader and enough disk space. If the cluster has a leader, a starting node is not ready
+//! until that leader has reached it.
 
 use std::{
     fmt,
@@ -83,6 +84,7 @@ impl Readiness {
             Check::new("member", member),
             Check::new("caught_up", caught_up),
             Check::new("installing", installing),
+            Check::new("reachable", self.replicas.why_awaiting_leader()),
         ])
     }
 
