@@ -68,6 +68,8 @@ pub const STATUS: &str = "status";
 pub const VERSION: &str = "version";
 /// A token, in base64 without padding, safe in a URL.
 pub const OLDEST: &str = "oldest";
+/// How many milliseconds the node has had no leader, once it has stopped waiting for one.
+pub const LEADERLESS_MS: &str = "leaderless_ms";
 
 /// Values of the metadata `applied`.
 pub const APPLIED_NO: &str = "no";

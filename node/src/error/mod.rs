@@ -19,7 +19,7 @@ use holdfast_proto::{
 use holdfast_raft::{ReadError, WriteError};
 
 /// The metadata keys that an error can carry.
-pub(crate) const METADATA: [&str; 8] = [
+pub(crate) const METADATA: [&str; 9] = [
     reason::FIELD,
     reason::LEADER,
     reason::APPLIED,
@@ -28,6 +28,7 @@ pub(crate) const METADATA: [&str; 8] = [
     reason::STATUS,
     reason::VERSION,
     reason::OLDEST,
+    reason::LEADERLESS_MS,
 ];
 
 /// A status code, numbered like `google.rpc.Code`.

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The pause between two attempts to reach the leader.
-const RETRY_PAUSE: Duration = Duration::from_millis(15);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(15);
 /// The timeout of each phase of a leadership transfer.
 const HAND_OVER: Duration = Duration::from_secs(2);
 

@@ -7,10 +7,12 @@ mod forward;
 mod leader;
 mod lookup;
 mod open;
+mod outage;
 mod quota;
 mod read;
 mod tasks;
 mod throttles;
+mod unlogged;
 mod write;
 
 use std::{
@@ -32,7 +34,7 @@ use holdfast_proto::{
 use openraft::type_config::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
-use self::{forward::Forwarder, quota::QuotaState};
+use self::{forward::Forwarder, outage::OutageTracker, quota::QuotaState};
 pub use self::{lookup::Inspected, read::ReadRequirement};
 pub(crate) use self::{open::ReplicaParts, throttles::Throttles};
 use crate::{
@@ -106,6 +108,7 @@ pub struct Replica {
     /// The number of snapshot installations in progress.
     installing: AtomicUsize,
     leader: watch::Sender<Option<Leader>>,
+    outage: OutageTracker,
     /// The term that this node leads, once it has applied all earlier entries.
     leads: watch::Sender<Option<u64>>,
     /// The cached `Role`, updated whenever Raft reports a change.

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::{
     Replica, Throttles,
     forward::{Forwarder, LeaderRoute},
+    outage::OutageTracker,
 };
 use crate::{
     consensus::{
@@ -167,6 +168,7 @@ impl Replica {
             throttles,
             read_rounds: ReadRounds::start(&tasks, proof.clone()),
             proof,
+            outage: OutageTracker::new(clock.monotonic()),
             clock,
             peers,
             state,

@@ -42,6 +42,7 @@ impl Replica {
 
     /// Waits until this replica meets the requirement. `patience` limits the wait for a session's
     /// revision, or for confirmation that the replica is current, before the read fails as behind.
+    /// Nothing waits once the leader has long been lost.
     pub async fn wait_until_seen(
         &self,
         seen: &ReadRequirement,
@@ -73,7 +74,15 @@ impl Replica {
         if self.state.applied().revision >= wanted {
             return Ok(());
         }
-        self.wait_for_revision(wanted, deadline).await
+        tokio::select! {
+            biased;
+            result = self.wait_for_revision(wanted, deadline) => result,
+            // Boxed to keep the futures of all reads small.
+            () = Box::pin(self.leader_lost()) => Err(ReadError::Behind {
+                applied: self.state.applied().revision,
+                wanted,
+            }),
+        }
     }
 
     /// Catches up with the leader for a session that is ahead of this replica. If `wanted` is still
@@ -145,7 +154,7 @@ impl Replica {
 
     async fn wait_for_everything(&self, deadline: &Deadline) -> Result<(), ReadError> {
         let mut last = ReadError::NoLeader;
-        while !deadline.has_passed() {
+        while !deadline.has_passed() && self.leader_lost_for().is_none() {
             match deadline.limit(self.read_rounds.join()).await {
                 Err(_) => return Err(last),
                 Ok(None) => return Err(ReadError::Overloaded),

@@ -27,7 +27,8 @@ impl Replica {
     }
 
     /// Writes at most `ENTRY_COMMANDS_MAX` commands in order, and returns their outcomes. Waits for a
-    /// leader until the deadline. Retries only if no command was applied, which keeps the order.
+    /// leader until the deadline, unless it has long been lost. Retries only if no command was applied,
+    /// which keeps the order.
     pub async fn write_batch(
         &self,
         commands: Vec<(Op, Option<RequestId>)>,
@@ -42,6 +43,8 @@ impl Replica {
                     return outcomes;
                 }
                 last = Some(outcomes);
+            } else if self.leader_lost_for().is_some() {
+                break;
             }
             self.next_leader(deadline).await;
         }

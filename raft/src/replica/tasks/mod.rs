@@ -100,6 +100,7 @@ impl Replica {
                     self.leader_clock.confirm(leader.term, members);
                 }
             }
+            self.observe_outage(leader);
             let changed = self.leader.send_if_modified(|known| {
                 let other = known.map(|leader| (leader.id, leader.term))
                     != leader.map(|leader| (leader.id, leader.term));
@@ -125,6 +126,13 @@ impl Replica {
                 self.watch_catching_up().await;
             }
         }
+    }
+
+    fn observe_outage(&self, leader: Option<Leader>) {
+        let term = leader.map_or_else(|| self.term(), |leader| leader.term);
+        let (now, pace) = (self.clock.monotonic(), self.pace());
+        let election = pace.vote_timeout() + pace.lease();
+        self.outage.observe(now, leader.is_some(), term, election);
     }
 
     /// Sets `leads` once all earlier entries are applied, and clears it as soon as leadership ends.

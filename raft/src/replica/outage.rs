@@ -1,0 +1,155 @@
+//! Tracks how long a replica has had no leader, and decides when requests stop waiting for one.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::{Replica, leader::RETRY_PAUSE};
+use crate::runtime::clock::millis;
+
+/// After this long without a leader, an election is unlikely to end within a request's deadline.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
+/// A longer gap between two observations is a process pause, which says nothing about the leader.
+const STEP_MAX: Duration = Duration::from_secs(1);
+/// The value of `leaderless_ms` while there is a leader.
+const HAS_LEADER: u64 = u64::MAX;
+
+pub(super) struct OutageTracker {
+    leaderless_ms: AtomicU64,
+    leader_wait_ms: AtomicU64,
+    is_lost: watch::Sender<bool>,
+    last: Mutex<Observation>,
+}
+
+/// Instants are monotonic.
+struct Observation {
+    at: Duration,
+    leaderless: Option<Duration>,
+    term: u64,
+    electing_until: Duration,
+}
+
+impl Replica {
+    /// Returns the time since this replica last had a leader or was opened, or `None` if it has a
+    /// leader. A leader without a quorum does not count. Takes no lock while there is a leader.
+    #[inline]
+    pub fn leaderless_for(&self) -> Option<Duration> {
+        let leaderless = self.outage.leaderless_for()?;
+        self.leader().is_none().then_some(leaderless)
+    }
+
+    /// Like [`leaderless_for`](Self::leaderless_for), but only once requests have stopped waiting
+    /// for a leader: the wait has run out, and no election is under way.
+    pub fn leader_lost_for(&self) -> Option<Duration> {
+        self.leaderless_for()
+            .filter(|_| *self.outage.is_lost.borrow())
+    }
+
+    /// Resolves once requests stop waiting for a leader.
+    pub async fn leader_lost(&self) {
+        let mut is_lost = self.outage.is_lost.subscribe();
+        loop {
+            // The sender lives as long as `self`.
+            let _ = is_lost.wait_for(|is_lost| *is_lost).await;
+            if self.leader_lost_for().is_some() {
+                return;
+            }
+            // A leader has returned, and the tracker is about to observe it.
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Sets how long after the loss of a leader requests still wait for the next. The default and
+    /// the maximum are 10 seconds.
+    pub fn set_leader_wait(&self, wait: Option<Duration>) {
+        let wait = wait.map_or(LEADER_WAIT_MAX, |wait| wait.min(LEADER_WAIT_MAX));
+        let wait_ms = &self.outage.leader_wait_ms;
+        wait_ms.store(millis(wait), Ordering::Relaxed);
+    }
+}
+
+impl OutageTracker {
+    pub(super) fn new(now: Duration) -> Self {
+        Self {
+            leaderless_ms: AtomicU64::new(0),
+            leader_wait_ms: AtomicU64::new(millis(LEADER_WAIT_MAX)),
+            is_lost: watch::Sender::new(false),
+            last: Mutex::new(Observation {
+                at: now,
+                leaderless: Some(Duration::ZERO),
+                term: 0,
+                electing_until: now,
+            }),
+        }
+    }
+
+    /// Records whether there is a leader. Because of the pre-vote, a higher term means that a
+    /// candidate has reached a quorum, so it gets `election` to win.
+    pub(super) fn observe(&self, now: Duration, has_leader: bool, term: u64, election: Duration) {
+        let mut last = self.last.lock();
+        let step = now.saturating_sub(last.at).min(STEP_MAX);
+        let so_far = last.leaderless.map_or(Duration::ZERO, |time| time + step);
+        last.leaderless = (!has_leader).then_some(so_far);
+        last.at = now;
+        if term > last.term {
+            (last.term, last.electing_until) = (term, now + election);
+        }
+        let leaderless_ms = last.leaderless.map(millis);
+        self.leaderless_ms
+            .store(leaderless_ms.unwrap_or(HAS_LEADER), Ordering::Release);
+        let wait_ms = self.leader_wait_ms.load(Ordering::Relaxed);
+        let is_lost = leaderless_ms.is_some_and(|ms| ms >= wait_ms) && now >= last.electing_until;
+        self.is_lost
+            .send_if_modified(|was_lost| std::mem::replace(was_lost, is_lost) != is_lost);
+    }
+
+    #[inline]
+    fn leaderless_for(&self) -> Option<Duration> {
+        let ms = self.leaderless_ms.load(Ordering::Acquire);
+        (ms != HAS_LEADER).then(|| Duration::from_millis(ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Observes at second `at`, and returns the seconds without a leader and whether it is lost.
+    fn observe(
+        outage: &OutageTracker,
+        at: u64,
+        has_leader: bool,
+        term: u64,
+    ) -> (Option<u64>, bool) {
+        let election = Duration::from_secs(2);
+        outage.observe(Duration::from_secs(at), has_leader, term, election);
+        let seconds = outage.leaderless_for().map(|time| time.as_secs());
+        (seconds, *outage.is_lost.borrow())
+    }
+
+    #[test]
+    fn leader_is_lost_after_ten_seconds_except_during_an_election() {
+        let outage = OutageTracker::new(Duration::ZERO);
+        for at in 1..10 {
+            assert_eq!(observe(&outage, at, false, 1), (Some(at), false));
+        }
+        assert_eq!(observe(&outage, 10, false, 1), (Some(10), true));
+        assert_eq!(observe(&outage, 11, false, 2), (Some(11), false));
+        assert_eq!(observe(&outage, 12, false, 2), (Some(12), false));
+        assert_eq!(observe(&outage, 13, false, 2), (Some(13), true));
+        assert_eq!(observe(&outage, 14, true, 2), (None, false));
+        assert_eq!(observe(&outage, 15, false, 2), (Some(0), false));
+    }
+
+    #[test]
+    fn process_pause_is_not_an_outage() {
+        let outage = OutageTracker::new(Duration::ZERO);
+        observe(&outage, 1, true, 1);
+        assert_eq!(observe(&outage, 60, false, 1), (Some(0), false));
+        assert_eq!(observe(&outage, 120, false, 1), (Some(1), false));
+    }
+}
