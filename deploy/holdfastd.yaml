@@ -7,8 +7,8 @@
 ## ...__HEADERS__X_API_KEY. Unknown keys are errors, except top-level `x-...` keys, which can hold YAML anchors.
 ## Durations and sizes need units: 100ms 4s 10min 1h 30d, 512MiB 1Gi 500MB. Quote IPv6 addresses: "[::1]:7400".
 ## `holdfastd check-config FILE` reports every mistake.
-## Policies, upstreams, secrets, `tls`, `auth`, `limits`, `doors`, `logging` and `drain` are reloaded on SIGHUP and when
-## their files change. Other changes need a restart. A reload is all or nothing, and a rejected one is logged.
+## Policies, upstreams, secrets, `tls`, `auth`, `limits`, `doors`, `failover`, `logging` and `drain` are reloaded on SIGHUP
+## and when their files change. Other changes need a restart. A reload is all or nothing, and a rejected one is logged.
 
 node:
   ## Unique in the cluster; letters, digits, `-`, `_`, `.`. Default: the host name.
@@ -357,6 +357,14 @@ reads:
   ## How long a read waits for this node to reach its session token before it goes to the leader. Also how long a
   ## BOUNDED read waits, beyond one round trip, for confirmation that this node is recent enough.
   session_wait: 100ms
+
+## Failover mode keeps reads working on a node that has lost its leader, for example with the voters' region. The node
+## serves sessions that are ahead of it, marked as stale, and fetches missing and stale keys itself without storing them.
+failover:
+  ## The time without a leader after which the mode begins: 1s to 1d. Default: the mode is off.
+  # after: 10s
+  ## Memory for the values fetched meanwhile: 1MiB to a quarter of `memory.limit`. Default: 1/32 of the memory limit.
+  # max_bytes: 64MiB
 
 ## TLS 1.2 or 1.3 for each listener. Files are PEM. They are reloaded when they change, and open connections continue.
 ## Default: plain text, which is allowed only on loopback.

@@ -20,7 +20,7 @@ mod write;
 
 use std::{sync::Arc, time::Duration};
 
-use holdfast_proto::{Key, Token, v1};
+use holdfast_proto::{Key, Token, reason, v1};
 use holdfast_raft::{Deadline, Peers, ReadPosition, Replica, Replicas};
 use tokio_util::sync::CancellationToken;
 
@@ -163,10 +163,25 @@ impl Cache {
             .map(|member| member.client_address)
     }
 
-    /// Adds the shard's leader to an UNAVAILABLE error.
+    /// Adds the shard's leader, or how long it has had none, to an UNAVAILABLE error.
     fn with_leader_hint(&self, replica: &Replica, error: Error) -> Error {
         match error.code() {
-            Code::Unavailable => error.with_leader(self.remote_leader_address(replica)),
+            Code::Unavailable => {
+                let error = error.with_leader(self.remote_leader_address(replica));
+                self.with_outage(replica, error)
+            }
+            _ => error,
+        }
+    }
+
+    /// Adds `leaderless_ms` to an error that is due to a long-lost leader, so that the client can
+    /// stop retrying.
+    fn with_outage(&self, replica: &Replica, error: Error) -> Error {
+        let reasons = [reason::NO_LEADER, reason::NO_QUORUM, reason::BEHIND];
+        match replica.leader_lost_for() {
+            Some(leaderless) if reasons.contains(&error.reason()) => {
+                error.with(reason::LEADERLESS_MS, leaderless.as_millis())
+            }
             _ => error,
         }
     }

@@ -138,6 +138,13 @@ impl Cache {
             let message = format_args!("no upstream `{name}` is configured on this node");
             return Err(Error::field("name", message).not_applied());
         }
+        if let Some(first) = replicas.first()
+            && replicas
+                .iter()
+                .all(|replica| replica.leader_lost_for().is_some())
+        {
+            return Err(self.with_outage(first, Error::no_leader().not_applied()));
+        }
         self.require_barriers(&replicas, &call.deadline).await?;
         let writes = replicas.iter().map(|replica| {
             let op = Op::PauseUpstream(PauseUpstream {

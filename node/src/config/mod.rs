@@ -12,6 +12,7 @@ mod access;
 mod address;
 mod doors;
 mod error;
+mod failover;
 mod fields;
 mod layers;
 mod limits;
@@ -213,6 +214,16 @@ impl Config {
 
     pub fn set_memory_limit(&mut self, bytes: Option<u64>) {
         self.policies.node.memory_limit = bytes;
+    }
+
+    /// Returns `failover.after`, the time without a leader after which failover mode begins, if the
+    /// mode is on.
+    pub fn failover_after(&self) -> Option<Duration> {
+        self.policies.node.failover.after
+    }
+
+    pub fn set_failover_after(&mut self, after: Option<Duration>) {
+        self.policies.node.failover.after = after;
     }
 
     /// Loads and validates a configuration. Of `environment`, it uses the `HOLDFAST__` variables

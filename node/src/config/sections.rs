@@ -16,6 +16,7 @@ use super::{
     Address, Advertise, Cluster, Config, Drain, Engine, Listen, Node, Places, Reads, Role,
     Security, Storage, access, doors,
     error::{ConfigError, Place, Problems},
+    failover,
     fields::{Fields, Located, SectionKeys, WAIT_MAX, check_name},
     layers::Environment,
     limits, memory, policies, secrets, shown, tls,
@@ -36,6 +37,7 @@ pub(super) const TOP: SectionKeys = SectionKeys::new(&[
     "storage",
     "memory",
     "reads",
+    "failover",
     "security",
     "tls",
     "auth",
@@ -130,6 +132,8 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     );
     let (memory, memory_limit) = memory::memory(top.section("memory", &memory::MEMORY));
     policies.node.memory_limit = memory_limit;
+    policies.node.failover =
+        failover::failover(top.section("failover", &failover::FAILOVER), memory_limit);
     let reads = Reads {
         session_wait: top
             .section("reads", &READS)

@@ -54,6 +54,16 @@ pub struct Policies {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct NodeSettings {
     pub(crate) memory_limit: Option<u64>,
+    pub(crate) failover: FailoverSettings,
+}
+
+/// The `failover` section of the configuration.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct FailoverSettings {
+    /// The time without a leader after which failover mode begins. `None` turns it off.
+    pub(crate) after: Option<Duration>,
+    /// The size of the overlay. Defaults to a share of the memory limit.
+    pub(crate) max_bytes: Option<u64>,
 }
 
 impl std::fmt::Debug for NodeSettings {

@@ -70,7 +70,7 @@ impl Refresher {
 
     /// Returns the state of an upstream's breaker in a shard.
     pub(crate) fn breaker(&self, upstream: &str, replica: &Replica) -> GateState {
-        let record = replica.upstream(upstream);
+        let record = self.upstream_record(replica, upstream);
         let gate = &self.queue(upstream).gate;
         gate.breaker_state(record.as_ref(), replica.now())
     }

@@ -5,15 +5,17 @@
 //! - `breaker` holds back calls to failing upstreams and keys.
 //! - `remote` carries followers' fetch requests and read reports to the leader.
 //! - `eviction` removes the entries that are read least when space runs out.
+//! - `failover` lets a node that has long had no leader fetch into a local overlay.
 //!
-//! Only the leader of a key's shard calls the upstream, with at most one flight per key and term. A
-//! fetch that fails, or that a newer change overtakes, leaves the stored value unchanged. All queues
-//! and waits are bounded.
+//! Outside failover mode, only the leader of a key's shard calls the upstream, with at most one flight
+//! per key and term. A fetch that fails, or that a newer change overtakes, leaves the stored value
+//! unchanged. All queues and waits are bounded.
 
 mod access_times;
 mod backlog;
 mod breaker;
 mod eviction;
+mod failover;
 mod fetch;
 mod remote;
 mod scheduler;
@@ -55,6 +57,7 @@ pub(crate) use self::{
 use self::{
     access_times::{AccessTimes, KeyHash, own_key},
     backlog::DueBacklog,
+    failover::FailoverState,
     fetch::queue::{FetchCause, FetchQueue, FetchRank},
     remote::client::LeaderLinks,
 };
@@ -113,6 +116,7 @@ pub struct Refresher {
     due_backlogs: parking_lot::Mutex<HashMap<ShardId, DueBacklog>>,
     /// When the last gap in change notifications ended, by upstream and shard.
     gaps: parking_lot::Mutex<HashMap<(String, ShardId), Millis>>,
+    failover: FailoverState,
     behind: Arc<Semaphore>,
     stop: CancellationToken,
     tasks: Tasks,
@@ -176,6 +180,7 @@ impl Refresher {
             heard_of: Default::default(),
             due_backlogs: Default::default(),
             gaps: Default::default(),
+            failover: FailoverState::default(),
             behind: Arc::new(Semaphore::new(BACKGROUND_REFRESHES_MAX)),
             stop: tasks.stopping().clone(),
             tasks,
@@ -190,6 +195,7 @@ impl Refresher {
         self.duty("refresh.extend", Self::extend_stale_windows);
         self.duty("refresh.changes", Self::follow_changes);
         self.duty("refresh.evict", Self::evict);
+        self.duty("refresh.failover", Self::follow_failover);
         self.duty("refresh.start", |this| async move {
             if !this.wait_for_membership().await {
                 return;
@@ -229,13 +235,26 @@ impl Refresher {
         timeout: Duration,
         need: Need,
     ) -> FetchOutcome {
+        self.fetch_for_read(key, policy, timeout, need, false).await
+    }
+
+    /// Like [`fetch`](Self::fetch). With `allows_overlay`, a node in failover mode fetches the key
+    /// itself.
+    pub(crate) async fn fetch_for_read(
+        self: &Arc<Self>,
+        key: &Key,
+        policy: &Policy,
+        timeout: Duration,
+        need: Need,
+        allows_overlay: bool,
+    ) -> FetchOutcome {
         let queue = self.queue(&policy.upstream);
         let Some(_place) = queue.place() else {
             queue.metrics.flight_refused();
             return FetchOutcome::Overloaded;
         };
         let deadline = self.clock.deadline(timeout);
-        let fetch = Box::pin(self.fetch_from_leader(key, policy, &deadline, need));
+        let fetch = Box::pin(self.route_fetch(key, policy, &deadline, need, allows_overlay));
         tokio::select! {
             outcome = fetch => outcome,
             () = self.stop.cancelled() => FetchOutcome::NotLeading,
@@ -243,7 +262,7 @@ impl Refresher {
     }
 
     /// Starts a background `fetch` of a key without a value. Returns whether it is in flight: false
-    /// while the key or its upstream is known to fail, or there is no leader.
+    /// while the key or its upstream is known to fail, or no node can fetch it.
     pub fn fetch_behind(self: &Arc<Self>, key: &Key, policy: &Policy) -> bool {
         // Two callers may race past this check; they then join the same flight.
         if self.is_refreshing(key, policy) {
@@ -258,12 +277,17 @@ impl Refresher {
         let key = own_key(key).unwrap_or_else(|| key.clone());
         let (this, policy) = (self.clone(), policy.clone());
         let fetch = async move {
-            this.fetch(&key, &policy, policy.hard_timeout, Need::IfDue)
+            this.fetch_for_read(&key, &policy, policy.hard_timeout, Need::IfDue, true)
                 .await;
         };
         self.tasks
             .spawn_apart("fetch behind", Trace::here().within(fetch));
-        replica.leader().is_some()
+        self.has_fetcher(replica)
+    }
+
+    /// Returns whether some node fetches the shard's keys: a leader, or this one in failover mode.
+    fn has_fetcher(&self, replica: &Replica) -> bool {
+        replica.leader().is_some() || self.is_failing_over(replica)
     }
 
     /// Runs `work` in the background until the node stops. Returns false if too many such tasks are
@@ -381,7 +405,7 @@ impl Refresher {
     /// Returns a failure if the key's upstream is paused, or its breaker is open or half open.
     pub(crate) fn left_alone(&self, key: &Key, policy: &Policy) -> Option<Failure> {
         let replica = self.replicas.of_key(key)?;
-        let record = replica.upstream(&policy.upstream)?;
+        let record = self.upstream_record(replica, &policy.upstream)?;
         self.queue(&policy.upstream)
             .gate
             .left_alone(&record, replica.now())
@@ -406,13 +430,14 @@ impl Refresher {
         view: Option<&View>,
         policy: &Policy,
     ) -> bool {
-        let (record, now) = (replica.upstream(&policy.upstream), replica.now());
+        let record = self.upstream_record(replica, &policy.upstream);
+        let now = replica.now();
         let (record, queue) = (record.as_ref(), self.queue(&policy.upstream));
         queue.gate.closed_by(key, view, record, now).is_some() || !queue.gate.has_probe(record, now)
     }
 
     /// Lets a reader whose value is past stale-while-revalidate wait briefly for a refresh. Returns
-    /// `None` if there is no leader, the key or its upstream is known to fail, the key's fetch is
+    /// `None` if no node can fetch it, the key or its upstream is known to fail, the key's fetch is
     /// already older than the soft timeout, or the upstream is slow.
     pub(crate) fn soft_wait(&self, key: &Key, view: &View, policy: &Policy) -> Option<SoftWait> {
         let replica = self.replicas.of_key(key)?;
@@ -428,7 +453,7 @@ impl Refresher {
         }
         let leave = self.queue(&policy.upstream).soft_wait()?;
         // Last, because it takes Raft's lock. A reader that gets here waits anyway, or there are no writes.
-        replica.leader().map(|_| leave)
+        self.has_fetcher(replica).then_some(leave)
     }
 
     /// Returns when the key's fetch began, here or on the leader at this node's request.

@@ -1,5 +1,5 @@
 //! Applies a new configuration to a running node: policies, upstreams, secrets, certificates,
-//! access rules, limits and logging.
+//! access rules, limits, failover mode and logging.
 //!
 //! A reload is all or nothing. An invalid configuration, or one that changes a setting that needs a
 //! restart, is rejected and logged. Requests in flight finish under the rules they started with.

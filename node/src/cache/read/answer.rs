@@ -21,7 +21,7 @@ pub(crate) struct UpstreamStatus<'a> {
     pub(crate) failure: Option<Failure>,
 }
 
-/// Builds the answer for a stored value at `now`.
+/// Builds the answer for an entry at `now`. One from the failover overlay has version 0.
 #[inline]
 pub(crate) fn stored(view: &View, now: Millis, status: UpstreamStatus<'_>) -> v1::Answer {
     v1::Answer {
@@ -33,7 +33,7 @@ pub(crate) fn stored(view: &View, now: Millis, status: UpstreamStatus<'_>) -> v1
         expires_in_ms: view.timeline().expires_in(now),
         refresh_due: !status.upstream.is_empty() && view.is_due(now),
         refreshing: status.refreshing,
-        stored: true,
+        stored: view.version() != 0,
         upstream: status.upstream.to_owned(),
         last_error: view
             .failure()

@@ -1,5 +1,6 @@
 //! Routes a read: to this replica once it is consistent enough, or else to the leader, over at most
-//! one hop. If neither can serve it, the read fails, or is served stale if the request allows that.
+//! one hop. If neither can serve it, the read fails, or is served stale if the request or
+//! failover mode allows that.
 
 use std::{sync::Arc, time::Duration};
 
@@ -37,7 +38,7 @@ pub(crate) enum Hop {
 pub(crate) enum ReadRoute {
     /// This replica, which meets the consistency requirement.
     Local,
-    /// This replica, which is behind; the request allows that.
+    /// This replica, which is behind; the request or failover mode allows that.
     LocalStale,
     /// The leader, with its response.
     Leader(v1::BatchGetResponse),
@@ -64,6 +65,10 @@ impl Cache {
             let route = self.route_to_leader(replica, keys, options, LEADER_TIMEOUT, deadline);
             return Box::pin(route).await;
         }
+        let fails_over = || hop == Hop::Allowed && self.serves_behind(replica, options);
+        if fails_over() {
+            return Ok(ReadRoute::LocalStale);
+        }
         // A read that accepts stale data is served before its deadline, without awaiting an election.
         let (deadline, leader_timeout) = if options.allows_stale {
             (&deadline.at_most(deadline.left() * 3 / 4), Duration::ZERO)
@@ -88,14 +93,33 @@ impl Cache {
             }
             _ => Err(self.with_leader_hint(replica, behind.clone().into())),
         };
-        route.or_else(|error| self.without_leader(replica, options, behind, error))
+        route.or_else(|error| {
+            // Failover mode may have begun during the wait.
+            let allows_stale = options.allows_stale || fails_over();
+            self.without_leader(replica, allows_stale, behind, error)
+        })
+    }
+
+    /// Returns whether the read's session is ahead of this replica, and failover mode serves it anyway.
+    pub(crate) fn serves_behind(&self, replica: &Replica, options: &ReadOptions) -> bool {
+        let ReadRequirement::Token(token) = &options.requirement else {
+            return false;
+        };
+        let is_own_epoch = || {
+            let peers = self.replicas.peers();
+            peers.is_some_and(|peers| peers.identity().epoch == token.epoch())
+        };
+        self.refresher.is_failing_over(replica)
+            && options.params.on_behind != i32::from(v1::OnBehind::Error)
+            && !replica.has_seen(&options.requirement)
+            && is_own_epoch()
     }
 
     /// Handles a read for which this replica is behind and forwarding failed.
     fn without_leader(
         &self,
         replica: &Replica,
-        options: &ReadOptions,
+        allows_stale: bool,
         behind: ReadError,
         error: Error,
     ) -> Result<ReadRoute, Error> {
@@ -103,7 +127,7 @@ impl Cache {
         if !is_behind || !UNAVAILABLE_REASONS.contains(&error.reason()) {
             return Err(error);
         }
-        if options.allows_stale {
+        if allows_stale {
             Ok(ReadRoute::LocalStale)
         } else {
             // Another node may be far enough, even without a leader.
@@ -163,7 +187,7 @@ impl Cache {
                 },
                 None => Error::no_leader(),
             };
-            if election_deadline.has_passed() {
+            if election_deadline.has_passed() || replica.leader_lost_for().is_some() {
                 return Err(self.with_leader_hint(replica, failed));
             }
             tokio::select! {

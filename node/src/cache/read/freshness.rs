@@ -7,6 +7,8 @@
 //! | fresh or stale | the entry; past its refresh point, the refresher is told |
 //! | stale, with `must-revalidate` | a wait; the entry only if the upstream fails |
 //! | past `stale_while_revalidate` | a wait of up to `soft_timeout` unless the upstream is failing, then the entry |
+//!
+//! In failover mode, the overlay's entry takes the place of the stored one if the read allows that.
 
 use std::time::Duration;
 
@@ -51,6 +53,14 @@ impl Cache {
     ) -> Result<v1::Answer, Stage> {
         shard.local_keys += 1;
         let (now, policy) = (shard.now, rules.policy(key));
+        let is_failing_over = policy.is_some() && self.refresher.is_failing_over(&shard.replica);
+        let uses_overlay = is_failing_over && fetch.allows_overlay;
+        let may_fetch = uses_overlay || !is_failing_over;
+        let view = if uses_overlay {
+            self.refresher.overlaid(&shard.replica, key).or(view)
+        } else {
+            view
+        };
         let phase = view.as_ref().map(|view| view.phase(now));
         let live = view.filter(|view| view.is_live(now));
         let is_young = |view: &View| fetch.accepts_age(view, now);
@@ -63,7 +73,7 @@ impl Cache {
         let is_past_revalidation = phase == Some(Phase::StaleOnError);
         let wait = match (live, policy) {
             (None, Some(policy)) if fetch.is_async(policy) => {
-                let refreshing = self.refresher.fetch_behind(key, policy);
+                let refreshing = may_fetch && self.refresher.fetch_behind(key, policy);
                 let status = UpstreamStatus {
                     refreshing,
                     ..self.absent_upstream_status(key, Some(policy))
@@ -80,12 +90,13 @@ impl Cache {
             }
             (Some(live), Some(policy))
                 if is_past_revalidation
+                    && may_fetch
                     && let Some(permit) = self.refresher.soft_wait(key, &live, policy) =>
             {
                 Wait::SoftTimeout(live, permit)
             }
             (Some(live), policy) if is_young(&live) => {
-                return Ok(self.serve(key, &live, now, policy));
+                return Ok(self.serve(key, &live, now, policy, uses_overlay));
             }
             (_, Some(_)) => Wait::Miss,
             (_, None) => {
@@ -114,7 +125,14 @@ impl Cache {
         reason: ForwardReason,
     ) -> Result<(Resolved, Provenance), Error> {
         let (key, policy) = (read.key, read.rules.policy(read.key));
-        let outcome = Box::pin(self.wait(read, wait, policy)).await?;
+        let mut outcome = Box::pin(self.wait(read, wait, policy)).await?;
+        // If the overlay has kept the value, its entry has the age and the lifetime.
+        if let WaitOutcome::Unstored { value, .. } = &outcome
+            && let Some(view) = self.read_overlay(read)
+            && view.value().as_ref() == Some(value)
+        {
+            outcome = WaitOutcome::Stored(view, FetchStatus::Succeeded);
+        }
         let provenance = match &outcome {
             WaitOutcome::Stored(_, status) => Provenance::Upstream(reason, *status),
             WaitOutcome::Leader(_) if policy.is_none() => Provenance::Unknown,
@@ -133,7 +151,10 @@ impl Cache {
                 }
                 answer
             }
-            WaitOutcome::Stored(view, _) => self.serve(key, &view, read.replica.now(), policy),
+            WaitOutcome::Stored(view, _) => {
+                let uses_overlay = self.uses_overlay(read);
+                self.serve(key, &view, read.replica.now(), policy, uses_overlay)
+            }
             WaitOutcome::Unstored {
                 value,
                 content_type,
@@ -203,13 +224,29 @@ impl Cache {
 
     /// Builds the answer for a stored entry, and reports the read to the refresher.
     #[inline]
-    fn serve(&self, key: &Key, view: &View, now: Millis, policy: Option<&Policy>) -> v1::Answer {
+    fn serve(
+        &self,
+        key: &Key,
+        view: &View,
+        now: Millis,
+        policy: Option<&Policy>,
+        uses_overlay: bool,
+    ) -> v1::Answer {
         if let Some(policy) = policy {
             // A refresh hint is useless during backoff.
             let failure = view.failure();
             let is_held_back = failure.is_some_and(|failure| now < failure.next_attempt_ms);
             let due = is_due(view, policy, now);
             self.refresher.note_read(key, due && !is_held_back);
+            if due && uses_overlay {
+                // Failures in failover mode are not recorded in the entry.
+                let failure = self.refresher.refresh_into_overlay(key, view, policy);
+                let mut served = self.stored_answer(key, view, now, Some(policy));
+                if let Some(failure) = failure {
+                    served.last_error = Some(Box::new(answer::last_error(failure)));
+                }
+                return served;
+            }
         }
         self.stored_answer(key, view, now, policy)
     }

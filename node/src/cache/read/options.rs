@@ -46,6 +46,8 @@ pub(crate) struct FetchOptions {
     /// Fetch regardless of what is stored.
     pub(crate) no_cache: bool,
     pub(crate) fetch_on_miss: FetchOnMiss,
+    /// Whether the consistency level accepts the values that failover mode fetches.
+    pub(crate) allows_overlay: bool,
 }
 
 impl Default for ReadOptions {
@@ -90,6 +92,7 @@ impl FetchOptions {
             no_cache: request.no_cache,
             fetch_on_miss: FetchOnMiss::try_from(request.fetch_on_miss)
                 .map_err(|_| Error::field("fetch_on_miss", "unknown enum value"))?,
+            allows_overlay: allows_overlay(request.consistency()),
         })
     }
 
@@ -163,7 +166,10 @@ impl ReadOptions {
             requirement,
             allows_stale: on_behind == OnBehind::Serve,
             params,
-            fetch: FetchOptions::default(),
+            fetch: FetchOptions {
+                allows_overlay: allows_overlay(mode),
+                ..FetchOptions::default()
+            },
         })
     }
 
@@ -173,6 +179,14 @@ impl ReadOptions {
             ..self
         })
     }
+}
+
+#[inline]
+fn allows_overlay(consistency: Consistency) -> bool {
+    !matches!(
+        consistency,
+        Consistency::Bounded | Consistency::Linearizable
+    )
 }
 
 fn bound(max_staleness: Option<prost_types::Duration>) -> Result<Duration, Error> {

@@ -42,7 +42,7 @@ pub(crate) struct KeyRead<'a> {
 }
 
 pub(crate) enum WaitOutcome {
-    /// The entry is on this replica, and is served whatever its phase is by now.
+    /// The entry is on this replica or in the overlay, and is served whatever its phase is by now.
     Stored(View, FetchStatus),
     /// Fetched and not stored.
     Unstored { value: Bytes, content_type: String },
@@ -107,11 +107,33 @@ impl Cache {
                 self.wait_for_fetch(read, policy, &required).await
             }
             Wait::NetworkFirst(live) => self.fetch_or_fall_back(read, live, policy).await,
-            Wait::Revalidation(live) if read.replica.leader().is_none() => {
+            Wait::Revalidation(live)
+                if !self.uses_overlay(read) && read.replica.leader().is_none() =>
+            {
                 Ok(WaitOutcome::Stored(live, FetchStatus::Skipped))
             }
             Wait::Revalidation(live) => self.fetch_or_fall_back(read, Some(live), policy).await,
         }
+    }
+
+    /// Returns whether the read is served in failover mode, and may see the overlay.
+    pub(super) fn uses_overlay(&self, read: KeyRead<'_>) -> bool {
+        read.options.fetch.allows_overlay && self.refresher.is_failing_over(read.replica)
+    }
+
+    /// Returns the overlay's entry for the key, if the read may see it.
+    pub(super) fn read_overlay(&self, read: KeyRead<'_>) -> Option<View> {
+        let view = self.refresher.overlaid(read.replica, read.key);
+        view.filter(|_| read.options.fetch.allows_overlay)
+    }
+
+    /// Reads the key from the overlay or this replica.
+    async fn read_local(&self, read: KeyRead<'_>) -> Result<Option<View>, Error> {
+        if let Some(view) = self.read_overlay(read) {
+            return Ok(Some(view));
+        }
+        let result = read.replica.read(read.key).await;
+        result.map_err(|error| Error::disk(&error))
     }
 
     /// Waits for the upstream, and serves the stored value if that fails.
@@ -129,7 +151,7 @@ impl Cache {
         let outcome = self.wait_for_fetch(read, policy, &required).await;
         // Read again: the value may have changed or expired during the wait.
         if required.falls_back && matches!(outcome, Err(_) | Ok(WaitOutcome::NoUpstream)) {
-            match read_local(read).await? {
+            match self.read_local(read).await? {
                 Some(view) if view.is_live(read.replica.now()) => {
                     return Ok(WaitOutcome::Stored(view, FetchStatus::Skipped));
                 }
@@ -171,9 +193,10 @@ impl Cache {
         let began = read.replica.now();
         let waits = self.start_wait("soft_timeout");
         let wait_deadline = read.deadline.at_most(policy.soft_timeout);
+        let (timeout, allows_overlay) = (wait_deadline.left(), read.options.fetch.allows_overlay);
         let outcome = self
             .refresher
-            .fetch(read.key, policy, wait_deadline.left(), Need::IfDue)
+            .fetch_for_read(read.key, policy, timeout, Need::IfDue, allows_overlay)
             .instrument(waits.span())
             .await;
         let failure = FetchStatus::of_fallback(&outcome, began);
@@ -204,7 +227,7 @@ impl Cache {
             }
             _ => {}
         }
-        match read_local(read).await? {
+        match self.read_local(read).await? {
             Some(view) if view.is_live(read.replica.now()) => {
                 let is_refreshed = is_committed && view.changed() != old.changed();
                 let status = if is_refreshed {
@@ -248,10 +271,12 @@ impl Cache {
             // The fallback has to reach the client before its deadline.
             wait_deadline = wait_deadline.at_most(read.deadline.left() / 10 * 9);
         }
+        let allows_overlay = read.options.fetch.allows_overlay;
         for _ in 0..FETCHES_MAX {
+            let timeout = wait_deadline.left();
             let outcome = self
                 .refresher
-                .fetch(read.key, policy, wait_deadline.left(), required.need)
+                .fetch_for_read(read.key, policy, timeout, required.need, allows_overlay)
                 .instrument(waits.span())
                 .await;
             let revision = match outcome {
@@ -285,7 +310,7 @@ impl Cache {
             if let Some(forwarded) = self.catch_up_with(read, revision, &wait_deadline).await? {
                 return Ok(forwarded);
             }
-            let view = read_local(read).await?;
+            let view = self.read_local(read).await?;
             let now = read.replica.now();
             if let Some(view) = view.filter(|view| is_fetched(view, revision, now)) {
                 return Ok(WaitOutcome::Stored(view, FetchStatus::Succeeded));
@@ -370,7 +395,10 @@ impl Cache {
         began: Millis,
     ) -> Result<WaitOutcome, Error> {
         let now = read.replica.now();
-        let live = read_local(read).await?.filter(|view| view.is_live(now));
+        let live = self
+            .read_local(read)
+            .await?
+            .filter(|view| view.is_live(now));
         let why = FailedRead {
             upstream: &policy.upstream,
             now: read.replica.now(),
@@ -389,15 +417,9 @@ impl Cache {
 
 impl FetchRequirement {
     fn is_new(&self, view: &View) -> bool {
-        let is_known = |known: &View| known.changed() == view.changed();
+        let is_known = |known: &View| known.changed() >= view.changed();
         !self.known.as_ref().is_some_and(is_known)
     }
-}
-
-/// Reads the key from this replica.
-async fn read_local(read: KeyRead<'_>) -> Result<Option<View>, Error> {
-    let result = read.replica.read(read.key).await;
-    result.map_err(|error| Error::disk(&error))
 }
 
 /// Returns whether the entry satisfies a waiting reader: it is servable, or was written by the

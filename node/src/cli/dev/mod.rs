@@ -39,6 +39,8 @@ const PORTS_PER_NODE: u16 = 10;
 const NODES_MAX: u16 = 9;
 /// The round-trip time between two regions, typical of an ocean crossing.
 const ROUND_TRIP: Duration = Duration::from_millis(80);
+/// `failover.after` with several regions, unless the configuration sets it.
+const FAILOVER_AFTER: Duration = Duration::from_secs(10);
 /// The share of the file system that the nodes may fill together.
 const DISK_SHARE_PERCENT: u64 = 80;
 /// How often to check whether the cluster has bootstrapped.
@@ -49,7 +51,8 @@ pub struct Arguments {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     nodes: u16,
-    /// Number of simulated regions, 80 ms apart; the first has the voters, the others have learners
+    /// Number of simulated regions, 80 ms apart; the first has the voters, the others have learners.
+    /// Several regions turn on failover mode
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     regions: u16,
     /// Client port of the first node; each further node adds 10. A node's peer port is its client
@@ -282,6 +285,9 @@ impl Arguments {
             }
         };
         let mut config = load(self.config.as_deref(), &overrides)?;
+        if self.regions > 1 && config.failover_after().is_none() {
+            config.set_failover_after(Some(FAILOVER_AFTER));
+        }
         self.share(&mut config, data_dir);
         Ok(config)
     }
@@ -441,6 +447,17 @@ mod tests {
         assert_eq!(regions("9", "2"), [1, 1, 1, 1, 1, 2, 2, 2, 2]);
         let too_many = arguments(&["--nodes", "2", "--regions", "3"]);
         assert!(too_many.check_regions().is_err());
+    }
+
+    #[test]
+    fn several_regions_turn_on_failover_mode() {
+        let dir = tempfile::tempdir().unwrap();
+        for (regions, after) in [("1", None), ("2", Some(FAILOVER_AFTER))] {
+            let config = arguments(&["--nodes", "5", "--regions", regions])
+                .config_of(5, dir.path(), &Overrides::default())
+                .unwrap();
+            assert_eq!(config.failover_after(), after);
+        }
     }
 
     #[test]

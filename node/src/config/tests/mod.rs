@@ -2,6 +2,7 @@
 
 mod contradictions;
 mod eviction;
+mod failover;
 mod loaders;
 mod postgres;
 mod refusals;
@@ -99,9 +100,9 @@ fn without_places(config: &Config) -> String {
         files: _,
         shown: _,
     } = config;
-    let memory_limit = config.memory_limit();
+    let (memory_limit, failover_after) = (config.memory_limit(), config.failover_after());
     format!(
-        "{node:?} {listen:?} {advertise:?} {cluster:?} {secrets:?} {upstreams:?} {policies:?} {storage:?} {memory:?} {memory_limit:?} {reads:?} {security:?} {tls:?} {access:?} {logging:?} {drain:?} {cachish:?} {limits:?}"
+        "{node:?} {listen:?} {advertise:?} {cluster:?} {secrets:?} {upstreams:?} {policies:?} {storage:?} {memory:?} {memory_limit:?} {reads:?} {failover_after:?} {security:?} {tls:?} {access:?} {logging:?} {drain:?} {cachish:?} {limits:?}"
     )
 }
 
@@ -265,6 +266,7 @@ fn every_key_is_documented() {
         STORAGE,
         memory::MEMORY,
         READS,
+        super::failover::FAILOVER,
         SECURITY,
         SECRET,
         UPSTREAM,

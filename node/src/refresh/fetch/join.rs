@@ -1,5 +1,5 @@
 //! Waits for a key's flight: locally if this node leads the shard, otherwise on the leader,
-//! retrying after a leader change.
+//! retrying after a leader change. In failover mode the flight is local too.
 //!
 //! No caller waits past its deadline. An outcome is never older than a write acknowledged before
 //! the request, and a timeout is attributed to the upstream only if it was called.
@@ -16,7 +16,10 @@ use super::{
     queue::{FetchCause, FlightRequest},
     waiter::FetchWaiter,
 };
-use crate::{policy::Policy, refresh::Refresher};
+use crate::{
+    policy::Policy,
+    refresh::{Refresher, failover::NO_TERM},
+};
 
 /// The longest that a caller waits for an election.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -25,44 +28,49 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Refresher {
     /// Retries until there is an outcome, or no leader is available in time.
-    pub(crate) async fn fetch_from_leader(
+    pub(crate) async fn route_fetch(
         self: &Arc<Self>,
         key: &Key,
         policy: &Policy,
         deadline: &Deadline,
         need: Need,
+        allows_overlay: bool,
     ) -> FetchOutcome {
         let Some(replica) = self.replicas.of_key(key) else {
             return FetchOutcome::NotLeading;
         };
         let called = CancellationToken::new();
+        let is_local = || allows_overlay && self.is_failing_over(replica);
+        let in_term = |term: u64| JoinRequest {
+            key,
+            replica,
+            term,
+            need,
+        };
         loop {
             let leader = match replica.leader() {
-                Some(leader) => leader,
-                None => match replica
-                    .some_leader(deadline.left().min(ELECTION_WAIT_MAX))
-                    .await
-                {
-                    Some(leader) => leader,
-                    None => return FetchOutcome::NotLeading,
+                None if !is_local() => tokio::select! {
+                    leader = replica.some_leader(deadline.left().min(ELECTION_WAIT_MAX)) => leader,
+                    () = replica.leader_lost() => None,
                 },
+                leader => leader,
             };
-            let outcome = match replica.leads() {
-                Some(term) if leader.is_self => {
-                    let question = JoinRequest {
-                        key,
-                        replica,
-                        term,
-                        need,
-                    };
-                    self.join(question, policy, deadline, &called).await
+            let outcome = match (leader, replica.leads()) {
+                (Some(leader), Some(term)) if leader.is_self => {
+                    self.join(in_term(term), policy, deadline, &called).await
                 }
-                None if leader.is_self => FetchOutcome::NotLeading,
-                _ => {
+                (Some(leader), None) if leader.is_self => FetchOutcome::NotLeading,
+                (Some(leader), _) => {
                     let upstream = &policy.upstream;
                     self.forward_fetch(key, need, upstream, replica, leader, deadline)
                         .await
                 }
+                (None, _) if is_local() => {
+                    self.join(in_term(NO_TERM), policy, deadline, &called).await
+                }
+                // A leader has just returned.
+                (None, _) if replica.leader().is_some() => FetchOutcome::NotLeading,
+                (None, _) => return FetchOutcome::NotLeading,
             };
             if outcome != FetchOutcome::NotLeading || deadline.has_passed() {
                 return outcome;
@@ -71,8 +79,8 @@ impl Refresher {
         }
     }
 
-    /// Joins the key's flight on this node, which leads in `term`, or starts it. Cancels `called`
-    /// once the upstream is called for it.
+    /// Joins the key's flight on this node, or starts it. Cancels `called` once the upstream is called
+    /// for it.
     pub(crate) async fn join(
         self: &Arc<Self>,
         question: JoinRequest<'_>,
@@ -90,7 +98,7 @@ impl Refresher {
             // This revision includes every write acknowledged before the request.
             let asked_at = replica.applied().revision;
             let now = replica.now();
-            let found = match replica.peek(key).await {
+            let found = match self.entry_to_refresh(replica, key, question.term).await {
                 Ok(found) => found,
                 Err(error) => {
                     tracing::warn!(%error, "cannot start a fetch: cannot read the state");
@@ -98,7 +106,7 @@ impl Refresher {
                 }
             };
             let live = found.as_ref().filter(|view| view.is_live(now));
-            let record = replica.upstream(&policy.upstream);
+            let record = self.upstream_record(replica, &policy.upstream);
             if let Some(outcome) =
                 outcome_without_fetch(&queue, key, policy, live, record.as_ref(), now, need)
                 && let Some(outcome) = question.validate(outcome, asked_at).await
@@ -139,12 +147,12 @@ impl Refresher {
     }
 }
 
-/// A caller's request to wait for a key's flight on the leader.
+/// A caller's request to wait for a key's flight on this node.
 #[derive(Clone, Copy)]
 pub(crate) struct JoinRequest<'a> {
     pub(crate) key: &'a Key,
     pub(crate) replica: &'a Arc<Replica>,
-    /// The term in which this node leads.
+    /// The term in which this node leads, or `NO_TERM` in failover mode.
     pub(crate) term: u64,
     pub(crate) need: Need,
 }
@@ -171,7 +179,7 @@ impl JoinRequest<'_> {
             }
             tokio::select! {
                 more = waiter.another() => if !more { return None },
-                _ = leads.wait_for(|leads| *leads != Some(self.term)) => {
+                _ = leads.wait_for(|leads| *leads != Some(self.term)), if self.term != NO_TERM => {
                     return Some(FetchOutcome::NotLeading);
                 }
             }
@@ -190,8 +198,10 @@ impl JoinRequest<'_> {
                 None
             }
             // An unstored value is checked only against this replica's state, which is current only
-            // if a quorum confirms that this node still leads.
-            FetchOutcome::Unstored { .. } if !self.confirm_leadership().await => {
+            // if a quorum confirms that this node still leads. Failover mode accepts an old state.
+            FetchOutcome::Unstored { .. }
+                if self.term != NO_TERM && !self.confirm_leadership().await =>
+            {
                 Some(FetchOutcome::NotLeading)
             }
             FetchOutcome::Unstored {

@@ -1,4 +1,5 @@
-//! Runs at most one fetch per key on the leader, and commits its result.
+//! Runs at most one fetch per key on the leader, and commits its result. In failover mode the
+//! same flights run on any node.
 
 mod flight;
 pub(crate) mod join;

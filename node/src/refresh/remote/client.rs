@@ -182,6 +182,7 @@ impl Refresher {
             _ = self.run_stream(&replica, &link) => {}
             // Abandon a hung leader as soon as there is another.
             () = replica.another_leader(link.leader) => {}
+            () = replica.leader_lost() => {}
             () = self.stop.cancelled() => {}
         }
         let mut links = self.links.lock();

@@ -6,6 +6,7 @@
 
 mod durations;
 mod eviction;
+mod failover;
 pub(crate) mod upstream;
 
 use std::time::Duration;
@@ -23,7 +24,10 @@ use prometheus_client::{
 };
 
 pub(crate) use self::upstream::UpstreamMetrics;
-use self::{durations::DurationHistogram, eviction::EvictionFamilies, upstream::UpstreamFamilies};
+use self::{
+    durations::DurationHistogram, eviction::EvictionFamilies, failover::FailoverFamilies,
+    upstream::UpstreamFamilies,
+};
 use super::methods::{METHODS, Method};
 use crate::error::Code;
 
@@ -99,6 +103,7 @@ pub struct Metrics {
     commits: Family<OutcomeLabel, Counter>,
     leases: Family<OutcomeLabel, Counter>,
     evictions: EvictionFamilies,
+    failover: FailoverFamilies,
     stale_served: Histogram,
     pub(crate) log_written: Counter,
     pub(crate) log_sync_duration: Histogram,
@@ -179,6 +184,7 @@ impl Metrics {
                 "Leases by outcome; held means that a reader found the lease already taken",
             ),
             evictions: EvictionFamilies::register(&mut add),
+            failover: FailoverFamilies::register(&mut add),
             stale_served: add.seconds(
                 "stale_served",
                 "Time past the end of its TTL at which a stale value was served",
@@ -238,6 +244,7 @@ impl Metrics {
             }
         }
         self.init_evictions();
+        self.init_failover(shards);
         self.init_upstreams(upstreams);
         for shard in 0..shards {
             let snapshots = [

@@ -117,7 +117,7 @@ impl SoftWait {
 pub(crate) struct FlightRequest<'a> {
     pub(crate) key: &'a Key,
     pub(crate) replica: &'a Arc<Replica>,
-    /// The term in which this node leads.
+    /// The term in which this node leads, or `NO_TERM` in failover mode.
     pub(crate) term: u64,
     pub(crate) rank: FetchRank,
     pub(crate) need: Need,

@@ -9,6 +9,8 @@
 //! A failed fetch leaves the stored value unchanged. A flight always ends, and once running it
 //! continues even if all its waiters leave.
 
+mod unlogged;
+
 use std::{
     sync::{
         Arc,
@@ -44,6 +46,7 @@ use crate::{
     refresh::{
         Refresher,
         breaker::{BreakerVerdict, open_for},
+        failover::NO_TERM,
         is_due,
     },
     telemetry::trace,
@@ -246,6 +249,10 @@ impl Refresher {
                 "circuit breaker closed: the upstream has recovered"
             ),
         }
+        let mut replicas = self.replicas.replicas();
+        if replicas.any(|replica| self.is_failing_over(replica)) {
+            self.keep_verdict(queue, verdict);
+        }
         for replica in self.replicas.replicas() {
             if replica.leads().is_some() {
                 self.replicate_verdict_in(queue, replica, verdict);
@@ -301,8 +308,9 @@ impl Refresher {
         };
         for _ in 0..ATTEMPTS_MAX {
             let started = flight.begin_attempt();
-            let stored = match flight.replica.peek(&flight.key).await {
-                Ok(stored) if flight.replica.leads() == Some(flight.term) => stored,
+            let stored = self.entry_to_refresh(&flight.replica, &flight.key, flight.term);
+            let stored = match stored.await {
+                Ok(stored) if self.may_fetch_in(&flight.replica, flight.term) => stored,
                 // Leadership may have lapsed only briefly, and nothing else would request the key again.
                 Ok(_) => {
                     queue.give_back(flight);
@@ -330,7 +338,7 @@ impl Refresher {
                 return FetchOutcome::Committed { revision }.into();
             }
             let (key, policy, need) = (&flight.key, matched.policy, flight.need());
-            let record = flight.replica.upstream(&policy.upstream);
+            let record = self.upstream_record(&flight.replica, &policy.upstream);
             let record = record.as_ref();
             if let Some(outcome) =
                 outcome_without_fetch(queue, key, policy, live.as_ref(), record, now, need)
@@ -361,10 +369,16 @@ impl Refresher {
             {
                 self.replicate_verdict(queue, verdict);
             }
+            if flight.term == NO_TERM {
+                self.metrics.failover_fetched(called.is_ok());
+            }
             let came = match called {
                 Ok(came) => came,
                 Err(failed) => return round.failed(failed, &causes.of(&failed)),
             };
+            if flight.term == NO_TERM {
+                return self.store_in_overlay(&round, &came);
+            }
             // Reserve before releasing the slot, so that an upstream that responds faster than a
             // quorum commits cannot fill the memory.
             let _room = queue.reserve_commit_budget(came.bytes()).await;
@@ -560,15 +574,7 @@ impl Refresher {
         };
         round.queue.gate.failures.forget(&round.flight.key);
         if matches!(came.body, FetchedBody::Nothing) {
-            let emptied = FetchAttempt {
-                stored: None,
-                live: None,
-                ..*round
-            };
-            return Some(emptied.failed(
-                FetchFailed::NOT_FOUND,
-                "the upstream no longer has the value",
-            ));
+            return Some(round.not_found());
         }
         round.first_is_unstored(class, came.bytes());
         // The flight's own deletion does not make its response outdated.
@@ -582,18 +588,7 @@ impl Refresher {
     /// unstored in the meantime.
     async fn store(&self, round: &FetchAttempt<'_>, came: &CallResult) -> CommitOutcome {
         let (flight, policy) = (round.flight, round.policy);
-        let bytes_max = policy.max_value_bytes.min(VALUE_BYTES_MAX as u64);
-        let refused = match &came.body {
-            _ if came.said.no_store => Some(FailureClass::NoStore),
-            FetchedBody::Nothing if policy.negative_ttl.is_zero() => {
-                Some(FailureClass::Unspecified)
-            }
-            FetchedBody::New(value) if value.body.len() as u64 > bytes_max => {
-                Some(FailureClass::TooLarge)
-            }
-            _ => None,
-        };
-        if let Some(class) = refused {
+        if let Some(class) = round.refusal(came) {
             self.metrics.commit("unstored");
             return CommitOutcome::Unstored(class);
         }
@@ -696,6 +691,21 @@ impl FetchAttempt<'_> {
     /// A 304 may omit the directives, so an entry stored without them is fetched in full once.
     fn can_apply_not_modified(&self, stored: &View) -> bool {
         stored.directives().is_some() || !self.has_directives()
+    }
+
+    /// Returns why the result may not be stored, if so.
+    fn refusal(&self, came: &CallResult) -> Option<FailureClass> {
+        let bytes_max = self.policy.max_value_bytes.min(VALUE_BYTES_MAX as u64);
+        match &came.body {
+            _ if came.said.no_store => Some(FailureClass::NoStore),
+            FetchedBody::Nothing if self.policy.negative_ttl.is_zero() => {
+                Some(FailureClass::Unspecified)
+            }
+            FetchedBody::New(value) if value.body.len() as u64 > bytes_max => {
+                Some(FailureClass::TooLarge)
+            }
+            _ => None,
+        }
     }
 
     /// Returns whether the stored entry must go although `came` is not stored in its place.
@@ -837,7 +847,9 @@ impl FetchAttempt<'_> {
             );
         }
         // An unspecified class means that a commit failed, so replicating the failure would fail too.
-        let is_logged = noted.is_logged && failure.class != FailureClass::Unspecified;
+        let is_logged = noted.is_logged
+            && failure.class != FailureClass::Unspecified
+            && self.flight.term != NO_TERM;
         let to_log = is_logged.then(|| {
             self.commit(commit_fetch::Result::Failed(peer::FetchFailed {
                 class: failure.class.into(),
@@ -850,6 +862,19 @@ impl FetchAttempt<'_> {
             outcome: FetchOutcome::Failed(failure),
             to_log,
         }
+    }
+
+    /// Records a "not found" that has removed the entry, as the failure of a key without a value.
+    fn not_found(&self) -> FlightResult {
+        let emptied = FetchAttempt {
+            stored: None,
+            live: None,
+            ..*self
+        };
+        emptied.failed(
+            FetchFailed::NOT_FOUND,
+            "the upstream no longer has the value",
+        )
     }
 
     /// Records how late the refresh was, and how long the old value had left.

@@ -1,0 +1,190 @@
+//! Failover mode: after `failover.after` without a leader, a node fetches a shard's keys itself.
+//!
+//! Its flights share the queues, limits and backoff of a leader's. Their results go to an in-memory
+//! overlay instead of the log, and so do the circuit breaker's verdicts. An overlay entry hides the
+//! stored one only while the mode lasts and the shard stays at the revision of its fetch, so it never
+//! hides a later write.
+
+mod overlay;
+
+use std::{
+    collections::{HashMap, HashSet},
+    io,
+    sync::Arc,
+    time::Duration,
+};
+
+use holdfast_proto::{Key, peer::UpstreamRecord, timeline::after};
+use holdfast_raft::{Replica, View, task};
+use parking_lot::Mutex;
+
+use self::overlay::Overlay;
+use super::{
+    Failure, Need, Refresher,
+    breaker::{BreakerVerdict, open_for},
+    fetch::queue::{FetchCause, FetchQueue, FlightRequest},
+};
+use crate::policy::{Policy, millis};
+
+/// The term of a flight in failover mode. Every leader's term is higher, so its flights take over.
+pub(super) const NO_TERM: u64 = 0;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// By default, the overlay takes the memory limit divided by this.
+const OVERLAY_SHARE: usize = 32;
+
+/// What a node keeps in place of the log while it has no leader.
+#[derive(Default)]
+pub(super) struct FailoverState {
+    overlay: Overlay,
+    /// The circuit breakers that this node has opened, by upstream.
+    breakers: Mutex<HashMap<String, UpstreamRecord>>,
+}
+
+impl Refresher {
+    /// Returns whether this node serves the replica's shard in failover mode.
+    #[inline]
+    pub(crate) fn is_failing_over(&self, replica: &Replica) -> bool {
+        replica.leaderless_for().is_some_and(|leaderless| {
+            let delay = self.rules.load().policy_set().node.failover.after;
+            delay.is_some_and(|delay| leaderless >= delay)
+        })
+    }
+
+    /// Returns the overlay's entry for a key, which takes the place of the stored one. It may have
+    /// expired.
+    pub(crate) fn overlaid(&self, replica: &Replica, key: &Key) -> Option<View> {
+        if !self.is_failing_over(replica) {
+            return None;
+        }
+        let view = self.failover.overlay.get(key)?;
+        (view.changed() == replica.applied().revision).then_some(view)
+    }
+
+    /// Refreshes a due value into the overlay, in the background. Returns the key's last failure.
+    pub(crate) fn refresh_into_overlay(
+        self: &Arc<Self>,
+        key: &Key,
+        view: &View,
+        policy: &Policy,
+    ) -> Option<Failure> {
+        let replica = self.replicas.of_key(key)?;
+        let queue = self.queue(&policy.upstream);
+        if !self.is_refreshing(key, policy) && !self.is_failing(replica, key, Some(view), policy) {
+            let request = FlightRequest {
+                key,
+                replica,
+                term: NO_TERM,
+                rank: policy.rank(FetchCause::Requested),
+                need: Need::IfDue,
+                due_since: Some(view.timeline().due_at()),
+            };
+            drop(self.join_queue(&queue, request));
+        }
+        queue.gate.failures.last(key, Some(view))
+    }
+
+    /// Returns the entry that a flight of `term` would replace.
+    pub(super) async fn entry_to_refresh(
+        &self,
+        replica: &Replica,
+        key: &Key,
+        term: u64,
+    ) -> io::Result<Option<View>> {
+        if term != NO_TERM {
+            return replica.peek(key).await;
+        }
+        match self.overlaid(replica, key) {
+            Some(view) => Ok(Some(view)),
+            // With its value, which a revalidation copies into the overlay.
+            None => replica.read(key).await,
+        }
+    }
+
+    /// Returns whether this node may still run a flight of `term`.
+    pub(super) fn may_fetch_in(&self, replica: &Replica, term: u64) -> bool {
+        if term == NO_TERM {
+            self.is_failing_over(replica)
+        } else {
+            replica.leads() == Some(term)
+        }
+    }
+
+    /// Puts an entry into the overlay. Returns false if it is larger than the whole overlay.
+    pub(super) fn put_in_overlay(&self, replica: &Replica, key: &Key, view: View) -> bool {
+        let bytes_max = match self.rules.load().policy_set().node.failover.max_bytes {
+            Some(bytes) => usize::try_from(bytes).unwrap_or(usize::MAX),
+            None => self.replicas.memory_budget().limit / OVERLAY_SHARE,
+        };
+        let overlay = &self.failover.overlay;
+        overlay.insert(replica.shard(), key, view, bytes_max)
+    }
+
+    /// Returns an upstream's pause and breaker state. In failover mode the breaker is this node's
+    /// own, because the lost leader may have failed with other endpoints.
+    pub(super) fn upstream_record(&self, replica: &Replica, name: &str) -> Option<UpstreamRecord> {
+        let replicated = replica.upstream(name);
+        if !self.is_failing_over(replica) {
+            return replicated;
+        }
+        let local = self.failover.breakers.lock().get(name).cloned();
+        Some(UpstreamRecord {
+            paused: replicated.is_some_and(|record| record.paused),
+            ..local.unwrap_or_default()
+        })
+    }
+
+    /// Records a breaker's verdict for the shards that are in failover mode.
+    pub(super) fn keep_verdict(&self, queue: &FetchQueue, verdict: BreakerVerdict) {
+        let (name, now) = (queue.upstream().to_string(), self.now());
+        let mut breakers = self.failover.breakers.lock();
+        match (verdict, queue.gate.breaker()) {
+            (BreakerVerdict::Opens, Some(settings)) => {
+                let record = breakers.entry(name).or_insert_with(|| UpstreamRecord {
+                    failing_since_ms: now,
+                    ..UpstreamRecord::default()
+                });
+                let failing_ms = now.saturating_sub(record.failing_since_ms);
+                let open = open_for(&settings, Duration::from_millis(failing_ms));
+                record.probe_at_ms = after(now, millis(open));
+            }
+            _ => drop(breakers.remove(&name)),
+        }
+    }
+
+    /// Reports shards that enter or leave the mode, and frees what they leave behind.
+    pub(super) async fn follow_failover(self: Arc<Self>) {
+        let mut active = HashSet::new();
+        loop {
+            task::until_next(CHECK_INTERVAL).await;
+            let delay = self.rules.load().policy_set().node.failover.after;
+            let mut has_left = false;
+            for replica in self.replicas.replicas() {
+                replica.set_leader_wait(delay);
+                let (shard, is_active) = (replica.shard(), self.is_failing_over(replica));
+                if is_active && active.insert(shard) {
+                    tracing::warn!(
+                        shard,
+                        "entering failover mode: without a leader, reads may be stale and fetched values are not stored"
+                    );
+                    // A former leader's flights cannot commit, and would block their keys.
+                    self.end_flights(shard, Some(NO_TERM));
+                    self.metrics.failover_active(shard, true);
+                } else if !is_active && active.remove(&shard) {
+                    tracing::info!(shard, "leaving failover mode");
+                    self.metrics.failover_active(shard, false);
+                    has_left = true;
+                }
+            }
+            let FailoverState { overlay, breakers } = &self.failover;
+            if active.is_empty() {
+                breakers.lock().clear();
+            }
+            // A flight may add an entry just after its shard has left.
+            if has_left || (active.is_empty() && overlay.bytes() > 0) {
+                overlay.retain_shards(|shard| active.contains(&shard));
+            }
+            self.metrics.failover_overlay_bytes(overlay.bytes());
+        }
+    }
+}
