@@ -17,6 +17,8 @@ pub mod reason;
 pub mod timeline;
 pub mod timeout;
 pub mod tls;
+#[doc(hidden)]
+pub mod verdict;
 
 mod generated;
 mod key;

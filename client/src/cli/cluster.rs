@@ -3,11 +3,11 @@
 use std::{io, time::Duration};
 
 use clap::Subcommand;
+use holdfast_proto::verdict;
 use serde::Serialize;
 
 use super::{
     Outcome,
-    check::clock_skew,
     failure::{Failure, say},
     health, json,
     output::{Output, OutputFormat, safe, time},
@@ -76,6 +76,8 @@ struct HealthJson<'a> {
     healthy: bool,
     leader: Option<&'a str>,
     problems: &'a [String],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    advice: Option<&'a str>,
 }
 
 pub(super) async fn cluster(
@@ -86,11 +88,15 @@ pub(super) async fn cluster(
     match command {
         ClusterCommand::Status => print_status(&client.cluster().status().await?, output)?,
         ClusterCommand::Health { of_self: true } => {
-            return report_health(None, health::problem(client).await.as_slice(), output);
+            let problem = health::problem(client).await;
+            return report_health(None, problem.as_slice(), None, output);
         }
         ClusterCommand::Health { of_self: false } => {
-            let status = client.cluster().status().await?;
-            return report_health(status.leader.as_deref(), &status.problems(), output);
+            let status = client.cluster().status_message().await?;
+            let advice = verdict::quorum_finding(&status).map(|finding| finding.advice);
+            let status = ClusterStatus::from(status);
+            let (leader, problems) = (status.leader.as_deref(), status.problems());
+            return report_health(leader, &problems, advice.as_deref(), output);
         }
         ClusterCommand::TransferLeader { to } => {
             let leader = client.cluster().transfer_leader(to.as_deref()).await?;
@@ -186,7 +192,7 @@ fn print_status(status: &ClusterStatus, output: &mut Output) -> io::Result<()> {
         output.line(&format!("{name}: its policies differ from the leader's"))?;
     }
     for shard in &status.per_shard {
-        if let Some(skew) = clock_skew(shard) {
+        if let Some(skew) = verdict::clock_skew(shard.log_time_ahead_ms) {
             output.line("")?;
             output.line(&format!("shard {}: {skew}", shard.shard))?;
         }
@@ -214,6 +220,7 @@ fn print_status(status: &ClusterStatus, output: &mut Output) -> io::Result<()> {
 fn report_health(
     leader: Option<&str>,
     problems: &[String],
+    advice: Option<&str>,
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
     let healthy = problems.is_empty();
@@ -222,12 +229,18 @@ fn report_health(
             healthy,
             leader,
             problems,
+            advice,
         })?,
         OutputFormat::Raw => output.line(if healthy { "healthy" } else { "degraded" })?,
         OutputFormat::Table if healthy => output.line("healthy")?,
-        OutputFormat::Table => problems
-            .iter()
-            .try_for_each(|problem| output.line(&format!("degraded: {}", safe(problem))))?,
+        OutputFormat::Table => {
+            for problem in problems {
+                output.line(&format!("degraded: {}", safe(problem)))?;
+            }
+            if let Some(advice) = advice {
+                output.line(&format!("advice: {}", safe(advice)))?;
+            }
+        }
     }
     Ok(Outcome::degraded_unless(healthy))
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use holdfast_proto::{Revision, limits::CLIENT_MESSAGE_BYTES_MAX, v1};
+use holdfast_proto::{Revision, limits::CLIENT_MESSAGE_BYTES_MAX, v1, verdict};
 
 use crate::{
     Client, Diagnosis, Error, Role, SavedSnapshot,
@@ -60,7 +60,8 @@ pub struct NodeStatus {
     pub healthy: bool,
     pub client_address: String,
     pub peer_address: String,
-    /// Human-readable reasons why the node is unhealthy.
+    /// Human-readable reasons why the node is unhealthy. Failover mode is also listed here, although
+    /// it does not make a node unhealthy.
     pub problems: Vec<String>,
     /// A hash of the node's configured policies, or 0 if it does not respond.
     pub policy_hash: u64,
@@ -91,10 +92,13 @@ impl<'a> Cluster<'a> {
 
     /// Returns the cluster's status. Works without a leader or quorum.
     pub async fn status(self) -> Result<ClusterStatus, Error> {
+        Ok(self.status_message().await?.into())
+    }
+
+    pub(crate) async fn status_message(self) -> Result<v1::StatusResponse, Error> {
         let request = v1::StatusRequest {};
         let send = |wire, request| async move { stub(wire).status(request).await };
-        let response = self.client.admin(CallKind::Read, request, send).await?;
-        Ok(response.into())
+        self.client.admin(CallKind::Read, request, send).await
     }
 
     /// Adds a node as a learner and returns its ID. Nodes usually join automatically.
@@ -189,8 +193,9 @@ impl<'a> Cluster<'a> {
 }
 
 impl ClusterStatus {
-    /// Returns the problems that threaten the cluster's guarantees: shards without a leader, and
-    /// voters that are unreachable, lagging or not participating. Empty if there are none.
+    /// Returns the problems that threaten the cluster's guarantees: shards without a leader,
+    /// fewer voters than expected, and voters that are unreachable, lagging or not participating.
+    /// Without a leader, it also names the nodes in failover mode. Empty if there are none.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         if self.leader.is_none() && self.per_shard.iter().all(|shard| shard.shard != 0) {
@@ -201,6 +206,17 @@ impl ClusterStatus {
             .iter()
             .filter(|shard| shard.leader.is_none() || (shard.shard == 0 && self.leader.is_none()));
         problems.extend(leaderless.map(|shard| format!("shard {} has no leader", shard.shard)));
+        if !problems.is_empty() {
+            let in_failover = |node: &&NodeStatus| {
+                node.healthy && node.problems.iter().any(|is| is == verdict::IN_FAILOVER)
+            };
+            let nodes = self.nodes.iter().filter(in_failover);
+            let describe =
+                |node: &NodeStatus| format!("node {}: {}", node.name, verdict::IN_FAILOVER);
+            problems.extend(nodes.map(describe));
+        }
+        let voters = self.per_shard.iter().map(|shard| shard.voters.len());
+        problems.extend(verdict::missing_voters(voters, self.expect));
         let votes = |node: &NodeStatus| {
             matches!(node.role, Role::Leader | Role::Voter)
                 || self

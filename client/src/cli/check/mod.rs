@@ -1,25 +1,25 @@
 //! `holdfast check`: queries one node, and reports the cluster's problems and their remedies for
 //! people, Nagios or Prometheus.
 
-mod judge;
 mod nagios;
 mod prometheus;
 
 use std::io;
 
 use clap::{Args, ValueEnum};
+use holdfast_proto::{
+    v1::{StatusResponse, Upstream},
+    verdict::{self, Finding, Severity},
+};
 use serde::Serialize;
 
-pub(super) use self::{
-    judge::{Finding, Severity, clock_skew, is_failing, judge, voters_well},
-    nagios::report as report_to_nagios,
-};
+pub(super) use self::nagios::report as report_to_nagios;
 use super::{
     Outcome,
     failure::{Failure, say},
     output::{Output, OutputFormat, safe},
 };
-use crate::{Client, ClusterStatus, Error, Upstream};
+use crate::{Client, Error};
 
 #[derive(Debug, Args)]
 pub(super) struct CheckArguments {
@@ -28,7 +28,7 @@ pub(super) struct CheckArguments {
     pub(super) format: CheckFormat,
     /// Warn if a node has more than this many committed log entries left to apply. Above 1,000, a
     /// node always reports that it is behind
-    #[arg(long, value_name = "ENTRIES", default_value_t = 1_000)]
+    #[arg(long, value_name = "ENTRIES", default_value_t = verdict::LAG_MAX)]
     pub(super) lag: u64,
 }
 
@@ -45,7 +45,7 @@ pub(super) enum CheckFormat {
 
 /// The observations and the findings derived from them.
 struct Report {
-    status: ClusterStatus,
+    status: StatusResponse,
     upstreams: Vec<Upstream>,
     lag_max: u64,
     findings: Vec<Finding>,
@@ -85,15 +85,26 @@ pub(super) async fn check(
     }
 }
 
+/// Requests the messages that the verdict is derived from.
+pub(super) async fn observe(client: &Client) -> Result<(StatusResponse, Vec<Upstream>), Error> {
+    let status = client.cluster().status_message().await?;
+    // A node that is out of service refuses to list upstreams, and its status says why.
+    let upstreams = if status.per_shard.is_empty() {
+        Vec::new()
+    } else {
+        client.upstreams().list_messages().await?
+    };
+    Ok((status, upstreams))
+}
+
 impl Report {
     async fn ask(client: &Client, lag_max: u64) -> Result<Self, Error> {
-        let status = client.cluster().status().await?;
-        let upstreams = client.upstreams().list().await?;
+        let (status, upstreams) = observe(client).await?;
         Ok(Self::new(status, upstreams, lag_max))
     }
 
-    fn new(status: ClusterStatus, upstreams: Vec<Upstream>, lag_max: u64) -> Self {
-        let findings = judge(&status, &upstreams, lag_max);
+    fn new(status: StatusResponse, upstreams: Vec<Upstream>, lag_max: u64) -> Self {
+        let findings = verdict::findings(&status, &upstreams, lag_max);
         Self {
             status,
             upstreams,
@@ -103,23 +114,11 @@ impl Report {
     }
 
     fn severity(&self) -> Severity {
-        let severities = self.findings.iter().map(|finding| finding.severity);
-        severities.max().unwrap_or(Severity::Ok)
+        Severity::of(&self.findings)
     }
 
-    /// `3 of 3 nodes are healthy, 1 shard has a leader, 2 upstreams are ok`
     fn all_is_well(&self) -> String {
-        let nodes = self.status.nodes.len();
-        let upstreams = match self.upstreams.len() {
-            0 => String::new(),
-            1 => ", 1 upstream is ok".to_owned(),
-            count => format!(", {count} upstreams are ok"),
-        };
-        let shards = match self.status.per_shard.len() {
-            1 => "1 shard has a leader".to_owned(),
-            count => format!("{count} shards have a leader"),
-        };
-        format!("{nodes} of {nodes} nodes are healthy, {shards}{upstreams}")
+        verdict::healthy_summary(&self.status, &self.upstreams)
     }
 }
 
@@ -156,12 +155,12 @@ mod tests {
         lost.problems = vec!["it does | not answer".into()];
         let mut paused = upstream("a \"quoted\" one");
         paused.paused = true;
-        let upstreams = vec![paused.into(), upstream("profiles").into()];
-        Report::new(status.into(), upstreams, 1_000)
+        let upstreams = vec![paused, upstream("profiles")];
+        Report::new(status, upstreams, 1_000)
     }
 
     pub(super) fn well() -> Report {
-        Report::new(status().into(), vec![upstream("profiles").into()], 1_000)
+        Report::new(status(), vec![upstream("profiles")], 1_000)
     }
 
     fn printed(report: &Report, format: OutputFormat) -> String {

@@ -6,7 +6,9 @@ use std::{
     process::ExitCode,
 };
 
-use super::{Report, Severity, is_failing, voters_well};
+use holdfast_proto::verdict::{Severity, healthy_voters, is_failing};
+
+use super::Report;
 use crate::cli::{
     failure::{DEADLINE, Failure, UNAVAILABLE},
     output::safe,
@@ -66,11 +68,14 @@ fn measured(report: &Report) -> String {
         ..
     } = report;
     let shards = &status.per_shard;
-    let led = shards.iter().filter(|shard| shard.leader.is_some()).count();
+    let led = shards
+        .iter()
+        .filter(|shard| !shard.leader.is_empty())
+        .count();
     // Of the shard where it is worst.
     let worst = shards
         .iter()
-        .map(|shard| (voters_well(status, shard), shard.voters.len()))
+        .map(|shard| (healthy_voters(status, shard), shard.voters.len()))
         .min_by_key(|&(well, voters)| (well + 1).saturating_sub(voters / 2));
     let (well, voters) = worst.unwrap_or_default();
     let lag = status.nodes.iter().map(|node| node.lag).max().unwrap_or(0);

@@ -3,7 +3,12 @@
 
 use std::fmt::Write as _;
 
-use super::{Report, Severity, is_failing, voters_well};
+use holdfast_proto::{
+    v1,
+    verdict::{Severity, healthy_voters, is_failing},
+};
+
+use super::Report;
 
 #[derive(Default)]
 struct Page(String);
@@ -33,7 +38,7 @@ fn findings(report: &Report, page: &mut Page) {
 
 fn shards(report: &Report, page: &mut Page) {
     let status = &report.status;
-    let shards = |value: &dyn Fn(&crate::ShardStatus) -> u64| {
+    let shards = |value: &dyn Fn(&v1::ShardStatus) -> u64| {
         let values = status.per_shard.iter();
         let values = values.map(|shard| (shard.shard.to_string(), value(shard)));
         values.collect::<Vec<_>>()
@@ -42,7 +47,7 @@ fn shards(report: &Report, page: &mut Page) {
         "shard_has_leader",
         "1 if the shard has a leader",
         "shard",
-        shards(&|shard| shard.leader.is_some().into()),
+        shards(&|shard| (!shard.leader.is_empty()).into()),
     );
     page.family(
         "shard_voters",
@@ -54,12 +59,12 @@ fn shards(report: &Report, page: &mut Page) {
         "shard_voters_well",
         "Voters of the shard that are reachable and caught up",
         "shard",
-        shards(&|shard| voters_well(status, shard) as u64),
+        shards(&|shard| healthy_voters(status, shard) as u64),
     );
 }
 
 fn nodes(report: &Report, page: &mut Page) {
-    let nodes = |value: &dyn Fn(&crate::NodeStatus) -> u64| {
+    let nodes = |value: &dyn Fn(&v1::NodeStatus) -> u64| {
         let values = report.status.nodes.iter();
         let values = values.map(|node| (node.name.clone(), value(node)));
         values.collect::<Vec<_>>()
@@ -79,7 +84,7 @@ fn nodes(report: &Report, page: &mut Page) {
 }
 
 fn upstreams(report: &Report, page: &mut Page) {
-    let upstreams = |value: &dyn Fn(&crate::Upstream) -> u64| {
+    let upstreams = |value: &dyn Fn(&v1::Upstream) -> u64| {
         let values = report.upstreams.iter();
         let values = values.map(|upstream| (upstream.name.clone(), value(upstream)));
         values.collect::<Vec<_>>()

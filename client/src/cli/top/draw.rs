@@ -1,6 +1,7 @@
 //! Draws the screen at any terminal size: a cluster summary, the tables, the problems and the key
 //! bindings. Rows are drawn in sort order, and those that do not fit are counted.
 
+use holdfast_proto::verdict::Severity;
 use ratatui::{
     Frame,
     layout::{Alignment, Constraint, Rect},
@@ -11,7 +12,7 @@ use ratatui::{
 use tokio::time::Instant;
 
 use super::screen::{Cell, Column, Screen, Table};
-use crate::cli::{check::Severity, output::time};
+use crate::cli::output::time;
 
 const KEYS: &str = "q quit  ? help  tab table  \u{2190}\u{2192} column  \u{2191}\u{2193} order";
 /// `check` says them all.
@@ -267,10 +268,7 @@ mod tests {
             paused.paused = true;
             screen.take(Sample {
                 began: at + Duration::from_secs(second),
-                cluster: Ok((
-                    status.into(),
-                    vec![upstream("profiles").into(), paused.into()],
-                )),
+                cluster: Ok((status, vec![upstream("profiles"), paused])),
                 answers: vec![(
                     "127.0.0.1:7402".to_owned(),
                     Ok(NodeCounters {

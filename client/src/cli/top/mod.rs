@@ -19,6 +19,7 @@ use std::{
 use clap::Args;
 use crossterm::event::{Event, EventStream};
 use futures::StreamExt as _;
+use holdfast_proto::v1;
 use http::Uri;
 use ratatui::DefaultTerminal;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -27,8 +28,8 @@ use self::{
     metrics::{Metrics, NodeCounters},
     screen::{KeyAction, Screen},
 };
-use super::{Outcome, failure::Failure};
-use crate::{Client, ClusterStatus, Error, Upstream, transport::deadline::now};
+use super::{Outcome, check, failure::Failure};
+use crate::{Client, Error, transport::deadline::now};
 
 const EVERY: Duration = Duration::from_secs(1);
 
@@ -49,7 +50,7 @@ struct Sources<'c> {
 /// The results of one poll.
 struct Sample {
     began: Instant,
-    cluster: Result<(ClusterStatus, Vec<Upstream>), Error>,
+    cluster: Result<(v1::StatusResponse, Vec<v1::Upstream>), Error>,
     answers: Vec<(String, Result<NodeCounters, String>)>,
 }
 
@@ -109,10 +110,7 @@ impl Sources<'_> {
     async fn sample(&self, at: Instant) -> Sample {
         tokio::time::sleep_until(at).await;
         let began = now();
-        let cluster = async {
-            let status = self.client.cluster().status().await?;
-            Ok((status, self.client.upstreams().list().await?))
-        };
+        let cluster = check::observe(self.client);
         let (cluster, answers) = tokio::join!(cluster, self.metrics.read());
         Sample {
             began,

@@ -3,19 +3,18 @@
 use std::{cmp::Ordering, collections::HashMap, time::Duration};
 
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
+use holdfast_proto::{
+    v1,
+    verdict::{self, Finding, LAG_MAX},
+};
 use tokio::time::Instant;
 
 use super::{Sample, metrics::NodeCounters};
 use crate::{
     BreakerState, ClusterStatus, NodeStatus, ShardStatus, Upstream, UpstreamAtNode, UpstreamState,
-    cli::{
-        check::{Finding, judge, voters_well},
-        output::safe,
-    },
+    cli::output::safe,
 };
 
-/// Nodes say themselves that they are behind.
-const LAG_MAX: u64 = 1_000;
 /// In which nodes count the calls that they tell of.
 const CALLS_SECONDS: f64 = 10.0;
 
@@ -168,7 +167,7 @@ impl Screen {
         self.tables[3].fill(answers);
         match cluster {
             Ok((status, upstreams)) => {
-                self.take_cluster(&status, &upstreams, began);
+                self.take_cluster(status, upstreams, began);
                 self.seen_at = Some(began);
                 self.trouble = None;
             }
@@ -211,7 +210,18 @@ impl Screen {
         }
     }
 
-    fn take_cluster(&mut self, status: &ClusterStatus, upstreams: &[Upstream], at: Instant) {
+    fn take_cluster(
+        &mut self,
+        status: v1::StatusResponse,
+        upstreams: Vec<v1::Upstream>,
+        at: Instant,
+    ) {
+        self.findings = verdict::findings(&status, &upstreams, LAG_MAX);
+        let healthy_in = |shard: &v1::ShardStatus| verdict::healthy_voters(&status, shard);
+        let healthy_voters: Vec<usize> = status.per_shard.iter().map(healthy_in).collect();
+        let status = ClusterStatus::from(status);
+        let upstreams: Vec<Upstream> = upstreams.into_iter().map(Upstream::from).collect();
+
         let well = status.nodes.iter().filter(|node| node.healthy).count();
         let leader = status.leader.as_deref().map_or("none".to_owned(), safe);
         let cluster = status.cluster_id.get(..8).unwrap_or(&status.cluster_id);
@@ -220,7 +230,6 @@ impl Screen {
             safe(cluster),
             status.nodes.len()
         );
-        self.findings = judge(status, upstreams, LAG_MAX);
 
         let of_node = |node: &NodeStatus| format!("node {}", node.name);
         let of_shard = |shard: &ShardStatus| format!("shard {}", shard.shard);
@@ -242,9 +251,9 @@ impl Screen {
         let nodes = nodes.map(|node| node_row(node, rate(&of_node(node), node.revision)));
         self.tables[0].fill(nodes.collect());
         let shards = status.per_shard.iter();
-        let shards = shards.map(|shard| {
+        let shards = shards.zip(healthy_voters).map(|(shard, healthy)| {
             let per_second = rate(&of_shard(shard), shard.revision);
-            shard_row(status, shard, per_second)
+            shard_row(shard, healthy, per_second)
         });
         self.tables[1].fill(shards.collect());
         self.tables[2].fill(upstreams.iter().map(upstream_row).collect());
@@ -390,8 +399,8 @@ fn node_row(node: &NodeStatus, per_second: Option<f64>) -> Vec<Cell> {
     ]
 }
 
-fn shard_row(status: &ClusterStatus, shard: &ShardStatus, per_second: Option<f64>) -> Vec<Cell> {
-    let (well, voters) = (voters_well(status, shard), shard.voters.len());
+fn shard_row(shard: &ShardStatus, well: usize, per_second: Option<f64>) -> Vec<Cell> {
+    let voters = shard.voters.len();
     let leader = shard.leader.as_deref().unwrap_or("none");
     vec![
         Cell::count(shard.shard.into()),
@@ -457,10 +466,10 @@ mod tests {
         transport::deadline::now,
     };
 
-    fn sample(began: Instant, status: holdfast_proto::v1::StatusResponse) -> Sample {
+    fn sample(began: Instant, status: v1::StatusResponse) -> Sample {
         Sample {
             began,
-            cluster: Ok((status.into(), vec![upstream("profiles").into()])),
+            cluster: Ok((status, vec![upstream("profiles")])),
             answers: Vec::new(),
         }
     }

@@ -79,6 +79,17 @@ fn of_replica(
     })
 }
 
+/// Returns whether this node serves the reads of some shard in failover mode.
+pub(super) fn in_failover(local: &LocalNode) -> bool {
+    let Some(after) = *local.failover_after().lock() else {
+        return false;
+    };
+    let mut outages = local
+        .replicas()
+        .filter_map(|replica| replica.leaderless_for());
+    local.why_retired().is_none() && outages.any(|outage| outage >= after)
+}
+
 /// Describes the problems of this node's followers, and the members that it has refused.
 pub(crate) fn peer_problems(local: &LocalNode, opened: &OpenReplicas) -> Vec<Accusation> {
     let refused = opened.peers.roster().refused().into_iter();

@@ -7,6 +7,7 @@ use holdfast_proto::{
     ShardId,
     peer::{Accusation, Member, ReportRequest, ReportResponse, ShardReport},
     v1,
+    verdict::{IN_FAILOVER, SUPERSEDED},
 };
 
 use super::{health, members_of};
@@ -19,6 +20,13 @@ pub(crate) async fn status(local: &LocalNode) -> v1::StatusResponse {
     let (Some(peers), Some(first)) = (local.peers(), local.replica(0)) else {
         return retired_status(local);
     };
+    // Its former peers would appear to be down, which would suggest another recovery.
+    if local
+        .why_retired()
+        .is_some_and(|why| why.starts_with(SUPERSEDED))
+    {
+        return retired_status(local);
+    }
     let members = members_of(local, first);
     let asked = members
         .iter()
@@ -83,7 +91,8 @@ fn role(member: u64, leader: u64, voters: &BTreeSet<u64>) -> v1::Role {
     }
 }
 
-/// Returns the status of a node that restarted while out of service. It lists only that node.
+/// Returns the status of a node that was superseded, or restarted while out of service. It lists
+/// only that node.
 fn retired_status(local: &LocalNode) -> v1::StatusResponse {
     let Some(why) = local.why_retired() else {
         return v1::StatusResponse::default();
@@ -171,7 +180,11 @@ fn nodes(
             Some(shard) => (shard.revision, shard.applied_index),
             None => (seen.revision, seen.applied_index),
         };
-        let problems = all.problems(member.id, answer.as_ref());
+        let mut problems = all.problems(member.id, answer.as_ref());
+        let healthy = problems.is_empty();
+        if answer.as_ref().is_some_and(|answer| answer.in_failover) {
+            problems.push(IN_FAILOVER.to_owned());
+        }
         v1::NodeStatus {
             name: member.name.clone(),
             id: member.id,
@@ -184,7 +197,7 @@ fn nodes(
                 .as_ref()
                 .map(|answer| answer.version.clone())
                 .unwrap_or_default(),
-            healthy: problems.is_empty(),
+            healthy,
             client_address: member.client_address.clone(),
             peer_address: member.peer_address.clone(),
             problems,
@@ -253,6 +266,7 @@ pub(crate) fn report(local: &LocalNode) -> ReportResponse {
             .opened()
             .map(|opened| health::own_problems(local, opened))
             .unwrap_or_default(),
+        in_failover: health::in_failover(local),
         accusations: local
             .opened()
             .map(|opened| health::peer_problems(local, opened))

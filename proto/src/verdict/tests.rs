@@ -1,0 +1,278 @@
+//! Tests of the findings and their advice.
+
+use super::*;
+use crate::v1::{FailureClass, UpstreamAtNode};
+
+/// Three healthy voters, led by `a`, with one shard.
+fn status() -> StatusResponse {
+    let names = ["a", "b", "c"];
+    let node = |name: &str| NodeStatus {
+        name: name.to_owned(),
+        role: i32::from(if name == "a" {
+            Role::Leader
+        } else {
+            Role::Voter
+        }),
+        healthy: true,
+        ..Default::default()
+    };
+    StatusResponse {
+        leader: "a".to_owned(),
+        nodes: names.map(node).to_vec(),
+        per_shard: vec![ShardStatus {
+            leader: "a".to_owned(),
+            voters: names.map(str::to_owned).to_vec(),
+            ..Default::default()
+        }],
+        expect: 3,
+        ..Default::default()
+    }
+}
+
+fn node<'s>(status: &'s mut StatusResponse, name: &str) -> &'s mut NodeStatus {
+    let mut nodes = status.nodes.iter_mut();
+    nodes.find(|node| node.name == name).unwrap()
+}
+
+/// An upstream whose calls succeed.
+fn upstream(name: &str) -> Upstream {
+    Upstream {
+        name: name.to_owned(),
+        breaker: BreakerState::Closed.into(),
+        nodes: vec![UpstreamAtNode {
+            calls: 40,
+            ..Default::default()
+        }],
+        ..Default::default()
+    }
+}
+
+fn problems(findings: &[Finding]) -> Vec<(Severity, &str)> {
+    findings
+        .iter()
+        .map(|finding| (finding.severity, finding.problem.as_str()))
+        .collect()
+}
+
+#[test]
+fn a_cluster_that_is_well_has_no_findings() {
+    let (status, upstream) = (status(), upstream("profiles"));
+    assert_eq!(findings(&status, &[upstream], 1_000), []);
+}
+
+#[test]
+fn a_lost_quorum_is_critical_and_comes_first() {
+    let mut status = status();
+    for name in ["b", "c"] {
+        *node(&mut status, name) = NodeStatus {
+            healthy: false,
+            problems: vec!["it does not answer".into()],
+            ..node(&mut status, name).clone()
+        };
+    }
+    status.leader.clear();
+    status.per_shard[0].leader.clear();
+    let found = findings(&status, &[], 1_000);
+    assert_eq!(
+        problems(&found),
+        [
+            (Severity::Critical, "shard 0 has no leader"),
+            (Severity::Warning, "voter b: it does not answer"),
+            (Severity::Warning, "voter c: it does not answer"),
+        ]
+    );
+    assert!(
+        found[0]
+            .advice
+            .starts_with("1 of 3 voters are healthy and 2 are needed")
+    );
+    assert!(found[0].advice.contains("holdfastd recover"));
+    for finding in &found {
+        assert!(!finding.advice.contains("holdfast member"), "{finding:?}");
+    }
+}
+
+#[test]
+fn member_replace_is_advised_only_with_a_quorum() {
+    for problem in [
+        "it does not respond",
+        "it does not answer",
+        "its log of shard 0 lost acknowledged entries",
+        "its log of shard 0 lost entries that it had acknowledged",
+    ] {
+        let without_quorum = advice(problem, "b", false);
+        assert!(!without_quorum.contains("replace"), "{without_quorum}");
+        assert!(!without_quorum.contains("delete"), "{without_quorum}");
+        let advice = advice(problem, "b", true);
+        assert!(advice.ends_with("holdfast member replace b"), "{advice}");
+    }
+}
+
+#[test]
+fn a_node_that_lags_more_than_was_allowed_is_found() {
+    let mut status = status();
+    node(&mut status, "b").lag = 51;
+    assert_eq!(findings(&status, &[], 51), []);
+    let found = findings(&status, &[], 50);
+    assert_eq!(
+        problems(&found),
+        [(Severity::Warning, "voter b: it is 51 entries behind")]
+    );
+}
+
+#[test]
+fn what_only_operators_notice_is_found() {
+    let mut status = status();
+    node(&mut status, "c").policies_differ = true;
+    status.per_shard[0].log_time_ahead_ms = -3_000;
+    let found = findings(&status, &[], 1_000);
+    let said = [
+        (
+            Severity::Warning,
+            "voter c: its policies differ from the leader's",
+        ),
+        (Severity::Warning, "log time is 3s behind the clocks"),
+    ];
+    assert_eq!(problems(&found), said);
+}
+
+#[test]
+fn an_upstream_fails_by_its_breaker_by_its_calls_or_by_its_last_answer() {
+    let at = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
+    let failed = |class: FailureClass, status, seconds| {
+        Some(LastError {
+            class: class.into(),
+            status,
+            at: at(seconds),
+            ..Default::default()
+        })
+    };
+    let found = |change: &dyn Fn(&mut Upstream)| {
+        let mut upstream = upstream("p");
+        change(&mut upstream);
+        of_upstream(&upstream).map(|finding| finding.problem)
+    };
+    let some = |words: &str| Some(words.to_owned());
+    assert_eq!(
+        found(&|p| p.breaker = BreakerState::Open.into()),
+        some("upstream p is failing")
+    );
+    assert_eq!(found(&|p| p.paused = true), some("upstream p is paused"));
+    let half = found(&|p| {
+        p.nodes[0].calls_failed = 20;
+        p.nodes[0].last_failure = failed(FailureClass::Status, 503, 9);
+    });
+    assert_eq!(half, some("upstream p is failing (STATUS 503)"));
+    let seldom = |last_failure: Option<LastError>| {
+        found(&|p| {
+            p.nodes[0].calls = 0;
+            p.nodes[0].last_success = at(8);
+            p.nodes[0].last_failure = last_failure;
+        })
+    };
+    assert_eq!(
+        seldom(failed(FailureClass::Connect, 0, 9)),
+        some("upstream p is failing (CONNECT)")
+    );
+    assert_eq!(seldom(failed(FailureClass::Connect, 0, 7)), None);
+    assert_eq!(seldom(failed(FailureClass::Status, 404, 9)), None, "a key");
+}
+
+#[test]
+fn a_node_without_a_cluster_is_told_from_one_that_was_sent_away() {
+    let found = findings(&StatusResponse::default(), &[], 0);
+    assert!(found[0].problem.contains("has not joined a cluster"));
+    let alone = StatusResponse {
+        nodes: vec![NodeStatus {
+            name: "a".into(),
+            problems: vec!["it was removed".into()],
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let found = findings(&alone, &[], 0);
+    assert_eq!(
+        problems(&found),
+        [
+            (
+                Severity::Critical,
+                "the queried node is not participating in its cluster"
+            ),
+            (Severity::Warning, "node a: it was removed")
+        ]
+    );
+}
+
+#[test]
+fn shards_without_leader_are_one_finding() {
+    let mut status = status();
+    let shard = status.per_shard[0].clone();
+    status.per_shard = [0, 1, 2]
+        .map(|number| {
+            let mut shard = shard.clone();
+            shard.shard = number;
+            if number > 0 {
+                shard.leader.clear();
+            }
+            shard
+        })
+        .to_vec();
+    let found = findings(&status, &[], 0);
+    assert_eq!(
+        problems(&found),
+        [(Severity::Critical, "shards 1, 2 have no leader")]
+    );
+}
+
+#[test]
+fn missing_voters_are_a_warning_with_a_fitting_remedy() {
+    let mut status = status();
+    status.per_shard[0].voters.truncate(2);
+    node(&mut status, "c").role = Role::Learner.into();
+    let found = findings(&status, &[], 0);
+    let problem = "the cluster has only 2 of 3 expected voters";
+    assert_eq!(problems(&found), [(Severity::Warning, problem)]);
+    assert!(found[0].advice.contains("holdfast member promote c"));
+
+    node(&mut status, "c").learner_only = true;
+    assert!(
+        findings(&status, &[], 0)[0]
+            .advice
+            .starts_with("Start more")
+    );
+
+    // Older nodes report 0.
+    for expect in [0, 1, 2] {
+        status.expect = expect;
+        assert_eq!(findings(&status, &[], 0), []);
+    }
+}
+
+#[test]
+fn superseded_node_is_one_critical_finding() {
+    let problem = format!("{SUPERSEDED}2; this node was removed from service");
+    let status = StatusResponse {
+        nodes: vec![NodeStatus {
+            name: "a".into(),
+            problems: vec![problem.clone()],
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let found = findings(&status, &[], 0);
+    let expected = format!("node a: {problem}");
+    assert_eq!(problems(&found), [(Severity::Critical, expected.as_str())]);
+    assert!(found[0].advice.ends_with("holdfastd rejoin"));
+}
+
+#[test]
+fn node_in_failover_mode_is_reported_and_counts_as_healthy() {
+    let mut status = status();
+    node(&mut status, "b").problems = vec![IN_FAILOVER.to_owned()];
+    let expected = format!("voter b: {IN_FAILOVER}");
+    assert_eq!(
+        problems(&findings(&status, &[], 0)),
+        [(Severity::Warning, expected.as_str())]
+    );
+    assert_eq!(healthy_voters(&status, &status.per_shard[0]), 3);
+}
