@@ -21,6 +21,7 @@ mod dispatch;
 mod json;
 mod layer;
 pub(crate) mod resp;
+pub(crate) mod usage;
 
 use std::task::{Context, Poll};
 

@@ -11,6 +11,7 @@ use holdfast_proto::{
     peer::{
         FetchRequest, ForwardSetRequest, ForwardSetResponse, Header, ReadRequest, ReadResponse,
         ReportReadsRequest, ReportReadsResponse, ReportUpstreamsRequest, ReportUpstreamsResponse,
+        ReportUsageRequest, ReportUsageResponse,
         refresh_service_server::{RefreshService, RefreshServiceServer},
     },
     timeline::Millis,
@@ -19,6 +20,7 @@ use holdfast_proto::{
 use holdfast_raft::{Replica, Replicas};
 use tonic::{Extensions, Request, Response, Status, Streaming, metadata::MetadataMap};
 
+use super::usage::UsageSources;
 use crate::{
     cache::{Cache, ConsistencyParams, FetchOptions},
     error::Error,
@@ -168,6 +170,22 @@ impl RefreshService for PeerServer {
         Ok(Response::new(ReportUpstreamsResponse {
             header: Some(replica.reply()),
             upstreams: self.refresher.upstreams_here(),
+        }))
+    }
+
+    async fn report_usage(
+        &self,
+        request: Request<ReportUsageRequest>,
+    ) -> Result<Response<ReportUsageResponse>, Status> {
+        let replica = self.checked(request.into_inner().header.as_ref())?;
+        let sources = UsageSources {
+            replicas: self.replicas.clone(),
+            refresher: self.refresher.clone(),
+            operations: self.operations.clone(),
+        };
+        Ok(Response::new(ReportUsageResponse {
+            header: Some(replica.reply()),
+            usage: Some(sources.local()),
         }))
     }
 

@@ -10,6 +10,7 @@ use super::{
     Operation, Operations,
     auth::{Access, ClientRequest, Credentials, Permission, Principal, Subject},
     log::Summary,
+    lookups::MISS_WAIT,
 };
 use crate::{
     error::{Code, Error},
@@ -384,6 +385,11 @@ impl Drop for Recorder<'_> {
         let (metrics, took) = (&self.admission.operations.metrics, self.admission.elapsed());
         for &(method, state, code, count) in &self.counts {
             metrics.requests(method, state, code, took, count);
+            if method.name == Method::GET.name {
+                let waited = self.waited.iter().any(|(why, _)| *why == MISS_WAIT);
+                let lookups = &self.admission.operations.lookups;
+                lookups.add_gets(state, waited, count);
+            }
         }
     }
 }

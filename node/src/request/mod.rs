@@ -9,6 +9,7 @@ pub mod auth;
 mod byte_budget;
 mod capacity;
 mod log;
+mod lookups;
 mod operation;
 pub(crate) mod raft_events;
 mod response;
@@ -27,7 +28,7 @@ pub(crate) use self::{
     capacity::{Permit, ResponseReservation},
     waits::{Waiting, add_client_name, waiting_for},
 };
-use self::{auth::Access, log::RequestLog};
+use self::{auth::Access, log::RequestLog, lookups::LookupCounts};
 pub use self::{
     capacity::{Limits, Load},
     log::{Logged, Logging},
@@ -50,6 +51,9 @@ pub struct Operations {
     /// Cancelled and replaced when the access rules change.
     access_changed: ArcSwap<CancellationToken>,
     log: RequestLog,
+    lookups: LookupCounts,
+    /// The monotonic time at which the node started.
+    started: Duration,
 }
 
 impl Operations {
@@ -78,10 +82,12 @@ impl Operations {
             load,
             timeouts: ArcSwap::default(),
             metrics,
+            started: clock.monotonic(),
             clock,
             access: ArcSwap::default(),
             access_changed: ArcSwap::default(),
             log: RequestLog::default(),
+            lookups: LookupCounts::default(),
         })
     }
 
@@ -112,6 +118,19 @@ impl Operations {
 
     pub(crate) fn load(&self) -> &Load {
         &self.load
+    }
+
+    /// Returns the cache hits and misses since the node started.
+    pub(crate) fn hits_and_misses(&self) -> (u64, u64) {
+        self.lookups.hits_and_misses()
+    }
+
+    pub(crate) fn uptime(&self) -> Duration {
+        self.clock.monotonic().saturating_sub(self.started)
+    }
+
+    pub(crate) fn metrics(&self) -> &Metrics {
+        &self.metrics
     }
 
     pub(crate) fn clock(&self) -> &Clock {

@@ -199,7 +199,16 @@ impl Operation {
     ) -> Result<T, Error> {
         let result = self.wait(work).await;
         match &result {
-            Ok(response) => self.ended(Code::Ok, response.state()),
+            Ok(response) => {
+                // The forwarding node counts a forwarded request.
+                if let Some(results) = response.batch_results()
+                    && self.admission.via.is_none()
+                {
+                    let lookups = &self.admission.operations.lookups;
+                    lookups.add_batch(results, self.waits.misses());
+                }
+                self.ended(Code::Ok, response.state());
+            }
             Err(error) => self.ended(error.code(), ""),
         }
         result

@@ -19,6 +19,11 @@ pub trait Answered {
     fn is_last(&self) -> bool {
         false
     }
+
+    /// Returns the results of a response that reads many keys, for the hit ratio.
+    fn batch_results(&self) -> Option<&[v1::BatchGetResult]> {
+        None
+    }
 }
 
 impl Answered for v1::Answer {
@@ -43,6 +48,10 @@ impl Answered for v1::GetResponse {
 }
 
 impl Answered for v1::BatchGetResponse {
+    fn batch_results(&self) -> Option<&[v1::BatchGetResult]> {
+        Some(&self.results)
+    }
+
     fn bytes(&self) -> usize {
         self.encoded_len()
     }

@@ -3,13 +3,19 @@
 //! The current operation is a task-local, like a span, so code that waits or calls a peer needs no
 //! parameter for it.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tracing::Span;
 
-use super::{ForwardedRequest, Operation};
+use super::{ForwardedRequest, Operation, lookups::MISS_WAIT};
 use crate::telemetry::trace;
 
 tokio::task_local! {
@@ -18,7 +24,11 @@ tokio::task_local! {
 
 /// The time spent waiting, by reason, in the order in which the waits ended.
 #[derive(Debug, Default)]
-pub(super) struct Waits(Mutex<Vec<(&'static str, Duration)>>);
+pub(super) struct Waits {
+    times: Mutex<Vec<(&'static str, Duration)>>,
+    /// The number of keys that waited for their upstream.
+    misses: AtomicU64,
+}
 
 /// Measures a wait of the current task until it is dropped.
 #[must_use = "it measures until it is dropped"]
@@ -68,7 +78,11 @@ pub(super) async fn measured<T>(operation: Arc<Operation>, work: impl Future<Out
 
 impl Waits {
     pub(super) fn take(&self) -> Vec<(&'static str, Duration)> {
-        std::mem::take(&mut self.0.lock())
+        std::mem::take(&mut self.times.lock())
+    }
+
+    pub(super) fn misses(&self) -> u64 {
+        self.misses.load(Ordering::Relaxed)
     }
 }
 
@@ -80,7 +94,10 @@ impl Drop for Waiting {
             return;
         };
         let took = operation.clock().monotonic().saturating_sub(*since);
-        let mut waits = operation.waits.0.lock();
+        if self.why == MISS_WAIT {
+            operation.waits.misses.fetch_add(1, Ordering::Relaxed);
+        }
+        let mut waits = operation.waits.times.lock();
         match waits.iter_mut().find(|(why, _)| *why == self.why) {
             // The keys of a batch wait concurrently.
             Some((_, longest)) => *longest = took.max(*longest),

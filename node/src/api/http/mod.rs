@@ -39,7 +39,7 @@ use tonic::{Status, body::Body};
 use tower::Service;
 
 use self::cachish::CachishPaths;
-use super::{EarlyResponse, FrontEnd, ProtocolAdapter, layer::RequestBody};
+use super::{EarlyResponse, FrontEnd, ProtocolAdapter, layer::RequestBody, usage::UsageSources};
 use crate::{
     cache::Cache,
     error::{Code, Error, error_of},
@@ -73,6 +73,7 @@ pub(crate) enum Route {
 pub(crate) struct HttpHandler {
     cache: Arc<Cache>,
     replicas: Arc<Replicas>,
+    usage: Arc<UsageSources>,
 }
 
 /// A request that has been authenticated and admitted, but not yet authorized.
@@ -146,8 +147,12 @@ impl ProtocolAdapter for Route {
 }
 
 impl HttpHandler {
-    pub(crate) fn new(cache: Arc<Cache>, replicas: Arc<Replicas>) -> Self {
-        Self { cache, replicas }
+    pub(crate) fn new(cache: Arc<Cache>, usage: UsageSources) -> Self {
+        Self {
+            cache,
+            replicas: usage.replicas.clone(),
+            usage: Arc::new(usage),
+        }
     }
 
     async fn answer(

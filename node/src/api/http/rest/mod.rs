@@ -6,12 +6,13 @@
 //! POST                 /v1/batch · /v1/touch · /v1/invalidate · /v1/refresh
 //! GET                  /v1/watch         server-sent events
 //! GET                  /v1/inspect/{key} · /v1/openapi.json
-//! GET                  /v1/cluster · /v1/upstreams
+//! GET                  /v1/cluster · /v1/upstreams · /v1/overview
 //! POST                 /v1/upstreams/{name}/pause · /v1/upstreams/{name}/resume
 //! ```
 //! Field names are those of the protobuf API (see `api::json`). An unknown field is rejected by name.
 
 mod operator;
+mod overview;
 mod read;
 mod stream;
 mod write;
@@ -45,6 +46,7 @@ pub(crate) enum Route {
     Inspect(Vec<u8>),
     Cluster,
     Upstreams,
+    Overview,
     /// The upstream's name, and true to pause it or false to resume it.
     Pause(String, bool),
 }
@@ -95,6 +97,7 @@ pub(super) fn route<B>(request: &Request<B>) -> Result<Route, EarlyResponse> {
         "/v1/watch" => one(Verb::GET, Route::Watch),
         "/v1/cluster" => one(Verb::GET, Route::Cluster),
         "/v1/upstreams" => one(Verb::GET, Route::Upstreams),
+        "/v1/overview" => one(Verb::GET, Route::Overview),
         "/v1/openapi.json" if *verb == Verb::GET => {
             let mut answer = plain(StatusCode::OK, OPENAPI);
             answer.headers_mut().insert(CONTENT_TYPE, JSON);
@@ -119,7 +122,7 @@ impl Route {
             Self::Refresh => Method::of("/holdfast.v1.CacheService/Refresh"),
             Self::Watch => Method::of("/holdfast.v1.CacheService/Watch"),
             Self::Inspect(_) => Method::of("/holdfast.v1.CacheService/Inspect"),
-            Self::Cluster => Method::of("/holdfast.v1.ClusterService/Status"),
+            Self::Cluster | Self::Overview => Method::of("/holdfast.v1.ClusterService/Status"),
             Self::Upstreams => Method::of("/holdfast.v1.UpstreamService/List"),
             Self::Pause(_, true) => Method::of("/holdfast.v1.UpstreamService/Pause"),
             Self::Pause(_, false) => Method::of("/holdfast.v1.UpstreamService/Resume"),
@@ -146,6 +149,7 @@ pub(super) async fn answer(
         Route::Inspect(key) => read::inspect(handler, key, admitted).await,
         Route::Cluster => operator::cluster(handler, admitted).await,
         Route::Upstreams => operator::upstreams(handler, admitted).await,
+        Route::Overview => overview::get(handler, admitted).await,
         Route::Pause(name, paused) => operator::pause(handler, name, paused, admitted).await,
     }
 }

@@ -1,0 +1,138 @@
+//! `GET /v1/overview`: the verdict of `holdfast check` and the usage of every node, for the web
+//! page. Needs admin access, and works without a leader or quorum.
+
+use std::collections::HashMap;
+
+use holdfast_proto::{
+    peer::NodeUsage,
+    timeline::Millis,
+    v1,
+    verdict::{self, Severity},
+};
+use http::{Response, StatusCode};
+use serde_json::{Map, Value, json};
+use tonic::body::Body;
+
+use super::{AdmittedRequest, HttpHandler, contract};
+use crate::{
+    error::Error,
+    request::{Answered, Call},
+};
+
+/// What this node has learned about the cluster.
+struct Overview {
+    node: String,
+    status: v1::StatusResponse,
+    list: v1::ListResponse,
+    /// By node name.
+    usages: HashMap<String, NodeUsage>,
+    idle_runways: Vec<(String, Millis)>,
+}
+
+impl Answered for Overview {}
+
+pub(super) async fn get(
+    handler: &HttpHandler,
+    admitted: AdmittedRequest,
+) -> Result<Response<Body>, Error> {
+    admitted.authorize(&v1::StatusRequest {})?;
+    let gather = Overview::gather(handler, admitted.operation.call());
+    let overview = admitted.operation.run(Box::pin(gather)).await?;
+    Ok(super::json(StatusCode::OK, overview.to_json()))
+}
+
+impl Overview {
+    async fn gather(handler: &HttpHandler, call: &Call) -> Result<Self, Error> {
+        let (mut status, list, usages, idle_runways) = tokio::join!(
+            Box::pin(handler.replicas.status()),
+            Box::pin(handler.cache.list_upstreams(call)),
+            Box::pin(handler.usage.of_members()),
+            Box::pin(handler.usage.idle_runways()),
+        );
+        let node = handler.replicas.options().name.clone();
+        // A node that is out of service cannot reach its peers, so they would all appear to be down.
+        if let Some(why) = handler.replicas.why_retired() {
+            status.per_shard.clear();
+            status.nodes = vec![v1::NodeStatus {
+                name: node.clone(),
+                region: handler.replicas.options().region.clone(),
+                problems: vec![why],
+                ..Default::default()
+            }];
+        }
+        let list = if status.per_shard.is_empty() {
+            v1::ListResponse::default()
+        } else {
+            list?
+        };
+        Ok(Self {
+            node,
+            status,
+            list,
+            usages,
+            idle_runways,
+        })
+    }
+
+    fn to_json(&self) -> Map<String, Value> {
+        let (status, upstreams) = (&self.status, &self.list.upstreams);
+        let findings = verdict::findings(status, upstreams, verdict::LAG_MAX);
+        let summary = match findings.first() {
+            Some(worst) => worst.problem.clone(),
+            None => verdict::healthy_summary(status, upstreams),
+        };
+        let nodes = status.nodes.iter().map(|node| self.node_json(node));
+        let runways = upstreams.iter().map(
+            |upstream| json!({"name": upstream.name, "runway_ms": self.runway(&upstream.name)}),
+        );
+        let fields = [
+            ("node", json!(self.node)),
+            ("verdict", json!(Severity::of(&findings))),
+            ("summary", json!(summary)),
+            ("findings", json!(findings)),
+            ("nodes", Value::Array(nodes.collect())),
+            ("upstreams", Value::Array(runways.collect())),
+            (
+                "cluster",
+                Value::Object(contract::of("StatusResponse", status)),
+            ),
+            (
+                "upstream_status",
+                Value::Object(contract::of("ListResponse", &self.list)),
+            ),
+        ];
+        let fields = fields.into_iter();
+        fields
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect()
+    }
+
+    fn node_json(&self, node: &v1::NodeStatus) -> Value {
+        let in_failover = node.problems.iter().any(|is| is == verdict::IN_FAILOVER);
+        let usage = self.usages.get(&node.name).map(|usage| {
+            json!({
+                "uptime_ms": usage.uptime_ms,
+                "hits": usage.hits,
+                "misses": usage.misses,
+                "refreshes": usage.refreshes,
+                "memory_bytes": usage.memory_bytes,
+                "memory_limit_bytes": usage.memory_limit_bytes,
+                "disk_bytes": usage.disk_bytes,
+                "disk_limit_bytes": usage.disk_limit_bytes,
+                "failover": in_failover,
+            })
+        });
+        json!({"name": node.name, "usage": usage})
+    }
+
+    /// Returns the shortest runway of an upstream that any node knows.
+    fn runway(&self, upstream: &str) -> Option<Millis> {
+        let reported = self.usages.values().flat_map(|usage| &usage.runway_ms);
+        let sampled = self.idle_runways.iter().map(|(name, left)| (name, left));
+        reported
+            .chain(sampled)
+            .filter(|(name, _)| name.as_str() == upstream)
+            .map(|(_, &left)| left)
+            .min()
+    }
+}

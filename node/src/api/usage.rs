@@ -1,0 +1,125 @@
+//! Measures a node's load, resources and upstream runways, and collects them from all members.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use holdfast_proto::{
+    peer::{NodeUsage, ReportUsageRequest},
+    timeline::{FOREVER, Millis},
+    v1::Origin,
+};
+use holdfast_raft::{Replica, Replicas};
+
+use crate::{net::resources, refresh::Refresher, request::Operations};
+
+/// A member that does not respond in time is left out.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many due entries an estimate of the runways reads, over all shards.
+const SAMPLED_ENTRIES: usize = 256;
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The components that usage is read from.
+#[derive(Clone)]
+pub(crate) struct UsageSources {
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) refresher: Arc<Refresher>,
+    pub(crate) operations: Arc<Operations>,
+}
+
+impl UsageSources {
+    /// Returns this node's usage.
+    pub(super) fn local(&self) -> NodeUsage {
+        let (hits, misses) = self.operations.hits_and_misses();
+        let now = self.refresher.now();
+        let backlogs = self.refresher.upstream_backlogs().into_iter();
+        let runways = backlogs.filter_map(|backlog| {
+            let end = backlog.first_end.filter(|&end| end != FOREVER)?;
+            Some((backlog.upstream, end.saturating_sub(now)))
+        });
+        let peers = self.replicas.peers();
+        NodeUsage {
+            uptime_ms: u64::try_from(self.operations.uptime().as_millis()).unwrap_or(u64::MAX),
+            hits,
+            misses,
+            refreshes: self.operations.metrics().values_fetched(),
+            memory_bytes: resources::resident_bytes().unwrap_or_default(),
+            memory_limit_bytes: self.replicas.memory_budget().limit as u64,
+            disk_bytes: peers.map_or(0, |peers| peers.disk_used_bytes()),
+            disk_limit_bytes: self.replicas.options().disk_bytes_max,
+            runway_ms: runways.collect(),
+        }
+    }
+
+    /// Returns the usage of this node and of every member that reports it, by name.
+    pub(super) async fn of_members(&self) -> HashMap<String, NodeUsage> {
+        let mut usages = HashMap::from([(self.replicas.options().name.clone(), self.local())]);
+        let (Some(peers), Some(first)) = (self.replicas.peers(), self.replicas.replica(0)) else {
+            return usages;
+        };
+        if self.replicas.why_retired().is_some() {
+            return usages;
+        }
+        let deadline = first.deadline(REPORT_TIMEOUT);
+        let me = peers.identity().node_id;
+        let others = peers.members().into_iter().filter(|member| member.id != me);
+        let calls = others.map(|member| {
+            let header = first.header(member.id);
+            let (peers, deadline) = (&peers, &deadline);
+            async move {
+                let request = ReportUsageRequest::default();
+                // Older nodes do not implement the call.
+                let response = peers.call(header, deadline, request).await.ok()?;
+                Some((member.name, response.usage?))
+            }
+        });
+        let reported = join_all(calls).await;
+        usages.extend(reported.into_iter().flatten());
+        usages
+    }
+
+    /// Estimates the runway of upstreams that are not called, because they are paused or a shard has
+    /// no leader. No failed fetch records an expiry then, so this reads the entries that have been
+    /// due the longest. An upstream may be listed more than once.
+    pub(super) async fn idle_runways(&self) -> Vec<(String, Millis)> {
+        let replicas: Vec<Arc<Replica>> = self.replicas.replicas().cloned().collect();
+        let limit = SAMPLED_ENTRIES.div_ceil(replicas.len().max(1));
+        let deadline = self.replicas.clock().deadline(SAMPLE_TIMEOUT);
+        let mut runways = Vec::new();
+        for replica in &replicas {
+            match deadline.limit(self.sample_runways(replica, limit)).await {
+                Ok(sampled) => runways.extend(sampled),
+                Err(_) => break,
+            }
+        }
+        runways
+    }
+
+    async fn sample_runways(&self, replica: &Replica, limit: usize) -> Vec<(String, Millis)> {
+        let is_leaderless = replica.leader().is_none();
+        let mut idle = self.refresher.upstream_names();
+        idle.retain(|name| {
+            is_leaderless || replica.upstream(name).is_some_and(|record| record.paused)
+        });
+        if idle.is_empty() {
+            return Vec::new();
+        }
+        let (rules, now) = (self.refresher.current_rules(), replica.now());
+        let due = replica.due_for_refresh(0, None, now, limit).await;
+        let mut runways = Vec::new();
+        for (_, key) in due.unwrap_or_default() {
+            let Some(upstream) = rules.policy(&key).map(|policy| policy.upstream.to_string())
+            else {
+                continue;
+            };
+            if idle.contains(&upstream)
+                && let Ok(Some(view)) = replica.peek(&key).await
+                && view.origin() != Origin::Plain
+                && !view.is_negative()
+                && let Some(left) = view.timeline().expires_in(now)
+            {
+                runways.push((upstream, left));
+            }
+        }
+        runways
+    }
+}

@@ -1,0 +1,62 @@
+//! Counts cache hits and misses, once per key that a client reads.
+//!
+//! A hit is answered from the cache, even if the entry is stale or negative. A miss finds no entry,
+//! or has to wait for the upstream.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use holdfast_proto::v1::{BatchGetResult, batch_get_result};
+
+use super::Answered;
+
+/// The reason of a read that waits for a value from the upstream.
+pub(super) const MISS_WAIT: &str = "miss";
+
+#[derive(Debug, Default)]
+pub(super) struct LookupCounts {
+    hits: AtomicU64,
+    misses: AtomicU64,
+}
+
+impl LookupCounts {
+    /// Counts Gets with the same outcome. `state` is empty if they failed.
+    #[inline]
+    pub(super) fn add_gets(&self, state: &str, waited_for_upstream: bool, count: u64) {
+        if waited_for_upstream || is_absent(state) {
+            self.misses.fetch_add(count, Ordering::Relaxed);
+        } else if !state.is_empty() {
+            self.hits.fetch_add(count, Ordering::Relaxed);
+        }
+    }
+
+    /// Counts the keys of a BatchGet, of which `waited` waited for the upstream.
+    pub(super) fn add_batch(&self, results: &[BatchGetResult], waited: u64) {
+        let (mut found, mut absent, mut failed) = (0_u64, 0_u64, 0_u64);
+        for result in results {
+            match &result.result {
+                Some(batch_get_result::Result::Answer(answer)) => {
+                    if is_absent(Answered::state(answer)) {
+                        absent += 1;
+                    } else {
+                        found += 1;
+                    }
+                }
+                _ => failed += 1,
+            }
+        }
+        // The results do not say which keys waited. A key usually fails because its fetch did.
+        let fetched = waited.saturating_sub(failed).min(found);
+        self.hits.fetch_add(found - fetched, Ordering::Relaxed);
+        let misses = absent + fetched + waited.min(failed);
+        self.misses.fetch_add(misses, Ordering::Relaxed);
+    }
+
+    pub(super) fn hits_and_misses(&self) -> (u64, u64) {
+        let hits = self.hits.load(Ordering::Relaxed);
+        (hits, self.misses.load(Ordering::Relaxed))
+    }
+}
+
+fn is_absent(state: &str) -> bool {
+    matches!(state, "MISS" | "PLACEHOLDER")
+}
