@@ -105,6 +105,118 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
 
+  - name: QuorumAtRisk fires when one of three voters is down, despite two learners
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_ready{instance="node1:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_is_voter{instance="node1:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_voters{instance="node1:7402", job="holdfast"}', values: "3x60"}
+      - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_ready{instance="node2:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_is_voter{instance="node2:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_voters{instance="node2:7402", job="holdfast"}', values: "3x60"}
+      - {series: 'up{instance="node2:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_ready{instance="node3:7402", job="holdfast"}', values: "1x20 stale"}
+      - {series: 'holdfast_is_voter{instance="node3:7402", job="holdfast"}', values: "1x20 stale"}
+      - {series: 'holdfast_voters{instance="node3:7402", job="holdfast"}', values: "3x20 stale"}
+      - {series: 'up{instance="node3:7402", job="holdfast"}', values: "1x20 0x40"}
+      - {series: 'holdfast_ready{instance="node4:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_is_voter{instance="node4:7402", job="holdfast"}', values: "0x60"}
+      - {series: 'holdfast_voters{instance="node4:7402", job="holdfast"}', values: "3x60"}
+      - {series: 'up{instance="node4:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_ready{instance="node5:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_is_voter{instance="node5:7402", job="holdfast"}', values: "0x60"}
+      - {series: 'holdfast_voters{instance="node5:7402", job="holdfast"}', values: "3x60"}
+      - {series: 'up{instance="node5:7402", job="holdfast"}', values: "1x60"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
+        eval_time: 20m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
+        eval_time: 45m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
+
+  - name: QuorumAtRisk ignores learners that are down
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_ready{instance="node1:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_is_voter{instance="node1:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_voters{instance="node1:7402", job="holdfast"}', values: "3x60"}
+      - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_ready{instance="node2:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_is_voter{instance="node2:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_voters{instance="node2:7402", job="holdfast"}', values: "3x60"}
+      - {series: 'up{instance="node2:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_ready{instance="node3:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_is_voter{instance="node3:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_voters{instance="node3:7402", job="holdfast"}', values: "3x60"}
+      - {series: 'up{instance="node3:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_ready{instance="node4:7402", job="holdfast"}', values: "1x20 stale"}
+      - {series: 'holdfast_is_voter{instance="node4:7402", job="holdfast"}', values: "0x20 stale"}
+      - {series: 'holdfast_voters{instance="node4:7402", job="holdfast"}', values: "3x20 stale"}
+      - {series: 'up{instance="node4:7402", job="holdfast"}', values: "1x20 0x40"}
+      - {series: 'holdfast_ready{instance="node5:7402", job="holdfast"}', values: "1x20 stale"}
+      - {series: 'holdfast_is_voter{instance="node5:7402", job="holdfast"}', values: "0x20 stale"}
+      - {series: 'holdfast_voters{instance="node5:7402", job="holdfast"}', values: "3x20 stale"}
+      - {series: 'up{instance="node5:7402", job="holdfast"}', values: "1x20 0x40"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
+        eval_time: 45m
+        exp_samples: []
+
+  - name: QuorumAtRisk ignores a Prometheus that scrapes only learners
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_ready{instance="node4:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_is_voter{instance="node4:7402", job="holdfast"}', values: "0x60"}
+      - {series: 'holdfast_voters{instance="node4:7402", job="holdfast"}', values: "3x60"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
+        eval_time: 45m
+        exp_samples: []
+
+  - name: QuorumAtRisk counts older nodes as voters during an upgrade
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_ready{instance="node1:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_ready{instance="node2:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_ready{instance="node3:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_is_voter{instance="node1:7402", job="holdfast"}', values: "1x60"}
+      - {series: 'holdfast_voters{instance="node1:7402", job="holdfast"}', values: "3x60"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
+        eval_time: 45m
+        exp_samples: []
+
+  - name: VotersMissing ignores a replacement and fires when a voter is not replaced
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_ready{instance="node1:7402", job="holdfast"}', values: "1x80"}
+      - {series: 'holdfast_voters_expected{instance="node1:7402", job="holdfast"}', values: "3x80"}
+      - {series: 'holdfast_voters{instance="node1:7402", job="holdfast"}', values: "3x5 2x15 3x5 2x55"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastVotersMissing", alertstate="firing"}
+        eval_time: 20m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastVotersMissing", alertstate="firing"}
+        eval_time: 70m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastVotersMissing", alertstate="firing", job="holdfast", severity="warning"}', value: 1}
+
+  - name: FailoverActive ignores a short outage
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_failover_active{instance="node4:7402", job="holdfast", shard="0"}', values: "0x5 1x2 0x10 1x20"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastFailoverActive", alertstate="firing"}
+        eval_time: 8m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastFailoverActive", alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastFailoverActive", alertstate="firing", instance="node4:7402", job="holdfast", severity="warning"}', value: 1}
+
   - name: LeaderChanges ignores five restarts and fires on one change a minute
     interval: 1m
     input_series:
@@ -289,6 +401,26 @@ tests:
       - expr: ALERTS{alertname="HoldfastDiskFull", alertstate="firing"}
         eval_time: 8m
         exp_samples: []
+      - expr: ALERTS{alertname="HoldfastDiskFull", alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastDiskFull", alertstate="firing", instance="node1:7402", job="holdfast", severity="critical"}', value: 1}
+
+  - name: DiskFull counts voters, and LearnerDiskFull learners
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_is_voter{instance="node1:7402", job="holdfast"}', values: "1x40"}
+      - {series: 'holdfast_is_voter{instance="node4:7402", job="holdfast"}', values: "0x40"}
+      - {series: 'holdfast_disk_used_permille{instance="node1:7402", job="holdfast"}', values: "1000x40"}
+      - {series: 'holdfast_disk_used_permille{instance="node4:7402", job="holdfast"}', values: "500x15 1000x25"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastLearnerDiskFull", alertstate="firing"}
+        eval_time: 10m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastLearnerDiskFull", alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastLearnerDiskFull", alertstate="firing", instance="node4:7402", job="holdfast", severity="warning"}', value: 1}
       - expr: ALERTS{alertname="HoldfastDiskFull", alertstate="firing"}
         eval_time: 30m
         exp_samples:

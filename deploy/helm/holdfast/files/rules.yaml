@@ -24,8 +24,8 @@ groups:
           summary: "{{ $labels.job }} has no leader{{ with $labels.shard }} for shard {{ . }}{{ end }}"
           description: >-
             Writes fail and values are not refreshed. Running nodes still serve reads, with aging values. A majority of
-            the voters must be up and connected on the peer port. Run `holdfast cluster status` to see which are
-            unreachable.
+            the voters must be up and connected on the peer port. Run `holdfast check` to see which are unreachable.
+            If they are lost permanently, run `holdfastd recover` on a surviving node.
 
       - alert: HoldfastNodeDown
         expr: up{job=~".*holdfast.*"} == 0 or holdfast_ready == 0
@@ -38,8 +38,8 @@ groups:
             from the cluster or installing a snapshot. If its disk is lost, start it with an empty data directory and
             run `holdfast member replace NAME`.
 
-      # A leader reports a clock offset for each peer it has heard from. Peers lost before its election are counted from
-      # the scrape targets.
+      # Voters and learners. A leader reports a clock offset for each peer it has heard from. Peers lost before its
+      # election are counted from the scrape targets.
       - record: holdfast:members:known
         expr: |
           max by (cluster, namespace, job) (
@@ -48,18 +48,52 @@ groups:
             count by (cluster, namespace, job) (up{job=~".*holdfast.*"})
           )
 
+      # A node that is out of service may remember an old membership. Older nodes do not report their role, so all of
+      # them count as voters.
+      - record: holdfast:voters:known
+        expr: |
+          max by (cluster, namespace, job) (holdfast_voters and holdfast_ready == 1)
+          or
+          holdfast:members:known
+
+      - record: holdfast:voters:ready
+        expr: count by (cluster, namespace, job) (holdfast_ready == 1 unless holdfast_is_voter == 0)
+
       - alert: HoldfastQuorumAtRisk
         expr: |
-          sum by (cluster, namespace, job) (holdfast_ready) <= floor(holdfast:members:known / 2) + 1
+          holdfast:voters:ready <= floor(holdfast:voters:known / 2) + 1
           and
-          sum by (cluster, namespace, job) (holdfast_ready) < holdfast:members:known
+          holdfast:voters:ready < holdfast:voters:known
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} is down to {{ $value }} nodes; if one more voter fails, writes stop"
+          summary: "{{ $labels.job }} is down to {{ $value }} voters; if one more fails, writes stop"
           description: >-
-            Run `holdfast cluster status` to find the missing nodes. Restore them before you restart or upgrade any
+            Run `holdfast cluster status` to find the missing voters. Restore them before you restart or upgrade any
             other node.
+
+      # A new or replaced node needs time to catch up before it is promoted.
+      - alert: HoldfastVotersMissing
+        expr: |
+          min by (cluster, namespace, job) (holdfast_voters < holdfast_voters_expected and holdfast_ready == 1)
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has only {{ $value }} voters, fewer than `cluster.expect`"
+          description: >-
+            The cluster tolerates fewer failures than planned. This follows `member remove`, a restore or a recovery.
+            Run `holdfast check`, then add or promote voters, or lower `cluster.expect`.
+
+      # HoldfastNoLeader is silent if the voters still have a leader that this node cannot reach.
+      - alert: HoldfastFailoverActive
+        expr: max by (cluster, namespace, job, instance) (holdfast_failover_active) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no leader and serves reads in failover mode"
+          description: >-
+            Its reads may miss recent writes, the values that it fetches are not stored, and writes to it fail. Run
+            `holdfast check` against this node, and restore its connection to the voters.
 
       # A rolling restart of five nodes causes at most five changes.
       - alert: HoldfastLeaderChanges
@@ -176,7 +210,7 @@ groups:
             `storage.max_bytes`. If the state and the log are small, other files are filling the file system.
 
       - alert: HoldfastDiskFull
-        expr: holdfast_disk_used_permille >= 1000
+        expr: holdfast_disk_used_permille >= 1000 unless holdfast_is_voter == 0
         # After a Delete it clears within a minute.
         for: 5m
         labels: {severity: critical}
@@ -186,6 +220,17 @@ groups:
             Eviction cannot free enough space. Set fails, and fetched values are returned to readers but not stored.
             Reads and deletes still work. Delete keys by prefix or tag, set `eviction: all` in a policy, enlarge the
             disk, or remove other files from it. Writes then resume automatically.
+
+      # Only the voters' disks limit what the cluster stores.
+      - alert: HoldfastLearnerDiskFull
+        expr: holdfast_disk_used_permille >= 1000 and holdfast_is_voter == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of learner {{ $labels.instance }} is full"
+          description: >-
+            The cluster still accepts new values, and this node must store them too. Give it as much disk space and as
+            large a `storage.max_bytes` as the voters have, or remove other files from its file system.
 
       # A policy that evicts stays near its quota without refusing anything.
       - alert: HoldfastPolicyQuotaFull

@@ -104,6 +104,7 @@ impl Metrics {
     pub(crate) fn scrape(&self, sources: ScrapeSources<'_>) -> Result<String, fmt::Error> {
         let mut add = Registrar(Registry::with_prefix("holdfast"));
         register_node(&mut add, sources.is_ready);
+        register_voters(&mut add, sources.replicas);
         register_connections(&mut add, sources.listeners);
         register_load(&mut add, sources.load);
         super::memory::register(&mut add, sources);
@@ -134,6 +135,19 @@ fn register_node(add: &mut Registrar, is_ready: bool) {
     add.0.register("build", "Build information", build);
     let ready: Gauge = add.plain("ready", "1 if the node is ready to serve reads");
     ready.set(is_ready.into());
+}
+
+/// Registers the membership of shard 0, which the other shards follow.
+fn register_voters(add: &mut Registrar, replicas: &Replicas) {
+    let expected: Gauge = add.plain("voters_expected", "cluster.expect");
+    expected.set(replicas.options().expect.into());
+    let is_voter: Gauge = add.plain("is_voter", "1 if this node votes, 0 for a learner");
+    if let Some(first) = replicas.replica(0) {
+        let voters = first.settled_voters();
+        is_voter.set(voters.contains(&first.node_id()).into());
+        let count: Gauge = add.plain("voters", "Voters in the cluster, running or not");
+        count.set(signed(voters.len()));
+    }
 }
 
 fn register_connections(add: &mut Registrar, listeners: &Listeners) {
