@@ -1,7 +1,7 @@
 # A fresh machine needs git, make and a Rust toolchain. Plain rules: any make, any shell.
 .POSIX:
 .SUFFIXES:
-.PHONY: help run demo dist test test-image test-upgrade soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
+.PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
 
 # One target directory for all checkouts and one profile for everything, so that RocksDB is compiled once.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -23,6 +23,7 @@ help:
 	@echo "make golden          Rewrite the chart's golden files and add those of new formats"
 	@echo "make test-image      Build the image and test three containers; needs root or a Docker engine"
 	@echo "make test-upgrade    Upgrade from the latest release under load, and roll back"
+	@echo "make test-kubernetes Test the Helm chart on a real Kubernetes; needs root or a named cluster"
 	@echo "make soak            Run the tests RUNS times (10), stopping at the first failure"
 	@echo "make torture         Run the fault tests for much longer"
 	@echo "make bench           Compare with etcd and Redis, and write docs/benchmarks/; takes an hour"
@@ -52,10 +53,17 @@ test-image: deps
 	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
 	@PATH="$(TARGET)/image/bin:$$PATH" sh deploy/docker-test.sh "$(TARGET)/release"
 
-# What cargo says of today's build tells where its RocksDB is.
-test-upgrade: deps
-	@$(CARGO) test $(ALL) --test upgrade --no-run --message-format json-render-diagnostics | sh .ci/earlier
+# The binaries of the latest release. cargo's report on today's build tells where its RocksDB is.
+earlier: deps
+	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd --message-format json-render-diagnostics | sh .ci/earlier
+
+test-upgrade: earlier
 	@HOLDFAST_EARLIER="$(TARGET)/earlier" $(CARGO) test $(ALL) --test upgrade
+
+# A named cluster runs the images that it is given, so nothing is built for it.
+test-kubernetes:
+	@[ -n "$${HOLDFAST_KUBE_CONTEXT-}" ] || { sh .ci/prepare kubernetes-node && $(MAKE) earlier; }
+	@.ci/test-kubernetes $(ARGS)
 
 # For races that one run in several shows.
 soak:

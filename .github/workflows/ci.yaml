@@ -19,7 +19,8 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged
-    timeout-minutes: 150
+      volumes: [/scratch]
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
         with:
@@ -34,6 +35,10 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run
       - run: make test-upgrade
+      - run: make test-kubernetes
+        env:
+          # The container's own file system is an overlay, on which containerd cannot mount images.
+          TMPDIR: /scratch
 
   audit:
     runs-on: ubuntu-24.04

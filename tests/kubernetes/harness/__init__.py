@@ -1,0 +1,1 @@
+"""Drives a Kubernetes cluster through kubectl and helm alone, so the scenarios run on any cluster."""

@@ -1,0 +1,110 @@
+"""An application pod that calls the REST API with curl, and never retries."""
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from .namespace import Namespace, until
+
+POD = "caller"
+SERVICE = "http://holdfast:7400"
+
+# Writes a new key and reads an old one, each on a new connection, until /scratch/stop exists.
+TRAFFIC = """
+    call() { curl --silent --max-time 30 --output /scratch/body --write-out '%{http_code}' "$@"; }
+    log() { case $3 in 2*) echo "$1 $2 $3" ;; *) echo "$1 $2 $3 $(cat /scratch/body)" ;; esac; }
+    n=0
+    until [ -e /scratch/stop ]; do
+        log PUT traffic/$n "$(call --request PUT --data traffic/$n "$1/v1/kv/traffic/$n")"
+        log GET steady "$(call "$1/v1/kv/steady")"
+        n=$((n + 1))
+        sleep 0.2
+    done
+"""
+
+
+@dataclass(frozen=True)
+class Caller:
+    namespace: Namespace
+
+    def start(self, image: str) -> None:
+        container = {
+            "name": POD,
+            "image": image,
+            "command": ["sleep", "86400"],
+            "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+            "volumeMounts": [{"name": "scratch", "mountPath": "/scratch"}],
+        }
+        spec = {
+            "containers": [container],
+            "volumes": [{"name": "scratch", "emptyDir": {}}],
+            "securityContext": {"runAsNonRoot": True, "runAsUser": 65532, "seccompProfile": {"type": "RuntimeDefault"}},
+            "automountServiceAccountToken": False,
+            "terminationGracePeriodSeconds": 0,
+        }
+        self.namespace.create("Pod", POD, spec=spec)
+        until("the caller runs", lambda: self.namespace.get("pod", POD)["status"]["phase"] == "Running")
+
+    def shell(self, script: str, *arguments: str, stdin: str = "") -> str:
+        options = ["--stdin"] if stdin else []
+        return self.namespace.kubectl("exec", *options, POD, "--", "sh", "-c", script, "sh", *arguments, stdin=stdin)
+
+    def curl(self, url: str, *options: str) -> tuple[int, str]:
+        """Returns the response's status and body. Raises `CommandError` if there is no response."""
+        fixed = ["--silent", "--show-error", "--max-time", "30", "--write-out", "%{http_code}"]
+        output = self.namespace.kubectl("exec", POD, "--", "curl", url, *options, *fixed)
+        return int(output[-3:]), output[:-3]
+
+    def wait_for_service(self, service: str = SERVICE, *options: str) -> None:
+        """Waits for DNS and kube-proxy, which follow the pods with a delay, and for a leader."""
+        leader = ["--header", "Holdfast-Consistency: linearizable", *options]
+        until(f"{service} answers", lambda: self.curl(f"{service}/v1/kv/absent", *leader)[0] == 404)
+
+    def put(self, key: str, value: str, service: str = SERVICE) -> None:
+        self.wait_for_service(service)
+        status, body = self.curl(f"{service}/v1/kv/{key}", "--request", "PUT", "--data", value)
+        assert status in range(200, 300), body
+
+    def get(self, key: str, service: str = SERVICE) -> str | None:
+        self.wait_for_service(service)
+        status, body = self.curl(f"{service}/v1/kv/{key}", "--header", "Holdfast-Consistency: linearizable")
+        assert status in (200, 404), body
+        return body if status == 200 else None
+
+    @contextmanager
+    def traffic(self) -> Iterator[None]:
+        """Calls the Service throughout the block, then asserts that no request failed and no write was lost."""
+        self.put("steady", "value")
+        self.shell('(sh -c "$1" sh "$2" >/scratch/log; : >/scratch/done) >/dev/null 2>&1 &', TRAFFIC, SERVICE)
+        self._wait_for_requests(20)
+        yield
+        self._wait_for_requests(len(self._requests()) + 20)
+        self.shell(": >/scratch/stop; until [ -e /scratch/done ]; do sleep 1; done")
+
+        requests = self._requests()
+        failed = [" ".join(request) for request in requests if not request[2].startswith("2")]
+        print(f"{len(failed)} of {len(requests)} requests failed")
+        assert not failed, f"{len(failed)} of {len(requests)} requests failed:\n" + "\n".join(failed[:20])
+        written = {key for method, key, status, *_ in requests if method == "PUT" and status.startswith("2")}
+        assert len(written) >= 20
+        assert written - self._keys("traffic/") == set(), "acknowledged writes were lost"
+
+    def _requests(self) -> list[list[str]]:
+        return [line.split(" ", 3) for line in self.shell("cat /scratch/log").splitlines()]
+
+    def _wait_for_requests(self, count: int) -> None:
+        until(f"the caller has made {count} requests", lambda: len(self._requests()) >= count)
+
+    def _keys(self, prefix: str) -> set[str]:
+        keys: set[str] = set()
+        url = f"{SERVICE}/v1/kv?prefix={prefix}&keys_only=true&limit=1000"
+        cursor = ""
+        while True:
+            status, body = self.curl(url + cursor, "--header", "Holdfast-Consistency: linearizable")
+            assert status == 200, body
+            page = json.loads(body)
+            keys.update(entry["key"] for entry in page["entries"])
+            if not page.get("next_cursor"):
+                return keys
+            cursor = f"&cursor={page['next_cursor']}"

@@ -1,0 +1,110 @@
+"""A Helm release of Holdfast, operated as docs/kubernetes.md describes."""
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from .namespace import TIMEOUT_SECONDS, Namespace, until
+
+ROOT = Path(__file__).resolve().parents[3]
+CHART = ROOT / "deploy/helm/holdfast"
+NAME = "holdfast"
+NODES = "app.kubernetes.io/name=holdfast,statefulset.kubernetes.io/pod-name"
+CLUSTER_IP = "--output=jsonpath={.spec.clusterIP}"
+# Several releases must fit on one small machine.
+SMALL = {"requests": {"cpu": "10m", "memory": "64Mi"}, "limits": {"memory": "1Gi"}}
+
+
+def image_values(image: str) -> dict[str, str]:
+    """Splits REGISTRY/REPOSITORY:TAG into the chart's values."""
+    registry, _, rest = image.partition("/")
+    repository, _, tag = rest.rpartition(":")
+    if not repository or "@" in image:
+        raise ValueError(f"the image `{image}` must have the form REGISTRY/REPOSITORY:TAG")
+    return {"registry": registry, "repository": repository, "tag": tag}
+
+
+@dataclass(frozen=True)
+class Release:
+    namespace: Namespace
+    image: str
+
+    def install(self, chart: Path = CHART, **values: object) -> None:
+        """Installs the release and waits until its pods are ready."""
+        defaults: dict[str, object] = {"image": image_values(self.image), "resources": SMALL}
+        if ":" in self.namespace.kubectl("get", "service", "kubernetes", "--namespace=default", CLUSTER_IP):
+            defaults["service"] = {"ipFamilies": ["IPv6"]}
+        self._helm("install", chart, defaults | values)
+        self.wait_for_rollout()
+
+    def upgrade(self, **values: object) -> None:
+        """Changes `values` and keeps the others. Waits for the hooks, but not for the pods."""
+        self._helm("upgrade", CHART, values, "--reuse-values")
+
+    def wait_for_rollout(self) -> None:
+        def is_complete(workload: Any) -> bool:
+            status = workload["status"]
+            counts = {status.get(count, 0) for count in ("replicas", "updatedReplicas", "readyReplicas")}
+            is_observed = status.get("observedGeneration") == workload["metadata"]["generation"]
+            return is_observed and counts == {workload["spec"]["replicas"]}
+
+        until("all pods are updated and ready", lambda: all(map(is_complete, self._list("statefulsets"))))
+
+    def wait_for_members(self, voters: int, learners: int = 0, via: str = "holdfast-0") -> None:
+        """Waits until the cluster has exactly these members, and all are healthy."""
+
+        def has_members() -> bool:
+            status = self.status(via)
+            shapes = {(len(shard["voters"]), len(shard["learners"])) for shard in status["per_shard"]}
+            return shapes == {(voters, learners)} and all(node["healthy"] for node in status["nodes"])
+
+        until(f"{voters} voters and {learners} learners are healthy", has_members)
+
+    def wait_for_job(self, name: str, outcome: str = "Complete") -> str:
+        """Waits until the job ends with `outcome`, and returns its log."""
+
+        def conditions() -> set[str]:
+            found = self.namespace.get("job", name)["status"].get("conditions", [])
+            return {condition["type"] for condition in found} & {"Complete", "Failed"}
+
+        until(f"the job {name} ends", conditions)
+        log = self.namespace.kubectl("logs", f"--selector=job-name={name}", "--tail=-1")
+        assert conditions() == {outcome}, log
+        return log
+
+    def wait_until_stopped(self) -> None:
+        until("all nodes are gone", lambda: not self.pod_ids())
+
+    def test(self) -> None:
+        self.namespace.helm("test", NAME, f"--timeout={TIMEOUT_SECONDS}s")
+
+    def holdfast(self, *arguments: str, via: str = "holdfast-0") -> str:
+        return self.namespace.kubectl("exec", via, "--", "holdfast", "--timeout=30s", *arguments)
+
+    def status(self, via: str = "holdfast-0") -> Any:
+        return json.loads(self.holdfast("cluster", "status", "--output=json", via=via))
+
+    def member_ids(self) -> dict[str, object]:
+        return {node["name"]: node["id"] for node in self.status()["nodes"]}
+
+    def pod_ids(self) -> dict[str, str]:
+        """Returns the UID of each node's pod, which changes when the pod is replaced."""
+        return {pod["metadata"]["name"]: pod["metadata"]["uid"] for pod in self._list("pods", f"--selector={NODES}")}
+
+    def lose_volumes(self, *pods: str) -> None:
+        """Deletes the pods and their claims, and waits until new pods run on empty volumes."""
+        self.namespace.kubectl("delete", "pvc", "--wait=false", *(f"data-{pod}" for pod in pods))
+        self.namespace.kubectl("delete", "pod", *pods)
+        for pod in pods:
+            self.wait_until_running(pod)
+
+    def wait_until_running(self, pod: str) -> None:
+        until(f"{pod} runs", lambda: self.namespace.get("pod", pod)["status"]["phase"] == "Running")
+
+    def _list(self, *arguments: str) -> Any:
+        return self.namespace.get(*arguments)["items"]
+
+    def _helm(self, verb: str, chart: Path, values: dict[str, object], *options: str) -> None:
+        timeout = f"--timeout={TIMEOUT_SECONDS}s"
+        self.namespace.helm(verb, NAME, str(chart), "--values=-", timeout, *options, stdin=json.dumps(values))

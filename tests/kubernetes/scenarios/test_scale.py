@@ -1,0 +1,62 @@
+"""Changes to the number of voters and to the size of their volumes."""
+
+import pytest
+from harness.namespace import CommandError
+
+
+def test_scaling_from_three_to_five_and_back_fails_no_request(release, caller):
+    release.install()
+    release.wait_for_members(voters=3)
+    members = release.member_ids()
+    with caller.traffic():
+        release.upgrade(replicaCount=5)
+        release.wait_for_rollout()
+        release.wait_for_members(voters=5)
+
+        release.holdfast("member", "remove", "holdfast-4")
+        release.holdfast("member", "remove", "holdfast-3")
+        release.upgrade(replicaCount=3)
+        release.namespace.kubectl("delete", "pvc", "data-holdfast-4", "data-holdfast-3")
+        release.wait_for_rollout()
+        release.wait_for_members(voters=3)
+    assert release.member_ids() == members
+    release.test()
+
+
+def test_scale_down_that_would_lose_the_quorum_fails_before_any_change(release, caller):
+    release.install()
+    release.wait_for_members(voters=3)
+    pods = release.pod_ids()
+    with pytest.raises(CommandError, match="holdfast-check-scale-down"):
+        release.upgrade(replicaCount=1)
+    assert "member remove" in release.wait_for_job("holdfast-check-scale-down", "Failed")
+    assert release.namespace.get("statefulset", "holdfast")["spec"]["replicas"] == 3
+    assert release.pod_ids() == pods
+    caller.put("greeting", "hello")
+
+    # Stopping all nodes keeps the membership, so the check allows it.
+    release.upgrade(suspend=True)
+    release.wait_until_stopped()
+    release.upgrade(suspend=False)
+    release.wait_for_members(voters=3)
+    assert caller.get("greeting") == "hello"
+
+
+def test_growing_the_volumes_restarts_no_pod(release):
+    """Checks the Kubernetes objects. Resizing the file system is the storage driver's job."""
+    namespace = release.namespace
+    release.install(persistence={"size": "1Gi"})
+    pods = release.pod_ids()
+    with pytest.raises(CommandError, match="--cascade=orphan"):
+        release.upgrade(persistence={"size": "2Gi"})
+
+    patch = '{"spec": {"resources": {"requests": {"storage": "2Gi"}}}}'
+    for pod in pods:
+        namespace.kubectl("patch", "pvc", f"data-{pod}", f"--patch={patch}")
+    namespace.kubectl("delete", "statefulset", "holdfast", "--cascade=orphan")
+    release.upgrade(persistence={"size": "2Gi"})
+    release.wait_for_rollout()
+    [template] = namespace.get("statefulset", "holdfast")["spec"]["volumeClaimTemplates"]
+    assert template["spec"]["resources"]["requests"]["storage"] == "2Gi"
+    assert release.pod_ids() == pods
+    release.wait_for_members(voters=3)
