@@ -210,7 +210,7 @@ impl EntryStore {
         }
         // A miss may precede a first fetch, so it is not cached. Stale values are kept for outages.
         let is_something = found.answer.is_hit() || found.answer.state == State::Negative;
-        if !is_something || !found.answer.stored {
+        if !is_something || !found.answer.stored || found.replica.stale {
             return;
         }
         self.uses += 1;
