@@ -77,8 +77,9 @@ impl Builder {
 
     /// Adds endpoints as `host:port`, in order of preference.
     ///
-    /// One endpoint is enough, but more are needed for failover. If all start with `https://`, the
-    /// client uses [`tls`](Self::tls) with the system's CAs.
+    /// One endpoint is enough, but more are needed for failover. If the first does not respond
+    /// within 100 ms, the client also connects to the others and uses the first that does. If all
+    /// start with `https://`, the client uses [`tls`](Self::tls) with the system's CAs.
     pub fn endpoints<E: Into<String>>(mut self, endpoints: impl IntoIterator<Item = E>) -> Self {
         self.endpoints.extend(endpoints.into_iter().map(Into::into));
         self
@@ -111,6 +112,8 @@ impl Builder {
 
     /// Sets the maximum number of retry rounds within the call's deadline. Each round backs off and
     /// then tries all nodes again. With 0, each node is tried once. Defaults to 16.
+    ///
+    /// Rounds in which a node [has long had no leader](crate::Error::leaderless_for) do not count.
     pub fn retries(mut self, rounds: u32) -> Self {
         self.retries = rounds;
         self

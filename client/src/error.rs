@@ -138,6 +138,7 @@ struct ErrorFields {
     reason: String,
     message: String,
     leader: Option<String>,
+    leaderless_for: Option<Duration>,
     /// `None` unless the call is a mutation.
     applied: Option<Applied>,
 }
@@ -160,6 +161,7 @@ impl Context {
             reason: reason.into(),
             message: message.into(),
             leader: None,
+            leaderless_for: None,
             applied,
         }))
     }
@@ -223,6 +225,12 @@ impl Error {
     /// Returns the leader's address, if the responding node knows it.
     pub fn leader(&self) -> Option<&str> {
         self.context().0.leader.as_deref()
+    }
+
+    /// Returns how long the responding node has had no leader, if it failed the call at once for
+    /// that reason.
+    pub fn leaderless_for(&self) -> Option<Duration> {
+        self.context().0.leaderless_for
     }
 
     pub fn code(&self) -> Code {
@@ -351,6 +359,9 @@ impl Error {
             applied,
         );
         context.0.leader = metadata(reason::LEADER).or_else(|| header(status.metadata()));
+        context.0.leaderless_for = metadata(reason::LEADERLESS_MS)
+            .and_then(|millis| millis.parse().ok())
+            .map(Duration::from_millis);
         let field = metadata(reason::FIELD);
         let version = metadata(reason::VERSION).and_then(|version| version.parse().ok());
 

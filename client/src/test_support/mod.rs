@@ -15,7 +15,6 @@ use holdfast_proto::{
     v1::{self, cache_service_server::CacheServiceServer},
 };
 use parking_lot::Mutex;
-use tokio::io::AsyncReadExt as _;
 use tonic::{Code, Request, Response, Status, Streaming, transport::server::TcpIncoming};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
@@ -23,6 +22,7 @@ use crate::{Applied, Client, Consistency, Error, Follow, builder::Builder};
 
 #[cfg(feature = "cli")]
 pub(crate) mod operators;
+mod outages;
 
 /// What a node does with the next call; with none left it answers well.
 pub(crate) enum Step {
@@ -78,7 +78,7 @@ impl Node {
             #[cfg(feature = "cli")]
             let server = operators::serve(server, service);
             server
-                .serve_with_incoming(TcpIncoming::from(listener))
+                .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)))
                 .await
                 .unwrap();
         });
@@ -362,13 +362,21 @@ async fn nobody() -> String {
 async fn breaks_off() -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
+    let node = Node::start([Step::Hang]).await;
     tokio::spawn(async move {
-        let (mut connection, _) = listener.accept().await.unwrap();
-        let mut start_of_the_request = [0; 128];
-        connection
-            .read_exact(&mut start_of_the_request)
-            .await
-            .unwrap();
+        let (mut near, _) = listener.accept().await.unwrap();
+        let mut far = tokio::net::TcpStream::connect(&node.address).await.unwrap();
+        near.set_nodelay(true).unwrap();
+        far.set_nodelay(true).unwrap();
+        let request_arrived = async {
+            while node.calls() == 0 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::select! {
+            _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
+            () = request_arrived => {}
+        }
     });
     address
 }

@@ -16,10 +16,14 @@ use crate::{
         deadline::{Deadline, now},
         hedge::Hedging,
         node::{Connected, Node},
+        race::race,
         retry::{self, Backoff, CallKind, RetryBudget, RetryDecision},
         route::Routes,
     },
 };
+
+/// How long a call that already has a node's error waits for nodes that are probably unreachable.
+const PROMPT_RESPONSE: Duration = Duration::from_millis(300);
 
 pub(crate) struct Call<'a> {
     routes: &'a Routes,
@@ -33,6 +37,8 @@ pub(crate) struct Call<'a> {
     asked: bool,
     /// The longest retry delay that a node requested in this round.
     pause_asked: Option<Duration>,
+    /// The shortest time without a leader that a node reported in this round.
+    leaderless: Option<Duration>,
     overloaded: u32,
     /// The remaining rounds in which no node is reachable.
     unreachable_left: u32,
@@ -97,6 +103,7 @@ impl<'a> Call<'a> {
             tried: Vec::new(),
             asked: false,
             pause_asked: None,
+            leaderless: None,
             overloaded: 0,
             unreachable_left: retry_policy.unreachable_retries,
             unknown: false,
@@ -111,7 +118,7 @@ impl<'a> Call<'a> {
         S: Future<Output = Result<Response<T>, Status>>,
     {
         loop {
-            let Some(node) = self.routes.pick(self.kind, None, &self.tried, self.asked) else {
+            let Some(node) = self.next_node(None).await else {
                 self.next_round().await?;
                 continue;
             };
@@ -139,12 +146,10 @@ impl<'a> Call<'a> {
         let lag_max = self.retry_policy.lag_max;
         let mut behind: Option<T> = None;
         loop {
-            let picked = match &begun {
-                Some(begun) => Some(begun.node.clone()),
-                None => self
-                    .routes
-                    .pick(self.kind, lag_max, &self.tried, self.asked),
-            };
+            let mut picked = begun.as_ref().map(|begun| begun.node.clone());
+            if picked.is_none() {
+                picked = self.next_node(lag_max).await;
+            }
             let Some(node) = picked else {
                 if let Some(answer) = behind {
                     return Ok(answer);
@@ -167,6 +172,41 @@ impl<'a> Call<'a> {
                 Err(error) => self.failed(&node, error).await?,
             }
         }
+    }
+
+    /// Returns the next node to try, or `None` if the round is over.
+    async fn next_node(&mut self, lag_max: Option<Duration>) -> Option<Arc<Node>> {
+        let node = self
+            .routes
+            .pick(self.kind, lag_max, &self.tried, self.asked)?;
+        if node.is_usable() || !self.routes.has_choice(self.kind) {
+            return Some(node);
+        }
+        // Boxed because connecting is rare and its future is large.
+        Box::pin(self.first_responsive(lag_max)).await
+    }
+
+    /// Races the remaining nodes of this round.
+    async fn first_responsive(&mut self, lag_max: Option<Duration>) -> Option<Arc<Node>> {
+        let mut nodes = self
+            .routes
+            .entrants(self.kind, lag_max, &self.tried, self.asked);
+        let is_leaderless = self.leaderless.is_some();
+        if is_leaderless {
+            // `pick` dials these in the background, so later calls find one that has returned.
+            nodes.retain(|node| !node.is_down());
+        }
+        let mut limit = self.deadline.left();
+        if is_leaderless || (self.asked && nodes.iter().all(|node| node.is_down())) {
+            limit = limit.min(PROMPT_RESPONSE);
+        }
+        let outcome = race(nodes, self.routes.connect_timeout(), limit).await;
+        for (node, why) in outcome.failed {
+            let error = Error::connect(node.address(), &why, self.kind.is_mutation());
+            self.last.get_or_insert(error);
+            self.tried.push(node);
+        }
+        outcome.winner
     }
 
     /// Sends to `first`, and also to a second node after the hedging delay. Returns the first
@@ -269,15 +309,20 @@ impl<'a> Call<'a> {
     }
 
     /// Connects, leaving half of the remaining time for other nodes if there are any.
-    async fn connect(&self, node: &Node) -> Result<Connected, Error> {
+    async fn connect(&self, node: &Arc<Node>) -> Result<Connected, Error> {
         let limit = if self.routes.has_other(self.kind, &self.tried) {
             self.deadline.left() / 2
         } else {
             self.deadline.left()
         };
-        let connected = node
-            .connected(limit.min(self.routes.connect_timeout()))
-            .await;
+        let connect_timeout = self.routes.connect_timeout();
+        let connected = if node.is_usable() || !self.routes.has_choice(self.kind) {
+            node.connected(limit.min(connect_timeout)).await
+        } else {
+            tokio::time::timeout(limit, node.verify(connect_timeout))
+                .await
+                .unwrap_or_else(|_| Err(format!("no connection within {limit:?}")))
+        };
         connected.map_err(|why| Error::connect(node.address(), &why, self.kind.is_mutation()))
     }
 
@@ -306,6 +351,7 @@ impl<'a> Call<'a> {
             Ok(Err(status)) => {
                 if std::error::Error::source(&status).is_some() {
                     node.lost(generation);
+                    self.routes.suspect_all_but(&[]);
                 }
                 let error = Error::from_status(&status, mutation);
                 if matches!(error, Error::Connect { .. }) {
@@ -315,6 +361,7 @@ impl<'a> Call<'a> {
             }
             Err(_) if limit < left => {
                 self.routes.doubt(node);
+                self.routes.suspect_all_but(&[]);
                 Err(Error::no_answer(node.address(), limit))
             }
             Err(_) => Err(Error::deadline(
@@ -356,6 +403,8 @@ impl<'a> Call<'a> {
                 Err(self.final_error())
             }
             RetryDecision::After(asked) => {
+                // This node expects to recover soon, whatever others have reported.
+                self.leaderless = None;
                 self.pause_asked = Some(asked);
                 self.next_round().await
             }
@@ -372,6 +421,12 @@ impl<'a> Call<'a> {
             }
             _ => {}
         }
+        if let Some(reported) = error.leaderless_for() {
+            if self.leaderless.is_none() {
+                self.routes.suspect_all_but(&self.tried);
+            }
+            self.leaderless = Some(self.leaderless.unwrap_or(reported).min(reported));
+        }
         self.routes.failed(node, error);
         self.unknown |= self.kind.is_mutation() && error.applied() == Applied::Unknown;
     }
@@ -381,6 +436,11 @@ impl<'a> Call<'a> {
     async fn next_round(&mut self) -> Result<(), Error> {
         // Every node has discarded the position, and retrying cannot change that.
         if matches!(self.last, Some(Error::OutOfRange { .. })) {
+            return Err(self.final_error());
+        }
+        let leaderless = self.leaderless.take();
+        // An outage that has already outlasted the whole timeout is unlikely to end within it.
+        if leaderless.is_some_and(|outage| outage > self.deadline.total()) {
             return Err(self.final_error());
         }
         if !self.asked {
@@ -393,6 +453,11 @@ impl<'a> Call<'a> {
             self.backoff.slow_down();
         }
         let pause = match self.pause_asked.take() {
+            // Leaderless nodes fail at once, so counting these rounds would cut a long timeout short.
+            asked if leaderless.is_some() && self.retry_policy.retries > 0 => {
+                self.backoff.extend();
+                self.backoff.pause().max(asked)
+            }
             Some(asked) => self.backoff.pause_asked(asked),
             None => self.backoff.pause(),
         };

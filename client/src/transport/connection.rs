@@ -22,6 +22,8 @@ pub(crate) struct Connection(Arc<ConnectionInner>);
 
 struct ConnectionInner {
     channel: Channel,
+    /// The same channel without credentials.
+    transport: tonic::transport::Channel,
     credentials: Credentials,
     exchange: Exchange,
 }
@@ -29,7 +31,8 @@ struct ConnectionInner {
 impl Connection {
     pub(crate) fn new(channel: tonic::transport::Channel, credentials: &Credentials) -> Self {
         Self(Arc::new(ConnectionInner {
-            channel: Channel::new(channel, credentials.clone()),
+            channel: Channel::new(channel.clone(), credentials.clone()),
+            transport: channel,
             credentials: credentials.clone(),
             exchange: Exchange::default(),
         }))
@@ -38,6 +41,11 @@ impl Connection {
     /// Returns the channel for RPCs that bypass Exchange.
     pub(crate) fn channel(&self) -> Channel {
         self.0.channel.clone()
+    }
+
+    /// Returns the channel for probes, which carry no credentials.
+    pub(crate) fn transport(&self) -> tonic::transport::Channel {
+        self.0.transport.clone()
     }
 
     /// Returns a cache service stub for RPCs that bypass Exchange.

@@ -6,6 +6,8 @@ pub(crate) mod deadline;
 pub(crate) mod exchange;
 pub(crate) mod hedge;
 pub(crate) mod node;
+pub(crate) mod probe;
+pub(crate) mod race;
 pub(crate) mod retry;
 pub(crate) mod route;
 pub(crate) mod security;

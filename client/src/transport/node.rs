@@ -18,6 +18,7 @@ use crate::{
     transport::{
         connection::Connection,
         deadline::now,
+        probe::{PROBE_TIMEOUT, probe},
         security::{Credentials, Security},
     },
 };
@@ -27,10 +28,9 @@ pub(crate) const HTTPS: &str = "https://";
 /// The backoff after a node's first failure. It doubles with each further failure.
 const BACKOFF_FIRST: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
-/// The HTTP/2 keepalive interval and timeout while a call waits, so that a frozen node cannot use
-/// up the call's deadline.
+/// The HTTP/2 keepalive interval while a call waits, so that a frozen node cannot use up the call's
+/// deadline.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that loses this many hedged reads in a row is put in backoff.
 const LOST_HEDGES_MAX: u32 = 3;
 /// How long a lagging replica is avoided.
@@ -58,6 +58,10 @@ struct ConnectionState {
     generation: u64,
     failures: u32,
     backoff_until: Option<Instant>,
+    /// Whether the node must pass a probe before calls prefer it again.
+    is_suspect: bool,
+    /// Why the last connection attempt failed, for the callers that waited for it.
+    dial_error: Option<String>,
     /// The replica's last reported lag, and the time of the report.
     lag: Option<(Duration, Instant)>,
 }
@@ -66,7 +70,7 @@ struct ConnectionState {
 pub(crate) enum Reachability {
     /// Connected, or a configured endpoint that has never failed.
     Ready,
-    /// Not connected, and either failed earlier or was only discovered.
+    /// Suspect, or not connected and either failed earlier or was only discovered.
     Unproven,
     /// Failed recently.
     InBackoff,
@@ -164,14 +168,24 @@ impl Node {
         if let Some(connected) = self.current() {
             return Ok(connected);
         }
-        let failures = self.link.lock().failures;
-        match tokio::time::timeout(limit, self.dial(failures)).await {
+        match tokio::time::timeout(limit, self.dial(limit, false)).await {
             Ok(outcome) => outcome,
             Err(_) => {
                 self.back_off();
                 Err(format!("no connection within {limit:?}"))
             }
         }
+    }
+
+    /// Like `connected`, but also probes a new or suspect connection. The attempt starts at once,
+    /// and runs to its end even if the future is dropped.
+    pub(crate) fn verify(
+        self: &Arc<Self>,
+        connect_timeout: Duration,
+    ) -> impl Future<Output = Result<Connected, String>> + use<> {
+        let node = self.clone();
+        let task = tokio::spawn(async move { node.dial(connect_timeout, true).await });
+        async move { task.await.map_err(|error| error.to_string())? }
     }
 
     /// Drops a lost connection, so that the next call reconnects explicitly and can tell a
@@ -183,28 +197,53 @@ impl Node {
         }
     }
 
-    /// Connects. `failures` is the count before waiting for a concurrent attempt; if that attempt
-    /// failed, this one fails too.
-    async fn dial(&self, failures: u32) -> Result<Connected, String> {
+    /// Connects, unless a concurrent attempt succeeds or fails first.
+    async fn dial(&self, limit: Duration, probes: bool) -> Result<Connected, String> {
+        let failures = self.failures();
         let _one_at_a_time = self.dialing.lock().await;
-        if let Some(connected) = self.current() {
-            return Ok(connected);
+        let outcome = match self.current() {
+            Some(connected) if !probes || self.is_usable() => return Ok(connected),
+            _ if self.failures() > failures => {
+                let why = self.link.lock().dial_error.clone();
+                return Err(why.unwrap_or_else(|| "a concurrent attempt failed".to_owned()));
+            }
+            Some(connected) => self.recheck(connected).await,
+            None => self.open(limit, probes).await,
+        };
+        if let Err(why) = &outcome {
+            self.link.lock().dial_error = Some(why.clone());
+            self.back_off();
         }
-        if self.link.lock().failures > failures {
-            return Err("a concurrent connection attempt failed".to_owned());
-        }
+        outcome
+    }
+
+    async fn open(&self, limit: Duration, probes: bool) -> Result<Connected, String> {
         // Each attempt resolves the host name again.
         let began = now();
-        match self.endpoint.connect().await {
-            Ok(channel) => {
-                self.took(began.elapsed());
-                Ok(self.joined(channel))
-            }
-            Err(error) => {
-                self.back_off();
-                Err(last_cause(&error))
-            }
+        let channel = tokio::time::timeout(limit, self.endpoint.connect())
+            .await
+            .map_err(|_| format!("no connection within {limit:?}"))?
+            .map_err(|error| last_cause(&error))?;
+        let took = began.elapsed();
+        if probes {
+            probe(channel.clone()).await?;
         }
+        self.took(took);
+        Ok(self.joined(channel))
+    }
+
+    /// Probes a suspect connection, and drops it if the node does not respond.
+    async fn recheck(&self, connected: Connected) -> Result<Connected, String> {
+        if let Err(why) = probe(connected.wire.transport()).await {
+            self.lost(connected.generation);
+            return Err(why);
+        }
+        self.link.lock().is_suspect = false;
+        Ok(connected)
+    }
+
+    fn failures(&self) -> u32 {
+        self.link.lock().failures
     }
 
     fn current(&self) -> Option<Connected> {
@@ -218,7 +257,8 @@ impl Node {
     /// Returns the connection if there is one and the node has not failed since it last responded.
     pub(crate) fn ready_connection(&self) -> Option<Connected> {
         let link = self.link.lock();
-        let wire = link.wire.as_ref().filter(|_| link.backoff_until.is_none());
+        let is_trusted = link.backoff_until.is_none() && !link.is_suspect;
+        let wire = link.wire.as_ref().filter(|_| is_trusted);
         wire.map(|wire| Connected {
             wire: wire.clone(),
             generation: link.generation,
@@ -231,6 +271,8 @@ impl Node {
         link.generation += 1;
         link.failures = 0;
         link.backoff_until = None;
+        link.is_suspect = false;
+        link.dial_error = None;
         link.wire = Some(wire.clone());
         Connected {
             wire,
@@ -242,6 +284,23 @@ impl Node {
         self.link.lock().wire.is_some()
     }
 
+    /// Returns true if the node has a connection that needs no probe.
+    pub(crate) fn is_usable(&self) -> bool {
+        let link = self.link.lock();
+        link.wire.is_some() && !link.is_suspect
+    }
+
+    /// Returns true if the node has failed, and has not been connected to since.
+    pub(crate) fn is_down(&self) -> bool {
+        let link = self.link.lock();
+        link.wire.is_none() && link.failures > 0
+    }
+
+    /// Makes calls avoid the node until it has passed a probe.
+    pub(crate) fn suspect(&self) {
+        self.link.lock().is_suspect = true;
+    }
+
     pub(crate) fn is_in_backoff(&self) -> bool {
         self.reach() == Reachability::InBackoff
     }
@@ -250,20 +309,19 @@ impl Node {
         let link = self.link.lock();
         if link.backoff_until.is_some_and(|until| now() < until) {
             Reachability::InBackoff
-        } else if link.wire.is_some() || (link.failures == 0 && !self.learned) {
+        } else if !link.is_suspect && (link.wire.is_some() || (link.failures == 0 && !self.learned))
+        {
             Reachability::Ready
         } else {
             Reachability::Unproven
         }
     }
 
-    /// Starts a connection attempt of at most `limit`, unless one is in progress.
+    /// Starts [`Self::verify`], unless a connection attempt is in progress.
     pub(crate) fn dial_in_background(self: &Arc<Self>, limit: Duration) {
-        if self.dialing.try_lock().is_err() {
-            return;
+        if self.dialing.try_lock().is_ok() {
+            drop(self.verify(limit));
         }
-        let node = self.clone();
-        tokio::spawn(async move { drop(node.connected(limit).await) });
     }
 
     // ---- latency and health ----

@@ -61,6 +61,10 @@ impl CallKind {
         }
         match error {
             Error::Connect { .. } => RetryDecision::NextNode,
+            // A node that has long had no leader may be cut off from nodes that have one.
+            Error::Unavailable { .. } if error.leaderless_for().is_some() => {
+                RetryDecision::NextNode
+            }
             // These reasons affect the whole cluster. Any other is local to the node, so another
             // node may respond now.
             Error::Unavailable {
@@ -108,6 +112,11 @@ impl Backoff {
         let pause = self.next;
         self.next = (self.next * 2).min(BACKOFF_MAX);
         Some(pause.mul_f64(rand::random_range(0.5..=1.0)))
+    }
+
+    /// Adds a round, so that the next delay does not count against the limit.
+    pub(crate) fn extend(&mut self) {
+        self.rounds_left = self.rounds_left.saturating_add(1);
     }
 
     /// Switches to the longest delay, for when the retry budget is spent.

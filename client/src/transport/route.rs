@@ -9,7 +9,7 @@
 //! Until members are discovered, or if discovery is off, only the endpoints are used, in order. An
 //! unreachable node is put in backoff and tried only as a last resort. After the backoff it is
 //! dialed in the background, like a newly discovered node, so that no call waits for a connection
-//! while another node could serve it.
+//! while another node could serve it. If no candidate is connected, they [race](super::race).
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -189,6 +189,41 @@ impl Routes {
             })
             .or_else(|| if asked { None } else { untried.next() })
             .cloned()
+    }
+
+    /// Returns the nodes that `pick` could return, in the order in which they should race.
+    pub(crate) fn entrants(
+        &self,
+        kind: CallKind,
+        lag_max: Option<Duration>,
+        tried: &[Arc<Node>],
+        asked: bool,
+    ) -> Vec<Arc<Node>> {
+        let is_last_resort = |node: &Node| node.is_in_backoff() || node.is_behind(lag_max);
+        let mut nodes = self.candidates(kind);
+        nodes.retain(|node| !(contains(tried, node) || (asked && is_last_resort(node))));
+        // Cached, because other calls change the keys during the sort.
+        nodes.sort_by_cached_key(|node| (is_last_resort(node), node.is_down()));
+        nodes
+    }
+
+    /// Returns true if more than one node could serve the call.
+    pub(crate) fn has_choice(&self, kind: CallKind) -> bool {
+        self.candidates(kind).len() > 1
+    }
+
+    /// Requires a probe of every open connection, except to `responsive`. Nodes often fail together,
+    /// and an idle connection does not notice.
+    pub(crate) fn suspect_all_but(&self, responsive: &[Arc<Node>]) {
+        let nodes = self.candidates(CallKind::Write);
+        if nodes.len() == 1 {
+            return;
+        }
+        for node in nodes {
+            if node.is_connected() && !contains(responsive, &node) {
+                node.suspect();
+            }
+        }
     }
 
     /// Returns the first choice for reads, if it is connected and has not failed.

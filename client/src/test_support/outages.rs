@@ -1,0 +1,164 @@
+//! Tests that the client leaves a lost region, and does not wait for a leader that has long been
+//! gone.
+
+use std::time::Duration;
+
+use holdfast_proto::reason;
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+    sync::watch,
+    time::timeout,
+};
+
+use super::{Node, Step, black_hole, builder, nobody, unavailable};
+use crate::{Applied, Builder, Client, Follow, transport::retry::CallKind};
+
+/// A timeout that no test waits for.
+const NEVER: Duration = Duration::from_secs(600);
+const PATIENCE: Duration = Duration::from_secs(20);
+
+fn leaderless(outage: Duration) -> Step {
+    let millis = outage.as_millis().to_string();
+    let metadata = [
+        (reason::APPLIED, reason::APPLIED_NO),
+        (reason::LEADERLESS_MS, millis.as_str()),
+    ];
+    unavailable(reason::NO_LEADER, &metadata)
+}
+
+fn patient(endpoints: Vec<String>) -> Builder {
+    Client::builder()
+        .endpoints(endpoints)
+        .hedging(false)
+        .connect_timeout(NEVER)
+        .timeout(NEVER)
+}
+
+/// Forwards connections to `node` until `is_cut` is set. After that they stay open and silent.
+async fn link(node: &Node, is_cut: &watch::Sender<bool>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let (target, is_cut) = (node.address.clone(), is_cut.clone());
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = listener.accept().await {
+            let mut far = TcpStream::connect(&target).await.unwrap();
+            let mut is_cut = is_cut.subscribe();
+            tokio::spawn(async move {
+                tokio::select! {
+                    biased;
+                    _ = is_cut.wait_for(|is_cut| *is_cut) => {}
+                    _ = copy_bidirectional(&mut near, &mut far) => return,
+                }
+                std::future::pending::<()>().await;
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn new_client_does_not_wait_for_dead_endpoints() {
+    let node = Node::start([]).await;
+    let (dropping, _queued) = black_hole().await;
+    let silent = link(&node, &watch::Sender::new(true)).await;
+    let endpoints = vec![silent, dropping, nobody().await, node.address.clone()];
+    let client = || patient(endpoints.clone()).retries(0).build().unwrap();
+    let calls = async {
+        client().get("k").await.unwrap();
+        client().set("k", "v").await.unwrap();
+    };
+    let finished = timeout(PATIENCE, calls).await;
+    finished.expect("a call waited for a dead endpoint");
+    assert_eq!(node.calls(), 2);
+}
+
+#[cfg(feature = "cli")]
+#[tokio::test]
+async fn dead_members_of_the_clients_region_get_no_reads() {
+    use holdfast_proto::v1;
+
+    let node = Node::start([]).await;
+    let (dropping, _queued) = black_hole().await;
+    let silent = link(&node, &watch::Sender::new(true)).await;
+    let member = |region: &str, address: &str| v1::Member {
+        region: region.into(),
+        client_address: address.into(),
+        ..Default::default()
+    };
+    node.members(vec![
+        member("lost", &silent),
+        member("lost", &dropping),
+        member("other", &node.address),
+    ]);
+    let endpoints = vec![dropping, node.address.clone()];
+    let client = patient(endpoints).region("lost").build().unwrap();
+    let reads = async {
+        client.find_members().await;
+        for _ in 0..20 {
+            client.get("k").await.unwrap();
+        }
+    };
+    let finished = timeout(PATIENCE, reads).await;
+    finished.expect("a read waited for a dead member");
+    assert_eq!((client.members().len(), node.calls()), (3, 20));
+}
+
+#[tokio::test]
+async fn running_client_leaves_a_lost_region() {
+    const LOST_NODES: usize = 8;
+    let (lost, survivor) = (Node::start([]).await, Node::start([]).await);
+    let is_cut = watch::Sender::new(false);
+    let mut endpoints = Vec::new();
+    for _ in 0..LOST_NODES {
+        endpoints.push(link(&lost, &is_cut).await);
+    }
+    endpoints.push(survivor.address.clone());
+    let builder = patient(endpoints).follow(Follow::Nobody);
+    let client = builder.timeout(Duration::from_secs(6)).build().unwrap();
+    let routes = &client.shared.routes;
+    let nodes = routes.entrants(CallKind::Read, None, &[], false);
+    for node in nodes {
+        node.connected(PATIENCE).await.unwrap();
+    }
+    client.get("k").await.unwrap();
+
+    is_cut.send_replace(true);
+    for _ in 0..10 {
+        client.get("k").await.unwrap();
+    }
+    assert_eq!((lost.calls(), survivor.calls()), (1, 10));
+}
+
+#[tokio::test]
+async fn long_outage_fails_after_one_round() {
+    let node = Node::start([leaderless(NEVER * 2)]).await;
+    let (dropping, _queued) = black_hole().await;
+    let endpoints = vec![dropping, node.address.clone()];
+    let client = patient(endpoints).build().unwrap();
+    let write = timeout(PATIENCE, client.set("k", "v").into_future()).await;
+    let error = write.expect("the write waited").unwrap_err();
+    assert_eq!(
+        (error.reason(), error.applied(), error.leaderless_for()),
+        (reason::NO_LEADER, Applied::No, Some(NEVER * 2))
+    );
+    assert_eq!(node.calls(), 1);
+}
+
+#[tokio::test]
+async fn write_moves_from_an_isolated_node_to_the_majority() {
+    let isolated = Node::start([leaderless(NEVER)]).await;
+    let connected = Node::start([]).await;
+    let client = builder(&[&isolated, &connected]).build().unwrap();
+    client.set("k", "v").await.unwrap();
+    assert_eq!((isolated.calls(), connected.calls()), (1, 1));
+}
+
+#[tokio::test]
+async fn longer_timeout_outlasts_the_retry_limit() {
+    let steps = std::iter::repeat_with(|| leaderless(PATIENCE / 2)).take(4);
+    let node = Node::start(steps).await;
+    let client = builder(&[&node]).retries(1).build().unwrap();
+    client.set("k", "v").timeout(PATIENCE).await.unwrap();
+    assert_eq!(node.calls(), 5);
+}
