@@ -34,6 +34,8 @@ pub(super) async fn get(
     let mut get = client.get(&key).consistency(arguments.read.consistency()?);
     if arguments.read.serves_behind() {
         get = get.serve_behind();
+    } else if arguments.read.fails_behind() {
+        get = get.fail_behind();
     }
     if let Some(token) = arguments.read.token()? {
         get = get.token(token);
@@ -277,6 +279,8 @@ pub(super) async fn inspect(
         .consistency(arguments.read.consistency()?);
     if arguments.read.serves_behind() {
         inspect = inspect.serve_behind();
+    } else if arguments.read.fails_behind() {
+        inspect = inspect.fail_behind();
     }
     if let Some(token) = arguments.read.token()? {
         inspect = inspect.token(token);
@@ -319,6 +323,8 @@ pub(super) async fn scan(
         .consistency(arguments.read.consistency()?);
     if arguments.read.serves_behind() {
         scan = scan.serve_behind();
+    } else if arguments.read.fails_behind() {
+        scan = scan.fail_behind();
     }
     scan = arguments.limit.into_iter().fold(scan, Scan::limit);
     scan = arguments.cursor.into_iter().fold(scan, Scan::cursor);

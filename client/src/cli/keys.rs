@@ -263,15 +263,10 @@ pub(super) struct ReadArguments {
     /// Maximum replica lag, for `--consistency bounded`
     #[arg(long, value_name = "TIME", value_parser = duration)]
     max_staleness: Option<Duration>,
-    /// What to do if the node cannot catch up with the session token or staleness bound in time
-    #[arg(
-        long,
-        visible_alias = "on-exceeded",
-        value_enum,
-        ignore_case = true,
-        default_value_t = WhenBehind::Error
-    )]
-    on_behind: WhenBehind,
+    /// What to do if the node cannot catch up with the session token or staleness bound in time.
+    /// By default the read fails, except that a node in failover mode serves session reads
+    #[arg(long, visible_alias = "on-exceeded", value_enum, ignore_case = true)]
+    on_behind: Option<WhenBehind>,
     /// Read at or after this position: the `token` field of an earlier JSON response. This is not a
     /// credential; for authentication, see --token-file
     // Parsed later: clap would echo an invalid value, which may be a credential given by mistake.
@@ -293,7 +288,7 @@ enum ReadConsistency {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum WhenBehind {
-    /// Fail; another node may be more up to date
+    /// Fail, even in failover mode; another node may be more up to date
     Error,
     /// Return the node's own copy, marked `stale`
     Serve,
@@ -374,7 +369,11 @@ impl ReadArguments {
     }
 
     pub(super) fn serves_behind(&self) -> bool {
-        self.on_behind == WhenBehind::Serve
+        self.on_behind == Some(WhenBehind::Serve)
+    }
+
+    pub(super) fn fails_behind(&self) -> bool {
+        self.on_behind == Some(WhenBehind::Error)
     }
 }
 

@@ -78,7 +78,14 @@ impl Scan {
     /// Returns the available data instead of an error if the replica cannot satisfy a session or
     /// bounded read in time. [`Replica::stale`](crate::Replica::stale) is then true.
     pub fn serve_behind(mut self) -> Self {
-        self.options.serve_behind = true;
+        self.options.on_behind = v1::OnBehind::Serve;
+        self
+    }
+
+    /// Fails if no replica can satisfy the read, even on a node in failover mode, which otherwise
+    /// serves session reads as [`serve_behind`](Self::serve_behind) does.
+    pub fn fail_behind(mut self) -> Self {
+        self.options.on_behind = v1::OnBehind::Error;
         self
     }
 

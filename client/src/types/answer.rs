@@ -73,7 +73,8 @@ pub struct Answer {
     pub refresh_due: bool,
     /// Whether a fetch of the key is known to be in flight.
     pub refreshing: bool,
-    /// Whether the value is stored. False for a fetched value that could not be stored.
+    /// Whether the value is stored. False for a fetched value that could not be stored, as in
+    /// failover mode.
     pub stored: bool,
     /// The name of the key's upstream.
     pub upstream: Option<String>,
@@ -110,7 +111,7 @@ pub struct Replica {
     /// long ago. `None` if the replica cannot prove a bound.
     pub lag: Option<Duration>,
     /// Whether the replica was behind the requested consistency and responded because of
-    /// `serve_behind`.
+    /// `serve_behind` or failover mode.
     pub stale: bool,
 }
 

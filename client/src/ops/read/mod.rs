@@ -65,7 +65,7 @@ pub struct Inspect {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ReadOptions {
     pub(crate) consistency: Consistency,
-    pub(crate) serve_behind: bool,
+    pub(crate) on_behind: v1::OnBehind,
     pub(crate) token: Option<Token>,
     pub(crate) timeout: Option<Duration>,
 }
@@ -100,7 +100,14 @@ impl Get {
     /// Returns the available data instead of an error if no replica can satisfy a session or
     /// bounded read in time. [`Replica::stale`](crate::Replica::stale) is then true.
     pub fn serve_behind(mut self) -> Self {
-        self.options.serve_behind = true;
+        self.options.on_behind = v1::OnBehind::Serve;
+        self
+    }
+
+    /// Fails if no replica can satisfy the read, even on a node in failover mode, which otherwise
+    /// serves session reads as [`serve_behind`](Self::serve_behind) does.
+    pub fn fail_behind(mut self) -> Self {
+        self.options.on_behind = v1::OnBehind::Error;
         self
     }
 
@@ -227,7 +234,14 @@ impl BatchGet {
     /// Returns the available data instead of an error if no replica can satisfy a session or
     /// bounded read in time. [`Replica::stale`](crate::Replica::stale) is then true.
     pub fn serve_behind(mut self) -> Self {
-        self.options.serve_behind = true;
+        self.options.on_behind = v1::OnBehind::Serve;
+        self
+    }
+
+    /// Fails if no replica can satisfy the read, even on a node in failover mode, which otherwise
+    /// serves session reads as [`serve_behind`](Self::serve_behind) does.
+    pub fn fail_behind(mut self) -> Self {
+        self.options.on_behind = v1::OnBehind::Error;
         self
     }
 
@@ -298,7 +312,14 @@ impl Inspect {
     /// Returns the available data instead of an error if no replica can satisfy a session or
     /// bounded read in time. [`Replica::stale`](crate::Replica::stale) is then true.
     pub fn serve_behind(mut self) -> Self {
-        self.options.serve_behind = true;
+        self.options.on_behind = v1::OnBehind::Serve;
+        self
+    }
+
+    /// Fails if no replica can satisfy the read, even on a node in failover mode, which otherwise
+    /// serves session reads as [`serve_behind`](Self::serve_behind) does.
+    pub fn fail_behind(mut self) -> Self {
+        self.options.on_behind = v1::OnBehind::Error;
         self
     }
 
@@ -368,11 +389,7 @@ impl ReadOptions {
     }
 
     pub(crate) fn on_behind(&self) -> i32 {
-        if self.serve_behind {
-            v1::OnBehind::Serve.into()
-        } else {
-            v1::OnBehind::Unspecified.into()
-        }
+        self.on_behind.into()
     }
 
     /// Returns the token to send: the session's for a session read, merged with the caller's.
