@@ -50,7 +50,9 @@ class Node(grpc.GenericRpcHandler):
     def __exit__(self, *_: object) -> None:
         self._server.stop(None)
 
-    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:
+    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler | None:
+        if details.method.startswith("/grpc.health."):
+            return None
         name = details.method.rpartition("/")[2]
         request: Mapping[str, Callable[[bytes], Any]] = vars(v1)[f"{name}Request"]
         return grpc.unary_unary_rpc_method_handler(

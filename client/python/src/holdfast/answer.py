@@ -117,7 +117,7 @@ class Replica:
     revision: int
     #: The answer has all that was acknowledged until so long ago; None if nothing proves any.
     lag: timedelta | None
-    #: The replica is behind what the read asked for, which takes that (`serve_behind`).
+    #: The replica is behind what the read asked for, and answered because of `serve_behind` or failover mode.
     stale: bool
 
 

@@ -13,6 +13,7 @@ import grpc
 from . import error as errors
 from .deadline import Timer
 from .error import Applied, Error
+from .race import Race
 from .retry import Backoff, Budget, Kind, Verdict, verdict
 from .route import Node, Routes
 from .status import deadline as out_of_time
@@ -22,6 +23,9 @@ T = TypeVar("T")
 #: Sends the request to a node, which is given so many seconds. Raises `Error` or `grpc.RpcError`.
 Send = Callable[[Node, float], Awaitable[T]]
 Sleep = Callable[[float], Awaitable[None]]
+
+#: How many seconds a call that already has a node's error waits for nodes that are probably unreachable.
+_PROMPT_RESPONSE = 0.3
 
 
 @dataclass(frozen=True)
@@ -40,6 +44,7 @@ class Call:
     def __init__(self, routes: Routes, patience: Patience, sleep: Sleep, kind: Kind, timer: Timer) -> None:
         self._routes = routes
         self._budget = patience.budget
+        self._has_retries = patience.retries > 0
         self._sleep = sleep
         self._kind = kind
         self._timer = timer
@@ -51,6 +56,10 @@ class Call:
         self._has_asked = False
         #: The longest pause a node asked for in this round.
         self._pause_asked: float | None = None
+        #: The shortest time without a leader that a node reported in this round, in seconds.
+        self._leaderless: float | None = None
+        #: Whether open connections need a probe too. Nodes often fail together, and an idle connection does not notice.
+        self._suspects_all = False
         self._overloaded = 0
         #: A try of this mutation ended without a word of what became of it.
         self._is_unknown = False
@@ -59,6 +68,8 @@ class Call:
     async def run(self, send: Send[T]) -> T:
         while True:
             node = self._routes.pick(self._kind, self._tried, self._has_asked)
+            if node and (self._suspects_all or not node.is_connected) and self._routes.has_choice(self._kind):
+                node = await self._first_responsive()
             if node is None:
                 await self._next_round()
                 continue
@@ -72,6 +83,24 @@ class Call:
                 self._budget.earn()
                 return answer
             await self._failed(node, failure)
+
+    async def _first_responsive(self) -> Node | None:
+        """Races the remaining nodes of this round."""
+        nodes = self._routes.entrants(self._kind, self._tried, self._has_asked)
+        if self._leaderless is not None:
+            # `pick` dials these in the background, so later calls find one that has returned.
+            nodes = [node for node in nodes if not node.is_down]
+        limit = self._timer.left()
+        if self._has_asked and (self._leaderless is not None or all(node.is_down for node in nodes)):
+            limit = min(limit, _PROMPT_RESPONSE)
+        race = Race(self._routes.probe, self._sleep)
+        winner = await race.run(nodes, limit)
+        for node, error in race.failed:
+            self._tried.append(node)
+            self._last = self._last or error
+        if winner and self._leaderless is None:
+            self._routes.answered(self._kind, winner)
+        return winner
 
     async def _ask(self, node: Node, send: Send[T]) -> T:
         left = self._timer.left()
@@ -108,6 +137,8 @@ class Call:
             # What is too much already is not made more.
             if isinstance(error, errors.Overloaded) and not self._budget.spend():
                 raise self._settled()
+            # This node expects to recover soon, whatever others have reported.
+            self._leaderless = None
             self._pause_asked = follows
             await self._next_round()
 
@@ -120,6 +151,7 @@ class Call:
             self._has_asked = True
         if error.reason == "CONNECTION":
             node.lost()
+        self._suspects_all |= error.reason in ("CONNECT", "CONNECTION", "NO_ANSWER")
         if isinstance(error, errors.Deadline):
             self._routes.doubt(node)
         if isinstance(error, errors.Overloaded):
@@ -127,6 +159,10 @@ class Call:
         if isinstance(error, errors.Unavailable):
             asked = error.retry_after.total_seconds() if error.retry_after else 0.0
             self._pause_asked = max(self._pause_asked or 0.0, asked) or None
+            if error.leaderless_for is not None:
+                outage = error.leaderless_for.total_seconds()
+                self._leaderless = outage if self._leaderless is None else min(self._leaderless, outage)
+                self._suspects_all = True
             # Unreachable from here it may well lead: it rests, and is remembered.
             if error.reason != "BEHIND":
                 self._routes.not_leader(node)
@@ -139,13 +175,23 @@ class Call:
         # Nobody knows it any more: that does not change.
         if isinstance(self._last, errors.OutOfRange):
             raise self._settled()
+        leaderless, self._leaderless = self._leaderless, None
+        # An outage that has already outlasted the whole timeout is unlikely to end within it.
+        if leaderless is not None and leaderless > self._timer.total:
+            raise self._settled()
         if not self._has_asked:
             if not self._unreachable_left:
                 raise self._settled()
             self._unreachable_left -= 1
         if not self._budget.spend():
             self._backoff.slow_down()
-        pause, self._pause_asked = self._backoff.pause(self._pause_asked), None
+        asked, self._pause_asked = self._pause_asked, None
+        if leaderless is not None and self._has_retries:
+            # Leaderless nodes fail at once, so counting these rounds would cut a long timeout short.
+            self._backoff.extend()
+            pause: float | None = max(self._backoff.pause() or 0.0, asked or 0.0)
+        else:
+            pause = self._backoff.pause(asked)
         if pause is None or pause >= self._timer.left():
             raise self._settled()
         await self._sleep(pause)

@@ -35,3 +35,5 @@ REFRESH = _method("Refresh", v1.RefreshResponse)
 COMPLETE_LEASE = _method("CompleteLease", v1.CompleteLeaseResponse)
 ABANDON_LEASE = _method("AbandonLease", v1.AbandonLeaseResponse)
 WATCH = _method("Watch", v1.WatchResponse)
+#: Probes send an empty request to this method, and ignore the response.
+HEALTH_CHECK = "/grpc.health.v1.Health/Check"

@@ -121,6 +121,9 @@ class Unavailable(Error):
 
     is_retryable = True
 
+    #: How long the node has had no leader, if it failed the call at once for that reason.
+    leaderless_for: timedelta | None = None
+
 
 class UpstreamFailed(Error):
     """The upstream behind the key failed, and nothing is stored that would do for the read."""

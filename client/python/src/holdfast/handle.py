@@ -62,10 +62,10 @@ class Shared:
     ) -> None:
         nodes, tls = addresses(endpoints, tls)
         self.waiting = waiting(Wiring(tls, token, seconds(connect_timeout)))
-        self.routes = Routes(nodes, follow_leader, self.waiting.dial)
+        self.routes = Routes(nodes, follow_leader, self.waiting.dial, self.waiting.probe)
         #: The same nodes over connections of their own: a watch that is read slowly fills its connection, and calls
         #: must not wait.
-        self.watches = Routes(nodes, False, self.waiting.dial)
+        self.watches = Routes(nodes, False, self.waiting.dial, self.waiting.probe)
         self.mutations = Mutations()
         self.loads = LoadState()
         self.patience = Patience(retries, retries, Budget())

@@ -11,9 +11,9 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from .contract import Method, serialize
+from .contract import HEALTH_CHECK, Method, serialize
 from .loop_state import LoopStates
-from .route import Node
+from .route import Node, Probe
 from .security import Wiring
 from .status import error_of, leader_of, watch_ended
 
@@ -52,6 +52,14 @@ class Loop:
             node.answered()
         elif state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
             node.rest()
+
+    def probe(self, node: Node) -> Probe:
+        check: Any = self._channel(node).unary_unary(HEALTH_CHECK)
+
+        async def run() -> None:
+            await check(b"", timeout=self._wiring.probe_timeout)
+
+        return asyncio.create_task(run())
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -25,6 +25,7 @@ class Reads(Handle):
         *,
         consistency: Consistency | Bounded = Consistency.SESSION,
         serve_behind: bool = False,
+        fail_behind: bool = False,
         max_age: Seconds | None = None,
         only_if_cached: bool = False,
         no_cache: bool = False,
@@ -37,7 +38,8 @@ class Reads(Handle):
 
         :param consistency: How much the answer must have seen.
         :param serve_behind: Where no replica has in time what `consistency` asks for, the answer is what there is, and
-            `replica.stale` says so. Without it that is an error.
+            `replica.stale` says so. Without it that is an error, except for session reads in failover mode.
+        :param fail_behind: Makes that an error in failover mode too.
         :param max_age: No value that is older will do: the upstream is asked, and what is older is not served though
             that fails.
         :param only_if_cached: Nobody is asked or waited for, now or because of this read: what is stored, or a miss.
@@ -52,7 +54,7 @@ class Reads(Handle):
             key=as_bytes(key),
             consistency=level(consistency),
             max_staleness=duration(consistency.max_staleness) if isinstance(consistency, Bounded) else None,
-            on_behind=v1.ON_BEHIND_SERVE if serve_behind else v1.ON_BEHIND_UNSPECIFIED,
+            on_behind=_on_behind(serve_behind, fail_behind),
             max_age=duration(max_age),
             only_if_cached=only_if_cached,
             no_cache=no_cache,
@@ -68,6 +70,7 @@ class Reads(Handle):
         *,
         consistency: Consistency | Bounded = Consistency.SESSION,
         serve_behind: bool = False,
+        fail_behind: bool = False,
         token: Token | None = None,
         timeout: Seconds | None = None,
     ) -> Batch:
@@ -76,7 +79,7 @@ class Reads(Handle):
             keys=map(as_bytes, as_tuple(keys)),
             consistency=level(consistency),
             max_staleness=duration(consistency.max_staleness) if isinstance(consistency, Bounded) else None,
-            on_behind=v1.ON_BEHIND_SERVE if serve_behind else v1.ON_BEHIND_UNSPECIFIED,
+            on_behind=_on_behind(serve_behind, fail_behind),
         )
         with self._sending(self._token_for(consistency, token)) as request.token:
             response = await self._call(Kind.READ, contract.BATCH_GET, request, self._timer(timeout))
@@ -115,6 +118,14 @@ def _result(result: v1.BatchGetResult) -> Answer[bytes] | Error:
 
 def level(consistency: Consistency | Bounded) -> Any:
     return v1.CONSISTENCY_BOUNDED if isinstance(consistency, Bounded) else consistency.value
+
+
+def _on_behind(serves: bool, fails: bool) -> v1.OnBehind:
+    if serves and fails:
+        raise ValueError("serve_behind and fail_behind contradict each other: pass only one")
+    if fails:
+        return v1.ON_BEHIND_ERROR
+    return v1.ON_BEHIND_SERVE if serves else v1.ON_BEHIND_UNSPECIFIED
 
 
 def on_miss(fetches: bool | None) -> v1.FetchOnMiss:

@@ -47,6 +47,9 @@ def verdict(kind: Kind, error: Error, overloaded: int) -> Verdict | float:
     if isinstance(error, errors.Connect):
         return Verdict.ELSEWHERE
     if isinstance(error, errors.Unavailable):
+        # A node that has long had no leader may be cut off from nodes that have one.
+        if error.leaderless_for is not None:
+            return Verdict.ELSEWHERE
         # The cluster as a whole cannot, until then; any other cause is the node's own, and another may answer now.
         return wait if wait is not None and error.reason in ("NO_LEADER", "NO_QUORUM") else Verdict.ELSEWHERE
     if isinstance(error, errors.Overloaded):
@@ -81,6 +84,11 @@ class Backoff:
             return asked + min(asked, _BACKOFF_MAX) * random.uniform(0, 0.25)
         pause, self._next = self._next, min(self._next * 2, _BACKOFF_MAX)
         return pause * random.uniform(0.5, 1)
+
+    def extend(self) -> None:
+        """Adds a round, so that the next pause does not count against the limit."""
+        if self._rounds_left is not None:
+            self._rounds_left += 1
 
     def slow_down(self) -> None:
         """Too much is asked again: from now on the longest pauses."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Sequence
-from typing import Callable
+from typing import Callable, Protocol
 
 from .retry import Kind
 
@@ -24,6 +24,16 @@ _REST_MAX = 10.0
 _LEARNED_MAX = 8
 
 
+class Probe(Protocol):
+    """A health check in flight: a gRPC future or an asyncio task."""
+
+    def done(self) -> bool: ...
+
+    def exception(self) -> BaseException | None: ...
+
+    def cancel(self) -> bool: ...
+
+
 class Node:
     """One node as a client knows it."""
 
@@ -32,6 +42,8 @@ class Node:
         #: Only heard of: it may be an address that cannot be reached from here.
         self._is_learned = is_learned
         self._is_connected = False
+        #: Whether the node has lost a race, so that calls avoid it until it is connected.
+        self._was_outraced = False
         self._failures = 0
         self._rests_until = 0.0
 
@@ -40,6 +52,9 @@ class Node:
 
     def lost(self) -> None:
         self._is_connected = False
+
+    def outraced(self) -> None:
+        self._is_connected, self._was_outraced = False, True
 
     def rest(self) -> None:
         """It could not be connected to, or does not answer."""
@@ -52,18 +67,34 @@ class Node:
         return time.monotonic() < self._rests_until
 
     @property
+    def is_connected(self) -> bool:
+        return self._is_connected
+
+    @property
+    def is_down(self) -> bool:
+        """Whether the node has failed, and has not been connected to since."""
+        return self._failures > 0
+
+    @property
     def is_at_hand(self) -> bool:
         """Connected, or an endpoint that has never failed."""
-        return self._is_connected or not (self._failures or self._is_learned)
+        return self._is_connected or not (self._failures or self._is_learned or self._was_outraced)
 
 
 class Routes:
-    def __init__(self, endpoints: Sequence[str], follows_leader: bool, dial: Callable[[Node], None]) -> None:
+    def __init__(
+        self,
+        endpoints: Sequence[str],
+        follows_leader: bool,
+        dial: Callable[[Node], None],
+        probe: Callable[[Node], Probe],
+    ) -> None:
         """`dial` begins to connect to a node, and tells it when it has; asked again it looks after that."""
         self._endpoints = [Node(address) for address in dict.fromkeys(endpoints)]
         self._preferred = self._endpoints[0]
         self._follows_leader = follows_leader
         self._dial = dial
+        self.probe = probe
         self._leader: Node | None = None
         #: Never changed, only replaced: other threads look at it.
         self._learned: list[Node] = []
@@ -82,6 +113,15 @@ class Routes:
                 return node
         awake = (node for node in untried if not node.rests)
         return next(awake, None) or (untried[0] if untried and not has_asked else None)
+
+    def entrants(self, kind: Kind, tried: Collection[Node], has_asked: bool) -> list[Node]:
+        """Returns the nodes that `pick` could return, in the order in which they should race."""
+        nodes = (node for node in self._candidates(kind) if node not in tried and not (has_asked and node.rests))
+        return sorted(nodes, key=lambda node: (node.rests, node.is_down))
+
+    def has_choice(self, kind: Kind) -> bool:
+        """Returns whether more than one node could serve the call."""
+        return len(self._candidates(kind)) > 1
 
     def has_other(self, kind: Kind, tried: Collection[Node]) -> bool:
         """Whether a further node would be asked after those tried."""

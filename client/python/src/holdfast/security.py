@@ -77,6 +77,11 @@ class Wiring:
         return grpc_api.secure_channel(address, self.tls.credentials(), options=options)
 
     @property
+    def probe_timeout(self) -> float:
+        """The seconds in which a node must accept a connection and respond on it."""
+        return self.connect_timeout + _PROBE_TIMEOUT_MS / 1000
+
+    @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """What goes with every call."""
         return (("authorization", f"Bearer {self.token}"),) if self.token else ()

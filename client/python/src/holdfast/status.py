@@ -88,6 +88,8 @@ def said_error(
     elif isinstance(error, errors.UpstreamFailed):
         error.upstream, error.failure = said.get("upstream"), said.get("class")
         error.status = _number(said.get("status"))
+    elif isinstance(error, errors.Unavailable) and (outage := _number(said.get("leaderless_ms"))) is not None:
+        error.leaderless_for = timedelta(milliseconds=outage)
     return error
 
 
@@ -109,6 +111,11 @@ def no_answer(address: str, within: float) -> errors.Unavailable:
     """A read that is taken elsewhere."""
     message = f"{address} did not respond within {within:g} s"
     return errors.Unavailable(message, code=grpc.StatusCode.UNAVAILABLE, reason="NO_ANSWER")
+
+
+def unreachable(address: str, why: str) -> errors.Connect:
+    """A node did not respond to a probe, so the call was not sent to it."""
+    return errors.Connect(f"cannot connect to {address}: {why}", code=grpc.StatusCode.UNAVAILABLE, reason="CONNECT")
 
 
 def watch_ended(why: str) -> errors.Unavailable:

@@ -8,15 +8,16 @@ import threading
 import time
 import weakref
 from collections.abc import Coroutine, Iterator
+from concurrent.futures import Future
 from typing import Any, Callable
 
 import grpc
 from google.protobuf.message import Message
 
-from .contract import Method, serialize
+from .contract import HEALTH_CHECK, Method, serialize
 from .fork import LOCK
 from .greenlets import close_excluded_channel, cooperate_with_gevent, exclude_new_channel
-from .route import Node
+from .route import Node, Probe
 from .security import Wiring
 from .status import error_of, leader_of, watch_ended
 from .waiting import finished
@@ -73,6 +74,17 @@ class Threads:
             channel.unsubscribe(changed)
 
         channel.subscribe(changed, try_to_connect=True)
+
+    def probe(self, node: Node) -> Probe:
+        check: Any = self._channel(node).unary_unary(HEALTH_CHECK)
+        try:
+            probe: Probe = check.future(b"", timeout=self._wiring.probe_timeout)
+        except RuntimeError:
+            # gRPC needs a thread, which an exiting interpreter cannot start. The call itself will test the node.
+            skipped: Future[None] = Future()
+            skipped.set_result(None)
+            return skipped
+        return probe
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)

@@ -10,7 +10,7 @@ from typing import Any, Callable, Protocol, TypeVar
 from google.protobuf.message import Message
 
 from .contract import Method
-from .route import Node
+from .route import Node, Probe
 
 T = TypeVar("T")
 
@@ -30,6 +30,9 @@ class Waiting(Protocol):
 
     def dial(self, node: Node) -> None:
         """Begins to connect to the node, and tells it when it has; asked again it looks after that."""
+
+    def probe(self, node: Node) -> Probe:
+        """Starts a health check, connecting first if needed."""
 
     async def sleep(self, seconds: float) -> None: ...
 
