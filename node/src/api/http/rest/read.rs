@@ -169,7 +169,7 @@ fn shown(
     let state = state(&answer);
     let mut shown = match &answer.value {
         // The value is omitted if the query named the stored version.
-        _ if answer.version > 0 && (is_known || answer.value.is_none()) && is_served(&answer) => {
+        _ if has_version(&answer) && (is_known || answer.value.is_none()) && is_served(&answer) => {
             plain(StatusCode::NOT_MODIFIED, "")
         }
         Some(value) => {
@@ -210,6 +210,11 @@ fn shown(
     shown
 }
 
+/// Returns true if the answer's version can be a validator, which an unstored value's cannot.
+fn has_version(answer: &v1::Answer) -> bool {
+    answer.stored && answer.version > 0
+}
+
 fn is_served(answer: &v1::Answer) -> bool {
     matches!(
         answer.state(),
@@ -240,10 +245,18 @@ fn headers(
     say(STATE, state.to_owned());
     say(TOKEN, URL_SAFE_NO_PAD.encode(token));
     say(CACHE_STATUS, cache_status(answer, provenance));
-    // Intermediate caches must revalidate on every request.
-    say(CACHE_CONTROL, "no-cache".to_owned());
-    if answer.version > 0 {
+    // Intermediate caches must revalidate on every request, and must not keep a value that the
+    // cluster does not hold or that a lagging replica served.
+    let is_unstored = is_served(answer) && !answer.stored;
+    if is_unstored || replica.is_some_and(|replica| replica.stale) {
+        say(CACHE_CONTROL, "no-store".to_owned());
+    } else {
+        say(CACHE_CONTROL, "no-cache".to_owned());
+    }
+    if has_version(answer) {
         say(ETAG, etag(answer.version));
+    }
+    if has_version(answer) || is_unstored {
         say(AGE, (answer.age_ms / 1000).to_string());
     }
     if let Some(replica) = replica {
@@ -275,7 +288,7 @@ fn cache_status(answer: &v1::Answer, provenance: Provenance) -> String {
     let mut status = "Holdfast".to_owned();
     match provenance {
         Provenance::Cache | Provenance::Upstream(_, FetchStatus::Skipped) => {
-            if answer.stored {
+            if answer.stored || is_served(answer) {
                 status.push_str("; hit");
             } else if answer.state() == State::Placeholder && answer.refreshing {
                 status.push_str("; fwd=uri-miss");
@@ -370,4 +383,47 @@ pub(super) async fn inspect(
     let read = handler.cache.inspect(request, admitted.operation.call());
     let response = admitted.operation.run(Box::pin(read)).await?;
     Ok(json_response("InspectResponse", &response))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn conditional_get(stored: bool, stale: bool) -> Response<Body> {
+        let response = v1::GetResponse {
+            answer: Some(v1::Answer {
+                value: Some("v".into()),
+                state: State::Fresh.into(),
+                version: u64::from(stored),
+                age_ms: 3_000,
+                stored,
+                ..Default::default()
+            }),
+            replica: Some(v1::Replica {
+                stale,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let known = Some(Versions::These(vec![0, 1]));
+        shown(response, Provenance::Cache, known, false, false)
+    }
+
+    #[test]
+    fn unstored_value_has_an_age_but_no_validator() {
+        let response = conditional_get(false, false);
+        assert_eq!(response.status(), StatusCode::OK);
+        assert!(!response.headers().contains_key(ETAG));
+        assert_eq!(response.headers()[AGE], "3");
+        assert_eq!(response.headers()[CACHE_CONTROL], "no-store");
+    }
+
+    #[test]
+    fn response_from_a_stale_replica_must_not_be_cached() {
+        for (stale, directive) in [(false, "no-cache"), (true, "no-store")] {
+            let response = conditional_get(true, stale);
+            assert_eq!(response.status(), StatusCode::NOT_MODIFIED);
+            assert_eq!(response.headers()[CACHE_CONTROL], directive);
+        }
+    }
 }
