@@ -1,6 +1,6 @@
 //! Simulates latency and partitions with a proxy in front of each peer port. It delays both
 //! directions without reordering or limiting bandwidth. Nothing crosses a partition until it heals,
-//! not even the close of a connection.
+//! not even the close of a connection. Client ports can have proxies too.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -24,13 +24,23 @@ pub struct Distance {
     addresses: Vec<SocketAddr>,
     targets: Vec<Arc<OnceLock<SocketAddr>>>,
     cuts: Arc<Cuts>,
-    _accepting: JoinSet<()>,
+    round_trip: Duration,
+    clock: Clock,
+    accepting: JoinSet<()>,
+}
+
+/// A proxy that closes connections until its target is set.
+pub struct Proxy {
+    pub address: SocketAddr,
+    target: Arc<OnceLock<SocketAddr>>,
 }
 
 /// Who is cut off from whom.
 struct Cuts {
     /// The process of each node: a connection does not say who made it.
     processes: Mutex<Vec<Option<u32>>>,
+    /// The region of each node. If empty, every node is far from all others.
+    regions: &'static [&'static str],
     /// Nodes that reach each other and nobody else.
     island: watch::Sender<BTreeSet<usize>>,
     /// Read by one connection at a time, for all.
@@ -61,36 +71,67 @@ struct Connection {
 impl Distance {
     /// Starts the proxies. Each direction is delayed by half of `round_trip`.
     pub async fn between(nodes: usize, round_trip: Duration, clock: &Clock) -> io::Result<Self> {
-        let cuts = Arc::new(Cuts {
-            processes: Mutex::new(vec![None; nodes]),
-            island: watch::Sender::new(BTreeSet::new()),
-            sockets: Default::default(),
-        });
-        let (mut addresses, mut targets, mut accepting) = (Vec::new(), Vec::new(), JoinSet::new());
+        Self::start(nodes, &[], round_trip, clock).await
+    }
+
+    /// Like `between`, for one node per element of `regions`, with no delay within a region.
+    /// Requires [`Self::runs_as`].
+    pub async fn between_regions(
+        regions: &'static [&'static str],
+        round_trip: Duration,
+        clock: &Clock,
+    ) -> io::Result<Self> {
+        Self::start(regions.len(), regions, round_trip, clock).await
+    }
+
+    async fn start(
+        nodes: usize,
+        regions: &'static [&'static str],
+        round_trip: Duration,
+        clock: &Clock,
+    ) -> io::Result<Self> {
+        let mut distance = Self {
+            addresses: Vec::new(),
+            targets: Vec::new(),
+            cuts: Arc::new(Cuts {
+                processes: Mutex::new(vec![None; nodes]),
+                regions,
+                island: watch::Sender::new(BTreeSet::new()),
+                sockets: Default::default(),
+            }),
+            round_trip,
+            clock: clock.clone(),
+            accepting: JoinSet::new(),
+        };
         for node in 0..nodes {
-            let listener = TcpListener::bind("127.0.0.1:0").await?;
-            let target = Arc::new(OnceLock::new());
-            let address = listener.local_addr()?;
-            addresses.push(address);
-            let (clock, cuts) = (clock.clone(), cuts.clone());
-            let way = move |from: SocketAddr| Connection {
-                to: node,
-                ports: (from.port(), address.port()),
-                accepted_at: clock.monotonic(),
-                from: OnceCell::new(),
-                one_way: round_trip / 2,
-                clock: clock.clone(),
-                cuts: cuts.clone(),
-            };
-            accepting.spawn(accept(listener, target.clone(), way));
-            targets.push(target);
+            let proxy = distance.proxy(None, node).await?;
+            distance.addresses.push(proxy.address);
+            distance.targets.push(proxy.target);
         }
-        Ok(Self {
-            addresses,
-            targets,
-            cuts,
-            _accepting: accepting,
-        })
+        Ok(distance)
+    }
+
+    /// Starts a proxy to node `to`, for clients that share the location of node `beside`.
+    pub async fn client_proxy(&mut self, beside: usize, to: usize) -> io::Result<Proxy> {
+        self.proxy(Some(beside), to).await
+    }
+
+    async fn proxy(&mut self, from: Option<usize>, to: usize) -> io::Result<Proxy> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let target = Arc::new(OnceLock::new());
+        let address = listener.local_addr()?;
+        let (clock, cuts, one_way) = (self.clock.clone(), self.cuts.clone(), self.round_trip / 2);
+        let way = move |caller: SocketAddr| Connection {
+            to,
+            ports: (caller.port(), address.port()),
+            accepted_at: clock.monotonic(),
+            from: OnceCell::new_with(from.map(Some)),
+            one_way,
+            clock: clock.clone(),
+            cuts: cuts.clone(),
+        };
+        self.accepting.spawn(accept(listener, target.clone(), way));
+        Ok(Proxy { address, target })
     }
 
     /// The proxy address of each node.
@@ -120,6 +161,12 @@ impl Distance {
     }
 }
 
+impl Proxy {
+    pub fn lead_to(&self, target: SocketAddr) {
+        let _ = self.target.set(target);
+    }
+}
+
 async fn accept(
     listener: TcpListener,
     target: Arc<OnceLock<SocketAddr>>,
@@ -140,14 +187,32 @@ async fn accept(
 
 /// Ends with either side.
 async fn connect(from: TcpStream, target: SocketAddr, way: Connection) {
+    let Some(delay) = way.delay().await else {
+        return;
+    };
     way.is_open().await;
     let Ok(to) = TcpStream::connect(target).await else {
         return;
     };
-    carry(from, to, way.one_way, &way.clock, || way.is_open()).await;
+    carry(from, to, delay, &way.clock, || way.is_open()).await;
 }
 
 impl Connection {
+    /// Returns the delay in each direction, or `None` if it depends on a caller that was not found.
+    /// Such a connection must be closed, because it would cross partitions; the node dials again.
+    async fn delay(&self) -> Option<Duration> {
+        let regions = self.cuts.regions;
+        if regions.is_empty() {
+            return Some(self.one_way);
+        }
+        let from = (*self.from.get_or_init(|| self.owner()).await)?;
+        Some(if regions[from] == regions[self.to] {
+            Duration::ZERO
+        } else {
+            self.one_way
+        })
+    }
+
     /// Waits while its ends are cut off from each other.
     async fn is_open(&self) {
         let mut island = self.cuts.island.subscribe();

@@ -48,6 +48,8 @@ pub struct Setup {
     pub discover: Option<Vec<Vec<SocketAddr>>>,
     /// Each node's advertised address. Defaults to its peer address.
     pub advertise: Option<Vec<SocketAddr>>,
+    /// Each node's advertised client address, used together with `advertise`.
+    pub advertise_clients: Option<Vec<SocketAddr>>,
     /// Nodes with `node.role: learner`.
     pub learners: Vec<usize>,
     /// Each node's region. If set, each node also gets its own zone.
@@ -79,6 +81,7 @@ impl Setup {
             shards: 1,
             discover: None,
             advertise: None,
+            advertise_clients: None,
             learners: Vec::new(),
             regions: &[],
             leader_regions: &[],
@@ -226,11 +229,15 @@ impl Setup {
             let place = self.regions.get(number).map_or_else(String::new, |region| {
                 format!(", region: {region}, zone: z{number}")
             });
+            let client = match &self.advertise_clients {
+                Some(clients) => format!(", client: \"{}\"", clients[number]),
+                None => String::new(),
+            };
             let advertise = self
                 .advertise
                 .as_ref()
                 .map_or_else(String::new, |advertise| {
-                    format!("advertise: {{peer: \"{}\"}}\n", advertise[number])
+                    format!("advertise: {{peer: \"{}\"{client}}}\n", advertise[number])
                 });
             // Only what is asked for: earlier versions refuse keys that they do not know.
             let leaders = match self.leader_regions {
