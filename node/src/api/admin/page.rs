@@ -21,11 +21,11 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 macro_rules! files {
     ($($name:literal $kind:ident),+ $(,)?) => {
-        [$(($name, $kind, include_str!(concat!("page/", $name)))),+]
+        &[$(($name, $kind, include_str!(concat!("page/", $name)))),+]
     };
 }
 
-const FILES: [(&str, &str, &str); 10] = files![
+const FILES: &[(&str, &str, &str)] = files![
     "index.html" HTML,
     "page.css" CSS,
     "page.js" SCRIPT,
@@ -34,6 +34,20 @@ const FILES: [(&str, &str, &str); 10] = files![
     "dom.js" SCRIPT,
     "metrics.js" SCRIPT,
     "views.js" SCRIPT,
+    "format.js" SCRIPT,
+    "keys/api.js" SCRIPT,
+    "keys/bytes.js" SCRIPT,
+    "keys/detail.js" SCRIPT,
+    "keys/editor.js" SCRIPT,
+    "keys/folders.js" SCRIPT,
+    "keys/json.js" SCRIPT,
+    "keys/view.js" SCRIPT,
+    "overview/feed.js" SCRIPT,
+    "overview/nodes.js" SCRIPT,
+    "overview/rates.js" SCRIPT,
+    "overview/upstreams.js" SCRIPT,
+    "overview/verdict.js" SCRIPT,
+    "overview/view.js" SCRIPT,
     "vendor/uPlot.iife.min.js" SCRIPT,
     "vendor/uPlot.min.css" CSS,
 ];

@@ -1,6 +1,8 @@
 // Questions to the node that serves the page, by the REST API that every client has: who asks may do
 // here what he may do there.
 
+const TIMEOUT_MS = 30_000;
+
 let token = "";
 
 /** Kept in this page alone: gone when it is closed. */
@@ -10,13 +12,27 @@ export function use(given) {
 
 /** The object of an answer; throws what its problem says. */
 export async function ask(path, { method = "GET", body } = {}) {
-  const headers = token ? { authorization: `Bearer ${token}` } : {};
-  if (body !== undefined) headers["content-type"] = "application/json";
-  const answer = await fetch(path, { method, headers, body: body && JSON.stringify(body), cache: "no-store" });
-  if (answer.status === 204) return {};
-  const said = await answer.json().catch(() => ({ detail: `${answer.status} ${answer.statusText}` }));
-  if (!answer.ok) throw new Error(said.detail || said.title);
-  return said;
+  const headers = body === undefined ? {} : { "content-type": "application/json" };
+  const answer = await send(path, { method, headers, body: body && JSON.stringify(body) });
+  return answer.status === 204 ? {} : answer.json();
+}
+
+/**
+ * Sends a request with the user's credentials. Throws on failure, with the HTTP `status` if there is one.
+ * @param {string} path
+ * @param {RequestInit} [options]
+ * @returns {Promise<Response>}
+ */
+export async function send(path, options = {}) {
+  const headers = new Headers(options.headers);
+  if (token) headers.set("authorization", `Bearer ${token}`);
+  const response = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options, headers, cache: "no-store" }).catch(() => {
+    const outcome = (options.method ?? "GET") === "GET" ? "" : " The request may still take effect.";
+    throw new Error(`The node at ${location.host} does not respond.${outcome} Open this page on another node.`);
+  });
+  if (response.ok) return response;
+  const problem = await response.json().catch(() => ({ detail: `${response.status} ${response.statusText}` }));
+  throw Object.assign(new Error(problem.detail || problem.title), { status: response.status });
 }
 
 /** A key in a path. */

@@ -1,6 +1,9 @@
 // What the node counts, as its /metrics says it, looked at every other second since the page was
 // opened. Rates and quantiles are of the time between two looks.
 
+import { send } from "./ask.js";
+
+const TIMEOUT_MS = 6000;
 const KEPT = 150;
 const LINE = /^([a-z_]+)(?:\{(.*)\})? ([^ ]+)$/;
 const LABEL = /([a-z_]+)="((?:[^"\\]|\\.)*)"/g;
@@ -9,8 +12,7 @@ const LABEL = /([a-z_]+)="((?:[^"\\]|\\.)*)"/g;
 export const looks = [];
 
 export async function look() {
-  const answer = await fetch("/metrics", { cache: "no-store" });
-  if (!answer.ok) throw new Error(`/metrics: ${answer.status}`);
+  const answer = await send("/metrics", { signal: AbortSignal.timeout(TIMEOUT_MS) });
   const values = new Map();
   for (const line of (await answer.text()).split("\n")) {
     const found = LINE.exec(line);

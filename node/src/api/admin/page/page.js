@@ -2,26 +2,53 @@
 
 import { use } from "./ask.js";
 import { element } from "./dom.js";
+import { keys } from "./keys/view.js";
 import { look } from "./metrics.js";
+import { OverviewFeed } from "./overview/feed.js";
+import { showVerdict } from "./overview/verdict.js";
+import { overview } from "./overview/view.js";
 import * as views from "./views.js";
 
 const EVERY_MS = 2000;
-const TABS = [["Cluster", views.cluster], ["Cache", views.cache], ["Refresh", views.refresh], ["Upstreams", views.upstreams], ["Keys", views.keys]];
+const TABS = [["Overview", () => overview(feed)], ["Cluster", views.cluster], ["Cache", views.cache], ["Refresh", views.refresh], ["Upstreams", views.upstreams], ["Keys", keys]];
 
 const said = document.getElementById("said");
 const place = document.getElementById("view");
 const made = new Map();
 let current;
+let feed = new OverviewFeed();
+// The error of a user's action stays until the next action; polling does not clear it.
+const errors = { action: null, poll: null };
 
-/** Runs what somebody asked for, and says why it failed, if it did. */
-async function act(run) {
+async function attempt(kind, run) {
   try {
     await run();
-    said.hidden = true;
+    errors[kind] = null;
   } catch (error) {
-    said.textContent = error.message;
-    said.hidden = false;
+    errors[kind] = error.message;
   }
+  showStatus();
+}
+
+function showStatus() {
+  showVerdict(feed, current === made.get(0));
+  // The verdict already reports a node that does not respond.
+  const message = errors.action ?? (feed.error && !feed.denied ? null : errors.poll);
+  if (said.textContent !== (message ?? "")) said.textContent = message;
+  said.hidden = !message;
+}
+
+/** Runs what somebody asked for, and says why it failed, if it did. */
+function act(run) {
+  errors.action = null;
+  showStatus();
+  return attempt("action", run);
+}
+
+async function pollOverview() {
+  await feed.poll();
+  showStatus();
+  made.get(0)?.update();
 }
 
 const tabs = TABS.map(([title]) =>
@@ -35,21 +62,32 @@ function open() {
   current = made.get(at);
   place.setAttribute("aria-labelledby", tabs[at].id);
   place.replaceChildren(current.place);
-  act(() => current.update());
+  errors.action = errors.poll = null;
+  showStatus();
+  attempt("poll", () => current.update());
 }
 
 document.getElementById("access").addEventListener("submit", (event) => {
   event.preventDefault();
   use(document.getElementById("token").value.trim());
+  feed = new OverviewFeed();
   made.clear();
   open();
+  pollOverview();
 });
 
 window.addEventListener("hashchange", open);
 open();
 
-async function turn() {
-  if (!document.hidden) await act(async () => { await look(); await current.update(); });
-  setTimeout(turn, EVERY_MS);
+document.addEventListener("visibilitychange", showStatus);
+
+async function repeat(run) {
+  try {
+    if (!document.hidden) await run();
+  } finally {
+    setTimeout(repeat, EVERY_MS, run);
+  }
 }
-turn();
+// Separate loops, so that a slow view never delays the verdict.
+repeat(pollOverview);
+repeat(() => attempt("poll", async () => { await look(); await current.update(); }));

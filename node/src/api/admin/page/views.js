@@ -1,9 +1,10 @@
-// The five views. Each makes its elements once, and `update` fills them with what is true now.
+// The Cluster, Cache, Refresh and Upstreams views. Each makes its elements once, and `update` fills them with what is true now.
 
 import { ask, path } from "./ask.js";
 import { chart } from "./chart.js";
 import { element, round, span, table } from "./dom.js";
 import { looks, quantile, rate, sum } from "./metrics.js";
+import { hasLeaders } from "./overview/feed.js";
 
 const FRESHNESS = ["FRESH", "STALE", "STALE_ON_ERROR", "MISS"];
 const at = (time) => (time ? new Date(time).toLocaleTimeString() : null);
@@ -15,6 +16,8 @@ export function cluster() {
     place,
     async update() {
       const status = await ask("/v1/cluster");
+      const led = hasLeaders({ cluster: status });
+      const warning = (node) => node.problems.join("; ") || (led ? null : "no leader");
       const nodes = table([
         ["Node", (node) => node.name],
         ["Role", (node) => (node.role === "leader" ? "♛ leader" : node.role)],
@@ -23,11 +26,11 @@ export function cluster() {
         ["Revision", (node) => node.revision.toLocaleString("en"), true],
         ["Version", (node) => node.version],
         ["Client address", (node) => node.client_address],
-        ["State", (node) => element("span", { class: node.healthy ? "good" : "bad" }, node.healthy ? "healthy" : node.problems.join("; ") || "unhealthy")],
+        ["State", (node) => element("span", { class: node.healthy ? (warning(node) ? "warn" : "good") : "bad" }, node.healthy ? warning(node) ?? "healthy" : node.problems.join("; ") || "unhealthy")],
       ], status.nodes);
       const shards = table([
         ["Shard", (shard) => shard.shard, true],
-        ["Leader", (shard) => shard.leader],
+        ["Leader", (shard) => shard.leader ?? element("span", { class: "bad" }, "none")],
         ["Term", (shard) => shard.term, true],
         ["Revision", (shard) => shard.revision.toLocaleString("en"), true],
         ["Voters", (shard) => shard.voters.join(", ")],
@@ -64,7 +67,7 @@ export function cache() {
       if (!now) return;
       const entries = sum(now, "holdfast_memory_entries");
       const bytes = sum(now, "holdfast_memory_bytes");
-      facts.textContent = `This node has ${entries.toLocaleString("en")} entries in memory, ${round(bytes / 2 ** 20)} MiB.`;
+      facts.textContent = `These charts cover only the node that serves this page. It has ${entries.toLocaleString("en")} entries in memory, ${round(bytes / 2 ** 20)} MiB.`;
       drawn.update();
     },
   };
@@ -78,8 +81,9 @@ export function refresh() {
     chart("Fetch outcomes per second", ["stored", "revalidated", "unstored", "fenced", "failed"].map((outcome) => [outcome, () => rate("holdfast_commits_total", { outcome })])),
   );
   const failures = element("div");
+  const scope = element("p", { class: "faint" }, "These charts cover only the node that serves this page, and a follower does not refresh. The Overview tab covers the cluster.");
   return {
-    place: element("div", {}, drawn.place, element("h2", {}, "Last failures"), failures),
+    place: element("div", {}, scope, drawn.place, element("h2", {}, "Last failures"), failures),
     async update() {
       drawn.update();
       const { upstreams } = await ask("/v1/upstreams");
@@ -129,69 +133,4 @@ export function upstreams(act) {
     },
   };
   return view;
-}
-
-export function keys(act) {
-  const prefix = element("input", { type: "search", placeholder: "Key prefix", "aria-label": "Prefix" });
-  const [list, shown] = [element("div"), element("section", { "aria-live": "polite" })];
-  const name = (entry) => entry.key ?? `base64:${entry.key_base64}`;
-
-  async function page(cursor) {
-    const query = new URLSearchParams({ prefix: prefix.value, limit: 50, keys_only: true, cursor });
-    const { entries, next_cursor: next } = await ask(`/v1/kv?${query}`);
-    const open = (entry) => element("button", { class: "key", type: "button", click: () => act(() => show(entry)), disabled: entry.key == null }, name(entry));
-    const more = next && element("button", { click: () => act(() => page(next)) }, "Next page");
-    list.replaceChildren(table([
-      ["Key", open],
-      ["State", (entry) => entry.state],
-      ["Age", (entry) => span(entry.age_ms), true],
-      ["Fresh for", (entry) => span(entry.ttl_ms) ?? "no expiry", true],
-      ["Version", (entry) => entry.version, true],
-      ["Upstream", (entry) => entry.upstream],
-    ], entries, "No keys match this prefix."), more || "");
-  }
-
-  async function show({ key }) {
-    const known = await ask(path("/v1/inspect/", key));
-    const found = await ask("/v1/batch", { method: "POST", body: { keys: [key] } });
-    const answer = found.results[0];
-    const change = (title, run) => element("button", { click: () => act(async () => { await run(); await show({ key }); }) }, title);
-    const buttons = element("p", {},
-      change("Invalidate", () => ask("/v1/invalidate", { method: "POST", body: { key } })), " ",
-      change("Refresh", () => ask("/v1/refresh", { method: "POST", body: { key, wait: true } })));
-    shown.replaceChildren(element("h2", { class: "key" }, key), buttons,
-      element("pre", {}, preview(answer)), element("h2", {}, "Explanation"), element("pre", {}, known.why.join("\n")),
-      element("h2", {}, "Details"), element("pre", {}, JSON.stringify(known, null, 2)));
-    shown.scrollIntoView({ block: "nearest" });
-  }
-
-  const search = (event) => {
-    event.preventDefault();
-    shown.replaceChildren();
-    act(() => page(""));
-  };
-  let isBegun = false;
-  return {
-    place: element("div", {}, element("form", { class: "search", submit: search }, prefix, element("button", {}, "Search")), list, shown),
-    // What somebody looks at does not change under his eyes.
-    async update() {
-      if (!isBegun) await page("");
-      isBegun = true;
-    },
-  };
-}
-
-/** JSON with its lines, other text as it is, bytes as hexadecimal digits. */
-function preview(answer) {
-  if (answer.error) return answer.error.message;
-  if (answer.value_base64) {
-    const bytes = Uint8Array.from(atob(answer.value_base64), (letter) => letter.charCodeAt(0));
-    return [...bytes.slice(0, 4096)].map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
-  }
-  if (answer.value == null) return "(no value)";
-  try {
-    return JSON.stringify(JSON.parse(answer.value), null, 2);
-  } catch {
-    return answer.value.slice(0, 65536);
-  }
 }

@@ -1,0 +1,108 @@
+// Polls `GET /v1/overview`, and tracks whether the last response still describes the present.
+
+import { send } from "../ask.js";
+import { sample } from "./rates.js";
+
+/** The node responds within about two seconds, even if peers are down. */
+const TIMEOUT_MS = 6000;
+/** A response older than this is outdated, as after the browser tab was hidden. */
+const CURRENT_MS = 10_000;
+const SAMPLES_MAX = 150;
+
+/**
+ * @typedef {object} Overview
+ * @property {string} node
+ * @property {"OK" | "WARNING" | "CRITICAL"} verdict
+ * @property {string} summary
+ * @property {{severity: string, problem: string, advice: string}[]} findings
+ * @property {{name: string, usage: Usage | null}[]} nodes
+ * @property {{name: string, runway_ms: number | null}[]} upstreams
+ * @property {{nodes: NodeStatus[], per_shard: {leader: string | null, voters: string[]}[]}} cluster
+ * @property {{upstreams: Upstream[]}} upstream_status
+ *
+ * @typedef {object} Usage
+ * @property {number} uptime_ms
+ * @property {number} hits
+ * @property {number} misses
+ * @property {number} refreshes
+ * @property {number} memory_bytes
+ * @property {number} memory_limit_bytes
+ * @property {number} disk_bytes
+ * @property {number} disk_limit_bytes
+ * @property {boolean} failover
+ *
+ * @typedef {object} NodeStatus
+ * @property {string} name
+ * @property {string} role
+ * @property {string} region
+ * @property {string} zone
+ * @property {string} version
+ * @property {boolean} healthy
+ * @property {string[]} problems
+ * @property {number | null} replica_lag_ms
+ *
+ * @typedef {object} Upstream
+ * @property {string} name
+ * @property {string} kind
+ * @property {string} state
+ * @property {UpstreamAtNode[]} nodes
+ *
+ * @typedef {object} UpstreamAtNode
+ * @property {string} node
+ * @property {number} calls
+ * @property {number} calls_failed
+ * @property {import("../format.js").Failure | null} last_failure
+ * @property {string | null} last_failure_cause
+ */
+
+/** The cluster's state as last reported. A new access token needs a new feed. */
+export class OverviewFeed {
+  /** @type {Overview | null} */
+  latest = null;
+  /** When `latest` arrived, in milliseconds since the epoch. */
+  receivedAt = 0;
+  /**
+   * Why the last poll failed.
+   * @type {string | null}
+   */
+  error = null;
+  /** Whether the user lacks admin access. Polling then stops, to keep refusals out of the audit log. */
+  denied = false;
+  /** @type {import("./rates.js").Sample[]} */
+  samples = [];
+
+  /** @returns {Overview | null} The last response, unless it is outdated. */
+  get current() {
+    return this.error === null && Date.now() - this.receivedAt < CURRENT_MS ? this.latest : null;
+  }
+
+  /** Requests the overview. Records a failure instead of throwing. */
+  async poll() {
+    if (this.denied) return;
+    try {
+      /** @type {Overview} */
+      const overview = await (await send("/v1/overview", { signal: AbortSignal.timeout(TIMEOUT_MS) })).json();
+      this.receivedAt = Date.now();
+      this.samples = [...this.samples, sample(this.receivedAt, this.latest, overview)].slice(-SAMPLES_MAX);
+      this.latest = overview;
+      this.error = null;
+    } catch (thrown) {
+      const error = /** @type {Error & {status?: number}} */ (thrown);
+      this.denied = error.status === 401 || error.status === 403;
+      this.error = error.message;
+    }
+  }
+}
+
+/**
+ * Returns whether every shard has a working leader. A node may still name a leader that has stopped
+ * or lost its quorum, so the leader and a majority of the voters must also respond.
+ * @param {Pick<Overview, "cluster">} overview
+ * @returns {boolean}
+ */
+export function hasLeaders({ cluster }) {
+  // Only a node that responded has a version.
+  const responding = new Set(cluster.nodes.filter((node) => node.version).map((node) => node.name));
+  return cluster.per_shard.length > 0 && cluster.per_shard.every(({ leader, voters }) => (
+    leader !== null && responding.has(leader) && voters.filter((name) => responding.has(name)).length > voters.length / 2));
+}

@@ -1,0 +1,91 @@
+// The Overview view: cluster-wide figures, nodes and upstreams. `verdict.js` renders the verdict above it.
+
+import { chart } from "../chart.js";
+import { element, round } from "../dom.js";
+import { percent } from "../format.js";
+import { nodeTable } from "./nodes.js";
+import { average, hitRatio } from "./rates.js";
+import { upstreamTable } from "./upstreams.js";
+import { replace } from "./verdict.js";
+
+const WINDOW_SECONDS = 30;
+
+/**
+ * @param {import("./feed.js").OverviewFeed} feed
+ * @returns {{place: HTMLElement, update: () => void}}
+ */
+export function overview(feed) {
+  const [figures, nodes, upstreams] = [element("div"), element("div"), element("div")];
+  const times = () => feed.samples.map((sample) => sample.at / 1000);
+  /** @param {keyof import("./rates.js").Rates} counter */
+  const line = (counter) => [counter, () => feed.samples.map((sample) => sample.rates?.[counter] ?? null)];
+  const charts = [
+    chart("Reads per second, all nodes", [line("hits"), line("misses")], times),
+    chart("Refreshes per second, all nodes", [line("refreshes")], times),
+  ];
+  const place = element("div", { hidden: true }, figures,
+    element("h2", {}, "Nodes"), nodes,
+    element("h2", {}, "Upstreams"), upstreams,
+    element("div", { class: "charts" }, ...charts.map((one) => one.place)));
+  return {
+    place,
+    update() {
+      place.hidden = feed.denied || feed.latest === null;
+      if (!feed.latest) return;
+      replace(figures, tiles(feed.latest, feed.samples));
+      replace(nodes, nodeTable(feed.latest));
+      replace(upstreams, upstreamTable(feed.latest));
+      for (const one of charts) one.update();
+    },
+  };
+}
+
+/**
+ * @param {import("./feed.js").Overview} latest
+ * @param {import("./rates.js").Sample[]} samples
+ * @returns {HTMLElement}
+ */
+function tiles(latest, samples) {
+  const usages = latest.nodes.flatMap(({ usage }) => usage ?? []);
+  const rates = average(samples, WINDOW_SECONDS * 1000);
+  const [recent, overall] = [rates && hitRatio([rates]), hitRatio(usages)];
+  const scope = usages.length < latest.nodes.length ? `${usages.length} of ${latest.nodes.length} nodes` : "all nodes";
+  const period = `${scope}, last ${WINDOW_SECONDS} s`;
+  return element("div", { class: "tiles" },
+    voters(latest),
+    recent === null
+      ? tile("Hit ratio", overall === null ? null : percent(overall), overall === null ? "no reads yet" : `${scope}, since their start`)
+      : tile("Hit ratio", percent(recent), period),
+    tile("Reads per second", rates && round(rates.hits + rates.misses), period),
+    tile("Refreshes per second", rates && round(rates.refreshes), period));
+}
+
+/**
+ * Shows the voters of the shard that is closest to losing its quorum.
+ * @param {import("./feed.js").Overview} latest
+ * @returns {HTMLElement}
+ */
+function voters({ cluster }) {
+  const healthy = new Set(cluster.nodes.filter((node) => node.healthy).map((node) => node.name));
+  const shards = cluster.per_shard.map(({ voters: names }) => ({
+    all: names.length,
+    up: names.filter((name) => healthy.has(name)).length,
+    quorum: Math.floor(names.length / 2) + 1,
+  }));
+  const worst = shards.sort((a, b) => a.up - a.quorum - (b.up - b.quorum)).at(0);
+  if (!worst) return tile("Healthy voters", null, "this node is not in a cluster");
+  const level = worst.up < worst.quorum ? "bad" : worst.up < worst.all ? "warn" : "";
+  return tile("Healthy voters", `${worst.up} of ${worst.all}`, `a quorum needs ${worst.quorum}`, level);
+}
+
+/**
+ * @param {string} title
+ * @param {string | null} value
+ * @param {string} note
+ * @param {string} [level]
+ * @returns {HTMLElement}
+ */
+function tile(title, value, note, level) {
+  return element("div", { class: "tile", role: "group", "aria-label": title },
+    element("div", {}, title), element("strong", { class: level }, value ?? "—"), element("div", { class: "faint" }, note));
+}
