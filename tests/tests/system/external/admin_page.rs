@@ -1,22 +1,30 @@
-//! The page under /ui, opened in Chromium: `admin_page.py` clicks through it.
+//! The page under /ui, opened in Chromium. `admin_page.py` clicks through every view, and the scripts
+//! in `admin_page/` cover incidents, keys and access. They save screenshots in the directory that
+//! `HOLDFAST_SCREENSHOTS` names, if it is set.
 
-use anyhow::ensure;
+use std::process::Stdio;
+
+use anyhow::{Context as _, bail, ensure};
 use holdfast_raft::task::blocking;
 use holdfast_tests::{
-    cluster::http_get,
+    cluster::{Cluster, Setup, http_get},
     origin::{Behaviour, Origin},
     tools::{outcome, tool},
     web::{Web, header},
 };
 use http::Method;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    process::Command,
+};
 
-use crate::{in_process, users};
+use crate::{in_process, processes, stored, users};
 
 const SCRIPT: &str =
     "<img src=x onerror=document.title='owned'><script>document.title='owned'</script>";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_view_opens_and_what_is_stored_stays_text() -> anyhow::Result<()> {
+async fn browser_opens_every_view_and_keeps_stored_data_as_text() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("fetched"));
     let cluster = in_process()
@@ -43,6 +51,104 @@ async fn every_view_opens_and_what_is_stored_stays_text() -> anyhow::Result<()> 
         .arg(pictures.path());
     let clicked = blocking(move || outcome(&mut python)).await?;
     assert_eq!(clicked.map_err(anyhow::Error::msg)?.trim(), "all views");
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn browser_follows_an_incident_to_the_loss_of_quorum() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::text("fetched"));
+    let (users, prices) = (origin.url("/users/{1}"), origin.url("/prices/{1}"));
+    let mut cluster = processes()
+        .in_memory()
+        .nodes(5, 3)
+        .learners(&[3, 4])
+        .regions(&["eu-west", "eu-west", "eu-west", "us-east", "us-east"])
+        .extra(format!(
+            "memory: {{limit: 512MiB}}
+storage: {{max_bytes: 1GiB}}
+upstreams: {{users: {{http: {{url: '{users}'}}}}, prices: {{http: {{url: '{prices}'}}}}}}
+policies:
+  - {{match: 'user/*', upstream: users, ttl: 4s}}
+  - {{match: 'price/*', upstream: prices, ttl: 2s, stale_if_error: 45min}}"
+        ))
+        .start()
+        .await?;
+    stored(&cluster.client(0), "price/eur").await?;
+
+    // Another node leads, and a third takes the reads, so the page's node alone has no figures.
+    let leader = cluster.leader().await?;
+    let (survivor, follower) = ((leader + 1) % 3, (leader + 2) % 3);
+    let mut script = script("incident.py", &cluster, survivor);
+    let mut script = script
+        .arg(cluster.name(survivor))
+        .arg(format!("http://{}", cluster.addresses(3).client))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let mut replies = script.stdin.take().context("the script's input")?;
+    let output = script.stdout.take().context("the script's output")?;
+    let mut faults = BufReader::new(output).lines();
+    let mut injected = 0;
+    while let Some(fault) = faults.next_line().await? {
+        match fault.as_str() {
+            "upstream" => origin.respond_at("/prices/eur", Behaviour::status(502)),
+            "quorum" => {
+                cluster.kill(leader)?;
+                cluster.kill(follower)?;
+            }
+            "node" => cluster.kill(survivor)?,
+            _ => bail!("the script asked for an unknown fault: {fault}"),
+        }
+        injected += 1;
+        replies.write_all(b"\n").await?;
+    }
+    let output = script.wait_with_output().await?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{errors}");
+    assert_eq!(injected, 3);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn browser_lists_sets_and_deletes_keys() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::text("fetched"));
+    let extra = users(&origin, "", ", ttl: 1h");
+    let setup = in_process().in_memory().shards(2).extra(extra);
+    let cluster = setup.start().await?;
+    stored(&cluster.client(0), "user/7").await?;
+    origin.respond(Behaviour::status(502));
+    // REST cannot write these keys.
+    for key in ["..", "odd/../up", "odd/nul\0"] {
+        cluster.client(0).set(key, "unusual").await?;
+    }
+    run(script("keys.py", &cluster, cluster.follower().await?)).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn browser_shows_keys_without_admin_access() -> anyhow::Result<()> {
+    let [web, ops] = ["web", "ops"].map(|token| {
+        let hash = holdfast_node::access::hash_token(token.as_bytes());
+        hash.iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
+    });
+    let setup = Setup {
+        token: "ops".into(),
+        ..in_process().in_memory().nodes(1, 1).extra(format!(
+            "auth:
+  clients:
+    web: {{token_sha256: ['{web}'], read: ['motd']}}
+    ops: {{token_sha256: ['{ops}'], read: ['*'], write: ['*'], admin: true}}"
+        ))
+    };
+    let cluster = setup.start().await?;
+    for key in ["motd", "secret"] {
+        cluster.client(0).set(key, "hello").await?;
+    }
+    run(script("access.py", &cluster, 0)).await?;
     cluster.stop().await
 }
 
@@ -80,4 +186,27 @@ async fn no_other_site_may_frame_it_or_ask_for_its_users() -> anyhow::Result<()>
     }
     assert_eq!(http_get(addresses.admin, "/ui/nothing").await?.0, 404);
     cluster.stop().await
+}
+
+/// Builds the command for a script in `admin_page/` that opens the page of `node`.
+fn script(name: &str, cluster: &Cluster, node: usize) -> Command {
+    let directory = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/system/external/admin_page"
+    );
+    let mut command = Command::from(tool("python3"));
+    command
+        .arg("-B")
+        .arg(format!("{directory}/{name}"))
+        .arg(format!("http://{}", cluster.addresses(node).admin))
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
+    command
+}
+
+async fn run(mut script: Command) -> anyhow::Result<()> {
+    let output = script.output().await?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{errors}");
+    Ok(())
 }
