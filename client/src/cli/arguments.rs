@@ -20,6 +20,7 @@ use super::{
     },
     lease::LeaseCommand,
     output::OutputFormat,
+    scale_down::ScaleDownArguments,
     security::SecurityArguments,
     snapshot::SnapshotCommand,
     times::timeout,
@@ -132,6 +133,8 @@ pub(super) enum Command {
     },
     /// Check leaders, voters and upstreams, and suggest fixes. Exits 8 if there is a problem
     Check(CheckArguments),
+    /// Check that nodes can be deleted. Exits 6 if one of them is still a voter
+    CheckScaleDown(ScaleDownArguments),
     /// Show a live view of nodes, shards and upstreams, updated every second
     Top(TopArguments),
     /// Collect diagnostics

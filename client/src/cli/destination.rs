@@ -63,6 +63,15 @@ impl Destination {
         self.staged.as_ref().map(|staged| staged.path.as_path())
     }
 
+    /// Changes the final name of a staged file to another one in the same directory.
+    pub(super) fn rename(&mut self, target: &Path) -> io::Result<()> {
+        let Some(staged) = &mut self.staged else {
+            return Err(io::Error::other("it is not a regular file"));
+        };
+        staged.target = target.to_owned();
+        Ok(())
+    }
+
     /// Makes the output durable under its final name.
     pub(super) fn finish(mut self) -> io::Result<()> {
         sync(&self.file)?;

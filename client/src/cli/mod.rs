@@ -21,6 +21,8 @@ mod output;
 mod paths;
 mod recover;
 mod replace;
+mod retention;
+mod scale_down;
 mod security;
 mod snapshot;
 mod spoken;
@@ -91,7 +93,13 @@ pub fn main() -> ExitCode {
     let format = arguments.format().unwrap_or(asked);
     let is_plugin =
         matches!(&arguments.command, Command::Check(check) if check.format == CheckFormat::Nagios);
-    match run(arguments) {
+    let is_best_effort =
+        matches!(&arguments.command, Command::CheckScaleDown(check) if check.best_effort);
+    let result = match run(arguments) {
+        Err(failure) if is_best_effort => scale_down::tolerate(failure),
+        result => result,
+    };
+    match result {
         Ok(Outcome::Ok) => ExitCode::SUCCESS,
         Ok(Outcome::Miss) => ExitCode::from(3),
         Ok(Outcome::Unavailable) => ExitCode::from(4),
@@ -191,6 +199,7 @@ async fn answer(
             Box::pin(bench::run(clients, arguments, output)).await
         }
         Command::Check(arguments) => check::check(client, arguments, output).await,
+        Command::CheckScaleDown(arguments) => scale_down::check(client, arguments, output).await,
         Command::Top(arguments) => top::top(client, arguments).await,
         Command::Debug {
             command: DebugCommand::Bundle(arguments),

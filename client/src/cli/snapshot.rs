@@ -3,6 +3,7 @@
 use std::{
     fs::File,
     io::{self, BufReader, IsTerminal as _, Read, Write as _},
+    num::NonZeroUsize,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
@@ -22,6 +23,7 @@ use super::{
     json,
     output::{Output, OutputFormat, safe},
     paths,
+    retention::SnapshotDirectory,
 };
 use crate::{Client, SavedSnapshot};
 
@@ -34,6 +36,10 @@ pub(super) enum SnapshotCommand {
         /// pipes, links and devices are written through
         #[arg(value_parser = paths::parser())]
         file: PathBuf,
+        /// Treat the path as a directory: save a file that is named by its time, link latest.snap
+        /// to it, then delete all but the newest N snapshots
+        #[arg(long, value_name = "N")]
+        keep: Option<NonZeroUsize>,
     },
     /// Verify a snapshot file and show its metadata. Works offline
     Status {
@@ -69,8 +75,14 @@ pub(super) async fn snapshot(
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
     match command {
-        SnapshotCommand::Save { file } if is_stdout(&file) => save_to_stdout(client, output).await,
-        SnapshotCommand::Save { file } => save(client, file, output).await,
+        SnapshotCommand::Save { file, keep } => match keep {
+            Some(keep) => {
+                let directory = SnapshotDirectory::open(file, keep)?;
+                save(client, directory.incoming(), Some(&directory), output).await
+            }
+            None if is_stdout(&file) => save_to_stdout(client, output).await,
+            None => save(client, file, None, output).await,
+        },
         SnapshotCommand::Status { file } => status(&file, output),
     }
 }
@@ -81,10 +93,15 @@ pub(super) fn status(file: &Path, output: &mut Output) -> Result<Outcome, Failur
     Ok(Outcome::Ok)
 }
 
-async fn save(client: &Client, file: PathBuf, output: &mut Output) -> Result<Outcome, Failure> {
+async fn save(
+    client: &Client,
+    file: PathBuf,
+    directory: Option<&SnapshotDirectory>,
+    output: &mut Output,
+) -> Result<Outcome, Failure> {
     let unwritten = |why| Failure::file(&file, why);
     // Opened first: a named pipe blocks until it has a reader, which must not count as a timeout.
-    let destination = Destination::atomic(&file).map_err(unwritten)?;
+    let mut destination = Destination::atomic(&file).map_err(unwritten)?;
     let mut out = destination.file();
     refuse_terminal(out.is_terminal())?;
     let saved = client.cluster().save_snapshot().await?;
@@ -95,7 +112,15 @@ async fn save(client: &Client, file: PathBuf, output: &mut Output) -> Result<Out
     } else {
         take_checked(saved, &file, write).await?
     };
-    destination.finish().map_err(unwritten)?;
+    if let Some(directory) = directory {
+        let path = directory.path_for(&instant(checked.0.saved_at_ms));
+        destination.rename(&path).map_err(unwritten)?;
+        destination.finish().map_err(unwritten)?;
+        let rotated = directory.rotate(&path);
+        rotated.map_err(|why| Failure::input("cannot delete old snapshots", why))?;
+    } else {
+        destination.finish().map_err(unwritten)?;
+    }
     print(&checked, output)?;
     Ok(Outcome::Ok)
 }

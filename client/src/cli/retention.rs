@@ -1,0 +1,95 @@
+//! A directory of snapshots that are named by their time, of which only the newest are kept. Files
+//! with other names are never deleted.
+
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    num::NonZeroUsize,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+};
+
+use super::{
+    failure::{Failure, say},
+    output::safe,
+};
+
+/// The form of a snapshot's name, where `0` stands for any digit. Such names sort by time.
+const NAME_PATTERN: &str = "holdfast-00000000T000000.000Z.snap";
+const LATEST: &str = "latest.snap";
+
+pub(super) struct SnapshotDirectory {
+    path: PathBuf,
+    keep: NonZeroUsize,
+}
+
+impl SnapshotDirectory {
+    pub(super) fn open(path: PathBuf, keep: NonZeroUsize) -> Result<Self, Failure> {
+        if !path.is_dir() {
+            let message = format!(
+                "--keep needs an existing directory, and `{}` is not one",
+                path.display()
+            );
+            return Err(Failure::usage("file", message));
+        }
+        Ok(Self { path, keep })
+    }
+
+    /// Returns the path to stage a snapshot under. It is fixed, so that the next run removes what a
+    /// killed one left.
+    pub(super) fn incoming(&self) -> PathBuf {
+        self.path.join("holdfast-incoming.snap")
+    }
+
+    /// Returns the path of a snapshot that was saved at an RFC 3339 time with milliseconds.
+    pub(super) fn path_for(&self, saved_at: &str) -> PathBuf {
+        let time = saved_at.replace(['-', ':'], "");
+        self.path.join(format!("holdfast-{time}.snap"))
+    }
+
+    /// Links `latest.snap` to `saved`, and deletes the oldest snapshots. `saved` always stays, even
+    /// if a wrong clock makes it look old.
+    pub(super) fn rotate(&self, saved: &Path) -> io::Result<()> {
+        let report = |what: &str, path: &Path| say(&safe(&format!("{what} {}", path.display())));
+        report("saved", saved);
+        if let Err(error) = self.link_latest(saved) {
+            // Some network file systems have no symbolic links.
+            say(&format!("warning: {LATEST} was not updated: {error}"));
+        }
+        let mut others = Vec::new();
+        for entry in fs::read_dir(&self.path)? {
+            let entry = entry?;
+            let is_snapshot = entry.file_name().to_str().is_some_and(is_snapshot_name);
+            if is_snapshot && entry.file_type()?.is_file() && entry.path() != saved {
+                others.push(entry.path());
+            }
+        }
+        others.sort_unstable();
+        let (old, kept) = others.split_at(others.len().saturating_sub(self.keep.get() - 1));
+        for path in old {
+            fs::remove_file(path)?;
+            report("deleted", path);
+        }
+        kept.iter().for_each(|path| report("kept", path));
+        Ok(())
+    }
+
+    fn link_latest(&self, saved: &Path) -> io::Result<()> {
+        let latest = self.path.join(LATEST);
+        if latest.exists() && !latest.is_symlink() {
+            return Err(io::Error::other("it is not a symbolic link"));
+        }
+        let staged = latest.with_added_extension("link");
+        match fs::remove_file(&staged) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        symlink(saved.file_name().unwrap_or_default(), &staged)?;
+        fs::rename(staged, latest)
+    }
+}
+
+fn is_snapshot_name(name: &str) -> bool {
+    let fits = |(byte, wanted): (u8, u8)| byte == wanted || wanted == b'0' && byte.is_ascii_digit();
+    name.len() == NAME_PATTERN.len() && name.bytes().zip(NAME_PATTERN.bytes()).all(fits)
+}
