@@ -1,0 +1,67 @@
+//! `check-config`, which validates a configuration without starting a node.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use holdfast_raft::Clock;
+
+use super::process::{CliError, load, path_parser};
+use crate::{
+    config::{ConfigError, Overrides, Problem},
+    server,
+    upstream::Shared,
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct CheckConfig {
+    /// Configuration file (YAML)
+    #[arg(value_parser = path_parser())]
+    file: PathBuf,
+    /// A directory whose secrets or certificates are created later. While it is empty or absent,
+    /// files that are missing from it are only warnings. Repeat the option for several
+    #[arg(long, value_name = "DIR", env = "HOLDFAST_PENDING_DIRS", value_delimiter = ',', value_parser = path_parser())]
+    pending_dir: Vec<PathBuf>,
+}
+
+pub(crate) fn run(arguments: &CheckConfig) -> Result<(), CliError> {
+    let CheckConfig { file, pending_dir } = arguments;
+    let error = match load(Some(file.as_path()), &Overrides::default()) {
+        Ok(config) => {
+            server::upstreams(&config, &Shared::new(Clock::system()))?;
+            println!("{}: ok", file.display());
+            return Ok(());
+        }
+        Err(error) => error,
+    };
+    let empty: Vec<&PathBuf> = pending_dir.iter().filter(|dir| is_empty(dir)).collect();
+    let (pending, problems): (Vec<Problem>, Vec<Problem>) = error
+        .problems
+        .into_iter()
+        .partition(|problem| empty.iter().any(|dir| is_about_file_in(problem, dir)));
+    if !problems.is_empty() {
+        return Err(ConfigError { problems }.into());
+    }
+    for problem in pending {
+        eprintln!("warning: {problem}");
+    }
+    println!("{}: ok, except for pending files", file.display());
+    Ok(())
+}
+
+/// Ignores the `..data` entries that Kubernetes puts even in the volume of a missing Secret.
+fn is_empty(directory: &Path) -> bool {
+    match directory.read_dir() {
+        Ok(entries) => entries
+            .flatten()
+            .all(|entry| entry.file_name().as_encoded_bytes().starts_with(b"..")),
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+    }
+}
+
+/// Relies on the form of errors about files, which is "`PATH`: CAUSE".
+fn is_about_file_in(problem: &Problem, directory: &Path) -> bool {
+    let before_causes = problem.reason.rsplit("`: ").skip(1);
+    before_causes
+        .filter_map(|text| text.rsplit_once('`'))
+        .any(|(_, path)| Path::new(path).starts_with(directory))
+}
