@@ -5,7 +5,7 @@ region: "1"
 commonAnnotations: {example.com/owner: platform}
 podAnnotations: {linkerd.io/inject: enabled}
 podLabels: {tier: cache}
-podSecurityContext: {runAsUser: null, runAsGroup: null, fsGroup: null}
+podSecurityContext: {runAsUser: "", runAsGroup: "", fsGroup: ""}
 priorityClassName: important
 serviceAccount: {create: true}
 topologySpreadConstraints:

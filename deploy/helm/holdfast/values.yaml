@@ -13,7 +13,8 @@ region: ""
 
 # Learners replicate all data and never vote. Use them for local reads in another region, where a voter would slow down
 # every write. Each region gets a StatefulSet and a Service, and may override the voters' `resources`, `nodeSelector`,
-# `tolerations`, `affinity` and `topologySpreadConstraints`, and set a `zone`.
+# `tolerations`, `affinity` and `topologySpreadConstraints`, and set a `zone`. `role: voter` promotes a region after the
+# voters are lost; see docs/kubernetes.md.
 #   learners:
 #     - region: us-east
 #       replicaCount: 2
@@ -93,10 +94,10 @@ priorityClassName: ""
 
 podAnnotations: {}
 podLabels: {}
-# Each key replaces a default of all pods, and null removes one. The defaults meet the Pod Security Standard `restricted`:
+# Each key replaces a default of all pods, and "" or null removes one. The defaults meet the standard `restricted`:
 #   {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch,
 #    seccompProfile: {type: RuntimeDefault}}
-# OpenShift assigns the IDs itself: {runAsUser: null, runAsGroup: null, fsGroup: null}
+# OpenShift assigns the IDs itself: {runAsUser: "", runAsGroup: "", fsGroup: ""}
 podSecurityContext: {}
 # The same for the containers: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
 securityContext: {}

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::{at, read};
 
-const CHART: &str = "deploy/helm/holdfast";
+pub(super) const CHART: &str = "deploy/helm/holdfast";
 const CASES: &str = "deploy/helm/ci";
 pub(super) const RELEASE: &str = "holdfast";
 pub(super) const NAMESPACE: &str = "cache";
@@ -51,7 +51,10 @@ impl Rendered {
     pub(super) fn new(name: &str, more: &[&str]) -> Self {
         let values = values(name);
         let text = render(&[&[&*values][..], more].concat());
-        let text = text.unwrap_or_else(|error| panic!("{name}: {error}"));
+        Self::parse(name, text.unwrap_or_else(|error| panic!("{name}: {error}")))
+    }
+
+    pub(super) fn parse(name: &str, text: String) -> Self {
         let manifests = serde_saphyr::from_multiple(&text);
         let manifests: Vec<Value> =
             manifests.unwrap_or_else(|error| panic!("{name} is no YAML: {error}"));
@@ -203,14 +206,14 @@ fn the_documented_production_values_are_tested() {
 /// What is set, and what is said of it.
 #[test]
 fn wrong_values_are_refused_with_a_reason() {
-    const WRONG: [(&str, &str); 15] = [
+    const WRONG: &[(&str, &str)] = &[
         (
             "replicaCount=2",
             "replicaCount must be one of the following: 0, 1, 3",
         ),
         ("replicas=3", "property replicas is not allowed"),
         ("replicaCount=0", "peers: Array must have at least 1 items"),
-        ("peers={a:7401}", "peers: Array must have at most 0 items"),
+        ("peers={a:7401}", "need config.cluster.expect"),
         ("tls.source=secrets", "tls.secrets.peer: Does not match"),
         (
             "tls.secrets.peer=some",
@@ -228,23 +231,21 @@ fn wrong_values_are_refused_with_a_reason() {
             "probes.type=grpc,tls.source=certManager",
             "tls.source does not match: \"none\"",
         ),
-        (
-            "config.polices[0].match=a",
-            "property polices is not allowed",
-        ),
-        ("config.node.name=a", "property node is not allowed"),
-        ("config.cluster.expect=5", "property expect is not allowed"),
-        (
-            "config.storage.engine=memory",
-            "name of \"engine\" does not match",
-        ),
+        ("config.node.name=a", "config.node.name is set by the chart"),
+        ("config.listen.client=a", "use `listenAddress`"),
+        ("config.cluster.expect=5", "use `replicaCount`"),
+        ("config.storage.engine=memory", "use `persistence.enabled`"),
+        ("recovery.pod=holdfast-3", "one of holdfast-0, holdfast-1"),
+        ("recovery.pod=holdfast-0,restore.snapshot=a", "are both set"),
+        ("suspend=true,persistence.enabled=false", "data on volumes"),
+        ("backup.keep=0", "backup.keep"),
         ("secrets.token.name=a", "secrets.token: key is required"),
         (
             "learners[0].region=a,learners[0].replicaCount=1,learners[1].region=a,learners[1].replicaCount=1",
             "region `a` is listed twice",
         ),
     ];
-    for (set, reason) in WRONG {
+    for &(set, reason) in WRONG {
         let refused = render(&["--set", set]).expect_err(set);
         assert!(refused.contains(reason), "{set}: {refused}");
     }

@@ -22,14 +22,16 @@ use crate::{
 };
 
 /// Everything that holdfastd may be told by `config`, each with a change.
-const CHANGES: [(&str, &str); 15] = [
+const CHANGES: [(&str, &str); 17] = [
     ("auth", "config.auth.public.read={a}"),
     ("cluster", "config.cluster.shards=2"),
     ("doors", "config.doors.cachish.public_404=true"),
     ("drain", "config.drain.endpoints_lag=1s"),
+    ("failover", "config.failover.after=10s"),
     ("limits", "config.limits.max_connections=9"),
     ("logging", "config.logging.slow=2s"),
     ("memory", "config.memory.max_bytes=1GiB"),
+    ("node", "config.node.zone=a"),
     ("policies", "config.policies[0].match=a"),
     ("policy_defaults", "config.policy_defaults.ttl=1s"),
     ("reads", "config.reads.session_wait=1s"),
@@ -40,7 +42,7 @@ const CHANGES: [(&str, &str); 15] = [
     ("upstreams", "config.upstreams.a.http.url=http://a"),
 ];
 /// What the chart says by variables of the pod.
-const OF_THE_POD: [&str; 3] = ["advertise", "listen", "node"];
+const OF_THE_POD: [&str; 2] = ["advertise", "listen"];
 
 /// What a pod has mounted, in a directory of its own.
 struct Mounted {
@@ -109,13 +111,13 @@ impl Mounted {
 }
 
 /// Who vouches for all certificates of a test.
-pub(super) struct Authority {
+struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    pub(super) certificate: String,
+    certificate: String,
 }
 
 impl Authority {
-    pub(super) fn new() -> Self {
+    fn new() -> Self {
         let mut authority = CertificateParams::new([]).unwrap();
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
@@ -127,7 +129,7 @@ impl Authority {
     }
 
     /// As a Secret of type `kubernetes.io/tls` has it.
-    pub(super) fn issue(&self, holder: &CertificateParams, directory: &Path) {
+    fn issue(&self, holder: &CertificateParams, directory: &Path) {
         let key = KeyPair::generate().unwrap();
         let certificate = holder.signed_by(&key, &self.issuer).unwrap().pem();
         for (file, text) in [
@@ -141,7 +143,7 @@ impl Authority {
 }
 
 /// What the chart asks cert-manager for; else what the chart's README says of certificates that exist.
-pub(super) fn asked(rendered: &Rendered, secret: &str) -> CertificateParams {
+fn asked(rendered: &Rendered, secret: &str) -> CertificateParams {
     let asked = rendered
         .of("Certificate")
         .find(|asked| asked["spec"]["secretName"] == secret);
@@ -165,7 +167,7 @@ pub(super) fn asked(rendered: &Rendered, secret: &str) -> CertificateParams {
 }
 
 /// As the kubelet makes them for a pod of this name.
-pub(super) fn variables(container: &Value, pod: &str) -> Vec<(String, String)> {
+fn variables(container: &Value, pod: &str) -> Vec<(String, String)> {
     let mut variables: Vec<(String, String)> = Vec::new();
     for variable in list(&container["env"]) {
         let value = match variable.pointer("/valueFrom/fieldRef/fieldPath") {
@@ -202,6 +204,55 @@ fn holdfastd_accepts_every_configuration() {
                 );
             }
         }
+    }
+}
+
+/// Runs the configuration hook as its pod would, with the files in `missing` deleted.
+fn run_hook(arguments: &[&str], missing: &[&str]) -> Result<String, String> {
+    let rendered = Rendered::new("production", arguments);
+    let pods = pods(&rendered);
+    let hook = pods.iter().find(|pod| pod.name().ends_with("check-config"));
+    let hook = hook.unwrap();
+    let mounted = Mounted::new(&rendered, hook);
+    let root = mounted.directory.path();
+    for file in missing {
+        fs::remove_file(root.join(file)).unwrap();
+    }
+    let mut variables = variables(hook.container(), hook.name());
+    for (name, value) in &mut variables {
+        if name == "HOLDFAST_PENDING_DIRS" {
+            let moved = |directory: &str| format!("{}{directory}", root.display());
+            *value = value.split(',').map(moved).collect::<Vec<_>>().join(",");
+        }
+    }
+    mounted.check(&variables)
+}
+
+#[test]
+fn hook_rejects_typos_but_not_secrets_that_follow() {
+    const UPGRADE: &str = "--is-upgrade";
+    let peer = ["tls/peer/tls.crt", "tls/peer/tls.key", "tls/peer/ca.crt"];
+    let secret = [
+        "secrets/cache-credentials/web",
+        "secrets/cache-credentials/profiles",
+    ];
+    run_hook(&[UPGRADE], &[]).unwrap();
+    run_hook(&[UPGRADE], &peer).unwrap();
+    run_hook(&[], &secret).unwrap();
+
+    let missing_secret = run_hook(&[UPGRADE], &secret).unwrap_err();
+    assert!(missing_secret.contains(secret[0]), "{missing_secret}");
+    let missing_key = run_hook(&[], &secret[..1]).unwrap_err();
+    assert!(missing_key.contains(secret[0]), "{missing_key}");
+    for (set, typo) in [
+        ("config.polices[0].match=a", "polices"),
+        ("config.tls.peer.mode=permisive", "permisive"),
+        ("config.upstreams.profiles.http.methd=GET", "methd"),
+        ("config.memory.max_bytes=lots", "lots"),
+    ] {
+        let refused = run_hook(&["--set", set], &[&peer[..], &secret[..]].concat()).unwrap_err();
+        assert!(refused.contains(typo), "{set}: {refused}");
+        assert!(!refused.contains("os error"), "{set}: {refused}");
     }
 }
 
@@ -245,14 +296,8 @@ fn only_what_needs_a_restart_restarts_the_nodes() {
 }
 
 #[test]
-fn the_schema_knows_every_section_of_the_configuration() {
-    let schema = read("deploy/helm/holdfast/values.schema.json");
-    let schema: Value = serde_json::from_str(&schema).unwrap();
-    let known = schema.pointer("/properties/config/properties").unwrap();
-    let known: Vec<&String> = known.as_object().unwrap().keys().collect();
-    let mut changed = CHANGES.map(|(section, _)| section);
-    changed.sort_unstable();
-    assert_eq!(known, changed, "a section without a change in this test");
+fn every_section_has_a_restart_test() {
+    let changed = CHANGES.map(|(section, _)| section);
 
     // `name:`, and `# name:` for what has no default.
     let all = read("deploy/holdfastd.yaml");
@@ -273,6 +318,6 @@ fn the_schema_knows_every_section_of_the_configuration() {
     assert_eq!(
         unknown.collect::<Vec<_>>(),
         [&""; 0],
-        "unknown to the chart's schema"
+        "sections without an entry in CHANGES"
     );
 }

@@ -32,6 +32,7 @@ pub(super) fn pods(rendered: &Rendered) -> Vec<Pod<'_>> {
     for owner in &rendered.manifests {
         let pod = match text(&owner["kind"]) {
             "StatefulSet" | "Job" => &owner["spec"]["template"],
+            "CronJob" => &owner["spec"]["jobTemplate"]["spec"]["template"],
             "Pod" => owner,
             _ => continue,
         };
@@ -57,7 +58,7 @@ fn keys(map: &Value) -> Vec<&str> {
     keys.map(String::as_str).collect()
 }
 
-pub(super) fn selects(selector: &Value, labels: &Value) -> bool {
+fn selects(selector: &Value, labels: &Value) -> bool {
     let wanted = selector.as_object().unwrap();
     wanted
         .iter()
@@ -244,4 +245,65 @@ fn restricting_clients_restricts_every_port() {
             }
         }
     }
+}
+
+#[test]
+fn platform_values_reach_the_pods() {
+    let rendered = Rendered::new("platform", &["--set=podSecurityContext.fsGroup=1000680000"]);
+    let pods = pods(&rendered);
+    assert_eq!(pods.len(), 5, "nodes, two hooks, the test and the backup");
+    for pod in &pods {
+        let (name, container) = (pod.name(), pod.container());
+        let context = &pod.spec["securityContext"];
+        assert_eq!(context["fsGroup"], 1_000_680_000, "{name}");
+        assert!(context.get("runAsUser").is_none(), "{name}");
+        assert!(text(&container["image"]).starts_with("holdfast/"), "{name}");
+        // Helm 4 rejects a variable that is listed twice.
+        let variables = list(&container["env"]);
+        let names: BTreeSet<&str> = variables.iter().map(|one| text(&one["name"])).collect();
+        assert_eq!(names.len(), variables.len(), "{name}");
+        for variable in variables {
+            if text(&variable["name"]).starts_with("HOLDFAST__LISTEN__") {
+                assert!(text(&variable["value"]).starts_with("[::]:"), "{variable}");
+            }
+        }
+        // The chart's account does not exist yet when a hook runs.
+        let is_hook = name.contains("-check-");
+        assert_eq!(pod.spec["serviceAccountName"].is_null(), is_hook, "{name}");
+    }
+    for service in rendered.of("Service") {
+        assert_eq!(service["spec"]["ipFamilies"][0], "IPv6");
+    }
+}
+
+#[test]
+fn network_policy_admits_the_charts_own_clients() {
+    let rendered = Rendered::new("extras", &["--set=backup.enabled=true"]);
+    let policy = rendered.of("NetworkPolicy").next().unwrap();
+    let sources = list(&policy["spec"]["ingress"][0]["from"]);
+    let mut clients = pods(&rendered);
+    clients.retain(|pod| pod.container()["command"][0] == "holdfast");
+    assert!(clients.len() >= 3);
+    for pod in clients {
+        let is_admitted = sources
+            .iter()
+            .filter_map(|source| source.pointer("/podSelector/matchLabels"))
+            .any(|selector| selects(selector, pod.labels));
+        assert!(is_admitted, "{}", pod.name());
+    }
+}
+
+#[test]
+fn jobs_follow_a_promoted_region() {
+    let rendered = Rendered::new("production", &["--set=learners[0].role=voter"]);
+    let pods = pods(&rendered);
+    let variables = pods.iter().flat_map(|pod| list(&pod.container()["env"]));
+    let endpoints: BTreeSet<&str> = variables
+        .filter(|variable| variable["name"] == "HOLDFAST_ENDPOINTS")
+        .map(|variable| text(&variable["value"]))
+        .collect();
+    assert_eq!(
+        endpoints,
+        BTreeSet::from(["holdfast-us-east.cache.svc:7400"])
+    );
 }

@@ -1,127 +1,20 @@
-//! What `helm install` prints: lines that work, and a word on what is missing. helm talks to an API of
-//! Kubernetes that knows the chart's kinds and has one Secret.
+//! The notes that `helm install` prints: their commands work, and they report missing Secrets.
 
-use std::{
-    collections::BTreeSet,
-    io::{BufRead, BufReader, Write},
-    net::{TcpListener, TcpStream},
-    process::Command,
-    thread,
-};
+use std::process::Command;
 
 use holdfast_tests::tools::outcome;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{
     HOLDFAST,
-    chart::{NAMESPACE, RELEASE, RENDERED, Rendered, helm, values},
+    api_server::{ApiServer, KINDS},
+    chart::{RELEASE, RENDERED, Rendered, values},
 };
 
-/// Group and version, kind, and its name in paths.
-const KINDS: [(&str, &str, &str); 12] = [
-    ("v1", "ConfigMap", "configmaps"),
-    ("v1", "Pod", "pods"),
-    ("v1", "Secret", "secrets"),
-    ("v1", "Service", "services"),
-    ("apps/v1", "StatefulSet", "statefulsets"),
-    ("batch/v1", "Job", "jobs"),
-    ("cert-manager.io/v1", "Certificate", "certificates"),
-    ("cert-manager.io/v1", "Issuer", "issuers"),
-    (
-        "monitoring.coreos.com/v1",
-        "PrometheusRule",
-        "prometheusrules",
-    ),
-    (
-        "monitoring.coreos.com/v1",
-        "ServiceMonitor",
-        "servicemonitors",
-    ),
-    ("networking.k8s.io/v1", "NetworkPolicy", "networkpolicies"),
-    ("policy/v1", "PodDisruptionBudget", "poddisruptionbudgets"),
-];
-
-/// Where it listens. It ends with the process.
-fn kubernetes() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = format!("http://{}", listener.local_addr().unwrap());
-    thread::spawn(move || {
-        for connection in listener.incoming() {
-            let connection = connection.unwrap();
-            thread::spawn(move || answer(connection));
-        }
-    });
-    address
-}
-
-fn answer(connection: TcpStream) -> std::io::Result<()> {
-    let mut lines = BufReader::new(&connection).lines();
-    let first = lines.next().transpose()?.unwrap_or_default();
-    while lines
-        .next()
-        .transpose()?
-        .is_some_and(|line| !line.is_empty())
-    {}
-    let path = first.split([' ', '?']).nth(1).unwrap_or_default();
-    let (status, body) = match found(path) {
-        Some(body) => ("200 OK", body),
-        None => (
-            "404 Not Found",
-            json!({"kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": "NotFound", "code": 404}),
-        ),
-    };
-    let body = body.to_string();
-    let length = body.len();
-    write!(
-        &connection,
-        "HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{body}"
-    )
-}
-
-fn found(path: &str) -> Option<Value> {
-    let secrets = format!("/api/v1/namespaces/{NAMESPACE}/secrets");
-    Some(match path {
-        "/version" => json!({"major": "1", "minor": "31", "gitVersion": "v1.31.0"}),
-        "/api" => json!({"kind": "APIVersions", "versions": ["v1"]}),
-        "/apis" => {
-            let versions: BTreeSet<&str> = KINDS.iter().map(|(version, ..)| *version).collect();
-            let groups = versions.into_iter().filter_map(|version| {
-                let (group, number) = version.split_once('/')?;
-                let version = json!({"groupVersion": version, "version": number});
-                Some(json!({"name": group, "versions": [version], "preferredVersion": version}))
-            });
-            json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups.collect::<Vec<_>>()})
-        }
-        // The releases that are there.
-        path if path == secrets => json!({"kind": "SecretList", "apiVersion": "v1", "items": []}),
-        path if path == format!("{secrets}/cache-tokens") => json!({
-            "kind": "Secret", "apiVersion": "v1", "metadata": {"name": "cache-tokens"}, "data": {"jobs": "eA=="}
-        }),
-        path => {
-            let asked = path.strip_prefix("/apis/").or(path.strip_prefix("/api/"))?;
-            let of = KINDS.iter().filter(|(version, ..)| *version == asked).map(|(_, kind, plural)| {
-                json!({"name": plural, "singularName": "", "kind": kind, "namespaced": true, "verbs": ["get", "list"]})
-            });
-            let of: Vec<Value> = of.collect();
-            (!of.is_empty()).then(
-                || json!({"kind": "APIResourceList", "groupVersion": asked, "resources": of}),
-            )?
-        }
-    })
-}
-
-/// What an install with these values prints.
-fn notes(address: &str, case: &str) -> String {
-    let cache = tempfile::tempdir().unwrap();
-    let mut install = helm("install");
-    install.env("KUBECACHEDIR", cache.path());
-    install.args([
-        "--dry-run=server",
-        "--disable-openapi-validation",
-        &values(case),
-    ]);
-    install.args(["--kube-apiserver", address]);
-    let printed = outcome(&mut install).unwrap_or_else(|error| panic!("{case}: {error}"));
+/// Returns the notes of an install with these values.
+fn notes(server: &ApiServer, case: &str) -> String {
+    let printed = server.dry_run("install", &[&values(case)]);
+    let printed = printed.unwrap_or_else(|error| panic!("{case}: {error}"));
     let (_, notes) = printed.split_once("\nNOTES:\n").unwrap();
     notes.to_owned()
 }
@@ -162,9 +55,9 @@ fn works(rendered: &Rendered, line: &str) -> bool {
 
 #[test]
 fn the_lines_that_an_install_prints_work() {
-    let address = kubernetes();
+    let server = ApiServer::start(Vec::new());
     for rendered in RENDERED.iter() {
-        let notes = notes(&address, &rendered.name);
+        let notes = notes(&server, &rendered.name);
         let commands: Vec<&str> = notes
             .lines()
             .filter_map(|line| line.strip_prefix("  "))
@@ -185,7 +78,9 @@ fn the_lines_that_an_install_prints_work() {
 
 #[test]
 fn a_missing_secret_is_said_at_install() {
-    let notes = notes(&kubernetes(), "secrets");
+    let secret =
+        json!({"kind": "Secret", "metadata": {"name": "cache-tokens"}, "data": {"jobs": "eA=="}});
+    let notes = notes(&ApiServer::start(vec![secret]), "secrets");
     for said in [
         "!! MISSING: the Secret `cache-tokens` has no jobs-next.",
         "!! MISSING: there is no Secret `upstreams`.",

@@ -153,18 +153,17 @@ spec:
         checksum/config-of-start: 72b5c07e57df621e0698ca01be36d58bbefcb26b98550c261e0bbb0554e6c3d7
     spec:
       automountServiceAccountToken: false
-      # Service links would set HOLDFAST_* variables, which the `holdfast` command reads.
-      enableServiceLinks: false
       # SIGTERM drains: no preStop hook is needed.
       terminationGracePeriodSeconds: 60
+      enableServiceLinks: false
       securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        # Avoids changing the owner of every file at each start.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        seccompProfile:
+          type: RuntimeDefault
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -177,24 +176,32 @@ spec:
                     app.kubernetes.io/instance: holdfast
                     app.kubernetes.io/component: voters
       topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              app.kubernetes.io/name: holdfast
-              app.kubernetes.io/instance: holdfast
-              app.kubernetes.io/component: voters
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/component: voters
+            app.kubernetes.io/instance: holdfast
+            app.kubernetes.io/name: holdfast
+        maxSkew: 1
+        topologyKey: topology.kubernetes.io/zone
+        whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: holdfastd
           image: ghcr.io/holdfast/holdfast:VERSION
           imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           command: [holdfastd]
           args:
             - --config=/etc/holdfast/holdfastd.yaml
           env:
             - name: HOLDFAST__NODE__NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
             - name: HOLDFAST__NODE__ROLE
               value: voter
             - name: HOLDFAST__NODE__DATA_DIR
@@ -227,10 +234,6 @@ spec:
             failureThreshold: 2
             periodSeconds: 5
             timeoutSeconds: 3
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           resources:
             limits:
               memory: 2Gi
@@ -246,7 +249,7 @@ spec:
           configMap: {name: holdfast}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
-    # Recovery scales to zero and needs the volumes.
+    # Stopping the nodes scales to zero, and must keep the volumes.
     whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
@@ -259,6 +262,30 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 10Gi}}
 ---
+# Source: holdfast/templates/checks/config.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: holdfast-check-config
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-weight: "-1"
+data:
+  holdfastd.yaml: |
+    cluster:
+      discover:
+      - holdfast-headless.cache.svc:7401
+      expect: 3
+    drain:
+      endpoints_lag: 5s
+    security:
+      insecure: true
+---
 # Source: holdfast/templates/tests/health.yaml
 # `helm test`: exits with 8 and prints the cause if a member is missing, lagging or out of disk space.
 apiVersion: v1
@@ -266,12 +293,8 @@ kind: Pod
 metadata:
   name: holdfast-test
   labels:
-    # Omits the selector labels, so that this pod is not taken for a node.
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "VERSION"
-    app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: holdfast-VERSION
+    app.kubernetes.io/instance: holdfast
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -280,24 +303,180 @@ spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
   securityContext:
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    runAsGroup: 65532
     runAsNonRoot: true
     runAsUser: 65532
-    runAsGroup: 65532
-    fsGroup: 65532
-    # Avoids changing the owner of every file at each start.
-    fsGroupChangePolicy: OnRootMismatch
-    seccompProfile: {type: RuntimeDefault}
+    seccompProfile:
+      type: RuntimeDefault
   containers:
     - name: holdfast
       image: ghcr.io/holdfast/holdfast:VERSION
       imagePullPolicy: IfNotPresent
-      command: [holdfast]
-      args: [cluster, health]
-      env:
-        - name: HOLDFAST_ENDPOINTS
-          value: holdfast.cache.svc:7400
       securityContext:
         allowPrivilegeEscalation: false
+        capabilities:
+          drop:
+          - ALL
         readOnlyRootFilesystem: true
-        capabilities: {drop: [ALL]}
-      resources: {requests: {cpu: 10m, memory: 32Mi}, limits: {memory: 128Mi}}
+      command: [holdfast]
+      args: ["cluster","health"]
+      env:
+        - {name: HOLDFAST_ENDPOINTS, value: "holdfast.cache.svc:7400"}
+      resources:
+        limits:
+          memory: 128Mi
+        requests:
+          cpu: 10m
+          memory: 32Mi
+---
+# Source: holdfast/templates/checks/config.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: holdfast-check-config
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+    helm.sh/hook-weight: "0"
+spec:
+  backoffLimit: 0
+  ttlSecondsAfterFinished: 86400
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: check-config
+        app.kubernetes.io/instance: holdfast
+      annotations:
+        linkerd.io/inject: disabled
+        sidecar.istio.io/inject: "false"
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: holdfastd
+          image: ghcr.io/holdfast/holdfast:VERSION
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          command: [holdfastd]
+          args: [check-config, /etc/holdfast/holdfastd.yaml]
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          env:
+          - name: HOLDFAST_PENDING_DIRS
+            value: /var/lib/holdfast
+          - name: HOLDFAST__NODE__NAME
+            valueFrom:
+              fieldRef:
+                fieldPath: metadata.name
+          - name: HOLDFAST__NODE__ROLE
+            value: voter
+          - name: HOLDFAST__NODE__DATA_DIR
+            value: /var/lib/holdfast/data
+          - name: HOLDFAST__LISTEN__CLIENT
+            value: 0.0.0.0:7400
+          - name: HOLDFAST__LISTEN__PEER
+            value: 0.0.0.0:7401
+          - name: HOLDFAST__LISTEN__ADMIN
+            value: 0.0.0.0:7402
+          - name: HOLDFAST__ADVERTISE__CLIENT
+            value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7400
+          - name: HOLDFAST__ADVERTISE__PEER
+            value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7401
+          volumeMounts:
+          - mountPath: /etc/holdfast
+            name: config
+            readOnly: true
+          - mountPath: /var/lib/holdfast
+            name: data
+      volumes:
+        - emptyDir: {}
+          name: data
+        - configMap:
+            name: holdfast-check-config
+          name: config
+---
+# Source: holdfast/templates/checks/scale-down.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: holdfast-check-scale-down
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+  annotations:
+    helm.sh/hook: pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+    helm.sh/hook-weight: "1"
+spec:
+  backoffLimit: 2
+  ttlSecondsAfterFinished: 86400
+  # A refusal is final. Only a failure to connect is retried.
+  podFailurePolicy:
+    rules:
+      - action: FailJob
+        onExitCodes: {operator: In, values: [6]}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: test
+        app.kubernetes.io/instance: holdfast
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: holdfast
+          image: ghcr.io/holdfast/holdfast:VERSION
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          command: [holdfast]
+          args: ["check-scale-down","--best-effort","holdfast-3","holdfast-4","holdfast-5","holdfast-6"]
+          env:
+            - {name: HOLDFAST_ENDPOINTS, value: "holdfast.cache.svc:7400"}
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi

@@ -23,12 +23,19 @@ spec:
         - namespaceSelector:
             matchLabels:
               kubernetes.io/metadata.name: web
-        # The command line runs in the nodes' pods and in `helm test`.
+        # The command line runs in the nodes' pods, in `helm test` and in backups.
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: holdfast
               app.kubernetes.io/instance: holdfast
-        - podSelector: {matchLabels: {app.kubernetes.io/instance: holdfast, app.kubernetes.io/component: test}}
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/instance: holdfast
+              app.kubernetes.io/component: test
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/instance: holdfast
+              app.kubernetes.io/component: backup
     - ports: [{port: peer}]
       from:
         - podSelector:
@@ -192,25 +199,24 @@ spec:
         checksum/config-of-start: 724d3a85e098327767271440fa04d5cdcc3b26fbbbe9a74980468af97b7e13d2
     spec:
       automountServiceAccountToken: false
-      # Service links would set HOLDFAST_* variables, which the `holdfast` command reads.
-      enableServiceLinks: false
       # SIGTERM drains: no preStop hook is needed.
       terminationGracePeriodSeconds: 60
+      enableServiceLinks: false
       securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        # Avoids changing the owner of every file at each start.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        seccompProfile:
+          type: RuntimeDefault
       imagePullSecrets:
-        - name: registry
+      - name: registry
       tolerations:
-        - effect: NoSchedule
-          key: dedicated
-          operator: Equal
-          value: cache
+      - effect: NoSchedule
+        key: dedicated
+        operator: Equal
+        value: cache
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -219,25 +225,33 @@ spec:
                 app.kubernetes.io/instance: holdfast
             topologyKey: kubernetes.io/hostname
       topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              app.kubernetes.io/name: holdfast
-              app.kubernetes.io/instance: holdfast
-              app.kubernetes.io/component: voters
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/component: voters
+            app.kubernetes.io/instance: holdfast
+            app.kubernetes.io/name: holdfast
+        maxSkew: 1
+        topologyKey: topology.kubernetes.io/zone
+        whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: holdfastd
           image: registry.example.com/holdfast/holdfast@sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08
           imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           command: [holdfastd]
           args:
             - --config=/etc/holdfast/holdfastd.yaml
             - --listen-admin=0.0.0.0:7402
           env:
             - name: HOLDFAST__NODE__NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
             - name: HOLDFAST__NODE__ROLE
               value: voter
             - name: HOLDFAST__NODE__DATA_DIR
@@ -275,10 +289,6 @@ spec:
             failureThreshold: 2
             periodSeconds: 5
             timeoutSeconds: 3
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           resources:
             limits:
               memory: 2Gi
@@ -300,7 +310,7 @@ spec:
           name: roots
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Delete
-    # Recovery scales to zero and needs the volumes.
+    # Stopping the nodes scales to zero, and must keep the volumes.
     whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
@@ -314,6 +324,31 @@ spec:
         storageClassName: fast
         resources: {requests: {storage: 10Gi}}
 ---
+# Source: holdfast/templates/checks/config.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: cache-check-config
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+    team: platform
+  annotations:
+    helm.sh/hook: pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-weight: "-1"
+data:
+  holdfastd.yaml: |
+    cluster:
+      discover:
+      - cache-headless.cache.svc:7401
+      expect: 3
+    drain:
+      endpoints_lag: 5s
+    security:
+      insecure: true
+---
 # Source: holdfast/templates/tests/health.yaml
 # `helm test`: exits with 8 and prints the cause if a member is missing, lagging or out of disk space.
 apiVersion: v1
@@ -321,12 +356,8 @@ kind: Pod
 metadata:
   name: cache-test
   labels:
-    # Omits the selector labels, so that this pod is not taken for a node.
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "VERSION"
-    app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: holdfast-VERSION
+    app.kubernetes.io/instance: holdfast
     team: platform
   annotations:
     helm.sh/hook: test
@@ -336,28 +367,220 @@ spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
   securityContext:
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    runAsGroup: 65532
     runAsNonRoot: true
     runAsUser: 65532
-    runAsGroup: 65532
-    fsGroup: 65532
-    # Avoids changing the owner of every file at each start.
-    fsGroupChangePolicy: OnRootMismatch
-    seccompProfile: {type: RuntimeDefault}
+    seccompProfile:
+      type: RuntimeDefault
   imagePullSecrets:
-    - name: registry
+  - name: registry
+  tolerations:
+  - effect: NoSchedule
+    key: dedicated
+    operator: Equal
+    value: cache
   containers:
     - name: holdfast
       image: registry.example.com/holdfast/holdfast@sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08
       imagePullPolicy: IfNotPresent
-      command: [holdfast]
-      args: [cluster, health]
-      env:
-        - name: HOLDFAST_ENDPOINTS
-          value: cache.cache.svc:7400
-        - name: OTEL_EXPORTER_OTLP_ENDPOINT
-          value: http://collector.tracing.svc:4317
       securityContext:
         allowPrivilegeEscalation: false
+        capabilities:
+          drop:
+          - ALL
         readOnlyRootFilesystem: true
-        capabilities: {drop: [ALL]}
-      resources: {requests: {cpu: 10m, memory: 32Mi}, limits: {memory: 128Mi}}
+      command: [holdfast]
+      args: ["cluster","health"]
+      env:
+        - {name: HOLDFAST_ENDPOINTS, value: "cache.cache.svc:7400"}
+        - name: OTEL_EXPORTER_OTLP_ENDPOINT
+          value: http://collector.tracing.svc:4317
+      resources:
+        limits:
+          memory: 128Mi
+        requests:
+          cpu: 10m
+          memory: 32Mi
+---
+# Source: holdfast/templates/checks/config.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: cache-check-config
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+    team: platform
+  annotations:
+    helm.sh/hook: pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+    helm.sh/hook-weight: "0"
+spec:
+  backoffLimit: 0
+  ttlSecondsAfterFinished: 86400
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: check-config
+        app.kubernetes.io/instance: holdfast
+        team: platform
+      annotations:
+        linkerd.io/inject: disabled
+        sidecar.istio.io/inject: "false"
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      imagePullSecrets:
+      - name: registry
+      tolerations:
+      - effect: NoSchedule
+        key: dedicated
+        operator: Equal
+        value: cache
+      containers:
+        - name: holdfastd
+          image: registry.example.com/holdfast/holdfast@sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          command: [holdfastd]
+          args: [check-config, /etc/holdfast/holdfastd.yaml]
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          env:
+          - name: HOLDFAST_PENDING_DIRS
+            value: /var/lib/holdfast,/etc/ssl/certs
+          - name: HOLDFAST__NODE__NAME
+            valueFrom:
+              fieldRef:
+                fieldPath: metadata.name
+          - name: HOLDFAST__NODE__ROLE
+            value: voter
+          - name: HOLDFAST__NODE__DATA_DIR
+            value: /var/lib/holdfast/data
+          - name: HOLDFAST__LISTEN__CLIENT
+            value: 0.0.0.0:7400
+          - name: HOLDFAST__LISTEN__PEER
+            value: 0.0.0.0:7401
+          - name: HOLDFAST__LISTEN__ADMIN
+            value: 0.0.0.0:7402
+          - name: HOLDFAST__LISTEN__RESP
+            value: 0.0.0.0:6379
+          - name: HOLDFAST__ADVERTISE__CLIENT
+            value: $(HOLDFAST__NODE__NAME).cache-headless.cache.svc:7400
+          - name: HOLDFAST__ADVERTISE__PEER
+            value: $(HOLDFAST__NODE__NAME).cache-headless.cache.svc:7401
+          - name: OTEL_EXPORTER_OTLP_ENDPOINT
+            value: http://collector.tracing.svc:4317
+          volumeMounts:
+          - mountPath: /etc/holdfast
+            name: config
+            readOnly: true
+          - mountPath: /var/lib/holdfast
+            name: data
+          - mountPath: /etc/ssl/certs
+            name: roots
+            readOnly: true
+      volumes:
+        - emptyDir: {}
+          name: data
+        - configMap:
+            name: cache-check-config
+          name: config
+        - configMap:
+            name: company-roots
+            optional: true
+          name: roots
+---
+# Source: holdfast/templates/checks/scale-down.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: cache-check-scale-down
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+    team: platform
+  annotations:
+    helm.sh/hook: pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+    helm.sh/hook-weight: "1"
+spec:
+  backoffLimit: 2
+  ttlSecondsAfterFinished: 86400
+  # A refusal is final. Only a failure to connect is retried.
+  podFailurePolicy:
+    rules:
+      - action: FailJob
+        onExitCodes: {operator: In, values: [6]}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: test
+        app.kubernetes.io/instance: holdfast
+        team: platform
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      imagePullSecrets:
+      - name: registry
+      tolerations:
+      - effect: NoSchedule
+        key: dedicated
+        operator: Equal
+        value: cache
+      containers:
+        - name: holdfast
+          image: registry.example.com/holdfast/holdfast@sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          command: [holdfast]
+          args: ["check-scale-down","--best-effort","cache-3","cache-4","cache-5","cache-6"]
+          env:
+            - {name: HOLDFAST_ENDPOINTS, value: "cache.cache.svc:7400"}
+            - name: OTEL_EXPORTER_OTLP_ENDPOINT
+              value: http://collector.tracing.svc:4317
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi

@@ -105,6 +105,8 @@ data:
       expect: 3
     drain:
       endpoints_lag: 5s
+    failover:
+      after: 10s
     policies:
     - match: user/*/profile
       stale_if_error: forever
@@ -168,6 +170,23 @@ metadata:
 data:
   holdfast-overview.json: |
     # deploy/monitoring/dashboards/overview.json
+---
+# Source: holdfast/templates/backup.yaml
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: holdfast-backup
+  labels:
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: backup
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+  annotations:
+    helm.sh/resource-policy: keep
+spec:
+  accessModes: [ReadWriteOnce]
+  resources: {requests: {storage: 200Gi}}
 ---
 # Source: holdfast/templates/services.yaml
 # Peer discovery and Prometheus scraping. Includes pods that are not ready.
@@ -273,18 +292,17 @@ spec:
         checksum/config-of-start: 1e98798ee2640991eeb12eb5752d71a4a273731295afb523f94befa0e57b7090
     spec:
       automountServiceAccountToken: false
-      # Service links would set HOLDFAST_* variables, which the `holdfast` command reads.
-      enableServiceLinks: false
       # SIGTERM drains: no preStop hook is needed.
       terminationGracePeriodSeconds: 60
+      enableServiceLinks: false
       securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        # Avoids changing the owner of every file at each start.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        seccompProfile:
+          type: RuntimeDefault
       nodeSelector:
         topology.kubernetes.io/region: eu-west
       affinity:
@@ -299,24 +317,32 @@ spec:
                     app.kubernetes.io/instance: holdfast
                     app.kubernetes.io/component: voters
       topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              app.kubernetes.io/name: holdfast
-              app.kubernetes.io/instance: holdfast
-              app.kubernetes.io/component: voters
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/component: voters
+            app.kubernetes.io/instance: holdfast
+            app.kubernetes.io/name: holdfast
+        maxSkew: 1
+        topologyKey: topology.kubernetes.io/zone
+        whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: holdfastd
           image: ghcr.io/holdfast/holdfast:VERSION
           imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           command: [holdfastd]
           args:
             - --config=/etc/holdfast/holdfastd.yaml
           env:
             - name: HOLDFAST__NODE__NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
             - name: HOLDFAST__NODE__ROLE
               value: voter
             - name: HOLDFAST__NODE__REGION
@@ -351,10 +377,6 @@ spec:
             failureThreshold: 2
             periodSeconds: 5
             timeoutSeconds: 3
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           resources:
             limits:
               memory: 8Gi
@@ -379,7 +401,7 @@ spec:
           secret: {secretName: cache-credentials, defaultMode: 0440}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
-    # Recovery scales to zero and needs the volumes.
+    # Stopping the nodes scales to zero, and must keep the volumes.
     whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
@@ -428,18 +450,17 @@ spec:
         checksum/config-of-start: 1e98798ee2640991eeb12eb5752d71a4a273731295afb523f94befa0e57b7090
     spec:
       automountServiceAccountToken: false
-      # Service links would set HOLDFAST_* variables, which the `holdfast` command reads.
-      enableServiceLinks: false
       # SIGTERM drains: no preStop hook is needed.
       terminationGracePeriodSeconds: 60
+      enableServiceLinks: false
       securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        # Avoids changing the owner of every file at each start.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        seccompProfile:
+          type: RuntimeDefault
       nodeSelector:
         topology.kubernetes.io/region: us-east
       affinity:
@@ -454,24 +475,32 @@ spec:
                     app.kubernetes.io/instance: holdfast
                     app.kubernetes.io/component: learners-us-east
       topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              app.kubernetes.io/name: holdfast
-              app.kubernetes.io/instance: holdfast
-              app.kubernetes.io/component: learners-us-east
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/component: learners-us-east
+            app.kubernetes.io/instance: holdfast
+            app.kubernetes.io/name: holdfast
+        maxSkew: 1
+        topologyKey: topology.kubernetes.io/zone
+        whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: holdfastd
           image: ghcr.io/holdfast/holdfast:VERSION
           imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           command: [holdfastd]
           args:
             - --config=/etc/holdfast/holdfastd.yaml
           env:
             - name: HOLDFAST__NODE__NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
             - name: HOLDFAST__NODE__ROLE
               value: learner
             - name: HOLDFAST__NODE__REGION
@@ -506,10 +535,6 @@ spec:
             failureThreshold: 2
             periodSeconds: 5
             timeoutSeconds: 3
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           resources:
             limits:
               memory: 8Gi
@@ -534,7 +559,7 @@ spec:
           secret: {secretName: cache-credentials, defaultMode: 0440}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
-    # Recovery scales to zero and needs the volumes.
+    # Stopping the nodes scales to zero, and must keep the volumes.
     whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
@@ -546,6 +571,160 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 50Gi}}
+---
+# Source: holdfast/templates/backup.yaml
+# Most storage classes bind a claim only when a pod uses it, and `helm --wait` would wait for the first backup.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  # A Job's pod is immutable, so the name changes with it.
+  name: holdfast-backup-bind-540729
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+spec:
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: backup
+        app.kubernetes.io/instance: holdfast
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      affinity:
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              preference:
+                matchExpressions:
+                  - {key: "topology.kubernetes.io/region", operator: In, values: ["eu-west"]}
+      containers:
+        - name: holdfast
+          image: ghcr.io/holdfast/holdfast:VERSION
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          command: [holdfast]
+          args: ["--version"]
+          env:
+            - {name: HOLDFAST_CA, value: "/tls/ca.crt"}
+            - {name: HOLDFAST_CERT, value: "/tls/tls.crt"}
+            - {name: HOLDFAST_ENDPOINTS, value: "holdfast.cache.svc:7400"}
+            - {name: HOLDFAST_KEY, value: "/tls/tls.key"}
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts:
+          - mountPath: /tls
+            name: tls
+            readOnly: true
+          - mountPath: /backups
+            name: backups
+      volumes:
+      - name: tls
+        secret:
+          defaultMode: 288
+          secretName: holdfast-operator-tls
+      - name: backups
+        persistentVolumeClaim:
+          claimName: holdfast-backup
+---
+# Source: holdfast/templates/backup.yaml
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: holdfast-backup
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+spec:
+  schedule: "0 3 * * *"
+  suspend: false
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 3
+      # A stuck job would block all later ones.
+      activeDeadlineSeconds: 21600
+      template:
+        metadata:
+          labels:
+            app.kubernetes.io/component: backup
+            app.kubernetes.io/instance: holdfast
+        spec:
+          restartPolicy: Never
+          automountServiceAccountToken: false
+          enableServiceLinks: false
+          securityContext:
+            fsGroup: 65532
+            fsGroupChangePolicy: OnRootMismatch
+            runAsGroup: 65532
+            runAsNonRoot: true
+            runAsUser: 65532
+            seccompProfile:
+              type: RuntimeDefault
+          affinity:
+            nodeAffinity:
+              preferredDuringSchedulingIgnoredDuringExecution:
+                - weight: 100
+                  preference:
+                    matchExpressions:
+                      - {key: "topology.kubernetes.io/region", operator: In, values: ["eu-west"]}
+          containers:
+            - name: holdfast
+              image: ghcr.io/holdfast/holdfast:VERSION
+              imagePullPolicy: IfNotPresent
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+                readOnlyRootFilesystem: true
+              command: [holdfast]
+              args: ["snapshot","save","/backups","--keep=3","--timeout=1min"]
+              env:
+                - {name: HOLDFAST_CA, value: "/tls/ca.crt"}
+                - {name: HOLDFAST_CERT, value: "/tls/tls.crt"}
+                - {name: HOLDFAST_ENDPOINTS, value: "holdfast.cache.svc:7400"}
+                - {name: HOLDFAST_KEY, value: "/tls/tls.key"}
+              resources:
+                limits:
+                  memory: 128Mi
+                requests:
+                  cpu: 10m
+                  memory: 32Mi
+              volumeMounts:
+              - mountPath: /tls
+                name: tls
+                readOnly: true
+              - mountPath: /backups
+                name: backups
+          volumes:
+          - name: tls
+            secret:
+              defaultMode: 288
+              secretName: holdfast-operator-tls
+          - name: backups
+            persistentVolumeClaim:
+              claimName: holdfast-backup
 ---
 # Source: holdfast/templates/certificates.yaml
 apiVersion: cert-manager.io/v1
@@ -583,14 +762,18 @@ spec:
   dnsNames:
   - localhost
   - '*.holdfast-headless.cache.svc'
+  - '*.holdfast-headless.cache.svc.cluster.local'
   - holdfast
   - holdfast.cache
   - holdfast.cache.svc
+  - holdfast.cache.svc.cluster.local
   - holdfast-us-east
   - holdfast-us-east.cache
   - holdfast-us-east.cache.svc
+  - holdfast-us-east.cache.svc.cluster.local
   ipAddresses:
   - 127.0.0.1
+  - ::1
   usages:
   - server auth
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
@@ -717,6 +900,76 @@ spec:
         serverName: holdfast.cache.svc
         ca: {secret: {name: holdfast-client-tls, key: ca.crt}}
 ---
+# Source: holdfast/templates/checks/config.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: holdfast-check-config
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-weight: "-1"
+data:
+  holdfastd.yaml: |
+    auth:
+      clients:
+        operator:
+          admin: true
+          certificates:
+          - operator.holdfast.cache.svc
+          read:
+          - '*'
+          write:
+          - '*'
+        web:
+          read:
+          - user/*
+          tokens:
+          - web_token
+    cluster:
+      discover:
+      - holdfast-headless.cache.svc:7401
+      expect: 3
+    drain:
+      endpoints_lag: 5s
+    failover:
+      after: 10s
+    policies:
+    - match: user/*/profile
+      stale_if_error: forever
+      ttl: 60s
+      upstream: profiles
+    secrets:
+      profiles_token:
+        file: /secrets/cache-credentials/profiles
+      web_token:
+        file: /secrets/cache-credentials/web
+    tls:
+      admin:
+        cert: /tls/client/tls.crt
+        key: /tls/client/tls.key
+      client:
+        ca: /tls/client/ca.crt
+        cert: /tls/client/tls.crt
+        client_certificates: optional
+        key: /tls/client/tls.key
+      peer:
+        allowed_names:
+        - '*.holdfast-headless.cache.svc'
+        ca: /tls/peer/ca.crt
+        cert: /tls/peer/tls.crt
+        key: /tls/peer/tls.key
+    upstreams:
+      profiles:
+        http:
+          headers:
+            authorization: Bearer ${secret:profiles_token}
+          url: https://api.example.com/users/{1}
+---
 # Source: holdfast/templates/tests/health.yaml
 # `helm test`: exits with 8 and prints the cause if a member is missing, lagging or out of disk space.
 apiVersion: v1
@@ -724,12 +977,8 @@ kind: Pod
 metadata:
   name: holdfast-test
   labels:
-    # Omits the selector labels, so that this pod is not taken for a node.
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "VERSION"
-    app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: holdfast-VERSION
+    app.kubernetes.io/instance: holdfast
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -738,32 +987,252 @@ spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
   securityContext:
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    runAsGroup: 65532
     runAsNonRoot: true
     runAsUser: 65532
-    runAsGroup: 65532
-    fsGroup: 65532
-    # Avoids changing the owner of every file at each start.
-    fsGroupChangePolicy: OnRootMismatch
-    seccompProfile: {type: RuntimeDefault}
+    seccompProfile:
+      type: RuntimeDefault
+  affinity:
+    nodeAffinity:
+      preferredDuringSchedulingIgnoredDuringExecution:
+        - weight: 100
+          preference:
+            matchExpressions:
+              - {key: "topology.kubernetes.io/region", operator: In, values: ["eu-west"]}
   containers:
     - name: holdfast
       image: ghcr.io/holdfast/holdfast:VERSION
       imagePullPolicy: IfNotPresent
-      command: [holdfast]
-      args: [cluster, health]
-      env:
-        - name: HOLDFAST_ENDPOINTS
-          value: holdfast.cache.svc:7400
-        - {name: HOLDFAST_CA, value: /tls/ca.crt}
-        - {name: HOLDFAST_CERT, value: /tls/tls.crt}
-        - {name: HOLDFAST_KEY, value: /tls/tls.key}
       securityContext:
         allowPrivilegeEscalation: false
+        capabilities:
+          drop:
+          - ALL
         readOnlyRootFilesystem: true
-        capabilities: {drop: [ALL]}
-      resources: {requests: {cpu: 10m, memory: 32Mi}, limits: {memory: 128Mi}}
+      command: [holdfast]
+      args: ["cluster","health"]
+      env:
+        - {name: HOLDFAST_CA, value: "/tls/ca.crt"}
+        - {name: HOLDFAST_CERT, value: "/tls/tls.crt"}
+        - {name: HOLDFAST_ENDPOINTS, value: "holdfast.cache.svc:7400"}
+        - {name: HOLDFAST_KEY, value: "/tls/tls.key"}
+      resources:
+        limits:
+          memory: 128Mi
+        requests:
+          cpu: 10m
+          memory: 32Mi
       volumeMounts:
-        - {name: tls, mountPath: /tls, readOnly: true}
+      - mountPath: /tls
+        name: tls
+        readOnly: true
   volumes:
-    - name: tls
-      secret: {secretName: holdfast-operator-tls, defaultMode: 0440}
+  - name: tls
+    secret:
+      defaultMode: 288
+      secretName: holdfast-operator-tls
+---
+# Source: holdfast/templates/checks/config.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: holdfast-check-config
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+    helm.sh/hook-weight: "0"
+spec:
+  backoffLimit: 0
+  ttlSecondsAfterFinished: 86400
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: check-config
+        app.kubernetes.io/instance: holdfast
+      annotations:
+        linkerd.io/inject: disabled
+        sidecar.istio.io/inject: "false"
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      affinity:
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              preference:
+                matchExpressions:
+                  - {key: "topology.kubernetes.io/region", operator: In, values: ["eu-west"]}
+      containers:
+        - name: holdfastd
+          image: ghcr.io/holdfast/holdfast:VERSION
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          command: [holdfastd]
+          args: [check-config, /etc/holdfast/holdfastd.yaml]
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          env:
+          - name: HOLDFAST_PENDING_DIRS
+            value: /tls/client,/tls/peer,/secrets/cache-credentials,/var/lib/holdfast
+          - name: HOLDFAST__NODE__NAME
+            valueFrom:
+              fieldRef:
+                fieldPath: metadata.name
+          - name: HOLDFAST__NODE__ROLE
+            value: voter
+          - name: HOLDFAST__NODE__REGION
+            value: eu-west
+          - name: HOLDFAST__NODE__DATA_DIR
+            value: /var/lib/holdfast/data
+          - name: HOLDFAST__LISTEN__CLIENT
+            value: 0.0.0.0:7400
+          - name: HOLDFAST__LISTEN__PEER
+            value: 0.0.0.0:7401
+          - name: HOLDFAST__LISTEN__ADMIN
+            value: 0.0.0.0:7402
+          - name: HOLDFAST__ADVERTISE__CLIENT
+            value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7400
+          - name: HOLDFAST__ADVERTISE__PEER
+            value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7401
+          volumeMounts:
+          - mountPath: /etc/holdfast
+            name: config
+            readOnly: true
+          - mountPath: /tls/client
+            name: tls-client
+            readOnly: true
+          - mountPath: /tls/peer
+            name: tls-peer
+            readOnly: true
+          - mountPath: /secrets/cache-credentials
+            name: secret-0
+            readOnly: true
+          - mountPath: /var/lib/holdfast
+            name: data
+      volumes:
+        - emptyDir: {}
+          name: data
+        - configMap:
+            name: holdfast-check-config
+          name: config
+        - name: tls-client
+          secret:
+            defaultMode: 288
+            optional: true
+            secretName: holdfast-client-tls
+        - name: tls-peer
+          secret:
+            defaultMode: 288
+            optional: true
+            secretName: holdfast-peer-tls
+        - name: secret-0
+          secret:
+            defaultMode: 288
+            optional: true
+            secretName: cache-credentials
+---
+# Source: holdfast/templates/checks/scale-down.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: holdfast-check-scale-down
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+  annotations:
+    helm.sh/hook: pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+    helm.sh/hook-weight: "1"
+spec:
+  backoffLimit: 2
+  ttlSecondsAfterFinished: 86400
+  # A refusal is final. Only a failure to connect is retried.
+  podFailurePolicy:
+    rules:
+      - action: FailJob
+        onExitCodes: {operator: In, values: [6]}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: test
+        app.kubernetes.io/instance: holdfast
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      affinity:
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              preference:
+                matchExpressions:
+                  - {key: "topology.kubernetes.io/region", operator: In, values: ["eu-west"]}
+      containers:
+        - name: holdfast
+          image: ghcr.io/holdfast/holdfast:VERSION
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          command: [holdfast]
+          args: ["check-scale-down","--best-effort","holdfast-3","holdfast-4","holdfast-5","holdfast-6"]
+          env:
+            - {name: HOLDFAST_CA, value: "/tls/ca.crt"}
+            - {name: HOLDFAST_CERT, value: "/tls/tls.crt"}
+            - {name: HOLDFAST_ENDPOINTS, value: "holdfast.cache.svc:7400"}
+            - {name: HOLDFAST_KEY, value: "/tls/tls.key"}
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts:
+          - mountPath: /tls
+            name: tls
+            readOnly: true
+      volumes:
+      - name: tls
+        secret:
+          defaultMode: 288
+          optional: true
+          secretName: holdfast-operator-tls

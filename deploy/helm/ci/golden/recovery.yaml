@@ -153,18 +153,17 @@ spec:
         checksum/config-of-start: 72b5c07e57df621e0698ca01be36d58bbefcb26b98550c261e0bbb0554e6c3d7
     spec:
       automountServiceAccountToken: false
-      # Service links would set HOLDFAST_* variables, which the `holdfast` command reads.
-      enableServiceLinks: false
       # SIGTERM drains: no preStop hook is needed.
       terminationGracePeriodSeconds: 60
+      enableServiceLinks: false
       securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        # Avoids changing the owner of every file at each start.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        seccompProfile:
+          type: RuntimeDefault
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -177,24 +176,32 @@ spec:
                     app.kubernetes.io/instance: holdfast
                     app.kubernetes.io/component: voters
       topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              app.kubernetes.io/name: holdfast
-              app.kubernetes.io/instance: holdfast
-              app.kubernetes.io/component: voters
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/component: voters
+            app.kubernetes.io/instance: holdfast
+            app.kubernetes.io/name: holdfast
+        maxSkew: 1
+        topologyKey: topology.kubernetes.io/zone
+        whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: holdfastd
           image: ghcr.io/holdfast/holdfast:VERSION
           imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           command: [holdfastd]
           args:
             - --config=/etc/holdfast/holdfastd.yaml
           env:
             - name: HOLDFAST__NODE__NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
             - name: HOLDFAST__NODE__ROLE
               value: voter
             - name: HOLDFAST__NODE__DATA_DIR
@@ -227,10 +234,6 @@ spec:
             failureThreshold: 2
             periodSeconds: 5
             timeoutSeconds: 3
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           resources:
             limits:
               memory: 2Gi
@@ -246,7 +249,7 @@ spec:
           configMap: {name: holdfast}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
-    # Recovery scales to zero and needs the volumes.
+    # Stopping the nodes scales to zero, and must keep the volumes.
     whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
@@ -277,23 +280,25 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        # Avoids changing the owner of every file at each start.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: holdfastd
           image: ghcr.io/holdfast/holdfast:VERSION
           imagePullPolicy: IfNotPresent
-          command: [holdfastd]
-          args: [recover, --data-dir=/var/lib/holdfast/data, --yes]
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          command: [holdfastd]
+          args: ["recover","--data-dir=/var/lib/holdfast/data","--yes"]
           resources:
             limits:
               memory: 2Gi
@@ -313,12 +318,8 @@ kind: Pod
 metadata:
   name: holdfast-test
   labels:
-    # Omits the selector labels, so that this pod is not taken for a node.
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "VERSION"
-    app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: holdfast-VERSION
+    app.kubernetes.io/instance: holdfast
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -327,24 +328,30 @@ spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
   securityContext:
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    runAsGroup: 65532
     runAsNonRoot: true
     runAsUser: 65532
-    runAsGroup: 65532
-    fsGroup: 65532
-    # Avoids changing the owner of every file at each start.
-    fsGroupChangePolicy: OnRootMismatch
-    seccompProfile: {type: RuntimeDefault}
+    seccompProfile:
+      type: RuntimeDefault
   containers:
     - name: holdfast
       image: ghcr.io/holdfast/holdfast:VERSION
       imagePullPolicy: IfNotPresent
-      command: [holdfast]
-      args: [cluster, health]
-      env:
-        - name: HOLDFAST_ENDPOINTS
-          value: holdfast.cache.svc:7400
       securityContext:
         allowPrivilegeEscalation: false
+        capabilities:
+          drop:
+          - ALL
         readOnlyRootFilesystem: true
-        capabilities: {drop: [ALL]}
-      resources: {requests: {cpu: 10m, memory: 32Mi}, limits: {memory: 128Mi}}
+      command: [holdfast]
+      args: ["cluster","health"]
+      env:
+        - {name: HOLDFAST_ENDPOINTS, value: "holdfast.cache.svc:7400"}
+      resources:
+        limits:
+          memory: 128Mi
+        requests:
+          cpu: 10m
+          memory: 32Mi

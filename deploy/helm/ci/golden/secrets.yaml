@@ -205,18 +205,17 @@ spec:
         checksum/config-of-start: 257778cda11ae3688af410926e9e8f8e8985243c75627aa96854b0006541ad56
     spec:
       automountServiceAccountToken: false
-      # Service links would set HOLDFAST_* variables, which the `holdfast` command reads.
-      enableServiceLinks: false
       # SIGTERM drains: no preStop hook is needed.
       terminationGracePeriodSeconds: 60
+      enableServiceLinks: false
       securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        # Avoids changing the owner of every file at each start.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        seccompProfile:
+          type: RuntimeDefault
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -229,24 +228,32 @@ spec:
                     app.kubernetes.io/instance: holdfast
                     app.kubernetes.io/component: voters
       topologySpreadConstraints:
-        - topologyKey: topology.kubernetes.io/zone
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              app.kubernetes.io/name: holdfast
-              app.kubernetes.io/instance: holdfast
-              app.kubernetes.io/component: voters
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/component: voters
+            app.kubernetes.io/instance: holdfast
+            app.kubernetes.io/name: holdfast
+        maxSkew: 1
+        topologyKey: topology.kubernetes.io/zone
+        whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: holdfastd
           image: ghcr.io/holdfast/holdfast:VERSION
           imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           command: [holdfastd]
           args:
             - --config=/etc/holdfast/holdfastd.yaml
           env:
             - name: HOLDFAST__NODE__NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
             - name: HOLDFAST__NODE__ROLE
               value: voter
             - name: HOLDFAST__NODE__DATA_DIR
@@ -279,10 +286,6 @@ spec:
             failureThreshold: 2
             periodSeconds: 5
             timeoutSeconds: 3
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           resources:
             limits:
               memory: 2Gi
@@ -310,7 +313,7 @@ spec:
           secret: {secretName: upstreams, defaultMode: 0440}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
-    # Recovery scales to zero and needs the volumes.
+    # Stopping the nodes scales to zero, and must keep the volumes.
     whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
@@ -323,6 +326,82 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 10Gi}}
 ---
+# Source: holdfast/templates/checks/config.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: holdfast-check-config
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-weight: "-1"
+data:
+  holdfastd.yaml: |
+    auth:
+      clients:
+        jobs:
+          rate: 500/s
+          read:
+          - '*'
+          tokens:
+          - jobs_token
+          - jobs_token_next
+          write:
+          - job/*
+        operator:
+          admin: true
+          certificates:
+          - operator.holdfast.cache.svc
+          read:
+          - '*'
+          write:
+          - '*'
+      public:
+        read:
+        - public/*
+    cluster:
+      discover:
+      - holdfast-headless.cache.svc:7401
+      expect: 5
+    drain:
+      endpoints_lag: 5s
+    policies:
+    - match: order/*
+      upstream: orders
+    secrets:
+      jobs_token:
+        file: /secrets/cache-tokens/jobs
+      jobs_token_next:
+        file: /secrets/cache-tokens/jobs-next
+      orders_token:
+        file: /secrets/upstreams/orders
+    tls:
+      admin:
+        cert: /tls/client/tls.crt
+        key: /tls/client/tls.key
+      client:
+        ca: /tls/client/ca.crt
+        cert: /tls/client/tls.crt
+        client_certificates: optional
+        key: /tls/client/tls.key
+        mode: permissive
+      peer:
+        allowed_names:
+        - '*.holdfast-headless.cache.svc'
+        ca: /tls/peer/ca.crt
+        cert: /tls/peer/tls.crt
+        key: /tls/peer/tls.key
+    upstreams:
+      orders:
+        http:
+          headers:
+            x-api-key: ${secret:orders_token}
+          url: https://orders.cache.svc/{key}
+---
 # Source: holdfast/templates/tests/health.yaml
 # `helm test`: exits with 8 and prints the cause if a member is missing, lagging or out of disk space.
 apiVersion: v1
@@ -330,12 +409,8 @@ kind: Pod
 metadata:
   name: holdfast-test
   labels:
-    # Omits the selector labels, so that this pod is not taken for a node.
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "VERSION"
-    app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: holdfast-VERSION
+    app.kubernetes.io/instance: holdfast
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -344,32 +419,237 @@ spec:
   automountServiceAccountToken: false
   enableServiceLinks: false
   securityContext:
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    runAsGroup: 65532
     runAsNonRoot: true
     runAsUser: 65532
-    runAsGroup: 65532
-    fsGroup: 65532
-    # Avoids changing the owner of every file at each start.
-    fsGroupChangePolicy: OnRootMismatch
-    seccompProfile: {type: RuntimeDefault}
+    seccompProfile:
+      type: RuntimeDefault
   containers:
     - name: holdfast
       image: ghcr.io/holdfast/holdfast:VERSION
       imagePullPolicy: IfNotPresent
-      command: [holdfast]
-      args: [cluster, health]
-      env:
-        - name: HOLDFAST_ENDPOINTS
-          value: holdfast.cache.svc:7400
-        - {name: HOLDFAST_CA, value: /tls/ca.crt}
-        - {name: HOLDFAST_CERT, value: /tls/tls.crt}
-        - {name: HOLDFAST_KEY, value: /tls/tls.key}
       securityContext:
         allowPrivilegeEscalation: false
+        capabilities:
+          drop:
+          - ALL
         readOnlyRootFilesystem: true
-        capabilities: {drop: [ALL]}
-      resources: {requests: {cpu: 10m, memory: 32Mi}, limits: {memory: 128Mi}}
+      command: [holdfast]
+      args: ["cluster","health"]
+      env:
+        - {name: HOLDFAST_CA, value: "/tls/ca.crt"}
+        - {name: HOLDFAST_CERT, value: "/tls/tls.crt"}
+        - {name: HOLDFAST_ENDPOINTS, value: "holdfast.cache.svc:7400"}
+        - {name: HOLDFAST_KEY, value: "/tls/tls.key"}
+      resources:
+        limits:
+          memory: 128Mi
+        requests:
+          cpu: 10m
+          memory: 32Mi
       volumeMounts:
-        - {name: tls, mountPath: /tls, readOnly: true}
+      - mountPath: /tls
+        name: tls
+        readOnly: true
   volumes:
-    - name: tls
-      secret: {secretName: cache-operator, defaultMode: 0440}
+  - name: tls
+    secret:
+      defaultMode: 288
+      secretName: cache-operator
+---
+# Source: holdfast/templates/checks/config.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: holdfast-check-config
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+    helm.sh/hook-weight: "0"
+spec:
+  backoffLimit: 0
+  ttlSecondsAfterFinished: 86400
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: check-config
+        app.kubernetes.io/instance: holdfast
+      annotations:
+        linkerd.io/inject: disabled
+        sidecar.istio.io/inject: "false"
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: holdfastd
+          image: ghcr.io/holdfast/holdfast:VERSION
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          command: [holdfastd]
+          args: [check-config, /etc/holdfast/holdfastd.yaml]
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          env:
+          - name: HOLDFAST_PENDING_DIRS
+            value: /tls/client,/tls/peer,/secrets/cache-tokens,/secrets/upstreams,/var/lib/holdfast
+          - name: HOLDFAST__NODE__NAME
+            valueFrom:
+              fieldRef:
+                fieldPath: metadata.name
+          - name: HOLDFAST__NODE__ROLE
+            value: voter
+          - name: HOLDFAST__NODE__DATA_DIR
+            value: /var/lib/holdfast/data
+          - name: HOLDFAST__LISTEN__CLIENT
+            value: 0.0.0.0:7400
+          - name: HOLDFAST__LISTEN__PEER
+            value: 0.0.0.0:7401
+          - name: HOLDFAST__LISTEN__ADMIN
+            value: 0.0.0.0:7402
+          - name: HOLDFAST__ADVERTISE__CLIENT
+            value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7400
+          - name: HOLDFAST__ADVERTISE__PEER
+            value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7401
+          volumeMounts:
+          - mountPath: /etc/holdfast
+            name: config
+            readOnly: true
+          - mountPath: /tls/client
+            name: tls-client
+            readOnly: true
+          - mountPath: /tls/peer
+            name: tls-peer
+            readOnly: true
+          - mountPath: /secrets/cache-tokens
+            name: secret-0
+            readOnly: true
+          - mountPath: /secrets/upstreams
+            name: secret-1
+            readOnly: true
+          - mountPath: /var/lib/holdfast
+            name: data
+      volumes:
+        - emptyDir: {}
+          name: data
+        - configMap:
+            name: holdfast-check-config
+          name: config
+        - name: tls-client
+          secret:
+            defaultMode: 288
+            optional: true
+            secretName: cache-client
+        - name: tls-peer
+          secret:
+            defaultMode: 288
+            optional: true
+            secretName: cache-peer
+        - name: secret-0
+          secret:
+            defaultMode: 288
+            optional: true
+            secretName: cache-tokens
+        - name: secret-1
+          secret:
+            defaultMode: 288
+            optional: true
+            secretName: upstreams
+---
+# Source: holdfast/templates/checks/scale-down.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: holdfast-check-scale-down
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+  annotations:
+    helm.sh/hook: pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
+    helm.sh/hook-weight: "1"
+spec:
+  backoffLimit: 2
+  ttlSecondsAfterFinished: 86400
+  # A refusal is final. Only a failure to connect is retried.
+  podFailurePolicy:
+    rules:
+      - action: FailJob
+        onExitCodes: {operator: In, values: [6]}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: test
+        app.kubernetes.io/instance: holdfast
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: holdfast
+          image: ghcr.io/holdfast/holdfast:VERSION
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          command: [holdfast]
+          args: ["check-scale-down","--best-effort","holdfast-5","holdfast-6"]
+          env:
+            - {name: HOLDFAST_CA, value: "/tls/ca.crt"}
+            - {name: HOLDFAST_CERT, value: "/tls/tls.crt"}
+            - {name: HOLDFAST_ENDPOINTS, value: "holdfast.cache.svc:7400"}
+            - {name: HOLDFAST_KEY, value: "/tls/tls.key"}
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts:
+          - mountPath: /tls
+            name: tls
+            readOnly: true
+      volumes:
+      - name: tls
+        secret:
+          defaultMode: 288
+          optional: true
+          secretName: cache-operator

@@ -88,9 +88,16 @@ scheduling values, which a region inherits from the voters. Each becomes a State
 {{- toYaml $groups -}}
 {{- end }}
 
-{{- /* Where this release answers: its voters, or the learners if it has only those. */ -}}
+{{- /* The group that jobs connect to: a promoted region, otherwise the voters, otherwise the first learners. */ -}}
+{{- define "holdfast.mainGroup" -}}
+{{- $groups := include "holdfast.groups" . | fromYamlArray -}}
+{{- $main := first $groups -}}
+{{- range $groups }}{{ if eq .role "voter" }}{{ $main = . }}{{ end }}{{ end -}}
+{{- toYaml $main -}}
+{{- end }}
+
 {{- define "holdfast.address" -}}
-{{ (include "holdfast.groups" . | fromYamlArray | first).name }}.{{ .Release.Namespace }}.svc
+{{ (include "holdfast.mainGroup" . | fromYaml).name }}.{{ .Release.Namespace }}.svc
 {{- end }}
 
 {{- /* The Secrets that `secrets` names, each once, however many of its keys are used: a JSON list. */ -}}

@@ -24,7 +24,7 @@ The pod spec of a job that needs no node's volume, without containers and volume
 so that it also runs while their region is down.
 */ -}}
 {{- define "holdfast.jobPod" -}}
-{{- $group := include "holdfast.groups" . | fromYamlArray | first -}}
+{{- $group := include "holdfast.mainGroup" . | fromYaml -}}
 restartPolicy: Never
 automountServiceAccountToken: false
 {{ include "holdfast.podBasics" . }}

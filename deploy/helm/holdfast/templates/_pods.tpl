@@ -7,11 +7,11 @@
 {{- end }}
 {{- end }}
 
-{{- /* Replaces top-level keys of the defaults; null removes a key: (list DEFAULTS OVERRIDES). */ -}}
+{{- /* Replaces top-level keys of the defaults; null or "" removes a key: (list DEFAULTS OVERRIDES). */ -}}
 {{- define "holdfast.override" -}}
 {{- $result := first . -}}
 {{- range $key, $value := last . | default dict -}}
-{{-   if kindIs "invalid" $value }}{{ $_ := unset $result $key }}{{ else }}{{ $_ := set $result $key $value }}{{ end -}}
+{{-   if or (kindIs "invalid" $value) (deepEqual $value "") }}{{ $_ := unset $result $key }}{{ else }}{{ $_ := set $result $key $value }}{{ end -}}
 {{- end -}}
 {{- toYaml $result -}}
 {{- end }}
@@ -55,7 +55,7 @@ securityContext:
 {{- $isIPv6 := or (has "IPv6" ($values.service.ipFamilies | default list)) (contains "DualStack" ($values.service.ipFamilyPolicy | default "")) -}}
 {{- $host := $values.listenAddress | default (ternary "::" "0.0.0.0" $isIPv6) | trimAll "[]" -}}
 {{- if contains ":" $host }}{{ $host = printf "[%s]" $host }}{{ end -}}
-{{- $pod := ternary "POD_NAME_OF_NODE" "HOLDFAST__NODE__NAME" (has "HOLDFAST__NODE__NAME" $replaced) -}}
+{{- $pod := ternary "NODE_POD_NAME" "HOLDFAST__NODE__NAME" (has "HOLDFAST__NODE__NAME" $replaced) -}}
 {{- $advertised := printf "$(%s).%s" $pod ($values.externalAccess.domain | default (include "holdfast.domain" $root)) -}}
 {{- $env := list (dict "name" $pod "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.name"))) -}}
 {{- range list

@@ -5,7 +5,7 @@
 {{- end }}
 {{- if not (hasKey $groups $pod) }}
 {{-   fail (printf "recovery.pod: `%s` is not a pod of this release; use one of %s" $pod (keys $groups | sortAlpha | join ", ")) }}
-{{- end }}
+{{- else }}
 {{- $isDryRun := $.Values.recovery.dryRun | default false }}
 {{- $args := concat (list "recover" "--data-dir=/var/lib/holdfast/data") (ternary list (list "--yes") $isDryRun) }}
 # Creates a single-node cluster from this pod's volume. The job retries until the pod has stopped.
@@ -27,4 +27,5 @@ spec:
   {{- end }}
   template:
     {{- include "holdfast.offlinePod" (dict "root" $ "group" (get $groups $pod) "pod" $pod "args" $args "restartPolicy" (ternary "Never" "OnFailure" $isDryRun)) | nindent 4 }}
+{{- end }}
 {{- end }}

@@ -1,15 +1,19 @@
 {{- /* Asks the running cluster whether a pod that this upgrade removes is still a voter. */ -}}
-{{- if and (dig "scaleDown" true (.Values.checks | default dict)) .Values.replicaCount (not (include "holdfast.stopped" .)) }}
+{{- $wanted := dict }}
+{{- $hasVoters := false }}
+{{- range include "holdfast.groups" . | fromYamlArray }}
+{{-   $_ := set $wanted .name .replicaCount }}
+{{-   if eq .role "voter" }}{{ $hasVoters = true }}{{ end }}
+{{- end }}
+{{- if and (dig "scaleDown" true (.Values.checks | default dict)) $hasVoters (not (include "holdfast.stopped" .)) }}
 {{- $name := include "holdfast.name" . }}
 {{- $namespace := .Release.Namespace }}
-{{- $wanted := dict }}
-{{- range include "holdfast.groups" . | fromYamlArray }}{{ $_ := set $wanted .name .replicaCount }}{{ end }}
 {{- $installed := lookup "v1" "ConfigMap" $namespace $name }}
 
 {{- $before := dict }}
 {{- if not $installed }}
 {{- /* Rendered without access to the cluster, as by Argo CD: any voter up to the maximum may exist. */}}
-{{-   $_ := set $before $name 7 }}
+{{-   if .Values.replicaCount }}{{ $_ := set $before $name 7 }}{{ end }}
 {{- else if not (or (lookup "batch/v1" "Job" $namespace (printf "%s-recovery" $name)) (lookup "batch/v1" "Job" $namespace (printf "%s-restore" $name))) }}
 {{-   range include "holdfast.installedSets" . | fromYamlArray }}{{ $_ := set $before .name .replicas }}{{ end }}
 {{- /* Stopped voters are still members. */}}

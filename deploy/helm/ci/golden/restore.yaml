@@ -1,0 +1,377 @@
+---
+# Source: holdfast/templates/networkpolicy.yaml
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: holdfast
+      app.kubernetes.io/instance: holdfast
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: client}]
+    - ports: [{port: peer}]
+      from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: holdfast
+              app.kubernetes.io/instance: holdfast
+    # Authenticated callers reach data here too, so restricting clients restricts this port. Kubelet probes need no rule.
+    - ports: [{port: admin}]
+---
+# Source: holdfast/templates/poddisruptionbudget.yaml
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+    app.kubernetes.io/component: voters
+spec:
+  maxUnavailable: 1
+  # A pod that is not ready must not block draining its machine.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: holdfast
+      app.kubernetes.io/instance: holdfast
+      app.kubernetes.io/component: voters
+---
+# Source: holdfast/templates/config.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+data:
+  holdfastd.yaml: |
+    cluster:
+      discover:
+      - holdfast-headless.cache.svc:7401
+      expect: 3
+    drain:
+      endpoints_lag: 5s
+    security:
+      insecure: true
+---
+# Source: holdfast/templates/restore.yaml
+# The StatefulSet adopts this claim by its name.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: data-holdfast-0
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: voters
+  annotations:
+    argocd.argoproj.io/sync-options: Prune=false
+    helm.sh/resource-policy: keep
+spec:
+  accessModes: [ReadWriteOnce]
+  resources: {requests: {storage: 10Gi}}
+---
+# Source: holdfast/templates/services.yaml
+# Peer discovery and Prometheus scraping. Includes pods that are not ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: holdfast-headless
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+    app.kubernetes.io/component: headless
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+  ports:
+    - {name: client, port: 7400, targetPort: client, appProtocol: grpc}
+    - {name: peer, port: 7401, targetPort: peer, appProtocol: grpc}
+    - {name: admin, port: 7402, targetPort: admin, appProtocol: http}
+---
+# Source: holdfast/templates/services.yaml
+# For applications: the ready nodes of one region.
+apiVersion: v1
+kind: Service
+metadata:
+  name: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+    app.kubernetes.io/component: voters
+spec:
+  type: ClusterIP
+  selector:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: voters
+  ports:
+    - {name: client, port: 7400, targetPort: client, appProtocol: grpc}
+---
+# Source: holdfast/templates/statefulset.yaml
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+    app.kubernetes.io/component: voters
+spec:
+  replicas: 0
+  serviceName: holdfast-headless
+  # A node becomes ready only together with its peers, both at bootstrap and after a full outage.
+  podManagementPolicy: Parallel
+  # Cluster DNS can return a pod's old address for 30 s. Wait until peers can reach it before restarting the next.
+  minReadySeconds: 30
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: holdfast
+      app.kubernetes.io/instance: holdfast
+      app.kubernetes.io/component: voters
+  template:
+    metadata:
+      labels:
+        # No chart version here, so a new chart restarts nodes only if the pod changes.
+        app.kubernetes.io/name: holdfast
+        app.kubernetes.io/instance: holdfast
+        app.kubernetes.io/component: voters
+      annotations:
+        # Covers only the settings that need a restart. The others are reloaded.
+        checksum/config-of-start: 72b5c07e57df621e0698ca01be36d58bbefcb26b98550c261e0bbb0554e6c3d7
+    spec:
+      automountServiceAccountToken: false
+      # SIGTERM drains: no preStop hook is needed.
+      terminationGracePeriodSeconds: 60
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    app.kubernetes.io/name: holdfast
+                    app.kubernetes.io/instance: holdfast
+                    app.kubernetes.io/component: voters
+      topologySpreadConstraints:
+      - labelSelector:
+          matchLabels:
+            app.kubernetes.io/component: voters
+            app.kubernetes.io/instance: holdfast
+            app.kubernetes.io/name: holdfast
+        maxSkew: 1
+        topologyKey: topology.kubernetes.io/zone
+        whenUnsatisfiable: ScheduleAnyway
+      containers:
+        - name: holdfastd
+          image: ghcr.io/holdfast/holdfast:VERSION
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          command: [holdfastd]
+          args:
+            - --config=/etc/holdfast/holdfastd.yaml
+          env:
+            - name: HOLDFAST__NODE__NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            - name: HOLDFAST__NODE__ROLE
+              value: voter
+            - name: HOLDFAST__NODE__DATA_DIR
+              value: /var/lib/holdfast/data
+            - name: HOLDFAST__LISTEN__CLIENT
+              value: 0.0.0.0:7400
+            - name: HOLDFAST__LISTEN__PEER
+              value: 0.0.0.0:7401
+            - name: HOLDFAST__LISTEN__ADMIN
+              value: 0.0.0.0:7402
+            - name: HOLDFAST__ADVERTISE__CLIENT
+              value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7400
+            - name: HOLDFAST__ADVERTISE__PEER
+              value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7401
+          ports:
+            - {name: client, containerPort: 7400}
+            - {name: peer, containerPort: 7401}
+            - {name: admin, containerPort: 7402}
+          startupProbe:
+            httpGet: {path: /livez, port: admin, scheme: HTTP}
+            failureThreshold: 90
+            periodSeconds: 10
+          livenessProbe:
+            httpGet: {path: /livez, port: admin, scheme: HTTP}
+            failureThreshold: 6
+            periodSeconds: 10
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet: {path: /readyz, port: admin, scheme: HTTP}
+            failureThreshold: 2
+            periodSeconds: 5
+            timeoutSeconds: 3
+          resources:
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: 250m
+              memory: 2Gi
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/holdfast}
+            # Only directory mounts follow changes to a ConfigMap or Secret.
+            - {name: config, mountPath: /etc/holdfast, readOnly: true}
+      volumes:
+        - name: config
+          configMap: {name: holdfast}
+  persistentVolumeClaimRetentionPolicy:
+    whenDeleted: Retain
+    # Stopping the nodes scales to zero, and must keep the volumes.
+    whenScaled: Retain
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+        # These labels are immutable, so they include neither the version nor `commonLabels`.
+        labels:
+          app.kubernetes.io/name: holdfast
+          app.kubernetes.io/instance: holdfast
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: 10Gi}}
+---
+# Source: holdfast/templates/restore.yaml
+# Restores the first voter. It never overwrites data: the volume must be empty.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: holdfast-restore
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+spec:
+  backoffLimit: 1
+  template:
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: holdfastd
+          image: ghcr.io/holdfast/holdfast:VERSION
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          command: [holdfastd]
+          args: ["restore","--from=/backups/latest.snap","--data-dir=/var/lib/holdfast/data","--name=holdfast-0"]
+          resources:
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: 250m
+              memory: 2Gi
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/holdfast}
+            - {name: backups, mountPath: /backups, readOnly: true}
+      volumes:
+        - name: data
+          persistentVolumeClaim: {claimName: data-holdfast-0}
+        - name: backups
+          persistentVolumeClaim: {claimName: "cache-backups"}
+---
+# Source: holdfast/templates/tests/health.yaml
+# `helm test`: exits with 8 and prints the cause if a member is missing, lagging or out of disk space.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: holdfast-test
+  labels:
+    app.kubernetes.io/component: test
+    app.kubernetes.io/instance: holdfast
+  annotations:
+    helm.sh/hook: test
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  restartPolicy: Never
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  securityContext:
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    runAsGroup: 65532
+    runAsNonRoot: true
+    runAsUser: 65532
+    seccompProfile:
+      type: RuntimeDefault
+  containers:
+    - name: holdfast
+      image: ghcr.io/holdfast/holdfast:VERSION
+      imagePullPolicy: IfNotPresent
+      securityContext:
+        allowPrivilegeEscalation: false
+        capabilities:
+          drop:
+          - ALL
+        readOnlyRootFilesystem: true
+      command: [holdfast]
+      args: ["cluster","health"]
+      env:
+        - {name: HOLDFAST_ENDPOINTS, value: "holdfast.cache.svc:7400"}
+      resources:
+        limits:
+          memory: 128Mi
+        requests:
+          cpu: 10m
+          memory: 32Mi
