@@ -1,5 +1,6 @@
 """An application pod that calls the REST API with curl, and never retries."""
 
+import base64
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -50,6 +51,13 @@ class Caller:
         options = ["--stdin"] if stdin else []
         return self.namespace.kubectl("exec", *options, POD, "--", "sh", "-c", script, "sh", *arguments, stdin=stdin)
 
+    def use_operator(self, namespace: Namespace) -> list[str]:
+        """Copies the operator's certificate into the pod. Returns curl's options, starting with those for the CA."""
+        prefix = f"/scratch/{namespace.name}"
+        for file, content in namespace.get("secret", "operator")["data"].items():
+            self.shell('cat >"$1"', f"{prefix}.{file}", stdin=base64.b64decode(content).decode())
+        return ["--cacert", f"{prefix}.ca.crt", "--cert", f"{prefix}.tls.crt", "--key", f"{prefix}.tls.key"]
+
     def curl(self, url: str, *options: str) -> tuple[int, str]:
         """Returns the response's status and body. Raises `CommandError` if there is no response."""
         fixed = ["--silent", "--show-error", "--max-time", "30", "--write-out", "%{http_code}"]
@@ -61,9 +69,9 @@ class Caller:
         leader = ["--header", "Holdfast-Consistency: linearizable", *options]
         until(f"{service} answers", lambda: self.curl(f"{service}/v1/kv/absent", *leader)[0] == 404)
 
-    def put(self, key: str, value: str, service: str = SERVICE) -> None:
-        self.wait_for_service(service)
-        status, body = self.curl(f"{service}/v1/kv/{key}", "--request", "PUT", "--data", value)
+    def put(self, key: str, value: str, service: str = SERVICE, *options: str) -> None:
+        self.wait_for_service(service, *options)
+        status, body = self.curl(f"{service}/v1/kv/{key}", "--request", "PUT", "--data", value, *options)
         assert status in range(200, 300), body
 
     def get(self, key: str, service: str = SERVICE) -> str | None:

@@ -1,6 +1,5 @@
 """Installation with the default values, with TLS, and with learners."""
 
-import base64
 import json
 
 import pytest
@@ -28,11 +27,9 @@ def test_tls_serves_only_authenticated_clients(release, caller):
     namespace = release.namespace
     certificates.create_secrets(trustme.CA(), namespace)
     release.install(tls=certificates.VALUES)
-    for file, content in namespace.get("secret", "operator")["data"].items():
-        caller.shell('cat >"/scratch/$1"', file, stdin=base64.b64decode(content).decode())
     host = f"holdfast.{namespace.name}.svc:7400"
-    anonymous = ["--cacert", "/scratch/ca.crt"]
-    operator = [*anonymous, "--cert", "/scratch/tls.crt", "--key", "/scratch/tls.key"]
+    operator = caller.use_operator(namespace)
+    anonymous = operator[:2]
     url = f"https://{host}/v1/kv/secret"
 
     def has_three_voters():
@@ -40,13 +37,13 @@ def test_tls_serves_only_authenticated_clients(release, caller):
         return status == 200 and [node["healthy"] for node in json.loads(body)["nodes"]] == [True] * 3
 
     until("three nodes are healthy", has_three_voters)
-    assert caller.curl(url, "--request", "PUT", "--data", "value", *operator)[0] in range(200, 300)
+    caller.put("secret", "value", f"https://{host}", *operator)
     assert caller.curl(url, "--header", "Holdfast-Consistency: linearizable", *operator) == (200, "value")
     assert caller.curl(url, *anonymous)[0] == 401
     with pytest.raises(CommandError):
         caller.curl(f"http://{host}/v1/kv/secret", "--fail")
     # The hooks of an upgrade need the certificates too.
-    release.upgrade(config={"logging": {"level": "debug"}})
+    release.upgrade(config={"policy_defaults": {"ttl": "2min"}})
     release.test()
 
 
@@ -83,21 +80,16 @@ def test_learners_join_from_a_second_release(new_release, release, caller):
         return {
             "tls": certificates.VALUES,
             "externalAccess": {"enabled": True, "domain": domain, "type": "ClusterIP"},
-            "config": {
-                "tls": {"peer": {"allowed_names": [f"*.{home}", f"*.{away}"]}},
-                "auth": {"public": {"read": ["*"], "write": ["*"]}},
-            },
+            "config": {"tls": {"peer": {"allowed_names": [f"*.{home}", f"*.{away}"]}}},
         }
 
     release.install(region="eu", **values(release, home))
     peers = [f"holdfast-{index}.{home}:7401" for index in range(3)]
     remote.install(replicaCount=0, peers=peers, learners=[{"region": "us", "replicaCount": 1}], **values(remote, away))
 
-    caller.shell("cat >/scratch/ca.crt", stdin=authority.cert_pem.bytes().decode())
-    trust = ["--cacert", "/scratch/ca.crt"]
+    at_home, at_remote = caller.use_operator(release.namespace), caller.use_operator(remote.namespace)
     voters, learner = f"https://holdfast.{home}:7400", f"https://holdfast-us.{away}:7400"
-    caller.wait_for_service(voters, *trust)
-    assert caller.curl(f"{voters}/v1/kv/greeting", "--request", "PUT", "--data", "hello", *trust)[0] in range(200, 300)
-    local = ["--header", "Holdfast-Consistency: local", *trust]
+    caller.put("greeting", "hello", voters, *at_home)
+    local = ["--header", "Holdfast-Consistency: local", *at_remote]
     until("the learner has the value", lambda: caller.curl(f"{learner}/v1/kv/greeting", *local) == (200, "hello"))
     remote.test()

@@ -45,11 +45,11 @@ def test_configuration_typo_fails_the_upgrade_before_any_change(release):
     release.install()
     pods, config = release.pod_ids(), release.namespace.get("configmap", "holdfast")["data"]
     with pytest.raises(CommandError, match="holdfast-check-config"):
-        release.upgrade(config={"policies": [{"match": "user/*", "tttl": "60s"}]})
+        release.upgrade(config={"policy_defaults": {"tttl": "2min"}})
     assert "tttl" in release.namespace.kubectl("logs", "job/holdfast-check-config")
     assert release.namespace.get("configmap", "holdfast")["data"] == config
 
     # The failed upgrade must not block the corrected one.
-    release.upgrade(config={"policies": [{"match": "user/*", "ttl": "60s"}]})
+    release.upgrade(config={"policy_defaults": {"ttl": "2min"}})
     assert release.namespace.get("configmap", "holdfast")["data"] != config
     assert release.pod_ids() == pods
