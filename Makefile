@@ -72,9 +72,10 @@ soak:
 
 # A failure names the seed that repeats it.
 torture: deps
-	@HOLDFAST_CYCLES=$${HOLDFAST_CYCLES:-200} HOLDFAST_ENTRIES=$${HOLDFAST_ENTRIES:-1000000} \
+	@HOLDFAST_OUTAGE_SECONDS=$${HOLDFAST_OUTAGE_SECONDS:-60} \
+	HOLDFAST_CYCLES=$${HOLDFAST_CYCLES:-200} HOLDFAST_ENTRIES=$${HOLDFAST_ENTRIES:-1000000} \
 	HOLDFAST_KEYS=$${HOLDFAST_KEYS:-100000} $(CARGO) test $(ALL) --no-fail-fast --test system -- \
-	a_frozen_leader p9_ p1_acknowledged_write_survives a_tag_of_many_entries a_dead_upstream_of_thousands
+	a_frozen_leader p9_ p1_acknowledged_write_survives a_tag_of_many_entries a_dead_upstream_of_thousands region_loss::
 
 install: deps
 	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd

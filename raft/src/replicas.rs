@@ -273,6 +273,11 @@ impl Replicas {
         self.local.policy_hash().store(hash, Ordering::Relaxed);
     }
 
+    /// Sets the time without a leader after which the status reports this node in failover mode.
+    pub fn set_failover_after(&self, after: Option<Duration>) {
+        *self.local.failover_after().lock() = after;
+    }
+
     /// Returns the shard that owns the keys with this `xxh3_64` hash.
     pub fn shard_of_hash(&self, hash: u64) -> Option<ShardId> {
         Some(self.local.opened()?.table.shard_of_hash(hash))

@@ -18,6 +18,13 @@ def test_a_token_is_the_servers() -> None:
     assert Token.parse(token.export()) == token
 
 
+def test_read_of_an_old_entry_moves_only_the_watch_start() -> None:
+    read = Token.decode(bytes.fromhex("0101 0005 801664"))
+    merged = Token(1, {0: 7}).merge(read)
+    assert merged.seen == {0: 7}
+    assert merged.encode() == bytes.fromhex("0101 0007 801664")
+
+
 def test_merging_never_forgets() -> None:
     one, other = Token(1, {0: 5, 1: 1}), Token(1, {0: 3, 2: 9})
     assert one.merge(other) == other.merge(one) == Token(1, {0: 5, 1: 1, 2: 9})

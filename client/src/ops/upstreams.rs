@@ -152,10 +152,15 @@ impl<'a> Upstreams<'a> {
 
     /// Lists the upstreams. Works without a leader or quorum.
     pub async fn list(self) -> Result<Vec<Upstream>, Error> {
+        let messages = self.list_messages().await?;
+        Ok(messages.into_iter().map(Upstream::from).collect())
+    }
+
+    pub(crate) async fn list_messages(self) -> Result<Vec<v1::Upstream>, Error> {
         let request = v1::ListRequest {};
         let send = |wire, request| async move { upstreams(wire).list(request).await };
         let response = self.client.admin(CallKind::Read, request, send).await?;
-        Ok(response.upstreams.into_iter().map(Upstream::from).collect())
+        Ok(response.upstreams)
     }
 
     /// Stops all calls to the upstream until it is resumed.

@@ -214,6 +214,8 @@ impl RefreshService for PeerServer {
             only_if_cached: message.only_if_cached,
             no_cache: message.no_cache,
             fetch_on_miss: message.fetch_on_miss(),
+            // The sender expects a leader's answer.
+            allows_overlay: false,
         };
         let (keys, call) = (message.keys, operation.call());
         let read = self.cache.read_for_peer(keys, level, demand, call);

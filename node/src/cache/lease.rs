@@ -121,8 +121,11 @@ impl Cache {
         }
         let requirement = &request.options.requirement;
         let wait = replica.wait_until_seen(requirement, deadline.left(), deadline);
-        wait.await
-            .map_err(|error| self.with_leader_hint(replica, error.into()))?;
+        let is_behind = match wait.await {
+            Ok(()) => false,
+            Err(_) if self.serves_behind(replica, &request.options) => true,
+            Err(error) => return Err(self.with_leader_hint(replica, error.into())),
+        };
         let revisions = self.shard_revisions();
         let read_position = replica.standing();
         let (answer, lease) = self.answer_leased(&request, replica, deadline).await?;
@@ -133,7 +136,10 @@ impl Cache {
         token.narrow(replica.shard(), changed.max(session));
         Ok(v1::GetResponse {
             answer: Some(answer),
-            replica: Some(position),
+            replica: Some(v1::Replica {
+                stale: is_behind,
+                ..position
+            }),
             token: token.with_other_shards(&revisions).encode(),
             lease,
         })

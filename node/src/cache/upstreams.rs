@@ -128,6 +128,7 @@ impl Cache {
         paused: bool,
         call: &Call,
     ) -> Result<(), Error> {
+        self.peers().map_err(Error::not_applied)?;
         let replicas = self.all_replicas().map_err(Error::not_applied)?;
         // An upstream that was removed from the configuration can still be resumed.
         let is_known = self.rules.load().upstream(&name).is_some()

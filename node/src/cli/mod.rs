@@ -8,22 +8,19 @@
 //! | 2 | invalid configuration or command line; no port was opened |
 
 pub(crate) mod allocators;
+mod check;
 pub mod dev;
 mod offline;
 mod process;
 mod reload;
 
-use std::{
-    io::Write as _,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{io::Write as _, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
 use holdfast_raft::Clock;
 
 use self::{
-    process::{CliError, DataDir, Signals, load, path_parser},
+    process::{CliError, DataDir, Signals, load},
     reload::ConfigWatcher,
 };
 use crate::{
@@ -31,7 +28,6 @@ use crate::{
     net::resources,
     server::{self, Node, StartError},
     telemetry::Telemetry,
-    upstream::Shared,
 };
 
 /// How long the runtime waits for tasks that are still running after shutdown.
@@ -57,11 +53,7 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Validate a configuration file and report each error with its line number
-    CheckConfig {
-        /// Configuration file (YAML)
-        #[arg(value_parser = path_parser())]
-        file: PathBuf,
-    },
+    CheckConfig(check::CheckConfig),
     /// Print a configuration file with every option and its default
     DefaultConfig,
     /// Run a development cluster in one process, with a demo upstream
@@ -110,7 +102,7 @@ pub fn main() -> ! {
             Ok(_) => with_runtime(run(arguments.run)),
             Err(error) => Err(error.into()),
         },
-        Some(Command::CheckConfig { file }) => check(&file),
+        Some(Command::CheckConfig(arguments)) => check::run(&arguments),
         Some(Command::DefaultConfig) => {
             print!("{DEFAULT_YAML}");
             Ok(())
@@ -199,13 +191,6 @@ async fn serve(node: &Node, source: &mut ConfigWatcher, signals: &mut Signals) -
     }
 }
 
-fn check(file: &Path) -> Result<(), CliError> {
-    let config = load(Some(file), &Overrides::default())?;
-    server::upstreams(&config, &Shared::new(Clock::system())).map_err(StartError::from)?;
-    println!("{}: ok", file.display());
-    Ok(())
-}
-
 /// Runs `work` on a new runtime, with telemetry initialized before and flushed after.
 fn with_runtime(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -246,6 +231,8 @@ impl RunArguments {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     #[test]

@@ -46,6 +46,7 @@ use crate::{
         peer,
         ready::{self, Readiness},
         resp::Resp,
+        usage::UsageSources,
     },
     cache::{self, Cache},
     config::{self, Address, Config, ConfigError, Engine, Place, Role},
@@ -470,7 +471,12 @@ impl NodeComponents {
     }
 
     fn http_service<D: FrontEnd>(&self, front_end: D) -> OperationService<HttpHandler, D> {
-        let handler = HttpHandler::new(self.cache.clone(), self.replicas.clone());
+        let usage = UsageSources {
+            replicas: self.replicas.clone(),
+            refresher: self.refresher.clone(),
+            operations: self.operations.clone(),
+        };
+        let handler = HttpHandler::new(self.cache.clone(), usage);
         OperationLayer::new(front_end, self.operations.clone()).layer(handler)
     }
 

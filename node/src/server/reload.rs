@@ -69,6 +69,7 @@ impl NodeComponents {
     pub(super) fn apply_security(&self, config: &Config) {
         let rules = self.rules.load_full();
         self.cachish.set(config.cachish.clone());
+        self.replicas.set_failover_after(config.failover_after());
         self.listeners.allow(&config.limits);
         self.operations.allow(config.limits);
         let tls = &config.tls;

@@ -17,6 +17,7 @@ use holdfast_proto::{
     ShardId, SlotTable,
     peer::{Member, Retired, Standing},
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -108,6 +109,8 @@ pub(crate) struct LocalNode {
     opened: OnceLock<OpenReplicas>,
     /// The hash of this node's configured policies, set by the caller.
     policy_hash: AtomicU64,
+    /// The time without a leader after which failover mode begins, set by the caller.
+    failover_after: Mutex<Option<Duration>>,
 }
 
 /// The peers, replicas and slot table of a node that belongs to a cluster.
@@ -156,11 +159,16 @@ impl LocalNode {
             progress: StallTracker::default(),
             opened: OnceLock::new(),
             policy_hash: AtomicU64::new(0),
+            failover_after: Mutex::default(),
         }
     }
 
     pub(crate) fn policy_hash(&self) -> &AtomicU64 {
         &self.policy_hash
+    }
+
+    pub(crate) fn failover_after(&self) -> &Mutex<Option<Duration>> {
+        &self.failover_after
     }
 
     pub(crate) fn options(&self) -> &Options {

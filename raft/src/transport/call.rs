@@ -34,9 +34,9 @@ use holdfast_proto::{
         JoinResponse, PreVoteRequest, PreVoteResponse, ProposeManyRequest, ProposeManyResponse,
         ProposeRequest, ProposeResponse, ReadIndexRequest, ReadIndexResponse, ReadRequest,
         ReadResponse, ReplyHeader, ReportReadsRequest, ReportReadsResponse, ReportRequest,
-        ReportResponse, ReportUpstreamsRequest, ReportUpstreamsResponse, TransferLeaderRequest,
-        TransferLeaderResponse, VoteRequest, VoteResponse,
-        membership_service_client::MembershipServiceClient,
+        ReportResponse, ReportUpstreamsRequest, ReportUpstreamsResponse, ReportUsageRequest,
+        ReportUsageResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+        VoteResponse, membership_service_client::MembershipServiceClient,
         refresh_service_client::RefreshServiceClient, replica_service_client::ReplicaServiceClient,
     },
 };
@@ -139,13 +139,14 @@ peer_rpcs! {
     ReadRequest => ReadResponse by RefreshServiceClient::read over Fetch;
     ForwardSetRequest => ForwardSetResponse by RefreshServiceClient::forward_set over Fetch;
     ReportUpstreamsRequest => ReportUpstreamsResponse by RefreshServiceClient::report_upstreams over Fetch;
+    ReportUsageRequest => ReportUsageResponse by RefreshServiceClient::report_usage over Fetch;
 }
 
 between_members! {
     ChangeMemberRequest ReportRequest DrainRequest
     AppendRequest VoteRequest PreVoteRequest TransferLeaderRequest ProposeRequest ProposeManyRequest
     ReadIndexRequest
-    ReportReadsRequest ReadRequest ForwardSetRequest ReportUpstreamsRequest
+    ReportReadsRequest ReadRequest ForwardSetRequest ReportUpstreamsRequest ReportUsageRequest
 }
 
 impl Peers {

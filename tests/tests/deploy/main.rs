@@ -4,11 +4,13 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on must stop")]
 
+mod api_server;
 mod chart;
 mod configuration;
 mod kubernetes;
 mod manifests;
 mod notes;
+mod upgrades;
 
 use std::path::PathBuf;
 

@@ -157,7 +157,7 @@ impl Cache {
     }
 
     /// Waits for the consistency requirement of a read that is not forwarded. Returns false if the
-    /// replica is behind and the request allows that. Errors carry a leader hint.
+    /// replica is behind and the request or failover mode allows that. Errors carry a leader hint.
     pub(crate) async fn wait_for_local_read(
         &self,
         replica: &Replica,
@@ -176,6 +176,7 @@ impl Cache {
         };
         match result {
             Ok(()) => Ok(true),
+            Err(_) if self.serves_behind(replica, options) => Ok(false),
             Err(ReadError::Behind { .. } | ReadError::TooOld { .. }) if options.allows_stale => {
                 Ok(false)
             }

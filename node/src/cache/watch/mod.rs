@@ -135,6 +135,8 @@ impl Cache {
             Target::Many(_) => self.all_replicas()?,
         };
         let mut required = options.clone();
+        // Failover mode must not start a watch behind its token.
+        required.params.on_behind = v1::OnBehind::Error.into();
         // A first state is a read, which a node without a leader still serves.
         if !first_state {
             for replica in &replicas {
@@ -204,8 +206,11 @@ impl Cache {
         Ok(messages.boxed())
     }
 
-    /// Fails if the node is shutting down.
+    /// Fails if the node is out of service or shutting down.
     fn check_running(&self) -> Result<(), Error> {
+        if let Some(why) = self.replicas.why_retired() {
+            return Err(Error::not_ready(Some(why)));
+        }
         if self.watches.stopping().is_cancelled() {
             Err(Error::new(
                 reason::NOT_READY,

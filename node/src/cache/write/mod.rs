@@ -311,7 +311,8 @@ impl Cache {
     fn write_error(&self, peers: &Peers, replica: &Replica, failed: WriteError) -> Error {
         let named = failed.leader().and_then(|id| peers.member(id));
         let named = named.map(|member| member.client_address);
-        Error::from(failed).with_leader(named.or_else(|| self.remote_leader_address(replica)))
+        let leader = named.or_else(|| self.remote_leader_address(replica));
+        self.with_outage(replica, Error::from(failed).with_leader(leader))
     }
 }
 

@@ -45,6 +45,11 @@ impl Metrics {
 }
 
 impl FailoverFamilies {
+    pub(super) fn values_fetched(&self) -> u64 {
+        let outcome = FETCH_OUTCOMES[0];
+        self.fetches.get_or_create(&OutcomeLabel { outcome }).get()
+    }
+
     pub(super) fn register(add: &mut Registrar) -> Self {
         Self {
             active: add.plain(

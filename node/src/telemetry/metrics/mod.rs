@@ -317,6 +317,12 @@ impl Metrics {
         self.commits.get_or_create(&OutcomeLabel { outcome }).inc();
     }
 
+    /// Returns the number of values that this node has fetched, as a leader or in failover mode.
+    pub(crate) fn values_fetched(&self) -> u64 {
+        let committed = |outcome| self.commits.get_or_create(&OutcomeLabel { outcome }).get();
+        COMMITS.into_iter().map(committed).sum::<u64>() + self.failover.values_fetched()
+    }
+
     /// Counts a lease event. `outcome` is one of `LEASES`.
     pub fn lease(&self, outcome: &'static str) {
         self.leases.get_or_create(&OutcomeLabel { outcome }).inc();

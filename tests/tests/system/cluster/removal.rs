@@ -87,7 +87,13 @@ async fn a_removed_member_serves_no_data_and_says_why() -> anyhow::Result<()> {
         says_removed(&cluster, gone).await?;
         asks_seldom(&cluster, leader).await?;
     }
-    assert_eq!(cluster.health(leader)?.0, Some(0));
+    let (code, said) = cluster.health(leader)?;
+    assert_eq!(code, Some(8), "{said}");
+    let problems = said.lines().filter(|line| line.starts_with("degraded"));
+    assert_eq!(
+        problems.collect::<Vec<_>>(),
+        ["degraded: the cluster has only 2 of 3 expected voters"]
+    );
     cluster.stop().await
 }
 

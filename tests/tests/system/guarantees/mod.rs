@@ -8,3 +8,5 @@ pub(crate) mod lag;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod linearizability;
 pub(crate) mod predecessors;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod sessions;

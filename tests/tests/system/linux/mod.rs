@@ -6,9 +6,13 @@ pub(crate) mod abusive_clients;
 pub(crate) mod disks;
 #[cfg(target_os = "linux")]
 pub(crate) mod dns;
+#[cfg(all(target_os = "linux", feature = "rocksdb"))]
+pub(crate) mod region_loss;
 #[cfg(target_os = "linux")]
 pub(crate) mod regions;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod slow_disks;
+#[cfg(all(target_os = "linux", feature = "rocksdb"))]
+pub(crate) mod stale_address;
 #[cfg(target_os = "linux")]
 pub(crate) mod unread_responses;

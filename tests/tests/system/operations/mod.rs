@@ -5,6 +5,7 @@ mod deadlines;
 mod exposition;
 mod logs;
 mod metrics;
+mod overview;
 mod probes;
 pub(crate) mod reload;
 mod services;

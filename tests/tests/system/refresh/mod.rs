@@ -9,6 +9,8 @@ pub(crate) mod overdue;
 pub(crate) mod rejected_values;
 pub(crate) mod rules;
 pub(crate) mod stale;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod without_leader;
 
 use std::{
     sync::{

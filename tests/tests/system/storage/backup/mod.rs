@@ -2,6 +2,7 @@
 //! Corrupt or mismatched input is rejected before anything changes.
 
 mod promotion;
+mod retention;
 mod streams;
 
 use std::{
