@@ -4,7 +4,7 @@ import re
 
 from harness.namespace import until
 
-SNAPSHOT = re.compile(r"holdfast-[\w.:-]+\.snap")
+RETENTION = re.compile(r"(?m)^(saved|kept|deleted) (/backups/\S+)$")
 
 
 def test_lost_volume_is_replaced(release, caller):
@@ -30,11 +30,10 @@ def test_backups_are_pruned_and_the_latest_is_restored(release, caller):
     for name in ("first", "second", "third"):
         caller.put("greeting", name)
         namespace.kubectl("create", "job", name, "--from=cronjob/holdfast-backup")
-        logs.append(set(SNAPSHOT.findall(release.wait_for_job(name))))
-    # A log names the file that was saved and those that were deleted.
+        logs.append(dict(RETENTION.findall(release.wait_for_job(name))))
     first, second, third = logs
-    assert (len(first), len(second), len(third)) == (1, 1, 2)
-    assert first < third and second.isdisjoint(third)
+    assert "deleted" not in second
+    assert (third["deleted"], third["kept"]) == (first["saved"], second["saved"])
     caller.put("later", "not in the backup")
     cluster = release.status()["cluster_id"]
 
@@ -81,21 +80,31 @@ def test_lost_quorum_is_recovered_from_one_voter(release, caller):
     release.test()
 
 
-def test_former_voters_are_fenced_until_they_rejoin(release, caller):
-    release.install()
-    release.wait_for_members(voters=3)
+def test_learners_are_promoted_and_returning_voters_are_fenced(release, caller):
+    namespace, promoted = release.namespace, "holdfast-us-0"
+    voters, us = [f"holdfast-{index}" for index in range(3)], "http://holdfast-us:7400"
+    learners = {"region": "us", "replicaCount": 2, "nodeSelector": {}}
+    release.install(region="eu", learners=[learners])
+    release.wait_for_members(voters=3, learners=2)
     caller.put("greeting", "hello")
-    assert release.holdfast("get", "greeting", "--raw", "--consistency=linearizable") == "hello"
-    release.upgrade(recovery={"pod": "holdfast-0"})
-    release.wait_for_job("holdfast-recovery")
-    release.upgrade(recovery={"pod": ""})
+    assert release.holdfast("get", "greeting", "--raw", "--consistency=linearizable", via=promoted) == "hello"
 
-    for pod in ("holdfast-1", "holdfast-2"):
+    # No machine has this label, so the voters stay away as if their region were lost.
+    release.upgrade(nodeSelector={"holdfast.test/region": "lost"}, recovery={"pod": promoted})
+    release.wait_for_job("holdfast-recovery")
+    release.upgrade(recovery={"pod": ""}, learners=[learners | {"role": "voter", "replicaCount": 3}])
+    release.wait_for_members(voters=3, via=promoted)
+    assert caller.get("greeting", us) == "hello"
+    caller.put("greeting", "promoted", us)
+
+    release.upgrade(nodeSelector={"holdfast.test/region": None})
+    namespace.kubectl("delete", "pod", *voters)
+    for pod in voters:
         url = f"http://{pod}.holdfast-headless"
         until(f"{pod} is fenced", lambda url=url: "superseded by epoch" in caller.curl(f"{url}:7402/readyz")[1])
         assert caller.curl(f"{url}:7400/v1/kv/greeting", "--request", "PUT", "--data", "split brain")[0] == 503
-    for pod in ("holdfast-1", "holdfast-2"):
-        release.namespace.kubectl("exec", pod, "--", "holdfastd", "rejoin", "--data-dir=/var/lib/holdfast/data")
+    for pod in voters:
+        namespace.kubectl("exec", pod, "--", "holdfastd", "rejoin", "--data-dir=/var/lib/holdfast/data")
     release.wait_for_rollout()
-    release.wait_for_members(voters=3)
-    assert caller.get("greeting") == "hello"
+    release.wait_for_members(voters=3, learners=3, via=promoted)
+    assert caller.get("greeting") == "promoted"
