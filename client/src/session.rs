@@ -39,15 +39,14 @@ impl Session {
 
     pub(crate) fn see(&self, token: &Token) {
         let mut seen = self.0.lock();
-        if !seen.token.covers(token) {
+        let moves_watch_start = token.seen().any(|(shard, _)| {
+            let furthest = token.furthest_read(shard);
+            let known = seen.token.furthest_read(shard);
+            furthest > known.max(seen.token.revision(shard)) || token.watch_start(shard) < furthest
+        });
+        if moves_watch_start || !seen.token.covers(token) {
             seen.token.merge(token);
             seen.encoded = None;
-        } else if token
-            .seen()
-            .any(|(shard, _)| token.watch_start(shard) > seen.token.watch_start(shard))
-        {
-            // Only watch hints change, which reads do not carry.
-            seen.token.merge(token);
         }
     }
 
@@ -92,7 +91,8 @@ mod tests {
         read.narrow(0, 3);
         session.see(&read);
         assert_eq!(session.token().watch_start(0), 90);
-        assert_eq!(session.encoded(), token(1, 7).encode());
+        let sent = Token::decode(&session.encoded()).unwrap().unwrap();
+        assert_eq!((sent.revision(0), sent.furthest_read(0)), (7, 90));
     }
 
     #[test]

@@ -16,15 +16,21 @@ use crate::{Revision, ShardId, shard::SLOTS};
 const FORMAT: u8 = 1;
 
 /// Pairs from this number on are watch hints. A hint's number is its base plus the shard.
-const HINTS: u32 = 2816;
+const HINTS: u32 = 2560;
+/// A read was served behind the session's furthest read. The value is that read's position, followed
+/// by [`LAG_BITS`] for the lag, so that a merge keeps the largest lag behind the furthest position.
+const LAGGING: u32 = HINTS;
 /// Where a watch starts in a shard that the token has seen less far.
-const SKIP_TO: u32 = HINTS;
+const SKIP_TO: u32 = HINTS + Token::SHARDS_MAX;
 /// Where a watch starts in a shard that the token has not seen.
-const UNSEEN_START: u32 = HINTS + Token::SHARDS_MAX;
+const UNSEEN_START: u32 = HINTS + 2 * Token::SHARDS_MAX;
 /// Where a watch starts in a shard that the token has seen further.
-const REWIND_TO: u32 = HINTS + 2 * Token::SHARDS_MAX;
+const REWIND_TO: u32 = HINTS + 3 * Token::SHARDS_MAX;
 /// The seen revision that `REWIND_TO` belongs to. Seeing a later one cancels the rewind.
-const REWIND_FROM: u32 = HINTS + 3 * Token::SHARDS_MAX;
+const REWIND_FROM: u32 = HINTS + 4 * Token::SHARDS_MAX;
+const LAG_BITS: u32 = 20;
+/// Stands for this lag or any larger one. The watch then starts at the required revision.
+const LAG_MAX: Revision = (1 << LAG_BITS) - 1;
 /// The encoded pair (4095, 1), which sorts last. Only older clients keep it and send it back.
 const NEAR_CACHE_MARK: [u8; 3] = [0xff, 0x1f, 0x01];
 
@@ -94,7 +100,35 @@ impl Token {
         let start = [SKIP_TO, REWIND_TO, UNSEEN_START]
             .into_iter()
             .find_map(hint);
-        start.unwrap_or_else(|| self.revision(shard))
+        let start = start.unwrap_or_else(|| self.revision(shard));
+        match hint(LAGGING).map(|lagging| (lagging >> LAG_BITS, lagging & LAG_MAX)) {
+            None => start,
+            Some((_, LAG_MAX)) => start.min(self.revision(shard)),
+            Some((furthest, lag)) => start.min(furthest.saturating_sub(lag)),
+        }
+    }
+
+    /// Returns the furthest position at which the session read a shard; 0 if the token requires that.
+    #[inline]
+    pub fn furthest_read(&self, shard: ShardId) -> Revision {
+        let hint = |base| hint(&self.hints, base, shard).unwrap_or(0);
+        hint(SKIP_TO).max(hint(LAGGING) >> LAG_BITS)
+    }
+
+    /// Keeps the watch start if this token is merged into a session that has read up to `furthest`.
+    /// A watch from the merged token would otherwise skip the changes that this replica lacks. A
+    /// response beyond `furthest` moves the start again.
+    pub fn note_lag(&mut self, shard: ShardId, furthest: Revision) {
+        if self.revision(shard) < furthest
+            && shard < Self::SHARDS_MAX
+            && self.place(shard).is_ok()
+            && let Some(shifted) = furthest.checked_mul(1 << LAG_BITS)
+        {
+            let lag = furthest.saturating_sub(self.watch_start(shard));
+            if lag > 0 {
+                self.raise_hint(LAGGING + shard, shifted | lag.min(LAG_MAX));
+            }
+        }
     }
 
     /// Makes a watch begin after `start` in a shard that the token has seen. What the token requires
@@ -105,7 +139,7 @@ impl Token {
         }
         let [skip, to, from] = [SKIP_TO, REWIND_TO, REWIND_FROM].map(|base| base + shard);
         self.hints
-            .retain(|hint| ![skip, to, from].contains(&hint.0));
+            .retain(|hint| ![LAGGING + shard, skip, to, from].contains(&hint.0));
         let seen = self.revision(shard);
         if start < seen {
             self.raise_hint(to, start);
@@ -151,6 +185,12 @@ impl Token {
         let is_in_effect = |&(number, revision): &(u32, Revision)| {
             let shard = number % Self::SHARDS_MAX;
             match number - shard {
+                LAGGING => {
+                    let furthest = revision >> LAG_BITS;
+                    self.place(shard)
+                        .is_ok_and(|known| self.seen[known].1 < furthest)
+                        && self.furthest_read(shard) == furthest
+                }
                 SKIP_TO => self
                     .place(shard)
                     .is_ok_and(|known| self.seen[known].1 < revision),
@@ -197,9 +237,24 @@ impl Token {
         self.encode_with(&self.hints)
     }
 
-    /// Encodes only what a read needs: the token without its watch hints.
+    /// Encodes only what a read needs: the required revisions, and the positions of earlier reads.
     pub fn encode_for_read(&self) -> Bytes {
-        self.encode_with(&[])
+        let needed = self.hints.partition_point(|hint| hint.0 < UNSEEN_START);
+        self.encode_with(&self.hints[..needed])
+    }
+
+    /// Encodes a watch's position, which has no hints of its own.
+    pub fn encode_for_watch(&self) -> Bytes {
+        self.encode_with(self.repeated_start().as_slice())
+    }
+
+    /// Repeats the position of a single shard as a read's hint. Older clients take hints for shards,
+    /// so a watch's token would otherwise never cover a read's.
+    fn repeated_start(&self) -> Option<(u32, Revision)> {
+        match self.seen[..] {
+            [(shard, seen)] if shard < Self::SHARDS_MAX => Some((SKIP_TO + shard, seen)),
+            _ => None,
+        }
     }
 
     /// Encodes a watch's position so that near caches that predate watch hints keep working. They wait
@@ -207,8 +262,9 @@ impl Token {
     /// They also need a Get's token to have one pair, so it has a mark that their Gets carry back.
     pub fn encode_for_near_cache(&self) -> Bytes {
         let pairs = |base: u32| self.seen().map(move |(shard, seen)| (base + shard, seen));
-        let rewinds: Vec<_> = pairs(REWIND_TO).chain(pairs(REWIND_FROM)).collect();
-        [&self.encode_with(&rewinds)[..], &NEAR_CACHE_MARK[..]]
+        let rewinds = pairs(REWIND_TO).chain(pairs(REWIND_FROM));
+        let hints: Vec<_> = self.repeated_start().into_iter().chain(rewinds).collect();
+        [&self.encode_with(&hints)[..], &NEAR_CACHE_MARK[..]]
             .concat()
             .into()
     }
@@ -329,7 +385,7 @@ mod tests {
         let token = read_token(5, 100);
         assert_eq!((token.revision(0), token.watch_start(0)), (5, 100));
         assert_eq!(token.encode()[..], *b"\x01\x01\x00\x05\x80\x16\x64");
-        assert_eq!(token.encode_for_read()[..], *b"\x01\x01\x00\x05");
+        assert_eq!(token.encode_for_read(), token.encode());
         assert_eq!(read_token(200, 100).revision(0), 100);
 
         for required in [5, 90, 95] {
@@ -354,6 +410,32 @@ mod tests {
             token.merge(&other);
             assert_eq!((token.revision(0), token.watch_start(0)), expected);
         }
+    }
+
+    #[test]
+    fn merged_token_does_not_skip_what_a_lagging_replica_lacked() {
+        let far = 2 * LAG_MAX;
+        let mut session = read_token(5, 100);
+        for (position, expected) in [(90, 90), (80, 80), (95, 80), (far, far), (100, 5)] {
+            let request = Token::decode(&session.encode_for_read()).unwrap().unwrap();
+            let mut response = read_token(5, position);
+            response.note_lag(0, request.furthest_read(0));
+            let by_older_client = merged_by_older_client([&session, &response]);
+            session.merge(&Token::decode(&response.encode()).unwrap().unwrap());
+            assert_eq!((session.revision(0), session.watch_start(0)), (5, expected));
+            assert_eq!(Token::decode(&by_older_client), Ok(Some(session.clone())));
+        }
+        session.see(0, far + 1);
+        assert_eq!(session, read_token(far + 1, far + 1));
+    }
+
+    #[test]
+    fn watch_position_has_every_pair_of_a_read() {
+        let position = read_token(100, 100);
+        let encoded = position.encode_for_watch();
+        assert_eq!(encoded[..], *b"\x01\x01\x00\x64\x80\x16\x64");
+        assert!(position.encode_for_near_cache().starts_with(&encoded));
+        assert_eq!(Token::decode(&encoded), Ok(Some(position)));
     }
 
     #[test]

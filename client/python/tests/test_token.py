@@ -25,6 +25,13 @@ def test_read_of_an_old_entry_moves_only_the_watch_start() -> None:
     assert merged.encode() == bytes.fromhex("0101 0007 801664")
 
 
+def test_hint_of_a_lagging_read_is_no_shard() -> None:
+    encoded = bytes.fromhex("0101 0005 80148a808032 80165a")
+    token = Token.decode(encoded)
+    assert token.seen == {0: 5}
+    assert Token(1, {0: 5}).merge(token).encode() == encoded
+
+
 def test_merging_never_forgets() -> None:
     one, other = Token(1, {0: 5, 1: 1}), Token(1, {0: 3, 2: 9})
     assert one.merge(other) == other.merge(one) == Token(1, {0: 5, 1: 1, 2: 9})

@@ -27,7 +27,7 @@ use super::{
     read::{
         answer::{self, UpstreamStatus},
         options::{ConsistencyParams, FetchOptions, ReadOptions},
-        session::request_token,
+        session::{furthest_read, request_token},
     },
     times::millis,
     write::{
@@ -132,8 +132,10 @@ impl Cache {
         let read_position = read_position.showing(answer.version);
         let (position, mut token) = self.position(&*self.peers()?, &[(replica, read_position)]);
         let session = request_token(&request.options).revision(replica.shard());
-        let changed = replica.last_change(&request.key);
+        // The disk has a write a moment before memory does.
+        let changed = replica.last_change(&request.key).max(answer.version);
         token.narrow(replica.shard(), changed.max(session));
+        token.note_lag(replica.shard(), furthest_read(requirement, replica.shard()));
         Ok(v1::GetResponse {
             answer: Some(answer),
             replica: Some(v1::Replica {

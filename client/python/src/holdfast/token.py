@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 _FORMAT = 1
 _SHARDS_MAX = 4096
 #: Pairs from this number on are not shards: they tell a node where a watch starts.
-_HINTS = 2816
+_HINTS = 2560
 #: A pair that only older near caches send back.
 _NEAR_CACHE_MARK = 4095
 

@@ -14,7 +14,7 @@ use holdfast_raft::{Inspected, KeyLease, View};
 use super::{
     answer::{self, UpstreamStatus},
     options::{ConsistencyParams, ReadOptions},
-    session::{last_change, request_token},
+    session::{furthest_read, last_change, request_token},
 };
 use crate::{
     cache::Cache,
@@ -114,6 +114,8 @@ impl Cache {
         let session = request_token(&options).revision(replica.shard());
         let changed = last_change(replica, &key, view.as_ref());
         token.narrow(replica.shard(), changed.max(session));
+        let furthest = furthest_read(&options.requirement, replica.shard());
+        token.note_lag(replica.shard(), furthest);
         Ok(v1::InspectResponse {
             answer: Some(answer),
             replica: Some(v1::Replica { stale, ..position }),

@@ -72,6 +72,8 @@ struct ShardRead {
     read_position: ReadPosition,
     /// The revision that the response's token requires for this replica's answers.
     required: Revision,
+    /// The furthest position of the sessions' earlier reads, which this replica may not have reached.
+    furthest_read: Revision,
     now: Millis,
     /// Whether the leader has other policies than this node. Computed on first use.
     leader_policies_differ: Option<bool>,
@@ -189,7 +191,7 @@ impl Cache {
         };
         match evaluated {
             Ok(answer) => {
-                shard.require(batch.session.revision(replica.shard()));
+                shard.inherit(&batch.session, &batch.options.requirement);
                 Ok(Some(answer))
             }
             Err(stage) => {
@@ -247,6 +249,11 @@ impl Cache {
         for shard in shards().filter(|shard| !shard.forwarded.is_empty()) {
             if shard.local_keys > 0 || shard.forwarded.len() > 1 {
                 token.set_watch_start(shard.replica.shard(), shard.read_position.revision);
+            }
+        }
+        if !batch.omits_watch_hints {
+            for shard in shards() {
+                token.note_lag(shard.replica.shard(), shard.furthest_read);
             }
         }
         Ok((position, token.with_other_shards(&batch.revisions).encode()))
@@ -342,6 +349,7 @@ impl ShardRead {
             replica,
             read_position,
             required: 0,
+            furthest_read: 0,
             now,
             leader_policies_differ: None,
             pending: Vec::new(),

@@ -172,7 +172,7 @@ impl Cache {
             .iter_mut()
             .filter(|shard| !shard.pending.is_empty())
         {
-            shard.require(batch.session.revision(shard.replica.shard()));
+            shard.inherit(&batch.session, &batch.options.requirement);
             shards.push(Box::pin(async move {
                 let mut results = Vec::with_capacity(shard.pending.len());
                 // Boxed, because many reads of many shards may queue for the disk at once.
@@ -288,7 +288,8 @@ impl Cache {
             let result = resolved.and_then(|(resolved, provenance)| match resolved {
                 Resolved::Local(answer) => {
                     if reflects_replica(&answer) {
-                        shard.require(changed);
+                        // The disk has a write a moment before memory does.
+                        shard.require(changed.max(answer.version));
                     }
                     Ok((answer, provenance))
                 }

@@ -10,7 +10,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use holdfast_proto::{
-    Key,
+    Key, Revision,
     limits::{KEY_BYTES_MAX, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, SCAN_MESSAGE_BYTES},
     timeline::Millis,
     v1,
@@ -21,6 +21,7 @@ use super::{
     answer,
     inspect::stored_entry,
     options::{ConsistencyParams, ReadOptions},
+    session::furthest_read,
 };
 use crate::{
     cache::{Cache, watch::start::ConcurrentWrites},
@@ -80,6 +81,8 @@ struct ScanPage {
 
 /// The scan's progress in one shard.
 struct ShardRows {
+    /// The furthest position of the session's earlier reads.
+    furthest_read: Revision,
     replica: Arc<Replica>,
     /// Taken before the first row was read.
     read_position: ReadPosition,
@@ -112,6 +115,7 @@ impl Cache {
                 .await?;
         }
         let rows = |replica: Arc<Replica>| ShardRows {
+            furthest_read: furthest_read(&params.options.requirement, replica.shard()),
             read_position: replica.standing(),
             concurrent: ConcurrentWrites::after(replica.applied().revision),
             rows: RowBuffer::new(params.from.clone()),
@@ -287,7 +291,10 @@ impl ScanPage {
                 (&*shard.replica, shard.read_position.showing(start))
             })
             .collect();
-        let (replica, token) = self.cache.position(&*self.cache.peers()?, &replicas);
+        let (replica, mut token) = self.cache.position(&*self.cache.peers()?, &replicas);
+        for shard in &self.shards {
+            token.note_lag(shard.replica.shard(), shard.furthest_read);
+        }
         let next = self.shards.iter().filter_map(|shard| shard.rows.next());
         let cursor = next.min().map(|next| self.cursor(next)).transpose()?;
         message.next_cursor = cursor.unwrap_or_default();

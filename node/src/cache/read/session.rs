@@ -4,8 +4,8 @@
 //! The token also keeps what the request's token required in the same shards, because a client without
 //! a library may keep only its latest token. It never requires more than this replica has.
 
-use holdfast_proto::{Key, Revision, Token, v1};
-use holdfast_raft::{Replica, View};
+use holdfast_proto::{Key, Revision, ShardId, Token, v1};
+use holdfast_raft::{ReadRequirement, Replica, View};
 
 use super::{
     ShardRead, Stage,
@@ -39,12 +39,32 @@ impl ShardRead {
     pub(super) fn require(&mut self, revision: Revision) {
         self.required = self.required.max(revision);
     }
+
+    /// Carries a request's session over into the response's token.
+    #[inline]
+    pub(super) fn inherit(&mut self, session: &Token, requirement: &ReadRequirement) {
+        let shard = self.replica.shard();
+        self.require(session.revision(shard));
+        self.furthest_read = self.furthest_read.max(furthest_read(requirement, shard));
+    }
 }
 
 /// Returns the token that a request carried, at any consistency level; empty if there is none.
 pub(in crate::cache) fn request_token(options: &ReadOptions) -> Token {
+    if let ReadRequirement::Token(token) = &options.requirement {
+        return token.clone();
+    }
     let token = Token::decode(&options.params.token);
     token.ok().flatten().unwrap_or_default()
+}
+
+/// Returns the furthest position of a session's earlier reads, for [`Token::note_lag`].
+#[inline]
+pub(in crate::cache) fn furthest_read(requirement: &ReadRequirement, shard: ShardId) -> Revision {
+    match requirement {
+        ReadRequirement::Token(token) => token.furthest_read(shard),
+        _ => 0,
+    }
 }
 
 /// Returns the revision of the last change that a lookup reflects, given the entry that it found.

@@ -312,7 +312,7 @@ impl Watch {
             } else if self.may_be_near_cache {
                 token.encode_for_near_cache()
             } else {
-                token.encode()
+                token.encode_for_watch()
             },
             replica: Some(replica),
         })

@@ -153,6 +153,30 @@ async fn session_never_reads_behind_a_change_that_it_saw() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn session_watch_starts_before_what_a_lagging_node_lacked() -> anyhow::Result<()> {
+    let mut cluster = in_process().start().await?;
+    let writer = cluster.client_of(&[0, 1]);
+    writer.set("steady", "v").await?;
+    writer.set("changed", "old").await?;
+    leave_behind(&mut cluster).await?;
+    let missed = writer.set("changed", "new").await?.version;
+    let ahead = read(&writer, "steady").await?.token;
+    ensure!(ahead.watch_start(0) >= missed, "{ahead:?}");
+    lose_the_others(&mut cluster).await?;
+
+    let sessions = [(); 3].map(|()| cluster.client(2));
+    for session in &sessions {
+        session.see(&ahead);
+    }
+    sessions[0].get("changed").await?;
+    sessions[1].inspect("changed").await?;
+    sessions[2].scan().await?;
+    let starts = sessions.map(|session| session.token().watch_start(0));
+    assert_eq!(starts, [missed - 1; 3]);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_from_a_read_of_an_old_key_replays_nothing() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).in_memory().start().await?;
     let (reader, writer) = (cluster.client(0), cluster.client(0));

@@ -104,7 +104,11 @@ async fn calls_on_a_stream_are_answered_as_those_by_themselves() {
     let Reply::Get(shared) = &found[&7] else {
         panic!()
     };
-    assert_eq!(shared.token, alone.token);
+    // The shared token also requires the changes behind the other answers of its message.
+    let [of_all, of_one] =
+        [&shared.token, &alone.token].map(|token| Token::decode(token).unwrap().unwrap());
+    assert!(of_all.covers(&of_one));
+    assert_eq!(of_all.watch_start(0), of_one.watch_start(0));
     assert_eq!(
         shared.answer.as_ref().unwrap().version,
         alone.answer.unwrap().version
