@@ -197,6 +197,13 @@ impl ClusterStatus {
     /// fewer voters than expected, and voters that are unreachable, lagging or not participating.
     /// Without a leader, it also names the nodes in failover mode. Empty if there are none.
     pub fn problems(&self) -> Vec<String> {
+        // A node that reports only itself is out of service, and knows nothing about the leaders.
+        if let [node] = self.nodes.as_slice()
+            && self.per_shard.is_empty()
+            && !node.problems.is_empty()
+        {
+            return node.problems.clone();
+        }
         let mut problems = Vec::new();
         if self.leader.is_none() && self.per_shard.iter().all(|shard| shard.shard != 0) {
             problems.push("shard 0 has no leader".to_owned());
@@ -231,10 +238,6 @@ impl ClusterStatus {
             if node.problems.is_empty() {
                 problems.push(format!("voter {} is not healthy", node.name));
             }
-        }
-        // A node that reports only itself is not participating in a cluster.
-        if self.nodes.len() == 1 && self.per_shard.is_empty() {
-            problems.extend(self.nodes[0].problems.iter().cloned());
         }
         problems
     }

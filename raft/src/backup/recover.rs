@@ -100,6 +100,15 @@ pub fn recover_as(
     let _lock = lock(data_dir)?;
     staging::undo(data_dir).map_err(failed)?;
     let identity = read_identity(data_dir).map_err(failed)?;
+    if identity
+        .as_ref()
+        .is_some_and(|identity| identity.cluster.is_none() && identity.superseded.is_some())
+    {
+        return Err(FoundError::Refused(format!(
+            "this node has set its data aside and has not joined the recovered cluster yet. Do not delete {}: its previous data is in the subdirectory `epoch-N`. If the recovered cluster is lost too, copy that subdirectory and recover the copy",
+            data_dir.display()
+        )));
+    }
     let Some((identity, cluster)) = identity.and_then(|identity| {
         let cluster = identity.cluster.clone()?;
         Some((identity, cluster))
@@ -145,8 +154,21 @@ fn build(
     if let Some(retired) = &identity.retired {
         doubts.push(format!("the node was out of service: {}", retired.reason));
     }
+    let superseded = identity.superseded.as_ref();
+    if let Some(earlier) = superseded.and_then(|superseded| superseded.successor.as_ref()) {
+        doubts.push(format!(
+            "an earlier recovery created cluster {}. Its writes are missing here, and its members are not fenced: if they still run, there will be two clusters",
+            earlier.cluster_id
+        ));
+    }
     if !cluster.founder && !cluster.caught_up {
         doubts.push("the node never caught up after joining".to_owned());
+        if !cluster.predecessors.is_empty() {
+            doubts.push(format!(
+                "if {} has a subdirectory `epoch-N`, a copy of that may be more complete",
+                data_dir.display()
+            ));
+        }
     }
     let mut states = Vec::new();
     for shard in 0..cluster.shards.max(1) {

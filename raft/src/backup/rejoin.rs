@@ -185,6 +185,19 @@ mod tests {
     }
 
     #[test]
+    fn recovery_of_a_rejoining_node_points_to_its_previous_data() {
+        use crate::{Clock, Recovery, recover};
+
+        let dir = member(Some(superseded(true)));
+        set_aside_if_due(dir.path(), "a").unwrap();
+        let progress = |_: u64, _: u64| {};
+        let refused = recover(dir.path(), Recovery::CarriedOut, &Clock::system(), progress);
+        let refused = refused.unwrap_err().to_string();
+        assert!(refused.contains("`epoch-N`"), "{refused}");
+        assert_set_aside(dir.path(), "epoch-7");
+    }
+
+    #[test]
     fn data_that_was_set_aside_earlier_is_kept() {
         let dir = member(Some(superseded(true)));
         fs::create_dir_all(dir.path().join("epoch-7/log")).unwrap();

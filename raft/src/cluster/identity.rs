@@ -155,6 +155,10 @@ impl IdentityFile {
     ) -> io::Result<()> {
         let _changing = self.changing.lock();
         let mut record = self.record();
+        if retired.is_none() && record.cluster.is_some() {
+            // The node has joined a cluster meanwhile. The next announcement fences it if necessary.
+            return Ok(());
+        }
         record.superseded = Some(superseded);
         record.retired = retired;
         self.store(record)
@@ -249,6 +253,17 @@ fn write(dir: &Path, record: &IdentityRecord) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_member_is_never_superseded_without_being_fenced() {
+        let identity = IdentityFile::open(None, "a").unwrap();
+        identity.set_cluster(ClusterRecord::default()).unwrap();
+        identity.supersede(Superseded::default(), None).unwrap();
+        assert!(identity.record().superseded.is_none());
+        let retired = Some(Retired::default());
+        identity.supersede(Superseded::default(), retired).unwrap();
+        assert!(identity.record().superseded.is_some());
+    }
 
     #[test]
     fn a_node_stays_who_it_is_and_accepts_one_formation_ever() {

@@ -20,10 +20,12 @@ pub(crate) async fn status(local: &LocalNode) -> v1::StatusResponse {
     let (Some(peers), Some(first)) = (local.peers(), local.replica(0)) else {
         return retired_status(local);
     };
-    // Its former peers would appear to be down, which would suggest another recovery.
+    // To a node that is out of service, the quorum appears to be lost. That would suggest a
+    // recovery, which fences the healthy cluster.
+    let lacks_leader = local.replicas().any(|replica| replica.leader().is_none());
     if local
         .why_retired()
-        .is_some_and(|why| why.starts_with(SUPERSEDED))
+        .is_some_and(|why| lacks_leader || why.starts_with(SUPERSEDED))
     {
         return retired_status(local);
     }
@@ -91,8 +93,7 @@ fn role(member: u64, leader: u64, voters: &BTreeSet<u64>) -> v1::Role {
     }
 }
 
-/// Returns the status of a node that was superseded, or restarted while out of service. It lists
-/// only that node.
+/// Returns the status of a node that is out of service. It lists only that node.
 fn retired_status(local: &LocalNode) -> v1::StatusResponse {
     let Some(why) = local.why_retired() else {
         return v1::StatusResponse::default();

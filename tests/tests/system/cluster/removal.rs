@@ -54,6 +54,18 @@ async fn says_removed(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
         assert!(problems.contains("this node was removed"), "{status}");
     }
     assert_eq!(cluster.health(node)?.0, Some(8));
+    // A recovery on this node would fence the healthy cluster.
+    for command in [&["cluster", "health"][..], &["check"][..]] {
+        let refers_to_others = async || {
+            let (code, text) = holdfast(cluster, node, command);
+            code == 8
+                && text.contains("this node was removed")
+                && text.contains("Query another node")
+                && !text.contains("has no leader")
+                && !text.contains("holdfastd recover")
+        };
+        cluster.until("it says why", refers_to_others).await?;
+    }
     Ok(())
 }
 

@@ -12,12 +12,22 @@ use crate::processes;
 
 const SUPERSEDED: &str = "superseded by epoch ";
 
+/// Waits until a former voter is fenced, and checks that the operator's commands say why.
 async fn until_superseded(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     let is_superseded = async || {
         let probe = cluster.admin(node, "/readyz").await;
         matches!(probe, Ok((503, why)) if why.contains(SUPERSEDED))
     };
-    cluster.until("the node is fenced", is_superseded).await
+    cluster.until("the node is fenced", is_superseded).await?;
+    for command in [&["cluster", "health"][..], &["check"][..]] {
+        let output = cluster.holdfast(node, command)?;
+        let text = said(&output);
+        assert_eq!(output.status.code(), Some(8), "{text}");
+        ensure!(text.contains(SUPERSEDED), "{text}");
+        ensure!(text.contains("holdfastd rejoin"), "{text}");
+        ensure!(!text.contains("has no leader"), "{text}");
+    }
+    Ok(())
 }
 
 /// Waits until the node is a ready member of an epoch after `old`.
@@ -133,6 +143,11 @@ async fn promoted_region_becomes_fault_tolerant_and_fences_the_old_voters() -> a
     }
     cluster.start_node(2).await?;
     until_superseded(&cluster, 2).await?;
+
+    info!("--- a second recovery from its data warns about the first");
+    cluster.kill(2)?;
+    let tried = said(&holdfastd(&cluster, 2, &["recover"])?);
+    ensure!(tried.contains("there will be two clusters"), "{tried}");
     cluster.stop().await
 }
 
