@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import time
 from datetime import timedelta
 
 import grpc
@@ -93,3 +94,19 @@ def test_read_can_refuse_stale_service(connect):
             client.get("k", fail_behind=True, serve_behind=True)
     sent = [request.on_behind for request in node.requests]
     assert sent == [v1.ON_BEHIND_UNSPECIFIED, v1.ON_BEHIND_ERROR, v1.ON_BEHIND_SERVE]
+
+
+def test_reads_return_to_a_first_endpoint_that_was_slow_to_connect(connect):
+    with Node([FOUND]) as first, Node([FOUND]) as second:
+        slow = Link(first.address)
+        slow.freeze()
+        with connect([slow.address, second.address], timeout=PATIENCE, connect_timeout=NEVER) as client:
+            client.get("k")
+            assert len(second.requests) == 1
+            slow.thaw()
+            deadline = time.monotonic() + PATIENCE
+            while not first.requests:
+                assert time.monotonic() < deadline, "reads stayed with the second endpoint"
+                client.get("k")
+                time.sleep(0.01)
+        slow.cut()

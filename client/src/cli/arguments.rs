@@ -116,7 +116,7 @@ pub(super) enum Command {
     /// Shut a node down gracefully, as SIGTERM does: fail readiness, transfer leadership, finish
     /// requests and flush state
     Drain {
-        /// Node name [default: the node that receives the request]
+        /// Node name [default: the first endpoint]
         node: Option<String>,
     },
     /// List, pause and resume upstreams

@@ -136,6 +136,11 @@ fn run(arguments: Arguments) -> Result<Outcome, Failure> {
                 Command::Cluster {
                     command: ClusterCommand::Health { of_self: true },
                 } => builder.endpoints(endpoints.into_iter().take(1)).retries(0),
+                // Otherwise a slow first endpoint would make the command stop another node.
+                Command::Drain { node: None } => builder
+                    .endpoints(endpoints.into_iter().take(1))
+                    .follow(Follow::Nobody)
+                    .unreachable_retries(UNREACHABLE_RETRIES),
                 _ => builder
                     .endpoints(endpoints)
                     .unreachable_retries(UNREACHABLE_RETRIES),

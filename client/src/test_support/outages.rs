@@ -162,3 +162,41 @@ async fn longer_timeout_outlasts_the_retry_limit() {
     client.set("k", "v").timeout(PATIENCE).await.unwrap();
     assert_eq!(node.calls(), 5);
 }
+
+#[tokio::test]
+async fn write_to_silent_nodes_reports_its_deadline() {
+    let node = Node::start([]).await;
+    let is_cut = watch::Sender::new(true);
+    let endpoints = vec![link(&node, &is_cut).await, link(&node, &is_cut).await];
+    let client = patient(endpoints).build().unwrap();
+    let write = client.set("k", "v").timeout(Duration::from_millis(1_500));
+    let error = write.await.unwrap_err();
+    assert_eq!(
+        (error.reason(), error.applied()),
+        (reason::DEADLINE, Applied::No)
+    );
+}
+
+#[tokio::test]
+async fn reads_return_to_a_first_endpoint_that_was_slow_to_connect() {
+    let (first, second) = (Node::start([]).await, Node::start([]).await);
+    // The kernel accepts the connection, which is silent until it is forwarded below.
+    let slow = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = slow.local_addr().unwrap().to_string();
+    let builder = patient(vec![address, second.address.clone()]).follow(Follow::Nobody);
+    let client = builder.build().unwrap();
+    client.get("k").await.unwrap();
+    assert_eq!(second.calls(), 1);
+
+    let (mut near, _) = slow.accept().await.unwrap();
+    let mut far = TcpStream::connect(&first.address).await.unwrap();
+    tokio::spawn(async move { copy_bidirectional(&mut near, &mut far).await });
+    let reads = async {
+        while first.calls() == 0 {
+            client.get("k").await.unwrap();
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let finished = timeout(PATIENCE, reads).await;
+    finished.expect("reads stayed with the second endpoint");
+}

@@ -201,6 +201,15 @@ impl<'a> Call<'a> {
             limit = limit.min(PROMPT_RESPONSE);
         }
         let outcome = race(nodes, self.routes.connect_timeout(), limit).await;
+        // A node that accepts the connection and stays silent makes a mutation time out, as it
+        // does without a race.
+        if self.kind.is_mutation()
+            && self.deadline.left().is_zero()
+            && matches!(self.last, None | Some(Error::Connect { .. }))
+            && outcome.failed.iter().any(|(node, _)| node.awaits_probe())
+        {
+            self.last = Some(Error::deadline(self.deadline.total(), Some(Applied::No)));
+        }
         for (node, why) in outcome.failed {
             let error = Error::connect(node.address(), &why, self.kind.is_mutation());
             self.last.get_or_insert(error);
@@ -375,6 +384,7 @@ impl<'a> Call<'a> {
         if let Some(leader) = error::header(response.metadata()) {
             self.routes.learn_leader(&leader);
         }
+        node.started();
         self.routes.answered(self.kind, node);
         self.retry_policy.budget.earn();
         response.into_inner()
@@ -427,6 +437,7 @@ impl<'a> Call<'a> {
             }
             self.leaderless = Some(self.leaderless.unwrap_or(reported).min(reported));
         }
+        node.started();
         self.routes.failed(node, error);
         self.unknown |= self.kind.is_mutation() && error.applied() == Applied::Unknown;
     }

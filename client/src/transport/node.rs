@@ -60,6 +60,10 @@ struct ConnectionState {
     backoff_until: Option<Instant>,
     /// Whether the node must pass a probe before calls prefer it again.
     is_suspect: bool,
+    /// Whether the node has accepted a new connection, and has not yet responded to its probe.
+    awaits_probe: bool,
+    /// Whether the node lost a race with its first connection, and has had no call or failure since.
+    is_starting_late: bool,
     /// Why the last connection attempt failed, for the callers that waited for it.
     dial_error: Option<String>,
     /// The replica's last reported lag, and the time of the report.
@@ -226,7 +230,10 @@ impl Node {
             .map_err(|error| last_cause(&error))?;
         let took = began.elapsed();
         if probes {
-            probe(channel.clone()).await?;
+            self.link.lock().awaits_probe = true;
+            let probed = probe(channel.clone()).await;
+            self.link.lock().awaits_probe = false;
+            probed?;
         }
         self.took(took);
         Ok(self.joined(channel))
@@ -296,9 +303,26 @@ impl Node {
         link.wire.is_none() && link.failures > 0
     }
 
+    /// Returns true if nothing counts against the node but a slow first connection.
+    pub(crate) fn is_starting_late(&self) -> bool {
+        self.link.lock().is_starting_late
+    }
+
+    /// Records that a call has reached the node, whose outcomes decide its place from now on.
+    pub(crate) fn started(&self) {
+        self.link.lock().is_starting_late = false;
+    }
+
+    /// Returns true if the node has accepted a new connection, but is silent on it so far.
+    pub(crate) fn awaits_probe(&self) -> bool {
+        self.link.lock().awaits_probe
+    }
+
     /// Makes calls avoid the node until it has passed a probe.
     pub(crate) fn suspect(&self) {
-        self.link.lock().is_suspect = true;
+        let mut link = self.link.lock();
+        link.is_suspect = true;
+        link.is_starting_late = link.generation == 0 && link.failures == 0;
     }
 
     pub(crate) fn is_in_backoff(&self) -> bool {
@@ -385,6 +409,7 @@ impl Node {
         // A nonzero count makes the next response end the backoff.
         self.lost_hedges.fetch_max(1, Ordering::Relaxed);
         link.failures = link.failures.saturating_add(1);
+        link.is_starting_late = false;
         link.backoff_until = Some(now() + rest);
     }
 }

@@ -266,7 +266,11 @@ impl Routes {
         if kind.is_mutation() && state.leader.as_ref().is_some_and(is_leader) {
             return;
         }
-        if state.position(node).is_some() && !Arc::ptr_eq(&state.preferred, node) {
+        // An endpoint that is only slow to connect keeps its place in the order of preference.
+        if state.position(node).is_some()
+            && !Arc::ptr_eq(&state.preferred, node)
+            && !state.preferred.is_starting_late()
+        {
             state.preferred = node.clone();
         }
     }

@@ -111,6 +111,7 @@ class Call:
         # `unknown`.
         has_other = self._kind is Kind.READ and self._routes.has_other(self._kind, self._tried)
         limit = left / 2 if has_other else left
+        node.asked()
         try:
             return await send(node, limit)
         except grpc.RpcError as ended:

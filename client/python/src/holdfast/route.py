@@ -44,11 +44,15 @@ class Node:
         self._is_connected = False
         #: Whether the node has lost a race, so that calls avoid it until it is connected.
         self._was_outraced = False
+        self._was_asked = False
         self._failures = 0
         self._rests_until = 0.0
 
     def answered(self) -> None:
         self._is_connected, self._failures, self._rests_until = True, 0, 0.0
+
+    def asked(self) -> None:
+        self._was_asked = True
 
     def lost(self) -> None:
         self._is_connected = False
@@ -74,6 +78,11 @@ class Node:
     def is_down(self) -> bool:
         """Whether the node has failed, and has not been connected to since."""
         return self._failures > 0
+
+    @property
+    def is_starting_late(self) -> bool:
+        """Whether the node lost a race before its first call, and has had no call or failure since."""
+        return self._was_outraced and not (self._was_asked or self._failures)
 
     @property
     def is_at_hand(self) -> bool:
@@ -130,6 +139,9 @@ class Routes:
     def answered(self, kind: Kind, node: Node) -> None:
         """Reads stay with it; a write to the leader says nothing of where to read."""
         node.answered()
+        # An endpoint that is only slow to connect keeps its place in the order of preference.
+        if self._preferred.is_starting_late:
+            return
         if node in self._endpoints and not (kind is Kind.WRITE and node is self._leader):
             self._preferred = node
 

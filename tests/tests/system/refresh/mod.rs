@@ -1,6 +1,8 @@
 //! Cluster-wide fetch coalescing, with concurrent readers, refresh-ahead and leader failure.
 
 pub(crate) mod efficiency;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod failover_clients;
 pub(crate) mod fairness;
 pub(crate) mod negative;
 pub(crate) mod origin_headers;

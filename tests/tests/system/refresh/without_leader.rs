@@ -18,13 +18,13 @@ use tonic::Status;
 
 use crate::{in_process, stored, users};
 
-const FAILOVER: &str = "failover: {after: 1s, max_bytes: 1MiB}";
+pub(super) const FAILOVER: &str = "failover: {after: 1s, max_bytes: 1MiB}";
 /// Longer than a test waits, so a request that waits for its deadline fails the test.
 const DEADLINE: Duration = Duration::from_secs(120);
 const OVERLAY_BYTES: &str = "holdfast_failover_overlay_bytes";
 
 /// Starts three nodes with failover mode, whose origin numbers its responses.
-async fn start(upstream: &str, policy: &str) -> anyhow::Result<(Origin, Cluster)> {
+pub(super) async fn start(upstream: &str, policy: &str) -> anyhow::Result<(Origin, Cluster)> {
     let origin = Origin::start().await?;
     origin.respond(numbered());
     let policy = format!(", hard_timeout: 60s{policy}");
@@ -46,7 +46,7 @@ async fn lose_quorum(cluster: &mut Cluster) -> anyhow::Result<Wire> {
     Ok(cluster.wire(0)?.once().within(DEADLINE))
 }
 
-async fn fail_over(cluster: &mut Cluster) -> anyhow::Result<Wire> {
+pub(super) async fn fail_over(cluster: &mut Cluster) -> anyhow::Result<Wire> {
     let wire = lose_quorum(cluster).await?;
     until_metric(cluster, "holdfast_failover_active", 1.0).await?;
     // The nodes' last election may still count as under way, and a write waits for its end.
@@ -75,7 +75,7 @@ async fn answer(wire: &Wire, key: &str) -> anyhow::Result<v1::Answer> {
 }
 
 /// Returns a token of a session that has seen writes which no node has.
-fn ahead_of(token: &Bytes) -> anyhow::Result<Bytes> {
+pub(super) fn ahead_of(token: &Bytes) -> anyhow::Result<Bytes> {
     let mut token = Token::decode(token).ok().flatten().context("a token")?;
     token.see(0, 1_000_000);
     Ok(token.encode())
@@ -318,5 +318,83 @@ async fn without_failover_requests_that_need_a_long_lost_leader_fail_at_once() -
         check_leaderless(&error, wanted, 10_000)?;
     }
     assert_eq!(origin.calls(), 0);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failover_keeps_to_the_upstreams_rate_limit() -> anyhow::Result<()> {
+    let (origin, mut cluster) = start(", rate_limit: 20/s", ", ttl: 1h").await?;
+    let wire = fail_over(&mut cluster).await?;
+    let keys: Vec<String> = (0..60).map(|n| format!("user/{n}")).collect();
+    let began = cluster.clock.monotonic();
+    for read in try_join_all(keys.iter().map(|key| answer(&wire, key))).await? {
+        assert_eq!(read.state(), State::Fresh);
+    }
+    // Three seconds, less the calls that may start at once.
+    let took = cluster.clock.monotonic() - began;
+    ensure!(took >= Duration::from_millis(2_500), "{took:?}");
+    assert_eq!(origin.calls(), 60);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failover_serves_every_shard_and_marks_only_the_one_that_is_behind() -> anyhow::Result<()> {
+    const SHARDS: u32 = 4;
+    let origin = Origin::start().await?;
+    origin.respond(numbered());
+    let users = users(&origin, "", ", ttl: 1h, hard_timeout: 60s");
+    let setup = in_process().in_memory().shards(SHARDS);
+    let mut cluster = setup.extra(format!("{users}\n{FAILOVER}")).start().await?;
+    cluster.until_level(8).await?;
+    let (applied, no_token) = (cluster.wire(0)?, Bytes::new());
+    applied.set("k", "old", None).await?;
+    let read = applied.get("k", Consistency::Linearizable, &no_token);
+    let ahead = ahead_of(&read.await?.token)?;
+    let wire = lose_quorum(&mut cluster).await?;
+    until_metric(&cluster, "holdfast_failover_active", f64::from(SHARDS)).await?;
+
+    let keys: Vec<String> = (0..40).map(|n| format!("user/{n}")).collect();
+    let batch = cluster.client(0).batch_get(&keys).timeout(PATIENCE);
+    batch.await?;
+    assert_eq!(origin.calls(), 40);
+    let mut stale = 0;
+    for key in &keys {
+        let read = wire.get(key, Consistency::Session, &ahead).await?;
+        assert_eq!(state(&read), State::Fresh);
+        stale += usize::from(read.replica.is_some_and(|replica| replica.stale));
+    }
+    ensure!(0 < stale && stale < keys.len(), "{stale} stale reads");
+    assert_eq!(origin.calls(), 40);
+
+    cluster.start_together(&[1, 2]).await?;
+    until_metric(&cluster, "holdfast_failover_active", 0.0).await?;
+    until_metric(&cluster, OVERLAY_BYTES, 0.0).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn returning_leader_refreshes_a_key_that_was_read_in_failover_mode() -> anyhow::Result<()> {
+    let (origin, mut cluster) = start("", ", ttl: 1s, stale_while_revalidate: 1h").await?;
+    origin.respond(Behaviour::text("new"));
+    let (applied, no_token) = (cluster.wire(0)?, Bytes::new());
+    applied.set("user/7", "old", None).await?;
+    applied
+        .get("k", Consistency::Linearizable, &no_token)
+        .await?;
+    // Unlike a Get, `inspect` neither counts as a read nor sees the overlay.
+    let stored_version = async |wire: &Wire| {
+        let inspected = wire.inspect("user/7").await.ok()?;
+        inspected.entry.map(|entry| entry.version)
+    };
+    let wire = fail_over(&mut cluster).await?;
+    let old = stored_version(&wire).await.context("the stored entry")?;
+    let is_overlaid = async || answer(&wire, "user/7").await.is_ok_and(|read| !read.stored);
+    cluster.until("the overlay has it", is_overlaid).await?;
+    assert_eq!(stored_version(&wire).await, Some(old));
+
+    cluster.start_together(&[1, 2]).await?;
+    let is_refreshed = async || stored_version(&wire).await.is_some_and(|new| new > old);
+    cluster.until("the leader refreshes", is_refreshed).await?;
+    assert_eq!(wire.read("user/7").await?.1, "new");
     cluster.stop().await
 }

@@ -323,3 +323,14 @@ async fn a_reader_that_has_gone_is_no_error_and_a_full_disk_is_one() -> anyhow::
     ensure!(said.starts_with("error: No space left on device"), "{said}");
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn drain_without_a_name_stops_no_node_but_the_first_endpoint() -> anyhow::Result<()> {
+    let cluster = in_process().in_memory().nodes(1, 1).start().await?;
+    let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let endpoints = format!("{},{}", silent.local_addr()?, cluster.addresses(0).client);
+    let ran = typed(&format!("-e {endpoints} drain --timeout 1s")).await?;
+    ensure!(matches!(ran.code, Some(4 | 5)), "{ran:?}");
+    assert_eq!(cluster.admin(0, "/readyz").await?.0, 200);
+    cluster.stop().await
+}
