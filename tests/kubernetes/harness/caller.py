@@ -81,8 +81,11 @@ class Caller:
         return body if status == 200 else None
 
     @contextmanager
-    def traffic(self) -> Iterator[None]:
-        """Calls the Service throughout the block, then asserts that no request failed and no write was lost."""
+    def traffic(self, *, expected_error: str | None = None) -> Iterator[None]:
+        """Calls the Service throughout the block, then asserts that no write was lost and no request failed.
+
+        A response that contains `expected_error` does not count as a failure.
+        """
         self.put("steady", "value")
         self.shell('(sh -c "$1" sh "$2" >/scratch/log; : >/scratch/done) >/dev/null 2>&1 &', TRAFFIC, SERVICE)
         self._wait_for_requests(20)
@@ -93,7 +96,8 @@ class Caller:
         requests = self._requests()
         failed = [" ".join(request) for request in requests if not request[2].startswith("2")]
         print(f"{len(failed)} of {len(requests)} requests failed")
-        assert not failed, f"{len(failed)} of {len(requests)} requests failed:\n" + "\n".join(failed[:20])
+        unexpected = [line for line in failed if expected_error is None or expected_error not in line]
+        assert not unexpected, "\n".join(unexpected[:20])
         written = {key for method, key, status, *_ in requests if method == "PUT" and status.startswith("2")}
         assert len(written) >= 20
         assert written - self._keys("traffic/") == set(), "acknowledged writes were lost"

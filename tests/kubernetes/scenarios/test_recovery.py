@@ -90,21 +90,21 @@ def test_learners_are_promoted_and_returning_voters_are_fenced(release, caller):
     assert release.holdfast("get", "greeting", "--raw", "--consistency=linearizable", via=promoted) == "hello"
 
     # No machine has this label, so the voters stay away as if their region were lost.
-    release.upgrade(nodeSelector={"holdfast.test/region": "lost"}, recovery={"pod": promoted})
+    release.upgrade(nodeSelector={"kubernetes.io/os": "none"}, recovery={"pod": promoted})
     release.wait_for_job("holdfast-recovery")
     release.upgrade(recovery={"pod": ""}, learners=[learners | {"role": "voter", "replicaCount": 3}])
     release.wait_for_members(voters=3, via=promoted)
     assert caller.get("greeting", us) == "hello"
     caller.put("greeting", "promoted", us)
 
-    release.upgrade(nodeSelector={"holdfast.test/region": None})
+    release.upgrade(nodeSelector={"kubernetes.io/os": "linux"})
     namespace.kubectl("delete", "pod", *voters)
     for pod in voters:
         url = f"http://{pod}.holdfast-headless"
         until(f"{pod} is fenced", lambda url=url: "superseded by epoch" in caller.curl(f"{url}:7402/readyz")[1])
         assert caller.curl(f"{url}:7400/v1/kv/greeting", "--request", "PUT", "--data", "split brain")[0] == 503
     for pod in voters:
-        namespace.kubectl("exec", pod, "--", "holdfastd", "rejoin", "--data-dir=/var/lib/holdfast/data")
+        namespace.kubectl("exec", pod, "--", "holdfastd", "rejoin", "--config=/etc/holdfast/holdfastd.yaml")
     release.wait_for_rollout()
     release.wait_for_members(voters=3, learners=3, via=promoted)
     assert caller.get("greeting") == "promoted"

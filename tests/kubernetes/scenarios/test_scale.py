@@ -4,11 +4,12 @@ import pytest
 from harness.namespace import CommandError
 
 
-def test_scaling_from_three_to_five_and_back_fails_no_request(release, caller):
+def test_scaling_from_three_to_five_and_back_loses_no_write(release, caller):
     release.install()
     release.wait_for_members(voters=3)
     members = release.member_ids()
-    with caller.traffic():
+    # A removed node stays in the Service until its readiness probe fails.
+    with caller.traffic(expected_error="this node was removed from cluster"):
         release.upgrade(replicaCount=5)
         release.wait_for_rollout()
         release.wait_for_members(voters=5)
