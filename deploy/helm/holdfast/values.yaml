@@ -239,7 +239,7 @@ backup:
   # Number of snapshots to keep. The volume needs room for one more.
   keep: 7
   activeDeadlineSeconds: 21600
-  # Default: the chart creates a claim, which outlives the release.
+  # A claim that no other release saves to. Default: the chart creates one, which outlives the release.
   existingClaim: ""
   size: 30Gi
   storageClass: ""

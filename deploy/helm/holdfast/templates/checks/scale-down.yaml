@@ -5,7 +5,9 @@
 {{-   $_ := set $wanted .name .replicaCount }}
 {{-   if eq .role "voter" }}{{ $hasVoters = true }}{{ end }}
 {{- end }}
-{{- if and (dig "scaleDown" true (.Values.checks | default dict)) $hasVoters (not (include "holdfast.stopped" .)) }}
+{{- /* A restore or a recovery creates a cluster with one member, so any number of pods may follow it. */}}
+{{- $isRebuilt := or (.Values.restore).snapshot (and .Values.recovery.pod (not .Values.recovery.dryRun)) }}
+{{- if and (dig "scaleDown" true (.Values.checks | default dict)) (not $isRebuilt) }}
 {{- $name := include "holdfast.name" . }}
 {{- $namespace := .Release.Namespace }}
 {{- $installed := lookup "v1" "ConfigMap" $namespace $name }}
@@ -26,7 +28,12 @@
 {{-   range untilStep (get $wanted $set | int) (int $count) 1 }}{{ $leaving = append $leaving (printf "%s-%d" $set .) }}{{ end }}
 {{- end }}
 
-{{- if $leaving }}
+{{- if include "holdfast.stopped" . }}
+{{- /* The next upgrade could no longer tell how many voters there were. */}}
+{{-   if and $installed (lt (int .Values.replicaCount) (get $before $name | int)) }}
+{{-     fail (printf "replicaCount cannot be lowered from %d to %d while the nodes are stopped: scale down in a separate upgrade while they run, or set checks.scaleDown=false" (get $before $name | int) (int .Values.replicaCount)) }}
+{{-   end }}
+{{- else if and $leaving (or $hasVoters (hasKey $before $name)) }}
 {{- $args := concat (list "check-scale-down") (ternary (list "--best-effort") list (empty $installed)) $leaving }}
 apiVersion: batch/v1
 kind: Job
