@@ -57,6 +57,31 @@ fn scale_down_hook_checks_exactly_the_removed_pods() {
 }
 
 #[test]
+fn removing_all_voters_is_checked() {
+    let to = format!("{LEARNERS},replicaCount=0,peers[0]=elsewhere:7401");
+    let checked = scale_down_check(&upgrade(LEARNERS, &to).unwrap());
+    assert_eq!(checked, "holdfast-0 holdfast-1 holdfast-2");
+}
+
+#[test]
+fn scale_down_while_suspending_is_refused() {
+    let refused = upgrade("replicaCount=3", "suspend=true,replicaCount=1");
+    let refused = refused.err().unwrap();
+    assert!(refused.contains("lowered from 3 to 1"), "{refused}");
+    upgrade("suspend=true", "restore.snapshot=a.snap,replicaCount=1").unwrap();
+}
+
+#[test]
+fn releases_cannot_share_a_backup_claim() {
+    let other = "backup.enabled=true,fullnameOverride=old";
+    let refused = upgrade(other, "backup.enabled=true,backup.existingClaim=old-backup");
+    let refused = refused.err().unwrap();
+    assert!(refused.contains("already saves to the claim"), "{refused}");
+    upgrade(other, "backup.enabled=true").unwrap();
+    upgrade("backup.enabled=true", "backup.enabled=true").unwrap();
+}
+
+#[test]
 fn changing_the_volume_size_explains_the_procedure() {
     let refused = upgrade("persistence.size=1Gi", "persistence.size=2Gi");
     let refused = refused.err().unwrap();
