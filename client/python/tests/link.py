@@ -16,6 +16,9 @@ class Link:
         self._ends: list[socket.socket] = []
         self._passes = threading.Event()
         self._passes.set()
+        self.accepted = threading.Event()
+        #: Set once data from the node has passed.
+        self.responded = threading.Event()
         threading.Thread(target=self._accept, daemon=True).start()
 
     def cut(self) -> None:
@@ -39,12 +42,15 @@ class Link:
                 near, _ = self._listener.accept()
                 far = socket.create_connection(self._target)
                 self._ends += [near, far]
-                for one, other in ((near, far), (far, near)):
-                    threading.Thread(target=self._pass_on, args=(one, other), daemon=True).start()
+                self.accepted.set()
+                for direction in ((near, far, False), (far, near, True)):
+                    threading.Thread(target=self._pass_on, args=direction, daemon=True).start()
 
-    def _pass_on(self, one: socket.socket, other: socket.socket) -> None:
+    def _pass_on(self, one: socket.socket, other: socket.socket, is_response: bool) -> None:
         with contextlib.suppress(OSError):
             while data := one.recv(65536):
                 self._passes.wait()
                 other.sendall(data)
+                if is_response:
+                    self.responded.set()
             other.shutdown(socket.SHUT_WR)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import threading
 import time
 from datetime import timedelta
 
@@ -110,3 +111,43 @@ def test_reads_return_to_a_first_endpoint_that_was_slow_to_connect(connect):
                 client.get("k")
                 time.sleep(0.01)
         slow.cut()
+
+
+@pytest.mark.parametrize("serving", [0, 1], ids=["first endpoint", "first endpoint still connecting"])
+def test_one_read_stalls_when_a_connected_region_goes_silent(connect, monkeypatch, serving):
+    stalled = []
+    no_answer = holdfast.call.no_answer
+
+    def record_stall(address, within):
+        stalled.append(address)
+        return no_answer(address, within)
+
+    monkeypatch.setattr("holdfast.call.no_answer", record_stall)
+    with Node([FOUND]) as lost, Node([FOUND]) as survivor, contextlib.ExitStack() as stack:
+        region, survivor_link = [Link(lost.address) for _ in range(3)], Link(survivor.address)
+        links = [*region, survivor_link]
+        for link in links:
+            stack.callback(link.cut)
+            link.freeze()
+        client = stack.enter_context(connect([link.address for link in links], timeout=4, connect_timeout=NEVER))
+
+        # Every endpoint enters the first race, so the client also connects to those that it does not use.
+        def thaw_once_all_race():
+            if survivor_link.accepted.wait(PATIENCE):
+                region[serving].thaw()
+
+        threading.Thread(target=thaw_once_all_race, daemon=True).start()
+        client.get("k", timeout=PATIENCE)
+        for link in links[serving:]:
+            link.thaw()
+        for link in links[serving:]:
+            assert link.responded.wait(PATIENCE)
+        client.get("k", timeout=PATIENCE)
+
+        for link in region:
+            link.freeze()
+        for _ in range(10):
+            assert client.get("k").value == b"1"
+            time.sleep(0.05)
+        assert stalled == [region[serving].address]
+        assert len(survivor.requests) == 10

@@ -101,6 +101,8 @@ class Routes:
         """`dial` begins to connect to a node, and tells it when it has; asked again it looks after that."""
         self._endpoints = [Node(address) for address in dict.fromkeys(endpoints)]
         self._preferred = self._endpoints[0]
+        #: Whether reads may still return to a first endpoint that is slow to connect. Any failover ends this.
+        self._awaits_first = True
         self._follows_leader = follows_leader
         self._dial = dial
         self.probe = probe
@@ -139,20 +141,24 @@ class Routes:
     def answered(self, kind: Kind, node: Node) -> None:
         """Reads stay with it; a write to the leader says nothing of where to read."""
         node.answered()
-        # An endpoint that is only slow to connect keeps its place in the order of preference.
-        if self._preferred.is_starting_late:
+        # A first endpoint that is only slow to connect keeps its place in the order of preference.
+        if self._awaits_first and self._preferred.is_starting_late:
             return
         if node in self._endpoints and not (kind is Kind.WRITE and node is self._leader):
+            self._awaits_first &= node is self._preferred
             self._preferred = node
 
     def doubt(self, node: Node) -> None:
         """The node took too long: others are asked first from now on."""
         self.not_leader(node)
+        # Its neighbours may be silent too, on connections that look open, so reads follow the next response.
+        self._awaits_first = False
         if node is self._preferred:
             self.move_on()
 
     def move_on(self) -> None:
         """The node that was asked last has let go: another one is asked first."""
+        self._awaits_first = False
         following = self._endpoints.index(self._preferred) + 1
         self._preferred = self._endpoints[following % len(self._endpoints)]
 
