@@ -20,6 +20,9 @@ use tokio::{
     task::JoinSet,
 };
 
+/// How many scans may miss a connection. A scan can skip a socket if the table changes meanwhile.
+const SCANS_MAX: usize = 2;
+
 pub struct Distance {
     addresses: Vec<SocketAddr>,
     targets: Vec<Arc<OnceLock<SocketAddr>>>,
@@ -227,17 +230,27 @@ impl Connection {
         }
     }
 
-    /// The node that made the connection; `None` for who is none.
+    /// Returns the node that made the connection, or `None` if no node has it open.
+    ///
+    /// Waiting connections share each scan. If every abandoned connection had a scan of its own,
+    /// the queue would make more dials time out, and would never drain on a busy machine.
     async fn owner(&self) -> Option<usize> {
-        let mut sockets = self.cuts.sockets.lock().await;
-        // A list that changes while it is read may leave one out: who is not in it is looked for again.
-        if sockets.read_at <= self.accepted_at || !sockets.owners.contains_key(&self.ports) {
-            let (read_at, processes) = (self.clock.monotonic(), self.cuts.processes.lock().clone());
-            // It takes long where there are many sockets, and a test times its reads on these threads.
-            let owners = task::blocking(move || owners(&processes)).await.ok()?;
-            *sockets = Sockets { read_at, owners };
+        let mut outdated = self.accepted_at;
+        for _ in 0..SCANS_MAX {
+            let mut sockets = self.cuts.sockets.lock().await;
+            if sockets.read_at <= outdated {
+                let read_at = self.clock.monotonic();
+                let processes = self.cuts.processes.lock().clone();
+                // A scan is slow with many sockets, and a test times its reads on these threads.
+                let owners = task::blocking(move || owners(&processes)).await.ok()?;
+                *sockets = Sockets { read_at, owners };
+            }
+            if let Some(&owner) = sockets.owners.get(&self.ports) {
+                return Some(owner);
+            }
+            outdated = sockets.read_at;
         }
-        sockets.owners.get(&self.ports).copied()
+        None
     }
 }
 

@@ -41,6 +41,8 @@ const ROUND_TRIP: Duration = Duration::from_millis(80);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between the calls of a reader or the writer.
 const PAUSE: Duration = Duration::from_millis(20);
+/// Enough consecutive reads to include every kind of key twice.
+const READS_PER_PHASE: usize = 40;
 const ZIPF_KEYS: u32 = 40;
 const HOTTEST_KEY: &str = "user/1";
 const WRITTEN_KEY: &str = "counter";
@@ -55,6 +57,8 @@ enum Reader {
 #[derive(Debug, Default)]
 struct Tally {
     reads: usize,
+    /// The value of `reads` when the current phase of the outage began.
+    reads_before_phase: usize,
     /// The failures of reads that started after failover mode began.
     failures: Vec<String>,
     /// The values of the hottest key that came from the learners' upstream endpoint.
@@ -74,9 +78,18 @@ struct Workload {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_survive_the_loss_of_the_voters_region() -> anyhow::Result<()> {
-    let outage = Duration::from_secs(from_environment("HOLDFAST_OUTAGE_SECONDS").unwrap_or(15));
     let (east, west) = (origin("east").await?, origin("west").await?);
     let (distance, mut cluster, endpoints) = two_regions(&east, &west).await?;
+    let outcome = cut_off_and_heal(&distance, &mut cluster, &endpoints).await;
+    outcome.map_err(|error| with_logs(&error, &cluster))
+}
+
+async fn cut_off_and_heal(
+    distance: &Distance,
+    cluster: &mut Cluster,
+    endpoints: &[String],
+) -> anyhow::Result<()> {
+    let outage = Duration::from_secs(from_environment("HOLDFAST_OUTAGE_SECONDS").unwrap_or(15));
     let writer = cluster.client_of(&VOTERS);
     writer.set(WRITTEN_KEY, "0").timeout(PATIENCE).await?;
     for learner in LEARNERS {
@@ -89,10 +102,10 @@ async fn reads_survive_the_loss_of_the_voters_region() -> anyhow::Result<()> {
     let mut tasks = JoinSet::new();
     tasks.spawn(workload.clone().write(writer.clone()));
     let readers = [
-        Reader::rust(&endpoints, "west")?,
+        Reader::rust(endpoints, "west")?,
         // This one prefers the region that is lost.
-        Reader::rust(&endpoints, "east")?,
-        Reader::python(&endpoints)?,
+        Reader::rust(endpoints, "east")?,
+        Reader::python(endpoints)?,
     ];
     for (number, reader) in readers.into_iter().enumerate() {
         tasks.spawn(workload.clone().read(number, reader, seeded()));
@@ -103,22 +116,25 @@ async fn reads_survive_the_loss_of_the_voters_region() -> anyhow::Result<()> {
     info!("--- the voters' region is cut off");
     distance.cut_off(&VOTERS);
     let cut_at = cluster.clock.monotonic();
-    until_failover(&cluster, true).await?;
+    until_failover(cluster, true).await?;
     workload.has_failover_begun.store(true, Ordering::SeqCst);
-    let mut newcomer = Reader::rust(&endpoints, "")?;
+    let mut newcomer = Reader::rust(endpoints, "")?;
     let (value, is_stored) = newcomer.get("new/newcomer").await?;
     ensure!(value.starts_with("west ") && !is_stored, "{value}");
 
-    info!("--- a learner restarts");
     sleep(outage / 5).await;
+    workload.keeps_reading("in failover mode").await?;
+
+    info!("--- a learner restarts");
     let [restarted, steady] = LEARNERS;
     cluster.stop_node(restarted).await?;
     cluster.start_node(restarted).await?;
     distance.runs_as(restarted, cluster.pid(restarted));
     cluster.ready(restarted).await?;
-    until_failover(&cluster, true).await?;
+    until_failover(cluster, true).await?;
     let found = cluster.client(restarted).get("new/restarted").await?;
     ensure!(found.answer.is_hit() && !found.answer.stored, "{found:?}");
+    workload.keeps_reading("after the restart").await?;
 
     sleep((cut_at + outage).saturating_sub(cluster.clock.monotonic())).await;
     // Without refreshes there would be three values: one per start of a learner.
@@ -133,7 +149,7 @@ async fn reads_survive_the_loss_of_the_voters_region() -> anyhow::Result<()> {
 
     info!("--- the cut heals");
     distance.join();
-    until_failover(&cluster, false).await?;
+    until_failover(cluster, false).await?;
     let recovered = workload.until("values are stored again", |tally| tally.is_last_stored);
     recovered.await?;
     workload.is_stopped.store(true, Ordering::SeqCst);
@@ -147,7 +163,15 @@ async fn reads_survive_the_loss_of_the_voters_region() -> anyhow::Result<()> {
     }
 
     writer.upstreams().pause("users").await?;
-    replicas_agree(&cluster).await
+    replicas_agree(cluster).await
+}
+
+/// Appends the log of every node to an error.
+fn with_logs(error: &anyhow::Error, cluster: &Cluster) -> anyhow::Error {
+    let logs: Vec<String> = (0..cluster.len())
+        .map(|node| format!("--- {}\n{}", cluster.name(node), cluster.log_of(node)))
+        .collect();
+    anyhow!("{error:#}\n{}", logs.concat())
 }
 
 /// Starts an upstream endpoint whose values are `REGION /NAME FETCH_NUMBER`.
@@ -195,7 +219,7 @@ policies:
     }
     for node in 0..cluster.len() {
         let ready = cluster.ready(node).await;
-        ready.with_context(|| cluster.log_of(node))?;
+        ready.map_err(|error| with_logs(&error, &cluster))?;
     }
     let endpoints = proxies.iter().map(|proxy| proxy.address.to_string());
     Ok((distance, cluster, endpoints.collect()))
@@ -203,7 +227,7 @@ policies:
 
 async fn until_failover(cluster: &Cluster, is_active: bool) -> anyhow::Result<()> {
     for learner in LEARNERS {
-        let what = format!("failover mode on node {learner} is {is_active}");
+        let what = format!("failover mode on {} is {is_active}", cluster.name(learner));
         until(&what, async || {
             let shards = cluster.metric(learner, "holdfast_failover_active", &[]);
             shards.await.is_ok_and(|shards| (shards > 0.0) == is_active)
@@ -334,6 +358,17 @@ impl Workload {
             sleep(PAUSE).await;
         }
         Ok(())
+    }
+
+    /// Waits until every reader has completed another `READS_PER_PHASE` reads.
+    async fn keeps_reading(&self, phase: &str) -> anyhow::Result<()> {
+        for tally in &self.tallies {
+            let mut tally = tally.lock();
+            tally.reads_before_phase = tally.reads;
+        }
+        let what = format!("every reader keeps reading {phase}");
+        let has_read = |tally: &Tally| tally.reads >= tally.reads_before_phase + READS_PER_PHASE;
+        self.until(&what, has_read).await
     }
 
     /// Waits until a condition holds for every reader.
