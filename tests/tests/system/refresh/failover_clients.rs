@@ -110,14 +110,15 @@ async fn rust_client_is_served_stale_unless_it_asks_to_fail() -> anyhow::Result<
     assert!(batch_get().await?.replica.stale);
     assert!(inspect().await?.replica.stale);
     assert!(scan().await?.replica.stale);
-    for error in [
-        get().fail_behind().await.err(),
-        inspect().fail_behind().await.err(),
-        scan().fail_behind().await.err(),
+    // Inspect and Scan are not forwarded. They need the leader to catch up, and report its absence.
+    for (error, expected) in [
+        (get().fail_behind().await.err(), reason::BEHIND),
+        (inspect().fail_behind().await.err(), reason::NO_LEADER),
+        (scan().fail_behind().await.err(), reason::NO_LEADER),
     ] {
         let error = error.context("the read was served")?;
         ensure!(
-            error.reason() == reason::BEHIND && error.leaderless_for().is_some(),
+            error.reason() == expected && error.leaderless_for().is_some(),
             "{error:?}"
         );
     }
@@ -128,14 +129,18 @@ async fn rust_client_is_served_stale_unless_it_asks_to_fail() -> anyhow::Result<
 async fn cli_is_served_stale_unless_it_asks_to_fail() -> anyhow::Result<()> {
     let (_origin, mut cluster) = start("", "").await?;
     let token = URL_SAFE_NO_PAD.encode(store_and_fail_over(&mut cluster).await?);
-    for command in ["get k", "inspect k", "scan"] {
+    for (command, expected) in [
+        ("get k", reason::BEHIND),
+        ("inspect k", reason::NO_LEADER),
+        ("scan", reason::NO_LEADER),
+    ] {
         for (option, code) in [("", 0), ("--on-behind error", 4)] {
             let line = format!("{command} --session-token={token} {option}");
             let arguments: Vec<&str> = line.split_whitespace().collect();
             let output = cluster.holdfast(0, &arguments)?;
-            let is_behind = String::from_utf8_lossy(&output.stderr).contains(reason::BEHIND);
+            let has_reason = String::from_utf8_lossy(&output.stderr).contains(expected);
             ensure!(
-                output.status.code() == Some(code) && (code == 0 || is_behind),
+                output.status.code() == Some(code) && (code == 0 || has_reason),
                 "{line}: {output:?}"
             );
         }
