@@ -47,15 +47,15 @@ class Caller:
         self.namespace.create("Pod", POD, spec=spec)
         until("the caller runs", lambda: self.namespace.get("pod", POD)["status"]["phase"] == "Running")
 
-    def shell(self, script: str, *arguments: str, stdin: str = "") -> str:
-        options = ["--stdin"] if stdin else []
-        return self.namespace.kubectl("exec", *options, POD, "--", "sh", "-c", script, "sh", *arguments, stdin=stdin)
+    def shell(self, script: str, *arguments: str) -> str:
+        # Data goes in arguments: on a busy node, `kubectl exec --stdin` can deliver no input and still succeed.
+        return self.namespace.kubectl("exec", POD, "--", "sh", "-c", script, "sh", *arguments)
 
     def use_operator(self, namespace: Namespace) -> list[str]:
         """Copies the operator's certificate into the pod. Returns curl's options, starting with those for the CA."""
         prefix = f"/scratch/{namespace.name}"
         for file, content in namespace.get("secret", "operator")["data"].items():
-            self.shell('cat >"$1"', f"{prefix}.{file}", stdin=base64.b64decode(content).decode())
+            self.shell('printf %s "$2" >"$1"', f"{prefix}.{file}", base64.b64decode(content).decode())
         return ["--cacert", f"{prefix}.ca.crt", "--cert", f"{prefix}.tls.crt", "--key", f"{prefix}.tls.key"]
 
     def curl(self, url: str, *options: str) -> tuple[int, str]:
