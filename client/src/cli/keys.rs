@@ -263,7 +263,7 @@ pub(super) struct ReadArguments {
     /// Maximum replica lag, for `--consistency bounded`
     #[arg(long, value_name = "TIME", value_parser = duration)]
     max_staleness: Option<Duration>,
-    /// What to do if the node cannot catch up with the session token or staleness bound in time.
+    /// Behaviour if the node cannot catch up with the session token or staleness bound in time.
     /// By default the read fails, except that a node in failover mode serves session reads
     #[arg(long, visible_alias = "on-exceeded", value_enum, ignore_case = true)]
     on_behind: Option<WhenBehind>,

@@ -41,7 +41,7 @@ pub enum Severity {
 pub struct Finding {
     pub severity: Severity,
     pub problem: String,
-    /// What to do.
+    /// The recommended action.
     pub advice: String,
 }
 

@@ -33,7 +33,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// By default, the overlay takes the memory limit divided by this.
 const OVERLAY_SHARE: usize = 32;
 
-/// What a node keeps in place of the log while it has no leader.
+/// Node-local fetch state for failover mode. It is never replicated.
 #[derive(Default)]
 pub(super) struct FailoverState {
     overlay: Overlay,

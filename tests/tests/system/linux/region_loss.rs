@@ -53,7 +53,7 @@ enum Reader {
     Python(Box<Child>, Box<BufReader<ChildStdout>>),
 }
 
-/// What one reader has seen.
+/// One reader's results.
 #[derive(Debug, Default)]
 struct Tally {
     reads: usize,

@@ -19,7 +19,7 @@ use crate::{
     request::{Answered, Call},
 };
 
-/// What this node has learned about the cluster.
+/// The status and usage reports that this node collected for one response.
 struct Overview {
     node: String,
     status: v1::StatusResponse,
