@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "holdfast/v1/cache.proto",
         "holdfast/v1/cluster.proto",
         "holdfast/v1/loader.proto",
+        "holdfast/v1/txn.proto",
         "holdfast/v1/upstream.proto",
         "holdfast/peer/v1/record.proto",
         "holdfast/peer/v1/peer.proto",
@@ -34,6 +35,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Most answers have no failure, and most Gets a reply that is shared: all others are as large.
         .boxed(".holdfast.v1.Answer.last_error")
         .boxed(".holdfast.v1.ExchangeReply.reply.get")
+        // Only the result of a read has an entry.
+        .boxed(".holdfast.peer.v1.TxnOpResult.entry")
         .compile_fds(descriptors)?;
     Ok(())
 }

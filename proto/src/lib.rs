@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 pub mod codec;
+pub mod database;
 pub mod image;
 pub mod input;
 #[cfg(feature = "json")]

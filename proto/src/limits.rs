@@ -32,6 +32,16 @@ pub const SCAN_LIMIT_DEFAULT: u32 = 100;
 /// A Scan message is cut here, though it carries at least one entry.
 pub const SCAN_MESSAGE_BYTES: usize = 256 << 10;
 
+/// Comparisons and operations of one Txn request.
+pub const TXN_ITEMS_MAX: usize = 1024;
+/// Comparisons and operations of one Redis transaction or script. It exceeds [`TXN_ITEMS_MAX`] because
+/// Redis libraries wrap whole pipelines in MULTI.
+pub const REDIS_TXN_ITEMS_MAX: usize = 16_384;
+/// The encoded size of a transaction, and that of its results.
+pub const TXN_BYTES_MAX: usize = VALUE_BYTES_MAX;
+/// The size up to which a transaction's results are retained for a retry.
+pub const TXN_RETAINED_BYTES_MAX: usize = 4 << 10;
+
 /// Tags of one entry.
 pub const TAGS_MAX: usize = 64;
 /// Longest tag.
