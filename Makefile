@@ -2,6 +2,7 @@
 .POSIX:
 .SUFFIXES:
 .PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
+.PHONY: test-frameworks bench-atomic
 
 # One target directory for all checkouts and one profile for everything, so that RocksDB is compiled once.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -24,10 +25,12 @@ help:
 	@echo "make test-image      Build the image and test three containers; needs root or a Docker engine"
 	@echo "make test-upgrade    Upgrade from the latest release under load, and roll back"
 	@echo "make test-kubernetes Test the Helm chart on a real Kubernetes; needs root or a named cluster"
+	@echo "make test-frameworks Test Rails, Symfony, Laravel, PHP sessions and go-redis; as root, install them"
 	@echo "make soak            Run the tests RUNS times (10), stopping at the first failure"
 	@echo "make torture         Run the fault tests for much longer"
 	@echo "make bench           Compare with etcd and Redis, and write docs/benchmarks/; takes an hour"
 	@echo "make bench-capacity  Measure memory, disk and I/O at capacity; ARGS=--help lists the options"
+	@echo "make bench-atomic    Measure INCR and a scripted rate limiter on one hot key"
 	@echo "make deps            Install what the build needs; without root, name it"
 
 run: deps
@@ -64,6 +67,12 @@ test-upgrade: earlier
 test-kubernetes:
 	@[ -n "$${HOLDFAST_KUBE_CONTEXT-}" ] || { sh .ci/prepare kubernetes-node && $(MAKE) earlier; }
 	@.ci/test-kubernetes $(ARGS)
+
+test-frameworks: deps
+	@sh .ci/prepare frameworks
+	@sh .ci/prepare python-libraries
+	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
+	@HOLDFAST_BIN="$(TARGET)/release" "$(TARGET)/python-libraries/bin/python" -B -m pytest -q tests/libraries/frameworks $(ARGS)
 
 # For races that one run in several shows.
 soak:
@@ -119,6 +128,10 @@ bench-capacity: deps
 	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
 	@PATH="$(TARGET)/valkey/bin:$$PATH" PYTHONPATH=tests/benches exec python3 -B -m capacity \
 	--holdfastd "$(TARGET)/release/holdfastd" --directory "$(TARGET)" $(ARGS)
+
+bench-atomic: deps
+	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
+	@exec python3 -B tests/benches/atomic.py --holdfastd "$(TARGET)/release/holdfastd" --directory "$(TARGET)" $(ARGS)
 
 deps:
 	@sh .ci/prepare

@@ -32,8 +32,12 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 22
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run
+      - run: make test-frameworks
       - run: make test-upgrade
       - run: make test-kubernetes
         env:
