@@ -1,6 +1,8 @@
 //! Numbered databases, which the Redis protocol selects with `SELECT`.
 //!
 //! Database 0 stores its keys as they are. Any other database stores them behind a reserved prefix.
+//! Only a prefix that begins with the whole [`MARKER`] reaches those keys. Shorter prefixes, tags and
+//! `all` cover database 0.
 
 use bytes::Bytes;
 
@@ -43,6 +45,28 @@ impl Database {
     }
 }
 
+/// Returns whether a stored key or prefix lies outside database 0.
+#[inline]
+pub fn is_reserved(stored: &[u8]) -> bool {
+    stored.starts_with(MARKER)
+}
+
+/// Returns whether a request for `prefix` covers `key`. Both are in stored form.
+#[inline]
+pub fn is_under(key: &[u8], prefix: &[u8]) -> bool {
+    key.starts_with(prefix) && is_reserved(key) == is_reserved(prefix)
+}
+
+/// Returns a stored key or prefix without its database, which is the part that grants match.
+#[inline]
+pub fn name(stored: &[u8]) -> &[u8] {
+    match stored.strip_prefix(MARKER) {
+        Some([_, name @ ..]) => name,
+        Some([]) => &[],
+        None => stored,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -56,6 +80,18 @@ mod tests {
             assert_eq!(Database::split(&stored), (database, &name[..]));
         }
         assert_eq!(Database::new(DATABASES), None);
+    }
+
+    #[test]
+    fn only_the_whole_marker_reaches_other_databases() {
+        let key = Database(1).stored(&Bytes::from_static(b"k"));
+        for length in 0..=key.len() {
+            assert_eq!(is_under(&key, &key[..length]), length >= MARKER.len());
+        }
+        assert!(is_under(b"\xff\xffhfdc", b"\xff"));
+        assert_eq!(name(&key), b"k");
+        assert_eq!(name(MARKER), b"");
+        assert_eq!(name(b"\xffk"), b"\xffk");
     }
 
     #[test]

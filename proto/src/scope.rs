@@ -5,6 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::{
+    database,
     limits::{KEY_BYTES_MAX, TAG_BYTES_MAX},
     peer,
 };
@@ -12,6 +13,7 @@ use crate::{
 /// The keys that one Invalidate or Delete is for, when it is not for one key.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Scope {
+    /// Every key of database 0.
     All,
     /// 1 to 1,024 bytes.
     Prefix(Bytes),
@@ -49,8 +51,22 @@ impl Scope {
         }
     }
 
-    /// Whether an entry with these tags is in it.
+    /// Returns whether the scope lies outside [database 0](database).
+    pub fn is_reserved(&self) -> bool {
+        matches!(self, Self::Prefix(prefix) if database::is_reserved(prefix))
+    }
+
+    /// Returns whether the scope contains an entry with this key and these tags.
     pub fn has<T: AsRef<str>>(&self, key: &[u8], tags: impl IntoIterator<Item = T>) -> bool {
+        database::is_reserved(key) == self.is_reserved() && self.has_in_any_database(key, tags)
+    }
+
+    /// Like [`has`](Self::has), but ignores databases, as clusters below feature level 10 do.
+    pub fn has_in_any_database<T: AsRef<str>>(
+        &self,
+        key: &[u8],
+        tags: impl IntoIterator<Item = T>,
+    ) -> bool {
         match self {
             Self::All => true,
             Self::Prefix(prefix) => key.starts_with(prefix),

@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key, content_hash,
+    Key, content_hash, database,
     limits::{TAG_BYTES_MAX, VALUE_BYTES_DEFAULT},
     peer::Lifetime,
     timeline::{FOREVER, Millis},
@@ -288,8 +288,12 @@ impl Policies {
         all.any(|retention| retention.eviction == Eviction::All)
     }
 
-    /// Returns the index of the first matching policy, in the order of `iter`.
+    /// Returns the index of the first matching policy, in the order of `iter`. Policies match only
+    /// keys of database 0.
     pub(crate) fn position(&self, key: &[u8]) -> Option<usize> {
+        if database::is_reserved(key) {
+            return None;
+        }
         let matches = |place: usize| self.declared[place].pattern.matches(key);
         self.prefix_index.first(key, matches)
     }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use holdfast_proto::database;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
@@ -53,10 +54,10 @@ impl Rules {
         self.policies.leased(key)
     }
 
-    /// Whether logs show a hash of this key.
+    /// Returns whether logs show a hash of this key, whichever database it is in.
     pub fn redacts(&self, key: &[u8]) -> bool {
         self.policies
-            .first(key)
+            .first(database::name(key))
             .is_some_and(|policy| policy.redact_keys)
     }
 

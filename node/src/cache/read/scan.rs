@@ -10,7 +10,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use holdfast_proto::{
-    Key, Revision,
+    Key, Revision, database,
     limits::{KEY_BYTES_MAX, SCAN_LIMIT_DEFAULT, SCAN_LIMIT_MAX, SCAN_MESSAGE_BYTES},
     timeline::Millis,
     v1,
@@ -146,6 +146,19 @@ impl Cache {
             Some((message, page))
         });
         Ok(messages.boxed())
+    }
+
+    /// Adapts the cursor of any scan to a scan of `prefix`. Returns `None` if it is past that prefix.
+    pub(crate) fn cursor_under(cursor: Bytes, prefix: &[u8]) -> Option<Bytes> {
+        if cursor.is_empty() {
+            return Some(cursor);
+        }
+        let position = decode_cursor(cursor.clone())?;
+        if position.starts_with(prefix) {
+            Some(cursor)
+        } else {
+            (position[..] < *prefix).then(Bytes::new)
+        }
     }
 
     /// Fails if the replica has not caught up since it joined. For requests that are not forwarded.
@@ -286,7 +299,7 @@ impl ScanPage {
         let shards = self.shards.iter();
         let replicas: Vec<_> = shards
             .map(|shard| {
-                let is_requested = |key: &[u8]| key.starts_with(&self.prefix);
+                let is_requested = |key: &[u8]| database::is_under(key, &self.prefix);
                 let start = shard.concurrent.watch_start(&shard.replica, is_requested);
                 (&*shard.replica, shard.read_position.showing(start))
             })

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use holdfast_proto::{Key, Revision, Scope};
+use holdfast_proto::{Key, Revision, Scope, database};
 use holdfast_raft::{Change, ChangeKind, KeyChange};
 use tokio::sync::Notify;
 
@@ -168,17 +168,22 @@ impl WatcherIndex {
                 }
             }
         };
-        mark(&self.all);
+        let is_reserved = database::is_reserved(changed.key());
+        if !is_reserved {
+            mark(&self.all);
+        }
         if let Some(ids) = self.keys.get(changed.key()) {
             mark(ids);
         }
         let prefixes = self.lengths.keys();
         for prefix in prefixes.map_while(|&length| changed.key().get(..length)) {
-            if let Some(ids) = self.prefixes.get(prefix) {
+            if database::is_reserved(prefix) == is_reserved
+                && let Some(ids) = self.prefixes.get(prefix)
+            {
                 mark(ids);
             }
         }
-        if self.tags.is_empty() {
+        if is_reserved || self.tags.is_empty() {
             return;
         }
         for ids in changed.tags().filter_map(|tag| self.tags.get(tag)) {

@@ -6,6 +6,8 @@
 //! no credentials          `public` keys; otherwise UNAUTHENTICATED
 //! another node            everything: that node has authorized the client
 //! ```
+//! Grants match a key's name in every database, as Redis ACLs do. All methods take stored keys.
+//!
 //! A refusal never reveals whether a key exists. Tokens are stored only as hashes, compared in constant
 //! time, and never displayed.
 
@@ -15,9 +17,13 @@ mod permission;
 
 use std::{sync::Arc, time::Duration};
 
-use holdfast_proto::reason;
+use holdfast_proto::{
+    database::{self, MARKER},
+    reason,
+};
 use subtle::ConstantTimeEq as _;
 
+use self::permission::WriteScope;
 pub use self::{budget::Budget, credentials::hash as hash_token};
 pub(crate) use self::{
     credentials::Credentials,
@@ -241,15 +247,20 @@ impl Principal {
         let Permissions::Limited { read, .. } = &self.permissions else {
             return Some(behind);
         };
+        let name = database::name(key);
+        let head = &key[..key.len() - name.len()];
         let begins = read.iter().map(Glob::literal_prefix);
         let places = begins.filter_map(|begin| {
-            if key.starts_with(&begin) {
+            if name.starts_with(&begin) || head == MARKER {
                 Some(behind.clone())
             } else {
-                (begin.as_slice() > key).then_some(begin)
+                (begin.as_slice() > name).then(|| [head, begin.as_slice()].concat())
             }
         });
-        places.min()
+        places.min().or_else(|| {
+            let next_database = head.get(MARKER.len())?.checked_add(1)?;
+            Some([&MARKER[..], &[next_database]].concat())
+        })
     }
 
     pub(crate) fn may_read_all(&self) -> bool {
@@ -264,11 +275,13 @@ impl Principal {
         let Permissions::Limited { read, .. } = &self.permissions else {
             return true;
         };
+        let prefix = database::name(prefix);
         let mut begins = read.iter().map(Glob::literal_prefix);
         begins.any(|begin| begin.starts_with(prefix) || prefix.starts_with(&begin))
     }
 
     pub(crate) fn may_read_all_under(&self, prefix: &[u8]) -> bool {
+        let prefix = database::name(prefix);
         match &self.permissions {
             Permissions::Everything => true,
             Permissions::Limited { read, .. } => covers(read, &Glob::beginning_with(prefix)),
@@ -278,7 +291,7 @@ impl Principal {
     pub(crate) fn may_read(&self, key: &[u8]) -> bool {
         match &self.permissions {
             Permissions::Everything => true,
-            Permissions::Limited { read, .. } => read.iter().any(|glob| glob.matches(key)),
+            Permissions::Limited { read, .. } => matches(read, key),
         }
     }
 
@@ -302,7 +315,6 @@ impl Principal {
         else {
             return Ok(());
         };
-        let matches = |globs: &[Glob], key: &[u8]| globs.iter().any(|glob| glob.matches(key));
         let (may, what) = match asked {
             Permission::Read(key) => (matches(read, key), "read this key"),
             Permission::Write(key) => (matches(write, key), "write this key"),
@@ -311,7 +323,10 @@ impl Principal {
                 "read and write this key",
             ),
             Permission::WriteMany(wide) => {
-                let all = wide.all();
+                let all = match wide {
+                    WriteScope::Prefix(prefix) => WriteScope::Prefix(database::name(prefix)).all(),
+                    WriteScope::All | WriteScope::Tag => wide.all(),
+                };
                 (
                     covers(write, &all),
                     "write every key that this request can affect: it needs write access to the whole prefix, or to `*` for a tag or all keys",
@@ -362,6 +377,12 @@ impl std::fmt::Debug for Client {
     }
 }
 
+/// Returns whether any glob matches the name of a stored key.
+fn matches(globs: &[Glob], key: &[u8]) -> bool {
+    let name = database::name(key);
+    globs.iter().any(|glob| glob.matches(name))
+}
+
 /// Returns whether a single glob covers `all`. Unions of globs are not considered.
 fn covers(globs: &[Glob], all: &Glob) -> bool {
     globs.iter().any(|glob| glob.covers(all))
@@ -369,7 +390,7 @@ fn covers(globs: &[Glob], all: &Glob) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{permission::WriteScope, *};
+    use super::*;
     use crate::{error::Code, net::tls::Certificate};
 
     fn globs(texts: &[&str]) -> Vec<Glob> {
@@ -513,6 +534,24 @@ mod tests {
         assert_eq!(from(b"user/1").unwrap(), b"user/1\0");
         assert_eq!(from(b"usfr"), None);
         assert_eq!(bearer("ops").unwrap().reads_on_from(b"a").unwrap(), b"a\0");
+    }
+
+    #[test]
+    fn grants_match_the_name_in_every_database() {
+        let stored = |number: u8, name: &str| [&MARKER[..], &[number], name.as_bytes()].concat();
+        let (web, jobs) = (bearer("web").unwrap(), bearer("jobs").unwrap());
+        assert!(web.may_read(&stored(1, "user/1")) && !web.may_read(&stored(1, "job/1")));
+        let from = |key: Vec<u8>| web.reads_on_from(&key).unwrap();
+        assert_eq!(from(stored(1, "q")), stored(1, "user/"));
+        assert_eq!(from(stored(1, "z")), stored(2, ""));
+        let deletes = |principal: &Principal, prefix: &[u8]| {
+            let asked = Permission::WriteMany(WriteScope::Prefix(prefix));
+            principal.check(&asked).is_ok()
+        };
+        assert!(deletes(&jobs, &stored(1, "job/")) && !deletes(&jobs, &stored(1, "")));
+        // This pattern matches the marker, but not every name behind it.
+        let most = client("most", &[], &["[!a]*"], false).principal;
+        assert!(!deletes(&most, MARKER) && deletes(&bearer("ops").unwrap(), MARKER));
     }
 
     #[test]

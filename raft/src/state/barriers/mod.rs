@@ -17,6 +17,9 @@
 //! kept, because an entry is stale from the first one after its last change. Beyond a few, every
 //! other one is dropped, so some entries count as stale from a slightly later time.
 //!
+//! From feature level 10 on, only a reserved prefix covers keys outside database 0. Earlier releases
+//! treat those keys like any other, and apply must do the same while one of them may be a member.
+//!
 //! [`Settle`]: holdfast_proto::peer::Settle
 
 mod settle;
@@ -24,13 +27,13 @@ mod settle;
 use std::{
     collections::{BTreeMap, HashMap},
     io,
-    sync::atomic::{AtomicU64, AtomicUsize, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use holdfast_proto::{
-    Revision, Scope,
+    Revision, Scope, database,
     limits::{PREFIX_BARRIERS_MAX, TAG_BARRIERS_MAX, TOMBSTONE_KEPT},
     peer::{AppliedRecord, BarrierRecord, EntryRecord, Invalidation},
     timeline::{FOREVER, Millis, Timeline, after},
@@ -45,6 +48,8 @@ pub(super) const EARLIER_MAX: usize = 8;
 const MORE_PREFIXES_SINCE_LEVEL: u32 = 9;
 /// The first feature level at which a settled barrier can be retired at any age.
 const RETIRES_EARLY_SINCE_LEVEL: u32 = 9;
+/// The first feature level at which databases are isolated.
+const DATABASES_SINCE_LEVEL: u32 = 10;
 /// The memory of one barrier, excluding its prefix or tag.
 const BARRIER_BYTES: usize = 160;
 
@@ -62,6 +67,7 @@ pub(crate) struct Barriers {
     /// The highest revision of any barrier retired since these were loaded.
     newest_retired: AtomicU64,
     bytes: AtomicUsize,
+    has_databases: AtomicBool,
 }
 
 /// The barriers that a batch changed; `None` means retired.
@@ -135,6 +141,9 @@ fn size_bytes(scope: &Scope) -> usize {
 impl Barriers {
     pub(super) fn load(store: &dyn StateStore) -> io::Result<Self> {
         let barriers = Self::default();
+        let applied = store.get(Family::System, record::APPLIED)?;
+        let applied: Option<AppliedRecord> = record::decode_optional("applied", applied)?;
+        barriers.set_feature_level(applied.map_or(0, |applied| applied.feature_level));
         let mut wide = WideBarriers::default();
         for row in store.scan(Family::Barrier, b"", None) {
             let (key, bytes) = row?;
@@ -147,6 +156,27 @@ impl Barriers {
         }
         barriers.wide.store(wide.into());
         Ok(barriers)
+    }
+
+    /// Takes effect at once, so that every replica switches at the same command.
+    pub(super) fn set_feature_level(&self, level: u32) {
+        self.has_databases
+            .store(level >= DATABASES_SINCE_LEVEL, Ordering::SeqCst);
+    }
+
+    /// Returns whether only reserved prefixes cover `key`.
+    fn is_isolated(&self, key: &[u8]) -> bool {
+        database::is_reserved(key) && self.has_databases.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether a barrier on `scope` applies to an entry with this key and these tags.
+    pub(super) fn applies<T: AsRef<str>>(
+        &self,
+        scope: &Scope,
+        key: &[u8],
+        tags: impl IntoIterator<Item = T>,
+    ) -> bool {
+        (scope.is_reserved() || !self.is_isolated(key)) && scope.has_in_any_database(key, tags)
     }
 
     /// Publishes a batch's changes. Call this after the memory tier has the batch's entries, so
@@ -217,18 +247,21 @@ impl Barriers {
         mut each: impl FnMut(ScopeRef<'a>, &BarrierRecord),
     ) {
         let wide = self.wide.load();
-        if let Some(barrier) = &wide.all {
+        let is_isolated = self.is_isolated(key);
+        if !is_isolated && let Some(barrier) = &wide.all {
             each(ScopeRef::All, barrier);
         }
         if wide.prefix_count > 0 {
             let known = self.prefixes.pin();
             for prefix in wide.lengths.keys().map_while(|&length| key.get(..length)) {
-                if let Some(barrier) = known.get(prefix) {
+                if (!is_isolated || database::is_reserved(prefix))
+                    && let Some(barrier) = known.get(prefix)
+                {
                     each(ScopeRef::Prefix(prefix), barrier);
                 }
             }
         }
-        if self.tag_count.load(Ordering::Relaxed) == 0 {
+        if is_isolated || self.tag_count.load(Ordering::Relaxed) == 0 {
             return;
         }
         let known = self.tags.pin();

@@ -1,10 +1,15 @@
 //! Paged scans in key order. Entries that barriers delete are skipped without reading their values.
+//! A scan of database 0 seeks past the other databases.
 //! Scans block, and must run on a blocking thread.
 
 use std::io;
 
 use bytes::Bytes;
-use holdfast_proto::{Key, peer::EntryRecord};
+use holdfast_proto::{
+    Key,
+    database::{self, MARKER},
+    peer::EntryRecord,
+};
 
 use super::{InMemory, after, joined, read_entry, view::View};
 use crate::{
@@ -82,9 +87,25 @@ impl Generation {
         let mut from = Bytes::copy_from_slice(from.max(prefix));
         // Without a bound, the engine would walk the deleted keys that follow the prefix.
         let end = record::prefix_end(prefix);
+        let spans_databases = !database::is_reserved(prefix) && MARKER.starts_with(prefix);
         'anew: loop {
+            if spans_databases
+                && database::is_reserved(&from)
+                && let Some(past_marker) = record::prefix_end(MARKER)
+            {
+                from = past_marker.into();
+            }
+            let stops_at_marker = spans_databases && from[..] < MARKER[..];
+            let end = if stops_at_marker {
+                Some(&MARKER[..])
+            } else {
+                end.as_deref()
+            };
+            if end.is_some_and(|end| from[..] >= *end) {
+                return Ok((rows, None));
+            }
             let retirements = self.barriers.retirements();
-            for row in self.store.scan(Family::Entry, &from, end.as_deref()) {
+            for row in self.store.scan(Family::Entry, &from, end) {
                 let (key, record) = row?;
                 let record: EntryRecord = record::decode("entry", &record)?;
                 let cover = self.cover_of_record(&key, &record);
@@ -104,7 +125,10 @@ impl Generation {
                     return Ok((rows, Some(from)));
                 }
             }
-            return Ok((rows, None));
+            if !stops_at_marker {
+                return Ok((rows, None));
+            }
+            from = Bytes::from_static(MARKER);
         }
     }
 
