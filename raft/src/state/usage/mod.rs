@@ -1,7 +1,10 @@
-//! Counts the logical size of a shard's entries, in total and for each class of keys that has a quota.
+//! Counts the logical size of a shard's entries, in total and for each class of keys that has a quota,
+//! and the keys of each database.
 //!
 //! The counts are local and are not stored. After a start, a snapshot or a change of quotas, one scan
 //! counts a consistent view of the store, and apply adds every later change.
+
+mod keys;
 
 use std::{
     io,
@@ -12,10 +15,12 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::peer::EntryRecord;
+use holdfast_proto::{Revision, Scope, database::Database, peer::EntryRecord};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+pub use self::keys::KeyCount;
+use self::keys::KeyCounters;
 use super::{Generation, State, record};
 use crate::storage::Family;
 
@@ -70,8 +75,10 @@ pub(crate) struct UsageDelta {
     total_bytes: i64,
     /// Shorter than the list of classes if the last ones are unchanged.
     class_bytes: Vec<i64>,
+    keys: KeyCounters,
     removed_bytes: u64,
     evicted_entries: u64,
+    expired_entries: u64,
 }
 
 /// Counters that outlast a generation.
@@ -79,6 +86,7 @@ pub(crate) struct UsageDelta {
 pub(crate) struct UsageTotals {
     removed_bytes: AtomicU64,
     evicted_entries: AtomicU64,
+    expired_entries: AtomicU64,
 }
 
 /// Returns the logical size of an entry.
@@ -163,7 +171,7 @@ impl ClassQuota {
 impl UsageCounter {
     /// Returns an empty change. Call it under the writer's lock, which keeps the quotas from changing.
     pub(crate) fn delta(&self) -> UsageDelta {
-        UsageDelta::under(self.0.lock().sums.quotas.clone())
+        self.0.lock().sums.successor()
     }
 }
 
@@ -176,6 +184,7 @@ impl Counts {
     fn add(&mut self, delta: &UsageDelta) {
         let sums = &mut self.sums;
         sums.total_bytes += delta.total_bytes;
+        sums.keys.merge(&delta.keys);
         for (index, bytes) in delta.class_bytes.iter().enumerate() {
             *sums.class_mut(index) += bytes;
         }
@@ -201,27 +210,48 @@ impl Drop for Counts {
 }
 
 impl UsageDelta {
-    fn under(quotas: Option<Arc<Quotas>>) -> Self {
+    /// Returns an empty change to these counts.
+    fn successor(&self) -> Self {
         Self {
-            quotas,
+            quotas: self.quotas.clone(),
+            keys: self.keys.zeroed(),
             ..Self::default()
         }
     }
 
-    /// Counts a written entry. `old` and `new` are the sizes of its values.
+    /// Counts a written entry.
     #[inline]
-    pub(crate) fn replace(&mut self, key: &[u8], old: Option<u64>, new: u64, has_new_value: bool) {
+    pub(crate) fn replace(
+        &mut self,
+        key: &[u8],
+        old: Option<&EntryRecord>,
+        new: &EntryRecord,
+        has_new_value: bool,
+    ) {
         if let Some(old) = old {
-            self.removed_bytes += entry_bytes(key, if has_new_value { old } else { 0 });
+            let value_bytes = if has_new_value { old.size_bytes } else { 0 };
+            self.removed_bytes += entry_bytes(key, value_bytes);
+            self.keys.count(key, old, -1);
         }
-        let old = old.map_or(0, |old| entry_bytes(key, old));
-        self.add(key, entry_bytes(key, new) as i64 - old as i64);
+        self.keys.count(key, new, 1);
+        let old = old.map_or(0, |old| entry_bytes(key, old.size_bytes));
+        self.add(key, entry_bytes(key, new.size_bytes) as i64 - old as i64);
     }
 
-    pub(crate) fn remove(&mut self, key: &[u8], value_bytes: u64) {
-        let bytes = entry_bytes(key, value_bytes);
+    pub(crate) fn remove(&mut self, key: &[u8], old: &EntryRecord) {
+        let bytes = entry_bytes(key, old.size_bytes);
         self.removed_bytes += bytes;
+        self.keys.count(key, old, -1);
         self.add(key, -(bytes as i64));
+    }
+
+    /// Counts a barrier that deletes the entries of `scope` that are older than `revision`.
+    pub(crate) fn delete_scope(&mut self, scope: &Scope, revision: Revision) {
+        self.keys.flush(scope, revision);
+    }
+
+    pub(crate) fn count_expirations(&mut self, entries: usize) {
+        self.expired_entries += entries as u64;
     }
 
     pub(crate) fn count_evictions(&mut self, entries: usize) {
@@ -262,6 +292,17 @@ impl State {
         self.usage_totals.evicted_entries.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn expired_entries(&self) -> u64 {
+        self.usage_totals.expired_entries.load(Ordering::Relaxed)
+    }
+
+    /// Returns the keys of a database, once they are counted.
+    pub(crate) fn key_count(&self, database: Database) -> Option<KeyCount> {
+        let generation = self.generation.load();
+        let counts = generation.usage.0.lock();
+        counts.has_total.then(|| counts.sums.keys.of(database))
+    }
+
     /// Returns the counts. The classes are missing until they have been counted under `quotas`.
     pub(crate) fn usage(&self, quotas: Option<&Arc<Quotas>>) -> Option<Usage> {
         let generation = self.generation.load();
@@ -288,28 +329,30 @@ impl State {
         let generation = self.generation();
         let mut counts = generation.usage.0.lock();
         let had_total = counts.has_total;
-        counts.reset_classes(quotas.clone());
+        counts.reset_classes(quotas);
         if !had_total {
             counts.sums.total_bytes = 0;
+            counts.sums.keys = KeyCounters::after(&generation.barriers);
         } else if counts.has_classes {
             return Ok(());
         }
+        let mut found = counts.sums.successor();
         drop(counts);
         // Opened under the lock, so that each change is either in the scan or added by apply.
         let rows = generation.store.scan(Family::Entry, b"", None);
         drop(writer);
 
-        let mut found = UsageDelta::under(quotas);
         for (number, row) in rows.enumerate() {
             if number % CHECK_EVERY == 0 && !Arc::ptr_eq(&self.generation.load(), &generation) {
                 return Ok(());
             }
             let (key, bytes) = row?;
             let entry: EntryRecord = record::decode("entry", &bytes)?;
-            found.replace(&key, None, entry.size_bytes, true);
+            found.replace(&key, None, &entry, true);
         }
         if had_total {
             found.total_bytes = 0;
+            found.keys = found.keys.zeroed();
         }
         let mut counts = generation.usage.0.lock();
         counts.add(&found);
@@ -323,9 +366,11 @@ impl State {
         let UsageTotals {
             removed_bytes,
             evicted_entries,
+            expired_entries,
         } = &self.usage_totals;
         removed_bytes.fetch_add(delta.removed_bytes, Ordering::Relaxed);
         evicted_entries.fetch_add(delta.evicted_entries, Ordering::Relaxed);
+        expired_entries.fetch_add(delta.expired_entries, Ordering::Relaxed);
     }
 }
 
