@@ -1,0 +1,172 @@
+//! Lists the keys of the selected database in pages. A scan omits the keys that the client may not read.
+
+use bytes::Bytes;
+use holdfast_proto::{
+    database::{self, Database},
+    limits::{KEY_BYTES_MAX, SCAN_LIMIT_MAX},
+    v1,
+};
+
+use super::Pattern;
+use crate::{
+    api::resp::{
+        numbers::integer,
+        reply::{CommandError, Reply},
+        session::Session,
+    },
+    cache::Cache,
+    error::Error,
+};
+
+const SCAN_COUNT_DEFAULT: u32 = 10;
+/// The limits of a reply to KEYS.
+const KEYS_MAX: usize = 100_000;
+const KEYS_BYTES_MAX: usize = 8 << 20;
+
+/// An iteration over the keys that match a pattern.
+struct KeyPages {
+    pattern: Pattern,
+    /// The stored form of the pattern's literal prefix.
+    prefix: Bytes,
+    /// The start of the next page; `None` after the last one.
+    cursor: Option<Bytes>,
+}
+
+/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
+pub(super) async fn scan(
+    session: &mut Session,
+    cursor: &[u8],
+    options: &[Bytes],
+) -> Result<Reply, CommandError> {
+    let number = match std::str::from_utf8(cursor) {
+        Ok("") => Some(0),
+        text => text.ok().and_then(|text| text.parse().ok()),
+    };
+    let cursor = number.and_then(|number| session.resp.cursors.find(number));
+    let cursor = cursor.ok_or(CommandError::Message("ERR invalid cursor"))?;
+    let (mut pattern, mut limit, mut wants_strings) = (&b"*"[..], SCAN_COUNT_DEFAULT, true);
+    for option in options.chunks(2) {
+        let [name, value] = option else {
+            return Err(CommandError::SYNTAX);
+        };
+        match name.to_ascii_uppercase().as_slice() {
+            b"MATCH" => pattern = &value[..],
+            b"COUNT" => {
+                let count = integer(value)?;
+                if count < 1 {
+                    return Err(CommandError::SYNTAX);
+                }
+                limit = u32::try_from(count).unwrap_or(u32::MAX).min(SCAN_LIMIT_MAX);
+            }
+            b"TYPE" => wants_strings = value.eq_ignore_ascii_case(b"string"),
+            _ => return Err(CommandError::SYNTAX),
+        }
+    }
+    let mut pages = KeyPages::new(session.database, pattern, cursor);
+    let names = if wants_strings {
+        pages.read(session, limit).await?
+    } else {
+        pages.cursor = None;
+        Vec::new()
+    };
+    let next = session.resp.cursors.keep(pages.cursor.unwrap_or_default());
+    Ok(Reply::Array(vec![
+        Reply::text(next.to_string()),
+        Reply::Array(names.into_iter().map(Reply::Bulk).collect()),
+    ]))
+}
+
+/// `KEYS pattern`. Fails beyond its limits, because clients would take a partial list for the whole.
+pub(super) async fn keys(session: &mut Session, pattern: &[u8]) -> Result<Reply, CommandError> {
+    let mut pages = KeyPages::new(session.database, pattern, Bytes::new());
+    let (mut names, mut bytes) = (Vec::new(), 0);
+    while let Some(page) = pages.next_in_time(session).await? {
+        bytes += page.iter().map(Bytes::len).sum::<usize>();
+        names.extend(page.into_iter().map(Reply::Bulk));
+        if names.len() > KEYS_MAX || bytes > KEYS_BYTES_MAX {
+            return Err(CommandError::Text(format!(
+                "ERR KEYS matches more than {KEYS_MAX} keys or {} MiB of names; use SCAN or a narrower pattern",
+                KEYS_BYTES_MAX >> 20
+            )));
+        }
+    }
+    Ok(Reply::Array(names))
+}
+
+/// Counts the keys by listing them.
+pub(super) async fn count(session: &mut Session) -> Result<Reply, CommandError> {
+    let mut pages = KeyPages::new(session.database, b"*", Bytes::new());
+    let mut count = 0;
+    while let Some(page) = pages.next_in_time(session).await? {
+        count += page.len();
+    }
+    Ok(Reply::count(count))
+}
+
+/// Picks a key from the first page, because an ordered store cannot sample uniformly at a bounded cost.
+pub(super) async fn random_key(session: &mut Session) -> Result<Reply, CommandError> {
+    let mut pages = KeyPages::new(session.database, b"*", Bytes::new());
+    while let Some(mut page) = pages.next_in_time(session).await? {
+        if !page.is_empty() {
+            let index = rand::random_range(0..page.len());
+            return Ok(Reply::Bulk(page.swap_remove(index)));
+        }
+    }
+    Ok(Reply::Null)
+}
+
+impl KeyPages {
+    fn new(database: Database, pattern: &[u8], cursor: Bytes) -> Self {
+        let pattern = Pattern::parse(pattern);
+        let prefix = database.stored(&Bytes::from(pattern.literal_prefix()));
+        let leaves_database = database == Database::DEFAULT && database::is_reserved(&prefix);
+        let can_match = !leaves_database && prefix.len() <= KEY_BYTES_MAX;
+        Self {
+            cursor: Cache::cursor_under(cursor, &prefix).filter(|_| can_match),
+            pattern,
+            prefix,
+        }
+    }
+
+    /// Reads up to `limit` keys, and returns the names that match.
+    async fn read(&mut self, session: &mut Session, limit: u32) -> Result<Vec<Bytes>, Error> {
+        let Some(cursor) = self.cursor.take() else {
+            return Ok(Vec::new());
+        };
+        let request = v1::ScanRequest {
+            prefix: self.prefix.clone(),
+            limit,
+            cursor,
+            keys_only: true,
+            ..Default::default()
+        };
+        let (keys, next) = session.scan(request).await?;
+        self.cursor = Some(next).filter(|next| !next.is_empty());
+        let mut names = Vec::new();
+        for key in keys {
+            // A contrived pattern takes a million steps per key.
+            tokio::task::coop::consume_budget().await;
+            let name = database::name(&key);
+            if self.pattern.matches(name) {
+                names.push(key.slice_ref(name));
+            }
+        }
+        Ok(names)
+    }
+
+    /// Returns the next page, or `None` at the end. Fails once the command's deadline has passed.
+    async fn next_in_time(
+        &mut self,
+        session: &mut Session,
+    ) -> Result<Option<Vec<Bytes>>, CommandError> {
+        let Some(cursor) = &self.cursor else {
+            return Ok(None);
+        };
+        if !cursor.is_empty() && session.deadline.has_passed() {
+            return Err(CommandError::Message(
+                "ERR the database has too many keys to list before the deadline; use SCAN",
+            ));
+        }
+        Ok(Some(self.read(session, SCAN_LIMIT_MAX).await?))
+    }
+}

@@ -1,0 +1,102 @@
+//! The commands that act on a whole database: selecting, flushing, listing and counting.
+
+mod list;
+mod pattern;
+
+use bytes::Bytes;
+use holdfast_proto::{
+    database::{Database, MARKER},
+    v1::{self, delete_request::Target},
+};
+
+pub(super) use self::pattern::Pattern;
+use super::{
+    numbers,
+    reply::{CommandError, Reply},
+    session::Session,
+};
+use crate::{cache::Mutation, error::Error, telemetry::methods::Method};
+
+/// Runs a command. `name` is in upper case.
+pub(super) async fn answer(
+    session: &mut Session,
+    name: &[u8],
+    arguments: &[Bytes],
+) -> Result<Reply, CommandError> {
+    match (name, arguments) {
+        (b"SELECT", [index]) => select(session, index).await,
+        (b"FLUSHDB" | b"FLUSHALL", options) => {
+            check_flush_options(options)?;
+            Box::pin(flush(session, name == b"FLUSHALL")).await?;
+            Ok(Reply::OK)
+        }
+        (b"KEYS", [pattern]) => Box::pin(list::keys(session, pattern)).await,
+        (b"SCAN", [cursor, options @ ..]) => Box::pin(list::scan(session, cursor, options)).await,
+        (b"RANDOMKEY", []) => Box::pin(list::random_key(session)).await,
+        (b"DBSIZE", []) => Box::pin(size(session)).await,
+        _ => Err(CommandError::Arguments),
+    }
+}
+
+async fn select(session: &mut Session, index: &[u8]) -> Result<Reply, CommandError> {
+    let database = numbers::database(index)?;
+    if database != Database::DEFAULT {
+        let cache = &session.resp.cache;
+        let supported = cache.wait_for_txn_support(&session.deadline).await;
+        // Some libraries ignore this error, and would go on to write to the wrong database.
+        session.is_closing |= supported.is_err();
+        supported?;
+    }
+    session.database = database;
+    Ok(Reply::OK)
+}
+
+/// Both modes behave alike: the keys disappear at once, and their space is freed in the background.
+fn check_flush_options(options: &[Bytes]) -> Result<(), CommandError> {
+    match options {
+        [] => Ok(()),
+        [mode] if mode.eq_ignore_ascii_case(b"SYNC") || mode.eq_ignore_ascii_case(b"ASYNC") => {
+            Ok(())
+        }
+        _ => Err(CommandError::SYNTAX),
+    }
+}
+
+/// Deletes the selected database with one barrier, or all databases with two.
+async fn flush(session: &mut Session, flushes_all: bool) -> Result<(), Error> {
+    let delete = |target| {
+        Mutation::Delete(v1::DeleteRequest {
+            target: Some(target),
+            ..Default::default()
+        })
+    };
+    let target = if flushes_all || session.database == Database::DEFAULT {
+        Target::All(true)
+    } else {
+        Target::Prefix(session.database.stored(&Bytes::new()))
+    };
+    session.write(delete(target)).await?;
+    if flushes_all {
+        let others = delete(Target::Prefix(Bytes::from_static(MARKER)));
+        session.write(others).await.map_err(Error::maybe_applied)?;
+    }
+    Ok(())
+}
+
+/// Counts the keys that the client may read.
+async fn size(session: &mut Session) -> Result<Reply, CommandError> {
+    if !session.admission().may_read_all() {
+        return list::count(session).await;
+    }
+    let (resp, database) = (session.resp.clone(), session.database);
+    let request = v1::ScanRequest {
+        prefix: database.stored(&Bytes::new()),
+        ..Default::default()
+    };
+    let token = session.read_token(None);
+    let operation = session.begin(Method::of("/holdfast.v1.CacheService/Scan"), &request)?;
+    let deadline = &operation.call().deadline;
+    let size = resp.cache.database_size(database, token, deadline);
+    let size = operation.run(size).await?;
+    Ok(Reply::Integer(size.0.cast_signed()))
+}
