@@ -1,4 +1,4 @@
-//! The peer RPCs outside consensus: fetches, reports, and forwarded reads and Sets.
+//! The peer RPCs outside consensus: fetches, reports, forwarded reads and Sets, and turns for scripts.
 //!
 //! Only members of the cluster are served, and a request is never forwarded again.
 
@@ -9,9 +9,10 @@ use holdfast_proto::{
     Key,
     limits::{BATCH_KEYS_MAX, DEADLINE_DEFAULT, PEER_MESSAGE_BYTES_MAX},
     peer::{
-        FetchRequest, ForwardSetRequest, ForwardSetResponse, Header, ReadRequest, ReadResponse,
-        ReportReadsRequest, ReportReadsResponse, ReportUpstreamsRequest, ReportUpstreamsResponse,
-        ReportUsageRequest, ReportUsageResponse,
+        EndTurnRequest, EndTurnResponse, FetchRequest, ForwardSetRequest, ForwardSetResponse,
+        Header, ReadRequest, ReadResponse, ReportReadsRequest, ReportReadsResponse,
+        ReportUpstreamsRequest, ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse,
+        TakeTurnRequest, TakeTurnResponse,
         refresh_service_server::{RefreshService, RefreshServiceServer},
     },
     timeline::Millis,
@@ -186,6 +187,33 @@ impl RefreshService for PeerServer {
         Ok(Response::new(ReportUsageResponse {
             header: Some(replica.reply()),
             usage: Some(sources.local()),
+        }))
+    }
+
+    async fn take_turn(
+        &self,
+        request: Request<TakeTurnRequest>,
+    ) -> Result<Response<TakeTurnResponse>, Status> {
+        let TakeTurnRequest { header, key_hashes } = request.into_inner();
+        let replica = self.checked(header.as_ref())?;
+        let turn = self.cache.lend_turn(&replica, key_hashes).await;
+        let turn = turn.ok_or_else(|| Status::aborted("earlier turns did not end in time"))?;
+        Ok(Response::new(TakeTurnResponse {
+            header: Some(replica.reply()),
+            turn,
+            revision: replica.applied().revision,
+        }))
+    }
+
+    async fn end_turn(
+        &self,
+        request: Request<EndTurnRequest>,
+    ) -> Result<Response<EndTurnResponse>, Status> {
+        let EndTurnRequest { header, turn } = request.into_inner();
+        let replica = self.checked(header.as_ref())?;
+        self.cache.end_lent_turn(turn);
+        Ok(Response::new(EndTurnResponse {
+            header: Some(replica.reply()),
         }))
     }
 

@@ -29,14 +29,15 @@ use holdfast_proto::{
     limits::PEER_MESSAGE_BYTES_MAX,
     peer::{
         AcceptRequest, AcceptResponse, AppendRequest, AppendResponse, ChangeMemberRequest,
-        ChangeMemberResponse, DrainRequest, DrainResponse, FetchRequest, FetchResponse,
-        ForwardSetRequest, ForwardSetResponse, Header, HelloRequest, HelloResponse, JoinRequest,
-        JoinResponse, PreVoteRequest, PreVoteResponse, ProposeManyRequest, ProposeManyResponse,
-        ProposeRequest, ProposeResponse, ReadIndexRequest, ReadIndexResponse, ReadRequest,
-        ReadResponse, ReplyHeader, ReportReadsRequest, ReportReadsResponse, ReportRequest,
-        ReportResponse, ReportUpstreamsRequest, ReportUpstreamsResponse, ReportUsageRequest,
-        ReportUsageResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-        VoteResponse, membership_service_client::MembershipServiceClient,
+        ChangeMemberResponse, DrainRequest, DrainResponse, EndTurnRequest, EndTurnResponse,
+        FetchRequest, FetchResponse, ForwardSetRequest, ForwardSetResponse, Header, HelloRequest,
+        HelloResponse, JoinRequest, JoinResponse, PreVoteRequest, PreVoteResponse,
+        ProposeManyRequest, ProposeManyResponse, ProposeRequest, ProposeResponse, ReadIndexRequest,
+        ReadIndexResponse, ReadRequest, ReadResponse, ReplyHeader, ReportReadsRequest,
+        ReportReadsResponse, ReportRequest, ReportResponse, ReportUpstreamsRequest,
+        ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse, TakeTurnRequest,
+        TakeTurnResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        membership_service_client::MembershipServiceClient,
         refresh_service_client::RefreshServiceClient, replica_service_client::ReplicaServiceClient,
     },
 };
@@ -140,6 +141,8 @@ peer_rpcs! {
     ForwardSetRequest => ForwardSetResponse by RefreshServiceClient::forward_set over Fetch;
     ReportUpstreamsRequest => ReportUpstreamsResponse by RefreshServiceClient::report_upstreams over Fetch;
     ReportUsageRequest => ReportUsageResponse by RefreshServiceClient::report_usage over Fetch;
+    TakeTurnRequest => TakeTurnResponse by RefreshServiceClient::take_turn over Fetch;
+    EndTurnRequest => EndTurnResponse by RefreshServiceClient::end_turn over Fetch;
 }
 
 between_members! {
@@ -147,6 +150,7 @@ between_members! {
     AppendRequest VoteRequest PreVoteRequest TransferLeaderRequest ProposeRequest ProposeManyRequest
     ReadIndexRequest
     ReportReadsRequest ReadRequest ForwardSetRequest ReportUpstreamsRequest ReportUsageRequest
+    TakeTurnRequest EndTurnRequest
 }
 
 impl Peers {

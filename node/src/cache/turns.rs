@@ -1,0 +1,180 @@
+//! Orders the optimistic transactions that contend for a key, first come first served across the cluster.
+//!
+//! Without turns, the node closest to the leader would win every conflict. The shard's leader keeps the
+//! queues. A turn is advisory: a caller that gets none in time goes on, and its comparisons keep it correct.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use holdfast_proto::peer::{EndTurnRequest, TakeTurnRequest};
+use holdfast_raft::{Deadline, Leader, Replica, task};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Cache;
+
+/// The keys that one turn covers.
+const KEYS_MAX: usize = 64;
+const WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long a peer may keep a turn, and so how long a failed peer delays the others.
+const LOAN_MAX: Duration = Duration::from_secs(1);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The queues of the keys whose shards this node leads.
+#[derive(Default)]
+pub(super) struct Turns {
+    /// By the hash of the key. A queue lives as long as someone holds or awaits its permit.
+    queues: Mutex<HashMap<u64, Weak<Semaphore>>>,
+    /// The turns that peers hold. Dropping the sender ends the turn.
+    loans: Arc<Mutex<HashMap<u64, oneshot::Sender<()>>>>,
+}
+
+/// A turn, which ends when it is dropped.
+pub(crate) struct Turn {
+    _permits: Vec<OwnedSemaphorePermit>,
+    /// Dropping this returns a turn that another node has lent.
+    _borrowed: Option<oneshot::Sender<()>>,
+}
+
+impl Cache {
+    /// Waits for a turn on `keys` from the leader of the first, and until this node has applied the
+    /// writes of earlier turns.
+    pub(crate) async fn take_turn(&self, keys: &[Bytes], deadline: &Deadline) -> Option<Turn> {
+        let replica = self.replicas.of_key(keys.first()?)?;
+        let (leader, deadline) = (replica.leader()?, deadline.at_most(WAIT_MAX));
+        let hashes = keys.iter().take(KEYS_MAX).map(|key| xxh3_64(key)).collect();
+        if leader.is_self {
+            return deadline.limit(self.turns.take(hashes)).await.ok()?;
+        }
+        self.borrow_turn(replica, leader, hashes, &deadline).await
+    }
+
+    /// Waits for a turn on behalf of a peer, and returns its ID.
+    pub(crate) async fn lend_turn(&self, replica: &Replica, hashes: Vec<u64>) -> Option<u64> {
+        let deadline = replica.deadline(WAIT_MAX);
+        let turn = deadline.limit(self.turns.take(hashes)).await.ok()??;
+        let (id, loans) = (rand::random::<u64>(), self.turns.loans.clone());
+        let (end, ended) = oneshot::channel();
+        loans.lock().insert(id, end);
+        task::spawn(async move {
+            let _ = tokio::time::timeout(LOAN_MAX, ended).await;
+            loans.lock().remove(&id);
+            drop(turn);
+        });
+        Some(id)
+    }
+
+    pub(crate) fn end_lent_turn(&self, id: u64) {
+        self.turns.loans.lock().remove(&id);
+    }
+
+    async fn borrow_turn(
+        &self,
+        replica: &Replica,
+        leader: Leader,
+        key_hashes: Vec<u64>,
+        deadline: &Deadline,
+    ) -> Option<Turn> {
+        let (peers, header) = (self.replicas.peers()?, replica.header(leader.id));
+        let request = TakeTurnRequest {
+            header: None,
+            key_hashes,
+        };
+        let deposed = async {
+            while replica.leader().is_some_and(|now| now.id == leader.id) {
+                tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            }
+        };
+        let call = peers.call_until(header, deadline, request, deposed);
+        let granted = call.await.ok()?;
+        let (header, expiry) = (replica.header(leader.id), replica.deadline(LOAN_MAX));
+        let request = EndTurnRequest {
+            header: None,
+            turn: granted.turn,
+        };
+        let (borrowed, dropped) = oneshot::channel::<()>();
+        task::spawn(async move {
+            if expiry.limit(dropped).await.is_ok() {
+                // If this fails, the turn expires.
+                let _ = peers.call(header, &expiry, request).await;
+            }
+        });
+        let (revision, mut applied) = (granted.revision, replica.watch_applied());
+        let caught_up = async { applied.wait_for(|at| at.revision >= revision).await.is_ok() };
+        let _ = deadline.at_most(LOAN_MAX).limit(caught_up).await;
+        Some(Turn {
+            _permits: Vec::new(),
+            _borrowed: Some(borrowed),
+        })
+    }
+}
+
+impl Turns {
+    async fn take(&self, mut hashes: Vec<u64>) -> Option<Turn> {
+        hashes.truncate(KEYS_MAX);
+        // One order for all callers rules out a deadlock.
+        hashes.sort_unstable();
+        hashes.dedup();
+        let mut permits = Vec::with_capacity(hashes.len());
+        for hash in hashes {
+            permits.push(self.queue(hash).acquire_owned().await.ok()?);
+        }
+        Some(Turn {
+            _permits: permits,
+            _borrowed: None,
+        })
+    }
+
+    fn queue(&self, hash: u64) -> Arc<Semaphore> {
+        let mut queues = self.queues.lock();
+        if let Some(queue) = queues.get(&hash).and_then(Weak::upgrade) {
+            return queue;
+        }
+        if queues.len() == queues.capacity() {
+            queues.retain(|_, queue| queue.strong_count() > 0);
+            let live = queues.len();
+            queues.reserve(live);
+        }
+        let queue = Arc::new(Semaphore::new(1));
+        queues.insert(hash, Arc::downgrade(&queue));
+        queue
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn turns_on_a_key_follow_arrival_order() {
+        let turns = Turns::default();
+        let first = turns.take(vec![2, 1, 2]).await;
+        let (mut second, mut third) = (pin!(turns.take(vec![2])), pin!(turns.take(vec![2])));
+        assert!(second.as_mut().now_or_never().is_none());
+        assert!(third.as_mut().now_or_never().is_none());
+        assert!(turns.take(vec![3]).await.is_some());
+
+        drop(first);
+        assert!(third.as_mut().now_or_never().is_none());
+        assert!(second.await.is_some());
+        assert!(third.await.is_some());
+    }
+
+    #[tokio::test]
+    async fn idle_queues_are_forgotten() {
+        let turns = Turns::default();
+        for hash in 0..10_000 {
+            assert!(turns.take(vec![hash]).await.is_some());
+        }
+        assert!(turns.queues.lock().len() < 100);
+    }
+}
