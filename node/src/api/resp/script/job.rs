@@ -1,0 +1,280 @@
+//! A script or transaction on its way from a connection to its commit.
+//!
+//! The connection and the batch race to claim a job, so that a timeout says truthfully whether the
+//! job may have been applied:
+//!
+//! ```text
+//! WITHDRAWN ◄── the deadline passes ── WAITING ◄── conflict ──► COMMITTING
+//! ```
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU8, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use holdfast_proto::{Token, database::Database, limits::DEADLINE_DEFAULT, reason, v1};
+use holdfast_raft::Deadline;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+
+use super::{queue, source::Script};
+use crate::{
+    api::resp::{keyspace, plan::Plan, reply::Reply, session::Session},
+    cache::TxnOp,
+    error::Error,
+    request::Admission,
+};
+
+/// The keys of a job that decide its queue and its turn.
+const QUEUE_KEYS_MAX: usize = 64;
+/// SCRIPT KILL spares a script that has run for less than this.
+const KILLABLE_AFTER: Duration = Duration::from_millis(100);
+
+const WAITING: u8 = 0;
+const COMMITTING: u8 = 1;
+const WITHDRAWN: u8 = 2;
+
+pub(super) struct Job {
+    pub(super) steps: Vec<JobStep>,
+    pub(super) watches: Vec<v1::TxnCompare>,
+    /// The first keys that it declared, or that it used in its last run, in stored form.
+    pub(super) keys: Vec<Bytes>,
+    /// What its connection has seen. A run on an older state would only conflict.
+    pub(super) token: Token,
+    pub(super) admission: Admission,
+    pub(super) deadline: Deadline,
+    pub(super) control: Arc<JobControl>,
+    /// It must commit without other jobs, so that a failure is its own.
+    pub(super) runs_alone: bool,
+    pub(super) connection: mpsc::Sender<JobEvent>,
+}
+
+pub(super) enum JobStep {
+    Plan(Plan),
+    Script(Invocation),
+    Reply(Reply),
+}
+
+/// One EVAL or EVALSHA.
+pub(super) struct Invocation {
+    pub(super) script: Arc<Script>,
+    pub(super) database: Database,
+    pub(super) keys: Vec<Bytes>,
+    pub(super) arguments: Vec<Bytes>,
+    pub(super) is_read_only: bool,
+}
+
+/// One reply per step, or `None` if a watched key has changed.
+pub(super) type JobResult = Result<Option<Vec<Reply>>, Error>;
+
+/// A message to the connection that submitted a job.
+pub(super) enum JobEvent {
+    /// The script called a command that lists keys, which needs the connection's session.
+    List {
+        database: Database,
+        name: &'static str,
+        arguments: Vec<Bytes>,
+        reply: oneshot::Sender<Reply>,
+    },
+    /// Later reads of `keys` must be at least as new as `token`.
+    Finished {
+        result: JobResult,
+        keys: Vec<Bytes>,
+        token: Token,
+    },
+}
+
+/// The state of a job that other tasks change.
+#[derive(Default)]
+pub(super) struct JobControl {
+    phase: AtomicU8,
+    is_killed: AtomicBool,
+}
+
+/// The jobs that are running, for SCRIPT KILL.
+#[derive(Default)]
+pub(super) struct RunningJobs(Mutex<Vec<RunningJob>>);
+
+struct RunningJob {
+    client: String,
+    killable_at: Deadline,
+    control: Arc<JobControl>,
+}
+
+/// Removes a job from [`RunningJobs`] when it is dropped.
+pub(super) struct RunningGuard<'a>(&'a RunningJobs, &'a Arc<JobControl>);
+
+/// Queues a job and waits for its result.
+pub(super) async fn run(
+    session: &mut Session,
+    watches: Vec<v1::TxnCompare>,
+    steps: Vec<JobStep>,
+) -> JobResult {
+    let (resp, mut deadline) = (session.resp.clone(), session.deadline.clone());
+    resp.cache.wait_for_txn_support(&deadline).await?;
+    // There is room for an unanswered `List` and for `Finished`.
+    let (connection, mut events) = mpsc::channel(2);
+    let control = Arc::new(JobControl::default());
+    let keys = declared_keys(&steps);
+    let token = session.read_token((!keys.is_empty()).then_some(&keys[..]));
+    let job = Job {
+        keys,
+        token: Token::decode(&token).ok().flatten().unwrap_or_default(),
+        runs_alone: !watches.is_empty(),
+        steps,
+        watches,
+        admission: session.admission(),
+        deadline: deadline.clone(),
+        control: control.clone(),
+        connection,
+    };
+    let _place = queue::submit(&resp, job)?;
+    let mut is_overdue = false;
+    loop {
+        match deadline.limit(events.recv()).await {
+            Ok(Some(JobEvent::Finished {
+                result,
+                keys,
+                token,
+            })) => {
+                for key in &keys {
+                    session.wrote(key, &token);
+                }
+                return result;
+            }
+            Ok(Some(JobEvent::List {
+                database,
+                name,
+                arguments,
+                reply,
+            })) => {
+                let selected = std::mem::replace(&mut session.database, database);
+                let listed = Box::pin(keyspace::answer(session, name.as_bytes(), &arguments)).await;
+                session.database = selected;
+                let _ =
+                    reply.send(listed.unwrap_or_else(|error| error.into_reply(name.as_bytes())));
+            }
+            Err(_) if control.change(WAITING, WITHDRAWN) => return Err(timed_out()),
+            // The commit runs until the latest deadline of its batch.
+            Err(_) if !is_overdue => {
+                (deadline, is_overdue) = (resp.clock.deadline(DEADLINE_DEFAULT), true);
+            }
+            Err(_) => return Err(Error::deadline().maybe_applied()),
+            Ok(None) => {
+                let error = Error::internal("a script failed to run", "its batch was dropped");
+                return Err(if control.change(WAITING, WITHDRAWN) {
+                    error.not_applied()
+                } else {
+                    error.maybe_applied()
+                });
+            }
+        }
+    }
+}
+
+pub(super) fn timed_out() -> Error {
+    let message = "the script did not commit before its deadline, because the node is busy or its keys kept changing; it wrote nothing, so retry it";
+    Error::new(reason::OVERLOADED, message).not_applied()
+}
+
+fn declared_keys(steps: &[JobStep]) -> Vec<Bytes> {
+    let mut keys = Vec::new();
+    for step in steps {
+        let room = QUEUE_KEYS_MAX - keys.len();
+        match step {
+            JobStep::Script(call) => {
+                let stored = call.keys.iter().map(|key| call.database.stored(key));
+                keys.extend(stored.take(room));
+            }
+            JobStep::Plan(plan) => {
+                keys.extend(plan.ops.iter().flat_map(TxnOp::keys).take(room).cloned());
+            }
+            JobStep::Reply(_) => {}
+        }
+    }
+    keys
+}
+
+impl Job {
+    /// Returns whether the connection still waits, and the job may still run.
+    pub(super) fn is_live(&self) -> bool {
+        !self.deadline.has_passed() && !self.connection.is_closed()
+    }
+
+    /// Claims the job for a commit. Returns false if the connection has reported that it wrote nothing.
+    pub(super) fn claim(&self) -> bool {
+        self.control.change(WAITING, COMMITTING)
+    }
+
+    /// Undoes [`Self::claim`] after a commit that certainly had no effect.
+    pub(super) fn release(&self) {
+        self.control.change(COMMITTING, WAITING);
+    }
+
+    /// Makes the job's next turn cover the keys that it used, which it need not have declared.
+    pub(super) fn expect_keys(&mut self, mut used: Vec<Bytes>) {
+        if !used.is_empty() {
+            used.truncate(QUEUE_KEYS_MAX);
+            self.keys = used;
+        }
+    }
+
+    pub(super) fn finish(self, result: JobResult, keys: Vec<Bytes>, token: Token) {
+        // This fails only if the connection has stopped waiting.
+        let _ = self.connection.try_send(JobEvent::Finished {
+            result,
+            keys,
+            token,
+        });
+    }
+
+    pub(super) fn fail(self, error: Error) {
+        self.finish(Err(error), Vec::new(), Token::default());
+    }
+}
+
+impl JobControl {
+    pub(super) fn is_killed(&self) -> bool {
+        self.is_killed.load(Ordering::Relaxed)
+    }
+
+    fn change(&self, from: u8, to: u8) -> bool {
+        let (phase, order) = (&self.phase, Ordering::SeqCst);
+        phase.compare_exchange(from, to, order, order).is_ok()
+    }
+}
+
+impl RunningJobs {
+    pub(super) fn enter<'a>(&'a self, job: &'a Job) -> RunningGuard<'a> {
+        self.0.lock().push(RunningJob {
+            client: job.admission.client_name().to_owned(),
+            killable_at: job.deadline.at_most(KILLABLE_AFTER),
+            control: job.control.clone(),
+        });
+        RunningGuard(self, &job.control)
+    }
+
+    /// Stops a client's slow scripts. Returns whether there were any.
+    pub(super) fn kill(&self, client: &str) -> bool {
+        let mut found = false;
+        for job in self.0.lock().iter() {
+            if job.client == client && job.killable_at.has_passed() {
+                job.control.is_killed.store(true, Ordering::Relaxed);
+                found = true;
+            }
+        }
+        found
+    }
+}
+
+impl Drop for RunningGuard<'_> {
+    fn drop(&mut self) {
+        let (jobs, control) = (&self.0.0, self.1);
+        jobs.lock()
+            .retain(|job| !Arc::ptr_eq(&job.control, control));
+    }
+}

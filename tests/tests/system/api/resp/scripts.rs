@@ -1,0 +1,289 @@
+//! EVAL and SCRIPT: atomicity, contention, limits and grants.
+
+use std::net::SocketAddr;
+
+use anyhow::{bail, ensure};
+use futures::future::try_join_all;
+use holdfast_tests::cluster::Cluster;
+
+use super::{
+    connection::{RespConnection, RespReply},
+    node,
+};
+use crate::{api::security::hash, in_process};
+
+/// Admits the first `ARGV[1]` calls, and returns the number of each. Returns 0 afterwards.
+const RATE_LIMITER: &str = "local used = tonumber(redis.call('get', KEYS[1]) or 0) \
+    if used >= tonumber(ARGV[1]) then return 0 end \
+    redis.call('set', KEYS[1], used + 1, 'ex', 600) return used + 1";
+
+async fn connect(cluster: &Cluster, node: usize) -> anyhow::Result<RespConnection> {
+    RespConnection::open(cluster.addresses(node).resp).await
+}
+
+async fn eval(
+    connection: &mut RespConnection,
+    script: &str,
+    keys: &[&str],
+) -> anyhow::Result<RespReply> {
+    let count = keys.len().to_string();
+    let words = [&["EVAL", script, count.as_str()][..], keys].concat();
+    connection.call_words(&words).await
+}
+
+fn bulk(text: &str) -> RespReply {
+    RespReply::Bulk(text.to_owned())
+}
+
+#[track_caller]
+fn assert_error(reply: &RespReply, part: &str) {
+    assert!(
+        matches!(reply, RespReply::Error(message) if message.contains(part)),
+        "expected an error with {part:?}, got {reply:?}"
+    );
+}
+
+/// Calls the rate limiter from 50 connections over three nodes, and checks that it is exact.
+async fn check_rate_limiter(cluster: &Cluster, calls: usize) -> anyhow::Result<()> {
+    async fn client(address: SocketAddr, calls: usize, limit: String) -> anyhow::Result<Vec<i64>> {
+        let mut connection = RespConnection::open(address).await?;
+        let words = ["EVAL", RATE_LIMITER, "1", "limit", limit.as_str()];
+        let mut numbers = Vec::new();
+        for _ in 0..calls {
+            match connection.call_words(&words).await? {
+                RespReply::Integer(number) => numbers.push(number),
+                other => bail!("the rate limiter replied {other:?}"),
+            }
+        }
+        Ok(numbers)
+    }
+
+    cluster.until_level(10).await?;
+    let limit = 40 * calls as i64;
+    let clients =
+        (0..50).map(|index| client(cluster.addresses(index % 3).resp, calls, limit.to_string()));
+    let mut admitted = try_join_all(clients).await?.concat();
+    admitted.retain(|number| *number != 0);
+    admitted.sort_unstable();
+    assert_eq!(admitted, (1..=limit).collect::<Vec<_>>());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scripted_rate_limiter_is_exact_across_nodes() -> anyhow::Result<()> {
+    let cluster = in_process().in_memory().resp().start().await?;
+    check_rate_limiter(&cluster, 20).await?;
+    cluster.stop().await
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn distant_followers_get_their_turn_on_a_hot_key() -> anyhow::Result<()> {
+    let round_trip = std::time::Duration::from_millis(40);
+    let setup = crate::processes().resp();
+    let (_distance, cluster) = crate::linux::regions::apart(setup, round_trip).await?;
+    cluster.until_level(10).await?;
+    let follower = cluster.follower().await?;
+    let mut near = connect(&cluster, cluster.leader().await?).await?;
+    let mut far = connect(&cluster, follower).await?;
+    let increment = "return redis.call('incr', KEYS[1])";
+    let busy_leader = async {
+        while let RespReply::Integer(_) = eval(&mut near, increment, &["hot"]).await? {}
+        anyhow::Ok(())
+    };
+    let patient_follower = async {
+        for _ in 0..5 {
+            let reply = eval(&mut far, increment, &["hot"]).await?;
+            ensure!(matches!(reply, RespReply::Integer(_)), "{reply:?}");
+        }
+        anyhow::Ok(())
+    };
+    tokio::select! {
+        ended = busy_leader => bail!("a script on the leader failed: {ended:?}"),
+        ended = patient_follower => ended?,
+    }
+    check_rate_limiter(&cluster, 5).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn script_on_a_follower_sees_the_latest_write() -> anyhow::Result<()> {
+    let cluster = in_process().in_memory().resp().start().await?;
+    let mut writer = connect(&cluster, cluster.leader().await?).await?;
+    let mut reader = connect(&cluster, cluster.follower().await?).await?;
+    for round in 0..50 {
+        assert_eq!(writer.call(&format!("SET k {round}")).await?, RespReply::Ok);
+        // An undeclared key takes no turn, so only the commit can reveal a stale read.
+        let read = eval(&mut reader, "return redis.call('get', 'k')", &[]).await?;
+        assert_eq!(read, bulk(&round.to_string()));
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn script_cache_serves_evalsha_until_flushed() -> anyhow::Result<()> {
+    let cluster = node("").await?;
+    let redis = &mut connect(&cluster, 0).await?;
+    let sha = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+    let evalsha = format!("EVALSHA {} 0", sha.to_uppercase());
+    assert_error(&redis.call(&evalsha).await?, "NOSCRIPT");
+    let loaded = redis.call_words(&["SCRIPT", "LOAD", "return 1"]).await?;
+    assert_eq!(loaded, bulk(sha));
+    assert_eq!(redis.call(&evalsha).await?, RespReply::Integer(1));
+    assert_eq!(
+        redis.call(&format!("SCRIPT EXISTS {sha} other")).await?,
+        RespReply::Array(vec![RespReply::Integer(1), RespReply::Integer(0)])
+    );
+    assert_eq!(redis.call("SCRIPT FLUSH").await?, RespReply::Ok);
+    assert_error(&redis.call(&evalsha).await?, "NOSCRIPT");
+    assert_error(&eval(redis, "return 1 +", &[]).await?, "Error compiling");
+    assert_error(&redis.call("EVAL return 2 k").await?, "Number of keys");
+    assert_error(&redis.call("SCRIPT KILL").await?, "NOTBUSY");
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn error_keeps_earlier_writes_and_a_limit_discards_them() -> anyhow::Result<()> {
+    let cluster = node("").await?;
+    let redis = &mut connect(&cluster, 0).await?;
+    for (key, ending, error, stored) in [
+        (
+            "a",
+            "redis.call('incr', KEYS[1])",
+            "not an integer",
+            bulk("x"),
+        ),
+        ("b", "redis.call('hset', 'h', 1, 1)", "hashes", bulk("x")),
+        ("c", "while true do end", "wrote nothing", RespReply::Nil),
+        (
+            "d",
+            "string.rep('x', 2^30)",
+            "wrote nothing",
+            RespReply::Nil,
+        ),
+    ] {
+        let script = format!("redis.call('set', KEYS[1], 'x') {ending}");
+        assert_error(&eval(redis, &script, &[key]).await?, error);
+        assert_eq!(redis.call(&format!("GET {key}")).await?, stored);
+    }
+    let read_only = redis.call("EVAL_RO redis.call('del','a') 0").await?;
+    assert_error(&read_only, "read-only scripts");
+    assert_eq!(redis.call("GET a").await?, bulk("x"));
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn script_lists_and_deletes_keys_of_its_database() -> anyhow::Result<()> {
+    let cluster = node("").await?;
+    let redis = &mut connect(&cluster, 0).await?;
+    let setup = ["SET a:1 zero", "SELECT 1", "MSET a:1 x a:2 x b x"];
+    assert_eq!(redis.pipeline(&setup).await?, vec![RespReply::Ok; 3]);
+    let clear = "return redis.call('del', unpack(redis.call('keys', KEYS[1])))";
+    assert_eq!(eval(redis, clear, &["a:*"]).await?, RespReply::Integer(2));
+    let other = "redis.call('select', 0) return redis.call('get', 'a:1')";
+    assert_eq!(eval(redis, other, &[]).await?, bulk("zero"));
+    assert_eq!(redis.call("EXISTS a:1 a:2 b").await?, RespReply::Integer(1));
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn script_in_multi_sees_earlier_commands_and_respects_watch() -> anyhow::Result<()> {
+    let cluster = node("").await?;
+    let redis = &mut connect(&cluster, 0).await?;
+    let other = &mut connect(&cluster, 0).await?;
+    let transaction = [
+        "MULTI",
+        "INCR n",
+        "EVAL return(redis.call('incr',KEYS[1])) 1 n",
+        "EXEC",
+    ];
+    assert_eq!(redis.call("WATCH guard").await?, RespReply::Ok);
+    let counted = RespReply::Array(vec![RespReply::Integer(1), RespReply::Integer(2)]);
+    assert_eq!(redis.pipeline(&transaction).await?.pop(), Some(counted));
+
+    assert_eq!(redis.call("WATCH guard").await?, RespReply::Ok);
+    assert_eq!(other.call("SET guard 1").await?, RespReply::Ok);
+    assert_eq!(
+        redis.pipeline(&transaction).await?.pop(),
+        Some(RespReply::Nil)
+    );
+    assert_eq!(redis.call("GET n").await?, bulk("2"));
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn script_across_slots_fails_alone_and_writes_nothing() -> anyhow::Result<()> {
+    let setup = in_process().in_memory().nodes(1, 1).shards(3).hash_tags();
+    let cluster = setup.resp().start().await?;
+    cluster.until_level(10).await?;
+    let script = "redis.call('incr', KEYS[1]) return redis.pcall('incr', KEYS[2])";
+    let address = cluster.addresses(0).resp;
+    let clients = (0..20).map(|index| async move {
+        let redis = &mut RespConnection::open(address).await?;
+        if index % 2 == 0 {
+            let reply = eval(redis, script, &["{a}1", "{a}2"]).await?;
+            ensure!(matches!(reply, RespReply::Integer(_)), "{reply:?}");
+        } else {
+            assert_error(&eval(redis, script, &["{a}1", "{b}2"]).await?, "CROSSSLOT");
+        }
+        anyhow::Ok(())
+    });
+    try_join_all(clients).await?;
+    let values = connect(&cluster, 0)
+        .await?
+        .call("MGET {a}1 {a}2 {b}2")
+        .await?;
+    let expected = vec![bulk("10"), bulk("10"), RespReply::Nil];
+    assert_eq!(values, RespReply::Array(expected));
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn grants_apply_to_undeclared_keys() -> anyhow::Result<()> {
+    let mut setup = in_process().in_memory().nodes(1, 1).resp().extra(format!(
+        "auth: {{clients: {{root: {{token_sha256: ['{}'], read: ['*'], write: ['*'], admin: true}}, \
+         app: {{token_sha256: ['{}'], read: ['app:*'], write: ['app:*']}}}}}}",
+        hash("root-token"),
+        hash("app-token")
+    ));
+    setup.token = "root-token".into();
+    let cluster = setup.start().await?;
+    let root = &mut connect(&cluster, 0).await?;
+    let app = &mut connect(&cluster, 0).await?;
+    assert_error(&eval(app, "return 1", &[]).await?, "NOAUTH");
+    assert_eq!(root.call("AUTH root-token").await?, RespReply::Ok);
+    assert_eq!(app.call("AUTH app-token").await?, RespReply::Ok);
+    assert_eq!(root.call("SET secret s").await?, RespReply::Ok);
+
+    for call in [
+        "'get', 'secret'",
+        "'del', 'secret'",
+        "'copy', 'secret', 'app:1'",
+    ] {
+        let script = format!("return redis.call({call})");
+        assert_error(&eval(app, &script, &["app:1"]).await?, "NOPERM");
+    }
+    let allowed = "redis.pcall('del', 'secret') return redis.call('incr', KEYS[1])";
+    assert_eq!(eval(app, allowed, &["app:1"]).await?, RespReply::Integer(1));
+    assert_eq!(root.call("GET secret").await?, bulk("s"));
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn disconnected_clients_strand_no_script() -> anyhow::Result<()> {
+    let cluster = node("").await?;
+    cluster.until_level(10).await?;
+    let redis = &mut connect(&cluster, 0).await?;
+    let command = "EVAL return(redis.call('incr',KEYS[1])) 1 n";
+    let mut last = 0;
+    for _ in 0..50 {
+        connect(&cluster, 0).await?.send(&[command]).await?;
+        let reply = redis.call(command).await?;
+        let RespReply::Integer(count) = reply else {
+            bail!("the script replied {reply:?}");
+        };
+        assert!(last < count && count <= 100, "{last}, then {count}");
+        last = count;
+    }
+    cluster.stop().await
+}
