@@ -1,4 +1,4 @@
-//! Encodes `holdfast.v1` messages as JSON from their descriptors, for the REST API and the CLI.
+//! Converts `holdfast.v1` messages to and from JSON by their descriptors, for REST and the CLI.
 //!
 //! The format is a stable interface, and is not canonical ProtoJSON:
 //!
@@ -11,6 +11,8 @@
 //! times          RFC 3339; durations in milliseconds under `<name>_ms`
 //! unset          null; the unset members of a oneof are omitted
 //! ```
+
+mod decode;
 
 use std::{
     fmt::Write as _,
@@ -29,6 +31,8 @@ use prost_reflect::{
 };
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
+
+pub use self::decode::{InvalidField, decode};
 
 /// Bytes fields that are always URL-safe base64, under their own name.
 pub const OPAQUE_FIELDS: [&str; 3] = ["token", "cursor", "next_cursor"];

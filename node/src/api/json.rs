@@ -1,25 +1,10 @@
 //! Converts between API messages and REST's JSON, whose format [`holdfast_proto::json`] defines.
-//!
-//! Requests may give numbers and booleans as strings, as a URL query does, and durations as in the
-//! configuration (`60s`). An unknown field or invalid value is rejected with the field's name.
 
-use std::time::SystemTime;
-
-use base64::{
-    Engine as _,
-    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
-};
-use bytes::Bytes;
 use holdfast_proto::{
-    input,
-    json::{BASE64_SUFFIX, OPAQUE_FIELDS, Style, descriptor, encode, enum_prefix},
+    json::{Style, decode, descriptor, encode},
     reason,
 };
 use prost::Message;
-use prost_reflect::{
-    Cardinality, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage as _,
-    Value as Field,
-};
 use serde_json::{Map, Value};
 
 use crate::error::Error;
@@ -34,7 +19,7 @@ pub(super) fn read_query<M: Message + Default>(
     name: &str,
     mut query: Map<String, Value>,
 ) -> Result<M, Error> {
-    for field in descriptor(name).fields().filter(FieldDescriptor::is_list) {
+    for field in descriptor(name).fields().filter(|field| field.is_list()) {
         if let Some(one) = query
             .get_mut(field.name())
             .filter(|value| value.is_string())
@@ -50,153 +35,9 @@ pub(super) fn read<M: Message + Default>(
     name: &str,
     object: Map<String, Value>,
 ) -> Result<M, Error> {
-    let encoded = fill(descriptor(name), object, "")?.encode_to_vec();
-    M::decode(Bytes::from(encoded))
-        .map_err(|error| Error::internal("failed to decode the request", error))
-}
-
-fn fill(
-    described: MessageDescriptor,
-    object: Map<String, Value>,
-    within: &str,
-) -> Result<DynamicMessage, Error> {
-    let mut message = DynamicMessage::new(described);
-    for (name, value) in object {
-        let full = format!("{within}{name}");
-        let (own, is_base64) = match name.strip_suffix(BASE64_SUFFIX) {
-            Some(own) => (own, true),
-            None => (name.as_str(), false),
-        };
-        let field = message.descriptor().get_field_by_name(own);
-        let field = field.filter(|field| !is_base64 || field.kind() == Kind::Bytes);
-        let field = field.ok_or_else(|| invalid_field(&full, "unknown field"))?;
-        if value.is_null() {
-            continue;
-        }
-        if message.has_field(&field) {
-            return Err(invalid_field(
-                &full,
-                "given both as text and in base64; send only one",
-            ));
-        }
-        let oneof = field.containing_oneof();
-        let mut others = oneof.iter().flat_map(|oneof| oneof.fields());
-        if let Some(other) = others.find(|other| message.has_field(other)) {
-            let both = format!(
-                "set at most one of `{}` and `{}`",
-                other.name(),
-                field.name()
-            );
-            return Err(invalid_field(&full, &both));
-        }
-        let value = match (field.cardinality(), value) {
-            (Cardinality::Repeated, Value::Array(values)) => Field::List(
-                values
-                    .into_iter()
-                    .map(|value| field_value(&field, value, is_base64, &full))
-                    .collect::<Result<_, _>>()?,
-            ),
-            (Cardinality::Repeated, _) => return Err(invalid_field(&full, "expected a list")),
-            (_, value) => field_value(&field, value, is_base64, &full)?,
-        };
-        let fits = message.try_set_field(&field, value);
-        fits.map_err(|_| invalid_field(&full, "invalid value for this field"))?;
-    }
-    Ok(message)
-}
-
-fn field_value(
-    field: &FieldDescriptor,
-    value: Value,
-    is_base64: bool,
-    name: &str,
-) -> Result<Field, Error> {
-    let text = match &value {
-        Value::String(text) => Some(text.as_str()),
-        _ => None,
-    };
-    let unparsed = |error: input::ParseError| invalid_field(name, &error.to_string());
-    let found = match field.kind() {
-        Kind::Bool => value
-            .as_bool()
-            .or_else(|| text?.parse().ok())
-            .map(Field::Bool)
-            .ok_or("true or false"),
-        Kind::Uint32 | Kind::Uint64 | Kind::Fixed64 => {
-            let number = value.as_u64().or_else(|| text?.parse().ok());
-            let field = number.and_then(|number| match field.kind() {
-                Kind::Uint32 => u32::try_from(number).ok().map(Field::U32),
-                _ => Some(Field::U64(number)),
-            });
-            field.ok_or("a non-negative integer")
-        }
-        Kind::String => text
-            .map(|text| Field::String(text.to_owned()))
-            .ok_or("a string"),
-        Kind::Bytes => text
-            .and_then(
-                |text| match (is_base64, OPAQUE_FIELDS.contains(&field.name())) {
-                    (true, _) => STANDARD.decode(text).ok(),
-                    (false, true) => URL_SAFE_NO_PAD.decode(text).ok(),
-                    (false, false) => Some(text.as_bytes().to_vec()),
-                },
-            )
-            .map(|bytes| Field::Bytes(bytes.into()))
-            .ok_or(if is_base64 {
-                "a base64 string"
-            } else if OPAQUE_FIELDS.contains(&field.name()) {
-                "the unmodified string from an earlier response"
-            } else {
-                "a string"
-            }),
-        Kind::Enum(named) => text
-            .and_then(|text| {
-                let name = enum_prefix(&named) + &text.to_ascii_uppercase();
-                Some(Field::EnumNumber(named.get_value_by_name(&name)?.number()))
-            })
-            .ok_or("a value that the holdfast.v1 API defines for this enum"),
-        Kind::Message(described) => match described.full_name() {
-            "google.protobuf.Duration" => text
-                .map(input::parse_duration)
-                .transpose()
-                .map_err(unparsed)?
-                .and_then(|duration| prost_types::Duration::try_from(duration).ok())
-                .map(|duration| message(&duration, described))
-                .ok_or("a duration with a unit, such as 60s"),
-            "google.protobuf.Timestamp" => text
-                .map(parse_time_or_utc)
-                .transpose()
-                .map_err(unparsed)?
-                .map(|at| message(&prost_types::Timestamp::from(at), described))
-                .ok_or("a time such as 2026-01-31T12:00:00Z"),
-            _ => match value {
-                Value::Object(object) => {
-                    let within = format!("{name}.");
-                    return Ok(Field::Message(fill(described, object, &within)?));
-                }
-                _ => Err("an object"),
-            },
-        },
-        // No request has a field of another kind.
-        _ => Err("nothing"),
-    };
-    found.map_err(|wanted| invalid_field(name, &format!("expected {wanted}")))
-}
-
-/// Parses a time, taking one without a zone as UTC because existing REST clients may send that form.
-fn parse_time_or_utc(text: &str) -> Result<SystemTime, input::ParseError> {
-    input::parse_time(text)
-        .or_else(|error| input::parse_time(&format!("{text}Z")).map_err(|_| error))
-}
-
-fn message(known: &impl Message, described: MessageDescriptor) -> Field {
-    let mut message = DynamicMessage::new(described);
-    message.transcode_from(known).ok();
-    Field::Message(message)
-}
-
-fn invalid_field(field: &str, why: &str) -> Error {
-    Error::new(reason::INVALID_FIELD, format!("{field}: {why}")).with(reason::FIELD, field)
+    decode(name, object).map_err(|invalid| {
+        Error::new(reason::INVALID_FIELD, invalid.to_string()).with(reason::FIELD, invalid.field)
+    })
 }
 
 #[cfg(test)]
@@ -311,6 +152,32 @@ mod tests {
         assert_eq!(expiry("2030-01-31T12:00:00Z"), 1_896_091_200);
         assert_eq!(expiry("2030-01-31 13:00:00+01"), 1_896_091_200);
         assert_eq!(expiry("2030-01-31 12:00:00"), 1_896_091_200);
+    }
+
+    #[test]
+    fn error_in_a_transaction_names_the_operation() {
+        for (op, field) in [
+            (json!({"add": {"delta": 1.5}}), "then[1].add.delta"),
+            (json!({"add": {"delta": u64::MAX}}), "then[1].add.delta"),
+            (json!({"set": {"ttl": "9".repeat(5000)}}), "then[1].set.ttl"),
+            (json!({"put": {}}), "then[1].put"),
+            (json!("get"), "then[1]"),
+        ] {
+            let written = object(json!({"then": [{"get": {"key": "a"}}, op]}));
+            let refused = read::<v1::TxnRequest>("TxnRequest", written).unwrap_err();
+            assert_eq!(refused.metadata(reason::FIELD), Some(field));
+            assert!(refused.to_string().len() < 200, "{refused}");
+        }
+    }
+
+    #[test]
+    fn zero_and_false_are_kept_where_they_differ_from_unset() {
+        let incr = read::<v1::IncrRequest>("IncrRequest", object(json!({"delta": 0})));
+        assert_eq!(incr.unwrap().delta, Some(0));
+        let written = object(json!({"compare": [{"key": "a", "exists": false}]}));
+        let txn = read::<v1::TxnRequest>("TxnRequest", written).unwrap();
+        let absent = v1::txn_compare::Condition::Exists(false);
+        assert_eq!(txn.compare[0].condition, Some(absent));
     }
 
     #[test]
