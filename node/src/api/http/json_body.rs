@@ -6,7 +6,10 @@
 use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
-use holdfast_proto::{limits::BATCH_KEYS_MAX, reason};
+use holdfast_proto::{
+    limits::{BATCH_KEYS_MAX, TXN_ITEMS_MAX},
+    reason,
+};
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, value::RawValue};
 
@@ -14,6 +17,8 @@ use crate::error::Error;
 
 /// Array elements and object members in one body. The largest valid request is a full batch.
 const ITEMS_MAX: usize = BATCH_KEYS_MAX + 24;
+/// The same for a transaction, whose operations are objects with several members and tags.
+const TXN_JSON_ITEMS_MAX: usize = 32 * TXN_ITEMS_MAX;
 /// Longest member name. Error messages quote names.
 const NAME_BYTES_MAX: usize = 1024;
 /// Longest string handed to the parser, which copies strings that contain escapes several times.
@@ -25,18 +30,23 @@ const PIECE_BYTES: usize = 4 << 10;
 
 /// Parses an object that carries no cache value, and so no long string.
 pub(super) fn object(body: &[u8]) -> Result<Map<String, Value>, Error> {
-    check_limits(body, STRING_BYTES_MAX)?;
+    check_limits(body, ITEMS_MAX, STRING_BYTES_MAX)?;
     if body.len() > TEXT_CHARS_MAX && unescaped_len(body) > TEXT_CHARS_MAX {
         let message = format!("exceeds the limit of {TEXT_CHARS_MAX} characters");
         return Err(Error::too_large("body", message));
     }
-    serde_json::from_slice(body)
-        .map_err(|error| Error::field("body", format_args!("expected a JSON object: {error}")))
+    parse_object(body)
+}
+
+/// Parses a transaction, whose strings may be cache values.
+pub(super) fn transaction(body: &[u8]) -> Result<Map<String, Value>, Error> {
+    check_limits(body, TXN_JSON_ITEMS_MAX, usize::MAX)?;
+    parse_object(body)
 }
 
 /// Returns an object's members unparsed. Any other valid JSON has no members.
 pub(super) fn raw_members(body: &[u8]) -> Result<BTreeMap<String, &RawValue>, Error> {
-    check_limits(body, usize::MAX)?;
+    check_limits(body, ITEMS_MAX, usize::MAX)?;
     let members = if body.trim_ascii_start().starts_with(b"{") {
         serde_json::from_slice(body)
     } else {
@@ -93,7 +103,12 @@ fn escape_len(text: &[u8]) -> usize {
     }
 }
 
-fn check_limits(body: &[u8], string_bytes_max: usize) -> Result<(), Error> {
+fn parse_object(body: &[u8]) -> Result<Map<String, Value>, Error> {
+    serde_json::from_slice(body)
+        .map_err(|error| Error::field("body", format_args!("expected a JSON object: {error}")))
+}
+
+fn check_limits(body: &[u8], items_max: usize, string_bytes_max: usize) -> Result<(), Error> {
     let (mut items, mut depth) = (0, 0_usize);
     // The top-level member being scanned, which errors name.
     let mut field: &[u8] = b"body";
@@ -117,7 +132,7 @@ fn check_limits(body: &[u8], string_bytes_max: usize) -> Result<(), Error> {
             return Err(Error::field("body", message));
         }
         previous = *byte;
-        let problem = if items > ITEMS_MAX {
+        let problem = if items > items_max {
             format!("too many items; send at most {BATCH_KEYS_MAX} in one request")
         } else if last_string.len() > string_bytes_max {
             format!("a string is longer than {string_bytes_max} bytes")
@@ -165,6 +180,19 @@ mod tests {
     fn largest_batch_fits_even_when_fully_escaped() {
         let batch = json!({"keys": vec!["\u{1}".repeat(1024); BATCH_KEYS_MAX]});
         assert!(Value::Object(object(batch.to_string().as_bytes()).unwrap()) == batch);
+    }
+
+    #[test]
+    fn transaction_may_hold_long_values_and_many_operations() {
+        let set = |value: &str| json!({"set": {"key": "k", "value": value, "tags": ["a", "b"]}});
+        let mut ops = vec![set("v"); TXN_ITEMS_MAX - 1];
+        ops.push(set(&"v".repeat(STRING_BYTES_MAX + 1)));
+        let body = json!({"then": ops});
+        assert!(Value::Object(transaction(body.to_string().as_bytes()).unwrap()) == body);
+
+        let body = json!({"then": vec![json!({}); TXN_JSON_ITEMS_MAX]});
+        let error = transaction(body.to_string().as_bytes()).unwrap_err();
+        assert_eq!(error.metadata(reason::FIELD), Some("then"));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! GET HEAD PUT DELETE  /v1/kv/{key}      one value, with its content type
 //! GET DELETE           /v1/kv?prefix=…   a page of entries; all of a tag, a prefix or everything
 //! POST                 /v1/batch · /v1/touch · /v1/invalidate · /v1/refresh
+//! POST                 /v1/txn · /v1/incr · /v1/atomic-get
 //! GET                  /v1/watch         server-sent events
 //! GET                  /v1/inspect/{key} · /v1/openapi.json
 //! GET                  /v1/cluster · /v1/upstreams · /v1/overview
@@ -15,9 +16,13 @@ mod operator;
 mod overview;
 mod read;
 mod stream;
+mod txn;
 mod write;
 
+use std::fmt::Write as _;
+
 use http::{Method as Verb, Request, Response, StatusCode, header::CONTENT_TYPE};
+use serde_json::{Map, Value};
 use tonic::body::Body;
 
 use super::{AdmittedRequest, HttpHandler, JSON, headers, json, plain, problem};
@@ -42,6 +47,9 @@ pub(crate) enum Route {
     Touch,
     Invalidate,
     Refresh,
+    Txn,
+    Incr,
+    AtomicGet,
     Watch,
     Inspect(Vec<u8>),
     Cluster,
@@ -94,6 +102,9 @@ pub(super) fn route<B>(request: &Request<B>) -> Result<Route, EarlyResponse> {
         "/v1/touch" => one(Verb::POST, Route::Touch),
         "/v1/invalidate" => one(Verb::POST, Route::Invalidate),
         "/v1/refresh" => one(Verb::POST, Route::Refresh),
+        "/v1/txn" => one(Verb::POST, Route::Txn),
+        "/v1/incr" => one(Verb::POST, Route::Incr),
+        "/v1/atomic-get" => one(Verb::POST, Route::AtomicGet),
         "/v1/watch" => one(Verb::GET, Route::Watch),
         "/v1/cluster" => one(Verb::GET, Route::Cluster),
         "/v1/upstreams" => one(Verb::GET, Route::Upstreams),
@@ -120,6 +131,9 @@ impl Route {
             Self::Touch => Method::TOUCH,
             Self::Invalidate => Method::INVALIDATE,
             Self::Refresh => Method::of("/holdfast.v1.CacheService/Refresh"),
+            Self::Txn => Method::TXN,
+            Self::Incr => Method::INCR,
+            Self::AtomicGet => Method::ATOMIC_GET,
             Self::Watch => Method::of("/holdfast.v1.CacheService/Watch"),
             Self::Inspect(_) => Method::of("/holdfast.v1.CacheService/Inspect"),
             Self::Cluster | Self::Overview => Method::of("/holdfast.v1.ClusterService/Status"),
@@ -145,6 +159,9 @@ pub(super) async fn answer(
         Route::Touch => write::touch(handler, admitted).await,
         Route::Invalidate => write::invalidate(handler, admitted).await,
         Route::Refresh => read::refresh(handler, admitted).await,
+        Route::Txn => txn::txn(handler, admitted).await,
+        Route::Incr => txn::incr(handler, admitted).await,
+        Route::AtomicGet => txn::atomic_get(handler, admitted).await,
         Route::Watch => stream::watch(handler, admitted).await,
         Route::Inspect(key) => read::inspect(handler, key, admitted).await,
         Route::Cluster => operator::cluster(handler, admitted).await,
@@ -157,4 +174,32 @@ pub(super) async fn answer(
 /// Responds with `message`, whose type in `holdfast.v1` is `name`.
 fn json_response(name: &str, message: &impl prost::Message) -> Response<Body> {
     json(StatusCode::OK, contract::of(name, message))
+}
+
+/// Responds with `items`, of the type `item_name`, in the field `list`, and with the other `fields`.
+fn list_response(
+    list: &str,
+    item_name: &str,
+    items: Vec<impl prost::Message>,
+    fields: Map<String, Value>,
+) -> Response<Body> {
+    let bytes: usize = items.iter().map(prost::Message::encoded_len).sum();
+    let mut text = String::with_capacity(bytes / 2 * 3);
+    let _ = write!(text, "{{\"{list}\":[");
+    // Encoding makes several copies of a value, so the items are encoded and freed one by one.
+    for (index, item) in items.into_iter().enumerate() {
+        let comma = if index == 0 { "" } else { "," };
+        let item = Value::Object(contract::of(item_name, &item));
+        let _ = write!(text, "{comma}{item}");
+    }
+    text.push(']');
+    for (name, value) in fields {
+        if name != list {
+            let _ = write!(text, ",\"{name}\":{value}");
+        }
+    }
+    text.push('}');
+    let mut response = plain(StatusCode::OK, text);
+    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    response
 }

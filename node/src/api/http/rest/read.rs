@@ -9,11 +9,10 @@ use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode,
     header::{AGE, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_NONE_MATCH},
 };
-use prost::Message as _;
 use serde_json::{Map, Value};
 use tonic::body::Body;
 
-use super::{AdmittedRequest, HttpHandler, JSON, contract, json_response, plain, problem};
+use super::{AdmittedRequest, HttpHandler, contract, json_response, list_response, plain, problem};
 use crate::{
     api::{
         dispatch::batch_get,
@@ -335,27 +334,9 @@ pub(super) async fn batch(
     let request: v1::BatchGetRequest = contract::read("BatchGetRequest", fields)?;
     admitted.authorize(&request)?;
     let mut response = batch_get(&handler.cache, &admitted.operation, &request).await?;
-    // Encoding makes several copies of a value, so the results are encoded and freed one by one.
-    let mut text = String::with_capacity(response.encoded_len() / 2 * 3);
-    text.push_str("{\"results\":[");
-    for (index, result) in std::mem::take(&mut response.results)
-        .into_iter()
-        .enumerate()
-    {
-        let comma = if index == 0 { "" } else { "," };
-        let result = Value::Object(contract::of("BatchGetResult", &result));
-        let _ = write!(text, "{comma}{result}");
-    }
-    text.push(']');
-    for (name, value) in contract::of("BatchGetResponse", &response) {
-        if name != "results" {
-            let _ = write!(text, ",\"{name}\":{value}");
-        }
-    }
-    text.push('}');
-    let mut answer = plain(StatusCode::OK, text);
-    answer.headers_mut().insert(CONTENT_TYPE, JSON);
-    Ok(answer)
+    let results = std::mem::take(&mut response.results);
+    let fields = contract::of("BatchGetResponse", &response);
+    Ok(list_response("results", "BatchGetResult", results, fields))
 }
 
 pub(super) async fn refresh(

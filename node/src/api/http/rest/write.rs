@@ -147,20 +147,26 @@ pub(super) async fn invalidate(
     Ok(json_response("InvalidateResponse", &written.response))
 }
 
-/// Builds a write's response, with the leader hint so that the client sends its next write there.
 fn done<T>(token: &[u8], written: &Acknowledged<T>) -> Response<Body> {
-    let mut done = plain(StatusCode::NO_CONTENT, "");
-    let said = [
-        (TOKEN, Some(URL_SAFE_NO_PAD.encode(token))),
-        (
-            HeaderName::from_static(LEADER_HEADER),
-            written.leader.clone(),
-        ),
+    let done = plain(StatusCode::NO_CONTENT, "");
+    with_position(done, token, written.leader.as_deref())
+}
+
+/// Adds the session token, and the leader hint so that the client sends its next write there.
+pub(super) fn with_position(
+    mut response: Response<Body>,
+    token: &[u8],
+    leader: Option<&str>,
+) -> Response<Body> {
+    let token = URL_SAFE_NO_PAD.encode(token);
+    let headers = [
+        (TOKEN, Some(token.as_str())),
+        (HeaderName::from_static(LEADER_HEADER), leader),
     ];
-    for (name, value) in said {
-        if let Some(value) = value.and_then(|value| HeaderValue::from_str(&value).ok()) {
-            done.headers_mut().insert(name, value);
+    for (name, value) in headers {
+        if let Some(value) = value.and_then(|value| HeaderValue::from_str(value).ok()) {
+            response.headers_mut().insert(name, value);
         }
     }
-    done
+    response
 }
