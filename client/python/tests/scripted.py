@@ -14,6 +14,7 @@ from typing_extensions import Self
 
 from holdfast.details_pb2 import ErrorInfo, RetryInfo, Status
 from holdfast.v1 import cache_pb2 as v1
+from holdfast.v1 import txn_pb2
 
 
 class Refusal:
@@ -54,7 +55,7 @@ class Node(grpc.GenericRpcHandler):
         if details.method.startswith("/grpc.health."):
             return None
         name = details.method.rpartition("/")[2]
-        request: Mapping[str, Callable[[bytes], Any]] = vars(v1)[f"{name}Request"]
+        request: Mapping[str, Callable[[bytes], Any]] = {**vars(v1), **vars(txn_pb2)}[f"{name}Request"]
         return grpc.unary_unary_rpc_method_handler(
             self._answer, request.FromString, lambda answer: answer.SerializeToString()
         )

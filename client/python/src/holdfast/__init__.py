@@ -16,6 +16,7 @@ from .error import (
     Applied,
     Conflict,
     Connect,
+    CrossSlot,
     Deadline,
     DiskFull,
     Error,
@@ -25,7 +26,9 @@ from .error import (
     LeaseLost,
     Membership,
     NotBuilt,
+    NotInteger,
     OutOfRange,
+    Overflow,
     Overloaded,
     PermissionDenied,
     TokenEpoch,
@@ -35,12 +38,14 @@ from .error import (
     UpstreamFailed,
 )
 from .lease import Leased, Maker
-from .read import Batch
+from .read import AtomicRead, Batch
 from .refresh import Refreshed
 from .security import Tls
 from .serializer import Json, Serializer
 from .times import FOREVER
 from .token import InvalidToken, Token
+from .txn import Incremented, TxnOutcome, TxnResult
+from .txn_items import TxnCompare, TxnOp
 from .watch import Cause, Event, Watched
 
 __version__ = "0.1.0"
@@ -49,6 +54,7 @@ __all__ = [
     "FOREVER",
     "Answer",
     "Applied",
+    "AtomicRead",
     "Batch",
     "Bounded",
     "Cached",
@@ -57,6 +63,7 @@ __all__ = [
     "Conflict",
     "Connect",
     "Consistency",
+    "CrossSlot",
     "Deadline",
     "DiskFull",
     "Done",
@@ -64,6 +71,7 @@ __all__ = [
     "Event",
     "Failing",
     "Found",
+    "Incremented",
     "Internal",
     "InvalidArgument",
     "InvalidToken",
@@ -75,7 +83,9 @@ __all__ = [
     "Maker",
     "Membership",
     "NotBuilt",
+    "NotInteger",
     "OutOfRange",
+    "Overflow",
     "Overloaded",
     "PermissionDenied",
     "Refreshed",
@@ -88,6 +98,10 @@ __all__ = [
     "Token",
     "TokenEpoch",
     "TooLarge",
+    "TxnCompare",
+    "TxnOp",
+    "TxnOutcome",
+    "TxnResult",
     "Unauthenticated",
     "Unavailable",
     "UpstreamFailed",

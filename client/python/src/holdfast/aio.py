@@ -16,6 +16,7 @@ from .refresh import Refreshes
 from .security import Tls
 from .serializer import Serializer
 from .times import Seconds
+from .txn import Transactions
 from .watch import Watch, Watches
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ R = TypeVar("R")
 __all__ = ["Cached", "Client", "Lease", "Watch"]
 
 
-class Client(Loads, Refreshes, Watches):
+class Client(Loads, Refreshes, Transactions, Watches):
     """A handle on a whole cluster. It connects with its first call, and may be made before any event loop runs."""
 
     def __init__(

@@ -23,6 +23,7 @@ from .serializer import Serializer
 from .threads import Threads
 from .times import Seconds
 from .token import Token
+from .txn import Transactions
 from .waiting import finished
 from .watch import Watched, Watches
 from .write import Writes
@@ -68,7 +69,7 @@ def _watching(method: Callable[Concatenate[Any, P], aio.Watch]) -> Callable[Conc
     return call
 
 
-class _Calls(Loads, Refreshes, Watches):
+class _Calls(Loads, Refreshes, Transactions, Watches):
     """All calls of one session."""
 
 
@@ -115,12 +116,15 @@ class Client:
 
     get = _blocking(Reads.get)
     batch_get = _blocking(Reads.batch_get)
+    atomic_get = _blocking(Reads.atomic_get)
     set = _blocking(Writes.set)
     touch = _blocking(Writes.touch)
     delete = _blocking(Writes.delete)
     delete_many = _blocking(Writes.delete_many)
     invalidate = _blocking(Writes.invalidate)
     invalidate_many = _blocking(Writes.invalidate_many)
+    incr = _blocking(Transactions.incr)
+    txn = _blocking(Transactions.txn)
     refresh = _blocking(Refreshes.refresh)
     refresh_many = _blocking(Refreshes.refresh_many)
     lease = _leasing(Leases.lease)

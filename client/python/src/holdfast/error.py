@@ -79,6 +79,18 @@ class Conflict(Error):
     version: int | None = None
 
 
+class CrossSlot(InvalidArgument):
+    """The cluster has several shards, and the keys of an atomic request belong to different slots."""
+
+
+class NotInteger(Error):
+    """The value to increment is not a decimal integer. In a transaction, `field` names the operation."""
+
+
+class Overflow(Error):
+    """The sum does not fit in a signed 64-bit integer. In a transaction, `field` names the operation."""
+
+
 class LeaseLost(Error):
     """The lease is the caller's no more: its time ran out, or the key was set, deleted or invalidated since it was
     given. The value was not stored.

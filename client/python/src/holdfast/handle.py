@@ -11,6 +11,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Callable, Protocol
 
+import grpc
 from google.protobuf.message import Message
 
 from . import status
@@ -144,7 +145,12 @@ class Handle:
         shared = self._shared
 
         async def send(node: Node, limit: float) -> Any:
-            answer, leader = await shared.waiting.call(node, method, request, limit)
+            try:
+                answer, leader = await shared.waiting.call(node, method, request, limit)
+            except grpc.RpcError as ended:
+                if method.needs_upgrade and ended.code() is grpc.StatusCode.UNIMPLEMENTED:
+                    raise status.outdated(node.address) from None
+                raise
             if leader:
                 shared.routes.learn_leader(leader)
             return answer

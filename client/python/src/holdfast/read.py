@@ -15,6 +15,7 @@ from .status import said_error, status_code
 from .times import Seconds, duration
 from .token import Token
 from .v1 import cache_pb2 as v1
+from .v1 import txn_pb2
 from .value import Bytes, as_bytes, as_tuple
 
 
@@ -85,6 +86,29 @@ class Reads(Handle):
             response = await self._call(Kind.READ, contract.BATCH_GET, request, self._timer(timeout))
         return Batch(tuple(map(_result, response.results)), *self._seen(response))
 
+    async def atomic_get(
+        self,
+        keys: Iterable[Bytes],
+        *,
+        consistency: Consistency | Bounded = Consistency.SESSION,
+        serve_behind: bool = False,
+        fail_behind: bool = False,
+        token: Token | None = None,
+        timeout: Seconds | None = None,
+    ) -> AtomicRead:
+        """Reads up to 1,000 stored values without observing part of a transaction. Never calls an upstream. In a
+        cluster with several shards, the keys must belong to one slot. The parameters are those of `get`.
+        """
+        request = txn_pb2.AtomicGetRequest(
+            keys=map(as_bytes, as_tuple(keys)),
+            consistency=level(consistency),
+            max_staleness=duration(consistency.max_staleness) if isinstance(consistency, Bounded) else None,
+            on_behind=_on_behind(serve_behind, fail_behind),
+        )
+        with self._sending(self._token_for(consistency, token)) as request.token:
+            response = await self._call(Kind.READ, contract.ATOMIC_GET, request, self._timer(timeout))
+        return AtomicRead(tuple(map(answer_of, response.answers)), *self._seen(response))
+
     def _token_for(self, consistency: Consistency | Bounded, named: Token | None = None) -> Token | None:
         """What to send: with SESSION all that was seen, and always what the caller has named."""
         kept = self.token if consistency is Consistency.SESSION else None
@@ -107,10 +131,29 @@ class Batch:
     token: Token
 
 
+@dataclass(frozen=True)
+class AtomicRead:
+    """The response to `atomic_get`."""
+
+    #: The stored value or a miss for each key, in request order.
+    answers: tuple[Answer[bytes], ...]
+    replica: Replica
+    token: Token
+
+    @property
+    def values(self) -> tuple[bytes | None, ...]:
+        """The value of each key, or None for a miss."""
+        return tuple(answer.value for answer in self.answers)
+
+
 def _result(result: v1.BatchGetResult) -> Answer[bytes] | Error:
     if result.HasField("answer"):
         return answer_of(result.answer)
-    wire: Any = result.error
+    return key_error(result.error)
+
+
+def key_error(wire: Any) -> Error:
+    """Converts the error of one key of a batch, or of one operation of a transaction."""
     said = {**wire.metadata, "upstream": wire.upstream}
     retry_after = wire.retry_after.ToTimedelta() if wire.HasField("retry_after") else None
     return said_error(status_code(wire.code), wire.reason, wire.message, said, retry_after)

@@ -26,6 +26,9 @@ _BY_REASON: Mapping[str, type[Error]] = {
     "NOT_BUILT": errors.NotBuilt,
     "TOO_LARGE": errors.TooLarge,
     "VERSION_CONFLICT": errors.Conflict,
+    "CROSS_SLOT": errors.CrossSlot,
+    "NOT_INTEGER": errors.NotInteger,
+    "OVERFLOW": errors.Overflow,
     "LEASE_LOST": errors.LeaseLost,
     "MEMBERSHIP": errors.Membership,
     "TOKEN_EPOCH": errors.TokenEpoch,
@@ -118,12 +121,18 @@ def unreachable(address: str, why: str) -> errors.Connect:
     return errors.Connect(f"cannot connect to {address}: {why}", code=grpc.StatusCode.UNAVAILABLE, reason="CONNECT")
 
 
+def outdated(address: str) -> errors.NotBuilt:
+    """A node lacks TxnService, so it cannot have applied the request."""
+    message = f"{address} does not support transactions, counters or atomic reads; upgrade every member first"
+    return errors.NotBuilt(message, code=grpc.StatusCode.UNIMPLEMENTED, reason="NOT_BUILT")
+
+
 def watch_ended(why: str) -> errors.Unavailable:
     """A watch goes on elsewhere."""
     return errors.Unavailable(why, code=grpc.StatusCode.UNAVAILABLE, reason="CONNECTION")
 
 
-def too_large(field: str, message: str) -> errors.TooLarge:
+def too_large(field: str | None, message: str) -> errors.TooLarge:
     """Refused here: it would not fit a message."""
     return errors.TooLarge(message, code=grpc.StatusCode.RESOURCE_EXHAUSTED, reason="TOO_LARGE", field=field)
 
