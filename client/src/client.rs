@@ -6,13 +6,13 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use holdfast_proto::{
     InvalidToken, Revision, Scope, ShardId, Token,
-    v1::{delete_request, invalidate_request, refresh_request, watch_request},
+    v1::{TxnRequest, delete_request, invalidate_request, refresh_request, watch_request},
 };
 use tonic::{Request, Response, Status};
 
 use crate::{
-    BatchGet, Builder, Cluster, Delete, Error, Get, Inspect, Invalidate, Member, Refresh, Scan,
-    Set, Touch, Upstreams, Value, Watch,
+    AtomicGet, BatchGet, Builder, Cluster, Delete, Error, Get, Incr, Inspect, Invalidate, Member,
+    Refresh, Scan, Set, Touch, Txn, Upstreams, Value, Watch,
     members::Members,
     ops::load::LoadState,
     request_id::RequestIds,
@@ -83,6 +83,41 @@ impl Client {
     /// Reads up to 1,000 keys. Each key is read independently, not from a common snapshot.
     pub fn batch_get<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> BatchGet {
         BatchGet::new(self.clone(), keys_bytes(keys))
+    }
+
+    /// Reads up to 1,000 stored values without observing part of a transaction. Never calls an
+    /// upstream. In a cluster with several shards, the keys must belong to one slot.
+    pub fn atomic_get<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> AtomicGet {
+        AtomicGet::new(self.clone(), keys_bytes(keys))
+    }
+
+    /// Adds 1, or the amount given to [`Incr::by`], to a counter. A key without a value counts as 0.
+    pub fn incr(&self, key: impl AsRef<[u8]>) -> Incr {
+        Incr::new(self.clone(), key_bytes(key))
+    }
+
+    /// Builds a transaction, which evaluates comparisons and runs one of two lists of operations
+    /// atomically. In a cluster with several shards, its keys must belong to one slot.
+    ///
+    /// ```no_run
+    /// use holdfast_client::{TxnCompare, TxnOp};
+    ///
+    /// # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
+    /// let stock = client.get("{shop}stock").await?;
+    /// let outcome = client
+    ///     .txn()
+    ///     .when(TxnCompare::version_equals("{shop}stock", stock.answer.version))
+    ///     .then(TxnOp::add("{shop}stock", -1))
+    ///     .then(TxnOp::set("{shop}order/7", "paid").tag("orders"))
+    ///     .await?;
+    /// if !outcome.succeeded {
+    ///     println!("the stock has changed; read it again");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn txn(&self) -> Txn {
+        Txn::new(self.clone(), TxnRequest::default())
     }
 
     /// Replaces a key's value, TTL, stale windows and tags. Owned values are moved and borrowed
@@ -356,7 +391,7 @@ impl std::fmt::Debug for Client {
     }
 }
 
-fn key_bytes(key: impl AsRef<[u8]>) -> Bytes {
+pub(crate) fn key_bytes(key: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(key.as_ref())
 }
 

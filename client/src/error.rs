@@ -108,6 +108,25 @@ pub enum Error {
     /// An internal error in the node or the client. This indicates a bug.
     #[error("{context}")]
     Internal { context: Context },
+    /// The cluster has several shards, and the keys of an atomic request belong to different slots.
+    #[error("{context}")]
+    CrossSlot {
+        field: Option<String>,
+        context: Context,
+    },
+    /// The value to increment is not a decimal integer. In a transaction, `field` names the
+    /// operation.
+    #[error("{context}")]
+    NotInteger {
+        field: Option<String>,
+        context: Context,
+    },
+    /// The sum does not fit in an `i64`. In a transaction, `field` names the operation.
+    #[error("{context}")]
+    Overflow {
+        field: Option<String>,
+        context: Context,
+    },
 }
 
 /// Whether a failed mutation may have been applied.
@@ -242,6 +261,9 @@ impl Error {
         match self {
             Self::InvalidArgument { field, .. }
             | Self::NotBuilt { field, .. }
+            | Self::CrossSlot { field, .. }
+            | Self::NotInteger { field, .. }
+            | Self::Overflow { field, .. }
             | Self::TooLarge { field, .. } => field.as_deref(),
             _ => None,
         }
@@ -267,6 +289,9 @@ impl Error {
             Self::InvalidArgument { context, .. }
             | Self::NotBuilt { context, .. }
             | Self::TooLarge { context, .. }
+            | Self::CrossSlot { context, .. }
+            | Self::NotInteger { context, .. }
+            | Self::Overflow { context, .. }
             | Self::Conflict { context, .. }
             | Self::LeaseLost { context }
             | Self::NoMember { context }
@@ -291,6 +316,9 @@ impl Error {
             Self::InvalidArgument { context, .. }
             | Self::NotBuilt { context, .. }
             | Self::TooLarge { context, .. }
+            | Self::CrossSlot { context, .. }
+            | Self::NotInteger { context, .. }
+            | Self::Overflow { context, .. }
             | Self::Conflict { context, .. }
             | Self::LeaseLost { context }
             | Self::NoMember { context }
@@ -369,6 +397,9 @@ impl Error {
             (reason::NOT_BUILT, _) | (_, Code::Unimplemented) => Self::NotBuilt { field, context },
             (reason::TOO_LARGE, _) => Self::TooLarge { field, context },
             (reason::VERSION_CONFLICT, _) => Self::Conflict { version, context },
+            (reason::CROSS_SLOT, _) => Self::CrossSlot { field, context },
+            (reason::NOT_INTEGER, _) => Self::NotInteger { field, context },
+            (reason::OVERFLOW, _) => Self::Overflow { field, context },
             (reason::LEASE_LOST, _) => Self::LeaseLost { context },
             (reason::NO_MEMBER, _) => Self::NoMember { context },
             (reason::MEMBERSHIP, _) => Self::Membership { context },

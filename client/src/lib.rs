@@ -25,6 +25,9 @@
 //! // Write only if the value has not changed since the read.
 //! client.set("greeting", "good evening").if_version(found.answer.version).await?;
 //!
+//! // Count atomically. `Client::txn` changes several keys at once.
+//! let visits = client.incr("visits").await?.value;
+//!
 //! // One caller in the cluster computes the value; the others wait for it.
 //! let report = client
 //!     .get_or_load("report/7", || async { Ok::<_, std::io::Error>("an expensive result") })
@@ -145,6 +148,13 @@ pub use ops::{
     refresh::{Refresh, Refreshed},
     scan::{Scan, ScanStream},
     snapshot::{SavedSnapshot, SnapshotPart},
+    txn::{
+        Txn,
+        atomic_get::{AtomicGet, AtomicRead},
+        incr::{Incr, Incremented},
+        items::{TxnAdd, TxnAppend, TxnCompare, TxnOp, TxnSet, TxnTouch},
+        outcome::{TxnOutcome, TxnResult},
+    },
     upstreams::{
         BreakerState, Preview, Previewed, Upstream, UpstreamAtNode, UpstreamState, Upstreams,
     },

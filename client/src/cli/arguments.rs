@@ -25,6 +25,7 @@ use super::{
     snapshot::SnapshotCommand,
     times::timeout,
     top::TopArguments,
+    txn::{AtomicGetArguments, IncrArguments, TXN_HELP, TxnArguments},
     upstream::UpstreamCommand,
 };
 
@@ -74,6 +75,14 @@ pub(super) enum Command {
     Set(Box<SetArguments>),
     /// Reset a key's TTL and stale windows without resending its value
     Touch(TouchArguments),
+    /// Add to a counter and print its new value. A key without a value counts as 0
+    Incr(IncrArguments),
+    /// Run a transaction, given as JSON. Exits 6 if a comparison does not hold
+    #[command(after_help = TXN_HELP)]
+    Txn(TxnArguments),
+    /// Read several keys without observing part of a transaction. Exits 3 if one is absent
+    #[command(visible_alias = "mget")]
+    AtomicGet(AtomicGetArguments),
     /// Delete a key, or all keys with a prefix or tag
     #[command(visible_alias = "delete")]
     Del(DeleteArguments),

@@ -118,7 +118,7 @@ impl Failure {
                 _ => 1,
             },
             Self::Call(error) => match error {
-                Error::InvalidArgument { .. } => 2,
+                Error::InvalidArgument { .. } | Error::CrossSlot { .. } => 2,
                 Error::Overloaded { .. }
                 | Error::DiskFull { .. }
                 | Error::Unavailable { .. }
@@ -126,6 +126,8 @@ impl Failure {
                 | Error::Connect { .. } => UNAVAILABLE,
                 Error::Deadline { .. } => DEADLINE,
                 Error::Conflict { .. }
+                | Error::NotInteger { .. }
+                | Error::Overflow { .. }
                 | Error::LeaseLost { .. }
                 | Error::Membership { .. }
                 | Error::TokenEpoch { .. }
@@ -299,6 +301,9 @@ mod tests {
             (Code::ResourceExhausted, reason::TOO_LARGE, 1),
             (Code::DeadlineExceeded, reason::DEADLINE, 5),
             (Code::FailedPrecondition, reason::VERSION_CONFLICT, 6),
+            (Code::InvalidArgument, reason::CROSS_SLOT, 2),
+            (Code::FailedPrecondition, reason::NOT_INTEGER, 6),
+            (Code::FailedPrecondition, reason::OVERFLOW, 6),
             (Code::Unauthenticated, "", 7),
             (Code::PermissionDenied, "", 7),
             (Code::Internal, reason::INTERNAL, 1),

@@ -15,6 +15,8 @@ const EXTRA: &str = "<extra>";
 #[rustfmt::skip]
 const HINTS: &[(&str, &[&str], &str)] = &[
     ("", &["put", "setex", "setnx"], "use `holdfast set KEY VALUE`, with --ttl or --if-absent if needed"),
+    ("", &["incrby", "decr", "decrby"], "use `holdfast incr KEY --by N`, where N may be negative"),
+    ("", &["multi", "exec", "mset", "append"], "use `holdfast txn`; see `holdfast txn --help`"),
     ("", &["rm", "remove", "unlink"], "use `holdfast del KEY`"),
     ("", &["flushdb", "flushall", "flush"], "use `holdfast del --all`"),
     ("", &["keys", "ls", "list", "--scan"], "use `holdfast scan [PREFIX] --keys-only`"),
@@ -33,7 +35,8 @@ const HINTS: &[(&str, &[&str], &str)] = &[
     ("", &["--token", "--user", "--password"], "to authenticate, use --token-file FILE or set HOLDFAST_TOKEN"),
     ("snapshot", &["restore"], "use `holdfastd restore`, on one node only; see `holdfastd restore --help`"),
     ("get", &["--prefix"], "use `holdfast scan PREFIX`"),
-    ("get", &[EXTRA], "`get` reads one key; use `holdfast scan PREFIX` to read several"),
+    ("get", &[EXTRA], "`get` reads one key; use `holdfast atomic-get KEY...` or `holdfast scan PREFIX` to read several"),
+    ("incr", &[EXTRA], "give the amount as an option: `holdfast incr KEY --by N`"),
     ("scan", &["--prefix", "--pattern", "--match"], "give the prefix as an argument: `holdfast scan PREFIX`"),
 ];
 

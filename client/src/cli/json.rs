@@ -11,8 +11,9 @@ use holdfast_proto::{
 use serde::Serialize;
 
 use crate::{
-    Answer, ClusterStatus, Done, Event, Found, Inspection, LastError, NodeStatus, Preview,
-    Refreshed, Replica, Scanned, Scope, Stored, StoredEntry, Subject, Token, Ttl, Watched,
+    Answer, AtomicRead, ClusterStatus, Done, Event, Found, Incremented, Inspection, LastError,
+    NodeStatus, Preview, Refreshed, Replica, Scanned, Scope, Stored, StoredEntry, Subject, Token,
+    Ttl, Watched,
 };
 
 /// `inspect`: unlike everywhere else, the answer is nested.
@@ -67,6 +68,29 @@ pub(super) fn done(done: &Done) -> Object {
         token: done.token.encode(),
     };
     encode("DeleteResponse", &message, Style::Cli)
+}
+
+pub(super) fn counter(counter: &Incremented) -> Object {
+    let message = v1::IncrResponse {
+        value: counter.value,
+        version: counter.version,
+        replica: Some(wire_replica(&counter.replica)),
+        token: counter.token.encode(),
+    };
+    encode("IncrResponse", &message, Style::Cli)
+}
+
+pub(super) fn atomic_read(read: &AtomicRead) -> Object {
+    let message = v1::AtomicGetResponse {
+        answers: read.answers.iter().map(wire_answer).collect(),
+        replica: Some(wire_replica(&read.replica)),
+        token: read.token.encode(),
+    };
+    encode("AtomicGetResponse", &message, Style::Cli)
+}
+
+pub(super) fn txn(response: &v1::TxnResponse) -> Object {
+    encode("TxnResponse", response, Style::Cli)
 }
 
 pub(super) fn preview(preview: &Preview) -> Object {

@@ -379,7 +379,7 @@ impl ReadArguments {
 
 /// As written, or from base64: the standard alphabet that JSON answers use, or the URL's, with or
 /// without padding.
-fn bytes(field: &str, written: OsString, base64: bool) -> Result<Vec<u8>, Failure> {
+pub(super) fn bytes(field: &str, written: OsString, base64: bool) -> Result<Vec<u8>, Failure> {
     let written = written.into_encoded_bytes();
     if !base64 {
         return Ok(written);

@@ -28,6 +28,7 @@ mod snapshot;
 mod spoken;
 mod times;
 mod top;
+mod txn;
 mod upstream;
 mod usage;
 mod watch;
@@ -52,13 +53,15 @@ const EXIT_CODES: &str = "Exit codes:
   0  ok
   1  error
   2  usage error, or the cluster rejected the request as invalid
-  3  miss: `get` or `inspect` of an absent key
+  3  miss: `get`, `atomic-get` or `inspect` of an absent key
   4  unavailable: no connection, no leader, no quorum, overload, or the upstream failed
   5  deadline: no response within --timeout
-  6  precondition: --if-version or --if-absent failed, a lease was lost, a membership change was
-     refused, or a watch's history is no longer available
+  6  precondition: --if-version, --if-absent or a comparison of `txn` failed, a counter is not an
+     integer or would overflow, a lease was lost, a membership change was refused, or a watch's
+     history is no longer available
   7  not authenticated, or not permitted
-  8  degraded: `cluster health` or `check` found a problem, or `import` skipped entries
+  8  degraded: `cluster health` or `check` found a problem, `import` skipped entries, or `txn`
+     continued after a failed operation
 `check --format nagios` uses the Nagios exit codes: 0 ok, 1 warning, 2 critical, 3 unknown";
 
 /// Under a second: a node that restarts is found, and who mistyped an address does not wait.
@@ -71,6 +74,8 @@ enum Outcome {
     Miss,
     /// The upstream failed.
     Unavailable,
+    /// A comparison of a transaction did not hold.
+    ComparisonFailed,
     Degraded,
     /// Of a Nagios plugin, with its exit code.
     Plugin(u8),
@@ -103,6 +108,7 @@ pub fn main() -> ExitCode {
         Ok(Outcome::Ok) => ExitCode::SUCCESS,
         Ok(Outcome::Miss) => ExitCode::from(3),
         Ok(Outcome::Unavailable) => ExitCode::from(4),
+        Ok(Outcome::ComparisonFailed) => ExitCode::from(6),
         Ok(Outcome::Degraded) => ExitCode::from(8),
         Ok(Outcome::Plugin(code)) => ExitCode::from(code),
         Err(failure) if is_plugin => check::report_to_nagios(&failure),
@@ -185,6 +191,9 @@ async fn answer(
         Command::Get(arguments) => data::get(client, *arguments, output).await,
         Command::Set(arguments) => data::set(client, *arguments, output).await,
         Command::Touch(arguments) => data::touch(client, arguments, output).await,
+        Command::Incr(arguments) => txn::incr(client, arguments, output).await,
+        Command::Txn(arguments) => txn::txn(client, arguments, output).await,
+        Command::AtomicGet(arguments) => txn::atomic_get(client, arguments, output).await,
         Command::Del(arguments) => data::delete(client, arguments, output).await,
         Command::Invalidate(arguments) => data::invalidate(client, arguments, output).await,
         Command::Refresh(arguments) => data::refresh(client, arguments, output).await,

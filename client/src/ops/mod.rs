@@ -12,6 +12,7 @@ pub(crate) mod scan;
 #[cfg(feature = "tower")]
 pub(crate) mod service;
 pub(crate) mod snapshot;
+pub(crate) mod txn;
 pub(crate) mod upstreams;
 pub(crate) mod watch;
 pub(crate) mod write;

@@ -85,7 +85,12 @@ macro_rules! from_replica {
     )+};
 }
 
-from_replica!(v1::GetResponse, v1::BatchGetResponse, v1::InspectResponse);
+from_replica!(
+    v1::GetResponse,
+    v1::BatchGetResponse,
+    v1::AtomicGetResponse,
+    v1::InspectResponse
+);
 
 impl<'a> Call<'a> {
     pub(crate) fn new(

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use holdfast_proto::{
-    limits::CLIENT_MESSAGE_BYTES_MAX, v1::cache_service_client::CacheServiceClient,
+    limits::CLIENT_MESSAGE_BYTES_MAX,
+    v1::{cache_service_client::CacheServiceClient, txn_service_client::TxnServiceClient},
 };
 use tonic::service::interceptor::InterceptedService;
 
@@ -14,6 +15,12 @@ pub(crate) type Channel = InterceptedService<tonic::transport::Channel, Credenti
 
 pub(crate) fn cache(channel: Channel) -> CacheServiceClient<Channel> {
     CacheServiceClient::new(channel)
+        .max_decoding_message_size(CLIENT_MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(CLIENT_MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn txn(channel: Channel) -> TxnServiceClient<Channel> {
+    TxnServiceClient::new(channel)
         .max_decoding_message_size(CLIENT_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(CLIENT_MESSAGE_BYTES_MAX)
 }

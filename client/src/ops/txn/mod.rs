@@ -1,0 +1,171 @@
+//! Request builders for transactions, counters and atomic reads. All attempts of a write share one
+//! request ID. Every response advances the session, so a near cache does not serve an older value.
+
+pub(crate) mod atomic_get;
+pub(crate) mod incr;
+pub(crate) mod items;
+pub(crate) mod outcome;
+
+use std::{collections::HashMap, time::Duration};
+
+use futures::future::BoxFuture;
+use holdfast_proto::{limits::TXN_BYTES_MAX, reason, v1};
+use prost::Message as _;
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt as _};
+
+use crate::{
+    Client, Error, TxnCompare, TxnOp, TxnOutcome,
+    ops::write::kind,
+    request_id::RequestIdGuard,
+    transport::stub::{self, timed},
+};
+
+/// A transaction of at most 1,024 comparisons and operations, and 8 MiB. Created by
+/// [`Client::txn`].
+#[derive(Debug, Clone)]
+#[must_use = "a request is not sent until it is awaited"]
+pub struct Txn {
+    client: Client,
+    request: v1::TxnRequest,
+    timeout: Option<Duration>,
+}
+
+impl Txn {
+    pub(crate) fn new(client: Client, request: v1::TxnRequest) -> Self {
+        Self {
+            client,
+            request,
+            timeout: None,
+        }
+    }
+
+    /// Adds a comparison.
+    pub fn when(mut self, compare: TxnCompare) -> Self {
+        self.request.compare.push(compare.0);
+        self
+    }
+
+    /// Adds an operation that runs if every comparison holds. It sees the effects of earlier ones.
+    pub fn then(mut self, op: impl Into<TxnOp>) -> Self {
+        self.request.then.push(op.into().into_wire());
+        self
+    }
+
+    /// Adds an operation that runs if a comparison does not hold.
+    pub fn otherwise(mut self, op: impl Into<TxnOp>) -> Self {
+        self.request.otherwise.push(op.into().into_wire());
+        self
+    }
+
+    /// Reports a failed operation in its result and applies the others. By default, the call fails
+    /// with the operation's error and changes nothing.
+    pub fn continue_on_error(mut self) -> Self {
+        self.request.on_error = v1::OnError::Continue.into();
+        self
+    }
+
+    /// Overrides the client's timeout for this call.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
+    /// Sends the request, under its own request ID if it has one.
+    pub(crate) async fn call(self) -> Result<v1::TxnResponse, Error> {
+        let Self {
+            client,
+            mut request,
+            timeout,
+        } = self;
+        // Checked here only because the request might not fit in a message.
+        let size = request.encoded_len();
+        if size > TXN_BYTES_MAX {
+            let message = format!("the transaction has {size} bytes; the limit is {TXN_BYTES_MAX}");
+            return Err(Error::too_large(None, &message, true));
+        }
+        let deadline = client.deadline(timeout);
+        let mutation = client.mutation(deadline).await?;
+        if request.request_id.is_none() {
+            request.request_id = mutation.as_ref().map(RequestIdGuard::id);
+        }
+        let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
+            let request = timed(request.clone(), left);
+            async move {
+                let response = stub::txn(wire.channel()).txn(request).await;
+                response.map_err(explain_unimplemented)
+            }
+        });
+        Box::pin(response).await
+    }
+
+    async fn send(self) -> Result<TxnOutcome, Error> {
+        let client = self.client.clone();
+        let counts = (self.request.then.len(), self.request.otherwise.len());
+        let response = self.call().await?;
+        let ran = if response.succeeded {
+            counts.0
+        } else {
+            counts.1
+        };
+        let outcome = TxnOutcome::from_wire(response, ran)?;
+        client.see(&outcome.token);
+        Ok(outcome)
+    }
+}
+
+impl IntoFuture for Txn {
+    type Output = Result<TxnOutcome, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
+    }
+}
+
+/// Replaces the bare `UNIMPLEMENTED` of a node without TxnService, which cannot have applied the
+/// request, with an error that says so.
+fn explain_unimplemented(status: Status) -> Status {
+    if status.code() != Code::Unimplemented || status.get_details_error_info().is_some() {
+        return status;
+    }
+    let applied = HashMap::from([(reason::APPLIED.to_owned(), reason::APPLIED_NO.to_owned())]);
+    Status::with_error_details(
+        Code::Unimplemented,
+        "the node does not support transactions, counters or atomic reads; upgrade every member first",
+        ErrorDetails::with_error_info(reason::NOT_BUILT, reason::DOMAIN, applied),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Applied,
+        test_support::{Node, client},
+    };
+
+    #[tokio::test]
+    async fn node_without_the_service_asks_for_an_upgrade() {
+        let node = Node::start([]).await;
+        let client = client(&[&node]);
+        for error in [
+            client.incr("k").await.unwrap_err(),
+            client.txn().then(TxnOp::delete("k")).await.unwrap_err(),
+            client.atomic_get(["k"]).await.unwrap_err(),
+        ] {
+            assert!(matches!(error, Error::NotBuilt { .. }), "{error:?}");
+            assert!(error.to_string().contains("upgrade"), "{error}");
+            assert_eq!(error.applied(), Applied::No);
+        }
+    }
+
+    #[tokio::test]
+    async fn oversized_transaction_is_not_sent() {
+        let node = Node::start([]).await;
+        let half = || TxnOp::set("k", vec![0_u8; TXN_BYTES_MAX / 2]);
+        let txn = client(&[&node]).txn().then(half()).otherwise(half());
+        let error = txn.await.unwrap_err();
+        assert!(matches!(error, Error::TooLarge { .. }), "{error:?}");
+        assert_eq!(error.applied(), Applied::No);
+    }
+}
