@@ -67,6 +67,8 @@ pub struct Setup {
     pub token: String,
     /// Whether nodes also listen for RESP clients.
     pub has_resp: bool,
+    /// Whether the cluster forms with `cluster.slot_rule: hash_tags`.
+    pub has_hash_tags: bool,
     /// Replaces every upstream of in-process nodes.
     pub source: Option<Arc<dyn Source>>,
 }
@@ -91,6 +93,7 @@ impl Setup {
             tls: None,
             token: String::new(),
             has_resp: false,
+            has_hash_tags: false,
             source: None,
         }
     }
@@ -136,6 +139,14 @@ impl Setup {
 
     pub fn shards(self, shards: u32) -> Self {
         Self { shards, ..self }
+    }
+
+    /// Forms the cluster with `cluster.slot_rule: hash_tags`.
+    pub fn hash_tags(self) -> Self {
+        Self {
+            has_hash_tags: true,
+            ..self
+        }
     }
 
     pub fn nodes(self, nodes: usize, expect: usize) -> Self {
@@ -248,12 +259,17 @@ impl Setup {
                 "" => String::new(),
                 keys => format!(", autopilot: {{{keys}}}"),
             };
+            let slot_rule = if self.has_hash_tags {
+                ", slot_rule: hash_tags"
+            } else {
+                ""
+            };
             let resp = match self.has_resp {
                 true => format!(", resp: \"{}\"", addresses.resp),
                 false => String::new(),
             };
             let config = format!(
-                "node: {{name: {name}, role: {role}{place}, data_dir: \"{}\"}}\n{advertise}listen: {{client: \"{}\", peer: \"{}\", admin: \"{}\"{resp}}}\ncluster: {{expect: {}, discover: [{}], shards: {}{leaders}{autopilot}}}\n{}\n",
+                "node: {{name: {name}, role: {role}{place}, data_dir: \"{}\"}}\n{advertise}listen: {{client: \"{}\", peer: \"{}\", admin: \"{}\"{resp}}}\ncluster: {{expect: {}, discover: [{}], shards: {}{slot_rule}{leaders}{autopilot}}}\n{}\n",
                 data_dir.display(),
                 addresses.client,
                 addresses.peer,
