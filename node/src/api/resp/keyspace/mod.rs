@@ -24,7 +24,10 @@ pub(super) async fn answer(
     arguments: &[Bytes],
 ) -> Result<Reply, CommandError> {
     match (name, arguments) {
-        (b"SELECT", [index]) => select(session, index).await,
+        (b"SELECT", [index]) => {
+            session.database = select(session, index).await?;
+            Ok(Reply::OK)
+        }
         (b"FLUSHDB" | b"FLUSHALL", options) => {
             check_flush_options(options)?;
             Box::pin(flush(session, name == b"FLUSHALL")).await?;
@@ -38,7 +41,8 @@ pub(super) async fn answer(
     }
 }
 
-async fn select(session: &mut Session, index: &[u8]) -> Result<Reply, CommandError> {
+/// Returns the database that SELECT names, once the cluster can serve it.
+pub(super) async fn select(session: &mut Session, index: &[u8]) -> Result<Database, CommandError> {
     let database = numbers::database(index)?;
     if database != Database::DEFAULT {
         let cache = &session.resp.cache;
@@ -47,8 +51,7 @@ async fn select(session: &mut Session, index: &[u8]) -> Result<Reply, CommandErr
         session.is_closing |= supported.is_err();
         supported?;
     }
-    session.database = database;
-    Ok(Reply::OK)
+    Ok(database)
 }
 
 /// Both modes behave alike: the keys disappear at once, and their space is freed in the background.

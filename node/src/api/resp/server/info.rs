@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 
-use super::config::eviction_policy;
+use super::{VERSION, config::eviction_policy};
 use crate::{
-    api::resp::{REDIS_VERSION, reply::Reply, session::Session},
+    api::resp::{reply::Reply, session::Session},
     net::resources,
 };
 
@@ -30,7 +30,7 @@ pub(super) async fn info(session: &mut Session, sections: &[Bytes]) -> Reply {
     };
 
     info.section("Server");
-    info.field("redis_version", REDIS_VERSION);
+    info.field("redis_version", VERSION);
     info.field("redis_mode", "standalone");
     info.field("holdfast_version", env!("CARGO_PKG_VERSION"));
     if session.is_authenticated() {

@@ -14,6 +14,8 @@ use super::{
     session::Session,
 };
 
+/// The Redis version to report. Clients use it to decide which commands to send.
+pub(super) const VERSION: &str = "7.0.15";
 /// The bytes that quotas charge to an entry besides its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// How much of an unknown subcommand its error repeats.
