@@ -69,7 +69,7 @@ pub use runtime::{
 pub use state::HotPaths;
 pub use state::{
     Applied, BarrierCount, Change, ChangeKind, Compacted, FeedPosition, InMemory, KeyChange,
-    KeyLease, MemoryUse, Part, ScanContent, Scanned, View,
+    KeyLease, MemoryUse, Part, ScanContent, Scanned, View, txn,
     usage::{Quotas, Usage},
 };
 pub use storage::{

@@ -101,10 +101,13 @@ impl RaftStateMachine<Types> for StateMachine {
                 responders.push(responder);
             }
             self.state.may_apply().await;
-            let outcomes = apply_batch(&self.state, committed).await?;
-            for (responder, outcomes) in responders.into_iter().zip(outcomes) {
-                if let Some(responder) = responder {
-                    responder.send(EntryOutcomes(outcomes));
+            while !committed.is_empty() {
+                let is_awaited = responders.iter().any(Option::is_some);
+                let outcomes = apply_batch(&self.state, &mut committed, is_awaited).await?;
+                for (responder, outcomes) in responders.drain(..outcomes.len()).zip(outcomes) {
+                    if let Some(responder) = responder {
+                        responder.send(EntryOutcomes(outcomes));
+                    }
                 }
             }
         }
@@ -213,17 +216,26 @@ async fn next_batch<T>(
     Some(run)
 }
 
-async fn apply_batch(state: &Arc<State>, mut run: Vec<Committed>) -> io::Result<Vec<Vec<Outcome>>> {
+/// Applies and removes as many leading entries of `run` as fit in one batch, and returns their outcomes.
+async fn apply_batch(
+    state: &Arc<State>,
+    run: &mut Vec<Committed>,
+    is_awaited: bool,
+) -> io::Result<Vec<Vec<Outcome>>> {
     // Apply inline: another thread would have to wake up, and would have cold CPU caches.
-    if state.is_light(&mut run) {
-        return state.apply(&run).map_err(io::Error::other);
-    }
-    // Applying may read evicted entries, and a hung disk must not block the runtime's only worker.
-    let state = state.clone();
-    task::blocking(move || state.apply(&run))
-        .await
-        .map_err(io::Error::other)?
-        .map_err(io::Error::other)
+    let outcomes = if state.is_light(run) {
+        state.apply_batch(run, is_awaited)
+    } else {
+        // Applying may read evicted entries, and a hung disk must not block the runtime's only worker.
+        let (state, taken) = (state.clone(), std::mem::take(run));
+        let applying = task::blocking(move || (state.apply_batch(&taken, is_awaited), taken));
+        let (outcomes, taken) = applying.await.map_err(io::Error::other)?;
+        *run = taken;
+        outcomes
+    };
+    let outcomes = outcomes.map_err(io::Error::other)?;
+    run.drain(..outcomes.len());
+    Ok(outcomes)
 }
 
 /// Applies the committed log to the state before openraft starts. openraft's own replay would hold
@@ -242,11 +254,13 @@ pub(crate) async fn replay(state: &Arc<State>, log: &mut ShardLog) -> io::Result
             return Ok(());
         }
         let entries = log.limited_get_log_entries(next, end).await?;
-        let run: Vec<_> = entries.iter().map(|entry| entry_to(entry).into()).collect();
+        let mut run: Vec<_> = entries.iter().map(|entry| entry_to(entry).into()).collect();
         if run.is_empty() {
             return Ok(());
         }
-        apply_batch(state, run).await?;
+        while !run.is_empty() {
+            apply_batch(state, &mut run, false).await?;
+        }
     }
 }
 

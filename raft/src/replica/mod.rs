@@ -181,6 +181,23 @@ impl Replica {
         self.feature_level() >= 7
     }
 
+    /// Returns true if all members support `Txn`, databases and hash tags.
+    pub fn can_txn(&self) -> bool {
+        self.feature_level() >= 10
+    }
+
+    /// Returns a counter that is odd while a transaction on several keys, or a snapshot, becomes
+    /// visible. Reads between two calls that return the same even number saw no part of a transaction
+    /// without the rest.
+    pub fn txn_sequence(&self) -> u64 {
+        self.state.txn_sequence.get()
+    }
+
+    /// Returns a revision after which every write that the caller has read changed only one key.
+    pub fn last_multi_key_write(&self) -> Revision {
+        self.state.txn_sequence.revision()
+    }
+
     /// Returns an upstream's replicated state, or `None` if nothing restricts calls to it.
     pub fn upstream(&self, name: &str) -> Option<UpstreamRecord> {
         let applied = self.state.applied_record();

@@ -3,7 +3,7 @@
 //! A write that finds a quota full waits while eviction or compaction may make room. After that, a
 //! new key is refused unless eviction is in progress but slow. Such keys and replacements are
 //! accepted up to a margin above the quota. Commands that store no value, such as deletes and
-//! revalidations, are always accepted.
+//! revalidations, are always accepted. A transaction is refused if any value of either branch is.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use holdfast_proto::{
     Key,
-    peer::{Command, command::Op, commit_fetch},
+    peer::{Command, TxnOp, command::Op, commit_fetch, txn_modify::Change, txn_op},
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -62,9 +62,13 @@ impl Replica {
         patience: Duration,
     ) -> Vec<Option<WriteError>> {
         let quotas = self.quota.classes.load_full();
-        let classes: Vec<Option<&ClassQuota>> = commands
+        let mut values = Vec::new();
+        for (index, command) in commands.iter().enumerate() {
+            each_value(command, |key, size| values.push((index, key, size)));
+        }
+        let classes: Vec<Option<&ClassQuota>> = values
             .iter()
-            .map(|command| Some(quotas.as_ref()?.class_of(value_of(command)?.0)?.1))
+            .map(|(_, key, _)| Some(quotas.as_ref()?.class_of(key)?.1))
             .collect();
         let began = self.clock.monotonic();
         // Only a quota that was still full when the wait ended refuses. Another write may fill one
@@ -96,25 +100,23 @@ impl Replica {
         let is_disk_full = was_disk_full && self.disk_full();
         let (takes_replacements, now) = (self.takes_replacements(), self.clock.monotonic());
         let is_evicting = self.quota.disk.lock().is_evicting(now);
-        let mut refusals = Vec::with_capacity(commands.len());
-        for (command, class) in commands.iter().zip(full_classes) {
+        let mut refusals: Vec<Option<WriteError>> = vec![None; commands.len()];
+        for ((index, key, size), class) in values.into_iter().zip(full_classes) {
             let class = class.filter(|class| class.is_at(100));
-            let Some((key, size)) = value_of(command).filter(|_| is_disk_full || class.is_some())
-            else {
-                refusals.push(None);
+            if refusals[index].is_some() || !is_disk_full && class.is_none() {
                 continue;
-            };
+            }
             let old = self.stored_size(key).await;
             let fits = |class: &ClassQuota| {
                 old.is_some_and(|old| size as u64 <= old)
                     || (old.is_some() || class.is_evicting(now)) && !class.is_at(REPLACE_PERCENT)
             };
             let fits_disk = (old.is_some() || is_evicting) && takes_replacements;
-            refusals.push(if is_disk_full && !fits_disk {
+            refusals[index] = if is_disk_full && !fits_disk {
                 Some(WriteError::DiskFull)
             } else {
                 (!class.is_none_or(fits)).then(WriteError::quota_exceeded)
-            });
+            };
         }
         refusals
     }
@@ -122,7 +124,7 @@ impl Replica {
     /// Returns whether a command stores a value while some quota is full.
     pub(super) fn is_at_a_quota(&self, commands: &[Command]) -> bool {
         let quotas = self.quota.classes.load();
-        commands.iter().any(|command| value_of(command).is_some())
+        commands.iter().any(stores_value)
             && (quotas.as_deref().is_some_and(Quotas::has_full_class) || self.disk_full())
     }
 
@@ -153,16 +155,48 @@ impl Replica {
     }
 }
 
-/// Returns the key and the value's size, if the command may add an entry.
-fn value_of(command: &Command) -> Option<(&Bytes, usize)> {
-    match command.op.as_ref()? {
-        Op::Set(set) => Some((&set.key, set.value.len())),
-        Op::CompleteLease(complete) => Some((&complete.key, complete.value.len())),
-        Op::CommitFetch(commit) => match commit.result.as_ref()? {
-            commit_fetch::Result::Fetched(fetched) => Some((&commit.key, fetched.value.len())),
-            commit_fetch::Result::NotFound(_) => Some((&commit.key, 0)),
-            _ => None,
+fn stores_value(command: &Command) -> bool {
+    let mut stores = false;
+    each_value(command, |_, _| stores = true);
+    stores
+}
+
+/// Visits the key and size of each value that the command may store.
+fn each_value<'c>(command: &'c Command, mut each: impl FnMut(&'c Bytes, usize)) {
+    match &command.op {
+        Some(Op::Set(set)) => each(&set.key, set.value.len()),
+        Some(Op::CompleteLease(complete)) => each(&complete.key, complete.value.len()),
+        Some(Op::CommitFetch(commit)) => match &commit.result {
+            Some(commit_fetch::Result::Fetched(fetched)) => each(&commit.key, fetched.value.len()),
+            Some(commit_fetch::Result::NotFound(_)) => each(&commit.key, 0),
+            _ => {}
         },
-        _ => None,
+        Some(Op::Txn(txn)) => {
+            for op in txn.then.iter().chain(&txn.otherwise) {
+                each_txn_value(op, &mut each);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Like `each_value`. A size that only apply knows counts as growth, except that of a counter.
+fn each_txn_value<'c>(op: &'c TxnOp, each: &mut impl FnMut(&'c Bytes, usize)) {
+    let sets = match &op.op {
+        Some(txn_op::Op::Set(op)) => op.set.as_slice(),
+        Some(txn_op::Op::SetAll(all)) => all.sets.as_slice(),
+        Some(txn_op::Op::Modify(modify)) => {
+            let is_counter = matches!(modify.change, Some(Change::Add(_)));
+            each(&modify.key, if is_counter { 0 } else { usize::MAX });
+            return;
+        }
+        Some(txn_op::Op::Copy(copy)) => {
+            each(&copy.to, usize::MAX);
+            return;
+        }
+        _ => return,
+    };
+    for set in sets {
+        each(&set.key, set.value.len());
     }
 }

@@ -7,13 +7,18 @@ use holdfast_proto::{
     peer::{Command, Outcome, ProposeRequest, command::Op},
     v1::RequestId,
 };
+use prost::Message as _;
 
 use super::{Replica, forward};
 use crate::{
     consensus::{leadership::Leader, proposer::queue::Outcomes},
     error::WriteError,
     runtime::{clock::Deadline, task},
+    state::deferral,
 };
+
+/// Once a batch's outcomes take this much, its deferred commands are refused.
+const BATCH_OUTCOME_BYTES_MAX: usize = 256 << 20;
 
 impl Replica {
     /// Writes one command, as a batch of one.
@@ -27,18 +32,56 @@ impl Replica {
     }
 
     /// Writes at most `ENTRY_COMMANDS_MAX` commands in order, and returns their outcomes. Waits for a
-    /// leader until the deadline, unless it has long been lost. Retries only if no command was applied,
-    /// which keeps the order.
+    /// leader until the deadline, unless it has long been lost. A command is sent again only if neither it
+    /// nor a later one was applied, which keeps the order.
     pub async fn write_batch(
         &self,
         commands: Vec<(Op, Option<RequestId>)>,
         deadline: &Deadline,
     ) -> Outcomes {
-        let commands: Vec<Command> = commands.into_iter().map(command).collect();
+        let commands = batch(commands.into_iter().map(command));
+        let outcomes = self.send_until_accepted(&commands, deadline).await;
+        if !outcomes.iter().any(is_deferred) {
+            return outcomes;
+        }
+        // Boxed to keep the future of the usual write small.
+        Box::pin(self.resend_deferred(&commands, outcomes, deadline)).await
+    }
+
+    /// Sends the deferred commands again, until none is left or a limit is reached.
+    async fn resend_deferred(
+        &self,
+        commands: &[Command],
+        mut outcomes: Outcomes,
+        deadline: &Deadline,
+    ) -> Outcomes {
+        loop {
+            let deferred: Vec<usize> = (0..outcomes.len())
+                .filter(|&index| is_deferred(&outcomes[index]))
+                .collect();
+            if deferred.is_empty() {
+                return outcomes;
+            }
+            if deadline.has_passed() {
+                return refuse_deferred(outcomes, &WriteError::DeadlineBefore);
+            }
+            let held: usize = outcomes.iter().flatten().map(Outcome::encoded_len).sum();
+            if held >= BATCH_OUTCOME_BYTES_MAX {
+                return refuse_deferred(outcomes, &WriteError::Overloaded);
+            }
+            let rest = batch(deferred.iter().map(|&index| commands[index].clone()));
+            let resent = self.send_until_accepted(&rest, deadline).await;
+            for (index, outcome) in deferred.into_iter().zip(resent) {
+                outcomes[index] = outcome;
+            }
+        }
+    }
+
+    async fn send_until_accepted(&self, commands: &[Command], deadline: &Deadline) -> Outcomes {
         let mut last = None;
         while !deadline.has_passed() {
             if let Some(leader) = self.leader() {
-                let outcomes = self.send(leader, commands.clone(), deadline).await;
+                let outcomes = self.send(leader, commands.to_vec(), deadline).await;
                 if !is_retryable(&outcomes) {
                     return outcomes;
                 }
@@ -58,11 +101,12 @@ impl Replica {
         commands: Vec<(Op, Option<RequestId>)>,
         deadline: &Deadline,
     ) -> Outcomes {
-        let commands: Vec<Command> = commands.into_iter().map(command).collect();
-        match self.leader() {
+        let commands = batch(commands.into_iter().map(command));
+        let outcomes = match self.leader() {
             Some(leader) => self.send(leader, commands, deadline).await,
             None => vec![Err(WriteError::NoLeader); commands.len()],
-        }
+        };
+        refuse_deferred(outcomes, &WriteError::Overloaded)
     }
 
     /// Proposes one command on this node. Fails unless this node leads.
@@ -71,7 +115,7 @@ impl Replica {
         command: Command,
         timeout: Duration,
     ) -> Result<Outcome, WriteError> {
-        only(self.propose_together(vec![command], timeout).await)
+        only(self.propose_together(batch([command]), timeout).await)
     }
 
     /// Proposes commands on this node, in one log entry, except those that a quota refuses.
@@ -94,6 +138,10 @@ impl Replica {
         let refusals = Box::pin(self.check_quotas(&commands, timeout / 2)).await;
         let mut is_admitted = refusals.iter().map(Option::is_none);
         commands.retain(|_| is_admitted.next().unwrap_or(true));
+        if commands.len() < refusals.len() {
+            // The writers' batches have shrunk, and their old lengths would reach beyond `commands`.
+            deferral::link_batch(&mut commands);
+        }
         let mut outcomes = Vec::new();
         if !commands.is_empty() {
             outcomes = self.proposer.propose(commands, deadline.left()).await;
@@ -119,8 +167,13 @@ impl Replica {
         if self.takes_many() && task::request_span().is_none() {
             return self.forwarder.forward(commands, deadline.left()).await;
         }
-        let mut outcomes = Vec::with_capacity(commands.len());
+        let mut outcomes: Outcomes = Vec::with_capacity(commands.len());
         for command in commands {
+            // No command may overtake a deferred one.
+            if outcomes.last().is_some_and(is_deferred) {
+                outcomes.push(Ok(deferral::deferred()));
+                continue;
+            }
             // Boxed to keep the future of the usual write small.
             outcomes.push(Box::pin(self.forward_one(leader, command, deadline)).await);
         }
@@ -159,6 +212,23 @@ fn is_retryable(outcomes: &Outcomes) -> bool {
         )
     };
     outcomes.iter().all(is_absent) && outcomes.iter().any(needs_leader)
+}
+
+fn is_deferred(outcome: &Result<Outcome, WriteError>) -> bool {
+    outcome.as_ref().is_ok_and(deferral::is_deferred)
+}
+
+fn refuse_deferred(mut outcomes: Outcomes, error: &WriteError) -> Outcomes {
+    for outcome in outcomes.iter_mut().filter(|outcome| is_deferred(outcome)) {
+        *outcome = Err(error.clone());
+    }
+    outcomes
+}
+
+fn batch(commands: impl IntoIterator<Item = Command>) -> Vec<Command> {
+    let mut commands: Vec<Command> = commands.into_iter().collect();
+    deferral::link_batch(&mut commands);
+    commands
 }
 
 fn command((op, request_id): (Op, Option<RequestId>)) -> Command {

@@ -31,6 +31,7 @@ pub struct Change {
     pub revision: Revision,
     /// Log time.
     pub at: Millis,
+    /// The keys of a transaction may each have another; see [`KeyChange::cause`].
     pub cause: ChangeCause,
     pub what: ChangeKind,
 }
@@ -38,7 +39,7 @@ pub struct Change {
 #[derive(Debug)]
 pub enum ChangeKind {
     Key(KeyChange),
-    /// The keys that one sweep removed.
+    /// The keys that one sweep, eviction or transaction changed.
     Keys(Box<[KeyChange]>),
     /// All entries in the scope that have not changed since.
     Scope {
@@ -52,6 +53,7 @@ pub struct KeyChange {
     /// Includes the value only if it is new. For a removed entry, holds only the key.
     entry: Entry,
     is_stored: bool,
+    cause: ChangeCause,
     /// The tags that this change removed from the entry.
     lost_tags: Box<[String]>,
 }
@@ -250,7 +252,9 @@ impl Change {
         size_of::<Self>()
             + match &self.what {
                 ChangeKind::Key(key) => key.bytes(),
-                ChangeKind::Keys(keys) => keys.iter().map(KeyChange::bytes).sum(),
+                ChangeKind::Keys(keys) => {
+                    size_of_val(&**keys) + keys.iter().map(KeyChange::bytes).sum::<usize>()
+                }
                 ChangeKind::Scope { scope, .. } => match scope {
                     Scope::All => 0,
                     Scope::Prefix(prefix) => prefix.len(),
@@ -272,6 +276,7 @@ impl Change {
 impl KeyChange {
     /// `entry` is the new entry, `old_tags` the previous tags, and `revision` that of this change.
     pub(super) fn new(
+        cause: ChangeCause,
         key: &Key,
         entry: Option<&Entry>,
         old_tags: &[String],
@@ -288,8 +293,13 @@ impl KeyChange {
         Self {
             lost_tags: old_tags.iter().filter(is_lost).cloned().collect(),
             is_stored,
+            cause,
             entry,
         }
+    }
+
+    pub fn cause(&self) -> ChangeCause {
+        self.cause
     }
 
     pub fn key(&self) -> &[u8] {

@@ -26,8 +26,10 @@ pub(crate) mod owner;
 mod read;
 pub(crate) mod record;
 mod removals;
+mod sequence;
 #[cfg(test)]
 mod tests;
+pub mod txn;
 pub(crate) mod usage;
 mod write;
 
@@ -50,6 +52,9 @@ use holdfast_proto::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+pub(crate) use self::{
+    apply::deferral, budgets::SharedBudgets, read::OldBarrier, write::InstallMode,
+};
 pub use self::{
     barriers::BarrierCount,
     bench_support::HotPaths,
@@ -68,9 +73,9 @@ use self::{
     leases::Leases,
     memory::Memory,
     removals::Removals,
+    sequence::TxnSequence,
     write::{Writer, applied_of},
 };
-pub(crate) use self::{budgets::SharedBudgets, read::OldBarrier, write::InstallMode};
 use crate::storage::{StateStore, Stores};
 
 /// A replica's applied position. A read that starts now sees everything up to it.
@@ -149,6 +154,7 @@ pub struct State {
     /// The earliest time of a row added to the due index retroactively; `FOREVER` if none.
     due_behind: AtomicU64,
     pub(crate) usage_totals: usage::UsageTotals,
+    pub(crate) txn_sequence: TxnSequence,
 }
 
 /// The metadata that can be read without the writer's lock.
@@ -246,6 +252,7 @@ impl State {
             budgets,
             due_behind: AtomicU64::new(FOREVER),
             usage_totals: Default::default(),
+            txn_sequence: TxnSequence::default(),
         }))
     }
 

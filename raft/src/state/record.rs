@@ -43,7 +43,8 @@ pub(crate) const FORMAT: u8 = 1;
 /// | 7     | `Touch`, `ProposeMany` |
 /// | 8     | `Directives`, `Withdrawn`, `ExtendStaleIfError`, `keep_ttl` |
 /// | 9     | `Evict`, the tag index and `IndexTags`, more prefix barriers, their early retirement |
-pub(crate) const FEATURE_LEVEL: u32 = 9;
+/// | 10    | `Txn`, databases other than 0, hash tags |
+pub(crate) const FEATURE_LEVEL: u32 = 10;
 /// The first feature level at which apply maintains the tag index.
 pub(crate) const TAG_INDEX_SINCE_LEVEL: u32 = 9;
 

@@ -81,7 +81,9 @@ impl State {
         let generation = Generation::new(store, there.revision, self.memory_bytes_max)?;
         let record = writer.published.applied.clone();
         self.visible.store(record.revision, Ordering::Release);
+        let publication = self.txn_sequence.publish(record.revision);
         self.generation.store(Arc::new(generation));
+        drop(publication);
         self.flushed_index.store(there.index, Ordering::Release);
         self.hashes.lock().clear();
         self.publish(&writer);

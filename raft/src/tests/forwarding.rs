@@ -8,7 +8,9 @@ use std::{
 };
 
 use futures::future::join_all;
-use holdfast_proto::peer::{Command, Set, command::Op, outcome::Result as Came};
+use holdfast_proto::peer::{
+    Command, Set, Txn, TxnGet, TxnOp, command::Op, outcome::Result as Came, txn_op,
+};
 
 use super::group::{Node, formed, patience, set, stop, value, write_on};
 use crate::{CallError, Replica, transport::proposals::ProposalStream};
@@ -169,5 +171,45 @@ async fn a_message_is_said_to_be_never_sent_only_if_it_never_will_be() {
     nodes[leader].replicas().peers().unwrap().retire();
     let sent = stream.propose(message("sent"), &deadline, pending()).await;
     assert!(matches!(sent, Err(CallError::Lost(_))), "{sent:?}");
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batch_with_results_beyond_one_message_completes_in_order() {
+    let (nodes, _, follower) = forwarding().await;
+    until("transactions are supported", || follower.can_txn()).await;
+    write_on(&follower, set("large", &"v".repeat(1 << 20))).await;
+    let get = TxnOp {
+        op: Some(txn_op::Op::Get(TxnGet {
+            key: "large".into(),
+            with_value: true,
+        })),
+    };
+    let read = Op::Txn(Txn {
+        then: vec![get],
+        ..Default::default()
+    });
+    let ops = (0..20).flat_map(|_| [(read.clone(), None), (set("k", "v"), None)]);
+    let batch: Vec<_> = ops.collect();
+    let before = follower.write(set("k", "v"), None, &patience()).await;
+    let Some(Came::Done(before)) = before.unwrap().result else {
+        panic!("the Set has no condition");
+    };
+    let outcomes = follower.write_batch(batch, &patience()).await;
+    assert_eq!(outcomes.len(), 40);
+    let mut revision = before.revision;
+    for outcome in outcomes {
+        match outcome.unwrap().result {
+            Some(Came::Txn(done)) => {
+                assert_eq!(done.revision, revision);
+                assert_eq!(done.results[0].value.as_ref().unwrap().len(), 1 << 20);
+            }
+            Some(Came::Done(done)) => {
+                revision += 1;
+                assert_eq!(done.revision, revision);
+            }
+            other => panic!("{other:?}"),
+        }
+    }
     stop(nodes).await;
 }

@@ -38,6 +38,7 @@ fn log_entries() {
         ("log/commands.7", ops_of_level_7()),
         ("log/commands.8", ops_of_level_8()),
         ("log/commands.9", ops_of_level_9()),
+        ("log/commands.10", ops_of_level_10()),
     ] {
         let commands = peer::LogEntry {
             format: u32::from(record::FORMAT),
@@ -488,6 +489,105 @@ fn ops_of_level_3() -> Vec<Op> {
     ]
 }
 
+fn ops_of_level_10() -> Vec<Op> {
+    use peer::{txn_modify::Change, txn_op::Op as TxnOp};
+    use v1::txn_compare::Condition;
+    let key = || Bytes::from("user/7");
+    let set = peer::Set {
+        key: key(),
+        ..Default::default()
+    };
+    let conditions = [
+        Condition::VersionEquals(1),
+        Condition::VersionNotEquals(2),
+        Condition::VersionLess(3),
+        Condition::VersionGreater(4),
+        Condition::ValueEquals("a value".into()),
+        Condition::Exists(true),
+        Condition::UnchangedSince(5),
+    ];
+    let compare = conditions.map(|condition| v1::TxnCompare {
+        key: key(),
+        condition: Some(condition),
+    });
+    let then = [
+        TxnOp::Get(peer::TxnGet {
+            key: key(),
+            with_value: true,
+        }),
+        TxnOp::Set(peer::TxnSet {
+            set: Some(set.clone()),
+            if_present: true,
+        }),
+        TxnOp::Delete(peer::Delete { key: key() }),
+        TxnOp::Invalidate(peer::Invalidate { key: key() }),
+        TxnOp::Touch(peer::TxnTouch {
+            touch: Some(peer::Touch {
+                key: key(),
+                ..Default::default()
+            }),
+            if_persistent: true,
+            if_expiring: true,
+            if_later: true,
+            if_earlier: true,
+        }),
+        TxnOp::Copy(peer::TxnCopy {
+            from: key(),
+            to: "user/8".into(),
+            if_absent: true,
+            deletes_source: true,
+            origin: v1::Origin::Set.into(),
+            max_value_bytes: 1_000,
+        }),
+        TxnOp::SetAll(peer::TxnSetAll { sets: vec![set] }),
+    ];
+    let changes = [
+        Change::Add(-3),
+        Change::AddDecimal("0.5".into()),
+        Change::Append("more".into()),
+        Change::Overwrite(peer::Overwrite {
+            offset: 2,
+            bytes: "part".into(),
+        }),
+    ];
+    let otherwise = changes.map(|change| {
+        TxnOp::Modify(peer::TxnModify {
+            key: key(),
+            change: Some(change),
+            lifetime: Some(lifetime()),
+            origin: v1::Origin::Set.into(),
+            max_value_bytes: 1_000,
+        })
+    });
+    let wrap = |op: TxnOp| peer::TxnOp { op: Some(op) };
+    vec![Op::Txn(peer::Txn {
+        compare: compare.into(),
+        then: then.map(wrap).into(),
+        otherwise: otherwise.map(wrap).into(),
+        continue_on_error: true,
+        batch_rest: 3,
+    })]
+}
+
+fn txn_outcome() -> peer::outcome::Result {
+    peer::outcome::Result::Txn(peer::TxnOutcome {
+        revision: 5,
+        succeeded: true,
+        results: vec![peer::TxnOpResult {
+            error: peer::TxnError::NotInteger.into(),
+            existed: true,
+            written: true,
+            value: Some("a value".into()),
+            number: -3,
+            entry: Some(Box::new(entry_record())),
+        }],
+        results_dropped: true,
+        aborted: peer::TxnError::TxnTooLarge.into(),
+        aborted_at: 2,
+        at_ms: 1_800_000_000_123,
+    })
+}
+
 fn ops_of_level_9() -> Vec<Op> {
     vec![
         Op::Evict(peer::Evict {
@@ -645,6 +745,7 @@ fn outcomes() {
         ),
         ("state/outcome-won.5", Won(leased)),
         ("state/outcome-held.5", Held(leased)),
+        ("state/outcome-txn.10", txn_outcome()),
     ] {
         stored(name, &peer::Outcome::from(result));
     }

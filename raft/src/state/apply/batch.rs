@@ -13,11 +13,16 @@ use holdfast_proto::{
         AppliedRecord, BarrierRecord, Done, EntryRecord, Fenced, LeaseRecord, LogId, Membership,
         Outcome, Rejected, RosterRecord, TombstoneRecord, Unchanged, outcome,
     },
-    timeline::{FOREVER, Millis, Phase, Timeline, after},
+    timeline::{FOREVER, Millis, after},
     v1::ChangeCause,
 };
 
-use super::{clients::ClientTable, effects::BatchEffects, error::ApplyError};
+use super::{
+    clients::ClientTable,
+    deferral::{ENTRY_BUDGET, EntryBudget},
+    effects::BatchEffects,
+    error::ApplyError,
+};
 use crate::{
     state::{
         Generation,
@@ -26,8 +31,13 @@ use crate::{
         hash::{self, HashSum},
         leases::{ChangedLeases, Leases},
         memory::{Entry, Lookup, Memory},
-        record::{self, DueKind, FORMAT},
+        read::joined,
+        record::{self, BadRecord, DueKind, FORMAT},
         removals::Removals,
+        txn::{
+            TxnCost,
+            records::{Stamp, is_live},
+        },
         usage::UsageDelta,
     },
     storage::{Family, StateBatch, StateStore},
@@ -66,6 +76,13 @@ pub(crate) struct ApplyBatch<'a> {
     events: Vec<Change>,
     /// The earliest time at which an entry settled in this batch became stale; `FOREVER` if none.
     due_behind: Millis,
+    /// Whether a caller on this node waits for the outcomes.
+    pub(super) is_awaited: bool,
+    pub(super) entry_budget: EntryBudget,
+    /// The cost of all transactions in this batch.
+    pub(super) txn_cost: TxnCost,
+    /// The revision of the last transaction that changed several keys.
+    pub(super) multi_key_revision: Option<Revision>,
 }
 
 /// The entry that a command finds under a key, with its record decoded.
@@ -99,6 +116,7 @@ pub(crate) struct FinishedBatch {
     pub applied: AppliedRecord,
     /// The new roster, if it changed.
     pub roster: Option<RosterRecord>,
+    pub multi_key_revision: Option<Revision>,
 }
 
 impl<'a> ApplyBatch<'a> {
@@ -114,6 +132,7 @@ impl<'a> ApplyBatch<'a> {
         clients: &'a mut ClientTable,
         applied: AppliedRecord,
         roster_before: Option<Arc<RosterRecord>>,
+        is_awaited: bool,
     ) -> Self {
         Self {
             store: store.as_ref(),
@@ -136,6 +155,10 @@ impl<'a> ApplyBatch<'a> {
             commands: 0,
             events: Vec::new(),
             due_behind: FOREVER,
+            is_awaited,
+            entry_budget: EntryBudget::default(),
+            txn_cost: TxnCost::default(),
+            multi_key_revision: None,
         }
     }
 
@@ -166,7 +189,9 @@ impl<'a> ApplyBatch<'a> {
     /// Returns whether the batch must end: it is large, or it changed barriers, which are simpler
     /// to evaluate once published.
     pub(crate) fn is_full(&self) -> bool {
-        self.commands >= BATCH_COMMANDS || !self.own_barriers.is_empty()
+        self.commands >= BATCH_COMMANDS
+            || self.txn_cost.exceeds(ENTRY_BUDGET)
+            || !self.own_barriers.is_empty()
     }
 
     pub(crate) fn has_applied(&self, log_id: LogId) -> bool {
@@ -204,6 +229,7 @@ impl<'a> ApplyBatch<'a> {
             due_behind: self.due_behind,
             applied: self.applied,
             roster: self.roster,
+            multi_key_revision: self.multi_key_revision,
         }
     }
 }
@@ -248,10 +274,31 @@ impl ApplyBatch<'_> {
         match self.memory.peek(key) {
             Lookup::Found(entry) => Ok(Some(entry)),
             Lookup::Absent => Ok(None),
-            // Commands need only the record, so the value stays on disk.
+            // Most commands need only the record, so the value stays on disk.
             Lookup::Unknown(_) => Ok(crate::state::read::read_record(self.store, key)?
                 .map(|record| Entry::without_value(key, &record))),
         }
+    }
+
+    /// Returns the value of an entry that `entry` returned; empty if there is no entry.
+    pub(crate) fn value(
+        &self,
+        key: &Key,
+        stored: Option<&ExistingEntry>,
+    ) -> Result<Bytes, ApplyError> {
+        let Some(stored) = stored else {
+            return Ok(Bytes::new());
+        };
+        if let Some(value) = stored.entry.value() {
+            return Ok(value);
+        }
+        // An entry whose value this batch wrote has that value, so the store's is current.
+        let entry = joined(key, &stored.record, self.store.get(Family::Value, key)?)?;
+        let value = entry.and_then(|entry| entry.value());
+        Ok(value.ok_or_else(|| BadRecord::Damaged {
+            what: "value",
+            reason: "its hash does not match its entry".into(),
+        })?)
     }
 
     pub(crate) fn tombstone(&self, key: &Key) -> Result<Option<TombstoneRecord>, ApplyError> {
@@ -333,16 +380,22 @@ impl ApplyBatch<'_> {
 
     /// Returns the record if it has a value that has not expired.
     pub(crate) fn live<'e>(&self, stored: Option<&'e ExistingEntry>) -> Option<&'e EntryRecord> {
-        stored.map(|stored| &stored.record).filter(|record| {
-            !record.is_negative
-                && Timeline::from(*record).phase(self.applied.log_time_ms) != Phase::Expired
-        })
+        let record = stored.map(|stored| &stored.record);
+        record.filter(|record| is_live(record, self.applied.log_time_ms))
     }
 }
 
 // ---- writes ----
 
 impl ApplyBatch<'_> {
+    /// Returns the revision and time of the next write.
+    pub(crate) fn next_stamp(&self) -> Stamp {
+        Stamp {
+            revision: self.applied.revision + 1,
+            now: self.applied.log_time_ms,
+        }
+    }
+
     /// Assigns the next revision to a new value.
     pub(crate) fn stamped(&mut self, record: EntryRecord) -> EntryRecord {
         self.applied.revision += 1;
@@ -549,14 +602,19 @@ impl ApplyBatch<'_> {
         key: &Key,
         old: Option<&ExistingEntry>,
     ) {
-        let changed = self.key_change(key, old);
+        let changed = self.key_change(cause, key, old);
         self.emit_change(cause, ChangeKind::Key(changed));
     }
 
-    pub(crate) fn key_change(&self, key: &Key, old: Option<&ExistingEntry>) -> KeyChange {
+    pub(crate) fn key_change(
+        &self,
+        cause: ChangeCause,
+        key: &Key,
+        old: Option<&ExistingEntry>,
+    ) -> KeyChange {
         let now = self.entries.get(key).and_then(Option::as_ref);
         let old_tags = old.map_or(&[][..], |old| &old.record.tags);
-        KeyChange::new(key, now, old_tags, self.applied.revision)
+        KeyChange::new(cause, key, now, old_tags, self.applied.revision)
     }
 
     pub(crate) fn done(&self, existed: bool) -> Outcome {

@@ -2,7 +2,8 @@
 //!
 //! The limits depend only on the log: 1,024 outcomes per client (the lowest sequence number is
 //! dropped, and then rejected rather than applied twice), 100,000 clients (the least recently seen
-//! is dropped), and 10 idle minutes of log time.
+//! is dropped), and 10 idle minutes of log time. An outcome takes at most 4 KiB in the store, and is
+//! in memory only during its own batch.
 
 use std::{
     collections::{BTreeSet, HashMap},

@@ -34,7 +34,7 @@ impl ApplyBatch<'_> {
         self.usage.count_evictions(removed.len());
         let mut events = Vec::with_capacity(removed.len());
         for (key, old) in removed {
-            events.push(self.key_change(&key, Some(&old)));
+            events.push(self.key_change(ChangeCause::Evict, &key, Some(&old)));
             let changed = old.record.changed;
             // A tombstone for every eviction could take more space than the cache holds.
             if changed <= evict.fence_revision {

@@ -6,12 +6,14 @@
 
 mod batch;
 pub(crate) mod clients;
+pub(crate) mod deferral;
 mod effects;
 pub(crate) mod error;
 mod evict;
 mod leases;
 mod members;
 mod tag_index;
+mod txn;
 mod upstreams;
 
 use std::sync::{Arc, atomic::Ordering};
@@ -22,9 +24,9 @@ use holdfast_proto::{
     limits::TOMBSTONE_KEPT,
     peer::{
         self, AppliedRecord, Command, CommitFetch, Conflict, EntryRecord, ExtendStaleIfError,
-        FailureRecord, FetchFailed, Fetched, Lifetime, LogEntry, LogId, NotFound, Outcome,
-        RetireBarriers, Revalidated, Set, Settle, StateHash, Sweep, SweepKey, Touch, command::Op,
-        commit_fetch, outcome,
+        FailureRecord, FetchFailed, Fetched, LogEntry, LogId, NotFound, Outcome, RetireBarriers,
+        Revalidated, Set, Settle, StateHash, Sweep, SweepKey, Touch, command::Op, commit_fetch,
+        outcome,
     },
     reason,
     timeline::{Millis, Timeline, after},
@@ -35,14 +37,16 @@ use prost::Message as _;
 use self::{
     batch::{ApplyBatch, ExistingEntry, FinishedBatch, rejected},
     clients::DedupLookup,
+    deferral::{EntryBudget, deferred},
     error::ApplyError,
 };
 use super::{
     BarrierCount, Committed, CommittedPayload, State,
     barriers::{self, BarrierStamp},
-    feed::ChangeKind,
+    feed::{ChangeKind, KeyChange},
     hash,
     record::{FEATURE_LEVEL, FORMAT},
+    txn::records::{at, may_set, may_touch},
     write::Writer,
 };
 
@@ -64,17 +68,14 @@ impl State {
         let mut outcomes = Vec::with_capacity(run.len());
         while outcomes.len() < run.len() {
             let rest = &run[outcomes.len()..];
-            outcomes.append(&mut self.apply_batch(rest)?);
-        }
-        if let Some(last) = run.last() {
-            self.passed_index
-                .fetch_max(last.log_id.index, Ordering::AcqRel);
+            outcomes.append(&mut self.apply_batch(rest, true)?);
         }
         Ok(outcomes)
     }
 
     /// Returns whether `run` can be applied inline on an async thread: a single small entry of new
-    /// Sets, ticks or pace changes that needs no disk read. Leaves the entry decoded in place.
+    /// Sets, light transactions, ticks or pace changes that needs no disk read. Leaves the entry
+    /// decoded in place.
     pub(crate) fn is_light(&self, run: &mut [Committed]) -> bool {
         let [one] = run else {
             return false;
@@ -95,19 +96,32 @@ impl State {
         };
         let is_light = |command: &Command| {
             let is_repeated = |request| writer.clients.remembers(request);
-            matches!(command.op, Some(Op::Set(_) | Op::Tick(_) | Op::SetPace(_)))
-                && !command.request_id.as_ref().is_some_and(is_repeated)
+            let is_light = match &command.op {
+                Some(Op::Txn(transaction)) => txn::is_light(transaction),
+                op => matches!(op, Some(Op::Set(_) | Op::Tick(_) | Op::SetPace(_))),
+            };
+            is_light && !command.request_id.as_ref().is_some_and(is_repeated)
+        };
+        let items = |command: &Command| match &command.op {
+            Some(Op::Txn(txn)) => txn.compare.len() + txn.then.len().max(txn.otherwise.len()),
+            _ => 1,
         };
         let Ok(entry) = decode(one.log_id, encoded) else {
             return false;
         };
-        let all_are = entry.commands.len() <= LIGHT_COMMANDS && entry.commands.iter().all(is_light);
+        let all_are = entry.commands.iter().map(items).sum::<usize>() <= LIGHT_COMMANDS
+            && entry.commands.iter().all(is_light);
         one.payload = CommittedPayload::Decoded(entry);
         all_are
     }
 
     /// Applies as many leading entries of `run` as fit in one batch, and returns their outcomes.
-    fn apply_batch(self: &Arc<Self>, run: &[Committed]) -> Result<Vec<Vec<Outcome>>, ApplyError> {
+    /// Unless they are awaited, the results of transactions lack the values that nothing retains.
+    pub(crate) fn apply_batch(
+        self: &Arc<Self>,
+        run: &[Committed],
+        is_awaited: bool,
+    ) -> Result<Vec<Vec<Outcome>>, ApplyError> {
         let mut writer = self.writer.lock();
         // Load under the lock, because a snapshot may just have replaced the generation.
         let generation = self.generation.load_full();
@@ -117,6 +131,7 @@ impl State {
             clients,
             AppliedRecord::clone(&published.applied),
             published.roster.clone(),
+            is_awaited,
         );
         let mut outcomes = Vec::with_capacity(run.len());
         let mut hashes = Vec::new();
@@ -160,12 +175,15 @@ impl State {
             due_behind,
             applied,
             roster,
+            multi_key_revision,
         } = batch.finish();
 
         self.visible.store(applied.revision, Ordering::Release);
+        let publication = multi_key_revision.map(|revision| self.txn_sequence.publish(revision));
         generation.store.write(batch)?;
         generation.memory.apply(changes);
         generation.barriers.apply(barriers);
+        drop(publication);
         generation.leases.apply(leases);
         self.commit_usage(&generation, usage);
         self.due_behind.fetch_min(due_behind, Ordering::AcqRel);
@@ -180,6 +198,10 @@ impl State {
         self.remember_hashes(hashes);
         self.publish(&writer);
         self.feed.append(events);
+        if let Some(last) = run[..outcomes.len()].last() {
+            self.passed_index
+                .fetch_max(last.log_id.index, Ordering::AcqRel);
+        }
         Ok(outcomes)
     }
 }
@@ -213,6 +235,7 @@ impl ApplyBatch<'_> {
             .forget_idle(self.applied.log_time_ms, &mut self.effects);
 
         self.reserve(entry.commands.len());
+        self.entry_budget = EntryBudget::default();
         let mut outcomes = Vec::with_capacity(entry.commands.len());
         for command in &entry.commands {
             outcomes.push(self.command(log_id, command)?);
@@ -227,6 +250,9 @@ impl ApplyBatch<'_> {
         let op = command.op.as_ref().ok_or(ApplyError::UnknownCommand {
             index: log_id.index,
         })?;
+        if self.entry_budget.next_is_deferred() {
+            return Ok(deferred());
+        }
         let Some(request) = &command.request_id else {
             return self.operation(log_id, op);
         };
@@ -236,16 +262,23 @@ impl ApplyBatch<'_> {
             self.applied.log_time_ms,
             &mut self.effects,
         )? {
-            DedupLookup::Done(outcome) => Ok(outcome),
+            DedupLookup::Done(outcome) => Ok(match op {
+                Op::Txn(txn) => self.repeat_txn(txn, outcome),
+                _ => outcome,
+            }),
             DedupLookup::Forgotten => Ok(rejected(
                 reason::INVALID_FIELD,
                 "request_id: this request was already answered, and its outcome is forgotten",
             )),
             DedupLookup::New => {
-                let outcome = self.operation(log_id, op)?;
+                let (outcome, summary) = match op {
+                    Op::Txn(txn) => self.txn(log_id, txn, true)?,
+                    _ => (self.operation(log_id, op)?, None),
+                };
                 // A rejected command had no effect, so a retry may succeed.
                 if !matches!(outcome.result, Some(outcome::Result::Rejected(_))) {
-                    self.clients.remember(request, &outcome, &mut self.effects);
+                    let retained = summary.as_ref().unwrap_or(&outcome);
+                    self.clients.remember(request, retained, &mut self.effects);
                 }
                 Ok(outcome)
             }
@@ -256,6 +289,7 @@ impl ApplyBatch<'_> {
         match op {
             Op::Set(set) => self.set(log_id, set),
             Op::Touch(touch) => self.touch(log_id, touch),
+            Op::Txn(txn) => Ok(self.txn(log_id, txn, false)?.0),
             Op::ExtendStaleIfError(extend) => self.extend_stale_if_error(log_id, extend),
             Op::Delete(delete) => self.delete(&key(log_id, &delete.key)?),
             Op::Invalidate(invalidate) => self.invalidate(&key(log_id, &invalidate.key)?),
@@ -288,68 +322,36 @@ impl ApplyBatch<'_> {
     fn set(&mut self, log_id: LogId, set: &Set) -> Result<Outcome, ApplyError> {
         let key = key(log_id, &set.key)?;
         let old = self.entry(&key)?;
-        let live_version = self.live(old.as_ref()).map_or(0, |record| record.version);
-        let lost = set.if_version.is_some_and(|wanted| wanted != live_version)
-            || (set.if_absent && live_version != 0);
-        if lost {
+        let live = self.live(old.as_ref());
+        let live_version = live.map_or(0, |record| record.version);
+        if !may_set(set, live_version) {
             return Ok(self.conflict(live_version));
         }
-
-        let timeline = match self.live(old.as_ref()) {
-            // Older members ignore the field, so it takes effect only once none is left.
-            Some(live) if set.keep_ttl && self.applied.feature_level >= 8 => Timeline {
-                fetched_at: self.applied.log_time_ms,
-                ..Timeline::from(live)
-            },
-            _ => self.timeline_from_now(set.lifetime, set.expires_at_ms),
-        };
-        let value = &set.value;
-        let record = self.stamped(EntryRecord {
-            origin: set.origin,
-            size_bytes: value.len() as u64,
-            content_hash: content_hash(value),
-            content_type: set.content_type.clone(),
-            tags: set.tags.clone(),
-            ..at(timeline)
-        });
-        self.put_entry(&key, old.as_ref(), record, Some(value));
-        self.void_lease(&key);
-        self.emit_key_change(ChangeCause::Set, &key, old.as_ref());
-        Ok(self.done(live_version != 0))
+        // Older members ignore `keep_ttl`, so it takes effect only once none is left.
+        let kept = live.filter(|_| set.keep_ttl && self.applied.feature_level >= 8);
+        let record = Some(self.next_stamp().set(set, kept));
+        self.write_alone(
+            &key,
+            old.as_ref(),
+            record,
+            Some(&set.value),
+            ChangeCause::Set,
+        )
     }
 
-    /// Resets an entry's TTL and stale windows. Its value, version and age do not change.
     fn touch(&mut self, log_id: LogId, touch: &Touch) -> Result<Outcome, ApplyError> {
         let key = key(log_id, &touch.key)?;
         let old = self.entry(&key)?;
         let live = self.live(old.as_ref());
         let live_version = live.map_or(0, |record| record.version);
-        if touch
-            .if_version
-            .is_some_and(|wanted| wanted != live_version)
-        {
+        if !may_touch(touch, live_version) {
             return Ok(self.conflict(live_version));
         }
         let Some(live) = live else {
             return Ok(self.done(false));
         };
-        let timeline = self.timeline_from_now(touch.lifetime, touch.expires_at_ms);
-        self.applied.revision += 1;
-        let record = EntryRecord {
-            changed: self.applied.revision,
-            changed_at_ms: self.applied.log_time_ms,
-            refresh_at_ms: timeline.refresh_at,
-            fresh_until_ms: timeline.fresh_until,
-            stale_while_revalidate_ms: timeline.stale_while_revalidate,
-            stale_if_error_ms: timeline.stale_if_error,
-            keep_ms: timeline.keep,
-            directives: None,
-            ..live.clone()
-        };
-        self.put_entry(&key, old.as_ref(), record, None);
-        self.void_lease(&key);
-        self.emit_key_change(ChangeCause::Touch, &key, old.as_ref());
-        Ok(self.done(true))
+        let record = Some(self.next_stamp().touch(touch, live));
+        self.write_alone(&key, old.as_ref(), record, None, ChangeCause::Touch)
     }
 
     /// Lengthens stale-if-error windows. Takes no revision, so that it fences no fetch or lease.
@@ -374,20 +376,6 @@ impl ApplyBatch<'_> {
         Ok(self.unchanged())
     }
 
-    /// Builds the timeline for a lifetime that a client supplied.
-    fn timeline_from_now(
-        &self,
-        lifetime: Option<Lifetime>,
-        expires_at_ms: Option<Millis>,
-    ) -> Timeline {
-        let now = self.applied.log_time_ms;
-        let mut timeline = Timeline::from_lifetime(now, 0, 0, &lifetime.unwrap_or_default());
-        if let Some(expires_at) = expires_at_ms {
-            timeline.fresh_until = expires_at;
-        }
-        timeline
-    }
-
     fn conflict(&self, live_version: Revision) -> Outcome {
         outcome::Result::Conflict(Conflict {
             version: live_version,
@@ -398,45 +386,54 @@ impl ApplyBatch<'_> {
 
     fn delete(&mut self, key: &Key) -> Result<Outcome, ApplyError> {
         let old = self.entry(key)?;
-        let existed = self.live(old.as_ref()).is_some();
-        self.applied.revision += 1;
-        if let Some(old) = &old {
-            self.remove_entry(key, &old.record, self.applied.revision);
-        }
-        self.void_lease(key);
-        self.emit_key_change(ChangeCause::Delete, key, old.as_ref());
-        self.put_new_tombstone(key)?;
-        Ok(self.done(existed))
-    }
-
-    /// Writes a tombstone at the current revision and log time.
-    fn put_new_tombstone(&mut self, key: &Key) -> Result<(), ApplyError> {
-        let kept_ms = TOMBSTONE_KEPT.as_millis() as Millis;
-        let until = after(self.applied.log_time_ms, kept_ms);
-        self.put_tombstone(key, self.applied.revision, until)
+        self.write_alone(key, old.as_ref(), None, None, ChangeCause::Delete)
     }
 
     fn invalidate(&mut self, key: &Key) -> Result<Outcome, ApplyError> {
-        self.void_lease(key);
-        let Some(old) = self.entry(key)? else {
-            self.applied.revision += 1;
-            self.emit_key_change(ChangeCause::Invalidate, key, None);
-            self.put_new_tombstone(key)?;
-            return Ok(self.done(false));
-        };
-        let existed = self.live(Some(&old)).is_some();
-        let timeline = Timeline::from(&old.record).invalidated(self.applied.log_time_ms);
+        let old = self.entry(key)?;
+        let stamp = self.next_stamp();
+        let record = old.as_ref().map(|old| stamp.invalidate(&old.record));
+        self.write_alone(key, old.as_ref(), record, None, ChangeCause::Invalidate)
+    }
+
+    /// Writes one key at a revision of its own.
+    fn write_alone(
+        &mut self,
+        key: &Key,
+        old: Option<&ExistingEntry>,
+        record: Option<EntryRecord>,
+        value: Option<&Bytes>,
+        cause: ChangeCause,
+    ) -> Result<Outcome, ApplyError> {
+        let existed = self.live(old).is_some();
         self.applied.revision += 1;
-        let record = EntryRecord {
-            changed: self.applied.revision,
-            changed_at_ms: self.applied.log_time_ms,
-            refresh_at_ms: timeline.refresh_at,
-            fresh_until_ms: timeline.fresh_until,
-            ..old.record.clone()
-        };
-        self.put_entry(key, Some(&old), record, None);
-        self.emit_key_change(ChangeCause::Invalidate, key, Some(&old));
+        let change = self.write_key(key, old, record, value, cause)?;
+        self.emit_change(cause, ChangeKind::Key(change));
         Ok(self.done(existed))
+    }
+
+    /// Writes a client's change of one key at the current revision, and voids the key's lease. A key
+    /// without a `record` gets a tombstone. `value` is `None` if it does not change.
+    fn write_key(
+        &mut self,
+        key: &Key,
+        old: Option<&ExistingEntry>,
+        record: Option<EntryRecord>,
+        value: Option<&Bytes>,
+        cause: ChangeCause,
+    ) -> Result<KeyChange, ApplyError> {
+        if let Some(record) = record {
+            self.put_entry(key, old, record, value);
+        } else {
+            if let Some(old) = old {
+                self.remove_entry(key, &old.record, self.applied.revision);
+            }
+            let kept_ms = TOMBSTONE_KEPT.as_millis() as Millis;
+            let until = after(self.applied.log_time_ms, kept_ms);
+            self.put_tombstone(key, self.applied.revision, until)?;
+        }
+        self.void_lease(key);
+        Ok(self.key_change(cause, key, old))
     }
 
     /// Stores the result of a fetch, unless the term or the key changed after the fetch started.
@@ -665,7 +662,7 @@ impl ApplyBatch<'_> {
         for (key, old) in removed {
             // A replica that has the last change finds the entry expired, even before this sweep.
             self.remove_entry(&key, &old.record, old.record.changed);
-            events.push(self.key_change(&key, Some(&old)));
+            events.push(self.key_change(ChangeCause::Sweep, &key, Some(&old)));
             self.keep_fence(&key, old.record.changed, old.record.changed_at_ms)?;
         }
         self.emit_change(ChangeCause::Sweep, ChangeKind::Keys(events.into()));
@@ -749,18 +746,6 @@ pub(super) fn failure(failed: &FetchFailed, now: Millis) -> FailureRecord {
         count: failed.count,
         at_ms: now,
         next_attempt_ms: after(now, failed.retry_after_ms),
-    }
-}
-
-pub(super) fn at(timeline: Timeline) -> EntryRecord {
-    EntryRecord {
-        fetched_at_ms: timeline.fetched_at,
-        refresh_at_ms: timeline.refresh_at,
-        fresh_until_ms: timeline.fresh_until,
-        stale_while_revalidate_ms: timeline.stale_while_revalidate,
-        stale_if_error_ms: timeline.stale_if_error,
-        keep_ms: timeline.keep,
-        ..Default::default()
     }
 }
 

@@ -64,6 +64,16 @@ impl View {
         self.head.timeline.refresh_at <= self.head.changed_at
     }
 
+    /// Returns the record with the effects of barriers, for loading into a transaction's overlay.
+    pub fn record(&self) -> EntryRecord {
+        EntryRecord {
+            changed: self.head.changed,
+            refresh_at_ms: self.head.timeline.refresh_at,
+            fresh_until_ms: self.head.timeline.fresh_until,
+            ..self.entry.record()
+        }
+    }
+
     pub fn timeline(&self) -> &Timeline {
         &self.head.timeline
     }

@@ -9,6 +9,7 @@ mod reads;
 mod removals;
 mod revalidation;
 mod touch;
+mod txn;
 
 use std::{path::Path, time::Duration};
 

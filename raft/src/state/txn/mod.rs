@@ -1,0 +1,36 @@
+//! The evaluator of transaction operations. Apply runs it to commit a transaction, and a node runs it
+//! to predict one. It is pure: it sees only its operations, the loaded entries and a timestamp.
+
+mod numbers;
+mod overlay;
+pub(super) mod records;
+
+use bytes::Bytes;
+use holdfast_proto::peer::{Set, TxnOp, txn_op::Op};
+
+pub(super) use self::overlay::{Interrupt, KeyWrite, TxnCost};
+pub use self::{
+    numbers::{is_decimal, parse_integer},
+    overlay::Overlay,
+};
+
+/// Returns the keys that an operation names. The source of a copy comes first.
+pub fn keys(op: &TxnOp) -> impl Iterator<Item = &Bytes> {
+    let mut sets: &[Set] = &[];
+    let (first, second) = match &op.op {
+        Some(Op::Get(get)) => (Some(&get.key), None),
+        Some(Op::Set(set)) => (set.set.as_ref().map(|set| &set.key), None),
+        Some(Op::Delete(delete)) => (Some(&delete.key), None),
+        Some(Op::Invalidate(invalidate)) => (Some(&invalidate.key), None),
+        Some(Op::Touch(touch)) => (touch.touch.as_ref().map(|touch| &touch.key), None),
+        Some(Op::Modify(modify)) => (Some(&modify.key), None),
+        Some(Op::Copy(copy)) => (Some(&copy.from), Some(&copy.to)),
+        Some(Op::SetAll(all)) => {
+            sets = &all.sets;
+            (None, None)
+        }
+        None => (None, None),
+    };
+    let named = first.into_iter().chain(second);
+    named.chain(sets.iter().map(|set| &set.key))
+}
