@@ -226,7 +226,7 @@ impl Subscription {
         self.position
     }
 
-    /// Passes each matching change to `take`, in order, until it returns `Stop`. Returns whether the
+    /// Passes each matching change to `take`, in order, while it returns `Continue`. Returns whether the
     /// subscription has caught up.
     pub(crate) fn read(
         &mut self,
@@ -260,8 +260,16 @@ impl Subscription {
                     break;
                 }
                 self.position = change.revision;
-                if self.is_affected(change) && take(change) == ReadControl::Stop {
-                    return Ok(false);
+                if !self.is_affected(change) {
+                    continue;
+                }
+                match take(change) {
+                    ReadControl::Continue => {}
+                    ReadControl::Stop => return Ok(false),
+                    ReadControl::Repeat => {
+                        self.position = change.revision - 1;
+                        return Ok(false);
+                    }
                 }
             }
         }
@@ -285,6 +293,8 @@ impl Subscription {
 pub(crate) enum ReadControl {
     Continue,
     Stop,
+    /// Stops, and passes the same change again in the next read.
+    Repeat,
 }
 
 impl Drop for Subscription {

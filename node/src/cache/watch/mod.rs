@@ -21,7 +21,7 @@ use futures::{
 };
 use holdfast_proto::{
     Key, Scope, Token,
-    limits::SCAN_MESSAGE_BYTES,
+    limits::{CLIENT_MESSAGE_BYTES_MAX, SCAN_MESSAGE_BYTES},
     reason,
     timeline::{Millis, timestamp},
     v1::{self, watch_event},
@@ -61,6 +61,8 @@ const EVENT_BYTES: usize = 192;
 /// Where a message is cut while the watch buffers are busy. Small events then need no buffer space,
 /// and a watcher that waits for it holds little more than one value.
 const BUSY_MESSAGE_BYTES: usize = 2 << 10;
+/// The events of one revision share a message up to this size, which leaves room for the token.
+const REVISION_MESSAGE_BYTES: usize = CLIENT_MESSAGE_BYTES_MAX - (256 << 10);
 
 /// A validated Watch request.
 struct WatchParams {
@@ -105,6 +107,8 @@ struct ShardWatch {
     changes: Subscription,
     /// The scan of the entries that were stored when the watch began; `None` once all are sent.
     first_state: Option<RowBuffer>,
+    /// The keys of the next change that earlier messages have covered.
+    keys_sent: usize,
 }
 
 /// The events of the next message.
@@ -169,6 +173,7 @@ impl Cache {
                         first_state: first_state.then(|| RowBuffer::new(target.prefix())),
                         replica,
                         changes,
+                        keys_sent: 0,
                     });
                 }
                 Err(Compacted { oldest: kept }) => {
@@ -389,7 +394,7 @@ impl ShardWatch {
             .first_state
             .as_ref()
             .and_then(|first| first.from.as_ref());
-        let replica = &self.replica;
+        let (replica, keys_sent) = (&self.replica, &mut self.keys_sent);
         let read = self.changes.read(|change| {
             match &change.what {
                 ChangeKind::Scope { scope, deletes } => {
@@ -397,11 +402,17 @@ impl ShardWatch {
                     event.into_iter().for_each(|event| message.push(event));
                 }
                 ChangeKind::Key(_) | ChangeKind::Keys(_) => {
-                    for changed in change.keys() {
+                    let keys = change.keys().iter().enumerate();
+                    for (index, changed) in keys.skip(std::mem::take(keys_sent)) {
                         // The scan will read the later keys in their new state.
                         let is_ahead = scanned.is_some_and(|from| changed.key() >= &from[..]);
                         if !is_ahead && filter.matches(changed) {
-                            message.push(filter.change(replica, change, changed));
+                            let event = filter.change(replica, change, changed);
+                            if message.bytes + event_bytes(&event) > REVISION_MESSAGE_BYTES {
+                                *keys_sent = index;
+                                return ReadControl::Repeat;
+                            }
+                            message.push(event);
                         }
                     }
                 }
@@ -437,7 +448,7 @@ impl EventFilter {
     fn change(&self, replica: &Replica, change: &Change, changed: &KeyChange) -> v1::WatchEvent {
         let (key, view, now) = (changed.owned_key(), changed.view(), replica.now());
         v1::WatchEvent {
-            cause: change.cause.into(),
+            cause: changed.cause().into(),
             target: Some(watch_event::Target::Key(key.as_bytes().clone())),
             shard: replica.shard(),
             revision: change.revision,
@@ -520,23 +531,27 @@ impl EventBatch {
     }
 
     fn push(&mut self, event: v1::WatchEvent) {
-        let key = match &event.target {
-            Some(watch_event::Target::Key(key) | watch_event::Target::Prefix(key)) => key.len(),
-            Some(watch_event::Target::Tag(tag)) => tag.len(),
-            Some(watch_event::Target::All(_)) | None => 0,
-        };
-        let value = event
-            .answer
-            .as_ref()
-            .and_then(|answer| answer.value.as_ref());
-        let tags: usize = event.tags.iter().map(String::len).sum();
-        self.bytes += EVENT_BYTES + key + tags + value.map_or(0, Bytes::len);
+        self.bytes += event_bytes(&event);
         self.events.push(event);
     }
 
     fn is_full(&self) -> bool {
         self.bytes >= self.bytes_max
     }
+}
+
+/// Estimates the encoded size of an event.
+fn event_bytes(event: &v1::WatchEvent) -> usize {
+    let key = match &event.target {
+        Some(watch_event::Target::Key(key) | watch_event::Target::Prefix(key)) => key.len(),
+        Some(watch_event::Target::Tag(tag)) => tag.len(),
+        Some(watch_event::Target::All(_)) | None => 0,
+    };
+    let answer = event.answer.as_ref().map_or(0, |answer| {
+        answer.content_type.len() + answer.value.as_ref().map_or(0, Bytes::len)
+    });
+    let tags: usize = event.tags.iter().map(|tag| tag.len() + 3).sum();
+    EVENT_BYTES + key + tags + answer
 }
 
 /// Fails with BEHIND, on which clients try another node at once. On NO_LEADER they would wait for this one.
