@@ -13,14 +13,17 @@ use prost::{
 };
 
 use crate::{
-    limits::{BATCH_KEYS_MAX, EXCHANGE_CALLS_MAX, TAGS_MAX},
+    limits::{BATCH_KEYS_MAX, EXCHANGE_CALLS_MAX, TAGS_MAX, TXN_ITEMS_MAX},
     peer,
-    v1::{self, exchange_call::Call},
+    v1::{self, exchange_call::Call, txn_op::Op},
 };
 
 const EXCHANGE_CALLS_FIELD: u32 = 1;
 const CALL_SET_FIELD: u32 = 5;
 const FORWARDED_SET_FIELD: u32 = 2;
+const TXN_THEN_FIELD: u32 = 2;
+const TXN_OTHERWISE_FIELD: u32 = 3;
+const OP_SET_FIELD: u32 = 2;
 
 /// Above what any node sends: 1,024 entries or commands, 10,024 fetches or 8,000 reported keys.
 const PEER_FIELDS_MAX: usize = 1 << 14;
@@ -58,6 +61,10 @@ pub(super) fn decode<M: Message + Default + 'static>(mut input: Bytes) -> Result
     } else if let Some(request) = any.downcast_mut::<v1::SetRequest>() {
         merge(request, &mut input)?;
     } else if let Some(request) = any.downcast_mut::<v1::CompleteLeaseRequest>() {
+        merge(request, &mut input)?;
+    } else if let Some(request) = any.downcast_mut::<v1::TxnRequest>() {
+        merge(request, &mut input)?;
+    } else if let Some(request) = any.downcast_mut::<v1::AtomicGetRequest>() {
         merge(request, &mut input)?;
     } else if let Some(request) = any.downcast_mut::<peer::ReadRequest>() {
         merge(request, &mut input)?;
@@ -158,6 +165,50 @@ impl Bounded for v1::CompleteLeaseRequest {
     }
 }
 
+impl Bounded for v1::TxnRequest {
+    fn is_over_limit(&self) -> bool {
+        self.compare.len() + self.then.len() + self.otherwise.len() > TXN_ITEMS_MAX
+    }
+
+    fn merge_child(&mut self, tag: u32, input: &mut Bytes) -> Option<Result<(), DecodeError>> {
+        let branch = match tag {
+            TXN_THEN_FIELD => &mut self.then,
+            TXN_OTHERWISE_FIELD => &mut self.otherwise,
+            _ => return None,
+        };
+        let mut op = v1::TxnOp::default();
+        let merged = merge_nested(&mut op, input);
+        branch.push(op);
+        Some(merged)
+    }
+}
+
+impl Bounded for v1::TxnOp {
+    fn merge_child(&mut self, tag: u32, input: &mut Bytes) -> Option<Result<(), DecodeError>> {
+        (tag == OP_SET_FIELD).then(|| {
+            if let Some(Op::Set(set)) = &mut self.op {
+                return merge_nested(set, input);
+            }
+            let mut set = v1::TxnSet::default();
+            merge_nested(&mut set, input)?;
+            self.op = Some(Op::Set(set));
+            Ok(())
+        })
+    }
+}
+
+impl Bounded for v1::TxnSet {
+    fn is_over_limit(&self) -> bool {
+        self.tags.len() > TAGS_MAX
+    }
+}
+
+impl Bounded for v1::AtomicGetRequest {
+    fn is_over_limit(&self) -> bool {
+        self.keys.len() > BATCH_KEYS_MAX
+    }
+}
+
 impl Bounded for peer::ReadRequest {
     fn is_over_limit(&self) -> bool {
         self.keys.len() > BATCH_KEYS_MAX
@@ -233,6 +284,35 @@ mod tests {
     }
 
     #[test]
+    fn transaction_lists_share_one_limit() {
+        let op = |tags: usize| v1::TxnOp {
+            op: Some(Op::Set(v1::TxnSet {
+                tags: set(tags).tags,
+                ..Default::default()
+            })),
+        };
+        assert_limit(TXN_ITEMS_MAX, |items| v1::TxnRequest {
+            compare: vec![v1::TxnCompare::default(); items],
+            ..Default::default()
+        });
+        assert_limit(TXN_ITEMS_MAX, |items| v1::TxnRequest {
+            compare: vec![v1::TxnCompare::default(); 10],
+            then: vec![op(1); 10],
+            otherwise: vec![op(1); items - 20],
+            ..Default::default()
+        });
+        assert_limit(TAGS_MAX, |tags| v1::TxnRequest {
+            then: vec![op(tags), op(1)],
+            otherwise: vec![op(tags)],
+            ..Default::default()
+        });
+        assert_limit(BATCH_KEYS_MAX, |keys| v1::AtomicGetRequest {
+            keys: vec!["key".into(); keys],
+            ..Default::default()
+        });
+    }
+
+    #[test]
     fn split_message_shares_one_limit() {
         let call = exchange(&[1]).calls[0].encode_to_vec().repeat(1000);
         let mut input = Vec::new();
@@ -281,11 +361,17 @@ mod tests {
             }
         }
         let bounded = [
+            "AtomicGet.keys",
             "BatchGet.keys",
             "CompleteLease.tags",
             "Exchange.calls",
             "Exchange.calls.set.tags",
             "Set.tags",
+            "Txn.compare",
+            "Txn.otherwise",
+            "Txn.otherwise.set.tags",
+            "Txn.then",
+            "Txn.then.set.tags",
         ];
         assert_eq!(Vec::from_iter(lists), bounded, "a new list needs a limit");
     }
