@@ -7,7 +7,7 @@
 
 mod status;
 
-pub(crate) use self::status::error_of;
+pub(crate) use self::status::{REASON_TRAILER, error_of};
 
 use std::{borrow::Cow, collections::HashMap, io, time::Duration};
 

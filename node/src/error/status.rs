@@ -1,14 +1,20 @@
 //! Converts errors to and from gRPC statuses, for clients and between nodes: `google.rpc.Status`
-//! with `ErrorInfo`, and `RetryInfo` if a retry can help.
+//! with `ErrorInfo`, and `RetryInfo` if a retry can help. The reason, `applied` and the leader are
+//! also plain trailers, for clients that cannot decode those details.
 
 use std::collections::HashMap;
 
 use holdfast_proto::reason;
-use tonic::{Status, metadata::MetadataValue};
+use tonic::{
+    Status,
+    metadata::{MetadataMap, MetadataValue},
+};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 use super::{Code, Details, Error, METADATA};
 
+pub(crate) const REASON_TRAILER: &str = "holdfast-reason";
+const APPLIED_TRAILER: &str = "holdfast-applied";
 /// The delay that gRPC's built-in retry policies honour (proposal A6).
 const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
@@ -21,9 +27,17 @@ impl From<Error> for Status {
             metadata,
             retry_after,
         } = error.into_details();
-        let leader = metadata
-            .get(reason::LEADER)
-            .and_then(|leader| MetadataValue::try_from(leader.as_str()).ok());
+        let mut trailers = MetadataMap::new();
+        let plain = |name: &str| metadata.get(name).map(String::as_str);
+        for (trailer, value) in [
+            (REASON_TRAILER, Some(&*reason)),
+            (APPLIED_TRAILER, plain(reason::APPLIED)),
+            (reason::LEADER_HEADER, plain(reason::LEADER)),
+        ] {
+            if let Some(value) = value.and_then(|value| MetadataValue::try_from(value).ok()) {
+                trailers.insert(trailer, value);
+            }
+        }
         let metadata: HashMap<String, String> = metadata
             .into_iter()
             .map(|(name, value)| (name.to_owned(), value))
@@ -32,15 +46,11 @@ impl From<Error> for Status {
         if retry_after.is_some() {
             details.set_retry_info(retry_after);
         }
-        let mut status = Self::with_error_details(code, message, details);
-        if let Some(leader) = leader {
-            status.metadata_mut().insert(reason::LEADER_HEADER, leader);
-        }
         if let Some(wait) = retry_after.filter(|_| code == tonic::Code::ResourceExhausted) {
             let wait = MetadataValue::from(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX));
-            status.metadata_mut().insert(PUSHBACK, wait);
+            trailers.insert(PUSHBACK, wait);
         }
-        status
+        Self::with_error_details_and_metadata(code, message, details, trailers)
     }
 }
 
@@ -119,6 +129,8 @@ mod tests {
             status.metadata().get(reason::LEADER_HEADER).unwrap(),
             "10.0.0.1:7400"
         );
+        assert_eq!(status.metadata().get(REASON_TRAILER).unwrap(), "NO_QUORUM");
+        assert_eq!(status.metadata().get(APPLIED_TRAILER).unwrap(), "unknown");
         let details = status.get_error_details();
         let info = details.error_info().unwrap();
         assert_eq!(
@@ -141,6 +153,7 @@ mod tests {
         assert!(error_of(&Status::unavailable("connection refused")).is_none());
         assert!(status.metadata().get(PUSHBACK).is_none());
         let full = Status::from(Error::new(reason::OVERLOADED, "full"));
+        assert!(full.metadata().get(APPLIED_TRAILER).is_none());
         assert_eq!(full.metadata().get(PUSHBACK).unwrap(), "100");
     }
 }

@@ -3,16 +3,21 @@
 use std::time::Duration;
 
 use holdfast_proto::{limits::CLIENT_MESSAGE_BYTES_MAX, reason};
-use http::HeaderMap;
-use tonic::{Status, body::Body};
+use http::{HeaderMap, HeaderValue};
+use tonic::{Status, body::Body, metadata::MetadataValue};
 
-use super::CONTROL_MESSAGE_BYTES_MAX;
+use super::{CONTROL_MESSAGE_BYTES_MAX, GRPC_STATUS};
 use crate::{
     api::{EarlyResponse, FrontEnd, ProtocolAdapter},
-    error::{Code, Error},
+    error::{Code, Error, REASON_TRAILER},
     request::Operation,
     telemetry::methods::Method,
 };
+
+/// The services whose requests carry keys and values.
+const DATA_SERVICES: [&str; 2] = ["holdfast.v1.CacheService/", "holdfast.v1.TxnService/"];
+/// UNIMPLEMENTED, as the header `grpc-status` spells it.
+const UNIMPLEMENTED: &[u8] = b"12";
 
 #[derive(Debug, Clone, Copy)]
 pub struct Grpc;
@@ -48,7 +53,11 @@ impl ProtocolAdapter for Grpc {
         answer: http::Response<Body>,
         method: &Method,
     ) -> (http::Response<Body>, Option<Code>) {
-        let answer = of_codec(answer, method);
+        let answer = if method.is_ours() {
+            of_codec(answer, method)
+        } else {
+            of_router(answer)
+        };
         let status = answer.extensions().get::<Status>();
         let code = status.map(|status| status.code().into());
         (answer, code.or((!method.is_ours()).then_some(Code::Ok)))
@@ -62,7 +71,7 @@ fn of_codec(answer: http::Response<Body>, method: &Method) -> http::Response<Bod
     let Some(status) = answer
         .extensions()
         .get::<Status>()
-        .filter(|status| method.is_ours() && status.details().is_empty())
+        .filter(|status| status.details().is_empty())
     else {
         return answer;
     };
@@ -72,17 +81,58 @@ fn of_codec(answer: http::Response<Body>, method: &Method) -> http::Response<Bod
             reason::INVALID_FIELD,
             format!("failed to decode the request: {}", status.message()),
         ),
+        tonic::Code::Unimplemented => return unsupported_encoding(status).into_http(),
         _ => return answer,
     };
     Status::from(error.not_applied()).into_http()
 }
 
-/// Blames the value if the request has one, since no other field can be that large.
-fn too_large(method: &Method) -> Error {
-    let limit = match method.rpc() {
-        Some(rpc) if rpc.starts_with("holdfast.v1.CacheService/") => CLIENT_MESSAGE_BYTES_MAX,
-        _ => CONTROL_MESSAGE_BYTES_MAX,
+fn unsupported_encoding(refusal: &Status) -> Status {
+    let message = format!("{}; use gzip or no compression", refusal.message());
+    let mut status = Status::from(Error::new(reason::NOT_BUILT, message).not_applied());
+    let accepted = MetadataValue::from_static("gzip,identity");
+    status
+        .metadata_mut()
+        .insert("grpc-accept-encoding", accepted);
+    status
+}
+
+/// Adds the reason to the router's refusal of an unknown method.
+fn of_router(mut answer: http::Response<Body>) -> http::Response<Body> {
+    let headers = answer.headers_mut();
+    let code = headers.get(&GRPC_STATUS);
+    if code.is_some_and(|code| code.as_bytes() == UNIMPLEMENTED) {
+        headers.insert(REASON_TRAILER, HeaderValue::from_static(reason::NOT_BUILT));
+    }
+    answer
+}
+
+/// Adds the reason to a codec error that ends a stream. Its code stays, since clients may match on it.
+pub(super) fn with_codec_reason(mut status: Status) -> Status {
+    let reason = match status.code() {
+        _ if !status.details().is_empty() => return status,
+        tonic::Code::OutOfRange => reason::TOO_LARGE,
+        tonic::Code::Internal => reason::INVALID_FIELD,
+        _ => return status,
     };
+    let reason = MetadataValue::from_static(reason);
+    status.metadata_mut().insert(REASON_TRAILER, reason);
+    status
+}
+
+/// Returns the size limit of a method's request messages.
+pub(super) fn message_bytes_max(method: &Method) -> usize {
+    let rpc = method.rpc().unwrap_or_default();
+    if DATA_SERVICES.iter().any(|&name| rpc.starts_with(name)) {
+        CLIENT_MESSAGE_BYTES_MAX
+    } else {
+        CONTROL_MESSAGE_BYTES_MAX
+    }
+}
+
+/// Blames the value if the request has one, since no other field can be that large.
+pub(super) fn too_large(method: &Method) -> Error {
+    let limit = message_bytes_max(method);
     let message = format!("the message exceeds the limit of {limit} bytes");
     if method.has_value {
         Error::too_large("value", message)

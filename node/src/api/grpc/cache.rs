@@ -5,18 +5,17 @@ use std::sync::Arc;
 use futures::{TryStreamExt as _, stream::BoxStream};
 use holdfast_proto::{
     limits::CLIENT_MESSAGE_BYTES_MAX,
-    reason,
     v1::{
         self,
         cache_service_server::{CacheService, CacheServiceServer},
     },
 };
-use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
+use tonic::{Request, Response, Status, Streaming};
 
-use super::{authorized, exchange::Exchange};
+use super::{authorized, exchange::Exchange, session::SessionTokens};
 use crate::{
     api::{authorization_of, dispatch::batch_get},
-    cache::{Acknowledged, Cache, name_lease},
+    cache::{Cache, name_lease},
     net::Caller,
     request::{ClientSession, Operations},
 };
@@ -47,98 +46,113 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::GetRequest>,
     ) -> Result<Response<v1::GetResponse>, Status> {
+        let mut session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, mut request) = authorized(request)?;
+        session.merge_into(&mut request.token);
         name_lease(&mut request);
         let read = || self.cache.get(request.clone(), operation.call());
-        Ok(Response::new(operation.run_read(read).await?))
+        Ok(session.response(operation.run_read(read).await?))
     }
 
     async fn batch_get(
         &self,
         request: Request<v1::BatchGetRequest>,
     ) -> Result<Response<v1::BatchGetResponse>, Status> {
-        let (operation, request) = authorized(request)?;
+        let mut session = SessionTokens::of(request.metadata().as_ref())?;
+        let (operation, mut request) = authorized(request)?;
+        session.merge_into(&mut request.token);
         let response = batch_get(&self.cache, &operation, &request).await?;
-        Ok(Response::new(response))
+        Ok(session.response(response))
     }
 
     async fn set(
         &self,
         request: Request<v1::SetRequest>,
     ) -> Result<Response<v1::SetResponse>, Status> {
+        let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.set(request, operation.call());
-        Ok(acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
     }
 
     async fn touch(
         &self,
         request: Request<v1::TouchRequest>,
     ) -> Result<Response<v1::TouchResponse>, Status> {
+        let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.touch(request, operation.call());
-        Ok(acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
     }
 
     async fn delete(
         &self,
         request: Request<v1::DeleteRequest>,
     ) -> Result<Response<v1::DeleteResponse>, Status> {
+        let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.delete(request, operation.call());
-        Ok(acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
     }
 
     async fn invalidate(
         &self,
         request: Request<v1::InvalidateRequest>,
     ) -> Result<Response<v1::InvalidateResponse>, Status> {
+        let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.invalidate(request, operation.call());
-        Ok(acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
     }
 
     async fn inspect(
         &self,
         request: Request<v1::InspectRequest>,
     ) -> Result<Response<v1::InspectResponse>, Status> {
-        let (operation, request) = authorized(request)?;
+        let mut session = SessionTokens::of(request.metadata().as_ref())?;
+        let (operation, mut request) = authorized(request)?;
+        session.merge_into(&mut request.token);
         let read = self.cache.inspect(request, operation.call());
-        Ok(Response::new(operation.run(Box::pin(read)).await?))
+        Ok(session.response(operation.run(Box::pin(read)).await?))
     }
 
     async fn refresh(
         &self,
         request: Request<v1::RefreshRequest>,
     ) -> Result<Response<v1::RefreshResponse>, Status> {
+        let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let refresh = self.cache.refresh(request, operation.call());
-        Ok(Response::new(operation.run(Box::pin(refresh)).await?))
+        Ok(session.response(operation.run(Box::pin(refresh)).await?))
     }
 
     async fn complete_lease(
         &self,
         request: Request<v1::CompleteLeaseRequest>,
     ) -> Result<Response<v1::CompleteLeaseResponse>, Status> {
+        let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.complete_lease(request, operation.call());
-        Ok(acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
     }
 
     async fn abandon_lease(
         &self,
         request: Request<v1::AbandonLeaseRequest>,
     ) -> Result<Response<v1::AbandonLeaseResponse>, Status> {
+        let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.abandon_lease(request, operation.call());
-        Ok(acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
     }
 
     async fn scan(
         &self,
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
-        let (operation, request) = authorized(request)?;
+        let mut session = SessionTokens::of(request.metadata().as_ref())?;
+        let (operation, mut request) = authorized(request)?;
+        session.merge_into(&mut request.token);
         let page = self.cache.scan(request, operation.call());
         let messages = operation.run_stream(Box::pin(page)).await?;
         Ok(Response::new(Box::pin(messages.map_err(Status::from))))
@@ -148,7 +162,12 @@ impl CacheService for CacheServer {
         &self,
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (operation, request) = authorized(request)?;
+        let mut session = SessionTokens::of(request.metadata().as_ref())?;
+        let (operation, mut request) = authorized(request)?;
+        // A resumed watch keeps its position: a later session token would skip changes.
+        if request.token.is_empty() || request.first_state {
+            session.merge_into(&mut request.token);
+        }
         let watch = self.cache.watch(request, operation.call());
         let messages = operation.run_stream(Box::pin(watch)).await?;
         Ok(Response::new(Box::pin(messages.map_err(Status::from))))
@@ -163,21 +182,12 @@ impl CacheService for CacheServer {
             caller.clone(),
             authorization_of(request.metadata().as_ref()),
         );
+        let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, messages) = authorized(request)?;
         let (cache, operations) = (self.cache.clone(), self.operations.clone());
-        let exchange = Exchange::new(cache, operations, operation, client, caller, messages);
+        let exchange = Exchange::new(
+            cache, operations, operation, client, session, caller, messages,
+        );
         Ok(Response::new(exchange))
     }
-}
-
-/// Adds the leader hint, so that the client sends its next write there.
-fn acknowledged<T>(written: Acknowledged<T>) -> Response<T> {
-    let Acknowledged { response, leader } = written;
-    let mut response = Response::new(response);
-    if let Some(leader) = leader.and_then(|leader| MetadataValue::try_from(leader).ok()) {
-        response
-            .metadata_mut()
-            .insert(reason::LEADER_HEADER, leader);
-    }
-    response
 }

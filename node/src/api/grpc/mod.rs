@@ -5,17 +5,20 @@ mod adapter;
 mod cache;
 mod cluster;
 mod exchange;
+mod gzip;
+mod session;
 #[cfg(test)]
 mod tests;
 mod trace;
+mod txn;
 mod unary_get;
 mod upstream;
 
 use std::sync::Arc;
 
+use http::HeaderName;
 use tonic::{Request, Status};
 
-pub(crate) use self::unary_get::GetLayer;
 pub use self::{
     adapter::Grpc,
     cache::{CacheServer, cache_service},
@@ -23,6 +26,7 @@ pub use self::{
     trace::TraceLayer,
     upstream::{UpstreamServer, upstream_service},
 };
+pub(crate) use self::{gzip::GzipLayer, txn::txn_service, unary_get::GetLayer};
 use crate::{
     error::Error,
     request::{Operation, auth::ClientRequest},
@@ -31,6 +35,11 @@ use crate::{
 /// Largest request to the cluster, upstream, health and reflection services. These carry only names,
 /// which error responses quote at several times their size.
 pub(crate) const CONTROL_MESSAGE_BYTES_MAX: usize = 16 << 10;
+/// The gRPC message prefix: a compression flag and the length.
+const PREFIX_BYTES: usize = 5;
+
+static GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// Authorizes a request, and returns its operation and message. Handlers get both only from here, so
 /// none can skip the check.

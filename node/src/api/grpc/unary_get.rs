@@ -13,13 +13,13 @@ use std::{
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use holdfast_proto::v1;
-use http::{HeaderMap, HeaderName, HeaderValue, Version, header::CONTENT_TYPE};
+use http::{HeaderMap, HeaderValue, Version, header::CONTENT_TYPE};
 use http_body::{Body, Frame, SizeHint};
 use prost::Message as _;
 use tonic::{Status, metadata::GRPC_CONTENT_TYPE};
 use tower::{Layer, Service};
 
-use super::Grpc;
+use super::{GRPC_ENCODING, GRPC_STATUS, Grpc, PREFIX_BYTES, session::SessionTokens};
 use crate::{
     api::{
         ProtocolAdapter as _, authorization_of,
@@ -34,15 +34,10 @@ use crate::{
 };
 
 const GET: &str = "/holdfast.v1.CacheService/Get";
-/// The gRPC message prefix: a compression flag and the length.
-const PREFIX_BYTES: usize = 5;
 /// A request with more frames goes to tonic.
 const FRAMES_MAX: usize = 3;
 /// How long to wait for the message. Many clients send it shortly after the headers.
 const MESSAGE_WAIT: Duration = Duration::from_millis(10);
-
-static GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
-static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 type ResponseFuture =
     Pin<Box<dyn Future<Output = Result<http::Response<ResponseBody>, Infallible>> + Send>>;
@@ -92,8 +87,10 @@ impl GetLayer {
     where
         B: Body<Data = Bytes> + Unpin,
     {
-        let get = v1::GetRequest::decode(request.body().message()?).ok()?;
+        let mut get = v1::GetRequest::decode(request.body().message()?).ok()?;
         let (headers, caller) = (request.headers(), request.extensions().get::<Caller>());
+        let mut session = SessionTokens::of(headers).ok()?;
+        session.merge_into(&mut get.token);
         let trace = Trace::of_client(headers, || {
             request::span(Method::GET.rpc().unwrap_or_default())
         });
@@ -108,25 +105,28 @@ impl GetLayer {
                 let timeout = Grpc.timeout(headers);
                 return Some(Box::pin(trace.within(async move {
                     Ok(match get.run(&cache, admission, timeout).await {
-                        Ok((response, operation)) => frame(Ok(response), Some(operation)),
-                        Err(error) => frame(Err(error), None),
+                        Ok((response, operation)) => frame(Ok(response), Some(operation), session),
+                        Err(error) => frame(Err(error), None, session),
                     })
                 })));
             }
             Err(error) => Err(error),
         };
-        Some(Box::pin(std::future::ready(Ok(frame(response, None)))))
+        let response = frame(response, None, session);
+        Some(Box::pin(std::future::ready(Ok(response))))
     }
 }
 
 fn frame(
     response: Result<v1::GetResponse, Error>,
     operation: Option<Arc<Operation>>,
+    session: SessionTokens,
 ) -> http::Response<ResponseBody> {
     let response = match response {
         Ok(response) => {
             let mut framed = http::Response::new(tonic::body::Body::new(UnaryBody::of(&response)));
             framed.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+            session.add_header(&response, framed.headers_mut());
             framed
         }
         Err(error) => Grpc.refuse(error),

@@ -8,7 +8,7 @@ use holdfast_proto::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{CONTROL_MESSAGE_BYTES_MAX, authorized};
+use super::{CONTROL_MESSAGE_BYTES_MAX, authorized, session::SessionTokens};
 use crate::cache::Cache;
 
 /// Builds the UpstreamService for the client listener.
@@ -64,8 +64,10 @@ impl UpstreamService for UpstreamServer {
         &self,
         request: Request<v1::PreviewRequest>,
     ) -> Result<Response<v1::PreviewResponse>, Status> {
-        let (operation, request) = authorized(request)?;
+        let mut session = SessionTokens::of(request.metadata().as_ref())?;
+        let (operation, mut request) = authorized(request)?;
+        session.merge_into(&mut request.token);
         let read = self.cache.preview(request, operation.call());
-        Ok(Response::new(operation.run(Box::pin(read)).await?))
+        Ok(session.response(operation.run(Box::pin(read)).await?))
     }
 }

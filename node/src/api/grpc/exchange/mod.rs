@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use self::read_index::ReadIndexRounds;
+use super::{adapter::with_codec_reason, session::SessionTokens};
 use crate::{
     api::dispatch::{PendingGet, Read, Reader, SMALL_VALUE_BYTES, WriteBatch, value_len},
     cache::{Acknowledged, Cache, Mutation, PendingRead, WriteOrder, Written},
@@ -54,6 +55,8 @@ pub struct Exchange {
     /// The operation of the stream itself.
     stream: Arc<Operation>,
     client: ClientSession,
+    /// The tokens in the stream's metadata, which apply to each of its Gets.
+    session: SessionTokens,
     messages: Streaming<v1::ExchangeRequest>,
     /// The calls of the latest message that have not begun.
     calls: std::vec::IntoIter<v1::ExchangeCall>,
@@ -110,6 +113,7 @@ impl Exchange {
         operations: Arc<Operations>,
         stream: Arc<Operation>,
         client: ClientSession,
+        session: SessionTokens,
         caller: Option<Caller>,
         messages: Streaming<v1::ExchangeRequest>,
     ) -> Self {
@@ -119,6 +123,7 @@ impl Exchange {
             operations,
             stream,
             client,
+            session,
             messages,
             calls: Vec::new().into_iter(),
             writes: Vec::new(),
@@ -207,7 +212,7 @@ impl Exchange {
         let Poll::Ready(message) = self.messages.poll_next_unpin(context) else {
             return Ok(false);
         };
-        match message.transpose()? {
+        match message.transpose().map_err(with_codec_reason)? {
             None => self.is_complete = true,
             Some(message) if message.calls.len() > EXCHANGE_CALLS_MAX => {
                 let message =
@@ -248,7 +253,9 @@ impl Exchange {
             }),
         };
         let (mutation, reply): (_, WriteReply) = match call {
-            Some(Call::Get(request)) => {
+            Some(Call::Get(mut request)) => {
+                // Cloned, so that one call's token does not affect the others.
+                self.session.clone().merge_into(&mut request.token);
                 let header = header(Method::GET);
                 let reader = reader.get_or_insert_with(|| Reader::new(cache, admission));
                 return match reader.get(request, &header.trace) {

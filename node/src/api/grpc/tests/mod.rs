@@ -1,7 +1,10 @@
 //! Tests of the gRPC front end, with in-memory nodes and a real upstream.
 
 mod exchange;
+mod gzip;
 mod node;
+mod session;
+mod trailers;
 mod watch;
 
 use std::{collections::BTreeMap, time::Duration};

@@ -30,7 +30,7 @@ use crate::{
         OperationLayer,
         admin::AdminState,
         diagnosis::Diagnosis,
-        grpc::{GetLayer, Grpc, cache_service, cluster_service},
+        grpc::{GetLayer, Grpc, GzipLayer, cache_service, cluster_service},
         peer::peer_service,
         ready::Readiness,
     },
@@ -214,6 +214,7 @@ impl Node {
         let server = Server::builder()
             .layer(GetLayer::new(cache.clone(), operations.clone()))
             .layer(OperationLayer::new(Grpc, operations.clone()))
+            .layer(GzipLayer)
             .add_service(replicas.replica_service())
             .add_service(replicas.membership_service())
             .add_service(peer_service(
