@@ -1,23 +1,23 @@
-//! The Redis protocol (RESP2 and RESP3), for strings and their expiry.
+//! The Redis protocol (RESP2 and RESP3): strings, their expiry, transactions and scripts.
 //!
 //! ```text
-//! input ─► parser ─► commands ─► pipeline ─► session ─► dispatch
+//! input ─► pipeline ─► commands ─► plan, keyspace, server, script ─► session ─► dispatch
 //! ```
-//! A connection is a session that also reads the writes of all other connections to its node. Commands
-//! that are not supported are refused in Redis's words.
+//! A connection is a session that also reads the writes of all other connections to its node.
+//! `table` lists the supported commands.
 
-mod acknowledged;
 mod commands;
 mod cursors;
-mod handshake;
 mod input;
-mod keys;
-mod multi;
-mod parser;
+mod keyspace;
+mod numbers;
 mod pipeline;
+mod plan;
 mod reply;
+mod script;
+mod server;
 mod session;
-mod strings;
+mod table;
 
 use std::sync::{Arc, atomic::AtomicU64};
 
@@ -25,13 +25,18 @@ use holdfast_raft::Clock;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use self::{acknowledged::AcknowledgedWrites, cursors::Cursors, pipeline::Pipeline};
+use self::{
+    cursors::Cursors, pipeline::Pipeline, script::Scripts, server::Stats,
+    session::AcknowledgedWrites,
+};
 use crate::{
     cache::Cache,
     net::{Caller, MaybeTlsStream},
     request::Operations,
 };
 
+/// The Redis version to report. Clients use it to decide which commands to send.
+const REDIS_VERSION: &str = "7.0.15";
 /// The writes in flight of all connections. Further writes wait, because Redis clients do not retry.
 /// This is half of the node's limit, beyond which writes are refused.
 const WRITES_IN_FLIGHT_MAX: usize = 1024;
@@ -44,6 +49,8 @@ pub(crate) struct Resp {
     cache: Arc<Cache>,
     clock: Clock,
     cursors: Cursors,
+    scripts: Scripts,
+    stats: Stats,
     acknowledged: AcknowledgedWrites,
     write_slots: Semaphore,
     long_mget_slots: Semaphore,
@@ -58,6 +65,8 @@ impl Resp {
             cache,
             clock,
             cursors: Cursors::default(),
+            scripts: Scripts::new(),
+            stats: Stats::default(),
             acknowledged: AcknowledgedWrites::new(),
             write_slots: Semaphore::new(WRITES_IN_FLIGHT_MAX),
             long_mget_slots: Semaphore::new(LONG_MGETS_MAX),
@@ -72,6 +81,7 @@ impl Resp {
         caller: Caller,
         drain: CancellationToken,
     ) {
+        let _connection = self.stats.connection();
         let mut pipeline = Pipeline::new(self, stream, caller.clone());
         let serve = async {
             while let Ok(true) = pipeline.run_received().await {

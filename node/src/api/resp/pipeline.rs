@@ -11,15 +11,15 @@ use tokio::io::{AsyncWriteExt as _, WriteHalf};
 
 use super::{
     Resp,
-    commands::{self, Command, ReadCommand, ReadReply, WriteCommand},
-    input::{CommandKind, Input},
-    parser::ProtocolError,
+    commands::{self, Command, ReadCommand, Transaction},
+    input::{CommandKind, Input, ProtocolError},
+    plan::Plan,
     reply::Reply,
-    session::Session,
+    session::{ReadReply, Session},
 };
 use crate::{
     api::dispatch::{FinishedGet, PendingGet, Read, Reader},
-    cache::PendingRead,
+    cache::{PendingRead, TxnOp},
     net::{Caller, MaybeTlsStream},
     telemetry::trace::Trace,
 };
@@ -30,9 +30,12 @@ const FLUSH_BYTES: usize = 256 << 10;
 const HELD_REPLIES_MAX: usize = 128;
 /// The fetches that one batch may wait for. This is an upstream's default concurrency.
 const FETCHES_MAX: usize = 32;
+/// The writes of one batch that return a value, such as GETSET. All replies are in memory at once.
+const RETURNED_VALUES_MAX: usize = 32;
 
 pub(super) struct Pipeline {
     session: Session,
+    transaction: Transaction,
     input: Input,
     /// The command that ended the previous batch.
     peeked: Option<Command>,
@@ -53,6 +56,7 @@ impl Pipeline {
         Self {
             input: Input::new(reader, resp.clock.clone(), resp.operations.clone()),
             session: Session::new(resp, caller),
+            transaction: Transaction::default(),
             peeked: None,
             stream,
             output: BytesMut::new(),
@@ -72,7 +76,7 @@ impl Pipeline {
             match command {
                 Command::Read(read) => self.run_reads(read).await?,
                 Command::Write(write) => self.run_writes(write).await?,
-                Command::Other(kind, words) => self.run_other(kind, &words).await?,
+                Command::Other(kind, words) => self.run_other(kind, words).await?,
                 Command::Invalid(reply) => self.reply(&reply),
                 Command::Malformed(ProtocolError(why)) => {
                     self.reply(&Reply::error(format!("ERR Protocol error: {why}")));
@@ -120,7 +124,7 @@ impl Pipeline {
                 HeldReply::Pending(format) => {
                     let Some(get) = finished.next() else { break };
                     self.session
-                        .finish_get(get, format)
+                        .finish_get(get, &format)
                         .await
                         .unwrap_or_else(Reply::from)
                 }
@@ -143,7 +147,7 @@ impl Pipeline {
         loop {
             let request = self.session.with_token(read.request());
             let reply = match reader.get(request, &Trace::Outside) {
-                Ok(Read::Ready(answer)) => HeldReply::Ready((read.reply)(answer)),
+                Ok(Read::Ready(answer)) => HeldReply::Ready(read.reply.format(&resp, answer)),
                 Err(error) => HeldReply::Ready(error.into()),
                 Ok(Read::Pending(get)) => {
                     pending.push(get);
@@ -178,11 +182,16 @@ impl Pipeline {
         (pending, held)
     }
 
-    async fn run_writes(&mut self, first: WriteCommand) -> io::Result<()> {
+    async fn run_writes(&mut self, first: Plan) -> io::Result<()> {
+        let returns_value = |plan: &Plan| matches!(plan.ops[..], [TxnOp::Get { .. }, ..]);
+        let mut values = usize::from(returns_value(&first));
         let mut commands = vec![first];
-        loop {
+        while values < RETURNED_VALUES_MAX {
             match self.next_command() {
-                Some(Command::Write(next)) => commands.push(next),
+                Some(Command::Write(next)) => {
+                    values += usize::from(returns_value(&next));
+                    commands.push(next);
+                }
                 other => {
                     self.peeked = other;
                     break;
@@ -190,22 +199,28 @@ impl Pipeline {
             }
         }
         self.flush().await?;
-        let (_in_flight, is_authenticated) = self.begin(CommandKind::Write);
+        let (in_flight, is_authenticated) = self.begin(CommandKind::Write);
         let write = Box::pin(self.session.run_writes(commands));
         let (replies, started) = self.input.run(write, is_authenticated).await;
+        drop(in_flight);
         self.account(CommandKind::Write, started);
         for reply in replies {
             self.reply(&reply);
+            self.flush_if_full().await?;
         }
         Ok(())
     }
 
-    async fn run_other(&mut self, kind: CommandKind, words: &[Bytes]) -> io::Result<()> {
+    async fn run_other(&mut self, kind: CommandKind, words: Vec<Bytes>) -> io::Result<()> {
         if kind == CommandKind::Write {
             self.flush().await?;
         }
         let (_in_flight, is_authenticated) = self.begin(kind);
-        let run = Box::pin(commands::answer(&mut self.session, words));
+        let run = Box::pin(commands::answer(
+            &mut self.session,
+            &mut self.transaction,
+            words,
+        ));
         let (reply, started) = self.input.run(run, is_authenticated).await;
         self.session.has_stalled |= reply.is_error();
         self.account(kind, started);
@@ -231,7 +246,10 @@ impl Pipeline {
 
     fn next_command(&mut self) -> Option<Command> {
         self.peeked.take().or_else(|| match self.input.next() {
-            Ok(words) => words.map(|words| Command::of(words, self.session.in_multi)),
+            Ok(words) => words.map(|words| {
+                self.session.resp.stats.command();
+                Command::of(words, self.session.database, self.transaction.is_open())
+            }),
             Err(broken) => Some(Command::Malformed(broken)),
         })
     }

@@ -8,19 +8,31 @@ use crate::error::{Code, Error};
 /// The protocol version of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Protocol {
-    Two,
-    Three,
+    Two = 2,
+    Three = 3,
 }
 
+/// RESP2 has no types for the variants from `Map` on, and gets what Redis sends in their place.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Reply {
     Simple(&'static str),
+    /// A simple string that is built at run time.
+    Status(String),
     Error(String),
     Integer(i64),
     Bulk(Bytes),
     Null,
+    NullArray,
     Array(Vec<Reply>),
     Map(Vec<(&'static str, Reply)>),
+    /// A map with keys of any type.
+    Pairs(Vec<(Reply, Reply)>),
+    Set(Vec<Reply>),
+    /// A formatted floating-point number.
+    Double(String),
+    Boolean(bool),
+    /// Plain text, without the format prefix.
+    Verbatim(Bytes),
 }
 
 impl Reply {
@@ -42,49 +54,92 @@ impl Reply {
         matches!(self, Self::Error(_))
     }
 
-    /// Returns a bound on the encoded size of a bulk string or a null.
-    fn bulk_bytes(&self) -> usize {
+    pub(super) fn bulk_or_null(value: Option<Bytes>) -> Self {
+        value.map_or(Self::Null, Self::Bulk)
+    }
+
+    /// Returns the reply to `command HELP`.
+    pub(super) fn help(command: &str, subcommands: &[&'static str]) -> Self {
+        let title = format!("{command} <subcommand> [<arg> ...]. Subcommands are:");
+        let lines = subcommands.iter().copied().map(Self::Simple);
+        Self::Array([Self::Status(title)].into_iter().chain(lines).collect())
+    }
+
+    /// Returns the approximate encoded size.
+    pub(super) fn size(&self) -> usize {
         const FRAMING_BYTES: usize = 16;
-        match self {
-            Self::Bulk(bytes) => bytes.len() + FRAMING_BYTES,
-            _ => FRAMING_BYTES,
-        }
+        let content = match self {
+            Self::Simple(text) => text.len(),
+            Self::Status(text) | Self::Error(text) | Self::Double(text) => text.len(),
+            Self::Bulk(bytes) | Self::Verbatim(bytes) => bytes.len(),
+            Self::Array(replies) | Self::Set(replies) => replies.iter().map(Self::size).sum(),
+            Self::Map(pairs) => pairs.iter().map(|(k, v)| k.len() + v.size()).sum(),
+            Self::Pairs(pairs) => pairs.iter().map(|(k, v)| k.size() + v.size()).sum(),
+            Self::Integer(_) | Self::Null | Self::NullArray | Self::Boolean(_) => 0,
+        };
+        FRAMING_BYTES + content
     }
 
     pub(super) fn write(&self, protocol: Protocol, out: &mut BytesMut) {
+        // Growing by doubling would take up to twice the reserved buffer space.
+        out.reserve(self.size());
+        self.encode(protocol == Protocol::Three, out);
+    }
+
+    fn encode(&self, is_resp3: bool, out: &mut BytesMut) {
         match self {
             Self::Simple(text) => line(out, b'+', text),
-            // An error may quote client input.
+            // These may quote client input.
+            Self::Status(text) => line(out, b'+', &text.replace(['\r', '\n'], " ")),
             Self::Error(text) => line(out, b'-', &text.replace(['\r', '\n'], " ")),
             Self::Integer(number) => line(out, b':', &number.to_string()),
-            Self::Bulk(bytes) => {
-                out.reserve(self.bulk_bytes());
-                line(out, b'$', &bytes.len().to_string());
-                out.put_slice(bytes);
-                out.put_slice(b"\r\n");
+            Self::Verbatim(text) if is_resp3 => {
+                blob(out, b'=', &[&b"txt:"[..], &text[..]].concat())
             }
-            Self::Null => out.put_slice(match protocol {
-                Protocol::Two => b"$-1\r\n",
-                Protocol::Three => b"_\r\n",
-            }),
-            Self::Array(replies) => {
-                line(out, b'*', &replies.len().to_string());
-                // Growing by doubling would take up to twice the reserved buffer space.
-                out.reserve(replies.iter().map(Self::bulk_bytes).sum());
-                replies.iter().for_each(|reply| reply.write(protocol, out));
+            Self::Bulk(bytes) | Self::Verbatim(bytes) => blob(out, b'$', bytes),
+            Self::Null | Self::NullArray if is_resp3 => line(out, b'_', ""),
+            Self::Null => line(out, b'$', "-1"),
+            Self::NullArray => line(out, b'*', "-1"),
+            Self::Double(text) if is_resp3 => line(out, b',', text),
+            Self::Double(text) => blob(out, b'$', text.as_bytes()),
+            Self::Boolean(value) if is_resp3 => line(out, b'#', if *value { "t" } else { "f" }),
+            Self::Boolean(value) => line(out, b':', if *value { "1" } else { "0" }),
+            Self::Array(replies) | Self::Set(replies) => {
+                let is_set = is_resp3 && matches!(self, Self::Set(_));
+                let kind = if is_set { b'~' } else { b'*' };
+                line(out, kind, &replies.len().to_string());
+                replies.iter().for_each(|reply| reply.encode(is_resp3, out));
             }
             Self::Map(pairs) => {
-                match protocol {
-                    Protocol::Two => line(out, b'*', &(2 * pairs.len()).to_string()),
-                    Protocol::Three => line(out, b'%', &pairs.len().to_string()),
-                }
+                map_header(out, is_resp3, pairs.len());
                 for (name, value) in pairs {
-                    Self::text(*name).write(protocol, out);
-                    value.write(protocol, out);
+                    blob(out, b'$', name.as_bytes());
+                    value.encode(is_resp3, out);
+                }
+            }
+            Self::Pairs(pairs) => {
+                map_header(out, is_resp3, pairs.len());
+                for (key, value) in pairs {
+                    key.encode(is_resp3, out);
+                    value.encode(is_resp3, out);
                 }
             }
         }
     }
+}
+
+fn map_header(out: &mut BytesMut, is_resp3: bool, pairs: usize) {
+    if is_resp3 {
+        line(out, b'%', &pairs.to_string());
+    } else {
+        line(out, b'*', &(2 * pairs).to_string());
+    }
+}
+
+fn blob(out: &mut BytesMut, kind: u8, bytes: &[u8]) {
+    line(out, kind, &bytes.len().to_string());
+    out.put_slice(bytes);
+    out.put_slice(b"\r\n");
 }
 
 fn line(out: &mut BytesMut, kind: u8, text: &str) {
@@ -94,10 +149,13 @@ fn line(out: &mut BytesMut, kind: u8, text: &str) {
 }
 
 /// Why a command failed.
+#[derive(Debug)]
 pub(super) enum CommandError {
     Arguments,
     /// A complete Redis error message.
     Message(&'static str),
+    /// The same, built at run time.
+    Text(String),
     Api(Error),
 }
 
@@ -121,6 +179,7 @@ impl CommandError {
                 ))
             }
             Self::Message(text) => Reply::error(text),
+            Self::Text(text) => Reply::Error(text),
             Self::Api(error) => error.into(),
         }
     }
@@ -133,6 +192,7 @@ impl From<Error> for Reply {
             // The write may have been applied, and clients retry the other codes automatically.
             _ if error.metadata(reason::APPLIED) == Some(reason::APPLIED_UNKNOWN) => "ERR",
             reason::NO_LEADER | reason::NO_QUORUM => "CLUSTERDOWN",
+            reason::CROSS_SLOT => "CROSSSLOT",
             reason::NOT_READY => "LOADING",
             reason::DISK_FULL => "OOM",
             reason::OVERLOADED | reason::BEHIND | reason::RATE_LIMITED => "TRYAGAIN",
@@ -172,6 +232,33 @@ mod tests {
             let mut out = BytesMut::new();
             reply.write(protocol, &mut out);
             assert_eq!(out, expected);
+        }
+    }
+
+    #[test]
+    fn resp3_types_have_resp2_forms() {
+        let (one, half) = (Reply::Integer(1), Reply::Double("0.5".into()));
+        for (reply, two, three) in [
+            (Reply::NullArray, "*-1\r\n", "_\r\n"),
+            (Reply::Boolean(true), ":1\r\n", "#t\r\n"),
+            (half, "$3\r\n0.5\r\n", ",0.5\r\n"),
+            (
+                Reply::Verbatim("a".into()),
+                "$1\r\na\r\n",
+                "=5\r\ntxt:a\r\n",
+            ),
+            (Reply::Set(Vec::new()), "*0\r\n", "~0\r\n"),
+            (
+                Reply::Pairs(vec![(one.clone(), one)]),
+                "*2\r\n:1\r\n:1\r\n",
+                "%1\r\n:1\r\n:1\r\n",
+            ),
+        ] {
+            for (protocol, expected) in [(Protocol::Two, two), (Protocol::Three, three)] {
+                let mut out = BytesMut::new();
+                reply.write(protocol, &mut out);
+                assert_eq!(out, expected);
+            }
         }
     }
 }

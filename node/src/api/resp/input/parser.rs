@@ -5,19 +5,15 @@
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use holdfast_proto::limits::CLIENT_MESSAGE_BYTES_MAX;
+use holdfast_raft::txn::parse_integer;
+
+use super::{ProtocolError, WORD_BYTES, inline};
 
 /// The longest length header or inline command.
 const LINE_BYTES_MAX: usize = 64 << 10;
 const WORDS_MAX: i64 = 1 << 18;
-const INLINE_WORDS_MAX: usize = 4_096;
-/// The approximate memory that a word takes besides its bytes.
-pub(super) const WORD_BYTES: usize = 64;
 /// Shorter words are copied, so that they do not pin the read buffer.
 const COPIED_BYTES: usize = 16 << 10;
-
-/// Malformed input, after which the connection cannot be parsed any further.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct ProtocolError(pub(super) &'static str);
 
 /// The state of a partly parsed command.
 #[derive(Debug, Default)]
@@ -53,7 +49,7 @@ impl Parser {
                     word
                 };
                 if !buffer.starts_with(b"\r\n") {
-                    return Err(ProtocolError(
+                    return Err(ProtocolError::new(
                         "bulk string is longer than its declared length",
                     ));
                 }
@@ -66,38 +62,33 @@ impl Parser {
                 }
                 continue;
             }
-            let Some(line) = line(buffer)? else {
+            let Some(line) = self.line(buffer)? else {
                 return Ok(None);
             };
             if self.left > 0 {
-                let length = line
-                    .strip_prefix(b"$")
-                    .ok_or(ProtocolError("expected '$'"))?;
-                let length = number(length).and_then(|length| usize::try_from(length).ok());
-                let length = length.ok_or(ProtocolError("invalid bulk length"))?;
+                let Some(length) = line.strip_prefix(b"$") else {
+                    let found = line.first().map_or(' ', |byte| char::from(*byte));
+                    return Err(ProtocolError(format!("expected '$', got '{found}'")));
+                };
+                let length = parse_integer(length).and_then(|length| usize::try_from(length).ok());
+                let length = length.ok_or_else(|| ProtocolError::new("invalid bulk length"))?;
                 self.bytes += length;
                 if self.bytes > CLIENT_MESSAGE_BYTES_MAX {
-                    return Err(ProtocolError("invalid bulk length"));
+                    return Err(ProtocolError::new("invalid bulk length"));
                 }
                 self.length = Some(length);
                 continue;
             }
             match line.strip_prefix(b"*") {
-                Some(words) => match number(words) {
+                Some(words) => match parse_integer(words) {
                     Some(words @ 1..=WORDS_MAX) => {
                         self.left = usize::try_from(words).unwrap_or_default()
                     }
                     Some(..=0) => {}
-                    _ => return Err(ProtocolError("invalid multibulk length")),
+                    _ => return Err(ProtocolError::new("invalid multibulk length")),
                 },
                 None => {
-                    let words = line
-                        .split(u8::is_ascii_whitespace)
-                        .filter(|word| !word.is_empty());
-                    if words.clone().count() > INLINE_WORDS_MAX {
-                        return Err(ProtocolError("too many arguments in inline request"));
-                    }
-                    let words: Vec<Bytes> = words.map(Bytes::copy_from_slice).collect();
+                    let words = inline::split(&line)?;
                     if !words.is_empty() {
                         return Ok(Some(words));
                     }
@@ -123,25 +114,23 @@ impl Parser {
             left => CLIENT_MESSAGE_BYTES_MAX + (self.words.len() + left) * WORD_BYTES,
         }
     }
-}
 
-/// Takes one line without its terminator, or returns `None` if the line is incomplete.
-fn line(buffer: &mut BytesMut) -> Result<Option<Bytes>, ProtocolError> {
-    let looked_at = &buffer[..buffer.len().min(LINE_BYTES_MAX)];
-    let Some(end) = looked_at.iter().position(|byte| *byte == b'\n') else {
-        return if buffer.len() >= LINE_BYTES_MAX {
-            Err(ProtocolError("too big inline request"))
-        } else {
-            Ok(None)
+    /// Takes one line without its terminator, or returns `None` if the line is incomplete.
+    fn line(&self, buffer: &mut BytesMut) -> Result<Option<Bytes>, ProtocolError> {
+        let looked_at = &buffer[..buffer.len().min(LINE_BYTES_MAX)];
+        let Some(end) = looked_at.iter().position(|byte| *byte == b'\n') else {
+            return match buffer.first() {
+                _ if buffer.len() < LINE_BYTES_MAX => Ok(None),
+                _ if self.left > 0 => Err(ProtocolError::new("too big bulk count string")),
+                Some(b'*') => Err(ProtocolError::new("too big mbulk count string")),
+                _ => Err(ProtocolError::new("too big inline request")),
+            };
         };
-    };
-    let line = Bytes::copy_from_slice(buffer[..end].trim_ascii_end());
-    buffer.advance(end + 1);
-    Ok(Some(line))
-}
-
-fn number(digits: &[u8]) -> Option<i64> {
-    std::str::from_utf8(digits).ok()?.parse().ok()
+        let line = &buffer[..end];
+        let line = Bytes::copy_from_slice(line.strip_suffix(b"\r").unwrap_or(line));
+        buffer.advance(end + 1);
+        Ok(Some(line))
+    }
 }
 
 #[cfg(test)]
@@ -177,13 +166,15 @@ mod tests {
             (b"*x\r\n", "invalid multibulk length"),
             (b"*1\r\n$2147483648\r\n", "invalid bulk length"),
             (b"*1\r\n$-1\r\n", "invalid bulk length"),
-            (b"*1\r\n+x\r\n", "expected '$'"),
+            (b"*1\r\n+x\r\n", "expected '$', got '+'"),
+            (b"*+1\r\n", "invalid multibulk length"),
+            (b"*1\r\n$01\r\n", "invalid bulk length"),
             (
                 b"*1\r\n$1\r\nxyz",
                 "bulk string is longer than its declared length",
             ),
         ] {
-            assert_eq!(all(bytes), Err(ProtocolError(why)));
+            assert_eq!(all(bytes), Err(ProtocolError::new(why)));
         }
         let half = CLIENT_MESSAGE_BYTES_MAX / 2 + 1;
         let first = format!("*2\r\n${half}\r\n");
@@ -196,17 +187,17 @@ mod tests {
         let (mut parser, mut buffer) = (Parser::default(), BytesMut::from(&both[..]));
         assert_eq!(
             parser.next(&mut buffer),
-            Err(ProtocolError("invalid bulk length"))
+            Err(ProtocolError::new("invalid bulk length"))
         );
         let mut inline = BytesMut::from(format!("DEL{}\r\n", " k".repeat(5_000)).as_str());
         assert_eq!(
             Parser::default().next(&mut inline),
-            Err(ProtocolError("too many arguments in inline request"))
+            Err(ProtocolError::new("too many arguments in inline request"))
         );
         let mut endless = BytesMut::from(&vec![b'x'; LINE_BYTES_MAX][..]);
         assert_eq!(
             Parser::default().next(&mut endless),
-            Err(ProtocolError("too big inline request"))
+            Err(ProtocolError::new("too big inline request"))
         );
     }
 }

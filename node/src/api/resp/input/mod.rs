@@ -3,6 +3,9 @@
 //! While a command or a reply is slow, the connection reads ahead into a bounded backlog. That tells
 //! when later commands arrived, and unblocks clients that send a whole pipeline before they read.
 
+mod inline;
+mod parser;
+
 use std::{collections::VecDeque, future::pending, io, sync::Arc, time::Duration};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -10,14 +13,16 @@ use holdfast_proto::limits::DEADLINE_DEFAULT;
 use holdfast_raft::{Clock, Deadline};
 use tokio::io::{AsyncReadExt as _, ReadHalf};
 
-use super::parser::{Parser, ProtocolError, WORD_BYTES};
+use self::parser::Parser;
 use crate::{
     net::MaybeTlsStream,
     request::{Operations, Reservation},
 };
 
+/// The approximate memory that a word takes besides its bytes.
+pub(super) const WORD_BYTES: usize = 64;
 /// An incomplete command or a backlog of this size needs no budget, and no authentication.
-const SMALL_BYTES: usize = 64 << 10;
+pub(super) const SMALL_BYTES: usize = 64 << 10;
 const READ_BYTES: usize = 16 << 10;
 /// One connection's backlog, behind a slow command and behind replies that the client does not read.
 const WAITING_BACKLOG_BYTES: usize = 16 << 20;
@@ -37,6 +42,10 @@ pub(super) enum CommandKind {
     Read,
     Write,
 }
+
+/// Malformed input, after which the connection cannot be parsed any further.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct ProtocolError(pub(super) String);
 
 pub(super) struct Input {
     stream: ReadHalf<MaybeTlsStream>,
@@ -64,6 +73,12 @@ struct Arrival {
     at: Duration,
     /// The time since then that earlier commands took to fail, by [`CommandKind`].
     lost: [Duration; 2],
+}
+
+impl ProtocolError {
+    fn new(message: &str) -> Self {
+        Self(message.to_owned())
+    }
 }
 
 impl Input {

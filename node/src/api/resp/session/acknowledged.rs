@@ -7,13 +7,13 @@ use parking_lot::Mutex;
 
 /// Session tokens of acknowledged writes, by slot. A write that a partitioned node never receives
 /// therefore blocks reads of one slot, not of the whole shard.
-pub(super) struct AcknowledgedWrites {
+pub(in crate::api::resp) struct AcknowledgedWrites {
     by_slot: Box<[Mutex<Token>]>,
     all: Mutex<Token>,
 }
 
 impl AcknowledgedWrites {
-    pub(super) fn new() -> Self {
+    pub(in crate::api::resp) fn new() -> Self {
         Self {
             by_slot: (0..SLOTS).map(|_| Mutex::default()).collect(),
             all: Mutex::default(),
@@ -24,6 +24,13 @@ impl AcknowledgedWrites {
     pub(super) fn record(&self, key: &[u8], token: &Token) {
         self.slot(key).lock().merge(token);
         self.all.lock().merge(token);
+    }
+
+    /// Records a write that may have changed any key.
+    pub(super) fn record_all(&self, token: &Token) {
+        for slot in self.by_slot.iter().chain([&self.all]) {
+            slot.lock().merge(token);
+        }
     }
 
     /// Extends `token` to cover the writes to `keys`.

@@ -1,0 +1,134 @@
+//! Classifies commands for batching, and dispatches those that run alone.
+
+mod connection;
+mod exec;
+mod immediate;
+mod introspection;
+mod mget;
+mod multi;
+
+use bytes::Bytes;
+use holdfast_proto::{database::Database, v1};
+
+pub(super) use self::multi::Transaction;
+use super::{
+    input::{CommandKind, ProtocolError},
+    plan::{Plan, stored_key},
+    reply::Reply,
+    session::{ReadReply, Session},
+    table::{self, Kind, Spec},
+};
+use crate::cache::TxnOp;
+
+pub(super) enum Command {
+    Read(ReadCommand),
+    Write(Plan),
+    /// A command that runs alone, through [`answer`].
+    Other(CommandKind, Vec<Bytes>),
+    Invalid(Reply),
+    Malformed(ProtocolError),
+}
+
+/// A command that is one Get.
+pub(super) struct ReadCommand {
+    pub(super) key: Bytes,
+    pub(super) reply: ReadReply,
+}
+
+impl Command {
+    /// Classifies a command. `words` begins with its name.
+    pub(super) fn of(words: Vec<Bytes>, database: Database, in_multi: bool) -> Self {
+        let Ok(spec) = table::check(&words) else {
+            return Self::Other(CommandKind::Read, words);
+        };
+        if !in_multi && let Some(command) = Self::batched(spec, database, &words[1..]) {
+            return command;
+        }
+        let needs_quorum = match spec.name {
+            "EXEC" => true,
+            _ if in_multi => false,
+            "WATCH" | "FLUSHDB" | "FLUSHALL" => true,
+            _ => spec.kind == Kind::Script,
+        };
+        if needs_quorum {
+            Self::Other(CommandKind::Write, words)
+        } else {
+            Self::Other(CommandKind::Read, words)
+        }
+    }
+
+    /// Returns the command if it can join a batch: it is one Get, or it writes.
+    fn batched(spec: &Spec, database: Database, arguments: &[Bytes]) -> Option<Self> {
+        if let ("GET" | "GETEX", [name]) = (spec.name, arguments) {
+            return Some(Self::Read(ReadCommand {
+                key: stored_key(database, name)?,
+                reply: ReadReply::Value,
+            }));
+        }
+        if !matches!(spec.kind, Kind::Read | Kind::Write) || mget::handles(spec, arguments) {
+            return None;
+        }
+        let plan = match Plan::new(database, spec, arguments) {
+            Ok(plan) => plan,
+            Err(reply) => return Some(Self::Invalid(reply)),
+        };
+        if let [TxnOp::Get { key, .. }] = &plan.ops[..]
+            && !plan.reply.needs_expiry_instant()
+        {
+            return Some(Self::Read(ReadCommand {
+                key: key.clone(),
+                reply: ReadReply::Stored(plan.reply),
+            }));
+        }
+        plan.is_write().then_some(Self::Write(plan))
+    }
+}
+
+impl ReadCommand {
+    pub(super) fn request(&self) -> v1::GetRequest {
+        v1::GetRequest {
+            key: self.key.clone(),
+            only_if_cached: matches!(self.reply, ReadReply::Stored(_)),
+            ..Default::default()
+        }
+    }
+}
+
+/// Runs or queues a command that is not batched. `words` begins with its name.
+pub(super) async fn answer(
+    session: &mut Session,
+    transaction: &mut Transaction,
+    words: Vec<Bytes>,
+) -> Reply {
+    let spec = match table::check(&words) {
+        Ok(spec) => spec,
+        // A web page can make a browser send commands in the body of an HTTP request.
+        Err(_) if is_http(&words[0]) => {
+            session.is_closing = true;
+            return Reply::error("ERR this port speaks the Redis protocol, not HTTP");
+        }
+        Err(reply) => return transaction.reject(&words[0], reply),
+    };
+    match (spec.kind, spec.name) {
+        (_, name) if transaction.is_open() && is_queued(name) => {
+            transaction.enqueue(session, spec, words).await
+        }
+        (Kind::Transaction, name) => {
+            let answered = transaction.control(session, name, &words[1..]).await;
+            answered.unwrap_or_else(|error| error.into_reply(name.as_bytes()))
+        }
+        _ => immediate::answer(session, spec, &words[1..]).await,
+    }
+}
+
+/// Returns whether MULTI queues the command.
+fn is_queued(name: &str) -> bool {
+    !matches!(
+        name,
+        "MULTI" | "EXEC" | "DISCARD" | "WATCH" | "RESET" | "QUIT"
+    )
+}
+
+fn is_http(word: &[u8]) -> bool {
+    word.eq_ignore_ascii_case(b"POST") || word.eq_ignore_ascii_case(b"HOST:")
+}

@@ -1,0 +1,204 @@
+//! The state of one connection, and the reads and writes that its commands make. All keys are in
+//! stored form.
+
+mod acknowledged;
+mod reads;
+mod writes;
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use holdfast_proto::{Token, database::Database, limits::DEADLINE_DEFAULT};
+use holdfast_raft::Deadline;
+
+pub(super) use self::{acknowledged::AcknowledgedWrites, reads::ReadReply};
+use super::{
+    Resp,
+    reply::{CommandError, Protocol},
+};
+use crate::{
+    error::{Code, Error},
+    net::Caller,
+    request::{Admission, ClientSession, Operation, Permit, RequestInfo, auth::ClientRequest},
+    telemetry::methods::Method,
+};
+
+/// A read from disk has this long even after its deadline, so that stored keys outlast an outage.
+const DISK_TIMEOUT: Duration = Duration::from_millis(100);
+
+static IDS: AtomicU64 = AtomicU64::new(1);
+
+pub(super) struct Session {
+    pub(super) resp: Arc<Resp>,
+    pub(super) caller: Caller,
+    pub(super) protocol: Protocol,
+    client: ClientSession,
+    pub(super) database: Database,
+    pub(super) name: Bytes,
+    /// The client library's name and version, from CLIENT SETINFO.
+    pub(super) library: (Bytes, Bytes),
+    pub(super) id: u64,
+    /// Monotonic time.
+    opened: Duration,
+    /// What the connection has read and written.
+    token: Token,
+    /// The token of the latest read, and its encoding.
+    read_token: (Token, Bytes),
+    /// The deadline of the running command.
+    pub(super) deadline: Deadline,
+    /// The running command met a timeout or an outage.
+    pub(super) has_stalled: bool,
+    /// The connection closes after the next reply.
+    pub(super) is_closing: bool,
+    /// The operations that hold buffer space for unsent replies.
+    buffered: Vec<Arc<Operation>>,
+}
+
+impl Session {
+    pub(super) fn new(resp: Arc<Resp>, caller: Caller) -> Self {
+        Self {
+            client: ClientSession::new(Some(caller.clone()), None),
+            deadline: resp.clock.deadline(DEADLINE_DEFAULT),
+            opened: resp.clock.monotonic(),
+            resp,
+            caller,
+            protocol: Protocol::Two,
+            database: Database::DEFAULT,
+            name: Bytes::new(),
+            library: (Bytes::new(), Bytes::new()),
+            id: IDS.fetch_add(1, Ordering::Relaxed),
+            token: Token::default(),
+            read_token: (Token::default(), Bytes::new()),
+            has_stalled: false,
+            is_closing: false,
+            buffered: Vec::new(),
+        }
+    }
+
+    /// Returns to the state of a new connection.
+    pub(super) fn reset(&mut self) {
+        self.protocol = Protocol::Two;
+        self.client = ClientSession::new(Some(self.caller.clone()), None);
+        self.name = Bytes::new();
+        self.token = Token::default();
+        self.database = Database::DEFAULT;
+    }
+
+    pub(super) fn age(&self) -> Duration {
+        self.resp.clock.monotonic().saturating_sub(self.opened)
+    }
+
+    pub(super) fn admission(&mut self) -> Admission {
+        self.client.admission(&self.resp.operations).over_redis()
+    }
+
+    pub(super) fn is_authenticated(&mut self) -> bool {
+        self.admission().is_authenticated()
+    }
+
+    /// Refuses a client without credentials, for a command that no admission checks.
+    pub(super) fn require_authentication(&mut self) -> Result<(), CommandError> {
+        if self.is_authenticated() {
+            Ok(())
+        } else {
+            Err(CommandError::Message("NOAUTH Authentication required."))
+        }
+    }
+
+    /// Switches to the client whose token is `password`. The attempt is charged like a Get.
+    pub(super) fn authenticate(&mut self, password: &[u8]) -> Result<(), Error> {
+        let authorization = [b"Bearer ", password].concat();
+        let mut client = ClientSession::new(Some(self.caller.clone()), Some(&authorization));
+        client
+            .admission(&self.resp.operations)
+            .charge(Method::GET)?;
+        self.client = client;
+        Ok(())
+    }
+
+    /// Releases the buffer space of the replies, which have been sent.
+    pub(super) fn release_buffers(&mut self) {
+        self.buffered.clear();
+    }
+
+    /// Returns whether the latest reply has reserved buffer space.
+    pub(super) fn holds_buffers(&self) -> bool {
+        let latest = self.buffered.last();
+        let permit = latest.and_then(|operation| operation.call().permit());
+        permit.is_some_and(Permit::holds_response)
+    }
+
+    /// Grows the buffer space of the latest batch to `bytes`, for a reply that includes earlier ones.
+    pub(super) async fn reserve_reply(&mut self, bytes: usize) -> Result<(), Error> {
+        match self.buffered.last() {
+            Some(operation) => operation.reserve_response(bytes).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Makes later reads at least as new as a response's token.
+    pub(super) fn saw(&mut self, token: &[u8]) {
+        let token = Token::decode(token).ok().flatten().unwrap_or_default();
+        self.token.merge(&session_part(&token));
+    }
+
+    pub(super) fn note_failure(&mut self, error: &Error) {
+        self.has_stalled |= matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded);
+    }
+
+    /// Admits and starts a request under the deadline of the running command.
+    pub(super) fn begin(
+        &mut self,
+        method: &'static Method,
+        request: &impl ClientRequest,
+    ) -> Result<Arc<Operation>, Error> {
+        let admission = self.admission();
+        admission.accept(method, request)?;
+        let mut operation = Operation::start(
+            admission,
+            method,
+            Some(self.deadline.left().max(DISK_TIMEOUT)),
+        )?;
+        operation.add(RequestInfo::of(method, request), 0)?;
+        Ok(Arc::new(operation))
+    }
+
+    /// Makes later reads of `key` on every connection at least as new as `token`.
+    pub(super) fn wrote(&mut self, key: &[u8], token: &Token) {
+        let token = session_part(token);
+        self.token.merge(&token);
+        self.resp.acknowledged.record(key, &token);
+    }
+
+    /// Returns the token for a read of `keys`, or of any key if `None`.
+    pub(super) fn read_token(&mut self, keys: Option<&[Bytes]>) -> Bytes {
+        let mut token = self.token.clone();
+        match keys {
+            Some(keys) => self.resp.acknowledged.cover(keys, &mut token),
+            None => self.resp.acknowledged.cover_all(&mut token),
+        }
+        if token.is_empty() {
+            return Bytes::new();
+        }
+        if token != self.read_token.0 {
+            let encoded = token.encode();
+            self.read_token = (token, encoded);
+        }
+        self.read_token.1.clone()
+    }
+}
+
+/// Returns a token without its watch positions, which RESP never uses.
+fn session_part(full: &Token) -> Token {
+    let mut token = Token::new(full.epoch());
+    for (shard, revision) in full.seen() {
+        token.see(shard, revision);
+    }
+    token
+}

@@ -1,0 +1,276 @@
+//! The reads of a connection. They are served locally, at least as new as the session's token.
+
+use std::{slice, time::Duration};
+
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use holdfast_proto::{
+    limits::TXN_BYTES_MAX,
+    peer::{EntryRecord, TxnOpResult, TxnOutcome},
+    reason,
+    timeline::FOREVER,
+    v1,
+};
+use holdfast_raft::Deadline;
+
+use super::{DISK_TIMEOUT, Session, writes::results_too_large};
+use crate::{
+    api::{
+        dispatch::{self, FinishedGet, PendingGet, Read, Reader, SMALL_VALUE_BYTES, value_len},
+        resp::{Resp, plan::PlanReply, reply::Reply},
+    },
+    cache::{Cache, PendingRead, Txn, TxnOp},
+    error::{Code, Error},
+    telemetry::{methods::Method, trace::Trace},
+};
+
+/// How often a read of several keys is tried locally before it goes through the log.
+const LOCAL_ATTEMPTS: usize = 3;
+
+/// The reply to a command that is one Get.
+pub(in crate::api::resp) enum ReadReply {
+    /// The value, which is fetched from its upstream if it is missing.
+    Value,
+    /// The reply of a plan that reads one stored entry.
+    Stored(PlanReply),
+}
+
+impl ReadReply {
+    /// Formats the answer, and counts it as a hit or a miss.
+    #[inline]
+    pub(in crate::api::resp) fn format(&self, resp: &Resp, answer: v1::Answer) -> Reply {
+        resp.stats.lookup(answer.value.is_some());
+        let Self::Stored(reply) = self else {
+            return Reply::bulk_or_null(answer.value);
+        };
+        // An answer's times are relative, so the current time is 0.
+        let entry = answer.value.is_some().then(|| EntryRecord {
+            size_bytes: value_len(&answer) as u64,
+            fresh_until_ms: answer.expires_in_ms.unwrap_or(FOREVER),
+            ..EntryRecord::default()
+        });
+        let result = TxnOpResult {
+            existed: entry.is_some(),
+            value: answer.value,
+            entry: entry.map(Box::new),
+            ..TxnOpResult::default()
+        };
+        reply.format(&[result], 0)
+    }
+}
+
+impl Session {
+    pub(in crate::api::resp) fn with_token(
+        &mut self,
+        mut request: v1::GetRequest,
+    ) -> v1::GetRequest {
+        request.token = self.read_token(Some(slice::from_ref(&request.key)));
+        request
+    }
+
+    /// Reads one key for a command that does not send its value as it is.
+    pub(in crate::api::resp) async fn get(
+        &mut self,
+        request: v1::GetRequest,
+    ) -> Result<v1::Answer, Error> {
+        // One command may read thousands of keys without a wait.
+        tokio::task::coop::consume_budget().await;
+        let (resp, admission) = (self.resp.clone(), self.admission());
+        let get = {
+            let mut reader = Reader::new(&resp.cache, &admission);
+            match reader.get(self.with_token(request), &Trace::Outside)? {
+                Read::Ready(answer) => {
+                    self.saw(&reader.position().unwrap_or_default().1);
+                    return Ok(answer);
+                }
+                Read::Pending(get) => get,
+            }
+        };
+        let timeout = self.timeout_for(&get);
+        let (response, _) = get.run(&resp.cache, admission, timeout).await?;
+        self.saw(&response.token);
+        Ok(response.answer.unwrap_or_default())
+    }
+
+    /// Returns the stored entry, without asking an upstream for it.
+    pub(in crate::api::resp) async fn look(&mut self, key: &Bytes) -> Result<v1::Answer, Error> {
+        let request = v1::GetRequest {
+            key: key.clone(),
+            only_if_cached: true,
+            ..Default::default()
+        };
+        self.get(request).await
+    }
+
+    pub(in crate::api::resp) fn timeout_for(&self, get: &PendingGet) -> Option<Duration> {
+        let needs_disk = get.read().is_some_and(PendingRead::needs_storage);
+        let least = if needs_disk {
+            DISK_TIMEOUT
+        } else {
+            Duration::ZERO
+        };
+        Some(self.deadline.left().max(least))
+    }
+
+    /// Completes a pipelined read that had to wait.
+    pub(in crate::api::resp) async fn finish_get(
+        &mut self,
+        get: Result<FinishedGet, Error>,
+        reply: &ReadReply,
+    ) -> Result<Reply, Error> {
+        let (response, operation) = get?.buffer(&self.resp.cache).await?;
+        self.saw(&response.token);
+        let reply = reply.format(&self.resp, response.answer.unwrap_or_default());
+        if matches!(&reply, Reply::Bulk(value) if value.len() > SMALL_VALUE_BYTES) {
+            self.buffered.push(operation);
+        }
+        Ok(reply)
+    }
+
+    /// Reads one batch of keys without observing part of a transaction.
+    pub(in crate::api::resp) async fn batch_get(
+        &mut self,
+        keys: &[Bytes],
+        only_if_cached: bool,
+    ) -> Result<Vec<v1::BatchGetResult>, Error> {
+        let request = v1::BatchGetRequest {
+            token: self.read_token(Some(keys)),
+            keys: keys.to_vec(),
+            ..Default::default()
+        };
+        // This batch must not wait for buffer space that an earlier one of its command holds.
+        if self.holds_buffers() {
+            self.buffered.pop();
+        }
+        let operation = self.begin(Method::BATCH_GET, &request)?;
+        let response =
+            dispatch::atomic_batch_get(&self.resp.cache, &operation, &request, only_if_cached)
+                .await?;
+        self.saw(&response.token);
+        self.buffered.push(operation);
+        Ok(response.results)
+    }
+
+    /// Runs operations that only read, without observing part of a transaction. This needs no quorum
+    /// unless transactions keep changing the shard meanwhile.
+    pub(in crate::api::resp) async fn read_atomically(
+        &mut self,
+        ops: Vec<TxnOp>,
+    ) -> Result<TxnOutcome, Error> {
+        tokio::task::coop::consume_budget().await;
+        if ops.is_empty() {
+            return Ok(TxnOutcome {
+                succeeded: true,
+                ..TxnOutcome::default()
+            });
+        }
+        self.admission().authorize_ops(&ops)?;
+        let request = v1::BatchGetRequest {
+            keys: ops.iter().flat_map(TxnOp::keys).cloned().collect(),
+            ..Default::default()
+        };
+        let token = self.read_token(Some(&request.keys));
+        let operation = self.begin(Method::BATCH_GET, &request)?;
+        let resp = self.resp.clone();
+        let read = Box::pin(async {
+            let deadline = &operation.call().deadline;
+            let outcome = read_locally(&resp.cache, &request.keys, &ops, token, deadline).await?;
+            let bytes = outcome.as_ref().map_or(0, value_bytes);
+            if bytes > TXN_BYTES_MAX {
+                return Err(results_too_large());
+            }
+            operation.reserve_response(bytes).await?;
+            Ok(outcome)
+        });
+        let outcome = operation.wait(read).await;
+        operation.ended(outcome.as_ref().map_or_else(Error::code, |_| Code::Ok), "");
+        let Some(outcome) = outcome? else {
+            drop(operation);
+            let txn = Txn {
+                then: ops,
+                ..Txn::default()
+            };
+            return self.transact(txn).await;
+        };
+        self.buffered.push(operation);
+        for result in &outcome.results {
+            self.resp.stats.lookup(result.existed);
+        }
+        Ok(outcome)
+    }
+
+    pub(in crate::api::resp) async fn inspect(
+        &mut self,
+        key: &Bytes,
+        consistency: v1::Consistency,
+    ) -> Result<v1::InspectResponse, Error> {
+        let request = v1::InspectRequest {
+            key: key.clone(),
+            consistency: consistency.into(),
+            token: self.read_token(Some(slice::from_ref(key))),
+            ..Default::default()
+        };
+        let operation = self.begin(Method::of("/holdfast.v1.CacheService/Inspect"), &request)?;
+        let read = self.resp.cache.inspect(request, operation.call());
+        operation.run(Box::pin(read)).await
+    }
+
+    /// Returns one page of keys, and the cursor for the next.
+    pub(in crate::api::resp) async fn scan(
+        &mut self,
+        request: v1::ScanRequest,
+    ) -> Result<(Vec<Bytes>, Bytes), Error> {
+        let token = self.read_token(None);
+        let request = v1::ScanRequest { token, ..request };
+        let operation = self.begin(Method::of("/holdfast.v1.CacheService/Scan"), &request)?;
+        let page = Box::pin(self.resp.cache.scan(request, operation.call()));
+        let mut messages = operation.run_stream(page).await?;
+        let (mut keys, mut next) = (Vec::new(), Bytes::new());
+        while let Some(message) = messages.try_next().await? {
+            keys.extend(message.entries.into_iter().map(|entry| entry.key));
+            next = message.next_cursor;
+        }
+        Ok((keys, next))
+    }
+}
+
+/// Returns `None` if transactions were applied during every attempt.
+async fn read_locally(
+    cache: &Cache,
+    keys: &[Bytes],
+    ops: &[TxnOp],
+    token: Bytes,
+    deadline: &Deadline,
+) -> Result<Option<TxnOutcome>, Error> {
+    let sequence = || match keys {
+        [first, _, ..] => cache.txn_sequence(first),
+        _ => 0,
+    };
+    for _ in 0..LOCAL_ATTEMPTS {
+        let before = sequence();
+        let mut speculation = cache.speculate(token.clone());
+        match speculation.load(keys, deadline).await {
+            // This loads every value, whereas the state machine loads only those that it returns.
+            Err(error) if error.reason() == reason::TOO_LARGE => break,
+            loaded => loaded?,
+        }
+        if before.is_multiple_of(2) && sequence() == before {
+            return Ok(Some(TxnOutcome {
+                succeeded: true,
+                results: speculation.run(ops.to_vec())?,
+                at_ms: speculation.now(),
+                ..TxnOutcome::default()
+            }));
+        }
+        tokio::task::yield_now().await;
+    }
+    Ok(None)
+}
+
+fn value_bytes(outcome: &TxnOutcome) -> usize {
+    let results = outcome.results.iter();
+    results
+        .flat_map(|result| &result.value)
+        .map(Bytes::len)
+        .sum()
+}
