@@ -204,6 +204,10 @@ fn runs(mode: LogMode) -> Vec<Run> {
             if route == Route::BatchGet && requests.iter().any(|(op, ..)| *op != Op::Get) {
                 continue;
             }
+            // As in Redis, a key that cannot exist reads as missing. No Get is made.
+            if route == Route::Resp && matches!(requests, [(Op::Get, Key::TooLong, _)]) {
+                continue;
+            }
             let number = runs.len();
             let requests = requests
                 .iter()

@@ -14,6 +14,8 @@ pub(crate) struct RespConnection(BufReader<TcpStream>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RespReply {
     Ok,
+    /// A simple string other than `OK`.
+    Status(String),
     Error(String),
     Integer(i64),
     Bulk(String),
@@ -34,6 +36,14 @@ impl RespConnection {
         self.read_reply().await
     }
 
+    /// Like [`Self::call`], for arguments that contain spaces.
+    pub(crate) async fn call_words(&mut self, words: &[&str]) -> anyhow::Result<RespReply> {
+        let mut encoded = String::new();
+        encode(words, &mut encoded)?;
+        self.0.write_all(encoded.as_bytes()).await?;
+        self.read_reply().await
+    }
+
     /// Sends all commands, then reads all replies.
     pub(crate) async fn pipeline(
         &mut self,
@@ -47,11 +57,8 @@ impl RespConnection {
     pub(crate) async fn send(&mut self, commands: &[impl AsRef<str>]) -> anyhow::Result<()> {
         let mut encoded = String::new();
         for command in commands {
-            let arguments = command.as_ref().split(' ');
-            write!(encoded, "*{}\r\n", arguments.clone().count())?;
-            for argument in arguments {
-                write!(encoded, "${}\r\n{argument}\r\n", argument.len())?;
-            }
+            let words: Vec<&str> = command.as_ref().split(' ').collect();
+            encode(&words, &mut encoded)?;
         }
         Ok(self.0.write_all(encoded.as_bytes()).await?)
     }
@@ -71,9 +78,10 @@ impl RespConnection {
         let parts = line.trim_end().split_at_checked(1);
         Ok(match parts.context("the server closed the connection")? {
             ("+", "OK") => RespReply::Ok,
+            ("+", status) => RespReply::Status(status.to_owned()),
             ("-", message) => RespReply::Error(message.to_owned()),
             (":", number) => RespReply::Integer(number.parse()?),
-            ("$", "-1") => RespReply::Nil,
+            ("$" | "*", "-1") => RespReply::Nil,
             ("$", length) => {
                 let length: usize = length.parse()?;
                 let mut value = vec![0; length + 2];
@@ -86,4 +94,12 @@ impl RespConnection {
             _ => bail!("unexpected reply {line:?}"),
         })
     }
+}
+
+fn encode(words: &[&str], out: &mut String) -> std::fmt::Result {
+    write!(out, "*{}\r\n", words.len())?;
+    for word in words {
+        write!(out, "${}\r\n{word}\r\n", word.len())?;
+    }
+    Ok(())
 }

@@ -29,7 +29,7 @@ fn bulk(text: &str) -> Value {
 async fn lagging_replica() -> anyhow::Result<(Cluster, Distance)> {
     let distance = Distance::between(1, Duration::from_millis(120), &Clock::system()).await?;
     let setup = in_process().in_memory().nodes(2, 1).shards(2).resp();
-    let mut cluster = setup.learners(&[REPLICA]).configure()?;
+    let mut cluster = setup.hash_tags().learners(&[REPLICA]).configure()?;
     distance.lead_to(0, cluster.addresses(REPLICA).peer);
     let file = cluster.config_file(REPLICA);
     let advertise = format!("advertise: {{peer: \"{}\"}}\n", distance.addresses()[0]);
@@ -144,23 +144,34 @@ async fn oversized_mget_fails_instead_of_hiding_values() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_inside_multi_are_not_applied() -> anyhow::Result<()> {
-    let cluster = node("").await?;
-    let mut redis = connected(cluster.addresses(0).resp).await?;
-    run(&mut redis, "SET credit 100").await?;
-    for (end, code) in [
-        ("EXEC", Some("EXECABORT")),
-        ("DISCARD", None),
-        ("RESET", None),
-    ] {
-        run(&mut redis, "MULTI").await?;
-        run(&mut redis, "DECRBY credit 10").await?;
-        ensure!(run(&mut redis, "MULTI").await.is_err());
-        run(&mut redis, "DEL credit").await?;
-        let error = run(&mut redis, end).await.err();
-        assert_eq!(error.as_ref().and_then(|error| error.code()), code);
-        assert_eq!(run(&mut redis, "GET credit").await?, bulk("100"), "{end}");
+async fn every_key_of_a_transaction_is_visible_on_every_connection() -> anyhow::Result<()> {
+    let (cluster, _distance) = lagging_replica().await?;
+    let mut writer = connected(cluster.addresses(REPLICA).resp).await?;
+    let mut reader = connected(cluster.addresses(REPLICA).resp).await?;
+    cluster.until_level(10).await?;
+    for command in ["MULTI", "SET {t}a 1", "SET {t}b 2", "EXEC"] {
+        run(&mut writer, command).await?;
     }
+    assert_eq!(run(&mut reader, "GET {t}b").await?, bulk("2"));
+    run(&mut writer, "RENAME {t}a {t}c").await?;
+    assert_eq!(run(&mut reader, "GET {t}c").await?, bulk("1"));
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watch_sees_writes_the_replica_has_not_applied() -> anyhow::Result<()> {
+    let (cluster, _distance) = lagging_replica().await?;
+    let mut leader = connected(cluster.addresses(LEADER).resp).await?;
+    let mut replica = connected(cluster.addresses(REPLICA).resp).await?;
+    cluster.until_level(10).await?;
+    run(&mut leader, "SET k 1").await?;
+    run(&mut replica, "WATCH k").await?;
+    assert_eq!(run(&mut replica, "GET k").await?, bulk("1"));
+    run(&mut leader, "SET k 2").await?;
+    run(&mut replica, "MULTI").await?;
+    run(&mut replica, "SET k 10").await?;
+    assert_eq!(run(&mut replica, "EXEC").await?, Value::Nil);
+    assert_eq!(run(&mut replica, "GET k").await?, bulk("2"));
     cluster.stop().await
 }
 

@@ -1,8 +1,12 @@
 //! The RESP API, tested with redis-cli, redis-benchmark, two Rust clients and the Python client.
 
+mod commands;
 pub(crate) mod connection;
 mod consistency;
+mod databases;
 mod pipelines;
+mod scripts;
+mod transactions;
 
 use std::{net::SocketAddr, process::Command, time::Duration};
 
@@ -89,17 +93,17 @@ async fn what_redis_clients_do_with_strings_works_as_they_know_it() -> anyhow::R
         ("MGET a x c", "1\n\n3"),
         ("EXPIRE b -1", "1"),
         ("DEL a b c", "2"),
-        ("SET a x EX 0", "ERR invalid expire time"),
+        ("SET a x EX 0", "ERR invalid expire time in 'set' command"),
         ("SET a x PX 1 EX 1", "ERR syntax error"),
         ("GET", "ERR wrong number of arguments for 'get' command"),
         (
             "LPUSH a 1",
-            "ERR unknown command 'LPUSH', with args beginning with: 'a' '1' ",
+            "ERR unknown command 'LPUSH': Holdfast does not support lists",
         ),
-        ("SELECT 1", "ERR DB index is out of range"),
+        ("SELECT 16", "ERR DB index is out of range"),
         ("HELLO 4", "NOPROTO unsupported protocol version"),
         ("CONFIG GET save", "save"),
-        ("COMMAND COUNT", "0"),
+        ("COMMAND GETKEYS MSET a 1 b 2", "a\nb"),
     ] {
         for version in [&["-2"][..], &["-3"]] {
             // What has been done is another thing the second time.
@@ -254,7 +258,8 @@ async fn what_is_no_command_ends_its_connection_and_harms_nobody() -> anyhow::Re
     for (sent, said) in [
         (&b"*2147483648\r\n"[..], "invalid multibulk length"),
         (b"*1\r\n$999999999999\r\n", "invalid bulk length"),
-        (b"PING\r\n*1\r\n+PING\r\n", "expected '$'"),
+        (b"PING\r\n*1\r\n+PING\r\n", "expected '$', got '+'"),
+        (b"SET a \"b\r\n", "unbalanced quotes in request"),
     ] {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(sent).await?;
@@ -338,11 +343,8 @@ for protocol in (2, 3):
         assert p.set("a", 1).incr("a").get("a").delete("a").execute() == [True, 2, "2", 1]
     assert list(r.scan_iter("k*")) == ["k"] and r.client_getname() == "tests"
     assert r.mget("k", "nothing") == ["värde", None] and r.getdel("k") == "värde" and not r.exists("k")
-    try:
-        r.pipeline().set("in-multi", 1).incr("in-multi").execute()
-        raise SystemExit("the transaction was accepted")
-    except redis.ResponseError as refused:
-        assert not r.exists("in-multi") and "not supported" in str(refused)
+    assert r.pipeline().set("in-multi", 1).incr("in-multi").execute() == [True, 2]
+    assert r.client_info()["name"] == "tests"
     try:
         r.lpush("l", 1)
         raise SystemExit("lists are not here")

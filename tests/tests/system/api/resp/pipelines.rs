@@ -49,6 +49,25 @@ fn pairs(count: usize) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelined_increments_share_log_entries() -> anyhow::Result<()> {
+    const INCREMENTS: usize = 300;
+    let cluster = node("").await?;
+    cluster.until_level(10).await?;
+    let mut connection = connect(&cluster, 0).await?;
+    let applied_index = async || cluster.metric(0, "holdfast_applied_index", &[]).await;
+
+    let start = applied_index().await?;
+    let replies = connection.pipeline(&["INCR n"; INCREMENTS]).await?;
+    assert_eq!(replies, (1..=INCREMENTS).map(count).collect::<Vec<_>>());
+    let entries = applied_index().await? - start;
+    ensure!(
+        entries <= 30.0,
+        "{INCREMENTS} INCRs took {entries} log entries"
+    );
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelined_writes_share_log_entries() -> anyhow::Result<()> {
     const KEYS: usize = 300;
     const ENTRIES_MAX: f64 = 30.0;
@@ -143,7 +162,7 @@ fn random_command(rng: &mut StdRng) -> String {
 async fn random_pipelines_match_a_sequential_model() -> anyhow::Result<()> {
     let mut rng = StdRng::seed_from_u64(seed());
     let cluster = in_process().in_memory().shards(3).resp().start().await?;
-    cluster.until_level(8).await?;
+    cluster.until_level(10).await?;
     let mut connection = connect(&cluster, cluster.follower().await?).await?;
     let mut model = SequentialModel::default();
     for round in 0..15 {
