@@ -14,6 +14,7 @@ pub(crate) mod read;
 mod refresh;
 pub(crate) mod target;
 mod times;
+mod txn;
 mod upstreams;
 mod watch;
 mod write;
@@ -40,6 +41,7 @@ pub(crate) use self::{
         options::{ConsistencyParams, FetchOptions},
     },
     times::FOREVER_SECONDS,
+    txn::{ExpiryCondition, Speculation, Txn, TxnOp},
     write::{Mutation, WriteOrder, Written},
 };
 pub use self::{read::scan::ScanStream, watch::WatchStream};

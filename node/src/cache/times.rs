@@ -6,6 +6,8 @@ use crate::error::Error;
 
 /// The longest protobuf duration, 10,000 years. It means "forever".
 pub(crate) const FOREVER_SECONDS: i64 = 315_576_000_000;
+/// The end of the year 9999, the latest protobuf timestamp.
+pub(super) const INSTANT_MAX: Millis = 253_402_300_799_999;
 
 /// Converts a duration, rounding up to whole milliseconds.
 pub(super) fn millis(
@@ -28,9 +30,17 @@ pub(super) fn millis(
     Ok(seconds.unsigned_abs() * 1000 + u64::from(nanos.unsigned_abs()).div_ceil(1_000_000))
 }
 
+/// Converts milliseconds to a duration. The inverse of [`millis`].
+pub(super) fn duration(millis: Millis) -> prost_types::Duration {
+    let seconds = i64::try_from(millis / 1000).unwrap_or(FOREVER_SECONDS);
+    prost_types::Duration {
+        seconds: seconds.min(FOREVER_SECONDS),
+        nanos: i32::try_from(millis % 1000 * 1_000_000).unwrap_or_default(),
+    }
+}
+
 pub(super) fn instant(field: &'static str, at: prost_types::Timestamp) -> Result<Millis, Error> {
-    /// The last second of the year 9999, protobuf's limit.
-    const SECONDS_MAX: i64 = 253_402_300_799;
+    const SECONDS_MAX: i64 = (INSTANT_MAX / 1000).cast_signed();
     let prost_types::Timestamp { seconds, nanos } = at;
     if !(0..=SECONDS_MAX).contains(&seconds) || !(0..=999_999_999).contains(&nanos) {
         return Err(Error::field(

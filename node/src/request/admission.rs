@@ -199,16 +199,32 @@ impl Admission {
         self
     }
 
-    /// Charges one request and checks its permission. A refusal is recorded here.
+    /// Charges a request and checks its permission. A refusal is recorded here.
     #[inline]
     pub(crate) fn accept(
         &self,
         method: &'static Method,
         request: &impl ClientRequest,
     ) -> Result<(), Error> {
-        self.charge(method)?;
-        let permitted = self.principal.check(&request.permission());
-        permitted.map_err(|error| self.refuse(method, request.subject(), error))
+        for _ in 0..request.cost() {
+            self.charge(method)?;
+        }
+        self.authorize(method, request)
+    }
+
+    /// Checks a request's permission without charging it. A refusal is recorded here.
+    #[inline]
+    pub(crate) fn authorize(
+        &self,
+        method: &'static Method,
+        request: &impl ClientRequest,
+    ) -> Result<(), Error> {
+        let permitted = match &self.rejected {
+            Some(error) => Err(error.clone()),
+            None => self.principal.check(&request.permission()),
+        };
+        let subject = || Subject::of_refusal(request, &self.principal);
+        permitted.map_err(|error| self.refuse(method, subject(), error))
     }
 
     /// Charges one request to the rate limit. A refusal is recorded here.
@@ -291,11 +307,7 @@ impl RequestInfo {
         Self {
             method,
             subject: request.subject(),
-            is_change: match request.permission() {
-                Permission::Read(_) | Permission::ReadEach => false,
-                Permission::Write(_) | Permission::WriteMany(_) | Permission::Lease(_) => true,
-                Permission::Admin => method.is_mutation,
-            },
+            is_change: request.permission().is_change(method.is_mutation),
         }
     }
 

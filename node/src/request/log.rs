@@ -231,6 +231,10 @@ impl fmt::Display for SubjectDisplay<'_> {
         match self.subject {
             None | Some(Subject::None) => Ok(()),
             Some(Subject::Key(bytes)) => key(f, bytes),
+            Some(Subject::FirstKey(bytes)) => {
+                key(f, bytes)?;
+                f.write_str(" and other keys")
+            }
             Some(Subject::Prefix(bytes)) => {
                 key(f, bytes)?;
                 f.write_str("*")

@@ -147,12 +147,13 @@ impl Operation {
             deadlines(&self.admission, bounded(self.method, timeout));
     }
 
-    /// Checks the permission for a request that was started before its body was read.
+    /// Checks the permission for a request that was started before its body was read, and charges what
+    /// it costs beyond one request.
     pub(crate) fn authorize(&self, request: &impl ClientRequest) -> Result<(), Error> {
         let (info, permitted) = match self.call.principal.check(&request.permission()) {
             Ok(()) => (RequestInfo::of(self.method, request), Ok(())),
             Err(error) => {
-                let subject = request.subject();
+                let subject = Subject::of_refusal(request, &self.call.principal);
                 let error = self.audit_refusal(&subject, error);
                 (RequestInfo::unread(self.method, subject), Err(error))
             }
@@ -160,7 +161,12 @@ impl Operation {
         if let Some(unread) = self.requests.lock().first_mut() {
             *unread = info;
         }
-        permitted
+        permitted?;
+        for _ in 1..request.cost() {
+            let charged = self.call.principal.charge_request(self.clock().monotonic());
+            charged.map_err(|error| not_applied(self.method, error))?;
+        }
+        Ok(())
     }
 
     /// Refuses an anonymous caller whom no request body could entitle to this method.
@@ -206,6 +212,10 @@ impl Operation {
                 {
                     let lookups = &self.admission.operations.lookups;
                     lookups.add_batch(results, self.waits.misses());
+                }
+                for answer in response.answers() {
+                    let lookups = &self.admission.operations.lookups;
+                    lookups.add_gets(Answered::state(answer), false, 1);
                 }
                 self.ended(Code::Ok, response.state());
             }
@@ -275,11 +285,8 @@ impl Operation {
 
     /// Waits until the response has `bytes` of buffer space.
     pub(crate) async fn reserve_response(&self, bytes: usize) -> Result<(), Error> {
-        let Some(permit) = self.call.permit() else {
-            return Ok(());
-        };
-        let reserved = permit.reserve_response(bytes, &self.call.deadline).await;
-        reserved.map_err(|Full| self.overloaded("response buffers are full; retry later"))
+        let reserved = self.call.reserve_response(bytes).await;
+        reserved.map_err(|error| not_applied(self.method, error))
     }
 
     /// Runs a request with a streaming response, and records it when the stream ends.
@@ -531,6 +538,16 @@ impl Call {
 
     pub(crate) fn permit(&self) -> Option<&Permit> {
         self.permit.as_deref()
+    }
+
+    /// Waits until the response has `bytes` of buffer space.
+    pub(crate) async fn reserve_response(&self, bytes: usize) -> Result<(), Error> {
+        let Some(permit) = self.permit() else {
+            return Ok(());
+        };
+        let reserved = permit.reserve_response(bytes, &self.deadline).await;
+        let message = "response buffers are full; retry later";
+        reserved.map_err(|Full| Error::new(reason::OVERLOADED, message))
     }
 
     /// Waits until `bytes` of values may be read from disk. They stay reserved until the response has

@@ -24,6 +24,11 @@ pub trait Answered {
     fn batch_results(&self) -> Option<&[v1::BatchGetResult]> {
         None
     }
+
+    /// Returns the answers of an atomic read, for the hit ratio.
+    fn answers(&self) -> &[v1::Answer] {
+        &[]
+    }
 }
 
 impl Answered for v1::Answer {
@@ -50,6 +55,16 @@ impl Answered for v1::GetResponse {
 impl Answered for v1::BatchGetResponse {
     fn batch_results(&self) -> Option<&[v1::BatchGetResult]> {
         Some(&self.results)
+    }
+
+    fn bytes(&self) -> usize {
+        self.encoded_len()
+    }
+}
+
+impl Answered for v1::AtomicGetResponse {
+    fn answers(&self) -> &[v1::Answer] {
+        &self.answers
     }
 
     fn bytes(&self) -> usize {

@@ -63,7 +63,7 @@ const fn operator(name: &'static str, path: &'static str) -> Method {
 }
 
 /// All methods, most frequent first. A test checks the table against the protobuf descriptors.
-pub static METHODS: [Method; 30] = [
+pub static METHODS: [Method; 33] = [
     read("Get", "/holdfast.v1.CacheService/Get"),
     read("BatchGet", "/holdfast.v1.CacheService/BatchGet"),
     Method {
@@ -73,6 +73,9 @@ pub static METHODS: [Method; 30] = [
     write("Touch", "/holdfast.v1.CacheService/Touch"),
     write("Delete", "/holdfast.v1.CacheService/Delete"),
     write("Invalidate", "/holdfast.v1.CacheService/Invalidate"),
+    write("Txn", "/holdfast.v1.TxnService/Txn"),
+    write("Incr", "/holdfast.v1.TxnService/Incr"),
+    read("AtomicGet", "/holdfast.v1.TxnService/AtomicGet"),
     read("Refresh", "/holdfast.v1.CacheService/Refresh"),
     read("Scan", "/holdfast.v1.CacheService/Scan"),
     method(
@@ -172,6 +175,9 @@ impl Method {
     pub(crate) const TOUCH: &'static Self = &METHODS[3];
     pub(crate) const DELETE: &'static Self = &METHODS[4];
     pub(crate) const INVALIDATE: &'static Self = &METHODS[5];
+    pub(crate) const TXN: &'static Self = &METHODS[6];
+    pub(crate) const INCR: &'static Self = &METHODS[7];
+    pub(crate) const ATOMIC_GET: &'static Self = &METHODS[8];
 
     /// Looks up a method by its gRPC path.
     pub fn of(path: &str) -> &'static Self {
@@ -268,10 +274,23 @@ mod tests {
             M::TOUCH,
             M::DELETE,
             M::INVALIDATE,
+            M::TXN,
+            M::INCR,
+            M::ATOMIC_GET,
         ];
         assert_eq!(
             constants.map(|method| method.name),
-            ["Get", "BatchGet", "Set", "Touch", "Delete", "Invalidate"]
+            [
+                "Get",
+                "BatchGet",
+                "Set",
+                "Touch",
+                "Delete",
+                "Invalidate",
+                "Txn",
+                "Incr",
+                "AtomicGet"
+            ]
         );
     }
 }

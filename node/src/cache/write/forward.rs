@@ -46,7 +46,8 @@ impl Cache {
         })
     }
 
-    /// Writes each mutation separately, because the forwarding RPC takes one Set.
+    /// Writes each mutation separately, because the forwarding RPC takes one Set and an emulated
+    /// transaction reads first.
     pub(super) async fn write_each(
         &self,
         mutations: Vec<Mutation>,
@@ -74,6 +75,9 @@ impl Cache {
         rules: &Rules,
         deadline: &Deadline,
     ) -> Result<Written, Error> {
+        if self.needs_emulation(&mutation) {
+            return Box::pin(self.emulate(mutation, rules, deadline)).await;
+        }
         while let Mutation::Set(request) = &mutation
             && let Some(replica) = self.replicas.of_key(&request.key)
             && let Some(leader) = self.refresher.judged_by(replica, rules)
@@ -131,6 +135,7 @@ impl Cache {
                 .map_err(|invalid| Error::from(invalid).maybe_applied())?
                 .unwrap_or_default(),
             leader: self.remote_leader_address(replica),
+            txn: None,
         })
     }
 }

@@ -1,6 +1,7 @@
-//! The write path. Every Set, Touch, Delete and Invalidate is part of a batch, which is validated,
+//! The write path. Every Set, Touch, Delete, Invalidate and Txn is part of a batch, which is validated,
 //! split by shard, and committed as one log entry per shard. The writes to one shard keep their order.
 
+mod emulation;
 mod forward;
 mod mutation;
 pub(super) mod set;
@@ -19,7 +20,11 @@ use tracing::Instrument as _;
 
 pub(crate) use self::mutation::{Mutation, Written};
 use self::set::{CheckedSet, CheckedTouch};
-use super::{Acknowledged, Cache, FEATURE_LEVEL_TIMEOUT, merge_replica_info, target::Target};
+use super::{
+    Acknowledged, Cache, FEATURE_LEVEL_TIMEOUT, Txn, TxnOp, merge_replica_info,
+    target::Target,
+    txn::{cross_slot, resolve, unsupported},
+};
 use crate::{
     error::Error,
     policy::rules::Rules,
@@ -39,8 +44,16 @@ struct WritePlan {
     /// The room to reserve for the first shard, which mostly gets all commands.
     shard_capacity: usize,
     shards: Vec<ShardWrites>,
-    /// Invalidated keys that have an upstream, after their index in the batch.
-    refreshes: Vec<(usize, Key)>,
+    refreshes: Vec<Invalidation>,
+}
+
+/// An invalidation of a key that has an upstream.
+struct Invalidation {
+    /// The mutation's index in the batch.
+    index: usize,
+    key: Key,
+    /// In a transaction: whether the operation is in `then`, and its index in that branch.
+    operation: Option<(bool, usize)>,
 }
 
 struct ShardWrites {
@@ -96,7 +109,9 @@ impl Cache {
         deadline: &Deadline,
     ) -> Vec<Result<Written, Error>> {
         let rules = self.rules.load_full();
-        if self.needs_leader_policies(&mutations, &rules) {
+        if self.needs_leader_policies(&mutations, &rules)
+            || mutations.iter().any(|write| self.needs_emulation(write))
+        {
             return Box::pin(self.write_each(mutations, order, &rules, deadline)).await;
         }
         self.commit(mutations, &rules, deadline).await
@@ -110,7 +125,7 @@ impl Cache {
         replica.can_touch().then(|| replica.shard())
     }
 
-    async fn write_one<T: From<Written>>(
+    pub(super) async fn write_one<T: From<Written>>(
         &self,
         mutation: Mutation,
         call: &Call,
@@ -161,9 +176,11 @@ impl Cache {
             }
         }
         // The next reader should find the new value, however late it comes.
-        for (index, key) in plan.refreshes {
-            if matches!(&results[index], Some(Ok(written)) if written.existed) {
-                self.refresher.refresh_invalidated(&key);
+        for invalidation in plan.refreshes {
+            if let Some(Ok(written)) = &results[invalidation.index]
+                && invalidation.found_value(written)
+            {
+                self.refresher.refresh_invalidated(&invalidation.key);
             }
         }
         results.into_iter().map(only).collect()
@@ -209,6 +226,9 @@ impl Cache {
                 plan.push(replica, index, op, request_id);
                 return Ok(());
             }
+            Mutation::Txn(txn) => {
+                return self.plan_txn(plan, index, *txn, rules, upgraded_by).await;
+            }
             Mutation::Delete(delete) => (Target::try_from(delete.target)?, delete.request_id, true),
             Mutation::Invalidate(request) => {
                 (Target::try_from(request.target)?, request.request_id, false)
@@ -224,7 +244,11 @@ impl Cache {
             Target::Key(key) => {
                 let replica = self.replica_of(&key)?;
                 if rules.policy(&key).is_some() {
-                    plan.refreshes.push((index, key.clone()));
+                    plan.refreshes.push(Invalidation {
+                        index,
+                        key: key.clone(),
+                        operation: None,
+                    });
                 }
                 let op = Op::Invalidate(Invalidate { key: key.into() });
                 plan.push(replica, index, op, request_id);
@@ -239,6 +263,38 @@ impl Cache {
                 }
             }
         }
+        Ok(())
+    }
+
+    async fn plan_txn(
+        &self,
+        plan: &mut WritePlan,
+        index: usize,
+        mut txn: Txn,
+        rules: &Rules,
+        upgraded_by: &Deadline,
+    ) -> Result<(), Error> {
+        let request_id = check_request_id(txn.request_id.take())?;
+        let first = txn.keys().next().ok_or_else(|| {
+            Error::field("then", "at least one comparison or operation is required")
+        })?;
+        let replica = self.replicas.of_key(first);
+        let replica = replica.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))?;
+        let is_one_slot = self.can_combine(txn.keys());
+        plan.note_invalidations(index, &txn, rules);
+        // An invalid key is reported as such, although it has a slot of its own.
+        let command = resolve::command(txn, rules, replica.now())?;
+        if !is_one_slot {
+            return Err(cross_slot());
+        }
+        if !replica.can_txn()
+            && !self
+                .wait_for_feature(|| replica.can_txn(), upgraded_by)
+                .await
+        {
+            return Err(unsupported());
+        }
+        plan.push(replica, index, Op::Txn(command), request_id);
         Ok(())
     }
 
@@ -294,12 +350,25 @@ impl Cache {
         let (position, _) = self.position(peers, &[(replica, replica.standing())]);
         let (epoch, shard) = (peers.identity().epoch, replica.shard());
         move |outcome| {
-            let Done { revision, existed } =
-                done(outcome).map_err(|error| error.with_leader(leader.clone()))?;
+            let mut replica = position.clone();
+            let (revision, existed, txn) = match outcome.result {
+                Some(outcome::Result::Txn(txn)) => {
+                    // Clients pass this to `unchanged_since`, so it must not be later than the reads.
+                    replica.revision = txn.revision;
+                    let existed = txn.results.iter().any(|result| result.existed);
+                    (txn.revision, existed, Some(txn))
+                }
+                result => {
+                    let Done { revision, existed } = done(Outcome { result })
+                        .map_err(|error| error.with_leader(leader.clone()))?;
+                    (revision, existed, None)
+                }
+            };
             Ok(Written {
                 revision,
                 existed,
-                replica: position.clone(),
+                replica,
+                txn,
                 token: self
                     .write_token(epoch, shard, revision)
                     .with_other_shards(revisions),
@@ -329,6 +398,38 @@ impl WritePlan {
         };
         shard.indexes.push(index);
         shard.commands.push((op, id));
+    }
+
+    fn note_invalidations(&mut self, index: usize, txn: &Txn, rules: &Rules) {
+        for (is_then, ops) in [(true, &txn.then), (false, &txn.otherwise)] {
+            for (position, op) in ops.iter().enumerate() {
+                if let TxnOp::Invalidate(key) = op
+                    && rules.policy(key).is_some()
+                    && let Ok(key) = Key::new(key.clone())
+                {
+                    let operation = Some((is_then, position));
+                    self.refreshes.push(Invalidation {
+                        index,
+                        key,
+                        operation,
+                    });
+                }
+            }
+        }
+    }
+}
+
+impl Invalidation {
+    /// Returns whether the invalidation ran and found a value.
+    fn found_value(&self, written: &Written) -> bool {
+        match (self.operation, &written.txn) {
+            (Some((is_then, position)), Some(txn)) => {
+                let result = txn.results.get(position);
+                txn.succeeded == is_then
+                    && (txn.results_dropped || result.is_some_and(|result| result.existed))
+            }
+            _ => written.existed,
+        }
     }
 }
 

@@ -1,11 +1,11 @@
 //! The requests that the write path takes, and the result that it returns for each.
 
 use bytes::Bytes;
-use holdfast_proto::{Revision, Token, v1};
+use holdfast_proto::{Revision, Token, peer::TxnOutcome, v1};
 use prost::Message as _;
 
 use crate::{
-    cache::Acknowledged,
+    cache::{Acknowledged, Txn},
     request::auth::{ClientRequest, Permission, Subject},
     telemetry::methods::Method,
 };
@@ -19,6 +19,7 @@ pub(crate) enum Mutation {
     Touch(v1::TouchRequest),
     Delete(v1::DeleteRequest),
     Invalidate(v1::InvalidateRequest),
+    Txn(Box<Txn>),
 }
 
 /// A committed mutation.
@@ -29,6 +30,8 @@ pub(crate) struct Written {
     pub(crate) token: Token,
     /// The leader's client address, if another node leads.
     pub(crate) leader: Option<String>,
+    /// The outcome of a transaction, even an aborted one.
+    pub(crate) txn: Option<TxnOutcome>,
 }
 
 /// Evaluates `$body` for the request of whichever variant.
@@ -39,6 +42,7 @@ macro_rules! with_request {
             Mutation::Touch($request) => $body,
             Mutation::Delete($request) => $body,
             Mutation::Invalidate($request) => $body,
+            Mutation::Txn($request) => $body,
         }
     };
 }
@@ -50,10 +54,12 @@ impl Mutation {
             Self::Touch(_) => Method::TOUCH,
             Self::Delete(_) => Method::DELETE,
             Self::Invalidate(_) => Method::INVALIDATE,
+            Self::Txn(_) => Method::TXN,
         }
     }
 
-    /// Returns the key, unless the mutation has a tag, a prefix or all keys as its target.
+    /// Returns the key, unless the mutation has a tag, a prefix or all keys as its target. For a
+    /// transaction, this is its first key.
     pub(crate) fn key(&self) -> Option<&Bytes> {
         use v1::{delete_request::Target as Delete, invalidate_request::Target as Invalidate};
         match self {
@@ -68,6 +74,7 @@ impl Mutation {
                 target: Some(Invalidate::Key(key)),
                 ..
             }) => Some(key),
+            Self::Txn(txn) => txn.keys().next(),
             Self::Delete(_) | Self::Invalidate(_) => None,
         }
     }
@@ -75,6 +82,7 @@ impl Mutation {
     pub(crate) fn value_len(&self) -> usize {
         match self {
             Self::Set(set) | Self::SetKeepingTtl(set) => set.value.len(),
+            Self::Txn(txn) => txn.encoded_len(),
             _ => 0,
         }
     }
@@ -91,6 +99,10 @@ impl ClientRequest for Mutation {
 
     fn subject(&self) -> Subject {
         with_request!(self, request => request.subject())
+    }
+
+    fn cost(&self) -> usize {
+        with_request!(self, request => request.cost())
     }
 }
 

@@ -97,10 +97,20 @@ impl CheckedSet {
         now: Millis,
         random: f64,
     ) -> Result<Op, Error> {
+        self.into_set(policy, now, random).map(Op::Set)
+    }
+
+    /// Builds the record that [`Self::into_op`] wraps.
+    pub(crate) fn into_set(
+        self,
+        policy: Option<&Policy>,
+        now: Millis,
+        random: f64,
+    ) -> Result<peer::Set, Error> {
         check_size(self.request.value.len(), policy)?;
         let lifetime = self.times.of_write(policy, now, random);
         let request = self.request;
-        Ok(Op::Set(peer::Set {
+        Ok(peer::Set {
             key: self.key.as_bytes().clone(),
             value: request.value,
             content_type: request.content_type,
@@ -110,12 +120,8 @@ impl CheckedSet {
             if_version: request.if_version,
             if_absent: request.if_absent,
             keep_ttl: false,
-            origin: match policy {
-                Some(_) => Origin::Set,
-                None => Origin::Plain,
-            }
-            .into(),
-        }))
+            origin: origin(policy).into(),
+        })
     }
 
     /// Builds the command that completes a lease. The value gets the lifetime of a fetched one.
@@ -167,12 +173,22 @@ impl CheckedTouch {
 
     /// Builds the command, like `CheckedSet::into_op`.
     pub(crate) fn into_op(self, policy: Option<&Policy>, now: Millis, random: f64) -> Op {
-        Op::Touch(peer::Touch {
+        Op::Touch(self.into_touch(policy, now, random))
+    }
+
+    /// Builds the record that [`Self::into_op`] wraps.
+    pub(crate) fn into_touch(
+        self,
+        policy: Option<&Policy>,
+        now: Millis,
+        random: f64,
+    ) -> peer::Touch {
+        peer::Touch {
             lifetime: Some(self.times.of_write(policy, now, random)),
             expires_at_ms: self.times.freshness.until(),
             if_version: self.if_version,
             key: self.key.into(),
-        })
+        }
     }
 }
 
@@ -247,10 +263,19 @@ impl RequestedLifetime {
     }
 }
 
-fn check_size(size: usize, policy: Option<&Policy>) -> Result<(), Error> {
-    let most = policy
+/// Returns the origin of a value that a client writes.
+pub(crate) fn origin(policy: Option<&Policy>) -> Origin {
+    policy.map_or(Origin::Plain, |_| Origin::Set)
+}
+
+pub(crate) fn max_value_bytes(policy: Option<&Policy>) -> u64 {
+    policy
         .map_or(VALUE_BYTES_DEFAULT as u64, |policy| policy.max_value_bytes)
-        .min(VALUE_BYTES_MAX as u64);
+        .min(VALUE_BYTES_MAX as u64)
+}
+
+fn check_size(size: usize, policy: Option<&Policy>) -> Result<(), Error> {
+    let most = max_value_bytes(policy);
     match size as u64 {
         size if size > most => Err(Error::too_large(
             "value",

@@ -4,9 +4,10 @@
 use bytes::Bytes;
 use holdfast_proto::{
     limits::{KEY_BYTES_MAX, TAG_BYTES_MAX},
-    v1::{self, delete_request, invalidate_request, refresh_request, watch_request},
+    v1::{self, delete_request, invalidate_request, refresh_request, txn_op, watch_request},
 };
 
+use super::Principal;
 use crate::policy::glob::Glob;
 
 /// The permission that a request needs.
@@ -16,10 +17,12 @@ pub(crate) enum Permission<'a> {
     /// Reads many keys, each checked separately. Forbidden keys are omitted or refused individually.
     ReadEach,
     Write(&'a [u8]),
-    /// Reads a key and may write its next value.
+    /// Reads a key and may write its next value, as a lease or an increment does.
     Lease(&'a [u8]),
     WriteMany(WriteScope<'a>),
     Admin,
+    /// The request is refused as a whole unless it has each of these.
+    All(Vec<Permission<'a>>),
 }
 
 /// The keys that a bulk write can affect.
@@ -39,6 +42,11 @@ pub(crate) trait ClientRequest {
     fn subject(&self) -> Subject {
         Subject::None
     }
+
+    /// Returns how many requests the rate limit counts for this one. At least 1.
+    fn cost(&self) -> usize {
+        1
+    }
 }
 
 /// The target of a request. Cheap to build for frequent requests.
@@ -46,6 +54,8 @@ pub(crate) trait ClientRequest {
 pub(crate) enum Subject {
     None,
     Key(Bytes),
+    /// The first key of a transaction that has several.
+    FirstKey(Bytes),
     /// The number of keys.
     Keys(usize),
     Prefix(Bytes),
@@ -55,7 +65,51 @@ pub(crate) enum Subject {
     Named(String),
 }
 
+impl Permission<'_> {
+    /// Returns whether the permission allows a change. `is_mutation` decides for an admin request.
+    pub(crate) fn is_change(&self, is_mutation: bool) -> bool {
+        match self {
+            Self::Read(_) | Self::ReadEach => false,
+            Self::Write(_) | Self::WriteMany(_) | Self::Lease(_) => true,
+            Self::Admin => is_mutation,
+            Self::All(parts) => parts.iter().any(|part| part.is_change(is_mutation)),
+        }
+    }
+
+    /// Returns the first key for which `principal` lacks its part of the permission.
+    fn forbidden_key(&self, principal: &Principal) -> Option<&[u8]> {
+        match self {
+            Self::Read(key) | Self::Write(key) | Self::Lease(key) => {
+                principal.check(self).is_err().then_some(*key)
+            }
+            Self::All(parts) => parts.iter().find_map(|part| part.forbidden_key(principal)),
+            Self::ReadEach | Self::WriteMany(_) | Self::Admin => None,
+        }
+    }
+}
+
 impl Subject {
+    /// Describes the keys of a transaction, which may repeat.
+    pub(crate) fn of_keys<'a>(mut keys: impl Iterator<Item = &'a Bytes>) -> Self {
+        match keys.next() {
+            None => Self::None,
+            Some(first) if keys.all(|key| key == first) => Self::Key(first.clone()),
+            Some(first) => Self::FirstKey(first.clone()),
+        }
+    }
+
+    /// Describes a request that `principal` may not send, by its forbidden key if it has one.
+    pub(crate) fn of_refusal(request: &impl ClientRequest, principal: &Principal) -> Self {
+        let permission = request.permission();
+        match permission.forbidden_key(principal) {
+            Some(key) if matches!(permission, Permission::All(_)) => {
+                // The key has not been validated yet, and may be megabytes long.
+                Self::Key(Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)]))
+            }
+            _ => request.subject(),
+        }
+    }
+
     /// Truncates the tag, which has not been validated yet and may be megabytes long.
     fn tag(tag: &str) -> Self {
         Self::Tag(tag.chars().take(TAG_BYTES_MAX).collect())
@@ -106,6 +160,62 @@ impl ClientRequest for v1::BatchGetRequest {
     fn subject(&self) -> Subject {
         Subject::Keys(self.keys.len())
     }
+}
+
+impl ClientRequest for v1::AtomicGetRequest {
+    fn permission(&self) -> Permission<'_> {
+        Permission::All(self.keys.iter().map(|key| Permission::Read(key)).collect())
+    }
+
+    fn subject(&self) -> Subject {
+        Subject::Keys(self.keys.len())
+    }
+}
+
+impl ClientRequest for v1::IncrRequest {
+    fn permission(&self) -> Permission<'_> {
+        Permission::Lease(&self.key)
+    }
+
+    fn subject(&self) -> Subject {
+        Subject::Key(self.key.clone())
+    }
+}
+
+impl ClientRequest for v1::TxnRequest {
+    fn permission(&self) -> Permission<'_> {
+        Permission::All(txn_keys(self).map(|(_, needed)| needed).collect())
+    }
+
+    fn subject(&self) -> Subject {
+        Subject::of_keys(txn_keys(self).map(|(key, _)| key))
+    }
+
+    fn cost(&self) -> usize {
+        let is_write = |op: &&v1::TxnOp| !matches!(op.op, Some(txn_op::Op::Get(_)));
+        let writes = |ops: &[v1::TxnOp]| ops.iter().filter(is_write).count();
+        writes(&self.then).max(writes(&self.otherwise)).max(1)
+    }
+}
+
+/// Returns the keys of a transaction's comparisons and of both its branches, each with its permission.
+fn txn_keys(request: &v1::TxnRequest) -> impl Iterator<Item = (&Bytes, Permission<'_>)> {
+    use txn_op::Op;
+    let compared = request.compare.iter();
+    let reads = compared.map(|compare| (&compare.key, Permission::Read(&compare.key)));
+    let ops = request.then.iter().chain(&request.otherwise);
+    reads.chain(ops.filter_map(|op| {
+        Some(match op.op.as_ref()? {
+            Op::Get(v1::TxnGet { key }) => (key, Permission::Read(key)),
+            Op::Set(v1::TxnSet { key, .. })
+            | Op::Delete(v1::TxnDelete { key })
+            | Op::Invalidate(v1::TxnInvalidate { key })
+            | Op::Touch(v1::TxnTouch { key, .. }) => (key, Permission::Write(key)),
+            Op::Add(v1::TxnAdd { key, .. }) | Op::Append(v1::TxnAppend { key, .. }) => {
+                (key, Permission::Lease(key))
+            }
+        })
+    }))
 }
 
 impl ClientRequest for v1::ScanRequest {

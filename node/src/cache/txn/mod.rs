@@ -1,0 +1,181 @@
+//! Transactions: comparisons and operations that one log command applies atomically, within one shard.
+//!
+//! Front ends build a [`Txn`] and send it down the write path as a mutation. The state machine's
+//! evaluator gives the operations their meaning, also inside a [`Speculation`].
+
+mod permission;
+pub(super) mod resolve;
+mod service;
+mod speculation;
+
+use bytes::Bytes;
+use holdfast_proto::{peer::txn_modify::Change, reason, v1};
+use holdfast_raft::Deadline;
+use prost::Message as _;
+
+pub(crate) use self::speculation::Speculation;
+use super::Cache;
+use crate::error::Error;
+
+/// A transaction before validation.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Txn {
+    pub(crate) compare: Vec<v1::TxnCompare>,
+    pub(crate) then: Vec<TxnOp>,
+    pub(crate) otherwise: Vec<TxnOp>,
+    /// If false, a failed operation aborts the transaction.
+    pub(crate) continue_on_error: bool,
+    pub(crate) request_id: Option<v1::RequestId>,
+}
+
+/// One operation. Its keys are in stored form, and their policies are not applied yet.
+#[derive(Debug, Clone)]
+pub(crate) enum TxnOp {
+    Get {
+        key: Bytes,
+        with_value: bool,
+    },
+    /// `if_absent` is in the request.
+    Set {
+        request: Box<v1::SetRequest>,
+        if_present: bool,
+        keep_ttl: bool,
+    },
+    Delete(Bytes),
+    Invalidate(Bytes),
+    Touch {
+        request: Box<v1::TouchRequest>,
+        when: ExpiryCondition,
+    },
+    /// `ttl` applies only to a value that the operation creates.
+    Modify {
+        key: Bytes,
+        change: Change,
+        ttl: Option<prost_types::Duration>,
+    },
+    Copy {
+        from: Bytes,
+        to: Bytes,
+        if_absent: bool,
+        deletes_source: bool,
+    },
+    /// Applies all the Sets if none of their keys has a value.
+    SetAll(Vec<v1::SetRequest>),
+}
+
+/// The conditions of a Touch on the current expiry, which are the options of Redis's EXPIRE.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ExpiryCondition {
+    pub(crate) if_persistent: bool,
+    pub(crate) if_expiring: bool,
+    pub(crate) if_later: bool,
+    pub(crate) if_earlier: bool,
+}
+
+impl Cache {
+    /// Returns whether one transaction may use all of `keys`.
+    pub(crate) fn can_combine<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
+        self.replicas
+            .can_combine(keys.into_iter().map(|key| &key[..]))
+    }
+
+    /// Returns whether every member of every shard supports transactions.
+    pub(crate) fn supports_txn(&self) -> bool {
+        let mut replicas = self.replicas.replicas().peekable();
+        replicas.peek().is_some() && replicas.all(|replica| replica.can_txn())
+    }
+
+    /// Waits for [`Self::supports_txn`], which takes a moment after a start or an upgrade.
+    pub(crate) async fn wait_for_txn_support(&self, deadline: &Deadline) -> Result<(), Error> {
+        self.peers().map_err(Error::not_applied)?;
+        let is_supported = || self.supports_txn();
+        if self.wait_for_feature(is_supported, deadline).await {
+            Ok(())
+        } else {
+            Err(unsupported())
+        }
+    }
+
+    /// Returns a counter that is odd while the key's replica publishes a transaction of several keys.
+    /// Reads between two equal, even values observe no partial transaction.
+    pub(crate) fn txn_sequence(&self, key: &[u8]) -> u64 {
+        let replica = self.replicas.of_key(key);
+        replica.map_or(0, |replica| replica.txn_sequence())
+    }
+}
+
+impl Txn {
+    /// Returns the keys of the comparisons and of both branches. A key may repeat.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let compared = self.compare.iter().map(|compare| &compare.key);
+        compared.chain(self.ops().flat_map(TxnOp::keys))
+    }
+
+    /// Returns the approximate size of the request.
+    pub(super) fn encoded_len(&self) -> usize {
+        let compared: usize = self.compare.iter().map(v1::TxnCompare::encoded_len).sum();
+        compared + self.ops().map(TxnOp::bytes).sum::<usize>()
+    }
+
+    fn ops(&self) -> impl Iterator<Item = &TxnOp> {
+        self.then.iter().chain(&self.otherwise)
+    }
+}
+
+impl TxnOp {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let mut sets: &[v1::SetRequest] = &[];
+        let (first, second) = match self {
+            Self::Get { key, .. }
+            | Self::Delete(key)
+            | Self::Invalidate(key)
+            | Self::Modify { key, .. } => (Some(key), None),
+            Self::Set { request, .. } => (Some(&request.key), None),
+            Self::Touch { request, .. } => (Some(&request.key), None),
+            Self::Copy { from, to, .. } => (Some(from), Some(to)),
+            Self::SetAll(all) => {
+                sets = all;
+                (None, None)
+            }
+        };
+        let named = first.into_iter().chain(second);
+        named.chain(sets.iter().map(|set| &set.key))
+    }
+
+    pub(crate) fn is_write(&self) -> bool {
+        !matches!(self, Self::Get { .. })
+    }
+
+    /// Returns how many operations this one counts as, in size limits and rate limits.
+    fn items(&self) -> usize {
+        match self {
+            Self::SetAll(sets) => sets.len().max(1),
+            _ => 1,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Get { key, .. } | Self::Delete(key) | Self::Invalidate(key) => key.len(),
+            Self::Set { request, .. } => request.encoded_len(),
+            Self::Touch { request, .. } => request.encoded_len(),
+            Self::Modify { key, change, .. } => key.len() + change.encoded_len(),
+            Self::Copy { from, to, .. } => from.len() + to.len(),
+            Self::SetAll(sets) => sets.iter().map(v1::SetRequest::encoded_len).sum(),
+        }
+    }
+}
+
+/// Returns the error for keys that [`Cache::can_combine`] refuses.
+pub(crate) fn cross_slot() -> Error {
+    Error::new(
+        reason::CROSS_SLOT,
+        "the keys belong to different slots; send one request per key, or give the keys the same hash tag if `cluster.slot_rule` is `hash_tags`",
+    )
+}
+
+/// Returns the error for a cluster below the feature level of transactions.
+pub(super) fn unsupported() -> Error {
+    let message = "a cluster member runs a version that does not support transactions; upgrade every member first";
+    Error::new(reason::MEMBERSHIP, message).not_applied()
+}

@@ -1,0 +1,481 @@
+//! Runs operations on a local copy of their keys, and builds the transaction that repeats their writes
+//! if those keys are unchanged.
+//!
+//! The copy may be stale or inconsistent, so no result is valid until that transaction has succeeded.
+//! It commits later than the operations ran, and three rules keep its effect the same:
+//!
+//! - A value that was read must keep its version, which detects expiry and eviction, and must be
+//!   unchanged since the read, which detects a Touch or a barrier. A missing value must still be missing.
+//! - Only operations that wrote are repeated, and without their conditions.
+//! - An absolute expiry that an operation set may pass before the commit. A later operation that builds
+//!   on that value is therefore replaced by its result.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use holdfast_proto::{
+    Key, Revision, Token,
+    limits::{REDIS_TXN_ITEMS_MAX, TXN_BYTES_MAX},
+    peer::{self, TxnError, TxnOpResult},
+    reason,
+    timeline::{Millis, timestamp},
+    v1::{self, txn_compare::Condition},
+};
+use holdfast_raft::{
+    Deadline, ReadManyError, ReadRequirement, Replica, Replicas, View, txn::Overlay,
+};
+
+use super::{ExpiryCondition, Txn, TxnOp, cross_slot, resolve};
+use crate::{
+    cache::{
+        Cache,
+        times::{INSTANT_MAX, duration},
+    },
+    error::Error,
+    policy::rules::Rules,
+};
+
+/// The stored keys and values that one speculation may hold.
+const LOADED_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
+/// An upper bound on what a comparison or operation adds to the command, besides its key and value.
+const ITEM_OVERHEAD_BYTES: usize = 96;
+/// How long a load waits for a replica that has not caught up since it joined.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Operations that have run locally, and the stored entries that they ran on.
+pub(crate) struct Speculation {
+    replicas: Arc<Replicas>,
+    rules: Arc<Rules>,
+    /// The session token that loads must satisfy.
+    token: Bytes,
+    now: Millis,
+    overlay: Overlay,
+    keys: HashMap<Bytes, LoadedKey>,
+    loaded_bytes: usize,
+    compare: Vec<v1::TxnCompare>,
+    compare_size: CommandSize,
+    writes: Vec<SpeculativeWrite>,
+    writes_size: CommandSize,
+}
+
+/// A position among the writes of a [`Speculation`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Savepoint {
+    writes: usize,
+    size: CommandSize,
+}
+
+struct LoadedKey {
+    /// The entry, unless it is absent or expired.
+    stored: Option<View>,
+    /// `stored` reflects every change to the key up to this revision.
+    read_at: Revision,
+    is_compared: bool,
+    /// The index of the first write. Later operations no longer depend on the stored entry.
+    first_write: Option<usize>,
+    /// The index of the first write that gave the key an absolute expiry.
+    first_absolute_expiry: Option<usize>,
+}
+
+struct SpeculativeWrite {
+    /// The operation as it ran, to rebuild the overlay after a rollback.
+    record: peer::TxnOp,
+    /// The operations that have the same effect at commit.
+    repeat: Vec<TxnOp>,
+}
+
+/// An upper bound on the size of a part of the command.
+#[derive(Debug, Clone, Copy, Default)]
+struct CommandSize {
+    items: usize,
+    bytes: usize,
+}
+
+impl Cache {
+    /// Starts a speculation whose reads reflect the session `token`, which may be empty.
+    pub(crate) fn speculate(&self, token: Bytes) -> Speculation {
+        let first = self.replicas.replicas().next();
+        let now = first.map_or(0, |replica| replica.now());
+        Speculation {
+            replicas: self.replicas.clone(),
+            rules: self.rules.load_full(),
+            token,
+            now,
+            overlay: Overlay::new(now),
+            keys: HashMap::new(),
+            loaded_bytes: 0,
+            compare: Vec::new(),
+            compare_size: CommandSize::default(),
+            writes: Vec::new(),
+            writes_size: CommandSize::default(),
+        }
+    }
+}
+
+impl Speculation {
+    /// Reads the stored entries of the keys that are not loaded yet. Never calls an upstream.
+    pub(crate) async fn load(&mut self, keys: &[Bytes], deadline: &Deadline) -> Result<(), Error> {
+        let keys = self.missing_keys(keys)?;
+        let Some(first) = keys.first() else {
+            return Ok(());
+        };
+        let replica = self.replicas.of_key(first).cloned();
+        let replica = replica.ok_or_else(|| Error::not_ready(self.replicas.why_retired()))?;
+        if self.keys.is_empty() {
+            wait_for_session(&replica, &self.token, deadline).await?;
+            // Each shard has its own log time.
+            self.now = replica.now();
+            self.overlay = Overlay::new(self.now);
+        }
+        // Taken before the lookups, so that it never covers a change that they missed.
+        let applied = replica.standing().revision;
+        let bytes_left = LOADED_BYTES_MAX.saturating_sub(self.loaded_bytes);
+        let views = replica.read_many(&keys, bytes_left).await;
+        for (key, view) in keys.into_iter().zip(views) {
+            let view = view.map_err(|error| match error {
+                ReadManyError::OverBound => too_much_data(),
+                ReadManyError::Disk(error) => Error::disk(&error),
+            })?;
+            self.insert(key.into(), view, applied)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_loaded(&self, key: &[u8]) -> bool {
+        self.keys.contains_key(key)
+    }
+
+    /// Runs operations whose keys are loaded, and returns one result for each. An error leaves none of
+    /// their writes behind. The `existed` of an unconditional Set is not confirmed at commit.
+    pub(crate) fn run(&mut self, ops: Vec<TxnOp>) -> Result<Vec<TxnOpResult>, Error> {
+        let mut records = Vec::with_capacity(ops.len());
+        for op in &ops {
+            records.push(resolve::operation(op.clone(), &self.rules, self.now)?);
+            if !op.keys().all(|key| self.is_loaded(key)) {
+                let what = "an operation ran before its key was loaded";
+                return Err(Error::internal(what, "the key is missing"));
+            }
+        }
+        let start = self.savepoint();
+        let results: Result<Vec<_>, _> = ops
+            .into_iter()
+            .zip(records)
+            .map(|(op, record)| self.run_one(op, record))
+            .collect();
+        if results.is_err() {
+            self.roll_back(start);
+        }
+        results
+    }
+
+    pub(crate) fn savepoint(&self) -> Savepoint {
+        Savepoint {
+            writes: self.writes.len(),
+            size: self.writes_size,
+        }
+    }
+
+    /// Undoes the writes after a savepoint. The reads stay, because the caller has acted on them.
+    pub(crate) fn roll_back(&mut self, to: Savepoint) {
+        self.writes.truncate(to.writes);
+        self.writes_size = to.size;
+        self.overlay = Overlay::new(self.now);
+        for (key, loaded) in &mut self.keys {
+            loaded.load_into(&mut self.overlay, key);
+            loaded.first_write.take_if(|index| *index >= to.writes);
+            loaded
+                .first_absolute_expiry
+                .take_if(|index| *index >= to.writes);
+        }
+        for write in &self.writes {
+            self.overlay.run(&write.record);
+        }
+    }
+
+    /// Returns the time at which the operations run. It is fixed from the first load on.
+    pub(crate) fn now(&self) -> Millis {
+        self.now
+    }
+
+    /// Returns the transaction that confirms the reads and repeats the writes, or `None` if there were
+    /// neither. Its comparisons fail if a result may have been wrong.
+    pub(crate) fn into_txn(self) -> Option<Txn> {
+        let writes = self.writes.into_iter();
+        let then: Vec<_> = writes.flat_map(|write| write.repeat).collect();
+        (!self.compare.is_empty() || !then.is_empty()).then_some(Txn {
+            compare: self.compare,
+            then,
+            ..Txn::default()
+        })
+    }
+
+    /// Returns the `if_version` that a single Set or Touch needs to match the stored entry.
+    pub(in crate::cache) fn stored_version(&self, key: &[u8]) -> Revision {
+        let stored = self.keys.get(key).and_then(|loaded| loaded.stored.as_ref());
+        stored.map_or(0, View::version)
+    }
+
+    /// Returns the Set that stores a loaded key's current value and times, if it has a value.
+    pub(in crate::cache) fn current(
+        &mut self,
+        key: &Bytes,
+    ) -> Result<Option<v1::SetRequest>, Error> {
+        let get = peer::txn_op::Op::Get(peer::TxnGet {
+            key: key.clone(),
+            with_value: true,
+        });
+        let result = self.overlay.run(&peer::TxnOp { op: Some(get) });
+        if result.error() != TxnError::Unspecified {
+            return Err(too_much_data());
+        }
+        let Some(entry) = result.entry else {
+            return Ok(None);
+        };
+        let fresh_until = entry.fresh_until_ms;
+        let (expires_at, ttl) = if fresh_until <= INSTANT_MAX {
+            (timestamp(fresh_until), None)
+        } else {
+            (None, Some(duration(fresh_until.saturating_sub(self.now))))
+        };
+        Ok(Some(v1::SetRequest {
+            key: key.clone(),
+            value: result.value.unwrap_or_default(),
+            ttl,
+            expires_at,
+            stale_while_revalidate: Some(duration(entry.stale_while_revalidate_ms)),
+            stale_if_error: Some(duration(entry.stale_if_error_ms)),
+            tags: entry.tags,
+            content_type: entry.content_type,
+            ..Default::default()
+        }))
+    }
+
+    /// Validates the keys that are not loaded, and returns each once.
+    fn missing_keys(&self, keys: &[Bytes]) -> Result<Vec<Key>, Error> {
+        let mut missing = Vec::new();
+        for key in keys.iter().filter(|key| !self.is_loaded(key)) {
+            missing.push(Key::new(key.clone()).map_err(|invalid| Error::key("key", invalid))?);
+        }
+        missing.sort_unstable();
+        missing.dedup();
+        resolve::check_items(self.keys.len() + missing.len(), REDIS_TXN_ITEMS_MAX)?;
+        let all = self.keys.keys().take(1).chain(keys);
+        if !self.replicas.can_combine(all.map(|key| &key[..])) {
+            return Err(cross_slot());
+        }
+        Ok(missing)
+    }
+
+    fn insert(&mut self, key: Bytes, view: Option<View>, applied: Revision) -> Result<(), Error> {
+        let live = view.filter(|view| view.is_live(self.now));
+        let bytes = self.loaded_bytes + key.len() + live.as_ref().map_or(0, View::value_len);
+        if bytes > LOADED_BYTES_MAX {
+            return Err(too_much_data());
+        }
+        self.loaded_bytes = bytes;
+        let loaded = LoadedKey {
+            read_at: applied.max(live.as_ref().map_or(0, View::changed)),
+            stored: live,
+            is_compared: false,
+            first_write: None,
+            first_absolute_expiry: None,
+        };
+        loaded.load_into(&mut self.overlay, &key);
+        self.keys.insert(key, loaded);
+        Ok(())
+    }
+
+    fn run_one(&mut self, op: TxnOp, record: peer::TxnOp) -> Result<TxnOpResult, Error> {
+        if !is_blind_write(&op) {
+            for key in op.keys() {
+                self.depend_on(key)?;
+            }
+        }
+        let result = self.overlay.run(&record);
+        if result.error() == TxnError::TxnTooLarge {
+            return Err(too_much_data());
+        }
+        if result.written {
+            let repeat = self.repeat(op)?;
+            self.push_write(SpeculativeWrite { record, repeat })?;
+        }
+        Ok(result)
+    }
+
+    /// Makes the commit conditional on a key's stored entry, unless a write has replaced that.
+    fn depend_on(&mut self, key: &Bytes) -> Result<(), Error> {
+        let is_unused =
+            |loaded: &&mut LoadedKey| !loaded.is_compared && loaded.first_write.is_none();
+        let Some(loaded) = self.keys.get_mut(key).filter(is_unused) else {
+            return Ok(());
+        };
+        let conditions = match &loaded.stored {
+            Some(view) if !view.is_negative() => vec![
+                Condition::VersionEquals(view.version()),
+                Condition::UnchangedSince(loaded.read_at),
+            ],
+            _ => vec![Condition::Exists(false)],
+        };
+        let size = self
+            .compare_size
+            .plus(conditions.len(), conditions.len() * key.len());
+        size.check_with(self.writes_size)?;
+        self.compare_size = size;
+        loaded.is_compared = true;
+        self.compare
+            .extend(conditions.into_iter().map(|condition| v1::TxnCompare {
+                key: key.clone(),
+                condition: Some(condition),
+            }));
+        Ok(())
+    }
+
+    /// Returns the operations that repeat the write that `op` has just made.
+    fn repeat(&mut self, op: TxnOp) -> Result<Vec<TxnOp>, Error> {
+        let builds_on_value = match &op {
+            TxnOp::Set { keep_ttl, .. } => *keep_ttl,
+            TxnOp::Touch { .. } | TxnOp::Modify { .. } | TxnOp::Copy { .. } => true,
+            _ => false,
+        };
+        let source = op.keys().next().and_then(|key| self.keys.get(key));
+        let may_expire = source.is_some_and(|loaded| loaded.first_absolute_expiry.is_some());
+        if !builds_on_value || !may_expire {
+            return Ok(unconditional(op));
+        }
+        let keeps_source = matches!(&op, TxnOp::Copy { deletes_source, .. } if !deletes_source);
+        let mut repeat = Vec::new();
+        for key in op.keys().skip(usize::from(keeps_source)) {
+            repeat.push(match self.current(key)? {
+                Some(request) => plain_set(request, false),
+                None => TxnOp::Delete(key.clone()),
+            });
+        }
+        Ok(repeat)
+    }
+
+    fn push_write(&mut self, write: SpeculativeWrite) -> Result<(), Error> {
+        let bytes = write.repeat.iter().map(TxnOp::bytes).sum();
+        let size = self.writes_size.plus(write.repeat.len(), bytes);
+        size.check_with(self.compare_size)?;
+        let index = self.writes.len();
+        for op in &write.repeat {
+            for key in op.keys() {
+                let Some(loaded) = self.keys.get_mut(key) else {
+                    continue;
+                };
+                loaded.first_write.get_or_insert(index);
+                if sets_absolute_expiry(op) {
+                    loaded.first_absolute_expiry.get_or_insert(index);
+                }
+            }
+        }
+        self.writes_size = size;
+        self.writes.push(write);
+        Ok(())
+    }
+}
+
+impl LoadedKey {
+    fn load_into(&self, overlay: &mut Overlay, key: &Bytes) {
+        let stored = self.stored.as_ref();
+        let stored = stored.map(|view| (view.record(), view.value().unwrap_or_default()));
+        overlay.load(key.clone(), stored);
+    }
+}
+
+impl CommandSize {
+    fn plus(self, items: usize, bytes: usize) -> Self {
+        Self {
+            items: self.items + items,
+            bytes: self.bytes + bytes + items * ITEM_OVERHEAD_BYTES,
+        }
+    }
+
+    /// Checks the limits of a command that consists of this part and `other`.
+    fn check_with(self, other: Self) -> Result<(), Error> {
+        resolve::check_items(self.items + other.items, REDIS_TXN_ITEMS_MAX)?;
+        resolve::check_bytes(self.bytes + other.bytes)
+    }
+}
+
+/// Waits until the replica may serve reads, and has applied what the session has seen.
+async fn wait_for_session(
+    replica: &Replica,
+    token: &[u8],
+    deadline: &Deadline,
+) -> Result<(), Error> {
+    let caught_up_by = deadline.at_most(CATCH_UP_TIMEOUT);
+    while replica.must_catch_up() {
+        if caught_up_by.has_passed() {
+            let message = "this replica has not caught up since it joined; retry on another node";
+            return Err(Error::new(reason::NOT_READY, message));
+        }
+        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+    }
+    let requirement =
+        Token::decode(token)?.map_or(ReadRequirement::Anything, ReadRequirement::Token);
+    let seen = replica.wait_until_seen(&requirement, deadline.left(), deadline);
+    Ok(seen.await?)
+}
+
+/// Returns whether an operation's effect is independent of the stored entry.
+fn is_blind_write(op: &TxnOp) -> bool {
+    matches!(op, TxnOp::Set { request, if_present: false, keep_ttl: false }
+        if !request.if_absent && request.if_version.is_none())
+}
+
+fn sets_absolute_expiry(op: &TxnOp) -> bool {
+    match op {
+        TxnOp::Set { request, .. } => request.expires_at.is_some(),
+        TxnOp::Touch { request, .. } => request.expires_at.is_some(),
+        _ => false,
+    }
+}
+
+/// Removes the conditions of an operation that met them. Those on expiry times could fail at commit.
+fn unconditional(op: TxnOp) -> Vec<TxnOp> {
+    let op = match op {
+        TxnOp::Set {
+            request, keep_ttl, ..
+        } => plain_set(*request, keep_ttl),
+        TxnOp::SetAll(sets) => return sets.into_iter().map(|set| plain_set(set, false)).collect(),
+        TxnOp::Touch { mut request, .. } => {
+            request.if_version = None;
+            TxnOp::Touch {
+                request,
+                when: ExpiryCondition::default(),
+            }
+        }
+        TxnOp::Copy {
+            from,
+            to,
+            deletes_source,
+            ..
+        } => TxnOp::Copy {
+            from,
+            to,
+            if_absent: false,
+            deletes_source,
+        },
+        op => op,
+    };
+    vec![op]
+}
+
+fn plain_set(request: v1::SetRequest, keep_ttl: bool) -> TxnOp {
+    TxnOp::Set {
+        request: Box::new(v1::SetRequest {
+            if_absent: false,
+            if_version: None,
+            ..request
+        }),
+        if_present: false,
+        keep_ttl,
+    }
+}
+
+fn too_much_data() -> Error {
+    let message = "the transaction reads or writes too much data; use fewer or smaller values";
+    Error::new(reason::TOO_LARGE, message)
+}
