@@ -329,14 +329,31 @@ pub(super) async fn batch_get(
 ) -> Result<v1::BatchGetResponse, Error> {
     let read = || cache.batch_get(request.clone(), operation.call());
     let response = operation.run_read(read).await?;
-    let results = request.keys.iter().zip(&response.results);
-    let forbidden = results.filter(|(_, result)| is_forbidden(result));
-    operation.audit_forbidden_keys(&forbidden.map(|(key, _)| key).collect::<Vec<_>>());
+    audit_forbidden(operation, &request.keys, &response);
+    Ok(response)
+}
+
+/// Like [`batch_get`], but never shows part of a transaction.
+pub(super) async fn atomic_batch_get(
+    cache: &Cache,
+    operation: &Arc<Operation>,
+    request: &v1::BatchGetRequest,
+    only_if_cached: bool,
+) -> Result<v1::BatchGetResponse, Error> {
+    let read = || cache.atomic_batch_get(request.clone(), only_if_cached, operation.call());
+    let response = operation.run_read(read).await?;
+    audit_forbidden(operation, &request.keys, &response);
     Ok(response)
 }
 
 pub(super) fn value_len(answer: &v1::Answer) -> usize {
     answer.value.as_ref().map_or(0, Bytes::len)
+}
+
+fn audit_forbidden(operation: &Operation, keys: &[Bytes], response: &v1::BatchGetResponse) {
+    let results = keys.iter().zip(&response.results);
+    let forbidden = results.filter(|(_, result)| is_forbidden(result));
+    operation.audit_forbidden_keys(&forbidden.map(|(key, _)| key).collect::<Vec<_>>());
 }
 
 fn is_forbidden(result: &v1::BatchGetResult) -> bool {

@@ -444,6 +444,7 @@ impl NodeComponents {
             self.cache.clone(),
             self.operations.clone(),
         ))
+        .add_service(grpc::txn_service(self.cache.clone()))
         .add_service(grpc::cluster_service(
             self.replicas.clone(),
             self.diagnosis.clone(),

@@ -21,13 +21,7 @@ impl Cache {
         request: v1::BatchGetRequest,
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
-        let consistency = ConsistencyParams {
-            consistency: request.consistency,
-            token: request.token,
-            max_staleness: request.max_staleness,
-            on_behind: request.on_behind,
-        };
-        let options = check(&request.keys, consistency)?;
+        let options = check(&request.keys, ConsistencyParams::of_batch(&request))?;
         self.read_keys(&request.keys, options, Hop::Allowed, call)
             .await
     }
@@ -53,6 +47,17 @@ impl Cache {
     ) -> Result<v1::BatchGetResponse, Error> {
         let mut batch = self.read_batch();
         batch.set_options(options);
+        self.read_into(&mut batch, keys, hop, call).await
+    }
+
+    /// Reads keys as a batch that has its options and no lookups yet.
+    pub(super) async fn read_into(
+        &self,
+        batch: &mut ReadBatch,
+        keys: &[Bytes],
+        hop: Hop,
+        call: &Call,
+    ) -> Result<v1::BatchGetResponse, Error> {
         let (mut results, mut is_pending) = (Vec::with_capacity(keys.len()), false);
         for (index, key) in keys.iter().enumerate() {
             let key = call.principal().check_read(key).and_then(|()| {
@@ -60,7 +65,7 @@ impl Cache {
             });
             let result = match key {
                 Ok(key) => self
-                    .lookup(&mut batch, index, key, false)?
+                    .lookup(batch, index, key, false)?
                     .map(KeyResult::Answer),
                 Err(error) => Some(KeyResult::Error(error.into())),
             };
@@ -68,8 +73,8 @@ impl Cache {
             results.push(v1::BatchGetResult { result });
         }
         if is_pending {
-            let is_large = self.release_hits(&mut batch, keys, &mut results)?;
-            let resumed = Box::pin(self.resume(&mut batch, keys, hop, is_large, call));
+            let is_large = self.release_hits(batch, keys, &mut results)?;
+            let resumed = Box::pin(self.resume(batch, keys, hop, is_large, call));
             for (index, result) in resumed.await {
                 results[index] = slot(match result {
                     Ok((answer, _)) => KeyResult::Answer(answer),
@@ -78,7 +83,7 @@ impl Cache {
             }
         }
         limit_size(&mut results);
-        let (replica, token) = self.batch_position(&batch)?;
+        let (replica, token) = self.batch_position(batch)?;
         Ok(v1::BatchGetResponse {
             results,
             replica: Some(replica),
@@ -144,7 +149,7 @@ pub(super) fn response_is_full() -> Error {
     )
 }
 
-fn check(keys: &[Bytes], params: ConsistencyParams) -> Result<ReadOptions, Error> {
+pub(super) fn check(keys: &[Bytes], params: ConsistencyParams) -> Result<ReadOptions, Error> {
     match keys.len() {
         0 => Err(Error::field("keys", "at least one key is required")),
         count if count > BATCH_KEYS_MAX => Err(Error::field(
@@ -155,14 +160,14 @@ fn check(keys: &[Bytes], params: ConsistencyParams) -> Result<ReadOptions, Error
     }
 }
 
-fn slot(result: KeyResult) -> v1::BatchGetResult {
+pub(super) fn slot(result: KeyResult) -> v1::BatchGetResult {
     v1::BatchGetResult {
         result: Some(result),
     }
 }
 
 /// Replaces each value that no longer fits into the response with an error.
-fn limit_size(results: &mut [v1::BatchGetResult]) {
+pub(super) fn limit_size(results: &mut [v1::BatchGetResult]) {
     let mut total = 0;
     for result in results {
         let Some(KeyResult::Answer(answer)) = &result.result else {

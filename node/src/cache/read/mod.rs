@@ -9,6 +9,7 @@
 //! This file has the first stage, and `resume` has the second.
 
 pub(super) mod answer;
+mod atomic;
 mod batch_get;
 mod forward;
 mod freshness;

@@ -72,6 +72,15 @@ impl ConsistencyParams {
         }
     }
 
+    pub(super) fn of_batch(request: &v1::BatchGetRequest) -> Self {
+        Self {
+            consistency: request.consistency,
+            token: request.token.clone(),
+            max_staleness: request.max_staleness,
+            on_behind: request.on_behind,
+        }
+    }
+
     /// Returns whether `request` has these parameters.
     #[inline]
     pub(super) fn is_of(&self, request: &v1::GetRequest) -> bool {

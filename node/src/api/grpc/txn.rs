@@ -1,0 +1,59 @@
+//! TxnService over gRPC.
+
+use std::sync::Arc;
+
+use holdfast_proto::{
+    limits::CLIENT_MESSAGE_BYTES_MAX,
+    v1::{
+        self,
+        txn_service_server::{TxnService, TxnServiceServer},
+    },
+};
+use tonic::{Request, Response, Status};
+
+use super::{authorized, session::SessionTokens};
+use crate::cache::Cache;
+
+/// Builds the TxnService for the client listener.
+pub(crate) fn txn_service(cache: Arc<Cache>) -> TxnServiceServer<TxnServer> {
+    // The results are bounded already. An encoding limit would report a committed Txn as refused.
+    TxnServiceServer::new(TxnServer { cache }).max_decoding_message_size(CLIENT_MESSAGE_BYTES_MAX)
+}
+
+pub(crate) struct TxnServer {
+    cache: Arc<Cache>,
+}
+
+#[tonic::async_trait]
+impl TxnService for TxnServer {
+    async fn txn(
+        &self,
+        request: Request<v1::TxnRequest>,
+    ) -> Result<Response<v1::TxnResponse>, Status> {
+        let session = SessionTokens::of(request.metadata().as_ref())?;
+        let (operation, request) = authorized(request)?;
+        let write = self.cache.txn(request, operation.call());
+        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
+    }
+
+    async fn incr(
+        &self,
+        request: Request<v1::IncrRequest>,
+    ) -> Result<Response<v1::IncrResponse>, Status> {
+        let session = SessionTokens::of(request.metadata().as_ref())?;
+        let (operation, request) = authorized(request)?;
+        let write = self.cache.incr(request, operation.call());
+        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
+    }
+
+    async fn atomic_get(
+        &self,
+        request: Request<v1::AtomicGetRequest>,
+    ) -> Result<Response<v1::AtomicGetResponse>, Status> {
+        let mut session = SessionTokens::of(request.metadata().as_ref())?;
+        let (operation, mut request) = authorized(request)?;
+        session.merge_into(&mut request.token);
+        let read = || self.cache.atomic_get(request.clone(), operation.call());
+        Ok(session.response(operation.run_read(read).await?))
+    }
+}

@@ -1,0 +1,277 @@
+//! Reads several keys without observing part of a transaction.
+//!
+//! A replica publishes a transaction key by key, and its sequence counter shows whether a read
+//! overlapped with that. Such a read is repeated, and finally runs as a read-only transaction. Only the
+//! first attempt may call an upstream.
+
+use std::{collections::HashMap, time::Duration};
+
+use bytes::Bytes;
+use holdfast_proto::{
+    Token,
+    limits::BATCH_BYTES_MAX,
+    peer::TxnError,
+    reason,
+    v1::{self, batch_get_result::Result as KeyResult},
+};
+use holdfast_raft::ReadRequirement;
+
+use super::{
+    batch_get::{check, limit_size, slot},
+    forward::Hop,
+    options::{ConsistencyParams, FetchOptions, ReadOptions},
+};
+use crate::{
+    cache::{Cache, Mutation, Txn, TxnOp, WriteOrder, txn::cross_slot},
+    error::Error,
+    request::Call,
+};
+
+/// How often the keys are read locally before the read goes through the log.
+const LOCAL_ATTEMPTS: usize = 3;
+/// How long a repeated read waits for a transaction that is being published.
+const PUBLISH_PAUSE: Duration = Duration::from_millis(1);
+
+/// Whether the results of one attempt belong to one state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Isolation {
+    Atomic,
+    /// A transaction was published during the read.
+    Overlapped,
+    /// The leader answered some keys, which this replica's counter does not cover.
+    Forwarded,
+}
+
+impl Cache {
+    /// Reads stored values of one slot from one state of their shard.
+    pub async fn atomic_get(
+        &self,
+        request: v1::AtomicGetRequest,
+        call: &Call,
+    ) -> Result<v1::AtomicGetResponse, Error> {
+        let consistency = ConsistencyParams {
+            consistency: request.consistency,
+            token: request.token,
+            max_staleness: request.max_staleness,
+            on_behind: request.on_behind,
+        };
+        let options = check(&request.keys, consistency)?.with(FetchOptions {
+            only_if_cached: true,
+            ..FetchOptions::default()
+        })?;
+        if !self.can_combine(&request.keys) {
+            return Err(cross_slot());
+        }
+        let response = self.read_atomically(&request.keys, options, call).await?;
+        let answer = |result: v1::BatchGetResult| match result.result {
+            Some(KeyResult::Answer(answer)) => Ok(answer),
+            Some(KeyResult::Error(error)) if error.reason == reason::TOO_LARGE => Err(too_large()),
+            Some(KeyResult::Error(error)) => Err(Error::from_key_error(error)),
+            None => Err(missing_result()),
+        };
+        let answers = response.results.into_iter().map(answer);
+        Ok(v1::AtomicGetResponse {
+            answers: answers.collect::<Result<_, _>>()?,
+            replica: response.replica,
+            token: response.token,
+        })
+    }
+
+    /// Reads like [`Self::batch_get`], but shows each transaction entirely or not at all. The keys may
+    /// belong to different slots, which are then read at different times.
+    pub(crate) async fn atomic_batch_get(
+        &self,
+        request: v1::BatchGetRequest,
+        only_if_cached: bool,
+        call: &Call,
+    ) -> Result<v1::BatchGetResponse, Error> {
+        let mut options = check(&request.keys, ConsistencyParams::of_batch(&request))?;
+        options.fetch.only_if_cached = only_if_cached;
+        self.read_atomically(&request.keys, options, call).await
+    }
+
+    async fn read_atomically(
+        &self,
+        keys: &[Bytes],
+        options: ReadOptions,
+        call: &Call,
+    ) -> Result<v1::BatchGetResponse, Error> {
+        let (response, isolation) = self.attempt_read(keys, options.clone(), call).await?;
+        if isolation == Isolation::Atomic || !self.supports_txn() {
+            return Ok(response);
+        }
+        Box::pin(self.read_again(keys, response, isolation, options, call)).await
+    }
+
+    /// Replaces the results of the keys that one transaction may have written together.
+    async fn read_again(
+        &self,
+        keys: &[Bytes],
+        mut response: v1::BatchGetResponse,
+        mut isolation: Isolation,
+        mut options: ReadOptions,
+        call: &Call,
+    ) -> Result<v1::BatchGetResponse, Error> {
+        let groups = self.combinable_groups(keys, &response.results);
+        let indexes = groups.concat();
+        if indexes.is_empty() {
+            return Ok(response);
+        }
+        for &index in &indexes {
+            // The next attempt reserves its own values, and must not wait while it holds these.
+            if let Some(KeyResult::Answer(answer)) = &mut response.results[index].result
+                && is_replaceable(answer)
+            {
+                answer.value = None;
+            }
+        }
+        options.fetch.only_if_cached = true;
+        // The first attempt's ReadIndex round covers the later ones.
+        if options.requirement == ReadRequirement::Everything {
+            options.requirement = ReadRequirement::Anything;
+        }
+        let repeated: Vec<Bytes> = indexes.iter().map(|&index| keys[index].clone()).collect();
+        for _ in 1..LOCAL_ATTEMPTS {
+            if isolation == Isolation::Forwarded {
+                break;
+            }
+            if self.sequence_sum(&repeated).is_none() {
+                tokio::time::sleep(PUBLISH_PAUSE).await;
+            }
+            let attempt = self.attempt_read(&repeated, options.clone(), call).await?;
+            isolation = attempt.1;
+            if isolation == Isolation::Atomic {
+                return replace(response, &indexes, attempt.0);
+            }
+        }
+        let logged = self.read_through_log(keys, &groups, call).await?;
+        replace(response, &indexes, logged)
+    }
+
+    async fn attempt_read(
+        &self,
+        keys: &[Bytes],
+        options: ReadOptions,
+        call: &Call,
+    ) -> Result<(v1::BatchGetResponse, Isolation), Error> {
+        let before = self.sequence_sum(keys);
+        let mut batch = self.read_batch();
+        batch.set_options(options);
+        let response = self.read_into(&mut batch, keys, Hop::Allowed, call).await?;
+        let isolation = if batch.shards.iter().any(|shard| !shard.forwarded.is_empty()) {
+            Isolation::Forwarded
+        } else if before.is_some() && before == self.sequence_sum(keys) {
+            Isolation::Atomic
+        } else {
+            Isolation::Overlapped
+        };
+        Ok((response, isolation))
+    }
+
+    /// Adds the sequence counters of the keys' replicas, or returns `None` if one is odd. The counters
+    /// only grow, so an equal sum means that none has moved.
+    fn sequence_sum(&self, keys: &[Bytes]) -> Option<u64> {
+        let has_one_shard = self.replicas.shards() == 1;
+        let count = if has_one_shard { 1 } else { keys.len() };
+        keys.iter().take(count).try_fold(0_u64, |sum, key| {
+            let sequence = self.txn_sequence(key);
+            sequence
+                .is_multiple_of(2)
+                .then(|| sum.wrapping_add(sequence))
+        })
+    }
+
+    /// Groups the indexes of the answered keys by slot, and omits keys that are alone in theirs.
+    fn combinable_groups(&self, keys: &[Bytes], results: &[v1::BatchGetResult]) -> Vec<Vec<usize>> {
+        let is_one_group = self.can_combine(keys);
+        let mut groups: HashMap<_, Vec<usize>> = HashMap::new();
+        for (index, (key, result)) in keys.iter().zip(results).enumerate() {
+            if matches!(result.result, Some(KeyResult::Answer(_))) {
+                let slot = self.replicas.slot_of(key).filter(|_| !is_one_group);
+                groups.entry(slot).or_default().push(index);
+            }
+        }
+        let groups = groups.into_values();
+        groups.filter(|group| group.len() > 1).collect()
+    }
+
+    /// Reads each group in a transaction. The results are in the order of the groups.
+    async fn read_through_log(
+        &self,
+        keys: &[Bytes],
+        groups: &[Vec<usize>],
+        call: &Call,
+    ) -> Result<v1::BatchGetResponse, Error> {
+        let mut txns = Vec::with_capacity(groups.len());
+        for group in groups {
+            let gets = group.iter().map(|&index| TxnOp::Get {
+                key: keys[index].clone(),
+                with_value: true,
+            });
+            txns.push(Mutation::Txn(Box::new(Txn {
+                then: gets.collect(),
+                ..Txn::default()
+            })));
+        }
+        let committed = self.write_batch(txns, WriteOrder::Any, &call.deadline);
+        let committed = Box::pin(committed).await;
+        let (mut response, mut token) = (v1::BatchGetResponse::default(), Token::default());
+        for (group, written) in groups.iter().zip(committed) {
+            let written = written?;
+            let outcome = written.txn.ok_or_else(missing_result)?;
+            if outcome.aborted() != TxnError::Unspecified {
+                return Err(too_large());
+            }
+            for (&index, result) in group.iter().zip(outcome.results) {
+                let answer = self.txn_answer(keys[index].clone(), result, outcome.at_ms)?;
+                response.results.push(slot(KeyResult::Answer(answer)));
+            }
+            token.merge(&written.token);
+            response.replica = Some(written.replica);
+        }
+        response.token = token.encode();
+        Ok(response)
+    }
+}
+
+/// Puts the results of a later attempt at `indexes` of the first response.
+fn replace(
+    mut first: v1::BatchGetResponse,
+    indexes: &[usize],
+    later: v1::BatchGetResponse,
+) -> Result<v1::BatchGetResponse, Error> {
+    if later.results.len() != indexes.len() {
+        return Err(missing_result());
+    }
+    for (&index, result) in indexes.iter().zip(later.results) {
+        let keeps_first = matches!(
+            (&first.results[index].result, &result.result),
+            (Some(KeyResult::Answer(before)), Some(KeyResult::Answer(after)))
+                if !is_replaceable(before) && !after.stored
+        );
+        if !keeps_first {
+            first.results[index] = result;
+        }
+    }
+    limit_size(&mut first.results);
+    let mut token = Token::decode(&first.token)?.unwrap_or_default();
+    token.merge(&Token::decode(&later.token)?.unwrap_or_default());
+    first.token = token.encode();
+    first.replica = later.replica;
+    Ok(first)
+}
+
+/// Returns whether a later miss means that the answer's entry is gone. A placeholder, and a fetched
+/// value that was not stored or expired on arrival, are misses for every later attempt.
+fn is_replaceable(answer: &v1::Answer) -> bool {
+    answer.stored && answer.expires_in_ms != Some(0)
+}
+
+fn too_large() -> Error {
+    let message = format!("the values exceed {BATCH_BYTES_MAX} bytes; request fewer keys");
+    Error::too_large("keys", message)
+}
+
+fn missing_result() -> Error {
+    Error::internal("an atomic read failed", "a key has no result")
+}
