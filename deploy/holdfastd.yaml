@@ -48,6 +48,9 @@ cluster:
   discover: []
   ## The number of Raft groups that keys are spread over: 1 to 256. Used only when the cluster forms.
   shards: 1
+  ## The part of a key that selects its shard: `whole_key`, or `hash_tags` for the text between `{` and `}`. With several
+  ## shards, only keys with the same hash tag can share a transaction. Used only when the cluster forms.
+  slot_rule: whole_key
   ## Preferred regions for leaders, best first. Leadership returns there once a voter has caught up. Empty: any region.
   leader_regions: []
   autopilot:

@@ -19,6 +19,8 @@ use crate::peer::{ImageFile, ImageHeader, ImageShard};
 
 /// The last word is the format's number.
 const MAGIC: &[u8] = b"holdfast image 1\n";
+/// Format 2 has the same layout. It keeps older versions from restoring keys that hash tags placed.
+const HASH_TAGS_MAGIC: &[u8] = b"holdfast image 2\n";
 /// What all formats begin with.
 const MAGIC_OF_ALL: &[u8] = b"holdfast image ";
 /// Of a file's bytes between two checksums.
@@ -56,7 +58,12 @@ impl ImageWriter {
     pub fn begin(header: &ImageHeader) -> (Self, Bytes) {
         let mut writer = Self { all: Xxh3::new() };
         let length = u32::try_from(header.encoded_len()).unwrap_or(u32::MAX);
-        let begun = [MAGIC, &length.to_be_bytes(), &header.encode_to_vec()].concat();
+        let magic = if header.hash_tags {
+            HASH_TAGS_MAGIC
+        } else {
+            MAGIC
+        };
+        let begun = [magic, &length.to_be_bytes(), &header.encode_to_vec()].concat();
         let begun = writer.part(begun);
         (writer, begun)
     }
@@ -104,7 +111,7 @@ impl<R: Read> ImageReader<R> {
             Err(ImageError::CutOff { .. }) => return Err(ImageError::NoImage),
             magic => magic?,
         };
-        if magic != MAGIC {
+        if magic != MAGIC && magic != HASH_TAGS_MAGIC {
             return Err(match magic.starts_with(MAGIC_OF_ALL) {
                 true => ImageError::UnknownFormat,
                 false => ImageError::NoImage,
@@ -118,7 +125,7 @@ impl<R: Read> ImageReader<R> {
             return Err(ImageError::Damaged { at: input.at });
         }
         let encoded = input.take(bytes)?;
-        input.check(xxh3_64(&[MAGIC, &length, &encoded].concat()))?;
+        input.check(xxh3_64(&[&magic[..], &length, &encoded].concat()))?;
         let header = ImageHeader::decode(encoded.as_slice());
         Ok(Self {
             header: header.map_err(|_| ImageError::Damaged { at: input.at })?,
@@ -302,7 +309,7 @@ mod tests {
         for other in [&b""[..], b"holdfast", b"PK\x03\x04 and much more of it"] {
             assert!(matches!(check(other), Err(ImageError::NoImage)));
         }
-        let later = b"holdfast image 2\n and what it may be";
+        let later = b"holdfast image 3\n and what it may be";
         assert!(matches!(check(&later[..]), Err(ImageError::UnknownFormat)));
     }
 
@@ -325,8 +332,17 @@ mod tests {
                 }],
             }],
             may_be_behind: true,
+            hash_tags: false,
         };
         let kept = crate::test_support::golden("client/image.1", &image(&header));
+        assert_eq!(check(kept.as_slice()).unwrap(), header);
+
+        let header = ImageHeader {
+            hash_tags: true,
+            ..header
+        };
+        let kept = crate::test_support::golden("client/image.2", &image(&header));
+        assert!(kept.starts_with(b"holdfast image 2\n"));
         assert_eq!(check(kept.as_slice()).unwrap(), header);
     }
 }

@@ -34,7 +34,7 @@ mod upstream_state;
 pub use generated::holdfast::{peer::v1 as peer, v1};
 pub use key::{InvalidKey, Key};
 pub use scope::{InvalidScope, Scope};
-pub use shard::{SLOTS, ShardId, Slot, SlotTable};
+pub use shard::{SLOTS, ShardId, Slot, SlotRule, SlotTable};
 pub use token::{InvalidToken, Token};
 
 /// Counts the commands of one shard that changed a key. 0 is before the first.

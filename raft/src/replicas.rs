@@ -10,7 +10,7 @@ use std::{
 
 use futures::Stream;
 use holdfast_proto::{
-    ShardId, SlotTable,
+    ShardId, Slot, SlotRule, SlotTable,
     limits::PEER_MESSAGE_BYTES_MAX,
     peer::{
         ClusterRecord, Formation, Member, membership_service_server::MembershipServiceServer,
@@ -278,9 +278,31 @@ impl Replicas {
         *self.local.failover_after().lock() = after;
     }
 
-    /// Returns the shard that owns the keys with this `xxh3_64` hash.
+    /// Sets the slot rule with which this node forms a cluster. Call it before the peer listener is
+    /// served. A cluster that exists keeps its own rule.
+    pub fn configure_slot_rule(&self, rule: SlotRule) {
+        self.local.configure_slot_rule(rule);
+        self.report_ignored_slot_rule();
+    }
+
+    /// Returns the shard that owns the keys with this `xxh3_64` hash. Returns `None` if the node is
+    /// not a member, or if hash tags make the hash insufficient.
     pub fn shard_of_hash(&self, hash: u64) -> Option<ShardId> {
-        Some(self.local.opened()?.table.shard_of_hash(hash))
+        let table = &self.local.opened()?.table;
+        let is_known = table.shards() == 1 || !table.rule().uses_hash_tags();
+        is_known.then(|| table.shard_of_hash(hash))
+    }
+
+    /// Returns a key's slot, or `None` until this node belongs to a cluster.
+    pub fn slot_of(&self, key: &[u8]) -> Option<Slot> {
+        Some(self.local.slot_rule()?.slot_of(key))
+    }
+
+    /// Returns whether one transaction may use all of `keys`. A node without a cluster refuses no
+    /// keys here, because it refuses the whole request as not ready.
+    pub fn can_combine<'a>(&self, keys: impl IntoIterator<Item = &'a [u8]>) -> bool {
+        let opened = self.local.opened();
+        opened.is_none_or(|opened| opened.table.can_combine(keys))
     }
 
     /// Returns the replica that owns a key, or `None` unless the node is an active member.
@@ -322,6 +344,7 @@ impl Replicas {
             replicas,
             snapshots: self.snapshots.clone(),
             identity: peers.identity().clone(),
+            slot_rule: self.local.slot_rule().unwrap_or_default(),
             engine: self.stores.engine_version(),
             clock: self.local.clock().clone(),
         };
@@ -455,11 +478,13 @@ impl Replicas {
             }
             replicas.push(replica);
         }
-        let table = SlotTable::even(cluster.shards);
+        let slot_rule = SlotRule::from_flag(cluster.hash_tags);
+        let table = SlotTable::even(cluster.shards).with_rule(slot_rule);
         tracing::info!(
             cluster = cluster.cluster_id,
             node_id = cluster.node_id,
             shards = cluster.shards,
+            slot_rule = slot_rule.name(),
             "this node is a cluster member"
         );
         let opened = OpenReplicas::new(peers, replicas, table);
@@ -467,7 +492,18 @@ impl Replicas {
             return Err(io::Error::other("this node already belongs to a cluster"));
         }
         self.local.set_membership(Membership::Member);
+        self.report_ignored_slot_rule();
         Ok(())
+    }
+
+    fn report_ignored_slot_rule(&self) {
+        if self.local.configured_slot_rule().uses_hash_tags()
+            && self.local.slot_rule() == Some(SlotRule::WholeKey)
+        {
+            tracing::warn!(
+                "`cluster.slot_rule: hash_tags` has no effect, because the cluster was formed with `whole_key`; export its keys and import them into a new cluster to change the rule"
+            );
+        }
     }
 
     /// Fails the node when the log or a replica fails, since its responses can no longer be trusted.

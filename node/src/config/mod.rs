@@ -39,6 +39,8 @@ use std::{
     time::Duration,
 };
 
+use holdfast_proto::SlotRule;
+
 pub use self::{
     address::Address,
     doors::Cachish,
@@ -216,6 +218,11 @@ impl Config {
         self.policies.node.memory_limit = bytes;
     }
 
+    /// Returns `cluster.slot_rule`, which applies only if this node takes part in forming a cluster.
+    pub fn slot_rule(&self) -> SlotRule {
+        self.policies.node.slot_rule
+    }
+
     /// Returns `failover.after`, the time without a leader after which failover mode begins, if the
     /// mode is on.
     pub fn failover_after(&self) -> Option<Duration> {
@@ -247,7 +254,10 @@ impl Config {
             ("`node`", self.node != new.node),
             ("`listen`", self.listen != new.listen),
             ("`advertise`", self.advertise != new.advertise),
-            ("`cluster`", self.cluster != new.cluster),
+            (
+                "`cluster`",
+                self.cluster != new.cluster || self.slot_rule() != new.slot_rule(),
+            ),
             ("`storage`", self.storage != new.storage),
             (
                 "`memory`",

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::{input::expand_home, limits::VALUE_BYTES_MAX};
+use holdfast_proto::{SlotRule, input::expand_home, limits::VALUE_BYTES_MAX};
 use holdfast_raft::Autopilot;
 
 use super::{
@@ -54,6 +54,7 @@ pub(super) const CLUSTER: SectionKeys = SectionKeys::new(&[
     "expect",
     "discover",
     "shards",
+    "slot_rule",
     "leader_regions",
     "autopilot",
 ]);
@@ -115,7 +116,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
         &listen,
         &listen_places,
     );
-    let cluster = cluster(top.section("cluster", &CLUSTER));
+    let (cluster, slot_rule) = cluster(top.section("cluster", &CLUSTER));
     if node.role == Role::Learner && cluster.discover.is_empty() {
         problems.add(&role_place, "`node.role: learner` needs `cluster.discover`: a learner can only join an existing cluster");
     }
@@ -132,6 +133,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     );
     let (memory, memory_limit) = memory::memory(top.section("memory", &memory::MEMORY));
     policies.node.memory_limit = memory_limit;
+    policies.node.slot_rule = slot_rule;
     policies.node.failover =
         failover::failover(top.section("failover", &failover::FAILOVER), memory_limit);
     let reads = Reads {
@@ -396,7 +398,7 @@ fn advertise(mut fields: Fields<'_>, listen: &Listen, places: &[Place; 3]) -> Ad
     }
 }
 
-fn cluster(mut fields: Fields<'_>) -> Cluster {
+fn cluster(mut fields: Fields<'_>) -> (Cluster, SlotRule) {
     let had_expect = fields.has("expect");
     let expect = fields.integer("expect", 1..=EXPECT_MAX);
     let discover_place = fields.place_of("discover");
@@ -418,16 +420,19 @@ fn cluster(mut fields: Fields<'_>) -> Cluster {
         _ => {}
     }
     let shards = fields.count("shards", SHARDS_MAX).unwrap_or(1);
+    let slot_rules = [SlotRule::WholeKey, SlotRule::HashTags].map(|rule| (rule.name(), rule));
+    let slot_rule = fields.choice("slot_rule", &slot_rules).unwrap_or_default();
     let regions = fields.texts("leader_regions");
     let leader_regions = each_once("leader_regions", regions, fields.problems, named);
     let autopilot = autopilot(fields.section("autopilot", &AUTOPILOT));
-    Cluster {
+    let cluster = Cluster {
         expect: expect.map_or(1, |set| set.value),
         discover,
         leader_regions,
         autopilot,
         shards,
-    }
+    };
+    (cluster, slot_rule)
 }
 
 fn autopilot(mut fields: Fields<'_>) -> Autopilot {

@@ -55,6 +55,7 @@ pub struct Policies {
 pub(crate) struct NodeSettings {
     pub(crate) memory_limit: Option<u64>,
     pub(crate) failover: FailoverSettings,
+    pub(crate) slot_rule: holdfast_proto::SlotRule,
 }
 
 /// The `failover` section of the configuration.

@@ -208,6 +208,7 @@ impl Node {
         let opening = Replicas::open(options, stores, clock.clone(), metrics.clone());
         let opened = raft_threads.run(opening).await;
         let replicas = opened.map_err(|error| open_error(&config, error))?;
+        replicas.configure_slot_rule(config.slot_rule());
 
         let rules = Rules::new(config.policies.clone(), upstreams).current();
         let refresher = Refresher::new(

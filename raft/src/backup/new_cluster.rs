@@ -11,7 +11,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    ShardId,
+    ShardId, SlotRule,
     peer::{
         AppliedRecord, ClusterRecord, GroupMember, IdentityRecord, LogId, Member, Membership,
         Predecessor, RosterRecord, Vote, VoterSet,
@@ -34,6 +34,7 @@ pub(super) fn create_cluster(
     stores: &Stores,
     states: Vec<Arc<State>>,
     epoch: u64,
+    slot_rule: SlotRule,
     predecessors: Vec<Predecessor>,
     node: Member,
     clock: &Clock,
@@ -60,6 +61,7 @@ pub(super) fn create_cluster(
         caught_up: true,
         roster: Some(roster),
         predecessors,
+        hash_tags: slot_rule.uses_hash_tags(),
     };
     let founded = Founded {
         name: member.name.clone(),

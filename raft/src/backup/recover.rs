@@ -11,7 +11,7 @@ use std::{
 };
 
 use holdfast_proto::{
-    ShardId,
+    ShardId, SlotRule,
     peer::{self, ClusterRecord, IdentityRecord, LogId, Member, Predecessor},
 };
 
@@ -212,7 +212,9 @@ fn build(
         members.map(|member| member.name.clone()).collect()
     };
     let epoch = latest_epoch(identity, cluster);
-    let (founder, founded) = create_cluster(&new, states, epoch, predecessors, node, clock)?;
+    let slot_rule = SlotRule::from_flag(cluster.hash_tags);
+    let (founder, founded) =
+        create_cluster(&new, states, epoch, slot_rule, predecessors, node, clock)?;
     drop(new);
     let replaced = match recovery {
         Recovery::CarriedOut => staging::commit(data_dir, &founder)?,

@@ -8,6 +8,7 @@ use std::{
 };
 
 use holdfast_proto::{
+    SlotRule,
     image::{self, ImageReader},
     peer::{ImageHeader, Member},
 };
@@ -164,9 +165,17 @@ fn build(
             name: name.to_owned(),
             ..Default::default()
         };
+        let slot_rule = SlotRule::from_flag(header.hash_tags);
         // The original may still be running, so it is not a predecessor.
-        let (identity, founded) =
-            create_cluster(&stores, states, header.epoch, Vec::new(), node, clock)?;
+        let (identity, founded) = create_cluster(
+            &stores,
+            states,
+            header.epoch,
+            slot_rule,
+            Vec::new(),
+            node,
+            clock,
+        )?;
         drop(stores);
         staging::commit(data_dir, &identity)?;
         Ok(founded)

@@ -8,6 +8,7 @@ use std::{io, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{Stream, future::join_all, stream};
 use holdfast_proto::{
+    SlotRule,
     image::{self, ImageWriter},
     peer::{ImageFile, ImageHeader, ImageShard},
 };
@@ -50,6 +51,7 @@ pub(crate) struct SnapshotExport {
     pub(crate) replicas: Vec<Arc<Replica>>,
     pub(crate) snapshots: Arc<snapshot::Sender>,
     pub(crate) identity: Identity,
+    pub(crate) slot_rule: SlotRule,
     pub(crate) engine: &'static str,
     pub(crate) clock: Clock,
 }
@@ -95,6 +97,7 @@ impl SnapshotExport {
             engine: self.engine.into(),
             shards: checkpoints.iter().map(shard_of).collect(),
             may_be_behind,
+            hash_tags: self.slot_rule.uses_hash_tags(),
         };
         let size_bytes = image::size_bytes(&header);
         tracing::info!(bytes = size_bytes, "saving a snapshot");

@@ -15,9 +15,8 @@ use std::{fs, io, path::Path};
 use holdfast_proto::peer::IdentityRecord;
 
 use crate::{
-    cluster::identity::{IDENTITY, STAGING_DIR, read_identity},
-    state::record,
-    storage::{durable::replace_file, permissions},
+    cluster::identity::{IDENTITY, STAGING_DIR, read_identity, write_identity},
+    storage::permissions,
     transport::ACKNOWLEDGED,
 };
 
@@ -36,7 +35,7 @@ pub(super) fn begin(data_dir: &Path) -> io::Result<()> {
 pub(super) fn commit(data_dir: &Path, identity: &IdentityRecord) -> io::Result<Option<String>> {
     let anew = data_dir.join(STAGING_DIR);
     let replaced = anew.join(REPLACED);
-    replace_file(&anew.join(IDENTITY), &record::encode(identity))?;
+    write_identity(&anew, identity)?;
     permissions::create_directory(&replaced)?;
     sync(&anew)?;
     for name in [IDENTITY, ACKNOWLEDGED] {
@@ -186,7 +185,7 @@ mod tests {
             data_dir.join(STAGING_DIR),
             data_dir.join(STAGING_DIR).join(REPLACED),
         );
-        replace_file(&anew.join(IDENTITY), &record::encode(&identity(2))).unwrap();
+        write_identity(&anew, &identity(2)).unwrap();
         let mut states = vec![copy(data_dir)];
         fs::create_dir(&replaced).unwrap();
         let moves = [
@@ -210,7 +209,7 @@ mod tests {
     fn what_was_built_takes_the_place_and_what_was_there_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 1);
-        replace_file(&dir.path().join(IDENTITY), &record::encode(&identity(1))).unwrap();
+        write_identity(dir.path(), &identity(1)).unwrap();
         begin(dir.path()).unwrap();
         write(&dir.path().join(STAGING_DIR), 2);
         let kept = commit(dir.path(), &identity(2)).unwrap();
@@ -218,7 +217,10 @@ mod tests {
         let found = files(dir.path());
         assert_eq!(found["log/file"], b"2");
         assert_eq!(found["state/file"], b"2");
-        assert_eq!(found["identity"], record::encode(&identity(2)));
+        assert_eq!(
+            found["identity"],
+            crate::state::record::encode(&identity(2))
+        );
         assert_eq!(found["epoch-1/state/file"], b"1");
         assert_eq!(found.len(), 6, "{found:?}");
     }
@@ -229,7 +231,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             if was_there {
                 write(dir.path(), 1);
-                replace_file(&dir.path().join(IDENTITY), &record::encode(&identity(1))).unwrap();
+                write_identity(dir.path(), &identity(1)).unwrap();
                 fs::write(dir.path().join(ACKNOWLEDGED), "1").unwrap();
             }
             let before = files(dir.path());

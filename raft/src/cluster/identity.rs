@@ -11,7 +11,10 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use holdfast_proto::peer::{ClusterRecord, Formation, IdentityRecord, Retired, Superseded};
+use holdfast_proto::{
+    codec,
+    peer::{ClusterRecord, Formation, IdentityRecord, Retired, Superseded},
+};
 use parking_lot::Mutex;
 
 use crate::{
@@ -54,6 +57,9 @@ pub(crate) struct IdentityFile {
 }
 
 pub(crate) const IDENTITY: &str = "identity";
+/// The format byte of an identity in a cluster with hash tags. Older versions would ignore the field
+/// and look for keys in the wrong shards, but they stop at an unknown format.
+const HASH_TAGS_FORMAT: u8 = 2;
 /// The directory in which a restore or recovery builds the new data.
 pub(crate) const STAGING_DIR: &str = "anew";
 
@@ -98,7 +104,7 @@ impl IdentityFile {
                     return Err(IdentityError::NoIdentity { dir, found });
                 }
                 let record = fresh();
-                write(dir, &record).map_err(failed)?;
+                write_identity(dir, &record).map_err(failed)?;
                 record
             }
         };
@@ -182,7 +188,7 @@ impl IdentityFile {
 
     fn store(&self, record: IdentityRecord) -> io::Result<()> {
         if let Some(dir) = &self.dir {
-            write(dir, &record)?;
+            write_identity(dir, &record)?;
         }
         self.record.store(Arc::new(record));
         Ok(())
@@ -192,7 +198,12 @@ impl IdentityFile {
 /// Reads the directory's identity file, if there is one.
 pub(crate) fn read_identity(dir: &Path) -> io::Result<Option<IdentityRecord>> {
     match std::fs::read(dir.join(IDENTITY)) {
-        Ok(bytes) => Ok(Some(record::decode("identity", &bytes.into())?)),
+        Ok(mut bytes) => {
+            if let Some(format @ &mut HASH_TAGS_FORMAT) = bytes.first_mut() {
+                *format = record::FORMAT;
+            }
+            Ok(Some(record::decode("identity", &bytes.into())?))
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
@@ -246,8 +257,16 @@ impl Drop for DirectoryLock {
     }
 }
 
-fn write(dir: &Path, record: &IdentityRecord) -> io::Result<()> {
-    replace_file(&dir.join(IDENTITY), &record::encode(record))
+/// Durably replaces the identity file in `dir`.
+pub(crate) fn write_identity(dir: &Path, record: &IdentityRecord) -> io::Result<()> {
+    let hash_tags = record.cluster.as_ref().is_some_and(|it| it.hash_tags)
+        || record.accepted.as_ref().is_some_and(|it| it.hash_tags);
+    let format = if hash_tags {
+        HASH_TAGS_FORMAT
+    } else {
+        record::FORMAT
+    };
+    replace_file(&dir.join(IDENTITY), &codec::encoded(&[format], record))
 }
 
 #[cfg(test)]

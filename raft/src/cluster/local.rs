@@ -14,7 +14,7 @@ use std::{
 };
 
 use holdfast_proto::{
-    ShardId, SlotTable,
+    ShardId, SlotRule, SlotTable,
     peer::{Member, Retired, Standing},
 };
 use parking_lot::Mutex;
@@ -111,6 +111,8 @@ pub(crate) struct LocalNode {
     policy_hash: AtomicU64,
     /// The time without a leader after which failover mode begins, set by the caller.
     failover_after: Mutex<Option<Duration>>,
+    /// The rule with which this node would form a cluster, set by the caller.
+    configured_slot_rule: Mutex<SlotRule>,
 }
 
 /// The peers, replicas and slot table of a node that belongs to a cluster.
@@ -160,6 +162,7 @@ impl LocalNode {
             opened: OnceLock::new(),
             policy_hash: AtomicU64::new(0),
             failover_after: Mutex::default(),
+            configured_slot_rule: Mutex::default(),
         }
     }
 
@@ -169,6 +172,19 @@ impl LocalNode {
 
     pub(crate) fn failover_after(&self) -> &Mutex<Option<Duration>> {
         &self.failover_after
+    }
+
+    pub(crate) fn configured_slot_rule(&self) -> SlotRule {
+        *self.configured_slot_rule.lock()
+    }
+
+    pub(crate) fn configure_slot_rule(&self, rule: SlotRule) {
+        *self.configured_slot_rule.lock() = rule;
+    }
+
+    /// Returns the cluster's slot rule, or `None` until the replicas are open.
+    pub(crate) fn slot_rule(&self) -> Option<SlotRule> {
+        Some(self.opened()?.table.rule())
     }
 
     pub(crate) fn options(&self) -> &Options {

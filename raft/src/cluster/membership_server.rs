@@ -153,6 +153,7 @@ impl MembershipService for MembershipServer {
                 .map_or(0, |verdict| verdict.standing.into()),
             standing_reason: verdict.map(|verdict| verdict.reason).unwrap_or_default(),
             feature_level: FEATURE_LEVEL,
+            hash_tags: self.local.configured_slot_rule().uses_hash_tags(),
             successor,
         }))
     }
@@ -176,13 +177,18 @@ impl MembershipService for MembershipServer {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
+        let request = request.into_inner();
         let member = request
-            .into_inner()
             .member
             .ok_or_else(|| Status::invalid_argument("the member is missing"))?;
         let refusal = self.refusal(&member);
+        let cluster = self.local.identity().record().cluster;
         let result = if !refusal.is_empty() {
             join_response::Result::Refusal(refusal)
+        } else if cluster.is_some_and(|cluster| cluster.hash_tags) && !request.supports_hash_tags {
+            join_response::Result::Refusal(
+                "the cluster uses hash tags, which this node's version does not support; upgrade the node".into(),
+            )
         } else {
             match self.changes.admit(member).await {
                 Ok(Admission::Here(joined)) => join_response::Result::Joined(joined),

@@ -203,6 +203,7 @@ fn who_a_node_is() {
                     members: vec![member.clone()],
                     shards: 2,
                     epoch,
+                    hash_tags: false,
                 }),
                 cluster: Some(cluster()),
                 retired: Some(peer::Retired {
@@ -343,6 +344,7 @@ fn what_peers_say() {
                 node_id: 4,
                 roster: Some(roster()),
                 predecessors: Vec::new(),
+                hash_tags: false,
             })),
         },
     );
@@ -971,6 +973,7 @@ fn cluster() -> peer::ClusterRecord {
         caught_up: true,
         roster: Some(roster()),
         predecessors: Vec::new(),
+        hash_tags: false,
     }
 }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use holdfast_proto::{
-    Key, Slot,
+    Key,
     peer::{TombstoneRecord, UpstreamRecord},
     timeline::{FOREVER, Millis, Phase, timestamp},
     v1::{self, FailureClass, Origin},
@@ -122,7 +122,7 @@ impl Cache {
             token: token.with_other_shards(&revisions).encode(),
             why: why.collect(),
             shard: replica.shard(),
-            slot: Slot::of(&key).0.into(),
+            slot: self.replicas.slot_of(&key).map_or(0, |slot| slot.0.into()),
             now: timestamp(now),
             entry: view.as_ref().map(|view| stored_entry(view, in_memory)),
             tombstone_revision: tombstone.map(|tombstone| tombstone.revision),

@@ -288,6 +288,11 @@ fn a_number_out_of_range_is_refused() {
         "`upstreams.u.max_body_bytes`",
     );
     refused("cluster:\n  shards: 0\n", 2, "from 1 to 256, not 0");
+    refused(
+        "cluster:\n  slot_rule: tags\n",
+        2,
+        "`whole_key` or `hash_tags`",
+    );
     refused("cluster:\n  shards: 257\n", 2, "from 1 to 256");
     refused("cluster:\n  expect: 0\n", 2, "from 1 to 64");
     refused("storage:\n  log_keep_entries: -1\n", 2, "not -1");

@@ -5,7 +5,11 @@
 //! Messages are bounded, with one in flight per shard. A key that was read on any node stays
 //! refreshed across leader changes, as long as a node that knows of the read is alive.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use holdfast_proto::{Key, ShardId, peer::ReportReadsRequest, timeline::Millis};
 use holdfast_raft::{Leader, Replica, task};
@@ -97,23 +101,31 @@ impl Refresher {
     /// Sends all known access times once to each shard's leader, if that is another node. They
     /// include the reads reported to this node while it led.
     pub(crate) async fn sync_access_times(&self) {
+        let mut informed = BTreeSet::new();
         for replica in self.replicas.replicas() {
             let leader = replica.leader().filter(|leader| !leader.is_self);
             let Some(leader) = leader else { continue };
             let known = self.reported.load().get(&replica.shard()).copied();
             if known.is_none_or(|reported| reported.leader != leader) {
-                self.send_access_times(replica, leader).await;
+                let is_repeat = informed.contains(&leader.id);
+                if self.send_access_times(replica, leader, is_repeat).await {
+                    informed.insert(leader.id);
+                }
             }
         }
     }
 
-    async fn send_access_times(&self, replica: &Replica, leader: Leader) {
+    /// Sends the access times of a shard's keys, and returns whether the leader received them. With hash
+    /// tags, a key's hash does not give its shard, so a leader gets the times of all keys. If it has just
+    /// received them for another shard (`is_repeat`), one is enough to mark this shard as reported.
+    async fn send_access_times(&self, replica: &Replica, leader: Leader, is_repeat: bool) -> bool {
         let mut marks: Vec<(KeyHash, Millis)> = Vec::new();
-        for part in self.marks.all() {
-            let own = |(key, _): &(KeyHash, Millis)| {
-                self.replicas.shard_of_hash(key.0) == Some(replica.shard())
-            };
-            marks.extend(part.into_iter().filter(own));
+        for mark in self.marks.all().flatten() {
+            match self.replicas.shard_of_hash(mark.0.0) {
+                Some(shard) if shard != replica.shard() => {}
+                None if is_repeat && !marks.is_empty() => break,
+                _ => marks.push(mark),
+            }
         }
         // Send at least one message, because the response carries the leader's policy hash.
         let parts = marks.len().div_ceil(MARKS_MAX).max(1);
@@ -127,12 +139,13 @@ impl Refresher {
             };
             heard = self.tell(replica, leader, message).await;
             if heard.is_none() {
-                return;
+                return false;
             }
         }
         if let Some(policy_hash) = heard {
             self.remember_report(replica.shard(), leader, policy_hash);
         }
+        true
     }
 
     fn remember_report(&self, shard: ShardId, leader: Leader, policy_hash: u64) {

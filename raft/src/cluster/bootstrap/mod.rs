@@ -101,6 +101,7 @@ impl Bootstrap {
         LocalState {
             member: self.local.myself(),
             expect: self.local.options().expect,
+            hash_tags: self.local.configured_slot_rule().uses_hash_tags(),
             accepted: self.local.identity().record().accepted,
         }
     }
@@ -153,6 +154,7 @@ impl Bootstrap {
             members,
             shards: self.local.options().shards,
             epoch,
+            hash_tags: self.local.configured_slot_rule().uses_hash_tags(),
         };
         let accepted = self.local.identity().accept(&formation)?;
         if accepted {
@@ -209,6 +211,7 @@ impl Bootstrap {
             caught_up: true,
             roster: None,
             predecessors: Vec::new(),
+            hash_tags: formation.hash_tags,
         })
     }
 
@@ -247,6 +250,7 @@ impl Bootstrap {
     async fn ask_to_join(&self, address: &str) -> Option<join_response::Result> {
         let request = JoinRequest {
             member: Some(self.local.myself()),
+            supports_hash_tags: true,
         };
         let deadline = self.local.clock().deadline(JOIN_TIMEOUT);
         let links = &self.local.options().peer_links;
@@ -330,5 +334,6 @@ fn member_of(joined: Joined) -> ClusterRecord {
         caught_up: false,
         roster: joined.roster,
         predecessors: joined.predecessors,
+        hash_tags: joined.hash_tags,
     }
 }

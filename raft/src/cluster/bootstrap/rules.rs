@@ -10,11 +10,14 @@ use std::{collections::BTreeSet, net::SocketAddr};
 
 use holdfast_proto::peer::{Formation, HelloResponse, Member, NodeState};
 
+const SLOT_RULES_DIFFER: &str = "`cluster.slot_rule` differs between the nodes";
+
 /// This node's inputs to the decision.
 #[derive(Debug, Clone)]
 pub(super) struct LocalState {
     pub(super) member: Member,
     pub(super) expect: u32,
+    pub(super) hash_tags: bool,
     pub(super) accepted: Option<Formation>,
 }
 
@@ -107,7 +110,7 @@ pub(super) fn decide(
 }
 
 /// Returns true if waiting cannot help: there is a foreign cluster, there are more empty nodes than
-/// expected, or another node has this node's name.
+/// expected, another node has this node's name, or the slot rules differ.
 pub(super) fn is_misconfigured(mine: &LocalState, met: &[DiscoveredNode]) -> bool {
     if let Some(formation) = &mine.accepted {
         return met.iter().any(|met| {
@@ -117,6 +120,12 @@ pub(super) fn is_misconfigured(mine: &LocalState, met: &[DiscoveredNode]) -> boo
     let mut others = met.iter().filter_map(DiscoveredNode::member);
     sees(mine, met).len() > mine.expect as usize
         || others.any(|other| other.name == mine.member.name)
+        || met.iter().any(|met| has_other_slot_rule(mine, met))
+}
+
+/// Versions without hash tags never report them, so they cannot take part in such a formation.
+fn has_other_slot_rule(mine: &LocalState, met: &DiscoveredNode) -> bool {
+    met.can_bootstrap() && met.hello.hash_tags != mine.hash_tags
 }
 
 /// Decides the next step when no formed cluster was discovered.
@@ -162,6 +171,9 @@ fn must_wait(
     }
     if count < expect {
         return Some(format!("found {count} of {expect} nodes"));
+    }
+    if others.iter().any(|met| has_other_slot_rule(mine, met)) {
+        return Some(format!("{SLOT_RULES_DIFFER}; set the same rule on all"));
     }
     let agrees = |met: &&&DiscoveredNode| {
         met.hello.expect == mine.expect
@@ -268,6 +280,9 @@ pub(super) fn may_accept(
     if formation.shards != shards {
         return Err("`cluster.shards` differs between the nodes");
     }
+    if formation.hash_tags != mine.hash_tags {
+        return Err(SLOT_RULES_DIFFER);
+    }
     Ok(())
 }
 
@@ -294,6 +309,7 @@ mod tests {
         LocalState {
             member: member(incarnation),
             expect: 3,
+            hash_tags: false,
             accepted: None,
         }
     }
@@ -321,6 +337,7 @@ mod tests {
             members: of.iter().copied().map(member).collect(),
             shards: 1,
             epoch: 1,
+            hash_tags: false,
         }
     }
 
@@ -386,6 +403,11 @@ mod tests {
             met.hello.self_.as_mut().unwrap().learner_only = true;
             met
         };
+        let other_rule = {
+            let mut met = empty(3, &ALL);
+            met.hello.hash_tags = true;
+            met
+        };
         let with_me = accepted(3, NodeState::Accepted, &formation(&ALL));
         let without_me = accepted(3, NodeState::Accepted, &formation(&[2, 3, 4]));
         for (others, why) in [
@@ -401,6 +423,7 @@ mod tests {
             ),
             (vec![empty(2, &ALL), other_expect], "until they all see"),
             (vec![empty(2, &ALL), same_name], "the same `node.name`"),
+            (vec![empty(2, &ALL), other_rule], "`cluster.slot_rule`"),
             (vec![empty(2, &ALL), with_me], "waiting to receive it"),
             (
                 vec![empty(2, &ALL), without_me],

@@ -240,14 +240,15 @@ impl ChangeCoordinator {
         }
         let id = self.admit_here(first, &peers, member).await?;
         let identity = peers.identity();
-        let cluster = self.local.identity().record().cluster;
+        let cluster = self.local.identity().record().cluster.unwrap_or_default();
         Ok(Admission::Here(Joined {
             cluster_id: identity.cluster_id.clone(),
             epoch: identity.epoch,
             shards: self.local.shards(),
             node_id: id,
             roster: Some(RosterRecord::clone(&first.state().roster())),
-            predecessors: cluster.unwrap_or_default().predecessors,
+            predecessors: cluster.predecessors,
+            hash_tags: cluster.hash_tags,
         }))
     }
 

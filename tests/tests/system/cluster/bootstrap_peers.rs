@@ -320,6 +320,7 @@ async fn who_is_not_least_proposes_nothing_and_accepts_only_what_it_sees() -> an
             members,
             shards: 1,
             epoch: 1,
+            hash_tags: false,
         }
     };
     let unseen = Member {
@@ -400,6 +401,7 @@ async fn nobody_proposes_to_peers_that_see_others_or_have_accepted() -> anyhow::
         members: vec![member(UNSEEN), member(GREATEST)],
         shards: 1,
         epoch: 1,
+        hash_tags: false,
     };
     stranger.says(|said| {
         (said.state, said.formation, said.sees) =

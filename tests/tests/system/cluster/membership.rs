@@ -287,7 +287,10 @@ async fn one_name_joins_once() -> anyhow::Result<()> {
         });
         joining.spawn(async move {
             MembershipServiceClient::new(door)
-                .join(JoinRequest { member })
+                .join(JoinRequest {
+                    member,
+                    supports_hash_tags: true,
+                })
                 .await
         });
     }
