@@ -2,7 +2,7 @@
 .POSIX:
 .SUFFIXES:
 .PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
-.PHONY: test-frameworks bench-atomic
+.PHONY: test-examples test-frameworks bench-atomic
 
 # One target directory for all checkouts and one profile for everything, so that RocksDB is compiled once.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -26,6 +26,7 @@ help:
 	@echo "make test-upgrade    Upgrade from the latest release under load, and roll back"
 	@echo "make test-kubernetes Test the Helm chart on a real Kubernetes; needs root or a named cluster"
 	@echo "make test-frameworks Test Rails, Symfony, Laravel, PHP sessions and go-redis; as root, install them"
+	@echo "make test-examples   Run the Go, Java and Node examples through leader kills; as root, install their tools"
 	@echo "make soak            Run the tests RUNS times (10), stopping at the first failure"
 	@echo "make torture         Run the fault tests for much longer"
 	@echo "make bench           Compare with etcd and Redis, and write docs/benchmarks/; takes an hour"
@@ -73,6 +74,11 @@ test-frameworks: deps
 	@sh .ci/prepare python-libraries
 	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
 	@HOLDFAST_BIN="$(TARGET)/release" "$(TARGET)/python-libraries/bin/python" -B -m pytest -q tests/libraries/frameworks $(ARGS)
+
+test-examples: deps
+	@sh .ci/prepare examples
+	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
+	@.ci/test-examples "$(TARGET)/release"
 
 # For races that one run in several shows.
 soak:

@@ -38,6 +38,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run
       - run: make test-frameworks
+      - run: make test-examples
       - run: make test-upgrade
       - run: make test-kubernetes
         env:

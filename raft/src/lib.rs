@@ -70,7 +70,7 @@ pub use state::HotPaths;
 pub use state::{
     Applied, BarrierCount, Change, ChangeKind, Compacted, FeedPosition, InMemory, KeyChange,
     KeyLease, MemoryUse, Part, ScanContent, Scanned, View, txn,
-    usage::{Quotas, Usage},
+    usage::{KeyCount, Quotas, Usage},
 };
 pub use storage::{
     Budget, DiskCapacity, Engine, Family, MemoryBudget, StateBatch, StateStore, Stores,

@@ -214,6 +214,11 @@ impl Replicas {
         self.local.options()
     }
 
+    /// Returns whether the storage engine keeps data across a restart.
+    pub fn is_durable(&self) -> bool {
+        self.stores.is_durable()
+    }
+
     /// Returns the node's memory budgets.
     pub fn memory_budget(&self) -> MemoryBudget {
         self.stores.memory_budget()

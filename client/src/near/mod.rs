@@ -19,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use holdfast_proto::{Scope, Token};
+use holdfast_proto::{Scope, Token, database};
 use parking_lot::Mutex;
 use tokio::{task::AbortHandle, time::Instant};
 
@@ -175,7 +175,7 @@ impl NearCache {
     /// is returned.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<NearAnswer, Error> {
         let key = Bytes::copy_from_slice(key.as_ref());
-        if !key.starts_with(&self.shared.prefix) {
+        if !database::is_under(&key, &self.shared.prefix) {
             return self.ask(&key).await;
         }
         let known = self.shared.store.lock().look_up(&key, now());
@@ -302,7 +302,7 @@ struct FillGuard<'a> {
 
 impl<'a> FillGuard<'a> {
     fn begin(shared: &'a NearCacheInner, key: &Bytes) -> Option<Self> {
-        if !key.starts_with(&shared.prefix) {
+        if !database::is_under(key, &shared.prefix) {
             return None;
         }
         let (number, seen) = shared.store.lock().begin(key)?;

@@ -13,7 +13,9 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::v1::{cache_service_server, cluster_service_server, upstream_service_server};
+use holdfast_proto::v1::{
+    cache_service_server, cluster_service_server, txn_service_server, upstream_service_server,
+};
 use holdfast_raft::{Membership, Replica, Replicas, task};
 use tonic_health::{
     ServingStatus,
@@ -24,10 +26,11 @@ use tonic_health::{
 /// How often the gRPC health status is updated.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The names that the health service reports on: the whole node, and each service.
-const SERVICES: [&str; 4] = [
+const SERVICES: [&str; 5] = [
     "",
     cache_service_server::SERVICE_NAME,
     cluster_service_server::SERVICE_NAME,
+    txn_service_server::SERVICE_NAME,
     upstream_service_server::SERVICE_NAME,
 ];
 

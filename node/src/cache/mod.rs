@@ -14,6 +14,7 @@ pub(crate) mod read;
 mod refresh;
 pub(crate) mod target;
 mod times;
+mod turns;
 mod txn;
 mod upstreams;
 mod watch;
@@ -38,9 +39,9 @@ pub(crate) use self::{
     lease::name_lease,
     read::{
         Lookup, PendingRead, ReadBatch,
+        census::NodeFigures,
         options::{ConsistencyParams, FetchOptions},
     },
-    times::FOREVER_SECONDS,
     txn::{ExpiryCondition, Speculation, Txn, TxnOp},
     write::{Mutation, WriteOrder, Written},
 };
@@ -75,6 +76,7 @@ pub struct Cache {
     settings: Settings,
     watches: WatchDispatcher,
     acknowledged: AcknowledgedRevisions,
+    turns: turns::Turns,
     metrics: Arc<Metrics>,
 }
 
@@ -93,6 +95,7 @@ impl Cache {
             settings,
             watches: WatchDispatcher::new(metrics.clone()),
             acknowledged: AcknowledgedRevisions::new(),
+            turns: turns::Turns::default(),
             metrics,
         })
     }

@@ -242,6 +242,15 @@ impl Admission {
         self.rejected.is_none() && self.principal.check(&Permission::ReadEach).is_ok()
     }
 
+    /// Returns whether the client may read every key. Charges and records nothing.
+    pub(crate) fn may_read_all(&self) -> bool {
+        self.rejected.is_none() && self.principal.may_read_all()
+    }
+
+    pub(crate) fn client_name(&self) -> &str {
+        self.principal.name()
+    }
+
     pub(crate) fn recorder(&self) -> Recorder<'_> {
         Recorder {
             admission: self,

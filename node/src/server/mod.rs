@@ -440,6 +440,8 @@ impl NodeComponents {
             tonic_reflection::server::Builder::configure()
                 .register_file_descriptor_set(public_descriptors())
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+                // Tools such as grpcurl look up the types of error details.
+                .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
         };
         let routes = Routes::new(grpc::cache_service(
             self.cache.clone(),
@@ -462,7 +464,7 @@ impl NodeComponents {
         let grpc = OperationLayer::new(grpc::Grpc, self.operations.clone());
         let gets = grpc::GetLayer::new(self.cache.clone(), self.operations.clone());
         let service = ProtocolRouter {
-            grpc: gets.layer(grpc.layer(routes.prepare())),
+            grpc: gets.layer(grpc.layer(grpc::GzipLayer.layer(routes.prepare()))),
             http: self.http_service(Http::new(self.cachish.clone())),
         };
         let known = self.listeners.client.clone();

@@ -6,6 +6,7 @@ use std::{io, sync::Arc, time::Duration};
 use bytes::Bytes;
 use holdfast_proto::{
     Key, Revision,
+    database::Database,
     peer::{EntryRecord, Evict, SweepKey, command::Op, outcome},
     timeline::Millis,
     v1::Origin,
@@ -17,7 +18,7 @@ use crate::{
     runtime::task::{blocking_io, every},
     state::{
         record,
-        usage::{Quotas, Usage, entry_bytes},
+        usage::{KeyCount, Quotas, Usage, entry_bytes},
     },
     storage::Family,
 };
@@ -63,6 +64,17 @@ impl Replica {
     /// Returns the number of entries that this replica has evicted since it started.
     pub fn evicted_entries(&self) -> u64 {
         self.state.evicted_entries()
+    }
+
+    /// Returns the number of expired entries that this replica has removed since it started.
+    pub fn expired_entries(&self) -> u64 {
+        self.state.expired_entries()
+    }
+
+    /// Returns the shard's values in a database, once they are counted. A value counts until it is
+    /// removed, which is shortly after it expires or a bulk delete covers it. A flush counts at once.
+    pub fn key_count(&self, database: Database) -> Option<KeyCount> {
+        self.state.key_count(database)
     }
 
     /// Replaces the quotas. They take effect once the entries have been counted under them.

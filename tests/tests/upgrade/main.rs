@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 mod applications;
+mod counters;
 
 use std::path::Path;
 

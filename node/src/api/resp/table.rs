@@ -208,14 +208,28 @@ pub(super) fn check(words: &[Bytes]) -> Result<&'static Spec, Reply> {
     }
 }
 
+/// Returns the feature of a Redis command that Holdfast does not have.
+pub(super) fn unsupported(name: &[u8]) -> Option<&'static str> {
+    let is_name = |one: &str| one.as_bytes().eq_ignore_ascii_case(name);
+    let mut families = UNSUPPORTED.iter();
+    let family = families.find(|(_, names)| names.split(' ').any(is_name));
+    family.map(|(feature, _)| *feature)
+}
+
 /// Returns the error for a command that is not in the table. It begins as Redis's does, because
 /// clients match that text to fall back to other commands.
 pub(super) fn unknown(words: &[Bytes]) -> Reply {
     let name = quoted(&words[0], QUOTED_BYTES);
-    let is_named = |names: &str| names.split(' ').any(|one| one.eq_ignore_ascii_case(&name));
-    if let Some((feature, _)) = UNSUPPORTED.iter().find(|(_, names)| is_named(names)) {
+    if let Some(feature) = unsupported(&words[0]) {
+        // phpredis turns an `ERR` into `false`, which the tag stores of Laravel and Symfony ignore.
+        // It throws on another code, so they fail before they rely on a tag that was not stored.
+        let code = if is_named("SADD") {
+            "UNSUPPORTED"
+        } else {
+            "ERR"
+        };
         return Reply::error(format!(
-            "ERR unknown command '{name}': Holdfast does not support {feature}"
+            "{code} unknown command '{name}': Holdfast does not support {feature}"
         ));
     }
     let mut arguments = String::new();

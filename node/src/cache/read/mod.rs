@@ -11,6 +11,7 @@
 pub(super) mod answer;
 mod atomic;
 mod batch_get;
+pub(super) mod census;
 mod forward;
 mod freshness;
 mod inspect;

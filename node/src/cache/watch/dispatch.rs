@@ -10,7 +10,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use holdfast_proto::{Revision, Scope, ShardId};
+use holdfast_proto::{Revision, Scope, ShardId, database};
 use holdfast_raft::{Change, ChangeKind, Compacted, Events, FeedPosition, Replica, task::Tasks};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -204,6 +204,7 @@ impl ShardWatchers {
     /// that exist.
     fn may_affect(&self, target: &Target, scope: &Scope, revision: Revision) -> bool {
         match (target, scope) {
+            _ if database::is_reserved(&target.prefix()) != scope.is_reserved() => false,
             (Target::Key(key), Scope::Prefix(prefix)) => key.starts_with(prefix),
             (Target::Key(key), Scope::Tag(_)) => self.replica.may_have_changed_by(key, revision),
             (Target::Many(Scope::Prefix(own)), Scope::Prefix(prefix)) => {

@@ -98,8 +98,10 @@ impl ConcurrentWrites {
                 })
         };
         let mut start = self.start;
-        // The newest write is in the response, and may not have reached the feed yet.
-        while start + 1 < newest {
+        // The newest write may not have reached the feed yet. It is in the response, unless it changed
+        // several keys, of which some may have been read before it.
+        let is_whole = newest > replica.last_multi_key_write();
+        while start + Revision::from(is_whole) < newest {
             let part = replica.changes_after(start).ok().flatten();
             if !part.is_some_and(|part| part.after(start).first().is_some_and(is_reflected)) {
                 return start;

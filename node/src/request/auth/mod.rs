@@ -332,6 +332,7 @@ impl Principal {
                     "write every key that this request can affect: it needs write access to the whole prefix, or to `*` for a tag or all keys",
                 )
             }
+            Permission::All(parts) => return parts.iter().try_for_each(|part| self.check(part)),
             Permission::Admin => (*admin, "perform this operation: it needs admin access"),
             // Anonymous callers pass only if some keys are public.
             Permission::ReadEach => (!is_anonymous || !read.is_empty(), "read any key"),

@@ -338,7 +338,7 @@ impl ApplyBatch<'_> {
         });
         for (scope, barrier) in own {
             if let Some(barrier) = barrier
-                && scope.has(key, tags.clone())
+                && self.barriers.applies(scope, key, tags.clone())
             {
                 each(barrier);
             }
@@ -445,9 +445,8 @@ impl ApplyBatch<'_> {
         };
         let old_tags = old.map_or(&[][..], |old| &old.record.tags);
         self.move_tag_rows(key, old_tags, &record.tags);
-        let old_bytes = old.map(|old| old.record.size_bytes);
-        self.usage
-            .replace(key, old_bytes, record.size_bytes, value.is_some());
+        let old = old.map(|old| &old.record);
+        self.usage.replace(key, old, &record, value.is_some());
         self.entries.insert(key.clone(), Some(entry));
     }
 
@@ -459,7 +458,7 @@ impl ApplyBatch<'_> {
         self.effects.sum.toggle(hash::entry(key, old));
         self.effects.delete(Family::Entry, key);
         self.effects.delete(Family::Value, key);
-        self.usage.remove(key, old.size_bytes);
+        self.usage.remove(key, old);
         self.entries.insert(key.clone(), None);
     }
 
@@ -543,6 +542,12 @@ impl ApplyBatch<'_> {
         }
     }
 
+    /// Raises the feature level, which also decides what barriers cover.
+    pub(crate) fn set_feature_level(&mut self, level: u32) {
+        self.applied.feature_level = self.applied.feature_level.max(level);
+        self.barriers.set_feature_level(self.applied.feature_level);
+    }
+
     /// Writes a barrier, or retires it if `None`.
     pub(crate) fn put_barrier(&mut self, scope: Scope, barrier: Option<BarrierRecord>) {
         let key = record::barrier_key(&scope);
@@ -554,6 +559,7 @@ impl ApplyBatch<'_> {
         match &barrier {
             Some(new) => {
                 *self.barrier_count.of(&scope) += 1;
+                self.usage.delete_scope(&scope, new.deleted);
                 self.effects.sum.toggle(hash::barrier(&key, new));
                 self.effects.put(
                     Family::Due,

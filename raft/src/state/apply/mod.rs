@@ -665,6 +665,7 @@ impl ApplyBatch<'_> {
             events.push(self.key_change(ChangeCause::Sweep, &key, Some(&old)));
             self.keep_fence(&key, old.record.changed, old.record.changed_at_ms)?;
         }
+        self.usage.count_expirations(events.len());
         self.emit_change(ChangeCause::Sweep, ChangeKind::Keys(events.into()));
         Ok(self.done(true))
     }
@@ -733,7 +734,7 @@ impl ApplyBatch<'_> {
         if level > FEATURE_LEVEL {
             return Err(ApplyError::FeatureLevel { level });
         }
-        self.applied.feature_level = self.applied.feature_level.max(level);
+        self.set_feature_level(level);
         self.complete_empty_tag_index();
         Ok(self.unchanged())
     }

@@ -2,6 +2,7 @@
 
 mod barriers;
 mod changes;
+mod databases;
 mod eviction;
 mod hash;
 mod leases;

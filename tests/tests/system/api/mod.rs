@@ -3,11 +3,14 @@
 pub(crate) mod bad_input;
 pub(crate) mod cachish;
 pub(crate) mod dache;
+pub(crate) mod gzip;
 pub(crate) mod leases;
 pub(crate) mod read_controls;
 pub(crate) mod request_paths;
 pub(crate) mod resp;
 pub(crate) mod rest;
+pub(crate) mod rest_txn;
 pub(crate) mod scopes;
 pub(crate) mod security;
+pub(crate) mod txn;
 pub(crate) mod watch;

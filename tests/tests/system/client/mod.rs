@@ -4,3 +4,4 @@
 pub(crate) mod library;
 pub(crate) mod python;
 pub(crate) mod released_api;
+pub(crate) mod txn;

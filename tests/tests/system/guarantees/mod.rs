@@ -10,3 +10,5 @@ pub(crate) mod linearizability;
 pub(crate) mod predecessors;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod sessions;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod transfers;

@@ -110,6 +110,7 @@ async fn clients_and_peers_each_see_their_own_services_only() -> anyhow::Result<
         "grpc.reflection.v1.ServerReflection",
         "holdfast.v1.CacheService",
         "holdfast.v1.ClusterService",
+        "holdfast.v1.TxnService",
         "holdfast.v1.UpstreamService",
     ];
     let services = listed(&client).await?;
@@ -127,6 +128,12 @@ async fn clients_and_peers_each_see_their_own_services_only() -> anyhow::Result<
         )
         .await?;
         ensure!(!found.is_empty(), "{service} is listed and not described");
+        files.extend(found);
+    }
+    for detail in ["google.rpc.ErrorInfo", "google.rpc.RetryInfo"] {
+        let by = MessageRequest::FileContainingSymbol(detail.to_owned());
+        let found = described(&client, by).await?;
+        ensure!(!found.is_empty(), "{detail} is not described");
         files.extend(found);
     }
     let mut seen = BTreeSet::new();

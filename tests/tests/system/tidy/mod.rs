@@ -73,7 +73,7 @@ fn apply_knows_no_clock_no_chance_and_no_files() {
     ];
     let apply: Vec<Source> = sources()
         .into_iter()
-        .filter(|source| source.is_in(&["raft/src/state/apply/"]))
+        .filter(|source| source.is_in(&["raft/src/state/apply/", "raft/src/state/txn/"]))
         .chain([Source::read("raft/src/state/record.rs")])
         .collect();
     assert!(apply.len() > 2, "raft/src/state/apply has moved");

@@ -107,7 +107,12 @@ pub(super) async fn answer(
             session.is_closing = true;
             return Reply::error("ERR this port speaks the Redis protocol, not HTTP");
         }
-        Err(reply) => return transaction.reject(&words[0], reply),
+        Err(reply) => {
+            // phpredis reads one byte of an error reply to these commands. On an open connection,
+            // it would then take each reply for that of the next command.
+            session.is_closing |= is_collection_scan(&words[0]);
+            return transaction.reject(&words[0], reply);
+        }
     };
     match (spec.kind, spec.name) {
         (_, name) if transaction.is_open() && is_queued(name) => {
@@ -127,6 +132,12 @@ fn is_queued(name: &str) -> bool {
         name,
         "MULTI" | "EXEC" | "DISCARD" | "WATCH" | "RESET" | "QUIT"
     )
+}
+
+fn is_collection_scan(word: &[u8]) -> bool {
+    [b"HSCAN", b"SSCAN", b"ZSCAN"]
+        .iter()
+        .any(|name| word.eq_ignore_ascii_case(*name))
 }
 
 fn is_http(word: &[u8]) -> bool {

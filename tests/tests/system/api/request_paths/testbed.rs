@@ -20,7 +20,7 @@ use crate::{api::security::hash, processes, users};
 const LEADER: usize = 0;
 const SHARDS: u32 = 3;
 /// The level at which followers forward batches of writes, and Touch is available.
-const FEATURE_LEVEL: u32 = 9;
+const FEATURE_LEVEL: u32 = 10;
 /// Each client's rate-limit tokens. They refill at one per hour.
 const BURST: i64 = 12;
 const OPERATOR: &str = "operator";

@@ -13,6 +13,9 @@ async fn guessed_command_points_to_the_right_one() -> anyhow::Result<()> {
     for (guess, hint) in [
         ("put k v", "holdfast set"),
         ("rm k", "holdfast del"),
+        ("decr k", "holdfast incr"),
+        ("incr k 5", "--by N"),
+        ("multi", "holdfast txn"),
         ("keys *", "holdfast scan"),
         ("ls", "holdfast scan"),
         ("list", "holdfast scan"),

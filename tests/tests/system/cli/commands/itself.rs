@@ -30,6 +30,9 @@ async fn help_names_every_option_and_needs_no_node() -> anyhow::Result<()> {
             "touch",
             "<KEY> --key-base64 --ttl --expires-at --stale-while-revalidate --stale-if-error --if-version".into(),
         ),
+        ("incr", "<KEY> --key-base64 --by --ttl".into()),
+        ("txn", "[FILE] version_equals on_error".into()),
+        ("atomic-get", format!("<KEY>... --key-base64 {READ}")),
         ("del", format!("{MANY} --preview --yes")),
         ("invalidate", format!("{MANY} --preview")),
         ("refresh", format!("{MANY} --wait")),
@@ -111,6 +114,7 @@ async fn completion_is_what_the_shell_takes() -> anyhow::Result<()> {
     accepts("bash", &file).await?;
     for (line, wanted) in [
         ("holdfast clu", "cluster"),
+        ("holdfast incr k --b", "--by"),
         ("holdfast cluster hea", "health"),
         ("holdfast set k v --if-v", "--if-version"),
     ] {

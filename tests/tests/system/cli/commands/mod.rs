@@ -5,6 +5,7 @@ mod destinations;
 mod endings;
 mod guesses;
 mod itself;
+mod txn;
 mod words;
 
 use std::{
