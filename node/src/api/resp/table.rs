@@ -223,7 +223,7 @@ pub(super) fn unknown(words: &[Bytes]) -> Reply {
     if let Some(feature) = unsupported(&words[0]) {
         // phpredis turns an `ERR` into `false`, which the tag stores of Laravel and Symfony ignore.
         // It throws on another code, so they fail before they rely on a tag that was not stored.
-        let code = if is_named("SADD") {
+        let code = if name.eq_ignore_ascii_case("SADD") {
             "UNSUPPORTED"
         } else {
             "ERR"
