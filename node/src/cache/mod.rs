@@ -35,6 +35,8 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
+#[cfg(test)]
+pub(crate) use self::watch::start::ConcurrentWrites;
 pub(crate) use self::{
     lease::name_lease,
     read::{

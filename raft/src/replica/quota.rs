@@ -3,7 +3,8 @@
 //! A write that finds a quota full waits while eviction or compaction may make room. After that, a
 //! new key is refused unless eviction is in progress but slow. Such keys and replacements are
 //! accepted up to a margin above the quota. Commands that store no value, such as deletes and
-//! revalidations, are always accepted. A transaction is refused if any value of either branch is.
+//! revalidations, are always accepted. A transaction is refused if any value of either branch is. A
+//! rename counts as a replacement, unless it moves the value into another class.
 
 use std::time::Duration;
 
@@ -47,6 +48,24 @@ struct DiskRelief {
     evicting_until: Duration,
 }
 
+/// A value that a command may store.
+struct NewValue<'c> {
+    key: &'c Bytes,
+    size: usize,
+    /// The key that loses the value, in a rename.
+    moved_from: Option<&'c Bytes>,
+}
+
+impl<'c> NewValue<'c> {
+    fn new(key: &'c Bytes, size: usize) -> Self {
+        Self {
+            key,
+            size,
+            moved_from: None,
+        }
+    }
+}
+
 impl DiskRelief {
     fn is_evicting(&self, now: Duration) -> bool {
         now < self.evicting_until
@@ -64,11 +83,11 @@ impl Replica {
         let quotas = self.quota.classes.load_full();
         let mut values = Vec::new();
         for (index, command) in commands.iter().enumerate() {
-            each_value(command, |key, size| values.push((index, key, size)));
+            each_value(command, |value| values.push((index, value)));
         }
         let classes: Vec<Option<&ClassQuota>> = values
             .iter()
-            .map(|(_, key, _)| Some(quotas.as_ref()?.class_of(key)?.1))
+            .map(|(_, value)| Some(quotas.as_ref()?.class_of(value.key)?.1))
             .collect();
         let began = self.clock.monotonic();
         // Only a quota that was still full when the wait ended refuses. Another write may fill one
@@ -101,17 +120,22 @@ impl Replica {
         let (takes_replacements, now) = (self.takes_replacements(), self.clock.monotonic());
         let is_evicting = self.quota.disk.lock().is_evicting(now);
         let mut refusals: Vec<Option<WriteError>> = vec![None; commands.len()];
-        for ((index, key, size), class) in values.into_iter().zip(full_classes) {
+        for ((index, value), class) in values.into_iter().zip(full_classes) {
             let class = class.filter(|class| class.is_at(100));
             if refusals[index].is_some() || !is_disk_full && class.is_none() {
                 continue;
             }
-            let old = self.stored_size(key).await;
+            let old = self.stored_size(value.key).await;
+            let source = value.moved_from.zip(quotas.as_deref());
+            let source_class = source.and_then(|(from, quotas)| quotas.class_of(from));
             let fits = |class: &ClassQuota| {
-                old.is_some_and(|old| size as u64 <= old)
-                    || (old.is_some() || class.is_evicting(now)) && !class.is_at(REPLACE_PERCENT)
+                let is_replacement = old.is_some()
+                    || source_class.is_some_and(|(_, source)| std::ptr::eq(source, class));
+                old.is_some_and(|old| value.size as u64 <= old)
+                    || (is_replacement || class.is_evicting(now)) && !class.is_at(REPLACE_PERCENT)
             };
-            let fits_disk = (old.is_some() || is_evicting) && takes_replacements;
+            let is_replacement = old.is_some() || value.moved_from.is_some();
+            let fits_disk = (is_replacement || is_evicting) && takes_replacements;
             refusals[index] = if is_disk_full && !fits_disk {
                 Some(WriteError::DiskFull)
             } else {
@@ -157,18 +181,20 @@ impl Replica {
 
 fn stores_value(command: &Command) -> bool {
     let mut stores = false;
-    each_value(command, |_, _| stores = true);
+    each_value(command, |_| stores = true);
     stores
 }
 
-/// Visits the key and size of each value that the command may store.
-fn each_value<'c>(command: &'c Command, mut each: impl FnMut(&'c Bytes, usize)) {
+/// Visits each value that the command may store.
+fn each_value<'c>(command: &'c Command, mut each: impl FnMut(NewValue<'c>)) {
     match &command.op {
-        Some(Op::Set(set)) => each(&set.key, set.value.len()),
-        Some(Op::CompleteLease(complete)) => each(&complete.key, complete.value.len()),
+        Some(Op::Set(set)) => each(NewValue::new(&set.key, set.value.len())),
+        Some(Op::CompleteLease(lease)) => each(NewValue::new(&lease.key, lease.value.len())),
         Some(Op::CommitFetch(commit)) => match &commit.result {
-            Some(commit_fetch::Result::Fetched(fetched)) => each(&commit.key, fetched.value.len()),
-            Some(commit_fetch::Result::NotFound(_)) => each(&commit.key, 0),
+            Some(commit_fetch::Result::Fetched(fetched)) => {
+                each(NewValue::new(&commit.key, fetched.value.len()));
+            }
+            Some(commit_fetch::Result::NotFound(_)) => each(NewValue::new(&commit.key, 0)),
             _ => {}
         },
         Some(Op::Txn(txn)) => {
@@ -181,22 +207,27 @@ fn each_value<'c>(command: &'c Command, mut each: impl FnMut(&'c Bytes, usize)) 
 }
 
 /// Like `each_value`. A size that only apply knows counts as growth, except that of a counter.
-fn each_txn_value<'c>(op: &'c TxnOp, each: &mut impl FnMut(&'c Bytes, usize)) {
+fn each_txn_value<'c>(op: &'c TxnOp, each: &mut impl FnMut(NewValue<'c>)) {
     let sets = match &op.op {
         Some(txn_op::Op::Set(op)) => op.set.as_slice(),
         Some(txn_op::Op::SetAll(all)) => all.sets.as_slice(),
         Some(txn_op::Op::Modify(modify)) => {
             let is_counter = matches!(modify.change, Some(Change::Add(_)));
-            each(&modify.key, if is_counter { 0 } else { usize::MAX });
+            let size = if is_counter { 0 } else { usize::MAX };
+            each(NewValue::new(&modify.key, size));
             return;
         }
         Some(txn_op::Op::Copy(copy)) => {
-            each(&copy.to, usize::MAX);
+            each(NewValue {
+                key: &copy.to,
+                size: usize::MAX,
+                moved_from: copy.deletes_source.then_some(&copy.from),
+            });
             return;
         }
         _ => return,
     };
     for set in sets {
-        each(&set.key, set.value.len());
+        each(NewValue::new(&set.key, set.value.len()));
     }
 }

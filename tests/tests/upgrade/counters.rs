@@ -10,7 +10,10 @@ use std::{
 };
 
 use anyhow::ensure;
-use holdfast_tests::cluster::{PATIENCE, until};
+use holdfast_tests::{
+    cluster::{PATIENCE, until},
+    origin::{Behaviour, Origin},
+};
 use redis::{AsyncConnectionConfig, aio::MultiplexedConnection};
 use tokio::task::JoinSet;
 
@@ -113,5 +116,32 @@ async fn redis_counter_is_exact_across_an_upgrade() -> anyhow::Result<()> {
     }
     replies.sort_unstable();
     ensure!(replies.iter().copied().eq(1..=replies.len()), "{replies:?}");
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn increment_replaces_a_cached_not_found_during_an_upgrade() -> anyhow::Result<()> {
+    let (earlier, origin) = (earlier()?, Origin::start().await?);
+    origin.respond(Behaviour::status(404));
+    let url = origin.url("/{1}");
+    let config = format!(
+        "upstreams: {{users: {{http: {{url: \"{url}\"}}}}}}
+policies: [{{match: user/*, upstream: users, ttl: 1h, negative_ttl: 1h}}]"
+    );
+    let mut cluster = setup(earlier).extra(config).resp().start().await?;
+    cluster.until_level(level_of(earlier).await? as u32).await?;
+    replace(&mut cluster, 0, TODAY).await?;
+    let client = cluster.client(0);
+    until("the upstream's answer is cached", async || {
+        let has_answered = client.get("user/1").await.is_ok();
+        let inspected = client.inspect("user/1").await;
+        has_answered && inspected.is_ok_and(|inspected| inspected.entry.is_some())
+    })
+    .await?;
+
+    let mut connection = connect(cluster.addresses(0).resp).await?;
+    let mut incr = redis::cmd("INCR");
+    incr.arg("user/1");
+    ensure!(incr.query_async::<usize>(&mut connection).await? == 1);
     cluster.stop().await
 }

@@ -32,7 +32,7 @@ const LOCAL_ATTEMPTS: usize = 3;
 /// How long a repeated read waits for a transaction that is being published.
 const PUBLISH_PAUSE: Duration = Duration::from_millis(1);
 
-/// Whether the results of one attempt belong to one state.
+/// Whether the results of one attempt may show part of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Isolation {
     Atomic,
@@ -43,7 +43,7 @@ enum Isolation {
 }
 
 impl Cache {
-    /// Reads stored values of one slot from one state of their shard.
+    /// Reads stored values of one slot, and shows each transaction entirely or not at all.
     pub async fn atomic_get(
         &self,
         request: v1::AtomicGetRequest,

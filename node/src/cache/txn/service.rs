@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use holdfast_proto::{
     Key,
-    limits::{TXN_BYTES_MAX, TXN_ITEMS_MAX},
+    limits::{CLIENT_MESSAGE_BYTES_MAX, TXN_BYTES_MAX, TXN_ITEMS_MAX},
     peer::{TxnError, TxnOpResult, TxnOutcome, txn_modify::Change},
     reason,
     timeline::Millis,
@@ -20,6 +20,11 @@ use crate::{
     request::Call,
 };
 
+/// Generous sizes of a response without results, of a result, and of an answer without its value.
+const RESPONSE_BYTES: usize = 1 << 10;
+const RESULT_BYTES: usize = 32;
+const ANSWER_BYTES: usize = 512;
+
 impl Cache {
     /// Evaluates comparisons and runs one of two lists of operations, atomically.
     pub async fn txn(
@@ -29,6 +34,11 @@ impl Cache {
     ) -> Result<Acknowledged<v1::TxnResponse>, Error> {
         let txn = Txn::try_from(request).map_err(Error::not_applied)?;
         let (then_reads, otherwise_reads) = (read_keys(&txn.then), read_keys(&txn.otherwise));
+        // Waiting only after the commit would hold the values outside every budget.
+        let then_bytes = self.expected_response_bytes(&then_reads).await;
+        let otherwise_bytes = self.expected_response_bytes(&otherwise_reads).await;
+        let reserved = call.reserve_response(then_bytes.max(otherwise_bytes)).await;
+        reserved.map_err(Error::not_applied)?;
         let committed = self.commit_txn(txn, call).await;
         let (outcome, written) = committed.map_err(|error| rename_field(error, |path| path))?;
         let (branch, reads) = if outcome.succeeded {
@@ -121,6 +131,23 @@ impl Cache {
             },
             None => answer::miss(self.absent_upstream_status(&key, policy)),
         })
+    }
+
+    /// Estimates the size of a branch's response from the entries that this node has now.
+    async fn expected_response_bytes(&self, reads: &[Option<Bytes>]) -> usize {
+        let mut bytes = RESPONSE_BYTES + RESULT_BYTES * reads.len();
+        for read in reads {
+            let Some(Ok(key)) = read.clone().map(Key::new) else {
+                continue;
+            };
+            bytes += ANSWER_BYTES;
+            if let Some(replica) = self.replicas.of_key(&key)
+                && let Ok(Some(view)) = replica.peek(&key).await
+            {
+                bytes += usize::try_from(view.size_bytes()).unwrap_or(TXN_BYTES_MAX);
+            }
+        }
+        bytes.min(CLIENT_MESSAGE_BYTES_MAX)
     }
 
     async fn commit_txn(&self, txn: Txn, call: &Call) -> Result<(TxnOutcome, Written), Error> {

@@ -67,7 +67,7 @@ pub(crate) struct Savepoint {
 }
 
 struct LoadedKey {
-    /// The entry, unless it is absent or expired.
+    /// The entry, unless it is absent, expired or negative.
     stored: Option<View>,
     /// `stored` reflects every change to the key up to this revision.
     read_at: Revision,
@@ -268,7 +268,7 @@ impl Speculation {
     }
 
     fn insert(&mut self, key: Bytes, view: Option<View>, applied: Revision) -> Result<(), Error> {
-        let live = view.filter(|view| view.is_live(self.now));
+        let live = view.filter(|view| view.is_live(self.now) && !view.is_negative());
         let bytes = self.loaded_bytes + key.len() + live.as_ref().map_or(0, View::value_len);
         if bytes > LOADED_BYTES_MAX {
             return Err(too_much_data());
@@ -311,11 +311,11 @@ impl Speculation {
             return Ok(());
         };
         let conditions = match &loaded.stored {
-            Some(view) if !view.is_negative() => vec![
+            Some(view) => vec![
                 Condition::VersionEquals(view.version()),
                 Condition::UnchangedSince(loaded.read_at),
             ],
-            _ => vec![Condition::Exists(false)],
+            None => vec![Condition::Exists(false)],
         };
         let size = self
             .compare_size

@@ -6,7 +6,7 @@ use std::{slice, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key,
+    Key, Revision,
     peer::{TxnError, TxnOutcome, outcome},
     reason, v1,
 };
@@ -76,6 +76,16 @@ impl Cache {
         if let Some(write) = write {
             let mut written = only(self.commit(vec![write], rules, deadline).await)?;
             evaluation.revision = written.revision;
+            written.replica.revision = written.revision;
+            // A Get after a write saw a placeholder, because the revision was not known yet.
+            for result in &mut evaluation.results {
+                if let Some(entry) = &mut result.entry {
+                    entry.changed = entry.changed.min(written.revision);
+                    if entry.version == Revision::MAX {
+                        entry.version = written.revision;
+                    }
+                }
+            }
             written.txn = Some(evaluation);
             return Ok(written);
         }

@@ -5,6 +5,7 @@ mod gzip;
 mod node;
 mod session;
 mod trailers;
+mod txn;
 mod watch;
 
 use std::{collections::BTreeMap, time::Duration};

@@ -2,6 +2,7 @@
 
 mod access;
 mod effects;
+mod quotas;
 mod requests;
 
 use anyhow::{Context, bail, ensure};
