@@ -194,9 +194,17 @@ impl RefreshService for PeerServer {
         &self,
         request: Request<TakeTurnRequest>,
     ) -> Result<Response<TakeTurnResponse>, Status> {
-        let TakeTurnRequest { header, key_hashes } = request.into_inner();
+        let TakeTurnRequest {
+            header,
+            key_hashes,
+            pauses_writes,
+        } = request.into_inner();
         let replica = self.checked(header.as_ref())?;
-        let turn = self.cache.lend_turn(&replica, key_hashes).await;
+        let turn = if pauses_writes {
+            Some(self.cache.pause_for_peer(key_hashes))
+        } else {
+            self.cache.lend_turn(&replica, key_hashes).await
+        };
         let turn = turn.ok_or_else(|| Status::aborted("earlier turns did not end in time"))?;
         Ok(Response::new(TakeTurnResponse {
             header: Some(replica.reply()),
@@ -212,6 +220,7 @@ impl RefreshService for PeerServer {
         let EndTurnRequest { header, turn } = request.into_inner();
         let replica = self.checked(header.as_ref())?;
         self.cache.end_lent_turn(turn);
+        self.cache.end_peer_pause(turn);
         Ok(Response::new(EndTurnResponse {
             header: Some(replica.reply()),
         }))

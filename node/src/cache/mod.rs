@@ -45,7 +45,7 @@ pub(crate) use self::{
         options::{ConsistencyParams, FetchOptions},
     },
     txn::{ExpiryCondition, Speculation, Txn, TxnOp},
-    write::{Mutation, WriteOrder, Written},
+    write::{Mutation, WriteOrder, Written, pause::WritePause},
 };
 pub use self::{read::scan::ScanStream, watch::WatchStream};
 
@@ -79,6 +79,7 @@ pub struct Cache {
     watches: WatchDispatcher,
     acknowledged: AcknowledgedRevisions,
     turns: turns::Turns,
+    pauses: Arc<write::pause::ActivePauses>,
     metrics: Arc<Metrics>,
 }
 
@@ -98,6 +99,7 @@ impl Cache {
             watches: WatchDispatcher::new(metrics.clone()),
             acknowledged: AcknowledgedRevisions::new(),
             turns: turns::Turns::default(),
+            pauses: Arc::default(),
             metrics,
         })
     }

@@ -84,6 +84,7 @@ impl Cache {
         let request = TakeTurnRequest {
             header: None,
             key_hashes,
+            pauses_writes: false,
         };
         let deposed = async {
             while replica.leader().is_some_and(|now| now.id == leader.id) {

@@ -504,7 +504,8 @@ impl NodeComponents {
 
     fn serve_resp(&self, listener: TcpListener) -> ServerHandle {
         let (operations, cache) = (self.operations.clone(), self.cache.clone());
-        let resp = Resp::new(operations, cache, self.shared.clock().clone());
+        let memory_limit = self.replicas.memory_budget().limit;
+        let resp = Resp::new(operations, cache, self.shared.clock().clone(), memory_limit);
         let known = self.listeners.resp.clone();
         ServerHandle::start(self.metrics.clone(), |drain, close| {
             let handle_connection =

@@ -59,13 +59,18 @@ pub(crate) struct Resp {
 }
 
 impl Resp {
-    pub(crate) fn new(operations: Arc<Operations>, cache: Arc<Cache>, clock: Clock) -> Arc<Self> {
+    pub(crate) fn new(
+        operations: Arc<Operations>,
+        cache: Arc<Cache>,
+        clock: Clock,
+        memory_limit: usize,
+    ) -> Arc<Self> {
         Arc::new(Self {
             operations,
             cache,
             clock,
             cursors: Cursors::default(),
-            scripts: Scripts::new(),
+            scripts: Scripts::new(memory_limit),
             stats: Stats::default(),
             acknowledged: AcknowledgedWrites::new(),
             write_slots: Semaphore::new(WRITES_IN_FLIGHT_MAX),

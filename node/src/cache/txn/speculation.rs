@@ -169,6 +169,11 @@ impl Speculation {
         results
     }
 
+    /// Returns an upper bound on the size of the transaction so far.
+    pub(crate) fn command_bytes(&self) -> usize {
+        self.compare_size.bytes + self.writes_size.bytes
+    }
+
     pub(crate) fn savepoint(&self) -> Savepoint {
         Savepoint {
             writes: self.writes.len(),

@@ -4,6 +4,7 @@
 mod emulation;
 mod forward;
 mod mutation;
+pub(super) mod pause;
 pub(super) mod set;
 
 use std::sync::Arc;
@@ -108,6 +109,10 @@ impl Cache {
         order: WriteOrder,
         deadline: &Deadline,
     ) -> Vec<Result<Written, Error>> {
+        let pauses = self.pauses.covering(&mutations);
+        if !pauses.is_empty() {
+            Box::pin(pause::wait(pauses, deadline)).await;
+        }
         let rules = self.rules.load_full();
         if self.needs_leader_policies(&mutations, &rules)
             || mutations.iter().any(|write| self.needs_emulation(write))

@@ -72,6 +72,7 @@ pub(super) async fn run(resp: &Arc<Resp>, jobs: Vec<Job>, token: &mut Token) -> 
             Verdict::Failed(_) | Verdict::Conflict => {
                 job.release();
                 job.runs_alone |= must_split;
+                job.conflicts += usize::from(!must_split);
                 job.expect_keys(keys);
                 unfinished.push(job);
             }
@@ -90,7 +91,7 @@ fn speculate(
 ) -> Speculated {
     let (mut ran, mut deferred) = (Vec::new(), Vec::new());
     let (until, mut bytes, mut is_full) = (resp.clock.deadline(RUN_TIME), 0, false);
-    for job in jobs {
+    for mut job in jobs {
         if !job.is_live() {
             job.fail(timed_out());
             continue;
@@ -99,18 +100,30 @@ fn speculate(
             deferred.push(job);
             continue;
         }
+        let (savepoint, command_bytes) = (speculation.savepoint(), speculation.command_bytes());
+        let slow_after = resp.clock.deadline(RUN_TIME);
         let running = resp.scripts.running.enter(&job);
-        let execution = execution::run(&job, &mut speculation, runtime);
+        let execution = execution::run(&job, &mut speculation, runtime, resp.scripts.memory_bytes);
         drop(running);
-        if let Ok(replies) = &execution.replies {
-            bytes += replies.iter().map(Reply::size).sum::<usize>();
-        }
+        // Otherwise each retry would make the others wait for it again.
+        job.runs_alone |= slow_after.has_passed();
+        let reply_bytes: usize = execution.replies.iter().flatten().map(Reply::size).sum();
+        let output_bytes = reply_bytes + speculation.command_bytes().saturating_sub(command_bytes);
+        bytes += reply_bytes;
         is_full = execution.replies.is_err() || bytes >= REPLY_BYTES || until.has_passed();
         match &execution.replies {
             // The earlier jobs may have used up a limit, or chosen another slot.
             Err(_) if !ran.is_empty() => deferred.push(job),
             Err(error) if is_outage(error) => job.fail(error.clone()),
-            _ => ran.push((job, execution)),
+            _ => {
+                if job.try_reserve(output_bytes) {
+                    ran.push((job, execution));
+                } else {
+                    speculation.roll_back(savepoint);
+                    deferred.push(job);
+                    is_full = true;
+                }
+            }
         }
     }
     let txn = speculation.into_txn();

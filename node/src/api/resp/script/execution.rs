@@ -24,8 +24,6 @@ use crate::{
 
 /// The longest run of a job. It leaves time to commit within the default deadline.
 const RUN_TIME_MAX: Duration = Duration::from_secs(3);
-/// The replies to all steps of a job.
-const REPLIES_BYTES_MAX: usize = 32 << 20;
 
 /// The result of one run, which is valid only if the run's reads are confirmed.
 pub(super) struct Execution {
@@ -40,16 +38,24 @@ struct Executor<'a> {
     speculation: &'a mut Speculation,
     runtime: &'a Handle,
     deadline: Deadline,
+    memory_bytes: usize,
     keys: HashSet<Bytes>,
 }
 
-pub(super) fn run(job: &Job, speculation: &mut Speculation, runtime: &Handle) -> Execution {
+/// Runs a job whose scripts may each use `memory_bytes`. All its replies may take half of that.
+pub(super) fn run(
+    job: &Job,
+    speculation: &mut Speculation,
+    runtime: &Handle,
+    memory_bytes: usize,
+) -> Execution {
     let savepoint = speculation.savepoint();
     let mut executor = Executor {
         job,
         speculation,
         runtime,
         deadline: job.deadline.at_most(RUN_TIME_MAX),
+        memory_bytes,
         keys: HashSet::new(),
     };
     let replies = executor.steps().map_err(Error::not_applied);
@@ -77,7 +83,7 @@ impl Executor<'_> {
                 JobStep::Reply(reply) => reply.clone(),
             };
             bytes += reply.size();
-            if bytes > REPLIES_BYTES_MAX {
+            if bytes > self.memory_bytes / 2 {
                 return Err(too_large());
             }
             replies.push(reply);
@@ -97,6 +103,7 @@ impl Executor<'_> {
             sha: &invocation.script.sha,
             keys: &invocation.keys,
             arguments: &invocation.arguments,
+            memory_bytes: self.memory_bytes,
         };
         let (mut database, mut fatal) = (invocation.database, None);
         let mut commands =
@@ -114,7 +121,7 @@ impl Executor<'_> {
         }
         Ok(outcome.unwrap_or_else(|stop| {
             self.speculation.roll_back(savepoint);
-            Reply::error(stop.to_string())
+            Reply::error(stop.message(self.memory_bytes))
         }))
     }
 

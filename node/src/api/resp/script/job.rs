@@ -26,13 +26,16 @@ use crate::{
     api::resp::{keyspace, plan::Plan, reply::Reply, session::Session},
     cache::TxnOp,
     error::Error,
-    request::Admission,
+    request::{Admission, Operation},
+    telemetry::methods::Method,
 };
 
 /// The keys of a job that decide its queue and its turn.
 const QUEUE_KEYS_MAX: usize = 64;
 /// SCRIPT KILL spares a script that has run for less than this.
 const KILLABLE_AFTER: Duration = Duration::from_millis(100);
+/// Replies and writes up to this size reserve no buffer space; the number of connections bounds them.
+const SMALL_OUTPUT_BYTES: usize = 16 << 10;
 
 const WAITING: u8 = 0;
 const COMMITTING: u8 = 1;
@@ -50,6 +53,12 @@ pub(super) struct Job {
     pub(super) control: Arc<JobControl>,
     /// It must commit without other jobs, so that a failure is its own.
     pub(super) runs_alone: bool,
+    /// Its commits that failed because a key had changed.
+    pub(super) conflicts: usize,
+    /// Holds the buffer space of its writes and replies. A job in a queue holds none.
+    pub(super) buffers: Option<Arc<Operation>>,
+    /// The buffer space that an earlier run did not get. The job waits for it before it runs again.
+    wanted_bytes: usize,
     pub(super) connection: mpsc::Sender<JobEvent>,
 }
 
@@ -85,6 +94,7 @@ pub(super) enum JobEvent {
         result: JobResult,
         keys: Vec<Bytes>,
         token: Token,
+        buffers: Option<Arc<Operation>>,
     },
 }
 
@@ -125,6 +135,9 @@ pub(super) async fn run(
         keys,
         token: Token::decode(&token).ok().flatten().unwrap_or_default(),
         runs_alone: !watches.is_empty(),
+        conflicts: 0,
+        buffers: None,
+        wanted_bytes: 0,
         steps,
         watches,
         admission: session.admission(),
@@ -140,7 +153,11 @@ pub(super) async fn run(
                 result,
                 keys,
                 token,
+                buffers,
             })) => {
+                if let Some(operation) = buffers {
+                    session.keep_buffers(operation);
+                }
                 for key in &keys {
                     session.wrote(key, &token);
                 }
@@ -223,12 +240,47 @@ impl Job {
         }
     }
 
+    /// Reserves buffer space for the output of a run, without waiting. If this returns false, the
+    /// caller must discard the run.
+    pub(super) fn try_reserve(&mut self, bytes: usize) -> bool {
+        if bytes <= SMALL_OUTPUT_BYTES {
+            return true;
+        }
+        self.buffers = self.take_operation().ok().filter(|operation| {
+            let permit = operation.call().permit();
+            permit.is_none_or(|permit| permit.try_reserve_response(bytes).is_ok())
+        });
+        if self.buffers.is_none() {
+            (self.wanted_bytes, self.runs_alone) = (bytes, true);
+        }
+        self.buffers.is_some()
+    }
+
+    /// Waits for the buffer space that [`Self::try_reserve`] did not get, until the deadline.
+    pub(super) async fn wait_for_buffers(&mut self) -> Result<(), Error> {
+        if self.wanted_bytes > 0 {
+            let operation = self.take_operation()?;
+            operation.reserve_response(self.wanted_bytes).await?;
+            self.buffers = Some(operation);
+        }
+        Ok(())
+    }
+
+    fn take_operation(&mut self) -> Result<Arc<Operation>, Error> {
+        if let Some(operation) = self.buffers.take() {
+            return Ok(operation);
+        }
+        let timeout = self.admission.elapsed() + self.deadline.left();
+        Operation::start(self.admission.clone(), Method::TXN, Some(timeout)).map(Arc::new)
+    }
+
     pub(super) fn finish(self, result: JobResult, keys: Vec<Bytes>, token: Token) {
         // This fails only if the connection has stopped waiting.
         let _ = self.connection.try_send(JobEvent::Finished {
             result,
             keys,
             token,
+            buffers: self.buffers,
         });
     }
 

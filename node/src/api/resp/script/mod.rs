@@ -35,7 +35,13 @@ use super::{
 use crate::{error::Error, telemetry::methods::Method};
 
 /// The interpreters that run at once, each on its own thread and with its own memory limit.
+const INTERPRETERS_MIN: usize = 2;
 const INTERPRETERS_MAX: usize = 4;
+/// Between those bounds, a node has one interpreter for this much of its memory limit.
+const LIMIT_BYTES_PER_INTERPRETER: usize = 512 << 20;
+/// The Lua heap of an interpreter. Between these bounds, it is a sixteenth of the node's memory limit.
+const MEMORY_BYTES_MIN: usize = 16 << 20;
+const MEMORY_BYTES_MAX: usize = 64 << 20;
 /// The batches that hold values in memory at once. Most of them wait for their commit.
 const BATCHES_MAX: usize = 256;
 
@@ -59,6 +65,8 @@ pub(super) struct Scripts {
     queues: Queues,
     running: RunningJobs,
     interpreters: Arc<Semaphore>,
+    /// The Lua heap of each interpreter.
+    memory_bytes: usize,
     batches: Semaphore,
 }
 
@@ -219,12 +227,15 @@ async fn load(session: &mut Session, text: &Bytes) -> Result<Arc<Script>, Comman
 }
 
 impl Scripts {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(memory_limit: usize) -> Self {
+        let interpreters = memory_limit / LIMIT_BYTES_PER_INTERPRETER;
+        let interpreters = interpreters.clamp(INTERPRETERS_MIN, INTERPRETERS_MAX);
         Self {
             cache: ScriptCache::default(),
             queues: Queues::default(),
             running: RunningJobs::default(),
-            interpreters: Arc::new(Semaphore::new(INTERPRETERS_MAX)),
+            interpreters: Arc::new(Semaphore::new(interpreters)),
+            memory_bytes: (memory_limit / 16).clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX),
             batches: Semaphore::new(BATCHES_MAX),
         }
     }

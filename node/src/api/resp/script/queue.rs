@@ -18,10 +18,12 @@ use super::{
     batch,
     job::{Job, timed_out},
 };
-use crate::{api::resp::Resp, error::Error};
+use crate::{api::resp::Resp, cache::WritePause, error::Error};
 
 const WAITING_MAX: usize = 4096;
 const BATCH_JOBS_MAX: usize = 256;
+/// After this many conflicts, a job pauses the plain writes to its keys.
+const CONFLICTS_BEFORE_PAUSE: usize = 2;
 
 /// By the hash of a key: its queue, and the number of places that refer to it.
 #[derive(Default)]
@@ -60,10 +62,23 @@ pub(super) fn submit(resp: &Arc<Resp>, job: Job) -> Result<Place<'_>, Error> {
 async fn drain(resp: Arc<Resp>, queue: Arc<Queue>) {
     // The newest state that a batch has met. A run on anything older would conflict.
     let mut token = Token::default();
+    // It outlasts a batch, because the writes that are already in flight cause another conflict.
+    let mut pause: Option<WritePause> = None;
     while let Some(mut jobs) = queue.start_batch() {
+        let is_starving = jobs[0].conflicts >= CONFLICTS_BEFORE_PAUSE;
+        pause = pause.filter(|pause| is_starving && !pause.has_expired());
+        let reserved = jobs[0].wait_for_buffers().await;
+        if let Err(error) = reserved {
+            jobs.remove(0).fail(error);
+            queue.put_back(jobs);
+            continue;
+        }
         let _slot = resp.scripts.batches.acquire().await;
         let keys = distinct_keys(&jobs);
         let _turn = Box::pin(resp.cache.take_turn(&keys, &jobs[0].deadline)).await;
+        if is_starving && pause.is_none() {
+            pause = resp.cache.pause_writes(&keys);
+        }
         queue.fill(&mut jobs);
         for job in &jobs {
             token.merge(&job.token);
@@ -136,7 +151,9 @@ impl Queue {
     /// Returns jobs to their places in arrival order, so that a busy client cannot keep the front.
     fn put_back(&self, jobs: Vec<Job>) {
         let waiting = &mut self.0.lock().jobs;
-        for job in jobs.into_iter().rev() {
+        for mut job in jobs.into_iter().rev() {
+            // A job ahead of it may wait for this space.
+            job.buffers = None;
             let is_older = |other: &&Job| other.deadline.is_before(&job.deadline);
             let place = waiting.iter().take_while(is_older).count();
             waiting.insert(place, job);

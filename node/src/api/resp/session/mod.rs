@@ -122,6 +122,11 @@ impl Session {
         Ok(())
     }
 
+    /// Keeps an operation's buffer space until the next reply has been sent.
+    pub(super) fn keep_buffers(&mut self, operation: Arc<Operation>) {
+        self.buffered.push(operation);
+    }
+
     /// Releases the buffer space of the replies, which have been sent.
     pub(super) fn release_buffers(&mut self) {
         self.buffered.clear();

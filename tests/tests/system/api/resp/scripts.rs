@@ -1,10 +1,15 @@
 //! EVAL and SCRIPT: atomicity, contention, limits and grants.
 
-use std::net::SocketAddr;
+use std::{
+    cell::Cell,
+    collections::{HashMap, HashSet},
+    net::SocketAddr,
+    time::Duration,
+};
 
 use anyhow::{bail, ensure};
 use futures::future::try_join_all;
-use holdfast_tests::cluster::Cluster;
+use holdfast_tests::cluster::{Cluster, until};
 
 use super::{
     connection::{RespConnection, RespReply},
@@ -285,5 +290,164 @@ async fn disconnected_clients_strand_no_script() -> anyhow::Result<()> {
         assert!(last < count && count <= 100, "{last}, then {count}");
         last = count;
     }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn plain_writes_on_every_node_do_not_starve_a_script() -> anyhow::Result<()> {
+    let cluster = in_process().in_memory().resp().start().await?;
+    cluster.until_level(10).await?;
+    let redis = &mut connect(&cluster, cluster.follower().await?).await?;
+    let (increments, is_done) = (&Cell::new(0_usize), &Cell::new(false));
+    let writers = (0..12).map(|index| {
+        let address = cluster.addresses(index % 3).resp;
+        async move {
+            let mut writer = RespConnection::open(address).await?;
+            while !is_done.get() {
+                let reply = writer.call("INCR hot").await?;
+                ensure!(matches!(reply, RespReply::Integer(_)), "{reply:?}");
+                increments.set(increments.get() + 1);
+            }
+            anyhow::Ok(())
+        }
+    });
+    // The loop leaves time for other writes between the read and the commit.
+    let script = "local n = redis.call('get', KEYS[1]) for i = 1, 500000 do end \
+        return redis.call('set', KEYS[1], n + 1000000)";
+    let scripts = async {
+        for _ in 0..5 {
+            let target = increments.get() + 24;
+            until("the writers go on", async || increments.get() >= target).await?;
+            let reply = eval(redis, script, &["hot"]).await?;
+            ensure!(reply == RespReply::Ok, "{reply:?}");
+        }
+        is_done.set(true);
+        anyhow::Ok(())
+    };
+    tokio::try_join!(try_join_all(writers), scripts)?;
+    let total = eval(redis, "return redis.call('get', KEYS[1])", &["hot"]).await?;
+    assert_eq!(total, bulk(&(5_000_000 + increments.get()).to_string()));
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scripts_stay_exact_across_a_leader_kill() -> anyhow::Result<()> {
+    /// Appends the call's name to a log, and returns its position there.
+    const APPEND: &str = "local n = tonumber(redis.call('get', KEYS[1]) or 0) + 1 \
+        redis.call('set', KEYS[1], n) redis.call('append', KEYS[2], ARGV[1] .. ' ') return n";
+
+    let mut cluster = crate::processes().resp().start().await?;
+    cluster.until_level(10).await?;
+    let leader = cluster.leader().await?;
+    let survivors = [1, 2].map(|offset| cluster.addresses((leader + offset) % 3).resp);
+    let (acknowledged, is_done) = (&Cell::new(0_usize), &Cell::new(false));
+    let clients = (0..10_usize).map(|client| async move {
+        let mut redis = RespConnection::open(survivors[client % 2]).await?;
+        let mut calls = Vec::new();
+        while !is_done.get() {
+            let name = format!("{client}.{}", calls.len());
+            let words = ["EVAL", APPEND, "2", "count", "log", name.as_str()];
+            let reply = redis.call_words(&words).await?;
+            if matches!(reply, RespReply::Integer(_)) {
+                acknowledged.set(acknowledged.get() + 1);
+            } else {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            calls.push((name, reply));
+        }
+        anyhow::Ok(calls)
+    });
+    let kill = async {
+        until("scripts commit", async || acknowledged.get() >= 100).await?;
+        cluster.kill(leader)?;
+        let target = acknowledged.get() + 100;
+        until("scripts resume", async || acknowledged.get() >= target).await?;
+        is_done.set(true);
+        anyhow::Ok(())
+    };
+    let (calls, ()) = tokio::try_join!(try_join_all(clients), kill)?;
+
+    let redis = &mut RespConnection::open(survivors[0]).await?;
+    let read = "return table.concat(redis.call('mget', KEYS[1], KEYS[2]), ' ')";
+    let stored = eval(redis, read, &["count", "log"]).await?;
+    let RespReply::Bulk(stored) = &stored else {
+        bail!("the final read replied {stored:?}");
+    };
+    let words: Vec<&str> = stored.split_whitespace().collect();
+    let log = &words[1..];
+    assert_eq!(words[0], log.len().to_string());
+    let distinct: HashSet<&str> = log.iter().copied().collect();
+    assert_eq!(distinct.len(), log.len(), "a script was applied twice");
+    let positions: HashMap<&str, i64> = log.iter().copied().zip(1..).collect();
+    for (name, reply) in calls.concat() {
+        let position = positions.get(name.as_str()).copied();
+        match reply {
+            RespReply::Integer(number) => assert_eq!(position, Some(number), "{name}"),
+            // Only this code may stand for an unknown outcome.
+            RespReply::Error(message) if message.starts_with("ERR ") => {}
+            refusal => assert_eq!(position, None, "{name} got {refusal:?}"),
+        }
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn script_kill_stops_a_script_and_discards_its_writes() -> anyhow::Result<()> {
+    let cluster = node("").await?;
+    cluster.until_level(10).await?;
+    let redis = &mut connect(&cluster, 0).await?;
+    let other = &mut connect(&cluster, 0).await?;
+    // Hashing takes few instructions, so only the time limit would end this.
+    let endless = "redis.call('set', KEYS[1], 'x') local s = string.rep('x', 2^16) \
+        while true do redis.sha1hex(s) end";
+    let kill = until("SCRIPT KILL finds the script", async || {
+        matches!(other.call("SCRIPT KILL").await, Ok(RespReply::Ok))
+    });
+    let (reply, ()) = tokio::try_join!(eval(redis, endless, &["k"]), kill)?;
+    assert_error(&reply, "Script killed by user");
+    assert_eq!(redis.call("GET k").await?, RespReply::Nil);
+    let next = eval(redis, "return redis.call('incr', KEYS[1])", &["k"]).await?;
+    assert_eq!(next, RespReply::Integer(1));
+    cluster.stop().await
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn small_node_stays_within_its_memory_limit() -> anyhow::Result<()> {
+    let setup = crate::processes().nodes(1, 1).resp();
+    let cluster = setup.extra("memory: {limit: 256MiB}").start().await?;
+    cluster.until_level(10).await?;
+    let address = cluster.addresses(0).resp;
+
+    let fill = "local s, t = string.rep('x', 2^16), {} for i = 1, 10000 do t[i] = s .. i end";
+    let fillers = (0..4).map(|_| async move {
+        let redis = &mut RespConnection::open(address).await?;
+        assert_error(&eval(redis, fill, &[]).await?, "memory limit of 16 MiB");
+        anyhow::Ok(())
+    });
+    try_join_all(fillers).await?;
+
+    // The socket buffers cannot hold three such replies. Tabs keep the script in one argument.
+    let large =
+        "EVAL local\ts=('x'):rep(2^16)\tlocal\tt={}\tfor\ti=1,48\tdo\tt[i]=s\tend\treturn\tt 0";
+    let mut unread = Vec::new();
+    for _ in 0..30 {
+        let mut redis = RespConnection::open(address).await?;
+        redis.send(&[large; 3]).await?;
+        unread.push(redis);
+    }
+    let redis = &mut RespConnection::open(address).await?;
+    until("unread replies fill the buffers", async || {
+        let reply = redis.call(large).await;
+        matches!(reply, Ok(RespReply::Error(message)) if message.starts_with("TRYAGAIN"))
+    })
+    .await?;
+    drop(unread);
+    until("a large reply arrives", async || {
+        matches!(redis.call(large).await, Ok(RespReply::Array(_)))
+    })
+    .await?;
+    let peak = crate::linux::unread_responses::peak_bytes(&cluster)?;
+    ensure!(peak < 256 << 20, "{} MiB", peak >> 20);
     cluster.stop().await
 }

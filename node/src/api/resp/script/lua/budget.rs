@@ -2,16 +2,12 @@
 //!
 //! A stop is permanent: every later check fails too, so a script cannot catch it and go on.
 
-use std::{cell::Cell, fmt, rc::Rc};
+use std::{cell::Cell, rc::Rc};
 
 use mlua::{Error, FromLuaMulti, Function, IntoLuaMulti, Lua, Result};
 
 /// Lua instructions, plus the equivalent work of library functions.
 const INSTRUCTIONS_MAX: usize = 100_000_000;
-/// The Lua heap, including garbage that has not been collected yet.
-pub(super) const MEMORY_BYTES_MAX: usize = 64 << 20;
-/// A reply, a command's arguments or a library function's output. These are built outside the Lua heap.
-pub(super) const BUFFER_BYTES_MAX: usize = 16 << 20;
 /// The nesting of tables in a reply.
 pub(super) const REPLY_DEPTH_MAX: usize = 128;
 /// The work between two checks of the clock inside a library function.
@@ -35,14 +31,21 @@ pub(crate) type Interrupt = Box<dyn Fn() -> Option<Stop>>;
 
 pub(super) struct Budget {
     spent: Cell<usize>,
+    /// The limit of a reply, a command's arguments or a library function's output. These are built
+    /// outside the Lua heap.
+    pub(super) buffer_bytes: usize,
+    /// The bytes outside the Lua heap of the library functions that have called back into the script.
+    held: Cell<usize>,
     stop: Cell<Option<Stop>>,
     interrupt: Interrupt,
 }
 
 impl Budget {
-    pub(super) fn new(interrupt: Interrupt) -> Self {
+    pub(super) fn new(memory_bytes: usize, interrupt: Interrupt) -> Self {
         Self {
             spent: Cell::new(0),
+            buffer_bytes: buffer_bytes(memory_bytes),
+            held: Cell::new(0),
             stop: Cell::new(None),
             interrupt,
         }
@@ -82,11 +85,24 @@ impl Budget {
 
     /// Appends to a buffer outside the Lua heap.
     pub(super) fn append(&self, buffer: &mut Vec<u8>, bytes: &[u8]) -> Result<()> {
-        if buffer.len() + bytes.len() > BUFFER_BYTES_MAX {
+        if buffer.len() + bytes.len() > self.buffer_bytes {
             return Err(self.stop(Stop::Buffer));
         }
         buffer.extend_from_slice(bytes);
         self.spend(1 + bytes.len() / 16)
+    }
+
+    /// Calls back into the script while the caller holds `bytes` outside the Lua heap. Nested calls
+    /// share one limit.
+    pub(super) fn holding<T>(&self, bytes: usize, call: impl FnOnce() -> Result<T>) -> Result<T> {
+        let before = self.held.get();
+        if before + bytes > self.buffer_bytes {
+            return Err(self.stop(Stop::Buffer));
+        }
+        self.held.set(before + bytes);
+        let result = call();
+        self.held.set(before);
+        result
     }
 
     /// Stops the script, and returns the error that unwinds it. The first reason is kept.
@@ -100,22 +116,23 @@ impl Budget {
     }
 }
 
-/// The complete Redis error message.
-impl fmt::Display for Stop {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (memory, buffer) = (MEMORY_BYTES_MAX >> 20, BUFFER_BYTES_MAX >> 20);
+fn buffer_bytes(memory_bytes: usize) -> usize {
+    memory_bytes / 4
+}
+
+impl Stop {
+    /// Returns the complete Redis error message for a script with this memory limit.
+    pub(crate) fn message(self, memory_bytes: usize) -> String {
+        let (memory, buffer) = (memory_bytes >> 20, buffer_bytes(memory_bytes) >> 20);
         let limit = match self {
-            Self::Killed => return f.write_str("ERR Script killed by user with SCRIPT KILL..."),
-            Self::Aborted => return f.write_str("ERR the script was aborted and wrote nothing"),
+            Self::Killed => return "ERR Script killed by user with SCRIPT KILL...".to_owned(),
+            Self::Aborted => return "ERR the script was aborted and wrote nothing".to_owned(),
             Self::Instructions => format!("limit of {INSTRUCTIONS_MAX} instructions"),
             Self::Time => "time limit".to_owned(),
             Self::Memory => format!("memory limit of {memory} MiB"),
             Self::Buffer => format!("limit of {buffer} MiB for a command or a library result"),
             Self::Reply => format!("reply limit of {buffer} MiB and {REPLY_DEPTH_MAX} levels"),
         };
-        write!(
-            f,
-            "ERR the script exceeded its {limit} and wrote nothing; do less work in one script"
-        )
+        format!("ERR the script exceeded its {limit} and wrote nothing; do less work in one script")
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mlua::{IntoLua, Lua, LuaString, Result, Table, Value};
 
-use super::budget::{BUFFER_BYTES_MAX, Budget, REPLY_DEPTH_MAX, Stop};
+use super::budget::{Budget, REPLY_DEPTH_MAX, Stop};
 use crate::api::resp::reply::{Protocol, Reply};
 
 /// The instructions that one element of a reply counts as.
@@ -178,7 +178,7 @@ impl ReplyBuilder<'_> {
 
     fn grow(&mut self, bytes: usize) -> Result<()> {
         self.bytes += bytes;
-        if self.bytes > BUFFER_BYTES_MAX {
+        if self.bytes > self.budget.buffer_bytes {
             return Err(self.budget.stop(Stop::Reply));
         }
         self.budget.spend(CONVERSION_INSTRUCTIONS)

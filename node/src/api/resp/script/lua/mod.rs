@@ -13,7 +13,6 @@ mod failure;
 mod pattern;
 mod redis;
 mod strings;
-mod structs;
 #[cfg(test)]
 mod tests;
 
@@ -29,7 +28,7 @@ use mlua::{
 };
 
 use self::{
-    budget::{Budget, MEMORY_BYTES_MAX},
+    budget::Budget,
     failure::{CHUNK_NAME, Failure, current_line},
 };
 pub(super) use self::{
@@ -40,6 +39,8 @@ use crate::api::resp::reply::{Protocol, Reply};
 
 /// The longest source text. The compiler cannot be interrupted.
 pub(super) const SOURCE_BYTES_MAX: usize = 256 << 10;
+/// The Lua heap of a syntax check.
+const COMPILER_MEMORY_BYTES: usize = 16 << 20;
 /// The instructions between two runs of the hook.
 const HOOK_INTERVAL: u32 = 200;
 /// The instructions that a function call counts as.
@@ -54,11 +55,14 @@ pub(super) struct Program<'a> {
     pub(super) sha: &'a str,
     pub(super) keys: &'a [Bytes],
     pub(super) arguments: &'a [Bytes],
+    /// The limit of the Lua heap, including garbage that has not been collected yet.
+    pub(super) memory_bytes: usize,
 }
 
 /// Compiles a script without running it. Returns the compiler's message if that fails.
 pub(super) fn check_syntax(source: &[u8]) -> std::result::Result<(), String> {
-    let compiled = interpreter().and_then(|lua| compile(&lua, source).map(drop));
+    let compiled =
+        interpreter(COMPILER_MEMORY_BYTES).and_then(|lua| compile(&lua, source).map(drop));
     compiled.map_err(|error| match error {
         Error::SyntaxError { message, .. } => message,
         other => other.to_string(),
@@ -71,7 +75,7 @@ pub(super) fn run(
     commands: Commands<'_>,
     interrupt: Interrupt,
 ) -> std::result::Result<Reply, Stop> {
-    let budget = Rc::new(Budget::new(interrupt));
+    let budget = Rc::new(Budget::new(program.memory_bytes, interrupt));
     let reply = evaluate(program, commands, &budget).unwrap_or_else(|error| {
         let failure = Failure::of(&Value::Error(Box::new(error)), &budget);
         Reply::Error(failure.into_message(program.sha, None))
@@ -80,7 +84,7 @@ pub(super) fn run(
 }
 
 fn evaluate(program: &Program<'_>, commands: Commands<'_>, budget: &Rc<Budget>) -> Result<Reply> {
-    let lua = interpreter()?;
+    let lua = interpreter(program.memory_bytes)?;
     let globals = lua.globals();
     let xpcall: Function = globals.raw_get("xpcall")?;
     for (name, words) in [("KEYS", program.keys), ("ARGV", program.arguments)] {
@@ -128,10 +132,10 @@ fn evaluate(program: &Program<'_>, commands: Commands<'_>, budget: &Rc<Budget>) 
     Ok(Reply::Error(message))
 }
 
-fn interpreter() -> Result<Lua> {
+fn interpreter(memory_bytes: usize) -> Result<Lua> {
     let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
     let lua = Lua::new_with(libraries, LuaOptions::new())?;
-    lua.set_memory_limit(MEMORY_BYTES_MAX)?;
+    lua.set_memory_limit(memory_bytes)?;
     Ok(lua)
 }
 
@@ -198,7 +202,6 @@ fn protect_globals(lua: &Lua, budget: &Rc<Budget>) -> Result<()> {
             b"bit" => bit::library(lua)?,
             b"cjson" => cjson::library(lua, budget)?,
             b"cmsgpack" => cmsgpack::library(lua, budget)?,
-            b"struct" => structs::library(lua, budget)?,
             unknown => {
                 return Err(Error::runtime(format!(
                     "Script attempted to access nonexistent global variable '{}'",

@@ -8,7 +8,7 @@ use ring::digest;
 
 use super::{
     Commands,
-    budget::{BUFFER_BYTES_MAX, Budget, Stop},
+    budget::{Budget, Stop},
     convert::{format_number, number_of, tagged},
     failure::redis_error,
 };
@@ -93,7 +93,7 @@ pub(super) fn call(
             }
         };
         bytes += word.len();
-        if bytes > BUFFER_BYTES_MAX {
+        if bytes > budget.buffer_bytes {
             return Err(budget.stop(Stop::Buffer));
         }
         words.push(word);

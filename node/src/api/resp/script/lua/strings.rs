@@ -12,6 +12,9 @@ use super::{
 /// The characters without which `string.find` searches for plain text.
 const SPECIALS: &[u8] = b"^$*+?.([%-";
 
+/// The approximate size of a compiled pattern, per byte of its source.
+const COMPILED_BYTES: usize = 64;
+
 /// The text, the pattern, the start position and the `plain` flag.
 type SearchArguments = (LuaString, LuaString, Option<f64>, bool);
 
@@ -96,6 +99,7 @@ fn gsub(
     }
     let text = text.as_bytes();
     let mut pattern = Pattern::compile(&source.as_bytes(), true, budget)?;
+    let pattern_bytes = COMPILED_BYTES * source.as_bytes().len();
     let most = most.map_or(usize::MAX, |most| most as usize);
     let most = most.min(if pattern.is_anchored { 1 } else { usize::MAX });
     let (mut output, mut copied, mut from, mut count) = (Vec::new(), 0, 0, 0);
@@ -105,7 +109,10 @@ fn gsub(
         budget.append(&mut output, &text[copied..found.range.start])?;
         match &template {
             Some(template) => found.expand(&template.as_bytes(), &mut output, budget)?,
-            None => found.substitute(&with, &mut output, budget)?,
+            None => {
+                let held = pattern_bytes + output.len();
+                budget.holding(held, || found.substitute(&with, &mut output, budget))?;
+            }
         }
         copied = found.range.end;
         from = copied + usize::from(found.range.is_empty());

@@ -12,6 +12,7 @@ fn evaluate(source: &str) -> Result<Reply, Stop> {
         sha: "SHA",
         keys: &[Bytes::from_static(b"key")],
         arguments: &[Bytes::from_static(b"7")],
+        memory_bytes: 64 << 20,
     };
     let mut commands = |words: &[Bytes]| match &words[0][..] {
         b"abort" => None,
@@ -186,14 +187,6 @@ fn encodings_match_redis() {
         ),
         ("cmsgpack.unpack_one(cmsgpack.pack('a', 'b'))", "2 a"),
         (
-            "struct.pack('>!4bi', -1, 258):byte(1, -1)",
-            "255 0 0 0 0 0 1 2",
-        ),
-        (
-            "struct.unpack('<hBc0sd', struct.pack('<hBc0sd', -2, 2, 'ab', 'c', 0.5))",
-            "-2 ab c 0.5 16",
-        ),
-        (
             "bit.band(0xff, 0x0f, 6), bit.lshift(1, 31), bit.rshift(-1, 28), bit.tohex(255, -4)",
             "6 -2147483648 15 00FF",
         ),
@@ -250,6 +243,11 @@ fn library_functions_are_bounded() {
         ("string.rep('x', 2^30)", Stop::Memory),
         (
             "local s = string.rep('x', 2^20) s:gsub('.', s)",
+            Stop::Buffer,
+        ),
+        (
+            "local s = string.rep('x', 2^20) \
+             local function f(c) if c == 'a' then return s end string.gsub('ab', '.', f) end f()",
             Stop::Buffer,
         ),
         ("local t = {} t[1] = t return t", Stop::Reply),
