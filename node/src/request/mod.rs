@@ -19,6 +19,7 @@ mod watch_buffers;
 use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
+use holdfast_proto::limits::DEADLINE_DEFAULT;
 use holdfast_raft::{Clock, MemoryBudget, task};
 use tokio_util::sync::CancellationToken;
 
@@ -35,7 +36,11 @@ pub use self::{
     operation::{Call, Operation},
     response::Answered,
 };
-use crate::{net, policy::rules::Rules, telemetry::metrics::Metrics};
+use crate::{
+    net,
+    policy::rules::Rules,
+    telemetry::{methods::Kind, metrics::Metrics},
+};
 
 /// How often the node looks for clients that do not read their responses.
 const LATE_CLIENT_INTERVAL: Duration = Duration::from_secs(1);
@@ -114,6 +119,16 @@ impl Operations {
             self.load
                 .disconnect_slow_clients(self.timeouts.load().send_timeout);
         }
+    }
+
+    /// Waits for `bytes` of response buffers, for a reply whose request has ended. As with a read, a
+    /// client that leaves the reply unread is disconnected. Returns `None` if the buffers stay full.
+    pub(crate) async fn reserve_reply(&self, bytes: usize, caller: net::Caller) -> Option<Permit> {
+        let admitted = self.load.admit(Kind::Read, DEADLINE_DEFAULT, Some(caller));
+        let permit = admitted.ok()?.with_patience(true);
+        let deadline = self.clock.deadline(DEADLINE_DEFAULT);
+        permit.reserve_response(bytes, &deadline).await.ok()?;
+        Some(permit)
     }
 
     pub(crate) fn load(&self) -> &Load {

@@ -18,7 +18,7 @@ use super::{
     session::{ReadReply, Session},
 };
 use crate::{
-    api::dispatch::{FinishedGet, PendingGet, Read, Reader},
+    api::dispatch::{FinishedGet, PendingGet, Read, Reader, SMALL_VALUE_BYTES},
     cache::{PendingRead, TxnOp},
     net::{Caller, MaybeTlsStream},
     telemetry::trace::Trace,
@@ -32,6 +32,9 @@ const HELD_REPLIES_MAX: usize = 128;
 const FETCHES_MAX: usize = 32;
 /// The writes of one batch that return a value, such as GETSET. All replies are in memory at once.
 const RETURNED_VALUES_MAX: usize = 32;
+/// Not `TRYAGAIN`, because clients would repeat the command's writes.
+const REPLY_DROPPED: &str =
+    "ERR the command has run, but its reply was dropped because the response buffers are full";
 
 pub(super) struct Pipeline {
     session: Session,
@@ -204,18 +207,14 @@ impl Pipeline {
         let (replies, started) = self.input.run(write, is_authenticated).await;
         drop(in_flight);
         self.account(CommandKind::Write, started);
-        for reply in replies {
-            self.reply(&reply);
-            self.flush_if_full().await?;
-        }
-        Ok(())
+        self.send_replies(replies).await
     }
 
     async fn run_other(&mut self, kind: CommandKind, words: Vec<Bytes>) -> io::Result<()> {
         if kind == CommandKind::Write {
             self.flush().await?;
         }
-        let (_in_flight, is_authenticated) = self.begin(kind);
+        let (in_flight, is_authenticated) = self.begin(kind);
         let run = Box::pin(commands::answer(
             &mut self.session,
             &mut self.transaction,
@@ -223,8 +222,38 @@ impl Pipeline {
         ));
         let (reply, started) = self.input.run(run, is_authenticated).await;
         self.session.has_stalled |= reply.is_error();
+        drop(in_flight);
         self.account(kind, started);
-        self.reply(&reply);
+        self.send_replies(vec![reply]).await
+    }
+
+    /// Adds the replies of commands that have run. Large ones wait for buffer space, unless their
+    /// command reserved it, and are sent at once.
+    async fn send_replies(&mut self, mut replies: Vec<Reply>) -> io::Result<()> {
+        let bytes: usize = replies
+            .iter()
+            .map(Reply::size)
+            .filter(|&size| size > SMALL_VALUE_BYTES)
+            .sum();
+        let mut permit = None;
+        if bytes > FLUSH_BYTES && !self.session.holds_buffers() {
+            let (resp, caller) = (self.session.resp.clone(), self.session.caller.clone());
+            permit = Box::pin(resp.operations.reserve_reply(bytes, caller)).await;
+            for reply in &mut replies {
+                if permit.is_none() && reply.size() > SMALL_VALUE_BYTES {
+                    *reply = Reply::error(REPLY_DROPPED);
+                }
+            }
+        }
+        for reply in replies {
+            self.reply(&reply);
+            drop(reply);
+            self.flush_if_full().await?;
+        }
+        if permit.is_some() {
+            self.flush().await?;
+            self.output = BytesMut::new();
+        }
         Ok(())
     }
 

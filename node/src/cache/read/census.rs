@@ -33,6 +33,7 @@ impl Answered for DatabaseSize {}
 pub(crate) struct NodeFigures {
     /// The cluster time, or the wall clock before the shards are open.
     pub(crate) now: Millis,
+    /// Whether the shards are not open yet. A replica that is catching up forwards its reads.
     pub(crate) is_loading: bool,
     /// Whether writes are synced to disk before they are acknowledged.
     pub(crate) is_durable: bool,
@@ -108,7 +109,7 @@ impl Cache {
         let voters = replicas().map(|replica| replica.settled_voters().len());
         NodeFigures {
             now: first.map_or_else(|| self.replicas.clock().wall_ms(), |first| first.now()),
-            is_loading: first.is_none() || replicas().any(|replica| replica.must_catch_up()),
+            is_loading: first.is_none(),
             is_durable: self.replicas.is_durable(),
             acknowledging_followers: voters.min().unwrap_or(0) / 2,
             memory_limit: self.replicas.memory_budget().limit,

@@ -127,6 +127,16 @@ impl Session {
         self.buffered.push(operation);
     }
 
+    /// Keeps a read's capacity until its reply is sent. Earlier reads that reserved no buffer space
+    /// give up their slots, or a few pipelines would take all of them.
+    fn hold_until_sent(&mut self, operation: Arc<Operation>) {
+        self.buffered.retain(|held| {
+            let permit = held.call().permit();
+            permit.is_some_and(Permit::holds_response)
+        });
+        self.buffered.push(operation);
+    }
+
     /// Releases the buffer space of the replies, which have been sent.
     pub(super) fn release_buffers(&mut self) {
         self.buffered.clear();

@@ -147,7 +147,7 @@ impl Session {
             dispatch::atomic_batch_get(&self.resp.cache, &operation, &request, only_if_cached)
                 .await?;
         self.saw(&response.token);
-        self.buffered.push(operation);
+        self.hold_until_sent(operation);
         Ok(response.results)
     }
 
@@ -192,7 +192,7 @@ impl Session {
             };
             return self.transact(txn).await;
         };
-        self.buffered.push(operation);
+        self.hold_until_sent(operation);
         for result in &outcome.results {
             self.resp.stats.lookup(result.existed);
         }

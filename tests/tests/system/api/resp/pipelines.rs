@@ -423,6 +423,31 @@ async fn mset_with_a_forbidden_key_writes_nothing() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelines_of_small_reads_do_not_exhaust_the_read_slots() -> anyhow::Result<()> {
+    // Together, several times the node's 4,096 slots.
+    const CONNECTIONS: usize = 32;
+    const COMMANDS: usize = 500;
+    let cluster = node("").await?;
+    let mut connections = Vec::new();
+    for _ in 0..CONNECTIONS {
+        let mut connection = connect(&cluster, 0).await?;
+        assert_eq!(connection.call("SET a 1").await?, RespReply::Ok);
+        connections.push(connection);
+    }
+    for (command, expected) in [("EXISTS a b", 1), ("EXPIRETIME a", -1)] {
+        for connection in &mut connections {
+            connection.send(&[command; COMMANDS]).await?;
+        }
+        for connection in &mut connections {
+            for reply in connection.receive(COMMANDS).await? {
+                assert_eq!(reply, RespReply::Integer(expected), "{command}");
+            }
+        }
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_replies_about_large_values_hold_no_response_buffers() -> anyhow::Result<()> {
     const VALUE_BYTES: usize = 1 << 20;
     // Together, more than the node's 128 MiB of response buffers.

@@ -98,6 +98,35 @@ async fn oversized_transaction_is_refused_as_a_whole() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unread_replies_count_against_the_response_buffers() -> anyhow::Result<()> {
+    const VALUE_BYTES: u32 = 1 << 20;
+    // Far more than the sockets can hold.
+    const ROUNDS: usize = 6;
+    let cluster = node("").await?;
+    cluster.until_level(10).await?;
+    let mut connection = connect(&cluster, 0).await?;
+    let set = format!("SET large {}", "v".repeat(VALUE_BYTES as usize));
+    expect(&mut connection, &[(set.as_str(), "OK")]).await?;
+    let used = async || {
+        let name = "holdfast_memory_budget_used_bytes";
+        cluster.metric(0, name, &["\"responses\""]).await
+    };
+    let transaction = [&["MULTI", "INCR n"][..], &["GET large"; 7], &["EXEC"]].concat();
+    for commands in [transaction, vec!["GETEX large EX 600"; 7]] {
+        let commands = commands.repeat(ROUNDS);
+        connection.send(&commands).await?;
+        let is_held = async || used().await.is_ok_and(|n| n > f64::from(VALUE_BYTES));
+        cluster.until("the replies are counted", is_held).await?;
+        for reply in connection.receive(commands.len()).await? {
+            ensure!(!matches!(reply, RespReply::Error(_)), "{reply:?}");
+        }
+        let is_free = async || used().await.is_ok_and(|n| n < 1.0);
+        cluster.until("the buffers are free", is_free).await?;
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_detects_every_kind_of_change() -> anyhow::Result<()> {
     let cluster = node("").await?;
     let (mut watcher, mut other) = (connect(&cluster, 0).await?, connect(&cluster, 0).await?);
