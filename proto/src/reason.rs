@@ -20,12 +20,6 @@ pub const NOT_BUILT: &str = "NOT_BUILT";
 pub const TOO_LARGE: &str = "TOO_LARGE";
 /// `if_version` or `if_absent` did not hold.
 pub const VERSION_CONFLICT: &str = "VERSION_CONFLICT";
-/// The keys of an atomic request belong to different slots.
-pub const CROSS_SLOT: &str = "CROSS_SLOT";
-/// The value to increment is not a decimal integer.
-pub const NOT_INTEGER: &str = "NOT_INTEGER";
-/// The sum does not fit in a signed 64-bit integer.
-pub const OVERFLOW: &str = "OVERFLOW";
 /// Nobody leads the key's shard.
 pub const NO_LEADER: &str = "NO_LEADER";
 /// The leader cannot reach a quorum.
@@ -62,6 +56,12 @@ pub const NO_MEMBER: &str = "NO_MEMBER";
 pub const MEMBERSHIP: &str = "MEMBERSHIP";
 /// A bug of ours.
 pub const INTERNAL: &str = "INTERNAL";
+/// The keys of an atomic request belong to different slots.
+pub const CROSS_SLOT: &str = "CROSS_SLOT";
+/// The value to increment is not a decimal integer.
+pub const NOT_INTEGER: &str = "NOT_INTEGER";
+/// The sum does not fit in a signed 64-bit integer.
+pub const OVERFLOW: &str = "OVERFLOW";
 
 /// Metadata names.
 pub const FIELD: &str = "field";
@@ -139,24 +139,6 @@ pub const REASONS: [Reason; 27] = [
         code: Code::FailedPrecondition,
         meaning: "The `if_version` or `if_absent` condition was not met because of another write. Nothing was changed.",
         advice: "Read the key and, if the write still applies, retry with the current version, which the error reports as `version`.",
-    },
-    Reason {
-        name: CROSS_SLOT,
-        code: Code::InvalidArgument,
-        meaning: "The cluster has several shards, and the keys of an atomic request belong to different slots. Nothing was changed.",
-        advice: "Send one request per key. In a cluster formed with `cluster.slot_rule: hash_tags`, give the keys the same hash tag, as in `{user:1}:name`.",
-    },
-    Reason {
-        name: NOT_INTEGER,
-        code: Code::FailedPrecondition,
-        meaning: "The value to increment is not a signed 64-bit integer in decimal text. Nothing was changed.",
-        advice: "Delete the key, or set it to an integer without spaces, a plus sign or leading zeros.",
-    },
-    Reason {
-        name: OVERFLOW,
-        code: Code::FailedPrecondition,
-        meaning: "The sum does not fit in a signed 64-bit integer. Nothing was changed.",
-        advice: "Reset the counter, or add a smaller amount.",
     },
     Reason {
         name: NO_LEADER,
@@ -259,6 +241,24 @@ pub const REASONS: [Reason; 27] = [
         code: Code::Internal,
         meaning: "The node had an internal error, caused by a bug or an unreadable disk.",
         advice: "Check the node's log for the cause. Please report it unless the disk is at fault.",
+    },
+    Reason {
+        name: CROSS_SLOT,
+        code: Code::InvalidArgument,
+        meaning: "The cluster has several shards, and the keys of an atomic request belong to different slots. Nothing was changed.",
+        advice: "Send one request per key. In a cluster formed with `cluster.slot_rule: hash_tags`, give the keys the same hash tag, as in `{user:1}:name`.",
+    },
+    Reason {
+        name: NOT_INTEGER,
+        code: Code::FailedPrecondition,
+        meaning: "The value to increment is not a signed 64-bit integer in decimal text. Nothing was changed.",
+        advice: "Delete the key, or set it to an integer without spaces, a plus sign or leading zeros.",
+    },
+    Reason {
+        name: OVERFLOW,
+        code: Code::FailedPrecondition,
+        meaning: "The sum does not fit in a signed 64-bit integer. Nothing was changed.",
+        advice: "Reset the counter, or add a smaller amount.",
     },
 ];
 
