@@ -53,7 +53,7 @@ pub(crate) fn deferred() -> Outcome {
     rejected(DEFERRED, "")
 }
 
-/// What the transactions of the current log entry have used.
+/// The resources that the transactions of the current log entry have used.
 #[derive(Default)]
 pub(super) struct EntryBudget {
     spent: TxnCost,

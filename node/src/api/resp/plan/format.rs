@@ -3,9 +3,10 @@
 use bytes::Bytes;
 use holdfast_proto::{
     peer::{TxnError, TxnOpResult},
-    timeline::{FOREVER, Millis, Timeline},
+    timeline::{FOREVER, Millis},
+    v1,
 };
-use holdfast_raft::txn::parse_integer;
+use holdfast_raft::{View, txn::parse_integer};
 
 use super::lcs::LcsOptions;
 use crate::api::resp::reply::Reply;
@@ -53,8 +54,44 @@ pub(super) enum Precision {
     Millis,
 }
 
+/// The metadata of a value that a command has read.
+struct ValueInfo {
+    size_bytes: u64,
+    expires_at: Millis,
+}
+
 impl Format {
     pub(super) fn reply(&self, results: &[TxnOpResult], now: Millis) -> Reply {
+        self.reply_with(results, now, || {
+            let view = View::from(*results.first()?.entry.clone()?);
+            Some(ValueInfo {
+                size_bytes: view.size_bytes(),
+                expires_at: view.timeline().expires_at(),
+            })
+        })
+    }
+
+    pub(super) fn reply_to_answer(&self, answer: v1::Answer) -> Reply {
+        // An answer's times are relative, so the current time is 0.
+        let info = answer.value.as_ref().map(|value| ValueInfo {
+            size_bytes: value.len() as u64,
+            expires_at: answer.expires_in_ms.unwrap_or(FOREVER),
+        });
+        let result = TxnOpResult {
+            existed: info.is_some(),
+            value: answer.value,
+            ..TxnOpResult::default()
+        };
+        self.reply_with(&[result], 0, || info)
+    }
+
+    /// `info` describes the value of the first result.
+    fn reply_with(
+        &self,
+        results: &[TxnOpResult],
+        now: Millis,
+        info: impl FnOnce() -> Option<ValueInfo>,
+    ) -> Reply {
         if let Some(message) = results.iter().find_map(|result| self.error(result)) {
             return Reply::error(message);
         }
@@ -69,10 +106,7 @@ impl Format {
             Self::Value | Self::Decimal => value(first),
             Self::Values => Reply::Array(results.iter().map(value).collect()),
             Self::Range(start, end) => Reply::Bulk(range(&bytes(0), *start, *end)),
-            Self::Length => {
-                let size = first.entry.as_ref().map_or(0, |entry| entry.size_bytes);
-                Reply::Integer(size.cast_signed())
-            }
+            Self::Length => Reply::Integer(info().map_or(0, |info| info.size_bytes.cast_signed())),
             Self::Number => Reply::Integer(first.number),
             Self::OkIfWritten if first.written => Reply::OK,
             Self::OkIfWritten => Reply::Null,
@@ -82,8 +116,8 @@ impl Format {
             Self::Written | Self::Renamed { .. } => Reply::Integer(first.written.into()),
             Self::Type => Reply::Simple(if first.existed { "string" } else { "none" }),
             Self::Encoding => first.value.as_deref().map_or(Reply::Null, encoding),
-            Self::Ttl(precision) => expiry(first, now, *precision),
-            Self::ExpireTime(precision) => expiry(first, 0, *precision),
+            Self::Ttl(precision) => expiry(info(), now, *precision),
+            Self::ExpireTime(precision) => expiry(info(), 0, *precision),
             Self::Lcs(options) => options.reply(&bytes(0), &bytes(1)),
             Self::IfExists(_) if !first.existed => Reply::Null,
             Self::IfExists(reply) | Self::Fixed(reply) => Reply::clone(reply),
@@ -104,11 +138,11 @@ impl Format {
 }
 
 /// Returns the time from `since` to the expiry: -2 for a missing key, and -1 if there is no expiry.
-fn expiry(result: &TxnOpResult, since: Millis, precision: Precision) -> Reply {
-    let Some(entry) = result.entry.as_deref() else {
+fn expiry(info: Option<ValueInfo>, since: Millis, precision: Precision) -> Reply {
+    let Some(info) = info else {
         return Reply::Integer(-2);
     };
-    let millis = match Timeline::from(entry).expires_at() {
+    let millis = match info.expires_at {
         FOREVER => return Reply::Integer(-1),
         at => i64::try_from(at.saturating_sub(since)).unwrap_or(i64::MAX),
     };

@@ -15,6 +15,7 @@ use holdfast_proto::{
     limits::KEY_BYTES_MAX,
     peer::TxnOpResult,
     timeline::Millis,
+    v1,
 };
 
 use self::format::Format;
@@ -78,6 +79,11 @@ impl Plan {
 }
 
 impl PlanReply {
+    /// Formats the answer of the Get that ran in place of the plan's only operation.
+    pub(super) fn format_answer(&self, answer: v1::Answer) -> Reply {
+        self.format.reply_to_answer(answer)
+    }
+
     /// Formats one result for each operation. `now` is the log time at which they ran.
     pub(super) fn format(&self, results: &[TxnOpResult], now: Millis) -> Reply {
         if self.omitted.is_empty() {

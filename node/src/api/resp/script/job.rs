@@ -46,7 +46,7 @@ pub(super) struct Job {
     pub(super) watches: Vec<v1::TxnCompare>,
     /// The first keys that it declared, or that it used in its last run, in stored form.
     pub(super) keys: Vec<Bytes>,
-    /// What its connection has seen. A run on an older state would only conflict.
+    /// The session token of its connection. A run on an older state would only conflict.
     pub(super) token: Token,
     pub(super) admission: Admission,
     pub(super) deadline: Deadline,

@@ -22,7 +22,7 @@ pub(super) struct Script {
     pub(super) sha: String,
     /// The text without the `#!` line.
     pub(super) source: Box<[u8]>,
-    /// What the `#!` line declares, if there is one.
+    /// The flags that the `#!` line declares, if there is one.
     pub(super) may_write: Option<bool>,
 }
 

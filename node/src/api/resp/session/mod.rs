@@ -46,7 +46,7 @@ pub(super) struct Session {
     pub(super) id: u64,
     /// Monotonic time.
     opened: Duration,
-    /// What the connection has read and written.
+    /// Covers the connection's reads and writes.
     token: Token,
     /// The token of the latest read, and its encoding.
     read_token: (Token, Bytes),

@@ -4,19 +4,13 @@ use std::{slice, time::Duration};
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use holdfast_proto::{
-    limits::TXN_BYTES_MAX,
-    peer::{EntryRecord, TxnOpResult, TxnOutcome},
-    reason,
-    timeline::FOREVER,
-    v1,
-};
+use holdfast_proto::{limits::TXN_BYTES_MAX, peer::TxnOutcome, reason, v1};
 use holdfast_raft::Deadline;
 
 use super::{DISK_TIMEOUT, Session, writes::results_too_large};
 use crate::{
     api::{
-        dispatch::{self, FinishedGet, PendingGet, Read, Reader, SMALL_VALUE_BYTES, value_len},
+        dispatch::{self, FinishedGet, PendingGet, Read, Reader, SMALL_VALUE_BYTES},
         resp::{Resp, plan::PlanReply, reply::Reply},
     },
     cache::{Cache, PendingRead, Txn, TxnOp},
@@ -40,22 +34,10 @@ impl ReadReply {
     #[inline]
     pub(in crate::api::resp) fn format(&self, resp: &Resp, answer: v1::Answer) -> Reply {
         resp.stats.lookup(answer.value.is_some());
-        let Self::Stored(reply) = self else {
-            return Reply::bulk_or_null(answer.value);
-        };
-        // An answer's times are relative, so the current time is 0.
-        let entry = answer.value.is_some().then(|| EntryRecord {
-            size_bytes: value_len(&answer) as u64,
-            fresh_until_ms: answer.expires_in_ms.unwrap_or(FOREVER),
-            ..EntryRecord::default()
-        });
-        let result = TxnOpResult {
-            existed: entry.is_some(),
-            value: answer.value,
-            entry: entry.map(Box::new),
-            ..TxnOpResult::default()
-        };
-        reply.format(&[result], 0)
+        match self {
+            Self::Value => Reply::bulk_or_null(answer.value),
+            Self::Stored(reply) => reply.format_answer(answer),
+        }
     }
 }
 

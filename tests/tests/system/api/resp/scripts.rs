@@ -84,7 +84,7 @@ async fn scripted_rate_limiter_is_exact_across_nodes() -> anyhow::Result<()> {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn distant_followers_get_their_turn_on_a_hot_key() -> anyhow::Result<()> {
-    let round_trip = std::time::Duration::from_millis(40);
+    let round_trip = Duration::from_millis(40);
     let setup = crate::processes().resp();
     let (_distance, cluster) = crate::linux::regions::apart(setup, round_trip).await?;
     cluster.until_level(10).await?;
