@@ -44,7 +44,11 @@ pub(crate) const FORMAT: u8 = 1;
 /// | 8     | `Directives`, `Withdrawn`, `ExtendStaleIfError`, `keep_ttl` |
 /// | 9     | `Evict`, the tag index and `IndexTags`, more prefix barriers, their early retirement |
 /// | 10    | `Txn`, databases other than 0, hash tags |
-pub(crate) const FEATURE_LEVEL: u32 = 10;
+/// | 11    | `Beat`, ticks on demand, hashes by log time, breakers in shard 0 |
+pub(crate) const FEATURE_LEVEL: u32 = 11;
+/// The first feature level at which states are also hashed by log time, so that idle shards need few
+/// ticks.
+pub(crate) const IDLE_TICKS_SINCE_LEVEL: u32 = 11;
 /// The first feature level at which apply maintains the tag index.
 pub(crate) const TAG_INDEX_SINCE_LEVEL: u32 = 9;
 
