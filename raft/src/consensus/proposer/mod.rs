@@ -1,10 +1,11 @@
-//! Batches commands into log entries. One task per shard drains a queue without lingering, stamps
-//! each entry with log time, and returns each caller's outcomes.
+//! Batches commands into log entries. One task per shard drains a queue, stamps each entry with log
+//! time, and returns each caller's outcomes. It lingers only under congestion (`pacer`).
 //!
 //! Once a command has left the queue, only openraft's `ForwardToLeader` proves that it was not
 //! applied.
 
 pub(crate) mod lanes;
+mod pacer;
 pub(crate) mod queue;
 pub(crate) mod spans;
 
@@ -18,9 +19,11 @@ use openraft::{
     errors::ClientWriteError, impls::OneshotResponder,
     type_config::async_runtime::watch::WatchReceiver,
 };
+use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use self::{
+    pacer::{Pacer, SentEntry},
     queue::{
         Caller, CommandQueue, MANY_COMMANDS, Outcomes, PendingProposal, ProposalBatch, fail_all,
         respond_each,
@@ -47,25 +50,32 @@ const WINDOW_BYTES: usize = 16 << 20;
 const WINDOW: u32 = 1 << 12;
 
 #[derive(Clone)]
-pub(crate) struct Proposer(CommandQueue);
+pub(crate) struct Proposer {
+    queue: CommandQueue,
+    pacer: Arc<Pacer>,
+}
 
 impl Proposer {
     pub(crate) fn start(tasks: &Tasks, raft: RaftHandle, leader_clock: Arc<LeaderClock>) -> Self {
-        let (commands, waiting) = CommandQueue::new();
+        let (queue, waiting) = CommandQueue::new();
+        let pacer = Arc::new(Pacer::default());
         let answering = tasks.clone();
-        let run = propose_all(raft, leader_clock, waiting, answering);
+        let run = propose_all(raft, leader_clock, pacer.clone(), waiting, answering);
         tasks.essential("proposer", run);
-        Self(commands)
+        Self { queue, pacer }
     }
 
     /// Returns the number of queued commands.
     pub(crate) fn waiting(&self) -> usize {
-        self.0.waiting()
+        self.queue.waiting()
     }
 
     /// Proposes the commands locally in one log entry and waits for the outcomes. Needs leadership.
     pub(crate) async fn propose(&self, commands: Vec<Command>, timeout: Duration) -> Outcomes {
-        self.0.outcomes_of(commands, timeout).await
+        let count = commands.len();
+        let bytes = commands.iter().map(Command::encoded_len).sum();
+        let enqueue = || self.queue.outcomes_of(commands, timeout);
+        self.pacer.arrive(count, bytes, enqueue).await
     }
 }
 
@@ -73,6 +83,7 @@ impl Proposer {
 async fn propose_all(
     raft: RaftHandle,
     leader_clock: Arc<LeaderClock>,
+    pacer: Arc<Pacer>,
     mut waiting: mpsc::Receiver<PendingProposal>,
     answering: Tasks,
 ) {
@@ -91,8 +102,12 @@ async fn propose_all(
         let Ok(mut taken) = window.clone().acquire_many_owned(share).await else {
             return;
         };
+        pacer.ready(|| leader_clock.monotonic()).await;
         let entry = ProposalBatch::all(first, &mut waiting);
         held_back = entry.next;
+        if held_back.is_none() {
+            pacer.drained();
+        }
         if let Some(more) = share_of_bytes(entry.bytes).checked_sub(share) {
             let Ok(more) = window.clone().acquire_many_owned(more).await else {
                 return;
@@ -102,7 +117,7 @@ async fn propose_all(
         last = entry.commands.len();
         if last > 0 {
             let entry = (entry.commands, entry.callers);
-            propose(&raft, &leader_clock, entry, taken, &answering).await;
+            propose(&raft, &leader_clock, &pacer, entry, taken, &answering).await;
         }
     }
 }
@@ -125,7 +140,8 @@ fn share_of_bytes(bytes: usize) -> u32 {
 
 async fn propose(
     raft: &RaftHandle,
-    leader_clock: &LeaderClock,
+    leader_clock: &Arc<LeaderClock>,
+    pacer: &Arc<Pacer>,
     (commands, callers): (Vec<Command>, Vec<Caller>),
     in_flight: OwnedSemaphorePermit,
     answering: &Tasks,
@@ -134,6 +150,12 @@ async fn propose(
         fail_all(callers, &WriteError::NoQuorum);
         return;
     }
+    let sent = SentEntry {
+        at: leader_clock.monotonic(),
+        callers: callers.len(),
+        commands: commands.len(),
+        round_trip: leader_clock.pace().round_trip,
+    };
     let entry = LogEntry {
         format: u32::from(FORMAT),
         stamp_ms: leader_clock.stamp(),
@@ -151,8 +173,15 @@ async fn propose(
         fail_all(callers, &WriteError::Stopped);
         return;
     }
+    pacer.sent();
+    let (pacer, leader_clock) = (pacer.clone(), leader_clock.clone());
     let answer = async move {
         let result = applied.await;
+        if matches!(result, Ok(Ok(_))) {
+            pacer.committed(sent, leader_clock.monotonic());
+        } else {
+            pacer.failed();
+        }
         drop((in_flight, steps));
         match result {
             Ok(Ok(response)) => {

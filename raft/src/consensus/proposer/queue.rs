@@ -73,14 +73,42 @@ impl CommandQueue {
         QUEUE - self.room.available_permits()
     }
 
-    /// Queues the commands and waits for their outcomes. They go into one log entry, so they should
-    /// fit in one.
-    pub(crate) async fn outcomes_of(&self, commands: Vec<Command>, timeout: Duration) -> Outcomes {
+    /// Queues the commands at once, and returns a future for their outcomes. They go into one log entry,
+    /// so they should fit in one.
+    pub(crate) fn outcomes_of(
+        &self,
+        commands: Vec<Command>,
+        timeout: Duration,
+    ) -> impl Future<Output = Outcomes> + use<> {
         let count = commands.len();
-        let all = |error: WriteError| vec![Err(error); count];
+        let queued = self.push(commands, timeout);
+        async move {
+            let all = |error: WriteError| vec![Err(error); count];
+            let (slot, outcomes) = match queued {
+                Ok(queued) => queued,
+                Err(error) => return all(error),
+            };
+            let withdrawn = || !std::mem::take(&mut *slot.lock()).is_empty();
+            match tokio::time::timeout(timeout, outcomes).await {
+                Ok(Ok(outcomes)) => outcomes,
+                // The consumer stopped without taking the commands.
+                Ok(Err(_)) if withdrawn() => all(WriteError::Stopped),
+                Ok(Err(_)) => all(WriteError::Unknown("this node is stopping".into())),
+                Err(_) if withdrawn() => all(WriteError::DeadlineBefore),
+                Err(_) => all(WriteError::DeadlineAfter),
+            }
+        }
+    }
+
+    fn push(
+        &self,
+        commands: Vec<Command>,
+        timeout: Duration,
+    ) -> Result<(CommandSlot, oneshot::Receiver<Outcomes>), WriteError> {
+        let count = commands.len();
         let wanted = u32::try_from(count).unwrap_or(u32::MAX);
         let Ok(room) = self.room.clone().try_acquire_many_owned(wanted) else {
-            return all(WriteError::Overloaded);
+            return Err(WriteError::Overloaded);
         };
         let slot = Arc::new(Mutex::new(commands));
         let (done, outcomes) = oneshot::channel();
@@ -94,20 +122,10 @@ impl CommandQueue {
             },
             room,
         };
-        if let Err(refused) = self.queue.try_send(pending) {
-            return all(match refused {
-                mpsc::error::TrySendError::Full(_) => WriteError::Overloaded,
-                mpsc::error::TrySendError::Closed(_) => WriteError::Stopped,
-            });
-        }
-        let withdrawn = || !std::mem::take(&mut *slot.lock()).is_empty();
-        match tokio::time::timeout(timeout, outcomes).await {
-            Ok(Ok(outcomes)) => outcomes,
-            // The consumer stopped without taking the commands.
-            Ok(Err(_)) if withdrawn() => all(WriteError::Stopped),
-            Ok(Err(_)) => all(WriteError::Unknown("this node is stopping".into())),
-            Err(_) if withdrawn() => all(WriteError::DeadlineBefore),
-            Err(_) => all(WriteError::DeadlineAfter),
+        match self.queue.try_send(pending) {
+            Ok(()) => Ok((slot, outcomes)),
+            Err(mpsc::error::TrySendError::Full(_)) => Err(WriteError::Overloaded),
+            Err(mpsc::error::TrySendError::Closed(_)) => Err(WriteError::Stopped),
         }
     }
 }
