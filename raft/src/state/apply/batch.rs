@@ -473,8 +473,10 @@ impl ApplyBatch<'_> {
         }
         for row in new.iter().flatten().filter(|row| !kept(row, &old)) {
             let row = record::due_key(row.0, row.1, key);
+            // The old record does not have this row, so neither does the store. If it moves again
+            // while it is buffered, it costs the engine neither a write nor a deletion.
             self.effects
-                .put(Family::Due, &row, Bytes::from_static(&[FORMAT]));
+                .put_new(Family::Due, &row, Bytes::from_static(&[FORMAT]).into());
         }
     }
 

@@ -92,3 +92,33 @@ async fn what_is_gone_or_another_version_has_none() {
     );
     assert_eq!(record(&state).unwrap().fresh_until_ms, 2_000);
 }
+
+#[tokio::test]
+async fn overwrites_leave_one_due_row_and_no_buffered_deletions() {
+    let stores = Stores::memory();
+    let state = State::open(&stores, 0, 1 << 20).unwrap();
+    let overwrite = |stamp_ms| {
+        let set = peer::Set {
+            key: "k".into(),
+            value: "v".into(),
+            lifetime: Some(peer::Lifetime::default()),
+            ..Default::default()
+        };
+        applied(&state, 1, stamp_ms, peer::command::Op::Set(set));
+    };
+    let due_times = || {
+        let store = state.store();
+        let rows = store.scan(crate::storage::Family::Due, b"x", None);
+        let time = |row: &Bytes| record::parse_due_key(row).unwrap().0;
+        rows.map(|row| time(&row.unwrap().0)).collect::<Vec<_>>()
+    };
+    overwrite(1_000);
+    let first = due_times()[0];
+    state.flush().unwrap();
+    (1_001..2_000).for_each(overwrite);
+    assert_eq!(due_times(), [first + 999]);
+    let buffered = stores.write_behind_bytes();
+    assert!(buffered < 10_000, "{buffered} bytes");
+    state.flush().unwrap();
+    assert_eq!(due_times(), [first + 999]);
+}
