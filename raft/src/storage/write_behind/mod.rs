@@ -11,12 +11,12 @@
 //! A buffer's size follows from the node's [`WriteBehindBudget`], and can be exceeded by one batch.
 
 mod budget;
+mod rows;
 mod sorted;
 #[cfg(test)]
 mod tests;
 
 use std::{
-    collections::hash_map::Entry,
     io,
     path::Path,
     sync::{
@@ -27,15 +27,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use foldhash::HashMap;
 use parking_lot::{Mutex, RwLock};
 
 pub(super) use self::budget::WriteBehindBudget;
 use self::{
     budget::BudgetShare,
+    rows::{BufferedChange, BufferedRows},
     sorted::{SortedChanges, SortedRun},
 };
-use super::{Family, Record, RowKey, Scan, StateBatch, StateChange, StateStore};
+use super::{Family, Record, Scan, StateBatch, StateChange, StateStore};
 
 /// The overhead per buffered record.
 const RECORD_BYTES: usize = 128;
@@ -65,20 +65,12 @@ struct Buffers {
 /// The latest change to each key.
 #[derive(Default)]
 struct WriteBuffer {
-    families: [HashMap<RowKey, BufferedChange>; Family::ALL.len()],
+    rows: BufferedRows,
     /// Locked only by scans, which share the buffer; a write has it to itself.
     sorted: [Mutex<SortedChanges>; Family::ALL.len()],
     bytes: usize,
     /// The size of the overwritten changes that `sorted` may still hold.
     replaced_bytes: usize,
-}
-
-#[derive(Debug, Clone)]
-enum BufferedChange {
-    Put(Record),
-    /// The engine has nothing under the key.
-    PutNew(Record),
-    Delete,
 }
 
 impl<S: StateStore> WriteBehind<S> {
@@ -166,7 +158,7 @@ impl<S: StateStore> Inner<S> {
 
     /// Writes a buffer to the engine as one atomic batch.
     fn pass(&self, changes: &WriteBuffer) -> io::Result<()> {
-        let passed = self.engine.write(changes.batch());
+        let passed = self.engine.write(changes.rows.batch());
         self.has_failed.store(passed.is_err(), Ordering::Release);
         self.kept.write().passing = None;
         self.share.resize(changes.bytes, 0);
@@ -267,10 +259,8 @@ impl<S: StateStore> StateStore for WriteBehind<S> {
 impl Buffers {
     /// Returns the buffered record or deletion; `None` if the key is not buffered.
     fn get(&self, family: Family, key: &[u8]) -> Option<Option<Record>> {
-        let passing = || self.passing.as_ref()?.families[family as usize].get(key);
-        let change = self.new.families[family as usize]
-            .get(key)
-            .or_else(passing)?;
+        let passing = || self.passing.as_ref()?.rows.get(family, key);
+        let change = self.new.rows.get(family, key).or_else(passing)?;
         Some(change.record().cloned())
     }
 }
@@ -289,32 +279,18 @@ impl WriteBuffer {
         self.sorted[family as usize]
             .get_mut()
             .record(&key, change.record());
-        match self.families[family as usize].entry(key) {
-            Entry::Occupied(mut row) => {
-                let kept = row.get_mut();
-                self.bytes -= kept.bytes();
-                self.replaced_bytes += row_bytes + kept.bytes();
-                if let (BufferedChange::PutNew(_), BufferedChange::Delete) = (&*kept, &change) {
-                    self.bytes -= row_bytes;
-                    row.remove();
-                    return;
+        self.rows.update(family, key, |earlier| {
+            let change = match earlier {
+                Some(earlier) => {
+                    self.bytes -= row_bytes + earlier.bytes();
+                    self.replaced_bytes += row_bytes + earlier.bytes();
+                    earlier.followed_by(change)?
                 }
-                self.bytes += change.bytes();
-                // Whether the engine has the key depends on the first buffered change.
-                let is_new = matches!(kept, BufferedChange::PutNew(_));
-                *kept = match change {
-                    BufferedChange::Put(record) | BufferedChange::PutNew(record) if is_new => {
-                        BufferedChange::PutNew(record)
-                    }
-                    BufferedChange::PutNew(record) => BufferedChange::Put(record),
-                    change => change,
-                };
-            }
-            Entry::Vacant(row) => {
-                self.bytes += row_bytes + change.bytes();
-                row.insert(change);
-            }
-        }
+                None => change,
+            };
+            self.bytes += row_bytes + change.bytes();
+            Some(change)
+        });
     }
 
     /// Drops the sorted copies once they may hold overwritten changes of half the buffer's size.
@@ -327,37 +303,8 @@ impl WriteBuffer {
 
     /// Returns runs that hold every change in `from..end`, oldest first.
     fn runs(&self, family: Family, from: &[u8], end: Option<&[u8]>) -> Vec<Arc<SortedRun>> {
-        let all = self.families[family as usize].iter();
+        let all = self.rows.family(family);
         let all = all.map(|(key, change)| (key, change.record()));
         self.sorted[family as usize].lock().runs(all, from, end)
-    }
-
-    /// Builds a batch in key order, so that each insert lands next to the previous one.
-    fn batch(&self) -> StateBatch {
-        let mut batch = StateBatch::default();
-        for (family, records) in Family::ALL.into_iter().zip(&self.families) {
-            let mut records: Vec<_> = records.iter().collect();
-            records.sort_unstable_by_key(|(key, _)| *key);
-            for (key, change) in records {
-                match change.record() {
-                    Some(record) => batch.put_record(family, key, record.clone()),
-                    None => batch.delete(family, &**key),
-                }
-            }
-        }
-        batch
-    }
-}
-
-impl BufferedChange {
-    fn record(&self) -> Option<&Record> {
-        match self {
-            Self::Put(record) | Self::PutNew(record) => Some(record),
-            Self::Delete => None,
-        }
-    }
-
-    fn bytes(&self) -> usize {
-        self.record().map_or(0, Record::size_bytes)
     }
 }

@@ -73,6 +73,34 @@ fn sorted_copies_release_overwritten_records() {
     assert!(first.is_unique());
 }
 
+#[test]
+fn entry_and_value_of_one_key_change_independently() {
+    let engine = MemoryDisk::default().open_state(0).unwrap();
+    let behind = WriteBehind::new(engine.clone(), budget(usize::MAX));
+    behind.write(put(Family::Value, "flushed", 1)).unwrap();
+    behind.flush().unwrap();
+
+    let mut batch = put(Family::Entry, "flushed", 2);
+    batch.put_new(Family::Entry, b"cancelled", Bytes::new().into());
+    batch.put(Family::Value, "cancelled", vec![7; 3]);
+    batch.delete(Family::Entry, "cancelled");
+    behind.write(batch).unwrap();
+
+    let check = |store: &dyn StateStore| {
+        let sizes = |family| {
+            let rows = store.scan(family, b"", None);
+            rows.map(|row| row.unwrap().1.len()).collect::<Vec<_>>()
+        };
+        assert_eq!(sizes(Family::Entry), [2]);
+        assert_eq!(sizes(Family::Value), [3, 1]);
+        assert!(store.get(Family::Value, b"flushed").unwrap().is_some());
+        assert!(store.get(Family::Entry, b"cancelled").unwrap().is_none());
+    };
+    check(&behind);
+    behind.flush().unwrap();
+    check(&*engine);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     /// Each scan is read only after the next batch is written.
