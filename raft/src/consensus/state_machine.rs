@@ -222,9 +222,8 @@ async fn apply_batch(
     run: &mut Vec<Committed>,
     is_awaited: bool,
 ) -> io::Result<Vec<Vec<Outcome>>> {
-    // Apply inline: another thread would have to wake up, and would have cold CPU caches.
-    let outcomes = if state.is_light(run) {
-        state.apply_batch(run, is_awaited)
+    let outcomes = if let Some(outcomes) = state.apply_inline(run, is_awaited) {
+        outcomes
     } else {
         // Applying may read evicted entries, and a hung disk must not block the runtime's only worker.
         let (state, taken) = (state.clone(), std::mem::take(run));

@@ -111,7 +111,7 @@ pub(crate) enum CommittedPayload {
     Blank,
     /// An encoded `LogEntry`.
     Commands(Bytes),
-    /// A `LogEntry` that `is_light` has already decoded.
+    /// A `LogEntry` that `apply_inline` has already decoded.
     Decoded(peer::LogEntry),
     Membership(Membership),
 }

@@ -52,6 +52,7 @@ type DueRows = [(DueKind, Millis); 2];
 pub(crate) struct ApplyBatch<'a> {
     pub(crate) store: &'a dyn StateStore,
     memory: &'a Memory,
+    resident: ResidentEntries,
     barriers: &'a Barriers,
     leases: &'a Leases,
     removals: &'a Removals,
@@ -103,6 +104,9 @@ impl From<Entry> for ExistingEntry {
 /// The final entry of each key that a batch changed; `None` if it was removed.
 pub(crate) type ChangedEntries = HashMap<Key, Option<Entry>>;
 
+/// Entries that were looked up in memory before the batch began; `None` if the key is absent.
+pub(crate) type ResidentEntries = HashMap<Bytes, Option<Entry>>;
+
 /// The result of a batch, ready to be written and published.
 pub(crate) struct FinishedBatch {
     pub batch: StateBatch,
@@ -132,11 +136,13 @@ impl<'a> ApplyBatch<'a> {
         clients: &'a mut ClientTable,
         applied: AppliedRecord,
         roster_before: Option<Arc<RosterRecord>>,
+        resident: ResidentEntries,
         is_awaited: bool,
     ) -> Self {
         Self {
             store: store.as_ref(),
             memory,
+            resident,
             barriers,
             leases,
             removals,
@@ -270,6 +276,9 @@ impl ApplyBatch<'_> {
     fn stored_entry(&self, key: &Key) -> Result<Option<Entry>, ApplyError> {
         if let Some(own) = self.entries.get(key) {
             return Ok(own.clone());
+        }
+        if let Some(resident) = self.resident.get(key.as_bytes()) {
+            return Ok(resident.clone());
         }
         match self.memory.peek(key) {
             Lookup::Found(entry) => Ok(Some(entry)),

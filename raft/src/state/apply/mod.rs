@@ -10,6 +10,7 @@ pub(crate) mod deferral;
 mod effects;
 pub(crate) mod error;
 mod evict;
+mod inline;
 mod leases;
 mod members;
 mod tag_index;
@@ -35,13 +36,14 @@ use holdfast_proto::{
 use prost::Message as _;
 
 use self::{
-    batch::{ApplyBatch, ExistingEntry, FinishedBatch, rejected},
+    batch::{ApplyBatch, ExistingEntry, FinishedBatch, ResidentEntries, rejected},
     clients::DedupLookup,
     deferral::{EntryBudget, deferred},
     error::ApplyError,
+    inline::LIGHT_COMMANDS,
 };
 use super::{
-    BarrierCount, Committed, CommittedPayload, State,
+    Committed, CommittedPayload, State,
     barriers::{self, BarrierStamp},
     feed::{ChangeKind, KeyChange},
     hash,
@@ -50,9 +52,6 @@ use super::{
     write::Writer,
 };
 
-/// Limits within which an entry is applied in about a millisecond.
-const LIGHT_BYTES: usize = 128 << 10;
-const LIGHT_COMMANDS: usize = 256;
 /// Hashes are compared at multiples of this index, so that replicas need to keep few.
 const HASH_EVERY: u64 = 256;
 
@@ -73,48 +72,6 @@ impl State {
         Ok(outcomes)
     }
 
-    /// Returns whether `run` can be applied inline on an async thread: a single small entry of new
-    /// Sets, light transactions, ticks or pace changes that needs no disk read. Leaves the entry
-    /// decoded in place.
-    pub(crate) fn is_light(&self, run: &mut [Committed]) -> bool {
-        let [one] = run else {
-            return false;
-        };
-        let CommittedPayload::Commands(encoded) = &one.payload else {
-            return false;
-        };
-        let generation = self.generation.load();
-        if encoded.len() > LIGHT_BYTES
-            || !generation.memory.has_all()
-            || generation.barriers.count() != BarrierCount::default()
-            || !generation.store.takes_at_once()
-        {
-            return false;
-        }
-        let Some(writer) = self.writer.try_lock() else {
-            return false;
-        };
-        let is_light = |command: &Command| {
-            let is_repeated = |request| writer.clients.remembers(request);
-            let is_light = match &command.op {
-                Some(Op::Txn(transaction)) => txn::is_light(transaction),
-                op => matches!(op, Some(Op::Set(_) | Op::Tick(_) | Op::SetPace(_))),
-            };
-            is_light && !command.request_id.as_ref().is_some_and(is_repeated)
-        };
-        let items = |command: &Command| match &command.op {
-            Some(Op::Txn(txn)) => txn.compare.len() + txn.then.len().max(txn.otherwise.len()),
-            _ => 1,
-        };
-        let Ok(entry) = decode(one.log_id, encoded) else {
-            return false;
-        };
-        let all_are = entry.commands.iter().map(items).sum::<usize>() <= LIGHT_COMMANDS
-            && entry.commands.iter().all(is_light);
-        one.payload = CommittedPayload::Decoded(entry);
-        all_are
-    }
-
     /// Applies as many leading entries of `run` as fit in one batch, and returns their outcomes.
     /// Unless they are awaited, the results of transactions lack the values that nothing retains.
     pub(crate) fn apply_batch(
@@ -122,7 +79,17 @@ impl State {
         run: &[Committed],
         is_awaited: bool,
     ) -> Result<Vec<Vec<Outcome>>, ApplyError> {
-        let mut writer = self.writer.lock();
+        let resident = ResidentEntries::default();
+        self.apply_locked(&mut self.writer.lock(), run, resident, is_awaited)
+    }
+
+    fn apply_locked(
+        self: &Arc<Self>,
+        writer: &mut Writer,
+        run: &[Committed],
+        resident: ResidentEntries,
+        is_awaited: bool,
+    ) -> Result<Vec<Vec<Outcome>>, ApplyError> {
         // Load under the lock, because a snapshot may just have replaced the generation.
         let generation = self.generation.load_full();
         let Writer { published, clients } = &mut *writer;
@@ -131,6 +98,7 @@ impl State {
             clients,
             AppliedRecord::clone(&published.applied),
             published.roster.clone(),
+            resident,
             is_awaited,
         );
         let mut outcomes = Vec::with_capacity(run.len());
@@ -196,7 +164,7 @@ impl State {
         }
         writer.clients.written();
         self.remember_hashes(hashes);
-        self.publish(&writer);
+        self.publish(writer);
         self.feed.append(events);
         if let Some(last) = run[..outcomes.len()].last() {
             self.passed_index

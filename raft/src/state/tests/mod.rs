@@ -5,6 +5,7 @@ mod changes;
 mod databases;
 mod eviction;
 mod hash;
+mod inline;
 mod leases;
 mod reads;
 mod removals;
@@ -83,72 +84,6 @@ async fn what_was_fetched_in_another_term_is_not_stored() {
         applied(&state, 5, 1_000, commit(5)),
         Some(peer::outcome::Result::Done(_))
     ));
-}
-
-/// What reads the disk is left to a thread that may wait for it.
-#[tokio::test]
-async fn a_few_new_sets_are_light_while_memory_has_every_entry() {
-    let state = empty();
-    let run = |seq, op| {
-        let entry = peer::LogEntry {
-            format: 1,
-            stamp_ms: 1_000,
-            commands: vec![peer::Command {
-                request_id: Some(holdfast_proto::v1::RequestId {
-                    client: vec![7; 16].into(),
-                    seq,
-                    done_below: 0,
-                }),
-                op: Some(op),
-                ..Default::default()
-            }],
-        };
-        let log_id = LogId {
-            term: 1,
-            index: state.applied().index + 1,
-        };
-        let payload = CommittedPayload::Commands(prost::Message::encode_to_vec(&entry).into());
-        [Committed { log_id, payload }]
-    };
-    let set = |key: usize, bytes: usize| {
-        peer::command::Op::Set(peer::Set {
-            key: format!("k{key}").into(),
-            value: vec![7; bytes].into(),
-            ..Default::default()
-        })
-    };
-    let delete = || peer::command::Op::Delete(peer::Delete { key: "k1".into() });
-    let is_loaded = async {
-        while !state.is_light(&mut run(1, set(1, 10))) {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    timeout(Duration::from_secs(30), is_loaded).await.unwrap();
-
-    state.apply(&run(1, set(1, 10))).unwrap();
-    assert!(state.is_light(&mut run(2, set(1, 10))));
-    assert!(
-        !state.is_light(&mut run(1, set(1, 10))),
-        "its outcome is looked for"
-    );
-    assert!(
-        !state.is_light(&mut run(2, delete())),
-        "tombstones are on disk"
-    );
-    assert!(
-        !state.is_light(&mut run(2, set(1, 256 << 10))),
-        "it is large"
-    );
-
-    for key in 0..60 {
-        state
-            .apply(&run(10 + key as u64, set(key, 32 << 10)))
-            .unwrap();
-    }
-    assert!(
-        !state.is_light(&mut run(2, set(1, 10))),
-        "some entries are on disk only"
-    );
 }
 
 /// Again, as soon as what loads its entries has let go.
