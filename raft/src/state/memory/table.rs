@@ -35,6 +35,8 @@ const FINGERPRINTS: u32 = 8_191;
 const SLOTS_MIN: usize = 8;
 /// Keeps a small table from shrinking and growing in turn.
 const SPARE_SLOTS: usize = 64;
+/// A table with fewer entries grows in larger steps, which takes at most 12 KiB more.
+const FAST_GROWTH_ENTRIES: usize = 1_024;
 
 /// The part of a key's hash that identifies it in the table and the queues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,7 +147,7 @@ impl Table {
         if places.has_room() {
             return places.insert(token, entry, kind);
         }
-        let larger = places.rebuilt(token_of);
+        let larger = places.rebuilt(places.grown_len(), token_of);
         larger.insert(token, entry, kind);
         self.places.store(Arc::new(larger));
     }
@@ -156,7 +158,8 @@ impl Table {
         let places = self.places.load();
         let is_sparse = places.marks.len() > 3 * places.used.load(Ordering::Relaxed) + SPARE_SLOTS;
         if is_sparse {
-            self.places.store(Arc::new(places.rebuilt(token_of)));
+            let smaller = places.rebuilt(places.usual_len(), token_of);
+            self.places.store(Arc::new(smaller));
         }
         is_sparse
     }
@@ -262,11 +265,27 @@ impl TableSlots {
         }
     }
 
-    /// Copies the entries into a table with nearly twice as many slots. The size is randomized so
-    /// that segments are not all rebuilt at once.
-    fn rebuilt(&self, token_of: impl Fn(&[u8]) -> KeyToken) -> Self {
+    /// Returns nearly twice as many slots as there are entries. The number is randomized so that
+    /// segments are not all rebuilt at once.
+    fn usual_len(&self) -> usize {
         let used = self.used.load(Ordering::Relaxed);
-        let len = (used + rand::random_range(used * 2 / 3..=used)).max(SLOTS_MIN);
+        used + rand::random_range(used * 2 / 3..=used)
+    }
+
+    /// Returns the size of a full table's replacement. A rebuild has a cache miss for every entry, so a
+    /// small table that only gains keys nearly triples.
+    fn grown_len(&self) -> usize {
+        let used = self.used.load(Ordering::Relaxed);
+        if used < FAST_GROWTH_ENTRIES && self.gone.load(Ordering::Relaxed) == 0 {
+            self.usual_len() + used
+        } else {
+            self.usual_len()
+        }
+    }
+
+    /// Copies the entries into a table with at least `len` slots.
+    fn rebuilt(&self, len: usize, token_of: impl Fn(&[u8]) -> KeyToken) -> Self {
+        let (len, used) = (len.max(SLOTS_MIN), self.used.load(Ordering::Relaxed));
         let (mut marks, mut entries) = (vec![FREE; len], vec![None; len]);
         for (place, entry) in self.entries.iter().enumerate() {
             let Some(packed) = entry.load_full() else {
@@ -346,6 +365,20 @@ mod tests {
             let counted = places.used.load(Ordering::Relaxed) + places.gone.load(Ordering::Relaxed);
             prop_assert_eq!(places.marks.iter().filter(taken).count(), counted);
         }
+    }
+
+    #[test]
+    fn growing_table_is_rarely_rebuilt_and_never_sparse() {
+        let (table, hasher) = (Table::default(), RandomState::new());
+        let token_of = |key: &[u8]| KeyToken::of(hasher.hash_one(key));
+        let mut sizes = Vec::new();
+        for key in 0..=u8::MAX {
+            table.insert(entry(key, 1), QueueKind::Small, token_of);
+            assert!(!table.shrink(token_of));
+            sizes.push(table.places.load().marks.len());
+        }
+        sizes.dedup();
+        assert!(sizes.len() <= 7, "{sizes:?}");
     }
 
     #[test]
