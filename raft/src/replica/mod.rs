@@ -34,7 +34,7 @@ use holdfast_proto::{
 use openraft::type_config::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 
-use self::{forward::Forwarder, outage::OutageTracker, quota::QuotaState};
+use self::{forward::Forwarder, outage::OutageTracker, quota::QuotaState, tasks::Wakeups};
 pub use self::{lookup::Inspected, read::ReadRequirement};
 pub(crate) use self::{open::ReplicaParts, throttles::Throttles};
 use crate::{
@@ -52,14 +52,11 @@ use crate::{
     runtime::{
         clock::{Clock, Deadline},
         events::Events,
-        task::{self, Tasks, every},
+        task::{self, Tasks},
     },
     state::{Applied, BarrierCount, Compacted, FeedPosition, InMemory, MemoryUse, Part, State},
     transport::Peers,
 };
-
-/// How often to check that openraft is still running.
-const LIFE_CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// A lower bound on a replica's position. Take it before the lookup, because the response may not
 /// reflect entries that are applied later.
@@ -121,6 +118,7 @@ pub struct Replica {
     /// The leader's latest decision on full disks, made here or received in a heartbeat.
     refuses_values: Arc<AtomicBool>,
     quota: QuotaState,
+    wakeups: Wakeups,
     tasks: Tasks,
 }
 
@@ -501,16 +499,16 @@ impl Replica {
         self.leader_clock.hear(vote, header);
     }
 
-    /// Resolves with the reason when this replica fails. It polls, because openraft reports a fatal
-    /// error on a channel that also fires for every entry.
+    /// Resolves with the reason when this replica fails.
     pub(crate) async fn died(&self) -> String {
         let raft_stopped = async {
-            let mut every = every(LIFE_CHECK_EVERY);
-            loop {
-                every.tick().await;
-                if let Err(fatal) = &self.raft.metrics().borrow_watched().running_state {
-                    return fatal.to_string();
-                }
+            // This channel closes with openraft's core, and unlike the others is quiet during writes.
+            let mut server = self.raft.server_metrics();
+            while server.changed().await.is_ok() {}
+            let state = self.raft.metrics().borrow_watched().running_state.clone();
+            match state {
+                Err(fatal) => fatal.to_string(),
+                Ok(()) => "the Raft core panicked".to_owned(),
             }
         };
         tokio::select! {

@@ -192,6 +192,7 @@ impl Replica {
             agreed,
             refuses_values,
             quota: Default::default(),
+            wakeups: Default::default(),
             tasks,
         });
         replica.note_role();

@@ -153,6 +153,9 @@ impl Replica {
     }
 
     async fn wait_for_everything(&self, deadline: &Deadline) -> Result<(), ReadError> {
+        // The time by which this read judges expiry should survive a restart. The read does not wait
+        // for that, so it needs no disk.
+        self.refresh_log_time();
         let mut last = ReadError::NoLeader;
         while !deadline.has_passed() && self.leader_lost_for().is_none() {
             match deadline.limit(self.read_rounds.join()).await {
@@ -204,6 +207,7 @@ impl Replica {
         &self,
         word: Option<VoterAck>,
     ) -> Result<u64, ReadIndexError> {
+        self.refresh_log_time();
         let joined = self.read_rounds.join_for_peer(word).await;
         joined.unwrap_or(Err(ReadIndexError::NoQuorum))
     }

@@ -1,5 +1,7 @@
-//! The queues that all replicas of a node share, so that their bounds do not grow with the shard count.
+//! The queues and the task scheduler that all replicas of a node share, so that bounds and timers do
+//! not grow with the shard count.
 
+use super::tasks::TaskScheduler;
 use crate::{consensus::proposer::lanes::WriteLanes, runtime::disk_reads::DiskReadPool};
 
 pub(crate) struct Throttles {
@@ -8,6 +10,7 @@ pub(crate) struct Throttles {
     pub(super) sent: WriteLanes,
     /// Large writes that this node proposes, whichever node sent them.
     pub(super) proposed: WriteLanes,
+    pub(super) scheduler: TaskScheduler,
 }
 
 impl Default for Throttles {
@@ -16,6 +19,7 @@ impl Default for Throttles {
             disk_reads: DiskReadPool::default(),
             sent: WriteLanes::of_sender(),
             proposed: WriteLanes::of_leader(),
+            scheduler: TaskScheduler::default(),
         }
     }
 }

@@ -4,15 +4,15 @@
 use std::{io, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Revision,
     peer::{self, SettledBarrier, command::Op},
-    timeline::Millis,
+    timeline::{FOREVER, Millis},
 };
 
+use super::tick::IDLE_TICK_MS;
 use crate::{
     replica::Replica,
-    runtime::task::{blocking_io, every},
-    state::{OldBarrier, record::TAG_INDEX_SINCE_LEVEL},
+    runtime::task::{blocking_io, until_next},
+    state::{BarrierCount, OldBarrier, record::TAG_INDEX_SINCE_LEVEL},
 };
 
 const SETTLE_EVERY: Duration = Duration::from_millis(1000);
@@ -38,16 +38,17 @@ struct BarrierCursor {
 
 impl Replica {
     pub(crate) async fn settle(self: Arc<Self>) {
-        let mut every = every(SETTLE_EVERY);
         let mut rests_until = Duration::ZERO;
         let mut cursor = BarrierCursor::default();
         let mut has_tag_index = false;
         loop {
-            every.tick().await;
+            until_next(SETTLE_EVERY).await;
             if self.leads().is_none() {
                 cursor = BarrierCursor::default();
+                self.until_leading().await;
                 continue;
             }
+            let applied = self.applied();
             if !has_tag_index && self.feature_level() >= TAG_INDEX_SINCE_LEVEL {
                 match self.backfill_tag_index().await {
                     Ok(is_complete) => has_tag_index = is_complete,
@@ -58,7 +59,7 @@ impl Replica {
             }
             // Only settled barriers can be retired to free memory.
             let is_due = self.monotonic() >= rests_until || self.state.excess_barrier_bytes() > 0;
-            if self.state.newest_barrier() > self.settled() && is_due && self.has_barriers() {
+            if is_due && self.has_unsettled_barriers() {
                 match self.settle_all(&mut cursor).await {
                     Ok(read_for) => rests_until = self.monotonic() + read_for * PAUSE_FACTOR,
                     Err(error) => {
@@ -66,15 +67,47 @@ impl Replica {
                     }
                 }
             }
-            if let Err(error) = self.retire(&mut cursor.retired_to).await {
-                tracing::warn!(%error, shard = self.shard, "cannot retire completed bulk deletes and invalidations");
+            let next = self.retire_and_plan(&mut cursor, applied.log_time).await;
+            let has_work = (!has_tag_index && self.feature_level() >= TAG_INDEX_SINCE_LEVEL)
+                || self.has_unsettled_barriers()
+                || self.state.excess_barrier_bytes() > 0;
+            match next {
+                Ok(_) if has_work => {}
+                Ok(due_at) => {
+                    self.wakeups.settle.wait(applied.index, due_at).await;
+                    // Barriers are retired by the newest applied stamp.
+                    if self.now() >= due_at {
+                        self.refresh_log_time();
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(%error, shard = self.shard, "cannot retire completed bulk deletes and invalidations");
+                }
             }
         }
     }
 
-    /// Returns the revision up to which barriers no longer cover any entry.
-    fn settled(&self) -> Revision {
-        self.state.applied_record().settled_revision
+    /// Returns true if a barrier may still cover an entry.
+    fn has_unsettled_barriers(&self) -> bool {
+        let settled = self.state.applied_record().settled_revision;
+        self.state.newest_barrier() > settled && self.has_barriers()
+    }
+
+    /// Retires what is due, and returns the first time after `stamp` at which a barrier comes due.
+    /// Returns `FOREVER` if none does before the next tick.
+    async fn retire_and_plan(
+        &self,
+        cursor: &mut BarrierCursor,
+        stamp: Millis,
+    ) -> io::Result<Millis> {
+        if self.barrier_count() == BarrierCount::default() {
+            return Ok(FOREVER);
+        }
+        self.retire(&mut cursor.retired_to).await?;
+        let state = self.state.clone();
+        let (from, until) = (stamp.saturating_add(1), stamp.saturating_add(IDLE_TICK_MS));
+        let next = blocking_io(move || state.old_barriers(from, until, 1)).await?;
+        Ok(next.first().map_or(FOREVER, |barrier| barrier.since))
     }
 
     /// Settles the current barriers in one pass, retiring earlier ones along the way. Returns the

@@ -26,12 +26,11 @@ use crate::{
         types::vote_to,
     },
     replica::Replica,
-    runtime::task::{self, every},
+    runtime::task,
     state::InstallMode,
     transport::ChannelPurpose,
 };
 
-const JUDGE_EVERY: Duration = Duration::from_millis(200);
 /// The time that a follower has to install a repair snapshot.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -46,11 +45,35 @@ impl Replica {
         self.split.load(Ordering::Relaxed)
     }
 
+    /// Wakes `judge_states` if there is a hash to tally, a replica to repair or a verdict to clear.
+    pub(super) fn check_hashes(&self, is_leader: bool) {
+        let agreed = self.agreed.get();
+        if !is_leader {
+            if agreed.is_some() || self.states_are_split() {
+                self.wakeups.judge.notify_one();
+            }
+            return;
+        }
+        let mut has_work = self.is_diverged();
+        let voters = self.voters().into_iter().map(|id| (id, true));
+        let learners = self.learners().into_iter().map(|id| (id, false));
+        for (id, is_voter) in voters.chain(learners) {
+            let Some(view) = self.peers.view(self.shard, id) else {
+                continue;
+            };
+            has_work |= view.diverged && agreed.is_some();
+            let is_newer = |hash: StateHash| agreed.is_none_or(|agreed| hash.index > agreed.index);
+            has_work |= is_voter && view.state_hash.is_some_and(is_newer);
+        }
+        if has_work {
+            self.wakeups.judge.notify_one();
+        }
+    }
+
     pub(crate) async fn judge_states(self: Arc<Self>) {
-        let mut every = every(JUDGE_EVERY);
         let mut judging: Option<(u64, HashTally)> = None;
         loop {
-            every.tick().await;
+            self.wakeups.judge.notified().await;
             let leader = self.leader().filter(|leader| leader.is_self);
             let Some(leader) = leader else {
                 judging = None;

@@ -1,19 +1,23 @@
-//! The background tasks that a replica runs for as long as it is open.
+//! The background tasks that a replica runs for as long as it is open. Each waits for an event, or
+//! for the node's `scheduler` to find that it has work.
 
 mod barriers;
 mod disk;
 mod divergence;
 mod purge;
+mod scheduler;
 mod sweep;
+mod tick;
 
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use holdfast_proto::peer::{Command, Outcome, Tick, command::Op};
+use holdfast_proto::peer::{Command, Outcome, command::Op};
 use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 
+pub(super) use self::scheduler::{TaskScheduler, Wakeups};
 use super::Replica;
 use crate::{
     consensus::{
@@ -25,19 +29,21 @@ use crate::{
     runtime::task::{DUTY, every},
 };
 
-/// How often to check the leader, in addition to Raft's change notifications.
-const WATCH_EVERY: Duration = Duration::from_millis(50);
 /// How often the leader re-evaluates the Raft timeouts.
 const PACE_EVERY: Duration = Duration::from_millis(500);
 /// The measurements of a voter that has been silent for longer than this are ignored.
 const MEASURE_COUNTS_FOR: Duration = Duration::from_secs(10);
-/// How often the leader checks that its log reaches a quorum.
-const MONITOR_EVERY: Duration = Duration::from_millis(500);
-/// Log time advances at least this often while there is a leader.
-const TICK_EVERY: Duration = Duration::from_millis(500);
 
 impl Replica {
     pub(super) fn start_tasks(self: &Arc<Self>) {
+        self.throttles.scheduler.add(self);
+        // Every node has shard 0, so it runs what a node needs once.
+        if self.shard == 0 {
+            self.duty("replica.schedule", |replica| async move {
+                replica.throttles.scheduler.run().await;
+            });
+            self.duty("replica.pace", Self::keep_pace);
+        }
         self.duty("replica.watch", Self::watch_who_leads);
         self.duty("replica.heartbeat", |replica| async move {
             replica.campaign.send_heartbeats().await;
@@ -45,8 +51,6 @@ impl Replica {
         self.duty("replica.stand", |replica| async move {
             replica.campaign.run_election_timer().await;
         });
-        self.duty("replica.monitor", Self::monitor_replication);
-        self.duty("replica.pace", Self::keep_pace);
         self.duty("replica.tick", Self::tick);
         self.duty("replica.sweep", Self::sweep);
         self.duty("replica.usage", Self::count_usage);
@@ -80,25 +84,50 @@ impl Replica {
         self.propose_here(command, timeout).await
     }
 
+    /// Waits until this node leads and has applied all earlier entries.
+    async fn until_leading(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.watch_leads().wait_for(Option::is_some).await;
+    }
+
+    /// Keeps a leader's log time and lag proofs current, and wakes `watch_who_leads` unless what it
+    /// last published still holds. Returns true if this node is the leader and has its lease.
+    fn check_leader(&self) -> bool {
+        self.leader_clock.follow_pace();
+        let (leader, leads) = (self.leader(), self.leads());
+        let own_term = leader
+            .filter(|leader| leader.is_self)
+            .map(|leader| leader.term);
+        if let Some(term) = own_term {
+            self.leader_clock.keep_time();
+            if leads == own_term {
+                let group = Arc::clone(&self.raft.metrics().borrow_watched().membership_config);
+                let members = group.nodes().map(|(&id, _)| id);
+                self.leader_clock.confirm(term, members);
+            }
+        }
+        // Without a leader, each visit adds to the measured outage.
+        let is_settled = leader.is_some()
+            && leader == *self.leader.borrow()
+            && leads == own_term
+            && !self.must_catch_up.load(Ordering::Relaxed);
+        if !is_settled {
+            self.wakeups.leader.notify_one();
+        }
+        own_term.is_some()
+    }
+
     async fn watch_who_leads(self: Arc<Self>) {
-        let mut every = every(WATCH_EVERY);
         let (mut server, mut is_told) = (self.raft.server_metrics(), true);
         loop {
-            tokio::select! {
-                _ = every.tick() => {}
-                // After Raft fails, this channel is closed, but the leader stays known for a while.
-                told = server.changed(), if is_told => is_told = told.is_ok(),
-            }
-            self.leader_clock.follow_pace();
             self.note_role();
-            self.leader_clock.know_voters(Quorum::of(&self.raft));
+            // Read from the channel that wakes this task: openraft updates its other metrics later.
+            let group = Arc::clone(&server.borrow_watched().membership_config);
+            let voters = Quorum::new(group.get_joint_config().clone());
+            self.leader_clock.know_voters(voters);
             let leader = self.leader();
-            if let Some(leader) = leader.filter(|leader| leader.is_self) {
+            if leader.is_some_and(|leader| leader.is_self) {
                 self.leader_clock.keep_time();
-                if self.leads() == Some(leader.term) {
-                    let members = self.voters().into_iter().chain(self.learners());
-                    self.leader_clock.confirm(leader.term, members);
-                }
             }
             self.observe_outage(leader);
             let changed = self.leader.send_if_modified(|known| {
@@ -124,6 +153,11 @@ impl Replica {
             self.watch_own_leadership(leader).await;
             if self.must_catch_up.load(Ordering::Relaxed) {
                 self.watch_catching_up().await;
+            }
+            tokio::select! {
+                () = self.wakeups.leader.notified() => {}
+                // After Raft fails, this channel is closed, but the leader stays known for a while.
+                told = server.changed(), if is_told => is_told = told.is_ok(),
             }
         }
     }
@@ -177,52 +211,33 @@ impl Replica {
         }
     }
 
-    /// Advances log time while the shard is idle, so that replicas agree on what has expired.
-    async fn tick(self: Arc<Self>) {
-        let mut every = every(TICK_EVERY);
-        let mut last_index = 0;
-        loop {
-            every.tick().await;
-            let index = self.applied().index;
-            let idle = index == last_index;
-            last_index = index;
-            if idle && self.leads().is_some() {
-                let _ = self.propose_own(Op::Tick(Tick {}), TICK_EVERY).await;
-                last_index = self.applied().index;
-            }
+    /// Checks that a leader's log reaches a quorum.
+    fn monitor_replication(&self) {
+        let (term, matched) = (self.term(), self.matched());
+        // Only a leader has match indexes.
+        if matched.is_empty() {
+            return;
         }
-    }
-
-    async fn monitor_replication(self: Arc<Self>) {
-        let mut every = every(MONITOR_EVERY);
-        loop {
-            every.tick().await;
-            let (term, matched) = (self.term(), self.matched());
-            // Only a leader has match indexes.
-            if matched.is_empty() {
-                continue;
-            }
-            let (shard, now, pace) = (self.shard, self.clock.monotonic(), self.pace());
-            let acknowledged = self.leader_clock.quorum_acknowledged_ago(term, now);
-            let sample = ReplicationSample {
-                leader: self.node_id(),
+        let (shard, now, pace) = (self.shard, self.clock.monotonic(), self.pace());
+        let acknowledged = self.leader_clock.quorum_acknowledged_ago(term, now);
+        let sample = ReplicationSample {
+            leader: self.node_id(),
+            term,
+            quorum: Quorum::of(&self.raft),
+            last_index: self.log_last_index(),
+            matched,
+            is_connected: acknowledged.is_some_and(|ago| ago < pace.abandoned_after()),
+        };
+        let was_stalled = self.monitor.is_stalled(term);
+        let is_stalled = self.monitor.observe(&sample, now, pace);
+        if is_stalled && !was_stalled {
+            tracing::error!(
+                shard,
                 term,
-                quorum: Quorum::of(&self.raft),
-                last_index: self.log_last_index(),
-                matched,
-                is_connected: acknowledged.is_some_and(|ago| ago < pace.abandoned_after()),
-            };
-            let was_stalled = self.monitor.is_stalled(term);
-            let is_stalled = self.monitor.observe(&sample, now, pace);
-            if is_stalled && !was_stalled {
-                tracing::error!(
-                    shard,
-                    term,
-                    "stepping down: heartbeats reach a quorum but log entries do not; check the MTU and packet loss between the voters"
-                );
-            } else if was_stalled && !is_stalled {
-                tracing::info!(shard, term, "log entries reach a quorum again");
-            }
+                "stepping down: heartbeats reach a quorum but log entries do not; check the MTU and packet loss between the voters"
+            );
+        } else if was_stalled && !is_stalled {
+            tracing::info!(shard, term, "log entries reach a quorum again");
         }
     }
 
@@ -233,7 +248,7 @@ impl Replica {
         let mut governor = TimeoutTuner::default();
         loop {
             every.tick().await;
-            if self.shard != 0 || !self.raft.is_leader() {
+            if !self.raft.is_leader() {
                 governor = TimeoutTuner::default();
                 continue;
             }

@@ -9,9 +9,9 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::limits::APPEND_BATCH_BYTES;
+use holdfast_proto::{limits::APPEND_BATCH_BYTES, timeline::FOREVER};
 
-use crate::{consensus::log::SpacePurge, replica::Replica, runtime::task::every};
+use crate::{consensus::log::SpacePurge, replica::Replica, runtime::task::until_next};
 
 const PURGE_EVERY: Duration = Duration::from_millis(500);
 /// A flush of a full write buffer takes seconds on a slow disk.
@@ -24,19 +24,32 @@ const FOLLOWER_COUNTS_FOR: Duration = Duration::from_secs(2);
 
 impl Replica {
     pub(crate) async fn purge(self: Arc<Self>) {
-        let mut every = every(PURGE_EVERY);
+        let mut last_index = 0;
         loop {
-            every.tick().await;
-            let _alone = self.log.lock_purge().await;
-            let kept = self.log.keep_from(self.log_kept).min(self.applied().index);
-            // A purge for space may retain far less, so a pin lasts until its follower is near the end.
-            let near_end = self.log.keep_at_most(APPEND_BATCH_BYTES as u64);
-            let caught_up = near_end.min(self.applied().index).max(kept);
-            let keep_from = self.pins.keep_from(caught_up).min(kept);
-            if self.log.is_worth_purging(keep_from, self.log_kept) {
-                self.purge_before(keep_from).await;
+            until_next(PURGE_EVERY).await;
+            let index = self.applied().index;
+            let is_idle = std::mem::replace(&mut last_index, index) == index;
+            let has_excess = self.purge_excess().await;
+            if is_idle && !has_excess {
+                self.wakeups.purge.wait(index, FOREVER).await;
             }
         }
+    }
+
+    /// Purges what is beyond the retention limits and not pinned. Returns whether the log was beyond
+    /// those limits.
+    async fn purge_excess(&self) -> bool {
+        let _alone = self.log.lock_purge().await;
+        let kept = self.log.keep_from(self.log_kept).min(self.applied().index);
+        let has_excess = self.log.is_worth_purging(kept, self.log_kept);
+        // A purge for space may retain far less, so a pin lasts until its follower is near the end.
+        let near_end = self.log.keep_at_most(APPEND_BATCH_BYTES as u64);
+        let caught_up = near_end.min(self.applied().index).max(kept);
+        let keep_from = self.pins.keep_from(caught_up).min(kept);
+        if self.log.is_worth_purging(keep_from, self.log_kept) {
+            self.purge_before(keep_from).await;
+        }
+        has_excess
     }
 
     /// Returns the approximate size of this replica's log.

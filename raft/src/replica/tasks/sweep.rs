@@ -10,13 +10,13 @@ use holdfast_proto::{
 
 use crate::{
     replica::Replica,
-    runtime::task::{self, every},
+    runtime::task::{self, until_next},
     state::record::DueKind,
 };
 
 const SWEEP_EVERY: Duration = Duration::from_millis(1000);
-/// Rescan the due index from its start every this many rounds: rows may appear behind the cursor.
-const SWEEP_ALL_EVERY: u32 = 60;
+/// How often the due index is rescanned from its start: rows may appear behind the cursor.
+const RESCAN_EVERY_MS: Millis = 60_000;
 /// The timeout of one batch.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(1);
 const SWEEP_BATCH: usize = 1000;
@@ -48,40 +48,77 @@ struct SweepBatch {
 
 impl Replica {
     pub(crate) async fn sweep(self: Arc<Self>) {
-        let mut every = every(SWEEP_EVERY);
-        let mut rounds = 0u32;
         let mut cursor = SweepCursor::default();
+        let (mut rescan_at, mut last_index): (Millis, u64) = (0, 0);
         loop {
-            every.tick().await;
+            until_next(SWEEP_EVERY).await;
             if self.leads().is_none() {
-                cursor = SweepCursor::default();
+                rescan_at = 0;
+                self.until_leading().await;
                 continue;
             }
-            rounds = rounds.wrapping_add(1);
-            if rounds.is_multiple_of(SWEEP_ALL_EVERY) {
+            let applied = self.applied();
+            // The sweep's own entry is stamped no earlier than this, so it needs no tick.
+            let now = self.leader_clock.log_time().max(applied.log_time);
+            if now >= rescan_at {
                 cursor = SweepCursor::default();
+                rescan_at = now.saturating_add(RESCAN_EVERY_MS);
             }
-            // Continue without a pause while there is more, so that expiry cannot outrun the sweep.
-            for _ in 0..SWEEP_BATCHES {
-                match self.sweep_once(cursor.clone()).await {
-                    Ok((next, more)) => {
-                        cursor = next;
-                        if !more {
-                            break;
-                        }
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, shard = self.shard, "cannot remove expired entries");
-                        break;
-                    }
+            // A busy shard does not look ahead, where overwrites leave many deleted rows.
+            let is_idle = std::mem::replace(&mut last_index, applied.index) == applied.index;
+            let next = match self.sweep_round(&mut cursor, now).await {
+                Ok(more) if more || !is_idle => continue,
+                Ok(_) => {
+                    let this = self.clone();
+                    task::blocking_io(move || this.next_expiry(now, rescan_at)).await
+                }
+                Err(error) => Err(error),
+            };
+            match next {
+                Ok(due_at) => self.wakeups.sweep.wait(applied.index, due_at).await,
+                Err(error) => {
+                    tracing::warn!(%error, shard = self.shard, "cannot remove expired entries");
                 }
             }
         }
     }
 
+    /// Sweeps without a pause, so that expiry cannot outrun it. Returns whether there is more.
+    async fn sweep_round(
+        self: &Arc<Self>,
+        cursor: &mut SweepCursor,
+        now: Millis,
+    ) -> io::Result<bool> {
+        for _ in 0..SWEEP_BATCHES {
+            let (next, more) = self.sweep_once(cursor.clone(), now).await?;
+            *cursor = next;
+            if !more {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns when to sweep again after a sweep at `now`, which is at most `latest`. Blocks.
+    fn next_expiry(&self, now: Millis, latest: Millis) -> io::Result<Millis> {
+        // Leases have no rows in the due index. They are short, so rounds continue until they end.
+        if !self.state.expired_leases(latest, 1).is_empty() {
+            return Ok(now);
+        }
+        let mut next = latest;
+        for kind in [DueKind::Expire, DueKind::Tombstone] {
+            let rows = self.state.due(kind, now.saturating_add(1), None, next, 1)?;
+            next = rows.first().map_or(next, |(at, _)| *at);
+        }
+        Ok(next)
+    }
+
     /// Sweeps one batch. Returns the next cursor and whether there is more.
-    async fn sweep_once(self: &Arc<Self>, from: SweepCursor) -> io::Result<(SweepCursor, bool)> {
-        let now = self.applied().log_time;
+    async fn sweep_once(
+        self: &Arc<Self>,
+        from: SweepCursor,
+        now: Millis,
+    ) -> io::Result<(SweepCursor, bool)> {
         let this = self.clone();
         let batch = task::blocking_io(move || this.expired(from, now)).await?;
         let next = (batch.next, batch.more);
@@ -99,13 +136,15 @@ impl Replica {
     }
 
     fn expired(&self, from: SweepCursor, now: Millis) -> io::Result<SweepBatch> {
+        // Entries in flight may still add rows between the newest applied stamp and `now`.
+        let complete_to = self.applied().log_time.min(now);
         let due = |kind, IndexPosition { at, behind }| {
             self.state.due(kind, at, behind.as_ref(), now, SWEEP_BATCH)
         };
         let entries = due(DueKind::Expire, from.entries)?;
         let tombstones = due(DueKind::Tombstone, from.tombstones)?;
-        let (next_entries, more_entries) = after(&entries, now);
-        let (next_tombstones, more_tombstones) = after(&tombstones, now);
+        let (next_entries, more_entries) = after(&entries, complete_to);
+        let (next_tombstones, more_tombstones) = after(&tombstones, complete_to);
         let leases = self.state.expired_leases(now, SWEEP_BATCH);
         let changed = |key: &Key| Ok(self.state.record(key)?.map(|view| view.changed()));
         let deleted = |key: &Key| {
@@ -128,11 +167,11 @@ impl Replica {
 }
 
 /// Returns the position to read from next, and whether more rows are due.
-fn after(due: &[(Millis, Key)], now: Millis) -> (IndexPosition, bool) {
+fn after(due: &[(Millis, Key)], complete_to: Millis) -> (IndexPosition, bool) {
     let place = |at, behind| IndexPosition { at, behind };
     match due.last() {
         Some((at, key)) if due.len() == SWEEP_BATCH => (place(*at, Some(key.clone())), true),
-        _ => (place(now, None), false),
+        _ => (place(complete_to, None), false),
     }
 }
 

@@ -1,0 +1,92 @@
+//! Logs ticks: entries that only record log time.
+//!
+//! Reads take the time from the leader's messages, and every other entry carries its own stamp, so an
+//! idle shard needs few ticks. They bound how far log time can fall back in a restart, renew
+//! openraft's lease, and bring about hash comparisons.
+
+use std::{sync::Arc, time::Duration};
+
+use holdfast_proto::{
+    ShardId,
+    peer::{Tick, command::Op},
+    timeline::Millis,
+};
+
+use crate::{replica::Replica, state::record::IDLE_TICKS_SINCE_LEVEL};
+
+/// The interval between the ticks of an idle shard.
+pub(super) const IDLE_TICK_MS: Millis = 30_000;
+/// A stamp of at most this age needs no tick.
+const FRESH_FOR_MS: Millis = 500;
+const TICK_TIMEOUT: Duration = Duration::from_millis(500);
+/// Shards tick in groups, which share syncs. The groups are spread over the interval, so that no
+/// burst delays heartbeats.
+const GROUP_SHARDS: u64 = 32;
+const GROUPS: u64 = 8;
+
+impl Replica {
+    /// On the leader, has a tick logged unless the newest stamp is fresh. Does not wait for it.
+    pub(in crate::replica) fn refresh_log_time(&self) {
+        if self.can_tick() {
+            self.wakeups.tick.notify_one();
+        }
+    }
+
+    pub(super) async fn tick(self: Arc<Self>) {
+        loop {
+            self.wakeups.tick.notified().await;
+            if !self.can_tick() {
+                continue;
+            }
+            let logged = self.propose_own(Op::Tick(Tick {}), TICK_TIMEOUT).await;
+            if logged.is_err() {
+                // openraft's lease can lapse in a long partition, and only its own messages renew it.
+                let _ = self.raft.trigger().heartbeat().await;
+            }
+            tokio::time::sleep(Duration::from_millis(FRESH_FOR_MS)).await;
+        }
+    }
+
+    /// Returns true if a leader whose newest stamp is `stamp` owes a tick.
+    pub(super) fn needs_tick(&self, stamp: Millis, now: Millis) -> bool {
+        interval_of(self.shard, now) > interval_of(self.shard, stamp) || self.has_older_member()
+    }
+
+    fn can_tick(&self) -> bool {
+        self.now().saturating_sub(self.applied().log_time) > FRESH_FOR_MS && self.leads().is_some()
+    }
+
+    /// Returns true if a member hashes its state only by log index, which ticks must then advance.
+    fn has_older_member(&self) -> bool {
+        if self.feature_level() >= IDLE_TICKS_SINCE_LEVEL {
+            return false;
+        }
+        let members = self.voters().into_iter().chain(self.learners());
+        members
+            .filter_map(|member| self.peers.view(self.shard, member))
+            .any(|view| view.feature_level < IDLE_TICKS_SINCE_LEVEL)
+    }
+}
+
+/// Numbers a shard's tick intervals. They follow log time, so that a group's leaders agree on them.
+fn interval_of(shard: ShardId, time: Millis) -> u64 {
+    let group = u64::from(shard) / GROUP_SHARDS % GROUPS;
+    time.saturating_add(group * (IDLE_TICK_MS / GROUPS)) / IDLE_TICK_MS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idle_shards_tick_once_per_interval_in_groups() {
+        let due_at = |time: Millis| {
+            let is_due =
+                |&shard: &ShardId| interval_of(shard, time) > interval_of(shard, time - 250);
+            (0..256).filter(is_due).count()
+        };
+        let times = (1..=IDLE_TICK_MS / 250).map(|step| step * 250);
+        let bursts: Vec<_> = times.map(due_at).filter(|&due| due > 0).collect();
+        assert_eq!(bursts, [32; 8]);
+    }
+}
