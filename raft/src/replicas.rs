@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use futures::Stream;
+use futures::{Stream, StreamExt as _, stream::FuturesUnordered};
 use holdfast_proto::{
     ShardId, Slot, SlotRule, SlotTable,
     limits::PEER_MESSAGE_BYTES_MAX,
@@ -24,6 +24,7 @@ use crate::{
     backup::{self, ImagePart, SaveError, SnapshotExport, rejoin},
     cluster::{
         bootstrap::Bootstrap,
+        concurrent::{concurrently, try_concurrently},
         identity::{IdentityError, IdentityFile},
         local::{LocalNode, Membership, OpenReplicas, Options},
         membership::{self, ChangeCoordinator, HelloExchange, LeaderPlacement, MemberChange},
@@ -458,31 +459,29 @@ impl Replicas {
         }
         let pace = Arc::new(SharedTimeouts::default());
         let throttles = Arc::new(Throttles::default());
-        self.stores.set_shards(cluster.shards.max(1));
-        let mut replicas = Vec::new();
-        for shard in 0..cluster.shards.max(1) {
-            let parts = ReplicaParts {
-                shard,
-                clock: self.local.clock().clone(),
-                stores: self.stores.clone(),
-                log: self.log.clone(),
-                peers: peers.clone(),
-                pace: pace.clone(),
-                throttles: throttles.clone(),
-                snapshots: self.snapshots.clone(),
-                events: self.events.clone(),
-                memory_bytes_max: self.local.options().memory_bytes_max
-                    / u64::from(cluster.shards.max(1)),
-                budgets: self.budgets.clone(),
-                log_kept: self.local.options().log_kept,
-                must_catch_up: !cluster.founder && !cluster.caught_up,
-            };
-            let replica = Replica::open(parts).await?;
-            if let Some(formation) = record.accepted.as_ref().filter(|_| cluster.founder) {
-                initialize_group(&replica, formation).await?;
-            }
-            replicas.push(replica);
-        }
+        let shards = cluster.shards.max(1);
+        self.stores.set_shards(shards);
+        let parts = |shard: ShardId| ReplicaParts {
+            shard,
+            clock: self.local.clock().clone(),
+            stores: self.stores.clone(),
+            log: self.log.clone(),
+            peers: peers.clone(),
+            pace: pace.clone(),
+            throttles: throttles.clone(),
+            snapshots: self.snapshots.clone(),
+            events: self.events.clone(),
+            memory_bytes_max: self.local.options().memory_bytes_max / u64::from(shards),
+            budgets: self.budgets.clone(),
+            log_kept: self.local.options().log_kept,
+            must_catch_up: !cluster.founder && !cluster.caught_up,
+        };
+        let formation = record.accepted.as_ref().filter(|_| cluster.founder);
+        // Shard 0 goes first, because it stores the Raft timeouts that the others start with.
+        let first = open_replica(parts(0), formation).await?;
+        let others = (1..shards).map(|shard| open_replica(parts(shard), formation));
+        let mut replicas = try_concurrently(others).await?;
+        replicas.push(first);
         let slot_rule = SlotRule::from_flag(cluster.hash_tags);
         let table = SlotTable::even(cluster.shards).with_rule(slot_rule);
         tracing::info!(
@@ -528,13 +527,12 @@ impl Replicas {
             let _ = membership
                 .wait_for(|membership| *membership == Membership::Member)
                 .await;
-            let ends = self.replicas().map(|replica| {
-                Box::pin(async move {
-                    let why = replica.died().await;
-                    format!("the replica of shard {} stopped: {why}", replica.shard())
-                })
+            let ends = self.replicas().map(|replica| async move {
+                let why = replica.died().await;
+                format!("the replica of shard {} stopped: {why}", replica.shard())
             });
-            futures::future::select_all(ends).await.0
+            let mut ends: FuturesUnordered<_> = ends.collect();
+            ends.next().await.unwrap_or_default()
         };
         let why = tokio::select! { why = log => why, why = replicas => why };
         self.local.fail(why);
@@ -557,14 +555,31 @@ impl Replicas {
         self.stores.stop_waiting();
         self.tasks.stop().await;
         self.maintenance.released_stores().await;
-        for replica in self.replicas() {
+        // Otherwise each message that reaches a closed replica would be logged as an error.
+        if let Some(peers) = self.local.peers() {
+            peers.retire();
+        }
+        let closing = self.replicas().map(|replica| async move {
             if let Err(error) = replica.close().await {
                 tracing::error!(%error, shard = replica.shard(), "closing a replica failed");
             }
-        }
+        });
+        concurrently(closing).await;
         self.log.close().await;
         self.local.identity().release();
     }
+}
+
+/// Opens a replica, and on a founding member initialises its Raft group.
+async fn open_replica(
+    parts: ReplicaParts,
+    formation: Option<&Formation>,
+) -> io::Result<Arc<Replica>> {
+    let replica = Replica::open(parts).await?;
+    if let Some(formation) = formation {
+        initialize_group(&replica, formation).await?;
+    }
+    Ok(replica)
 }
 
 /// Initialises the Raft group. Every founding member does so with the same formation; a replica

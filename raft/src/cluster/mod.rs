@@ -1,6 +1,7 @@
 //! Bootstraps a cluster, maintains its membership and this node's identity, and serves peer RPCs.
 
 pub(crate) mod bootstrap;
+pub(crate) mod concurrent;
 pub(crate) mod identity;
 pub(crate) mod local;
 pub(crate) mod membership;

@@ -41,9 +41,11 @@ pub(super) struct RocksDisk {
     data_dir: PathBuf,
     shared: SharedResources,
     threads: threads::BackgroundThreads,
-    /// The latest handle of each shard. The lock serializes opens and installs.
-    states: Mutex<HashMap<ShardId, Weak<RocksState>>>,
+    states: Mutex<HashMap<ShardId, Arc<LatestState>>>,
 }
+
+/// The latest handle of one shard. The lock serializes the shard's opens and installs.
+type LatestState = Mutex<Weak<RocksState>>;
 
 impl RocksDisk {
     pub(super) fn new(data_dir: &Path, budget: MemoryBudget, disk_quota: u64) -> io::Result<Self> {
@@ -85,11 +87,9 @@ impl RocksDisk {
     }
 
     pub(super) fn open_state(&self, shard: ShardId) -> io::Result<Arc<RocksState>> {
-        let mut states = self.states.lock();
-        if states
-            .get(&shard)
-            .is_some_and(|open| open.strong_count() > 0)
-        {
+        let latest = self.latest_state(shard);
+        let mut latest = latest.lock();
+        if latest.strong_count() > 0 {
             return Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
                 format!("the state of shard {shard} is already open"),
@@ -103,7 +103,7 @@ impl RocksDisk {
             create,
             &self.shared,
         )?);
-        states.insert(shard, Arc::downgrade(&state));
+        *latest = Arc::downgrade(&state);
         Ok(state)
     }
 
@@ -120,10 +120,11 @@ impl RocksDisk {
         shard: ShardId,
         from_dir: &Path,
     ) -> io::Result<Arc<RocksState>> {
-        let mut states = self.states.lock();
-        let installed = self.install(shard, from_dir, states.get(&shard).and_then(Weak::upgrade));
+        let latest = self.latest_state(shard);
+        let mut latest = latest.lock();
+        let installed = self.install(shard, from_dir, latest.upgrade());
         match &installed {
-            Ok(state) => drop(states.insert(shard, Arc::downgrade(state))),
+            Ok(state) => *latest = Arc::downgrade(state),
             Err(_) => durable::remove_directory(from_dir)?,
         }
         installed
@@ -154,6 +155,10 @@ impl RocksDisk {
             None => current.map_or(Ok(()), |current| generations.discard(current))?,
         }
         Ok(Arc::new(state))
+    }
+
+    fn latest_state(&self, shard: ShardId) -> Arc<LatestState> {
+        self.states.lock().entry(shard).or_default().clone()
     }
 
     fn root(&self, shard: ShardId) -> PathBuf {
