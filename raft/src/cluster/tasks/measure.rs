@@ -1,5 +1,6 @@
 //! Measures disk usage and publishes it to the peers and to the tasks that reclaim space. A small
 //! quota can fill within a fraction of a second, so writes bring the next measurement forward.
+//! While the log is idle, it also samples the sync latency.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,6 +19,10 @@ const TURNOVER_SHARE: u64 = 64;
 /// Listing the files on schedule takes at most this fraction of the time, however many there are.
 const LISTING_SHARE: u32 = 20;
 const LISTING_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// How long the log may be idle before it is synced to test the disk.
+const PROBE_AFTER: Duration = Duration::from_secs(2);
+/// A disk with syncs this slow is probed twice as often, so that its recovery shows sooner.
+const SLOW_SYNC: Duration = Duration::from_millis(20);
 
 /// The disk usage after the files were last listed.
 #[derive(Debug, Clone, Copy, Default)]
@@ -28,6 +33,30 @@ pub(super) struct Measurement {
 
 impl NodeMaintenance {
     pub(crate) async fn measure_disk(self: Arc<Self>) {
+        tokio::join!(self.measure_usage(), self.probe_idle_log());
+    }
+
+    /// Syncs an idle log. Stall detection, health and the Raft timeouts all rest on recent syncs.
+    async fn probe_idle_log(&self) {
+        let turnover = self.log.turnover();
+        loop {
+            let written = *turnover.borrow();
+            let is_slow = self.log.sync_time() >= SLOW_SYNC;
+            tokio::time::sleep(if is_slow {
+                PROBE_AFTER / 2
+            } else {
+                PROBE_AFTER
+            })
+            .await;
+            let is_idle = *turnover.borrow() == written;
+            if is_idle && self.local.opened().is_some() && !self.space.is_out_of_space() {
+                // The log reports its own failure.
+                let _ = self.log.measure().await;
+            }
+        }
+    }
+
+    async fn measure_usage(&self) {
         let mut every = every(MEASURE_EVERY);
         let mut turnover = self.log.turnover();
         let (mut ticks, mut turnover_due, mut listing_due) = (0u32, u64::MAX, Duration::ZERO);
