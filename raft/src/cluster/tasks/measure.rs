@@ -2,12 +2,15 @@
 //! quota can fill within a fraction of a second, so writes bring the next measurement forward.
 //! While the log is idle, it also samples the sync latency.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use holdfast_proto::ShardId;
 
 use super::NodeMaintenance;
 use crate::{
     cluster::local::OpenReplicas,
     runtime::task::{self, every},
+    state::Applied,
     storage::space::DiskUsage,
 };
 
@@ -19,6 +22,11 @@ const TURNOVER_SHARE: u64 = 64;
 /// Listing the files on schedule takes at most this fraction of the time, however many there are.
 const LISTING_SHARE: u32 = 20;
 const LISTING_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// A state's files are listed on schedule for this long after its entries or its size changed, because
+/// flushes and compactions follow.
+const ACTIVE_FOR: Duration = Duration::from_secs(3);
+/// An idle state's files are listed after each tick, and at least this often.
+const LIST_IDLE_EVERY: Duration = Duration::from_secs(60);
 /// How long the log may be idle before it is synced to test the disk.
 const PROBE_AFTER: Duration = Duration::from_secs(2);
 /// A disk with syncs this slow is probed twice as often, so that its recovery shows sooner.
@@ -29,6 +37,39 @@ const SLOW_SYNC: Duration = Duration::from_millis(20);
 pub(super) struct Measurement {
     pub(super) usage: DiskUsage,
     pub(super) log_bytes: u64,
+}
+
+/// The last listing of a state's files. Instants are monotonic.
+#[derive(Clone, Copy)]
+struct StateListing {
+    applied: Applied,
+    bytes: u64,
+    at: Duration,
+    active_until: Duration,
+}
+
+impl StateListing {
+    fn new(previous: Option<&Self>, applied: Applied, bytes: u64, at: Duration) -> Self {
+        let active_until = previous.map_or(Duration::ZERO, |previous| {
+            if (previous.applied.revision, previous.bytes) == (applied.revision, bytes) {
+                previous.active_until
+            } else {
+                at + ACTIVE_FOR
+            }
+        });
+        Self {
+            applied,
+            bytes,
+            at,
+            active_until,
+        }
+    }
+
+    fn is_outdated(&self, applied_index: u64, now: Duration) -> bool {
+        applied_index != self.applied.index
+            || now < self.active_until
+            || now >= self.at + LIST_IDLE_EVERY
+    }
 }
 
 impl NodeMaintenance {
@@ -59,6 +100,7 @@ impl NodeMaintenance {
     async fn measure_usage(&self) {
         let mut every = every(MEASURE_EVERY);
         let mut turnover = self.log.turnover();
+        let mut listings = BTreeMap::new();
         let (mut ticks, mut turnover_due, mut listing_due) = (0u32, u64::MAX, Duration::ZERO);
         loop {
             let is_early = tokio::select! {
@@ -80,7 +122,7 @@ impl NodeMaintenance {
             if is_early || is_scheduled && began >= listing_due {
                 let step = self.measured.borrow().usage.limit_bytes / TURNOVER_SHARE;
                 turnover_due = turnover.borrow().saturating_add(step.max(1));
-                log_bytes = self.measure_files(opened).await;
+                log_bytes = self.measure_files(opened, &mut listings, is_early).await;
                 let took = clock.monotonic().saturating_sub(began);
                 listing_due = began + (took * LISTING_SHARE).min(LISTING_PAUSE_MAX);
             }
@@ -96,24 +138,60 @@ impl NodeMaintenance {
             }
             for replica in opened.replicas() {
                 replica.update_disk_decision();
-                replica.hand_over_for_space().await;
+                if opened.peers.file_system_is_full() {
+                    replica.hand_over_for_space().await;
+                }
             }
         }
     }
 
-    /// Records the size of the log and the states, and returns the log's.
-    async fn measure_files(&self, opened: &OpenReplicas) -> Option<u64> {
-        let log = self.log.clone();
-        let states: Vec<_> = opened.replicas().map(|one| one.state().clone()).collect();
-        let added_up = self.on_stores(move || {
-            let mut state_bytes = 0;
-            for state in &states {
-                state_bytes += state.disk_bytes()?;
+    /// Records the size of the log and the states, and returns the log's. Idle states keep their last
+    /// size, unless `lists_all` is set.
+    async fn measure_files(
+        &self,
+        opened: &OpenReplicas,
+        listings: &mut BTreeMap<ShardId, StateListing>,
+        lists_all: bool,
+    ) -> Option<u64> {
+        let (log, now) = (self.log.clone(), self.local.clock().monotonic());
+        let mut outdated = Vec::new();
+        for replica in opened.replicas() {
+            let (last, applied) = (listings.get(&replica.shard()), replica.applied());
+            if lists_all || last.is_none_or(|last| last.is_outdated(applied.index, now)) {
+                outdated.push((replica.state().clone(), applied));
             }
-            Ok((log.disk_bytes()?, state_bytes))
+        }
+        let listed = self.on_stores(move || {
+            let mut sizes = Vec::with_capacity(outdated.len());
+            for (state, applied) in outdated {
+                sizes.push((state.shard(), applied, state.disk_bytes()?));
+            }
+            Ok((log.disk_bytes()?, sizes))
         });
-        let (log_bytes, state_bytes) = added_up.await.ok()?;
+        let (log_bytes, sizes) = listed.await.ok()?;
+        for (shard, applied, bytes) in sizes {
+            let listing = StateListing::new(listings.get(&shard), applied, bytes, now);
+            listings.insert(shard, listing);
+        }
+        let state_bytes: u64 = listings.values().map(|listing| listing.bytes).sum();
         self.space.set_used(log_bytes + state_bytes);
         Some(log_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_is_listed_while_it_changes_and_rarely_when_idle() {
+        let (at, applied) = (Duration::from_secs, Applied::default());
+        let idle = StateListing::new(None, applied, 100, at(0));
+        assert!(!idle.is_outdated(0, at(1)));
+        assert!(idle.is_outdated(1, at(1)) && idle.is_outdated(0, LIST_IDLE_EVERY));
+        let compacted = StateListing::new(Some(&idle), applied, 50, at(60));
+        assert!(compacted.is_outdated(0, at(61)));
+        let settled = StateListing::new(Some(&compacted), applied, 50, at(63));
+        assert!(!settled.is_outdated(0, at(64)));
     }
 }

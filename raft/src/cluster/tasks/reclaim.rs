@@ -26,6 +26,8 @@ const PURGED_BYTES_MIN: u64 = 64 << 10;
 const FULL_FOR_FOLLOWERS: Duration = Duration::from_secs(3);
 /// How often the files of a state whose entries have not changed are examined.
 const SAMPLE_IDLE_EVERY: Duration = Duration::from_secs(10);
+/// The same, once its files have stopped changing too.
+const SAMPLE_SETTLED_EVERY: Duration = Duration::from_secs(60);
 
 /// A state's ledger, and the monotonic time until which its files count as unchanged.
 struct Tracked {
@@ -120,6 +122,16 @@ impl NodeMaintenance {
                     stored_bytes,
                     removed_bytes,
                 };
+                let is_settled = outdated.as_ref().is_some_and(|tracked| {
+                    let last = tracked.ledger.sample();
+                    (last.footprint, last.stored_bytes, last.removed_bytes)
+                        == (sample.footprint, stored_bytes, removed_bytes)
+                });
+                let fresh_for = if is_settled {
+                    SAMPLE_SETTLED_EVERY
+                } else {
+                    SAMPLE_IDLE_EVERY
+                };
                 let ledger = match outdated {
                     Some(Tracked { mut ledger, .. }) => {
                         ledger.observe(sample, disk);
@@ -129,7 +141,7 @@ impl NodeMaintenance {
                 };
                 Tracked {
                     ledger,
-                    fresh_until: now + SAMPLE_IDLE_EVERY,
+                    fresh_until: now + fresh_for,
                 }
             }
         };
