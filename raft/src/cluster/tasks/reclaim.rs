@@ -53,8 +53,13 @@ impl NodeMaintenance {
                 (measurement.usage.used_permille >= 1000).then_some(full_since.unwrap_or(now));
             let is_stuck = full_since.is_some_and(|since| now >= since + FULL_FOR_FOLLOWERS);
             let sizes: Vec<u64> = opened.replicas().map(|one| one.log_bytes()).collect();
-            let purges = opened.replicas().zip(purges(measurement, &sizes, is_stuck));
-            let purges: Vec<_> = purges
+            let mut planned = purges(measurement, &sizes, is_stuck);
+            if planned.is_empty() {
+                planned = pool_purges(self.local.options().log_kept.bytes, &sizes);
+            }
+            let purges: Vec<_> = opened
+                .replicas()
+                .zip(planned)
                 .map(|(replica, limits)| replica.purge_for_space(limits))
                 .collect();
             join_all(purges).await;
@@ -219,6 +224,30 @@ fn purges(measurement: Measurement, sizes: &[u64], is_stuck: bool) -> Vec<SpaceP
     sizes.iter().map(purge).collect()
 }
 
+/// Returns a purge for each of the logs if together they exceed `pool_bytes`. The largest are cut to
+/// one size, so a single busy shard can use nearly all of the pool.
+fn pool_purges(pool_bytes: u64, sizes: &[u64]) -> Vec<SpacePurge> {
+    // Each replica already keeps its own log within the pool.
+    if sizes.len() < 2 || sizes.iter().sum::<u64>() <= pool_bytes {
+        return Vec::new();
+    }
+    let mut ascending = sizes.to_vec();
+    ascending.sort_unstable();
+    // A purge costs each shard a flush, so it frees a quarter of the pool at once.
+    let (mut left, mut keep_bytes) = (pool_bytes / 4 * 3, 0);
+    for (smaller, size) in ascending.into_iter().enumerate() {
+        keep_bytes = left / (sizes.len() - smaller) as u64;
+        left -= size.min(keep_bytes);
+    }
+    let purge = SpacePurge {
+        keep_bytes,
+        lag_bytes: pool_bytes,
+        spares_snapshots: true,
+        min_bytes: (keep_bytes / PURGED_SHARE).max(PURGED_BYTES_MIN),
+    };
+    vec![purge; sizes.len()]
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -246,6 +275,15 @@ mod tests {
     fn logs_shrink_together_to_their_share() {
         assert!(planned(600, [40, 20], false).is_empty());
         assert_eq!(kept_mib(&planned(600, [144, 48], false)), [36, 12]);
+    }
+
+    #[test]
+    fn largest_logs_shrink_to_fit_the_pool() {
+        let kept = |sizes: [u64; 3]| kept_mib(&pool_purges(400 * MIB, &sizes.map(|mib| mib * MIB)));
+        assert!(kept([380, 10, 10]).is_empty());
+        assert_eq!(kept([390, 10, 10]), [280; 3]);
+        assert_eq!(kept([200, 20, 300]), [140; 3]);
+        assert!(pool_purges(MIB, &[2 * MIB]).is_empty());
     }
 
     #[test]
