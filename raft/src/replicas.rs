@@ -168,6 +168,7 @@ impl Replicas {
         self.duty("measure the disk", node, NodeMaintenance::measure_disk);
         self.duty("keep space", node, NodeMaintenance::keep_space);
         self.duty("maintain membership", node, NodeMaintenance::maintain);
+        self.duty("watch groups", node, NodeMaintenance::watch_groups);
         self.duty("await the leader", node, NodeMaintenance::await_leader);
         self.duty(
             "notify former members",

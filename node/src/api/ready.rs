@@ -23,8 +23,10 @@ use tonic_health::{
     server::{HealthReporter, HealthService},
 };
 
-/// How often the gRPC health status is updated.
+/// How often the gRPC health status is updated while the node is not ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often it is updated otherwise. A shutdown or a change of membership updates it at once.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The names that the health service reports on: the whole node, and each service.
 const SERVICES: [&str; 5] = [
     "",
@@ -110,14 +112,22 @@ impl Readiness {
 
     /// Keeps the gRPC health status up to date. Never returns.
     pub(crate) async fn report(self: Arc<Self>, health: HealthReporter) {
-        let mut every = task::every(POLL_INTERVAL);
+        let mut membership = self.replicas.membership();
         let mut told = None;
         loop {
-            every.tick().await;
             let is_ready = self.to_read().all_hold();
             if told.replace(is_ready) != Some(is_ready) {
                 tracing::info!(ready = is_ready, "readiness changed");
                 set_health(&health, is_ready).await;
+            }
+            let period = if is_ready {
+                READY_POLL_INTERVAL
+            } else {
+                POLL_INTERVAL
+            };
+            tokio::select! {
+                () = task::until_next(period) => {}
+                Ok(()) = membership.changed() => {}
             }
         }
     }

@@ -332,6 +332,18 @@ impl LocalNode {
         self.opened.get()
     }
 
+    /// Waits until the node belongs to a cluster.
+    pub(crate) async fn until_opened(&self) -> &OpenReplicas {
+        let mut membership = self.membership();
+        loop {
+            if let Some(opened) = self.opened() {
+                return opened;
+            }
+            // This cannot fail, because `self` holds the sender.
+            let _ = membership.changed().await;
+        }
+    }
+
     /// Sets the replicas. Returns false if they were already set.
     pub(crate) fn open(&self, opened: OpenReplicas) -> bool {
         self.opened.set(opened).is_ok()

@@ -17,6 +17,7 @@ use std::{
 
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use holdfast_proto::peer::{self, HelloRequest, HelloResponse, Member, Standing};
+use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 
 use crate::{
     cluster::{
@@ -24,18 +25,21 @@ use crate::{
         local::{LocalNode, OpenReplicas},
     },
     replica::Replica,
-    runtime::task::{blocking_io, every},
+    runtime::task::{blocking_io, every, until_next},
     transport::Peers,
 };
 
-/// How often to check for members that are due a `Hello`.
+/// How often to check for members that are due a `Hello` while a handshake is incomplete.
 const GREET_EVERY: Duration = Duration::from_millis(50);
+/// How often to check otherwise. A rejected message starts a handshake at once.
+const IDLE_GREET_EVERY: Duration = Duration::from_millis(200);
 /// Longer than `HELLO_TIMEOUT`, because the peer may first probe an address that does not respond.
 const GREETING_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The initial backoff for a member that has not responded or not yet confirmed this node.
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_LAST: Duration = Duration::from_secs(1);
 const SEARCH_EVERY: Duration = Duration::from_millis(500);
+/// The minimum interval between two records of a shard's acknowledged positions.
 const NOTE_EVERY: Duration = Duration::from_millis(50);
 const WRITE_EVERY: Duration = Duration::from_secs(1);
 
@@ -73,18 +77,20 @@ impl HelloExchange {
 
     /// Greets each member that is due a `Hello`. Never returns.
     pub(crate) async fn greet(self: Arc<Self>) {
-        let mut every = every(GREET_EVERY);
+        let opened = self.local.until_opened().await;
         let mut asked = FuturesUnordered::new();
         let mut busy = HashSet::new();
         let mut retries: HashMap<u64, HelloBackoff> = HashMap::new();
         loop {
-            let Some(opened) = self.local.opened() else {
-                every.tick().await;
-                continue;
-            };
             let now = self.local.clock().monotonic();
             let roster = opened.peers.roster();
-            for member in roster.to_greet(opened.peers.identity().node_id) {
+            let unverified = roster.to_greet(opened.peers.identity().node_id);
+            let period = if unverified.is_empty() {
+                IDLE_GREET_EVERY
+            } else {
+                GREET_EVERY
+            };
+            for member in unverified {
                 let is_due = retries.get(&member.id).is_none_or(|retry| retry.at <= now);
                 if is_due && busy.insert(member.id) {
                     asked.push(self.greet_one(member));
@@ -99,7 +105,7 @@ impl HelloExchange {
                         retries.remove(&id);
                     }
                 }
-                _ = every.tick() => {}
+                () = until_next(period) => {}
                 () = roster.greeting_is_due() => {}
             }
         }
@@ -317,17 +323,8 @@ fn is_removal_committed(opened: &OpenReplicas, id: u64) -> bool {
 impl HelloExchange {
     /// Records each member's acknowledged position in the shards that this node leads.
     pub(crate) async fn note_acknowledged(self: Arc<Self>) {
-        let mut every = every(NOTE_EVERY);
-        loop {
-            every.tick().await;
-            let Some(opened) = self.local.opened() else {
-                continue;
-            };
-            let known = opened.peers.acknowledged();
-            for replica in opened.replicas() {
-                known.note(&acknowledged(opened, replica));
-            }
-        }
+        let opened = self.local.until_opened().await;
+        join_all(opened.replicas().map(|group| note_progress(opened, group))).await;
     }
 
     /// Persists the acknowledged positions when they change.
@@ -350,6 +347,19 @@ impl HelloExchange {
                     tracing::warn!(%error, "cannot record the voters' acknowledged log positions")
                 }
             }
+        }
+    }
+}
+
+/// Records a shard's acknowledged positions whenever Raft reports progress.
+async fn note_progress(opened: &OpenReplicas, replica: &Replica) {
+    let mut metrics = replica.raft().metrics();
+    loop {
+        let positions = acknowledged(opened, replica);
+        opened.peers.acknowledged().note(&positions);
+        until_next(NOTE_EVERY).await;
+        if metrics.changed().await.is_err() {
+            return;
         }
     }
 }

@@ -11,7 +11,10 @@ use super::{
     rules::{self, GroupMembership, ReconcileStep},
 };
 use crate::{
-    cluster::local::{LocalNode, OpenReplicas},
+    cluster::{
+        concurrent::concurrently,
+        local::{LocalNode, OpenReplicas},
+    },
     replica::{ReadRequirement, Replica},
 };
 
@@ -31,26 +34,27 @@ impl Reconciler {
         }
     }
 
-    /// Takes one step in each group that this node leads.
-    pub(crate) async fn step(&self, opened: &OpenReplicas) {
+    /// Takes one step in each group that this node leads. Returns true if there is nothing to do
+    /// until the roster or a group changes.
+    pub(crate) async fn step_groups(&self, opened: &OpenReplicas) -> bool {
         let Some(first) = opened.replica(0) else {
-            return;
+            return false;
         };
         let roster = first.state().roster();
         if roster.members.is_empty() {
-            return;
+            return false;
         }
-        // Once shard 0 has dropped this node, it cannot confirm the roster and so cannot change a group.
-        let is_stranded =
-            opened.peers.roster().is_leaving(first.node_id()) && first.leader().is_none();
-        for group in opened.replicas().filter(|group| group.leads().is_some()) {
-            if is_stranded && group.shard() != 0 {
-                group.hand_over(None).await;
-            } else if rules::next_step(&group_of(group), &roster).is_some() {
-                reconcile(first, group).await;
-            }
-        }
-        if first.leads().is_some() {
+        let is_leaving = opened.peers.roster().is_leaving(first.node_id());
+        let led = opened.replicas().filter(|group| group.leads().is_some());
+        let steps = concurrently(led.map(|group| step_group(first, group, &roster, is_leaving)));
+        let has_stepped = steps.await.contains(&true);
+        !is_leaving && !has_stepped
+    }
+
+    /// On shard 0's leader, updates the members' addresses and promotes learners.
+    pub(crate) async fn step_roster(&self, opened: &OpenReplicas, first: &Replica) {
+        let roster = first.state().roster();
+        if first.leads().is_some() && !roster.members.is_empty() {
             self.write_announced(opened, first, &roster).await;
             self.promotions.step(opened, first, &roster).await;
         }
@@ -77,6 +81,25 @@ impl Reconciler {
             }
         }
     }
+}
+
+/// Returns true if the group needed a step.
+async fn step_group(
+    first: &Replica,
+    group: &Replica,
+    roster: &RosterRecord,
+    is_leaving: bool,
+) -> bool {
+    // Once shard 0 has dropped this node, it cannot confirm the roster and so cannot change a group.
+    if is_leaving && first.leader().is_none() && group.shard() != 0 {
+        group.hand_over(None).await;
+        return true;
+    }
+    let differs = rules::next_step(&group_of(group), roster).is_some();
+    if differs {
+        reconcile(first, group).await;
+    }
+    differs
 }
 
 pub(super) fn group_of(group: &Replica) -> GroupMembership {

@@ -5,28 +5,29 @@ mod former_members;
 mod measure;
 mod reclaim;
 mod startup;
+mod upkeep;
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use futures::future::join_all;
-use holdfast_proto::peer::{Member, RaiseFeatureLevel, Standing, command::Op};
 use tokio::sync::{Notify, Semaphore, watch};
 
 use self::{measure::Measurement, startup::StartupGate};
 use super::{
     local::{LocalNode, OpenReplicas},
-    membership::{Reconciler, health},
+    membership::Reconciler,
 };
 use crate::{
     consensus::log::SharedLog,
-    replica::Replica,
     runtime::task::{self, every},
-    state::record::FEATURE_LEVEL,
     storage::space::DiskSpace,
 };
 
 const GUARD_EVERY: Duration = Duration::from_millis(200);
-const MAINTAIN_EVERY: Duration = Duration::from_millis(200);
 /// A sync in flight for longer than this means a stalled disk, on which a node must not lead.
 const STALL: Duration = Duration::from_secs(2);
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -38,6 +39,8 @@ pub(crate) struct NodeMaintenance {
     log: SharedLog,
     space: Arc<DiskSpace>,
     reconciler: Reconciler,
+    /// Whether a group's members or leader have changed since the groups were last examined.
+    groups_changed: AtomicBool,
     startup: StartupGate,
     /// The latest size of the log and the states.
     measured: watch::Sender<Measurement>,
@@ -51,6 +54,7 @@ impl NodeMaintenance {
     pub(crate) fn new(local: Arc<LocalNode>, log: SharedLog, space: Arc<DiskSpace>) -> Self {
         Self {
             reconciler: Reconciler::new(local.clone()),
+            groups_changed: AtomicBool::new(false),
             startup: StartupGate::default(),
             local,
             log,
@@ -79,23 +83,6 @@ impl NodeMaintenance {
             result
         })
         .await
-    }
-
-    pub(crate) async fn maintain(self: Arc<Self>) {
-        let mut every = every(MAINTAIN_EVERY);
-        loop {
-            every.tick().await;
-            let Some(opened) = self.local.opened() else {
-                continue;
-            };
-            self.update_peers(opened);
-            self.note_caught_up(opened).await;
-            self.raise_feature_levels(opened).await;
-            // Sample progress regularly, whether or not anyone requests the status.
-            let _ = health::own_problems(&self.local, opened);
-            let _ = health::peer_problems(&self.local, opened);
-            self.reconciler.step(opened).await;
-        }
     }
 
     pub(crate) async fn guard_against_stalls(self: Arc<Self>) {
@@ -140,75 +127,4 @@ impl NodeMaintenance {
         }
         opened.peers.set_closed(stalled);
     }
-
-    /// Updates the peer list from shard 0's applied roster and from the Raft groups, which may know
-    /// a member earlier or need it for longer.
-    fn update_peers(&self, opened: &OpenReplicas) {
-        let Some(first) = opened.replica(0) else {
-            return;
-        };
-        let roster = first.state().roster();
-        if roster.members.is_empty() {
-            return;
-        }
-        let groups = opened.replicas().flat_map(|group| group.participants());
-        let groups: Vec<Member> = groups.collect();
-        let me = opened.peers.identity().node_id;
-        if me < roster.next_id && roster.members.iter().all(|member| member.id != me) {
-            let reason = format!(
-                "this node was removed from cluster {}",
-                opened.peers.identity().cluster_id
-            );
-            if opened.replicas().all(|group| group.has_released(me)) {
-                self.local.retire(Standing::Removed, reason);
-            } else {
-                // The remaining voters may need its vote or its log to commit the removal.
-                self.local
-                    .show_retired(self.local.with_remedy(Standing::Removed, &reason));
-            }
-        }
-        opened.peers.roster().set(&roster, groups);
-        let is_member = |id| opened.peers.member(id).is_some();
-        opened.peers.acknowledged().keep_only(is_member);
-    }
-
-    async fn note_caught_up(&self, opened: &OpenReplicas) {
-        let Some(mut cluster) = self.local.identity().record().cluster else {
-            return;
-        };
-        let caught_up = opened.replicas().all(|replica| !replica.must_catch_up());
-        if !caught_up || cluster.caught_up {
-            return;
-        }
-        cluster.caught_up = true;
-        let local = self.local.clone();
-        if let Err(error) = task::blocking_io(move || local.identity().set_cluster(cluster)).await {
-            tracing::warn!(%error, "cannot record that this node has caught up");
-        }
-    }
-
-    /// Raises each shard's feature level to what all members support. Nothing above it is written.
-    async fn raise_feature_levels(&self, opened: &OpenReplicas) {
-        for replica in opened.replicas() {
-            let level = common_feature_level(opened, replica);
-            if replica.leads().is_none() || replica.feature_level() >= level {
-                continue;
-            }
-            let op = Op::RaiseFeatureLevel(RaiseFeatureLevel { level });
-            // On failure, the next round retries.
-            let _ = replica.propose_own(op, MAINTAIN_EVERY).await;
-        }
-    }
-}
-
-/// Returns the highest feature level that every member of the shard is known to support.
-fn common_feature_level(opened: &OpenReplicas, replica: &Replica) -> u32 {
-    let me = opened.peers.identity().node_id;
-    let members = replica.voters().into_iter().chain(replica.learners());
-    let spoken_by = |id| {
-        let view = opened.peers.view(replica.shard(), id);
-        view.map_or(0, |view| view.feature_level)
-    };
-    let others = members.filter(|&id| id != me).map(spoken_by);
-    others.min().unwrap_or(FEATURE_LEVEL).min(FEATURE_LEVEL)
 }

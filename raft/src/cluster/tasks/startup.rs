@@ -42,10 +42,11 @@ impl NodeMaintenance {
     /// Returns the reason the gate is closed. Returns `None` for a node without replicas.
     pub(crate) fn why_awaiting_leader(&self) -> Option<String> {
         let (gate, opened) = (&self.startup, self.local.opened()?);
+        if gate.is_open.load(Ordering::Relaxed) {
+            return None;
+        }
         if opened.replicas().all(|replica| replica.leader().is_some()) {
             gate.is_open.store(true, Ordering::Relaxed);
-        }
-        if gate.is_open.load(Ordering::Relaxed) {
             return None;
         }
         Some(if gate.is_leader_reported.load(Ordering::Relaxed) {
@@ -60,13 +61,8 @@ impl NodeMaintenance {
 
     /// Asks the other members for their leaders until the gate opens.
     pub(crate) async fn await_leader(self: Arc<Self>) {
+        let opened = self.local.until_opened().await;
         let mut every = every(POLL_EVERY);
-        let opened = loop {
-            every.tick().await;
-            if let Some(opened) = self.local.opened() {
-                break opened;
-            }
-        };
         let clock = self.local.clock();
         let election = clock.deadline(ELECTION_TIMEOUT);
         let mut reported: Option<Deadline> = None;

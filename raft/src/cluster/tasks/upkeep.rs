@@ -1,0 +1,158 @@
+//! Keeps the peer list, the Raft groups' members and their feature levels in step with the roster.
+//! The groups are examined only after the roster or one of them has changed, or while work remains.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use futures::future::join_all;
+use holdfast_proto::peer::{Member, RaiseFeatureLevel, Standing, command::Op};
+use openraft::type_config::async_runtime::watch::WatchReceiver as _;
+
+use super::NodeMaintenance;
+use crate::{
+    cluster::{concurrent::concurrently, local::OpenReplicas, membership::health},
+    replica::Replica,
+    runtime::task::{self, every},
+    state::record::FEATURE_LEVEL,
+};
+
+const MAINTAIN_EVERY: Duration = Duration::from_millis(200);
+/// The replicas' progress is sampled once in this many rounds.
+const SAMPLE_ROUNDS: u32 = 5;
+/// The groups are examined once in this many rounds even if no change was reported.
+const RECHECK_ROUNDS: u32 = 50;
+
+impl NodeMaintenance {
+    pub(crate) async fn maintain(self: Arc<Self>) {
+        let opened = self.local.until_opened().await;
+        let Some(first) = opened.replica(0) else {
+            return;
+        };
+        let mut every = every(MAINTAIN_EVERY);
+        // The applied and the learned roster for which the groups were last found to need nothing.
+        let mut settled_for = None;
+        for round in (0..RECHECK_ROUNDS).cycle() {
+            every.tick().await;
+            let rosters = (first.state().roster(), opened.peers.roster().snapshot());
+            let has_changed = self.groups_changed.swap(false, Ordering::AcqRel);
+            if has_changed || round == 0 || settled_for.as_ref() != Some(&rosters) {
+                settled_for = self.maintain_groups(opened).await.then_some(rosters);
+            }
+            if round.is_multiple_of(SAMPLE_ROUNDS) {
+                // Sample progress regularly, whether or not anyone requests the status.
+                let _ = health::own_problems(&self.local, opened);
+                let _ = health::peer_problems(&self.local, opened);
+            }
+            self.reconciler.step_roster(opened, first).await;
+        }
+    }
+
+    /// Notes each change of a group's members or leader, for `maintain`.
+    pub(crate) async fn watch_groups(self: Arc<Self>) {
+        let opened = self.local.until_opened().await;
+        join_all(opened.replicas().map(|group| self.watch_group(group))).await;
+    }
+
+    async fn watch_group(&self, group: &Replica) {
+        let (mut server, mut leads) = (group.raft().server_metrics(), group.watch_leads());
+        let mut is_running = true;
+        while is_running {
+            self.groups_changed.store(true, Ordering::Release);
+            is_running = tokio::select! {
+                changed = server.changed() => changed.is_ok(),
+                changed = leads.changed() => changed.is_ok(),
+            };
+        }
+    }
+
+    /// Takes one step in every group. Returns true if none needs another.
+    async fn maintain_groups(&self, opened: &OpenReplicas) -> bool {
+        self.update_peers(opened);
+        let is_caught_up = self.note_caught_up(opened).await;
+        let has_latest_level = raise_feature_levels(opened).await;
+        let is_reconciled = self.reconciler.step_groups(opened).await;
+        is_caught_up && has_latest_level && is_reconciled
+    }
+
+    /// Updates the peer list from shard 0's applied roster and from the Raft groups, which may know
+    /// a member earlier or need it for longer.
+    pub(super) fn update_peers(&self, opened: &OpenReplicas) {
+        let Some(first) = opened.replica(0) else {
+            return;
+        };
+        let roster = first.state().roster();
+        if roster.members.is_empty() {
+            return;
+        }
+        let groups = opened.replicas().flat_map(|group| group.participants());
+        let groups: Vec<Member> = groups.collect();
+        let me = opened.peers.identity().node_id;
+        if me < roster.next_id && roster.members.iter().all(|member| member.id != me) {
+            let reason = format!(
+                "this node was removed from cluster {}",
+                opened.peers.identity().cluster_id
+            );
+            if opened.replicas().all(|group| group.has_released(me)) {
+                self.local.retire(Standing::Removed, reason);
+            } else {
+                // The remaining voters may need its vote or its log to commit the removal.
+                self.local
+                    .show_retired(self.local.with_remedy(Standing::Removed, &reason));
+            }
+        }
+        opened.peers.roster().set(&roster, groups);
+        let is_member = |id| opened.peers.member(id).is_some();
+        opened.peers.acknowledged().keep_only(is_member);
+    }
+
+    /// Records that all replicas have caught up since the node joined. Returns true once that is
+    /// recorded.
+    async fn note_caught_up(&self, opened: &OpenReplicas) -> bool {
+        let Some(mut cluster) = self.local.identity().record().cluster else {
+            return false;
+        };
+        if cluster.caught_up || opened.replicas().any(|replica| replica.must_catch_up()) {
+            return cluster.caught_up;
+        }
+        cluster.caught_up = true;
+        let local = self.local.clone();
+        let recorded = task::blocking_io(move || local.identity().set_cluster(cluster)).await;
+        if let Err(error) = &recorded {
+            tracing::warn!(%error, "cannot record that this node has caught up");
+        }
+        recorded.is_ok()
+    }
+}
+
+/// Raises each led shard's feature level to what all members support. Nothing above it is written.
+/// Returns true if all of them were already at this node's own level.
+async fn raise_feature_levels(opened: &OpenReplicas) -> bool {
+    let below = opened
+        .replicas()
+        .filter(|replica| replica.leads().is_some() && replica.feature_level() < FEATURE_LEVEL);
+    let raised = concurrently(below.map(|replica| raise_feature_level(opened, replica)));
+    raised.await.is_empty()
+}
+
+async fn raise_feature_level(opened: &OpenReplicas, replica: &Replica) {
+    let level = common_feature_level(opened, replica);
+    if replica.feature_level() < level {
+        let op = Op::RaiseFeatureLevel(RaiseFeatureLevel { level });
+        // On failure, the next round retries.
+        let _ = replica.propose_own(op, MAINTAIN_EVERY).await;
+    }
+}
+
+/// Returns the highest feature level that every member of the shard is known to support.
+fn common_feature_level(opened: &OpenReplicas, replica: &Replica) -> u32 {
+    let me = opened.peers.identity().node_id;
+    let members = replica.voters().into_iter().chain(replica.learners());
+    let spoken_by = |id| {
+        let view = opened.peers.view(replica.shard(), id);
+        view.map_or(0, |view| view.feature_level)
+    };
+    let others = members.filter(|&id| id != me).map(spoken_by);
+    others.min().unwrap_or(FEATURE_LEVEL).min(FEATURE_LEVEL)
+}
