@@ -7,12 +7,13 @@
 
 use std::{
     collections::HashMap,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use bytes::Bytes;
 use holdfast_proto::{Key, timeline::Millis};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 
 const STRIPES: usize = 64;
@@ -49,6 +50,9 @@ pub(crate) struct AccessTimes {
     recent: Box<[AtomicU64]>,
     stripes: Box<[Mutex<Stripe>]>,
     dropped: AtomicU64,
+    /// Whether a key was read or queued since the last `take_activity`.
+    is_active: AtomicBool,
+    activated: Notify,
 }
 
 /// The keys that a follower reports to its leader, with their read times.
@@ -126,6 +130,8 @@ impl AccessTimes {
             recent: (0..RECENT).map(|_| AtomicU64::new(0)).collect(),
             stripes: (0..STRIPES).map(|_| Mutex::new(stripe())).collect(),
             dropped: AtomicU64::new(0),
+            is_active: AtomicBool::new(false),
+            activated: Notify::new(),
         }
     }
 
@@ -153,7 +159,25 @@ impl AccessTimes {
             return true;
         }
         place.store(word, Ordering::Relaxed);
+        self.note_activity();
         false
+    }
+
+    /// Returns whether a key was read or queued since the last call. If not, ticks and reports may
+    /// pause until `activity` resolves.
+    pub(crate) fn take_activity(&self) -> bool {
+        self.is_active.swap(false, Ordering::AcqRel)
+    }
+
+    pub(crate) async fn activity(&self) {
+        self.activated.notified().await;
+    }
+
+    fn note_activity(&self) {
+        if !self.is_active.load(Ordering::Relaxed) {
+            self.is_active.store(true, Ordering::Release);
+            self.activated.notify_one();
+        }
     }
 
     /// Records a local read. Never blocks.
@@ -195,6 +219,7 @@ impl AccessTimes {
         let is_kept = self.stripes[hashed.stripe()]
             .lock()
             .report(hashed, key, true, at);
+        self.note_activity();
         if !is_kept {
             self.drop_one();
         }
@@ -202,6 +227,7 @@ impl AccessTimes {
 
     /// Requeues an undelivered report, as far as capacity allows.
     pub(crate) fn put_back(&self, report: ReadReport) {
+        self.note_activity();
         for (key, at) in report.due {
             let mut stripe = self.stripes[KeyHash::of(&key).stripe()].lock();
             stripe.due.insert_if_room(key, at);

@@ -68,7 +68,7 @@ impl Refresher {
             .collect()
     }
 
-    /// Returns the state of an upstream's breaker in a shard.
+    /// Returns the state of an upstream's breaker, as it applies to a shard.
     pub(crate) fn breaker(&self, upstream: &str, replica: &Replica) -> GateState {
         let record = self.upstream_record(replica, upstream);
         let gate = &self.queue(upstream).gate;

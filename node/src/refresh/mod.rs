@@ -5,6 +5,7 @@
 //! - `breaker` holds back calls to failing upstreams and keys.
 //! - `remote` carries followers' fetch requests and read reports to the leader.
 //! - `eviction` removes the entries that are read least when space runs out.
+//! - `events` wakes the background tasks, which sleep while there is nothing to do.
 //! - `failover` lets a node that has long had no leader fetch into a local overlay.
 //!
 //! Outside failover mode, only the leader of a key's shard calls the upstream, with at most one flight
@@ -14,6 +15,7 @@
 mod access_times;
 mod backlog;
 mod breaker;
+mod events;
 mod eviction;
 mod failover;
 mod fetch;
@@ -26,7 +28,7 @@ mod test_support;
 mod tests;
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::HashMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -44,10 +46,7 @@ use holdfast_raft::{
     Clock, Leader, Membership, Replica, Replicas, View,
     task::{self, DUTY, Tasks},
 };
-use tokio::{
-    sync::{Mutex, Notify, Semaphore, mpsc},
-    time::Interval,
-};
+use tokio::sync::{Mutex, Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::{
@@ -60,6 +59,7 @@ use self::{
     failover::FailoverState,
     fetch::queue::{FetchCause, FetchQueue, FetchRank},
     remote::client::LeaderLinks,
+    scheduler::Wakeups,
 };
 pub use self::{
     breaker::failures::Failure,
@@ -84,10 +84,6 @@ const BACKGROUND_REFRESHES_MAX: usize = 4;
 /// How often flights that wait for their upstream's rate limit are polled.
 const PACE_EVERY: Duration = Duration::from_millis(20);
 
-/// The polling interval without upstreams, when only the leader and its policies can change. It
-/// equals the readiness interval, so that an idle node wakes once for both.
-const WITHOUT_UPSTREAMS_EVERY: Duration = Duration::from_millis(100);
-
 /// How long a stopping node spends sending its access times to the leader.
 const LAST_REPORT: Duration = Duration::from_millis(300);
 
@@ -96,7 +92,12 @@ pub struct Refresher {
     replicas: Arc<Replicas>,
     rules: CurrentRules,
     /// Signals a reload of the rules.
-    other_rules: Notify,
+    reloaded: watch::Sender<()>,
+    /// Signals a reload, and a change in any shard's leadership or failover mode.
+    reconfigured: watch::Sender<()>,
+    /// Signals a write to any shard, for eviction.
+    written: Notify,
+    wakeups: Wakeups,
     /// By upstream name, created on first use.
     queues: ArcSwap<HashMap<String, Arc<FetchQueue>>>,
     flight_joined: Notify,
@@ -110,8 +111,6 @@ pub struct Refresher {
     hinted: Mutex<mpsc::Receiver<Key>>,
     /// By shard, the leader that has received all of this node's access times.
     reported: ArcSwap<HashMap<ShardId, LastReport>>,
-    /// Shards for which another node has sent access times from before this node led.
-    heard_of: parking_lot::Mutex<HashSet<ShardId>>,
     /// One for each shard that this node leads.
     due_backlogs: parking_lot::Mutex<HashMap<ShardId, DueBacklog>>,
     /// When the last gap in change notifications ended, by upstream and shard.
@@ -168,7 +167,10 @@ impl Refresher {
             evicts_client_values,
             replicas,
             rules,
-            other_rules: Notify::new(),
+            reloaded: watch::Sender::new(()),
+            reconfigured: watch::Sender::new(()),
+            written: Notify::new(),
+            wakeups: Wakeups::default(),
             queues: ArcSwap::default(),
             flight_joined: Notify::new(),
             metrics,
@@ -177,7 +179,6 @@ impl Refresher {
             hints,
             hinted: Mutex::new(hinted),
             reported: Default::default(),
-            heard_of: Default::default(),
             due_backlogs: Default::default(),
             gaps: Default::default(),
             failover: FailoverState::default(),
@@ -192,6 +193,7 @@ impl Refresher {
         self.duty("refresh.hints", Self::follow_hints);
         self.duty("refresh.report", Self::report_reads);
         self.duty("refresh.pace", Self::pace);
+        self.duty("refresh.wakeups", Self::wake_schedulers);
         self.duty("refresh.extend", Self::extend_stale_windows);
         self.duty("refresh.changes", Self::follow_changes);
         self.duty("refresh.evict", Self::evict);
@@ -202,7 +204,10 @@ impl Refresher {
             }
             for replica in this.replicas.replicas() {
                 let (scanned, watched) = (replica.clone(), replica.clone());
-                let warmed = replica.clone();
+                let (warmed, relayed) = (replica.clone(), replica.clone());
+                this.duty("refresh.events", move |this| {
+                    this.relay_events(relayed.clone())
+                });
                 this.duty("refresh.due", move |this| this.refresh_due(scanned.clone()));
                 this.duty("refresh.warm", move |this| this.warm_up(warmed.clone()));
                 this.duty("refresh.claims", move |this| {
@@ -359,12 +364,13 @@ impl Refresher {
         self.replicas.set_policy_hash(rules.hash());
         self.evicts_client_values
             .store(evicts_client_values(&rules), Ordering::Relaxed);
-        self.other_rules.notify_one();
         for (name, queue) in self.queues.load().iter() {
             if let Some(upstream) = rules.upstream(name) {
                 queue.set_limits(upstream.limits());
             }
         }
+        self.reloaded.send_replace(());
+        self.reconfigured.send_replace(());
     }
 
     /// Returns the shard's leader if it is another node whose policies are known to differ from
@@ -513,16 +519,8 @@ impl Refresher {
         self.tasks.duty(name, span, move || run(this.clone()));
     }
 
-    /// Waits for the next tick, at a slower rate if no upstream is configured. Returns the interval.
-    async fn tick(&self, every: &mut Interval) -> Duration {
-        let has_upstreams = self.rules.load().upstreams().next().is_some();
-        if has_upstreams {
-            every.tick().await;
-            every.period()
-        } else {
-            task::until_next(WITHOUT_UPSTREAMS_EVERY).await;
-            WITHOUT_UPSTREAMS_EVERY
-        }
+    fn has_upstreams(&self) -> bool {
+        self.rules.load().upstreams().next().is_some()
     }
 
     /// Starts queued flights as rate limits allow, since no other event would start them.
@@ -551,25 +549,6 @@ impl Refresher {
                     self.marks.report_due(&key, replica.now());
                 }
                 _ => self.request_refresh(&key, FetchCause::Requested),
-            }
-        }
-    }
-
-    /// Ends a shard's flights as soon as the term or the leader changes, because another fetch of
-    /// their keys may then start.
-    async fn end_lost_claims(self: Arc<Self>, replica: Arc<Replica>) {
-        let mut leader = replica.watch_leader();
-        loop {
-            let known = *leader.borrow_and_update();
-            match known {
-                Some(leader) if leader.is_self => {
-                    self.end_flights(replica.shard(), Some(leader.term))
-                }
-                Some(_) => self.end_flights(replica.shard(), None),
-                None => {}
-            }
-            if leader.changed().await.is_err() {
-                return;
             }
         }
     }

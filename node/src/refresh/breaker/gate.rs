@@ -164,6 +164,11 @@ impl UpstreamGate {
         self.breaker.lock().open_until(record, &settings, now)
     }
 
+    /// See [`Breaker::restart`].
+    pub(crate) fn restart_breaker(&self) {
+        self.breaker.lock().restart();
+    }
+
     /// Returns true once per shard if no breaker is configured, so that a leftover record is cleared.
     pub(crate) fn may_forget_breaker(&self, shard: ShardId) -> bool {
         self.breaker().is_none() && self.forgotten.lock().insert(shard)

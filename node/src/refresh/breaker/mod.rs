@@ -1,5 +1,5 @@
-//! The circuit breaker of one upstream. The leader counts calls and replicates each verdict, so that
-//! all nodes and the next leader know it. With default settings:
+//! The circuit breaker of one upstream. Each leader counts its calls and replicates its verdicts, so
+//! that all nodes and the next leader know them. With default settings:
 //!
 //! ```text
 //!          half of the calls within 10 s failed, for 20 different keys
@@ -15,6 +15,7 @@
 
 pub(crate) mod failures;
 pub(crate) mod gate;
+mod replication;
 pub(crate) mod window;
 
 use std::{
@@ -230,6 +231,16 @@ impl Breaker {
         Some(verdict)
     }
 
+    /// Discards the results so far and those of calls in flight, after another leader's verdict.
+    pub(crate) fn restart(&mut self) {
+        *self = Self {
+            verdicts: self.verdicts + 1,
+            opened_at: self.opened_at,
+            suspects: std::mem::take(&mut self.suspects),
+            ..Self::default()
+        };
+    }
+
     /// Returns the minimum backoff of a failed key while every call fails and the breaker is not open.
     pub(crate) fn key_backoff(&self, settings: &BreakerSettings, now: Millis) -> Option<Duration> {
         Some(open_for(settings, elapsed(self.all_failing_since?, now)))
@@ -408,6 +419,19 @@ mod tests {
         // `upstream resume` removes the record.
         assert_eq!(breaker.open_until(None, &SETTINGS, 61_000), None);
         let verdicts = [2, 3, 4].map(|key| probe(&mut breaker, key, false, 70_000));
+        assert_eq!(verdicts, [None, None, Some(BreakerVerdict::Closes)]);
+    }
+
+    #[test]
+    fn verdict_of_another_leader_discards_earlier_probes() {
+        let mut breaker = Breaker::default();
+        let in_flight = admit(&breaker, 0, &ProbeCounter::default(), PROBE_AT).unwrap();
+        for key in [1, 2] {
+            assert_eq!(probe(&mut breaker, key, false, PROBE_AT), None);
+        }
+        breaker.restart();
+        assert_eq!(breaker.called(in_flight, true, &SETTINGS, PROBE_AT), None);
+        let verdicts = [3, 4, 5].map(|key| probe(&mut breaker, key, false, PROBE_AT));
         assert_eq!(verdicts, [None, None, Some(BreakerVerdict::Closes)]);
     }
 

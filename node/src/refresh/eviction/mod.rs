@@ -15,7 +15,10 @@ use self::round::EvictionRound;
 use super::Refresher;
 use crate::policy::rules::Rules;
 
+/// The limits are checked this often while there are writes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Without writes, the disk capacity can still shrink, a count can finish, or a rest can end.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Eviction frees space down to this share of the level at which it starts.
 const TARGET_PERCENT: u64 = 95;
 /// Eviction starts at this share of a policy's quota, so that writes rarely have to wait for it.
@@ -70,13 +73,21 @@ impl Refresher {
         if !self.wait_for_membership().await {
             return;
         }
+        let mut reconfigured = self.reconfigured.subscribe();
         let mut evictor = Evictor::new(&self);
         loop {
             if self.rules.load().hash() != evictor.rules.hash() {
                 evictor = Evictor::new(&self);
             }
             evictor.enforce_limits(&self).await;
-            let poll = task::until_next(POLL_INTERVAL);
+            let poll = async {
+                tokio::select! {
+                    () = task::until_next(IDLE_INTERVAL) => return,
+                    () = self.written.notified() => {}
+                    _ = reconfigured.changed() => {}
+                }
+                task::until_next(POLL_INTERVAL).await;
+            };
             match &evictor.quotas {
                 Some(quotas) => tokio::select! {
                     () = poll => {}

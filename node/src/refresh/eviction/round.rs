@@ -58,7 +58,7 @@ impl<'a> EvictionRound<'a> {
                 replica,
                 now: replica.now(),
                 failing: upstreams
-                    .filter(|name| replica.upstream(name).is_some())
+                    .filter(|name| refresher.upstream_record(replica, name).is_some())
                     .collect(),
             }
         };

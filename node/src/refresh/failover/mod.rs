@@ -37,7 +37,7 @@ const OVERLAY_SHARE: usize = 32;
 #[derive(Default)]
 pub(super) struct FailoverState {
     overlay: Overlay,
-    /// The circuit breakers that this node has opened, by upstream.
+    /// This node's circuit breaker verdicts that could not be replicated, by upstream.
     breakers: Mutex<HashMap<String, UpstreamRecord>>,
 }
 
@@ -120,46 +120,40 @@ impl Refresher {
         overlay.insert(replica.shard(), key, view, bytes_max)
     }
 
-    /// Returns an upstream's pause and breaker state. In failover mode the breaker is this node's
-    /// own, because the lost leader may have failed with other endpoints.
-    pub(super) fn upstream_record(&self, replica: &Replica, name: &str) -> Option<UpstreamRecord> {
-        let replicated = replica.upstream(name);
-        if !self.is_failing_over(replica) {
-            return replicated;
-        }
-        let local = self.failover.breakers.lock().get(name).cloned();
-        Some(UpstreamRecord {
-            paused: replicated.is_some_and(|record| record.paused),
-            ..local.unwrap_or_default()
-        })
+    /// Returns this node's last verdict on an upstream, if it could not be replicated.
+    pub(super) fn kept_verdict(&self, name: &str) -> Option<UpstreamRecord> {
+        self.failover.breakers.lock().get(name).cloned()
     }
 
-    /// Records a breaker's verdict for the shards that are in failover mode.
+    /// Records a breaker's verdict in memory, while the shard that should hold it has no leader.
     pub(super) fn keep_verdict(&self, queue: &FetchQueue, verdict: BreakerVerdict) {
         let (name, now) = (queue.upstream().to_string(), self.now());
         let mut breakers = self.failover.breakers.lock();
+        let record = breakers.entry(name).or_default();
         match (verdict, queue.gate.breaker()) {
             (BreakerVerdict::Opens, Some(settings)) => {
-                let record = breakers.entry(name).or_insert_with(|| UpstreamRecord {
-                    failing_since_ms: now,
-                    ..UpstreamRecord::default()
-                });
+                if record.probe_at_ms == 0 {
+                    record.failing_since_ms = now;
+                }
                 let failing_ms = now.saturating_sub(record.failing_since_ms);
                 let open = open_for(&settings, Duration::from_millis(failing_ms));
                 record.probe_at_ms = after(now, millis(open));
             }
-            _ => drop(breakers.remove(&name)),
+            _ => *record = UpstreamRecord::default(),
         }
     }
 
     /// Reports shards that enter or leave the mode, and frees what they leave behind.
     pub(super) async fn follow_failover(self: Arc<Self>) {
         let mut active = HashSet::new();
+        let mut reconfigured = self.reconfigured.subscribe();
         loop {
             task::until_next(CHECK_INTERVAL).await;
+            reconfigured.mark_unchanged();
             let delay = self.rules.load().policy_set().node.failover.after;
-            let mut has_left = false;
+            let (mut has_left, mut lacks_leader) = (false, false);
             for replica in self.replicas.replicas() {
+                lacks_leader |= replica.watch_leader().borrow().is_none();
                 replica.set_leader_wait(delay);
                 let (shard, is_active) = (replica.shard(), self.is_failing_over(replica));
                 if is_active && active.insert(shard) {
@@ -170,14 +164,17 @@ impl Refresher {
                     // A former leader's flights cannot commit, and would block their keys.
                     self.end_flights(shard, Some(NO_TERM));
                     self.metrics.failover_active(shard, true);
+                    self.reconfigured.send_replace(());
                 } else if !is_active && active.remove(&shard) {
                     tracing::info!(shard, "leaving failover mode");
                     self.metrics.failover_active(shard, false);
+                    self.reconfigured.send_replace(());
                     has_left = true;
                 }
             }
             let FailoverState { overlay, breakers } = &self.failover;
-            if active.is_empty() {
+            let first = self.breaker_replica();
+            if active.is_empty() && first.is_none_or(|first| first.leaderless_for().is_none()) {
                 breakers.lock().clear();
             }
             // A flight may add an entry just after its shard has left.
@@ -185,6 +182,9 @@ impl Refresher {
                 overlay.retain_shards(|shard| active.contains(&shard));
             }
             self.metrics.failover_overlay_bytes(overlay.bytes());
+            if !lacks_leader && active.is_empty() {
+                let _ = reconfigured.changed().await;
+            }
         }
     }
 }

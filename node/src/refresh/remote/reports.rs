@@ -25,6 +25,8 @@ use crate::{
 
 /// The batching interval for due keys.
 const DUE_EVERY: Duration = Duration::from_millis(50);
+/// Replaces it on a node without upstreams, where no key is due.
+const WITHOUT_UPSTREAMS_EVERY: Duration = Duration::from_millis(100);
 /// The batching interval for read keys.
 const READ_EVERY: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -35,20 +37,37 @@ const KEYS_MAX: usize = 4_000;
 
 impl Refresher {
     pub(crate) async fn report_reads(self: Arc<Self>) {
-        let mut every = task::every(DUE_EVERY);
-        let mut waited = Duration::ZERO;
+        let mut reconfigured = self.reconfigured.subscribe();
+        let (mut waited, mut is_synced) = (Duration::ZERO, false);
         loop {
-            waited += self.tick(&mut every).await;
+            let interval = if self.has_upstreams() {
+                DUE_EVERY
+            } else {
+                WITHOUT_UPSTREAMS_EVERY
+            };
+            task::until_next(interval).await;
+            waited += interval;
             self.marks.tick();
-            self.sync_access_times().await;
+            if !is_synced || matches!(reconfigured.has_changed(), Ok(true)) {
+                reconfigured.mark_unchanged();
+                is_synced = self.sync_access_times().await;
+            }
             let has_reads = waited >= READ_EVERY;
             if has_reads {
                 waited = Duration::ZERO;
             }
+            let is_idle = has_reads && !self.marks.take_activity();
             let report = self.marks.take_report(has_reads);
             let by_shard = self.by_shard(report).into_iter();
             let reports = by_shard.map(|(shard, report)| self.report(shard, report));
             futures::future::join_all(reports).await;
+            if is_idle && is_synced {
+                tokio::select! {
+                    () = self.marks.activity() => {}
+                    _ = reconfigured.changed() => is_synced = false,
+                }
+                waited = READ_EVERY;
+            }
         }
     }
 
@@ -86,7 +105,7 @@ impl Refresher {
         let marks = hashes.iter().zip(read_at).take(MARKS_MAX);
         marks.for_each(|(&hash, &at)| self.marks.mark(KeyHash(hash), at));
         if !hashes.is_empty() {
-            self.heard_of.lock().insert(shard);
+            self.wakeups.request_rescan(shard);
         }
     }
 
@@ -99,20 +118,26 @@ impl Refresher {
     }
 
     /// Sends all known access times once to each shard's leader, if that is another node. They
-    /// include the reads reported to this node while it led.
-    pub(crate) async fn sync_access_times(&self) {
-        let mut informed = BTreeSet::new();
+    /// include the reads reported to this node while it led. Returns whether every shard has a leader
+    /// that has them.
+    pub(crate) async fn sync_access_times(&self) -> bool {
+        let (mut informed, mut is_complete) = (BTreeSet::new(), true);
         for replica in self.replicas.replicas() {
-            let leader = replica.leader().filter(|leader| !leader.is_self);
-            let Some(leader) = leader else { continue };
+            let Some(leader) = replica.leader() else {
+                is_complete = false;
+                continue;
+            };
             let known = self.reported.load().get(&replica.shard()).copied();
-            if known.is_none_or(|reported| reported.leader != leader) {
+            if !leader.is_self && known.is_none_or(|reported| reported.leader != leader) {
                 let is_repeat = informed.contains(&leader.id);
                 if self.send_access_times(replica, leader, is_repeat).await {
                     informed.insert(leader.id);
+                } else {
+                    is_complete = false;
                 }
             }
         }
+        is_complete
     }
 
     /// Sends the access times of a shard's keys, and returns whether the leader received them. With hash

@@ -1,4 +1,5 @@
-//! Refresh-ahead: polls the due index of each shard that this node leads.
+//! Refresh-ahead: reads the due index of each shard that this node leads. A shard without writes or
+//! due keys sleeps until its next deadline (`wakeups.rs`).
 //!
 //! ```text
 //! index:   overdue when this node began to lead │ due since
@@ -12,24 +13,24 @@
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
-use holdfast_proto::{Key, peer::UpstreamRecord, timeline::Millis};
+use holdfast_proto::{Key, timeline::Millis};
 use holdfast_raft::{InMemory, Replica, View, task};
 
 use super::{
     cursor::DueCursor,
-    overdue::{IndexScan, OverdueQueue, RELEASED_PER_POLL, REPORTS_MS},
+    overdue::{IndexScan, OverdueQueue, REPORTS_MS},
 };
 use crate::{
     policy::{Policy, Refresh, rules::Rules},
-    refresh::{
-        GateState, Need, Refresher,
-        backlog::DueBacklog,
-        breaker::BreakerVerdict,
-        fetch::queue::{FetchCause, FetchQueue},
-    },
+    refresh::{GateState, Need, Refresher, backlog::DueBacklog, fetch::queue::FetchCause},
 };
 
-const SCAN_EVERY: Duration = Duration::from_millis(50);
+pub(super) const SCAN_EVERY: Duration = Duration::from_millis(50);
+/// A shard is polled for this long after a write, so that frequent writes do not each cost a search
+/// for the next deadline.
+const AWAKE_AFTER_WRITE: Duration = Duration::from_secs(1);
+/// The longest sleep, which bounds that search.
+const SLEEP_MAX_MS: Millis = 60_000;
 /// Rows per read of the due index.
 const ROWS: usize = 1_000;
 const ROWS_PER_POLL: usize = 64_000;
@@ -38,8 +39,6 @@ const OVERDUE_PER_POLL: usize = 10_000;
 /// The interval of full rescans under `refresh: always`. Nothing else retries an unread key whose
 /// failure was evicted from the tracker.
 const FULL_RESCAN_MS: Millis = 600_000;
-/// Failed keys retried per poll while the breaker is half open.
-const PROBES_PER_POLL: usize = 3;
 /// The initial delay between rescans for keys to probe a half-open upstream with.
 const PROBES_AGAIN_MS: Millis = 2_000;
 /// The delay doubles with each rescan up to this limit, because the upstream may have no keys at all.
@@ -56,6 +55,8 @@ struct SchedulerState {
     /// The hash of the policies under which keys were skipped.
     policy_hash: u64,
     all_again_at: Millis,
+    /// When a suspended upstream next needs attention, or the longest sleep ends.
+    recheck_at: Millis,
 }
 
 struct SuspendedUpstream {
@@ -93,7 +94,17 @@ impl SchedulerState {
             held: HashMap::new(),
             policy_hash,
             all_again_at: now + FULL_RESCAN_MS,
+            recheck_at: now,
         }
+    }
+
+    /// Returns when the next poll is needed unless something happens, or `None` if work remains.
+    async fn next_deadline(&self, replica: &Replica, now: Millis) -> Option<Millis> {
+        if !self.overdue.is_done() || self.due.is_before(now.saturating_add(1)) {
+            return None;
+        }
+        let next = self.due.rows(replica, self.recheck_at, 1).await.ok()?;
+        Some(next.first().map_or(self.recheck_at, |row| row.0))
     }
 
     fn backlog(&self, now: Millis) -> DueBacklog {
@@ -106,25 +117,63 @@ impl SchedulerState {
 
 impl Refresher {
     pub(crate) async fn refresh_due(self: Arc<Self>, replica: Arc<Replica>) {
+        let shard = replica.shard();
+        let (mut leads, mut applied) = (replica.watch_leads(), replica.watch_applied());
+        let mut reloaded = self.reloaded.subscribe();
         let mut every = task::every(SCAN_EVERY);
-        let mut watch: Option<SchedulerState> = None;
+        let mut state: Option<SchedulerState> = None;
+        let (mut revision, mut awake_until) = (0, Duration::ZERO);
         loop {
-            self.tick(&mut every).await;
+            every.tick().await;
+            leads.mark_unchanged();
+            applied.mark_unchanged();
+            reloaded.mark_unchanged();
             let Some(term) = replica.leads() else {
                 // Keep the state: a leader whose lease lapses briefly resumes in the same term, and
                 // no other node has led meanwhile.
-                self.set_due_backlog(replica.shard(), None);
+                self.set_due_backlog(shard, None);
+                let _ = leads.changed().await;
                 continue;
             };
             let now = replica.now();
-            if watch.as_ref().is_none_or(|watch| watch.term != term) {
-                watch = Some(SchedulerState::new(term, now, self.policy_hash()));
+            if state.as_ref().is_none_or(|state| state.term != term) {
+                state = Some(SchedulerState::new(term, now, self.policy_hash()));
             }
-            let Some(watch) = &mut watch else { continue };
-            if let Err(error) = self.poll_due(&replica, watch, now).await {
-                tracing::warn!(%error, shard = replica.shard(), "cannot read the refresh index");
+            let Some(watch) = &mut state else { continue };
+            if !self.has_upstreams() {
+                self.set_due_backlog(shard, Some(DueBacklog::default()));
+                tokio::select! {
+                    _ = leads.changed() => {}
+                    _ = reloaded.changed() => {}
+                }
+                // Keys that came due meanwhile count as overdue.
+                let now = replica.now();
+                watch.due = DueCursor::at(now);
+                watch.overdue.rescan(0, now);
+                continue;
             }
-            self.set_due_backlog(replica.shard(), Some(watch.backlog(now)));
+            let latest = replica.applied().revision;
+            if std::mem::replace(&mut revision, latest) != latest {
+                awake_until = self.clock.monotonic() + AWAKE_AFTER_WRITE;
+            }
+            let polled = self.poll_due(&replica, watch, now).await;
+            self.set_due_backlog(shard, Some(watch.backlog(now)));
+            if let Err(error) = polled {
+                tracing::warn!(%error, shard, "cannot read the refresh index");
+                continue;
+            }
+            if self.clock.monotonic() < awake_until {
+                continue;
+            }
+            let Some(deadline) = watch.next_deadline(&replica, now).await else {
+                continue;
+            };
+            tokio::select! {
+                () = self.wakeups.sleep_until(shard, deadline) => {}
+                _ = applied.changed() => {}
+                _ = leads.changed() => {}
+                _ = reloaded.changed() => {}
+            }
         }
     }
 
@@ -134,7 +183,7 @@ impl Refresher {
         watch: &mut SchedulerState,
         now: Millis,
     ) -> io::Result<()> {
-        let has_heard = self.heard_of.lock().remove(&replica.shard());
+        let has_heard = self.wakeups.take_rescan(replica.shard());
         if now < watch.began + REPORTS_MS {
             return Ok(());
         }
@@ -187,25 +236,28 @@ impl Refresher {
         }
     }
 
-    /// For each upstream that may be called, retries keys whose backoff has ended. After a
-    /// suspension or an overload, also rescans for the keys that were skipped.
+    /// Rescans for the keys that were skipped during an upstream's suspension or overload, and for
+    /// keys to probe it with.
     fn poll_upstreams(
-        self: &Arc<Self>,
+        &self,
         rules: &Rules,
         replica: &Arc<Replica>,
         watch: &mut SchedulerState,
         now: Millis,
     ) {
+        watch.recheck_at = now + SLEEP_MAX_MS;
         for upstream in rules.upstreams() {
             let queue = self.queue(upstream.name());
             let name = queue.upstream();
-            let record = replica.upstream(name);
-            let retries = match queue.gate.local_state(record.as_ref(), now) {
-                GateState::Paused | GateState::Open { .. } => {
+            let record = self.upstream_record(replica, name);
+            match queue.gate.local_state(record.as_ref(), now) {
+                state @ (GateState::Paused | GateState::Open { .. }) => {
                     watch
                         .held
                         .insert(name.clone(), SuspendedUpstream::since(now));
-                    continue;
+                    if let GateState::Open { until } = state {
+                        watch.recheck_at = watch.recheck_at.min(until);
+                    }
                 }
                 GateState::HalfOpen => {
                     let held = watch.held.entry(name.clone());
@@ -213,7 +265,7 @@ impl Refresher {
                     if watch.overdue.is_done() && held.takes_turn(now) {
                         watch.overdue.rescan(0, now);
                     }
-                    PROBES_PER_POLL
+                    watch.recheck_at = watch.recheck_at.min(held.probes_again_at.max(now + 1));
                 }
                 GateState::Closed => {
                     if watch.held.remove(name).is_some() {
@@ -223,27 +275,8 @@ impl Refresher {
                         watch.overdue.rescan(since, now);
                     }
                     self.forget_breaker(replica, &queue, record.as_ref());
-                    RELEASED_PER_POLL
-                }
-            };
-            for key in queue.gate.failures.retries(now, retries) {
-                if let Some(own) = self.replicas.of_key(&key) {
-                    self.refresh_if_due(rules, own, &key);
                 }
             }
-        }
-    }
-
-    /// Clears the replicated record of a breaker that is no longer configured.
-    fn forget_breaker(
-        &self,
-        replica: &Arc<Replica>,
-        queue: &FetchQueue,
-        record: Option<&UpstreamRecord>,
-    ) {
-        let is_known = record.is_some_and(|record| record.probe_at_ms != 0);
-        if is_known && queue.gate.may_forget_breaker(replica.shard()) {
-            self.replicate_verdict_in(queue, replica, BreakerVerdict::Closes);
         }
     }
 
@@ -265,7 +298,7 @@ impl Refresher {
             // Keys of a suspended upstream are rescanned when it resumes, and must not delay
             // others.
             if let Some((policy, _)) = self.why_due(rules, replica, key)
-                && !self.queue(&policy.upstream).is_suspended(replica, now)
+                && !self.is_suspended(&self.queue(&policy.upstream), replica, now)
             {
                 watch.overdue.found(key.clone(), now);
             }
@@ -277,7 +310,12 @@ impl Refresher {
         Ok(())
     }
 
-    fn refresh_if_due(self: &Arc<Self>, rules: &Rules, replica: &Arc<Replica>, key: &Key) {
+    pub(super) fn refresh_if_due(
+        self: &Arc<Self>,
+        rules: &Rules,
+        replica: &Arc<Replica>,
+        key: &Key,
+    ) {
         if let Some((policy, cause)) = self.why_due(rules, replica, key) {
             self.request_refresh_with(policy, replica, key, cause, Need::IfDue);
         }

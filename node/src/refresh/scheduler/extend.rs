@@ -48,18 +48,26 @@ impl Refresher {
     pub(crate) async fn extend_stale_windows(self: Arc<Self>) {
         let mut history = PolicyHistory::new(&self.rules.load());
         let mut scanned = HashSet::new();
+        let mut reconfigured = self.reconfigured.subscribe();
         loop {
             task::until_next(POLL_INTERVAL).await;
+            reconfigured.mark_unchanged();
             if history.update(&self.rules.load()) {
                 scanned.clear();
             }
             let pending: Vec<Arc<Replica>> = self
                 .replicas
                 .replicas()
-                .filter(|replica| !scanned.contains(&replica.shard()) && can_extend(replica))
+                .filter(|replica| !scanned.contains(&replica.shard()) && replica.leads().is_some())
                 .cloned()
                 .collect();
+            if pending.is_empty() {
+                let _ = reconfigured.changed().await;
+            }
             for replica in pending {
+                if !can_extend(&replica) {
+                    continue;
+                }
                 let shard = replica.shard();
                 match self.extend_shard(&replica, &history).await {
                     Ok(true) => _ = scanned.insert(shard),

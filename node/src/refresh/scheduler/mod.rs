@@ -5,4 +5,7 @@ mod cursor;
 mod due;
 mod extend;
 mod overdue;
+mod wakeups;
 mod warm;
+
+pub(super) use self::wakeups::Wakeups;

@@ -54,10 +54,13 @@ impl Refresher {
     pub(crate) async fn warm_up(self: Arc<Self>, replica: Arc<Replica>) {
         let mut every = task::every(POLL_INTERVAL);
         let mut known: Option<WarmUpState> = None;
+        let (mut leads, mut reloaded) = (replica.watch_leads(), self.reloaded.subscribe());
         loop {
-            every.tick().await;
+            leads.mark_unchanged();
+            reloaded.mark_unchanged();
             let Some(term) = replica.leads() else {
                 known = None;
+                let _ = leads.changed().await;
                 continue;
             };
             let policy_hash = self.rules.load().hash();
@@ -85,6 +88,13 @@ impl Refresher {
             for key in missing.round.split_off(rest) {
                 self.request_warm(&key, &replica, term, &missing.fetched);
             }
+            if missing.keys.is_empty() {
+                tokio::select! {
+                    _ = leads.changed() => {}
+                    _ = reloaded.changed() => {}
+                }
+            }
+            every.tick().await;
         }
     }
 
@@ -119,7 +129,7 @@ impl Refresher {
             return;
         };
         let queue = self.queue(&policy.upstream);
-        let record = replica.upstream(&policy.upstream);
+        let record = self.upstream_record(replica, &policy.upstream);
         let failing = queue
             .gate
             .closed_by(key, None, record.as_ref(), replica.now());

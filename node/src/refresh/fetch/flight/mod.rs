@@ -23,8 +23,8 @@ use holdfast_proto::{
     Key, Revision, content_hash,
     limits::{FETCH_TIMEOUT_MAX, VALUE_BYTES_MAX},
     peer::{
-        self, CommitFetch, Directives, SetBreaker, UpstreamRecord, Validators, command::Op,
-        commit_fetch, outcome,
+        self, CommitFetch, Directives, UpstreamRecord, Validators, command::Op, commit_fetch,
+        outcome,
     },
     timeline::Millis,
     v1::{FailureClass, Origin},
@@ -43,12 +43,7 @@ use crate::{
         ExplicitSettings, Matched, OnNotFound, Policy, accept::PreviousValue, directives, millis,
         rules::Rules,
     },
-    refresh::{
-        Refresher,
-        breaker::{BreakerVerdict, open_for},
-        failover::NO_TERM,
-        is_due,
-    },
+    refresh::{Refresher, failover::NO_TERM, is_due},
     telemetry::trace,
     upstream::{CacheDirectives, Content, FetchFailed, FetchParams, Upstream, Value, cause},
 };
@@ -148,7 +143,7 @@ impl Refresher {
         let due_since = match replica.in_memory(key) {
             InMemory::Found(view) => {
                 let may_be_fetched = view.is_live(now) || cause == FetchCause::Always;
-                let record = replica.upstream(&policy.upstream);
+                let record = self.upstream_record(replica, &policy.upstream);
                 let (live, record) = (Some(&view), record.as_ref());
                 let skipped =
                     || outcome_without_fetch(&queue, key, policy, live, record, now, need);
@@ -235,60 +230,6 @@ impl Refresher {
             () = flight.ended() => {}
             () = fetched => {}
         }
-    }
-
-    /// Replicates a verdict to every shard that this node leads, since they share one breaker.
-    fn replicate_verdict(&self, queue: &FetchQueue, verdict: BreakerVerdict) {
-        let upstream = &**queue.upstream();
-        match verdict {
-            BreakerVerdict::Opens => {
-                tracing::warn!(upstream, "circuit breaker opened: the upstream is failing")
-            }
-            BreakerVerdict::Closes => tracing::info!(
-                upstream,
-                "circuit breaker closed: the upstream has recovered"
-            ),
-        }
-        let mut replicas = self.replicas.replicas();
-        if replicas.any(|replica| self.is_failing_over(replica)) {
-            self.keep_verdict(queue, verdict);
-        }
-        for replica in self.replicas.replicas() {
-            if replica.leads().is_some() {
-                self.replicate_verdict_in(queue, replica, verdict);
-            }
-        }
-    }
-
-    /// Replicates a verdict in one shard, for the followers and the next leader.
-    pub(crate) fn replicate_verdict_in(
-        &self,
-        queue: &FetchQueue,
-        replica: &Arc<Replica>,
-        verdict: BreakerVerdict,
-    ) {
-        let open_ms = match (verdict, queue.gate.breaker()) {
-            _ if !replica.has_barriers() => return,
-            (BreakerVerdict::Opens, None) => return,
-            (BreakerVerdict::Opens, Some(settings)) => {
-                let record = replica.upstream(queue.upstream());
-                let since = record.map_or(0, |record| record.failing_since_ms);
-                let failing_for = match since {
-                    0 => Duration::ZERO,
-                    since => Duration::from_millis(replica.now().saturating_sub(since)),
-                };
-                millis(open_for(&settings, failing_for))
-            }
-            (BreakerVerdict::Closes, _) => 0,
-        };
-        let upstream = queue.upstream().to_string();
-        let op = Op::SetBreaker(SetBreaker { upstream, open_ms });
-        let (replica, deadline) = (replica.clone(), self.clock.deadline(COMMIT_TIMEOUT));
-        self.tasks.spawn("tell breaker", async move {
-            if let Err(error) = replica.write(op, None, &deadline).await {
-                tracing::debug!(%error, "cannot replicate the circuit breaker state");
-            }
-        });
     }
 
     async fn log_failure(&self, flight: &Flight, commit: CommitFetch) {

@@ -29,7 +29,6 @@ use super::{
 };
 use crate::{
     refresh::{
-        GateState,
         access_times::own_key,
         breaker::gate::UpstreamGate,
         status_map::{StatusGuard, StatusMap},
@@ -357,8 +356,18 @@ impl FetchQueue {
     /// Takes the earliest due time of the shard's skipped refreshes, once the backlog is at most half full.
     pub(crate) fn take_passed_over(&self, shard: ShardId) -> Option<Millis> {
         let mut flights = self.flights.lock();
-        let has_room = 2 * flights.slots.waiting() <= flights.slots.limits().max_backlog;
+        let has_room = flights.has_room();
         has_room.then(|| flights.passed_over.remove(&shard))?
+    }
+
+    /// Returns the shards for which `take_passed_over` has a time.
+    pub(crate) fn passed_over_shards(&self) -> Vec<ShardId> {
+        let flights = self.flights.lock();
+        if flights.has_room() {
+            flights.passed_over.keys().copied().collect()
+        } else {
+            Vec::new()
+        }
     }
 
     /// Releases a slot after the upstream has responded, and returns the flights that can start.
@@ -463,13 +472,6 @@ impl FetchQueue {
         }
     }
 
-    /// Returns whether the upstream is paused or its breaker is open, as this node sees it.
-    pub(crate) fn is_suspended(&self, replica: &Replica, now: Millis) -> bool {
-        let record = replica.upstream(&self.upstream);
-        let state = self.gate.local_state(record.as_ref(), now);
-        matches!(state, GateState::Paused | GateState::Open { .. })
-    }
-
     pub(crate) fn is_idle(&self) -> bool {
         self.count.load(Ordering::Relaxed) == 0
     }
@@ -514,6 +516,10 @@ impl FlightTable {
 
     fn all(&self) -> impl Iterator<Item = &Arc<Flight>> {
         self.by_key.values().map(|claim| &claim.flight)
+    }
+
+    fn has_room(&self) -> bool {
+        2 * self.slots.waiting() <= self.slots.limits().max_backlog
     }
 
     /// Returns whether `flight` is still its key's current flight.

@@ -34,6 +34,7 @@ impl Refresher {
         if !self.wait_for_membership().await {
             return;
         }
+        let mut reloaded = self.reloaded.subscribe();
         loop {
             let rules = self.rules.load_full();
             self.gaps.lock().clear();
@@ -43,7 +44,7 @@ impl Refresher {
                     .map(|upstream| self.follow_upstream(&rules, upstream)),
             );
             tokio::select! {
-                () = self.other_rules.notified() => {}
+                _ = reloaded.changed() => {}
                 () = async {
                     followed.await;
                     std::future::pending().await

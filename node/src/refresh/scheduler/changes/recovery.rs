@@ -264,7 +264,8 @@ impl GapRecovery {
     }
 
     fn is_blocked(&self, end: GapEnd) -> bool {
-        let is_suspended = self.queue.is_suspended(&self.replica, self.replica.now());
+        let now = self.replica.now();
+        let is_suspended = self.refresher.is_suspended(&self.queue, &self.replica, now);
         self.replica.leads() != Some(end.term) || is_suspended
     }
 
