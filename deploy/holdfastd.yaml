@@ -46,7 +46,8 @@ cluster:
   expect: 1
   ## Peer addresses of the nodes; may include this node's. If empty, the node is a single-node cluster.
   discover: []
-  ## The number of Raft groups that keys are spread over: 1 to 256. Used only when the cluster forms.
+  ## The number of Raft groups that keys are spread over: 1 to 256. Used only when the cluster forms. Their leaders
+  ## spread evenly over the voters.
   shards: 1
   ## The part of a key that selects its shard: `whole_key`, or `hash_tags` for the text between `{` and `}`. With several
   ## shards, only keys with the same hash tag can share a transaction. Used only when the cluster forms.

@@ -110,11 +110,12 @@ impl Replicas {
         )?);
         let tasks = Tasks::new(events.clone());
         let local = Arc::new(LocalNode::new(options, clock, identity));
+        let placement = Arc::new(LeaderPlacement::new(local.clone()));
         let replicas = Arc::new(Self {
             bootstrap: Arc::new(Bootstrap::new(local.clone())),
-            changes: Arc::new(ChangeCoordinator::new(local.clone())),
+            changes: Arc::new(ChangeCoordinator::new(local.clone(), placement.clone())),
             contact: Arc::new(HelloExchange::new(local.clone())),
-            placement: Arc::new(LeaderPlacement::new(local.clone())),
+            placement,
             maintenance: Arc::new(NodeMaintenance::new(local.clone(), log.clone(), space)),
             budgets: Arc::new(SharedBudgets::new(&stores.memory_budget())),
             local,
@@ -376,7 +377,7 @@ impl Replicas {
     }
 
     /// Transfers the leadership of every shard to the voter `to` or, if that is empty, to the most
-    /// up-to-date voter. Returns the name of shard 0's new leader.
+    /// up-to-date voter, and suspends leader balancing. Returns the name of shard 0's new leader.
     pub async fn transfer_leader(&self, to: &str) -> Result<String, ChangeError> {
         self.changes.transfer_leader(to).await
     }
@@ -496,6 +497,9 @@ impl Replicas {
         if !self.local.open(opened) {
             return Err(io::Error::other("this node already belongs to a cluster"));
         }
+        if let Some(formation) = formation {
+            self.placement.stagger_first_elections(&formation.members);
+        }
         self.local.set_membership(Membership::Member);
         self.report_ignored_slot_rule();
         Ok(())
@@ -541,13 +545,16 @@ impl Replicas {
 
     // ---- stopping ----
 
-    /// Transfers leadership to other voters. Call it before the listeners close.
+    /// Makes this node decline leadership transfers from now on. Call it when shutdown begins.
+    pub fn decline_leadership(&self) {
+        self.local.begin_to_stop();
+    }
+
+    /// Transfers leadership to other voters, and declines it from now on. Call it before the
+    /// listeners close.
     pub async fn hand_over(&self) {
-        for replica in self.replicas() {
-            if replica.leader().is_some_and(|leader| leader.is_self) && replica.voters().len() > 1 {
-                replica.hand_over(None).await;
-            }
-        }
+        self.decline_leadership();
+        self.placement.hand_over_all().await;
     }
 
     /// Stops and flushes the replicas. The node sends nothing to peers afterwards.

@@ -296,6 +296,7 @@ impl Node {
     async fn mark_not_ready(&self) {
         tracing::info!("stopping");
         self.parts.readiness.stop();
+        self.parts.replicas.decline_leadership();
         self.tasks.stop().await;
         ready::set_health(&self.health, false).await;
     }

@@ -98,6 +98,8 @@ pub(crate) struct LocalNode {
     identity: IdentityFile,
     /// A random ID of this process.
     session: u64,
+    /// Set when shutdown begins. The node then declines leadership.
+    stopping: AtomicBool,
     /// Set during shutdown, when the node stops responding to `Hello`.
     closing: AtomicBool,
     /// Cancelled when an operator asks the node to stop.
@@ -154,6 +156,7 @@ impl LocalNode {
             clock,
             identity,
             session: identity::random_id(),
+            stopping: AtomicBool::new(false),
             closing: AtomicBool::new(false),
             drain: CancellationToken::new(),
             membership: watch::Sender::new(Membership::Forming("starting".into())),
@@ -230,6 +233,25 @@ impl LocalNode {
 
     pub(crate) async fn asked_to_drain(&self) {
         self.drain.cancelled().await;
+    }
+
+    pub(crate) fn begin_to_stop(&self) {
+        self.stopping.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Relaxed)
+    }
+
+    /// Returns the reason a leader should not choose `replica` as its successor.
+    pub(crate) fn why_declining_leadership(&self, replica: &Replica) -> Option<&'static str> {
+        if self.is_stopping() {
+            return Some("this node is stopping");
+        }
+        // Placement would otherwise return leadership to this node, and stop the shard's writes.
+        let has_placement = self.shards() > 1 || !self.options.leader_regions.is_empty();
+        (has_placement && replica.stalled_recently())
+            .then_some("this node recently failed to replicate as leader")
     }
 
     pub(crate) fn begin_to_close(&self) {

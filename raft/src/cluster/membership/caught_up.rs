@@ -8,7 +8,7 @@ use super::{CAUGHT_UP_ENTRIES, entries_behind};
 use crate::{replica::Replica, transport::Peers};
 
 /// How long a member must stay caught up.
-const STABLE_FOR: Duration = Duration::from_secs(5);
+pub(super) const STABLE_FOR: Duration = Duration::from_secs(5);
 
 /// The time since which each member has been caught up, per shard that this node leads.
 #[derive(Debug, Default)]
@@ -25,10 +25,5 @@ impl CaughtUpTracker {
             return false;
         }
         now.saturating_sub(*since.entry(of).or_insert(now)) >= STABLE_FOR
-    }
-
-    /// Restarts the member's waiting period.
-    pub(super) fn forget(&self, group: &Replica, member: u64) {
-        self.0.lock().remove(&(group.shard(), member));
     }
 }

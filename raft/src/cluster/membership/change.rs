@@ -13,11 +13,11 @@ use holdfast_proto::{
 };
 
 use super::{
-    CAUGHT_UP_ENTRIES, CHANGE_TIMEOUT, entries_behind, members_of, propose, rules,
+    CAUGHT_UP_ENTRIES, CHANGE_TIMEOUT, LeaderPlacement, entries_behind, members_of, propose, rules,
     status::request_report, unexpected,
 };
 use crate::{
-    cluster::{bootstrap::discovery, local::LocalNode, succession},
+    cluster::{bootstrap::discovery, concurrent::try_concurrently, local::LocalNode, succession},
     error::{ChangeError, WriteError},
     replica::{ReadRequirement, Replica},
     runtime::clock::Deadline,
@@ -26,6 +26,7 @@ use crate::{
 
 const POLL_EVERY: Duration = Duration::from_millis(50);
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+const SUSPEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A membership change requested by an operator.
 #[derive(Debug, Clone)]
@@ -38,6 +39,8 @@ pub(crate) enum MemberChange {
         id: Option<u64>,
     },
     TransferLeader(String),
+    /// Goes to every member, not to a leader.
+    SuspendBalancing,
 }
 
 impl TryFrom<Option<change_member_request::Change>> for MemberChange {
@@ -52,6 +55,7 @@ impl TryFrom<Option<change_member_request::Change>> for MemberChange {
                 Ok(Self::Remove { name, id: Some(id) })
             }
             change_member_request::Change::TransferLeaderTo(name) => Ok(Self::TransferLeader(name)),
+            change_member_request::Change::SuspendBalancing(_) => Ok(Self::SuspendBalancing),
         }
     }
 }
@@ -66,6 +70,7 @@ impl From<MemberChange> for change_member_request::Change {
                 Self::RemoveMember(RemoveMember { name, id })
             }
             MemberChange::TransferLeader(name) => Self::TransferLeaderTo(name),
+            MemberChange::SuspendBalancing => Self::SuspendBalancing(true),
         }
     }
 }
@@ -85,6 +90,7 @@ pub(crate) enum Admission {
 
 pub(crate) struct ChangeCoordinator {
     local: Arc<LocalNode>,
+    placement: Arc<LeaderPlacement>,
     /// Serialises changes to the voters, so that each sees the result of the previous one.
     changing: tokio::sync::Mutex<()>,
 }
@@ -92,9 +98,10 @@ pub(crate) struct ChangeCoordinator {
 // ---- on any node ----
 
 impl ChangeCoordinator {
-    pub(crate) fn new(local: Arc<LocalNode>) -> Self {
+    pub(crate) fn new(local: Arc<LocalNode>, placement: Arc<LeaderPlacement>) -> Self {
         Self {
             local,
+            placement,
             changing: tokio::sync::Mutex::default(),
         }
     }
@@ -145,27 +152,54 @@ impl ChangeCoordinator {
         asked.map(|_| ()).map_err(failed)
     }
 
-    /// Transfers the leadership of every shard. Returns the name of shard 0's new leader.
+    /// Transfers the leadership of every shard, and suspends balancing. Returns the name of shard
+    /// 0's new leader.
     pub(crate) async fn transfer_leader(&self, to: &str) -> Result<String, ChangeError> {
-        let deadline = self.local.clock().deadline(CHANGE_TIMEOUT);
-        let mut leader = String::new();
-        // Shard 0 goes last, because its leader is the one returned.
-        for replica in self.local.replicas().rev() {
-            leader = loop {
-                let transfer = MemberChange::TransferLeader(to.into());
-                let leader = self.run(replica.shard(), transfer).await?.leader;
-                if to.is_empty() || leader == to {
-                    break leader;
-                }
-                // If a third voter won the election, repeat the transfer from that voter.
-                if deadline.has_passed() {
-                    return Err(ChangeError::Refused(format!(
-                        "`{leader}` was elected instead of `{to}`"
-                    )));
-                }
-            };
+        // Shard 0 goes first, so that a refused request does not suspend balancing.
+        let leader = self.transfer_shard(0, to).await?;
+        let shards = self.local.shards();
+        if shards > 1 {
+            self.suspend_balancing().await;
+            try_concurrently((1..shards).map(|shard| self.transfer_shard(shard, to))).await?;
         }
         Ok(leader)
+    }
+
+    async fn transfer_shard(&self, shard: ShardId, to: &str) -> Result<String, ChangeError> {
+        let deadline = self.local.clock().deadline(CHANGE_TIMEOUT);
+        loop {
+            let transfer = MemberChange::TransferLeader(to.into());
+            let leader = self.run(shard, transfer).await?.leader;
+            if to.is_empty() || leader == to {
+                return Ok(leader);
+            }
+            // If a third voter won the election, repeat the transfer from that voter.
+            if deadline.has_passed() {
+                return Err(ChangeError::Refused(format!(
+                    "`{leader}` was elected instead of `{to}`"
+                )));
+            }
+        }
+    }
+
+    /// Suspends balancing on all members. Failures are ignored: a member that is unreachable leads
+    /// nothing, and one that does not know the request does not balance.
+    async fn suspend_balancing(&self) {
+        self.placement.suspend_balancing();
+        let Some(peers) = self.local.peers() else {
+            return;
+        };
+        let deadline = peers.clock().deadline(SUSPEND_TIMEOUT);
+        let mut others = peers.members();
+        others.retain(|member| member.id != peers.identity().node_id);
+        let requests = others.iter().map(|member| {
+            let request = ChangeMemberRequest {
+                header: None,
+                change: Some(MemberChange::SuspendBalancing.into()),
+            };
+            peers.call(peers.header(member.id, 0), &deadline, request)
+        });
+        join_all(requests).await;
     }
 
     /// Runs a change on the shard's leader. Roster changes go to shard 0.
@@ -300,6 +334,10 @@ impl ChangeCoordinator {
                 self.remove(first, &name, id).await.map(changed)
             }
             MemberChange::TransferLeader(name) => self.transfer(group, &name).await,
+            MemberChange::SuspendBalancing => {
+                self.placement.suspend_balancing();
+                Ok(ChangeOutcome::default())
+            }
         }
     }
 

@@ -6,7 +6,7 @@
 //! change      an operator's request, on any node ─► a command in shard 0
 //! reconcile   every leader ─► its Raft group follows the roster
 //! promotions  shard 0's leader ─► caught-up learners replace missing or dead voters
-//! placement   every leader ─► leadership moves to the preferred regions
+//! placement   every leader ─► leadership spreads over the voters of the preferred regions
 //! contact     the `Hello` handshake: verifies members and tracks their addresses
 //! health      problems of this node and of its followers
 //! status      the cluster status, from local state and the members' reports

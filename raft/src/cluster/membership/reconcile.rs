@@ -102,7 +102,7 @@ async fn step_group(
     differs
 }
 
-pub(super) fn group_of(group: &Replica) -> GroupMembership {
+fn group_of(group: &Replica) -> GroupMembership {
     GroupMembership {
         voters: group.voters().into_iter().collect(),
         learners: group.learners().into_iter().collect(),

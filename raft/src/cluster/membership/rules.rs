@@ -145,25 +145,6 @@ pub(super) fn successor(
     successor.map(|learner| learner.id)
 }
 
-/// Returns the voters whose region comes before the leader's in `preferred`, best first. Unlisted
-/// regions rank last.
-pub(super) fn better_leaders(
-    leader: u64,
-    voters: &BTreeSet<u64>,
-    members: &BTreeMap<u64, Member>,
-    preferred: &[String],
-) -> Vec<u64> {
-    let rank = |id: &u64| {
-        let region = members.get(id).map(|member| &member.region);
-        let at = preferred.iter().position(|one| Some(one) == region);
-        at.unwrap_or(preferred.len())
-    };
-    let own = rank(&leader);
-    let mut better: Vec<u64> = voters.iter().copied().filter(|id| rank(id) < own).collect();
-    better.sort_by_key(rank);
-    better
-}
-
 /// Checks that removing `gone` is safe: both the current and the remaining voters need a quorum in
 /// `alive`, the members that have just responded.
 pub(super) fn may_remove(
@@ -341,21 +322,6 @@ mod tests {
         assert_eq!(successor(3, &[1, 2], &[]), None);
         // Nobody can decide it, whoever else is alive.
         assert_eq!(successor(3, &[1, 4, 5], &[4, 5]), None);
-    }
-
-    #[test]
-    fn leaders_are_better_in_the_regions_that_come_first() {
-        let regions = [(1, "us"), (2, "eu"), (3, "ap"), (4, "eu")];
-        let members = regions.map(|(id, region)| (id, in_region(id, region)));
-        let members = BTreeMap::from(members);
-        let voters = ids(&[1, 2, 3, 4]);
-        let better = |leader, preferred: &[&str]| {
-            let preferred: Vec<String> = preferred.iter().map(ToString::to_string).collect();
-            better_leaders(leader, &voters, &members, &preferred)
-        };
-        assert_eq!(better(3, &["eu", "us"]), [2, 4, 1]);
-        assert_eq!(better(1, &["eu", "us"]), [2, 4]);
-        assert!(better(2, &["eu", "us"]).is_empty() && better(1, &[]).is_empty());
     }
 
     #[test]

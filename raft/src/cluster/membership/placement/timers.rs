@@ -1,0 +1,119 @@
+//! Decides when a leadership transfer is due. The target must have been fit for a while, and
+//! repeated transfers back off, so that a voter that keeps failing as leader rarely disrupts writes.
+
+use std::{collections::HashMap, time::Duration};
+
+use holdfast_proto::ShardId;
+
+use crate::cluster::{concurrent::SHARDS_AT_ONCE, membership::caught_up::STABLE_FOR};
+
+/// The pause after a transfer starts at `STABLE_FOR` and doubles this often, to 320 s.
+const DOUBLINGS_MAX: u32 = 6;
+/// The backoff starts anew after this long without a transfer.
+const FORGET_AFTER: Duration = Duration::from_secs(600);
+
+/// A shard, and the voter that should take it over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Transfer {
+    pub(super) shard: ShardId,
+    pub(super) voter: u64,
+    /// The voter's process. A restart clears its timers.
+    pub(super) session: Option<u64>,
+}
+
+/// Instants are monotonic.
+#[derive(Default)]
+pub(super) struct TransferTimers {
+    fit_since: HashMap<Transfer, Duration>,
+    backoffs: HashMap<Transfer, Backoff>,
+}
+
+struct Backoff {
+    attempted_at: Duration,
+    doublings: u32,
+}
+
+impl TransferTimers {
+    /// Takes a sample of the transfers whose targets are fit, grouped by shard and best first.
+    /// Returns those to attempt now: at most one per shard, and `SHARDS_AT_ONCE` in all.
+    pub(super) fn take_due(&mut self, now: Duration, fit: &[Transfer]) -> Vec<Transfer> {
+        let earlier = std::mem::take(&mut self.fit_since);
+        self.backoffs
+            .retain(|_, backoff| now < backoff.attempted_at + FORGET_AFTER);
+        let mut due: Vec<Transfer> = Vec::new();
+        for &transfer in fit {
+            let since = earlier.get(&transfer).copied().unwrap_or(now);
+            self.fit_since.insert(transfer, since);
+            let has_room = due.len() < SHARDS_AT_ONCE
+                && due.last().is_none_or(|last| last.shard != transfer.shard);
+            if has_room && now >= since + STABLE_FOR && self.attempt(now, transfer) {
+                due.push(transfer);
+            }
+        }
+        due
+    }
+
+    /// Records an attempt. Returns false if the previous one is too recent.
+    fn attempt(&mut self, now: Duration, transfer: Transfer) -> bool {
+        let doublings = match self.backoffs.get(&transfer) {
+            Some(last) if now < last.attempted_at + STABLE_FOR * 2u32.pow(last.doublings) => {
+                return false;
+            }
+            Some(last) => (last.doublings + 1).min(DOUBLINGS_MAX),
+            None => 0,
+        };
+        let backoff = Backoff {
+            attempted_at: now,
+            doublings,
+        };
+        self.backoffs.insert(transfer, backoff);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn transfer(shard: ShardId, voter: u64, session: u64) -> Transfer {
+        Transfer {
+            shard,
+            voter,
+            session: Some(session),
+        }
+    }
+
+    /// Returns the seconds, up to `end`, in which a transfer is attempted.
+    fn attempts(end: u64, fit_at: impl Fn(u64) -> Option<Transfer>) -> Vec<u64> {
+        let mut timers = TransferTimers::default();
+        let seconds = (0..end).filter(|&second| {
+            let due = timers.take_due(Duration::from_secs(second), fit_at(second).as_slice());
+            !due.is_empty()
+        });
+        seconds.collect()
+    }
+
+    #[test]
+    fn a_voter_must_stay_fit_for_five_seconds() {
+        let fit_at = |second: u64| (second != 4 && second != 9).then_some(transfer(0, 2, 1));
+        assert_eq!(attempts(17, fit_at), [15]);
+    }
+
+    #[test]
+    fn repeated_transfers_back_off_until_the_voter_restarts() {
+        let fit_at = |second: u64| Some(transfer(0, 2, second / 1000));
+        assert_eq!(
+            attempts(1008, fit_at),
+            [5, 10, 20, 40, 80, 160, 320, 640, 960, 1005]
+        );
+    }
+
+    #[test]
+    fn a_round_moves_a_bounded_number_of_shards_to_their_best_voters() {
+        let fit = (0..20).flat_map(|shard| [transfer(shard, 3, 1), transfer(shard, 2, 1)]);
+        let (fit, mut timers) = (fit.collect::<Vec<_>>(), TransferTimers::default());
+        assert!(timers.take_due(Duration::ZERO, &fit).is_empty());
+        let best: Vec<_> = (0..16).map(|shard| transfer(shard, 3, 1)).collect();
+        assert_eq!(timers.take_due(STABLE_FOR, &fit), best);
+    }
+}
