@@ -204,7 +204,8 @@ impl Node {
             options.disk_bytes_max,
         )
         .map_err(StartError::Storage)?;
-        let raft_threads = RaftThreads::start().map_err(StartError::Threads)?;
+        let shards = usize::from(config.cluster.shards);
+        let raft_threads = RaftThreads::start(shards).map_err(StartError::Threads)?;
         let opening = Replicas::open(options, stores, clock.clone(), metrics.clone());
         let opened = raft_threads.run(opening).await;
         let replicas = opened.map_err(|error| open_error(&config, error))?;

@@ -19,9 +19,7 @@ use tower::Service;
 
 use crate::telemetry::trace::Trace;
 
-/// One thread, because a cross-thread wakeup costs a single write more than its own work. Even the
-/// largest append delays a heartbeat by only a small part of a lease.
-const THREADS: usize = 1;
+const CORES_PER_THREAD: usize = 4;
 
 pub(super) struct RaftThreads {
     /// `None` only during drop.
@@ -29,9 +27,10 @@ pub(super) struct RaftThreads {
 }
 
 impl RaftThreads {
-    pub(super) fn start() -> io::Result<Self> {
+    pub(super) fn start(shards: usize) -> io::Result<Self> {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = Builder::new_multi_thread()
-            .worker_threads(THREADS)
+            .worker_threads(thread_count(cores, shards))
             .thread_name("raft")
             .enable_all()
             .build()?;
@@ -67,6 +66,12 @@ impl Drop for RaftThreads {
             runtime.shutdown_background();
         }
     }
+}
+
+/// Returns the number of Raft threads. One shard gets only one, because a cross-thread wakeup costs
+/// a single write more than its own work.
+fn thread_count(cores: usize, shards: usize) -> usize {
+    (cores / CORES_PER_THREAD).min(shards).max(1)
 }
 
 /// A service whose calls run on another runtime than its connections.
@@ -113,5 +118,17 @@ where
                 Err(error) => std::panic::resume_unwind(error.into_panic()),
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn threads_grow_with_cores_up_to_one_per_shard() {
+        assert_eq!(thread_count(2, 64), 1);
+        assert_eq!(thread_count(16, 64), 4);
+        assert_eq!(thread_count(16, 1), 1);
     }
 }
