@@ -8,7 +8,6 @@ pub(crate) mod majority_hash;
 pub(crate) mod network;
 pub(crate) mod proposer;
 pub(crate) mod quorum;
-mod rcu;
 pub(crate) mod read_index;
 pub(crate) mod snapshot;
 pub(crate) mod state_machine;

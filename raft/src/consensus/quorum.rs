@@ -7,6 +7,7 @@ use std::{
 };
 
 use openraft::type_config::async_runtime::watch::WatchReceiver;
+use smallvec::SmallVec;
 
 use super::RaftHandle;
 use crate::transport::Peers;
@@ -63,6 +64,12 @@ impl Quorum {
         !self.configs.is_empty() && self.configs.iter().all(|config| config.iter().eq([&id]))
     }
 
+    /// Returns the voter, if there is only one.
+    pub(crate) fn sole_voter(&self) -> Option<u64> {
+        let first = *self.configs.first()?.first()?;
+        self.is_only(first).then_some(first)
+    }
+
     pub(crate) fn is_reached(&self, agree: &BTreeSet<u64>) -> bool {
         self.configs
             .iter()
@@ -72,7 +79,8 @@ impl Quorum {
     /// Returns the latest instant that a quorum has reached, given each voter's own.
     pub(crate) fn latest(&self, reached: impl Fn(u64) -> Option<Duration>) -> Option<Duration> {
         let of_config = |config: &BTreeSet<u64>| {
-            let mut instants: Vec<_> = config.iter().map(|&voter| reached(voter)).collect();
+            let mut instants: SmallVec<[Option<Duration>; 8]> =
+                config.iter().map(|&voter| reached(voter)).collect();
             instants.sort_unstable_by(|one, other| other.cmp(one));
             instants.get(config.len() / 2).copied().flatten()
         };

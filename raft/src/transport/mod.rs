@@ -15,7 +15,6 @@ mod roster;
 mod round_trips;
 
 use std::{
-    collections::HashMap,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
@@ -23,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use foldhash::HashMap;
 use holdfast_proto::{
     ShardId,
     limits::PEER_MESSAGE_BYTES_MAX,

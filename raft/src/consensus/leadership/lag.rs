@@ -17,7 +17,7 @@ use std::{collections::BTreeMap, time::Duration};
 use holdfast_proto::peer::Confirmed;
 use parking_lot::Mutex;
 
-use crate::consensus::rcu::Rcu;
+use super::seq_cell::{SeqCell, Words, instant_from_word, instant_to_word};
 
 // ---- the replica's side ----
 
@@ -25,10 +25,10 @@ use crate::consensus::rcu::Rcu;
 pub(crate) struct LagTracker {
     /// A random offset that distinguishes this process's marks from an earlier process's.
     base: u64,
-    known: Rcu<LagState>,
+    known: SeqCell<LagState, 5>,
 }
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct LagState {
     current_at: Option<Duration>,
     /// Confirmed claims that may not be applied yet: the oldest and the newest.
@@ -47,7 +47,7 @@ impl LagTracker {
     pub(crate) fn new() -> Self {
         Self {
             base: rand::random(),
-            known: Rcu::default(),
+            known: SeqCell::default(),
         }
     }
 
@@ -106,6 +106,30 @@ impl LagState {
     fn current_at(&self, applied_index: u64) -> Option<Duration> {
         let reached = self.claims().filter(|claim| claim.index <= applied_index);
         reached.map(|claim| claim.at).max().max(self.current_at)
+    }
+}
+
+impl Words<5> for LagState {
+    fn to_words(&self) -> [u64; 5] {
+        let at = |claim: Option<LagClaim>| instant_to_word(claim.map(|claim| claim.at));
+        let index = |claim: Option<LagClaim>| claim.map_or(0, |claim| claim.index);
+        [
+            instant_to_word(self.current_at),
+            at(self.waiting),
+            index(self.waiting),
+            at(self.newest),
+            index(self.newest),
+        ]
+    }
+
+    #[inline]
+    fn from_words([current_at, waiting_at, waiting, newest_at, newest]: [u64; 5]) -> Self {
+        let claim = |at: u64, index: u64| instant_from_word(at).map(|at| LagClaim { at, index });
+        Self {
+            current_at: instant_from_word(current_at),
+            waiting: claim(waiting_at, waiting),
+            newest: claim(newest_at, newest),
+        }
     }
 }
 

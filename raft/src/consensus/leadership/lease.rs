@@ -4,15 +4,19 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::consensus::{quorum::Quorum, rcu::Rcu};
+use parking_lot::Mutex;
+
+use super::seq_cell::{SeqCell, Words, instant_from_word, instant_to_word};
+use crate::consensus::quorum::Quorum;
 
 /// The monotonic send times of acknowledged messages.
 #[derive(Default)]
 pub(crate) struct Lease {
-    acknowledged: Rcu<LeaseAcks>,
+    acknowledged: Mutex<LeaseAcks>,
+    summary: SeqCell<LeaseSummary, 4>,
 }
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct LeaseAcks {
     term: u64,
     by: BTreeMap<u64, Duration>,
@@ -20,20 +24,26 @@ struct LeaseAcks {
     by_quorum: Option<Duration>,
 }
 
+/// The part of [`LeaseAcks`] that requests read.
+#[derive(Default)]
+struct LeaseSummary {
+    term: u64,
+    by_quorum: Option<Duration>,
+    sole_voter: Option<u64>,
+}
+
 impl Lease {
     /// Updates the set of voters.
     pub(crate) fn know_quorum(&self, me: u64, quorum: Quorum) {
-        if self.acknowledged.read().quorum != quorum {
-            self.acknowledged.update(|acknowledged| {
-                acknowledged.quorum = quorum.clone();
-                acknowledged.count(me);
-            });
-        }
+        self.update(|acknowledged| {
+            acknowledged.quorum = quorum;
+            acknowledged.count(me);
+        });
     }
 
     /// Records that `voter` acknowledged a message sent at `sent_at` in `term`.
     pub(crate) fn acknowledge(&self, me: u64, voter: u64, term: u64, sent_at: Duration) {
-        self.acknowledged.update(|acknowledged| {
+        self.update(|acknowledged| {
             if term < acknowledged.term {
                 return;
             }
@@ -46,22 +56,49 @@ impl Lease {
 
     /// Discards acknowledgements from before `term`, which another node leads.
     pub(crate) fn superseded(&self, term: u64) {
-        if self.acknowledged.read().term < term {
-            self.acknowledged
-                .update(|acknowledged| acknowledged.begin(term));
+        if self.summary.read().term < term {
+            self.update(|acknowledged| acknowledged.begin(term));
         }
     }
 
     /// Returns the latest send time that a quorum has acknowledged in `term`. A sole voter is its
     /// own quorum, so it gets `now`.
     pub(crate) fn by_quorum(&self, me: u64, term: u64, now: Duration) -> Option<Duration> {
-        let acknowledged = self.acknowledged.read();
-        if acknowledged.quorum.is_only(me) && acknowledged.term <= term {
+        let summary = self.summary.read();
+        if summary.sole_voter == Some(me) && summary.term <= term {
             return Some(now);
         }
-        (acknowledged.term == term)
-            .then_some(acknowledged.by_quorum)
-            .flatten()
+        summary.by_quorum.filter(|_| summary.term == term)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut LeaseAcks)) {
+        let mut acknowledged = self.acknowledged.lock();
+        change(&mut acknowledged);
+        self.summary.set(LeaseSummary {
+            term: acknowledged.term,
+            by_quorum: acknowledged.by_quorum,
+            sole_voter: acknowledged.quorum.sole_voter(),
+        });
+    }
+}
+
+impl Words<4> for LeaseSummary {
+    fn to_words(&self) -> [u64; 4] {
+        [
+            self.term,
+            instant_to_word(self.by_quorum),
+            u64::from(self.sole_voter.is_some()),
+            self.sole_voter.unwrap_or(0),
+        ]
+    }
+
+    #[inline]
+    fn from_words([term, by_quorum, is_alone, voter]: [u64; 4]) -> Self {
+        Self {
+            term,
+            by_quorum: instant_from_word(by_quorum),
+            sole_voter: (is_alone != 0).then_some(voter),
+        }
     }
 }
 

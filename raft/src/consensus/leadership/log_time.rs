@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use holdfast_proto::timeline::Millis;
 
+use super::seq_cell::{Words, nanos};
 use crate::runtime::clock::millis;
 
 /// While log time is ahead, it skips one part in this many of elapsed time.
@@ -73,6 +74,26 @@ impl LogTime {
         let passed = now.saturating_sub(self.at);
         let left_out = (passed / SLEWED_SHARE).min(self.excess);
         self.since_epoch + (passed - left_out)
+    }
+}
+
+impl Words<4> for LogTime {
+    fn to_words(&self) -> [u64; 4] {
+        [
+            self.since_epoch.as_secs(),
+            u64::from(self.since_epoch.subsec_nanos()),
+            nanos(self.at),
+            nanos(self.excess),
+        ]
+    }
+
+    #[inline]
+    fn from_words([seconds, subsec_nanos, at, excess]: [u64; 4]) -> Self {
+        Self {
+            since_epoch: Duration::new(seconds, subsec_nanos as u32),
+            at: Duration::from_nanos(at),
+            excess: Duration::from_nanos(excess),
+        }
     }
 }
 

@@ -10,6 +10,7 @@ mod lease;
 mod log_time;
 mod replica_time;
 pub(crate) mod replication_monitor;
+mod seq_cell;
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,11 +22,11 @@ use self::{
     lag::{LagConfirmations, LagTracker},
     lease::Lease,
     replica_time::ReplicaTime,
+    seq_cell::SeqCell,
 };
 use super::{
     election::timeouts::{RaftTimeouts, SharedTimeouts},
     quorum::Quorum,
-    rcu::Rcu,
 };
 use crate::{
     runtime::clock::{Clock, Deadline, millis},
@@ -75,7 +76,7 @@ pub(crate) struct LeaderClock {
     pace: Arc<SharedTimeouts>,
     lease: Lease,
     heard: Mutex<Option<LeaderContact>>,
-    time: Rcu<ReplicaTime>,
+    time: SeqCell<ReplicaTime, 8>,
     quorum: Mutex<Quorum>,
     lag: LagTracker,
     confirmations: LagConfirmations,
@@ -99,7 +100,7 @@ impl LeaderClock {
             pace,
             lease: Lease::default(),
             heard: Mutex::default(),
-            time: Rcu::new(time),
+            time: SeqCell::new(time),
             quorum: Mutex::default(),
             lag: LagTracker::new(),
             confirmations: LagConfirmations::default(),

@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use holdfast_proto::timeline::Millis;
 
-use super::log_time::LogTime;
+use super::{
+    log_time::LogTime,
+    seq_cell::{Words, instant_from_word, instant_to_word, nanos},
+};
 
 /// Sent by a leader that does not know the time yet.
 const UNKNOWN: Millis = 0;
@@ -112,6 +115,30 @@ impl ReplicaTime {
     }
 }
 
+impl Words<8> for ReplicaTime {
+    fn to_words(&self) -> [u64; 8] {
+        let [a, b, c, d] = self.log.to_words();
+        let is_known = u64::from(self.is_known);
+        let reached = self.hold.map_or(0, |hold| hold.reached);
+        let since = instant_to_word(self.hold.map(|hold| hold.since));
+        let last_contact = self.hold.map_or(0, |hold| nanos(hold.last_contact));
+        [a, b, c, d, is_known, reached, since, last_contact]
+    }
+
+    #[inline]
+    fn from_words([a, b, c, d, is_known, reached, since, last_contact]: [u64; 8]) -> Self {
+        Self {
+            log: LogTime::from_words([a, b, c, d]),
+            is_known: is_known != 0,
+            hold: instant_from_word(since).map(|since| Hold {
+                reached,
+                since,
+                last_contact: Duration::from_nanos(last_contact),
+            }),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -157,6 +184,17 @@ mod tests {
         for later in [0, 3_000, 60_000] {
             assert_eq!(time.for_reads(at(HOUR + later)), Some(NOW + HOUR + later));
         }
+    }
+
+    #[test]
+    fn conversion_to_words_keeps_the_time_and_the_hold() {
+        let mut time = ReplicaTime::new(0, at(0));
+        time.follow(NOW, at(0));
+        time.follow(NOW + 50, at(HOUR));
+        time.advance(at(HOUR) + Duration::from_nanos(7), Some(NOW), 0);
+        assert!(time.hold.is_some());
+        let copy = ReplicaTime::from_words(time.to_words());
+        assert_eq!(format!("{copy:?}"), format!("{time:?}"));
     }
 
     #[test]
