@@ -233,6 +233,21 @@ impl Config {
         self.policies.node.failover.after = after;
     }
 
+    /// Returns whether an upstream has `limits_per: node`.
+    pub fn limits_per_node(&self, upstream: &str) -> bool {
+        self.policies.node.per_node_upstreams.contains(upstream)
+    }
+
+    /// Makes an upstream's limits apply to each node instead of the whole cluster.
+    pub fn set_limits_per_node(&mut self, upstream: &str, per_node: bool) {
+        let upstreams = &mut self.policies.node.per_node_upstreams;
+        if per_node {
+            upstreams.insert(upstream.to_owned());
+        } else {
+            upstreams.remove(upstream);
+        }
+    }
+
     /// Loads and validates a configuration. Of `environment`, it uses the `HOLDFAST__` variables
     /// and those that secrets refer to.
     pub fn load(

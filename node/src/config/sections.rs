@@ -134,6 +134,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     let (memory, memory_limit) = memory::memory(top.section("memory", &memory::MEMORY));
     policies.node.memory_limit = memory_limit;
     policies.node.slot_rule = slot_rule;
+    policies.node.per_node_upstreams = declared.per_node();
     policies.node.failover =
         failover::failover(top.section("failover", &failover::FAILOVER), memory_limit);
     let reads = Reads {

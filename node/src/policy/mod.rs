@@ -51,11 +51,13 @@ pub struct Policies {
 
 /// Settings that `Config` carries here, because its own fields are public and so cannot grow. They
 /// may differ between nodes, so `Debug`, and with it the policy hash, leaves them out.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 pub(crate) struct NodeSettings {
     pub(crate) memory_limit: Option<u64>,
     pub(crate) failover: FailoverSettings,
     pub(crate) slot_rule: holdfast_proto::SlotRule,
+    /// The upstreams with `limits_per: node`.
+    pub(crate) per_node_upstreams: std::collections::BTreeSet<String>,
 }
 
 /// The `failover` section of the configuration.

@@ -193,6 +193,7 @@ impl Refresher {
         self.duty("refresh.hints", Self::follow_hints);
         self.duty("refresh.report", Self::report_reads);
         self.duty("refresh.pace", Self::pace);
+        self.duty("refresh.limits", Self::follow_limits);
         self.duty("refresh.wakeups", Self::wake_schedulers);
         self.duty("refresh.extend", Self::extend_stale_windows);
         self.duty("refresh.changes", Self::follow_changes);
@@ -364,11 +365,7 @@ impl Refresher {
         self.replicas.set_policy_hash(rules.hash());
         self.evicts_client_values
             .store(evicts_client_values(&rules), Ordering::Relaxed);
-        for (name, queue) in self.queues.load().iter() {
-            if let Some(upstream) = rules.upstream(name) {
-                queue.set_limits(upstream.limits());
-            }
-        }
+        self.apply_limits();
         self.reloaded.send_replace(());
         self.reconfigured.send_replace(());
     }
@@ -479,7 +476,7 @@ impl Refresher {
             self.replicas.memory_budget().requests,
         );
         if let Some(upstream) = self.rules.load().upstream(upstream) {
-            new.set_limits(upstream.limits());
+            new.set_limits(upstream);
         }
         self.queues.rcu(|queues| {
             let mut queues = HashMap::clone(queues);
@@ -491,7 +488,7 @@ impl Refresher {
         // Set the limits again: a reload may have run before the queue was in the map.
         let queue = self.queues.load().get(upstream).cloned().unwrap_or(new);
         if let Some(upstream) = self.rules.load().upstream(upstream) {
-            queue.set_limits(upstream.limits());
+            queue.set_limits(upstream);
         }
         queue
     }

@@ -16,10 +16,11 @@ use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use holdfast_raft::{Clock, task};
 use http::HeaderMap;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 
 use super::{
     Bounds, ChangeEvent, Content, FetchFailed, FetchParams, Fetched, Limits, Parts, Source, cause,
+    limits::CallSlots,
 };
 #[doc(hidden)]
 pub use crate::compat::renamed::Wanted;
@@ -68,7 +69,7 @@ struct BatchQueue<S> {
     bounds: Bounds,
     limits: Limits,
     clock: Clock,
-    calls: Arc<Semaphore>,
+    calls: CallSlots,
     state: Mutex<QueueState>,
     /// Wakes the dispatcher when a batch is full or the flush time moves earlier.
     wake: Notify,
@@ -115,7 +116,7 @@ impl<S: BatchSource> Batches<S> {
             bounds,
             limits: parts.limits,
             clock: parts.shared.clock.clone(),
-            calls: Arc::new(Semaphore::new(parts.limits.max_concurrent)),
+            calls: parts.call_slots(),
             state: Mutex::default(),
             wake: Notify::new(),
         }))
@@ -131,8 +132,8 @@ impl<S: BatchSource> Source for Batches<S> {
         Box::pin(async move {
             let wanted = BatchKey::of(question);
             if queue.limits.batch.keys == 1 {
-                // The fetch timeout starts once the permit is held. The semaphore is never closed.
-                let _call = queue.calls.acquire().await.ok();
+                // The fetch timeout starts once the permit is held.
+                let _call = queue.calls.acquire().await;
                 let answers = queue.ask(&[wanted], question.headers).await?;
                 return answers.into_iter().next().unwrap_or_else(gone);
             }
@@ -194,7 +195,7 @@ impl<S: BatchSource> BatchQueue<S> {
     async fn dispatch(self: Arc<Self>) {
         while self.has_queued() {
             self.gather().await;
-            let Ok(call) = self.calls.clone().acquire_owned().await else {
+            let Some(call) = self.calls.acquire().await else {
                 return;
             };
             self.wait_for_rate_limit().await;
@@ -231,6 +232,7 @@ impl<S: BatchSource> BatchQueue<S> {
     /// Waits until the rate limit allows another call.
     async fn wait_for_rate_limit(&self) {
         let Some(rate) = self.limits.rate else { return };
+        let rate = self.calls.share().of_rate(rate);
         let now = self.clock.monotonic();
         let turn = {
             let mut state = self.state.lock();

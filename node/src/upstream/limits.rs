@@ -1,8 +1,12 @@
-//! Limits on the load that a node puts on an upstream, and on a single fetch.
+//! Limits on the load of an upstream, one node's share of them, and limits on a single fetch.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-/// Load limits for one upstream, shared by all shards that this node leads.
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Load limits for one upstream. By default, the leaders divide the concurrency, the rate and the
+/// breaker's probes among themselves.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Limits {
     /// Maximum number of concurrent calls.
@@ -53,6 +57,82 @@ impl Limits {
                 ..self
             },
         }
+    }
+}
+
+/// One node's share of an upstream's limits. The shares of all leaders add up to at most the whole, so
+/// they need no coordination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LimitShare {
+    led: u32,
+    shards: u32,
+}
+
+impl Default for LimitShare {
+    /// Returns the whole.
+    fn default() -> Self {
+        Self { led: 1, shards: 1 }
+    }
+}
+
+impl LimitShare {
+    /// Returns the share of a node that leads `led` of the `shards`. A node that leads none makes no
+    /// calls, and is given the share with which it would start.
+    pub(crate) fn new(led: u32, shards: u32) -> Self {
+        let shards = shards.max(1);
+        let led = led.clamp(1, shards);
+        Self { led, shards }
+    }
+
+    pub(super) fn of(self, limits: Limits) -> Limits {
+        Limits {
+            max_concurrent: self.of_count(limits.max_concurrent),
+            rate: limits.rate.map(|rate| self.of_rate(rate)),
+            ..limits
+        }
+    }
+
+    /// Rounds down, but to at least 1, or the node's keys could not be fetched.
+    pub(crate) fn of_count(self, count: usize) -> usize {
+        (count.saturating_mul(self.led as usize) / self.shards as usize).max(1)
+    }
+
+    pub(super) fn of_rate(self, rate: Rate) -> Rate {
+        let interval = rate.interval.saturating_mul(self.shards) / self.led;
+        Rate { interval }
+    }
+}
+
+/// Limits concurrent calls to a share that may change. A smaller share makes each call take more of
+/// a fixed number of permits.
+#[derive(Debug)]
+pub(super) struct CallSlots {
+    permits: Arc<Semaphore>,
+    max_concurrent: usize,
+    share: Arc<Mutex<LimitShare>>,
+}
+
+impl CallSlots {
+    /// More than the square of any configurable limit, so that rounding admits no extra call.
+    const PERMITS: u32 = 1 << 28;
+
+    pub(super) fn new(max_concurrent: usize, share: Arc<Mutex<LimitShare>>) -> Self {
+        Self {
+            permits: Arc::new(Semaphore::new(Self::PERMITS as usize)),
+            max_concurrent,
+            share,
+        }
+    }
+
+    pub(super) fn share(&self) -> LimitShare {
+        *self.share.lock()
+    }
+
+    /// Waits for a slot. The semaphore is never closed, so the result is always `Some`.
+    pub(super) async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
+        let calls = self.share().of_count(self.max_concurrent);
+        let weight = u32::try_from(calls).map_or(1, |calls| (Self::PERMITS / calls).max(1));
+        self.permits.clone().acquire_many_owned(weight).await.ok()
     }
 }
 
@@ -129,5 +209,40 @@ impl Default for Bounds {
             connect_timeout: Duration::from_secs(2),
             max_body_bytes: 8 << 20,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn shares_add_up_to_at_most_the_limit() {
+        let limits = Limits {
+            max_concurrent: 8,
+            rate: Some(Rate::per_second(16.0)),
+            ..Limits::default()
+        };
+        let own = |led| LimitShare::new(led, 16).of(limits);
+        assert_eq!([6, 5, 5].map(|led| own(led).max_concurrent), [3, 2, 2]);
+        assert_eq!(own(4).rate, Some(Rate::per_second(4.0)));
+        assert_eq!(own(1).max_concurrent, 1);
+        assert_eq!(own(16), limits);
+        assert_eq!(LimitShare::new(0, 1).of(limits), limits);
+    }
+
+    #[test]
+    fn call_slots_follow_the_share() {
+        let share: Arc<Mutex<LimitShare>> = Arc::default();
+        let slots = CallSlots::new(9, share.clone());
+        let take_all = || {
+            let held: Vec<_> = std::iter::from_fn(|| slots.acquire().now_or_never()).collect();
+            held.len()
+        };
+        assert_eq!(take_all(), 9);
+        *share.lock() = LimitShare::new(1, 3);
+        assert_eq!(take_all(), 3);
     }
 }

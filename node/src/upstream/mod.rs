@@ -48,13 +48,16 @@ use holdfast_proto::{
     peer::{Directives, Validators},
 };
 use holdfast_raft::Clock;
+use parking_lot::Mutex;
 use tracing::Span;
 
+pub(crate) use self::limits::LimitShare;
 use self::{
     bodies::{BUDGET_BYTES, BodyBudget, BodyWorkers},
     file::{FileSpec, InvalidFile},
     grpc::{GrpcSpec, InvalidGrpc},
     http::{HttpSpec, InvalidHttp, OwnListeners},
+    limits::CallSlots,
     postgres::{InvalidPostgres, PostgresSpec},
     redis::{InvalidRedis, RedisSpec},
     secret::Secrets,
@@ -186,6 +189,8 @@ pub struct Shared {
     workers: BodyWorkers,
     /// The budget of each upstream for large bodies.
     body_bytes: u64,
+    /// This node's share of the limits. Each upstream is built with its own.
+    share: Arc<Mutex<LimitShare>>,
 }
 
 /// Why an upstream cannot be built.
@@ -210,7 +215,9 @@ pub struct Upstream {
     kind: &'static str,
     source: Arc<dyn Source>,
     has_notifications: AtomicBool,
+    /// As configured, in calls.
     limits: Limits,
+    share: Arc<Mutex<LimitShare>>,
 }
 
 /// Every upstream of this node, by name.
@@ -247,6 +254,12 @@ impl<'q> FetchParams<'q> {
     }
 }
 
+impl Parts<'_> {
+    fn call_slots(&self) -> CallSlots {
+        CallSlots::new(self.limits.max_concurrent, self.shared.share.clone())
+    }
+}
+
 impl Kind for Embedded {
     fn name(&self) -> &'static str {
         "embedded"
@@ -277,6 +290,7 @@ impl Shared {
             system_roots: SystemRoots::default(),
             workers: BodyWorkers::default(),
             body_bytes: BUDGET_BYTES,
+            share: Arc::default(),
         }
     }
 
@@ -319,6 +333,10 @@ impl Upstream {
         shared: &Shared,
     ) -> Result<Self, InvalidUpstream> {
         let kind = spec.kind();
+        let shared = &Shared {
+            share: Arc::default(),
+            ..shared.clone()
+        };
         let parts = Parts {
             name: &name,
             limits,
@@ -329,7 +347,8 @@ impl Upstream {
             source: kind.build(parts)?,
             has_notifications: AtomicBool::new(false),
             kind: kind.name(),
-            limits: limits.in_keys(),
+            limits,
+            share: shared.share.clone(),
             name,
         })
     }
@@ -341,7 +360,20 @@ impl Upstream {
 
     /// Returns the limits, counted in keys rather than in batched calls.
     pub fn limits(&self) -> Limits {
-        self.limits
+        self.limits.in_keys()
+    }
+
+    /// Returns this node's share of [`Self::limits`].
+    pub(crate) fn own_limits(&self) -> Limits {
+        self.share().of(self.limits).in_keys()
+    }
+
+    pub(crate) fn share(&self) -> LimitShare {
+        *self.share.lock()
+    }
+
+    pub(crate) fn set_share(&self, share: LimitShare) {
+        *self.share.lock() = share;
     }
 
     pub fn name(&self) -> &str {

@@ -314,6 +314,15 @@ fn every_key_is_documented() {
 }
 
 #[test]
+fn upstream_limits_are_per_cluster_unless_set() {
+    let with = |scope: &str| format!("{UPSTREAM}    limits_per: {scope}\n");
+    assert!(!load(UPSTREAM).limits_per_node("u"));
+    assert!(!load(&with("cluster")).limits_per_node("u"));
+    assert!(load(&with("node")).limits_per_node("u"));
+    refusals::refused(&with("shard"), 5, "`cluster` or `node`");
+}
+
+#[test]
 fn the_example_of_the_design_loads() {
     let fixture = Fixture::new("");
     let secret = fixture.directory.path().join("profiles");

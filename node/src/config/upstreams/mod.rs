@@ -9,7 +9,7 @@ mod http;
 mod postgres;
 mod redis;
 
-use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, ops::RangeInclusive, path::PathBuf, time::Duration};
 
 use holdfast_proto::limits::FETCH_TIMEOUT_MAX;
 
@@ -46,6 +46,7 @@ pub(super) const UPSTREAM: SectionKeys = SectionKeys {
         "max_body_bytes",
         "max_concurrent",
         "rate_limit",
+        "limits_per",
         "max_backlog",
         "breaker",
         "batch_size",
@@ -108,6 +109,8 @@ struct DeclaredUpstream {
     /// `None` if it is invalid.
     spec: Option<Spec>,
     limits: Limits,
+    /// Whether the limits apply to each node instead of the cluster.
+    is_per_node: bool,
 }
 
 impl UpstreamContext<'_> {
@@ -139,17 +142,29 @@ impl DeclaredUpstreams {
         self.0.iter().map(|declared| declared.name.value.as_str())
     }
 
+    /// Returns the names of the upstreams with `limits_per: node`.
+    pub(super) fn per_node(&self) -> BTreeSet<String> {
+        let per_node = self.0.iter().filter(|declared| declared.is_per_node);
+        per_node
+            .map(|declared| declared.name.value.clone())
+            .collect()
+    }
+
     pub(super) fn into_upstreams(self) -> Vec<Upstream> {
         self.0
             .into_iter()
-            .filter_map(|DeclaredUpstream { name, spec, limits }| {
-                Some(Upstream {
-                    name: name.value,
-                    spec: spec?,
-                    limits,
-                    place: name.place,
-                })
-            })
+            .filter_map(
+                |DeclaredUpstream {
+                     name, spec, limits, ..
+                 }| {
+                    Some(Upstream {
+                        name: name.value,
+                        spec: spec?,
+                        limits,
+                        place: name.place,
+                    })
+                },
+            )
             .collect()
     }
 }
@@ -167,9 +182,17 @@ pub(super) fn upstreams(
         if let Err(reason) = check_name(&name) {
             problems.add(&place, reason);
         }
-        let (spec, limits) = upstream(&name, &place, tree, region, secrets, problems);
+        let mut fields = Fields::open(format!("upstreams.{name}"), tree, &UPSTREAM, problems);
+        let scopes = [("cluster", false), ("node", true)];
+        let is_per_node = fields.choice("limits_per", &scopes).unwrap_or(false);
+        let (spec, limits) = upstream(&name, &place, fields, region, secrets, problems);
         let name = Located { value: name, place };
-        declared.0.push(DeclaredUpstream { name, spec, limits });
+        declared.0.push(DeclaredUpstream {
+            name,
+            spec,
+            limits,
+            is_per_node,
+        });
     }
     declared
 }
@@ -177,12 +200,11 @@ pub(super) fn upstreams(
 fn upstream(
     name: &str,
     place: &Place,
-    tree: Tree,
+    mut fields: Fields<'_>,
     region: &str,
     secrets: &DeclaredSecrets,
     problems: &Problems,
 ) -> (Option<Spec>, Limits) {
-    let mut fields = Fields::open(format!("upstreams.{name}"), tree, &UPSTREAM, problems);
     let batch_place = fields.value_place("batch_size");
     let (bounds, limits) = (bounds(&mut fields), limits(&mut fields));
     if !fields.is_section {

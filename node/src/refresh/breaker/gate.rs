@@ -4,7 +4,14 @@
 //! Only an explicit refresh fetches a key before its backoff ends, and nothing is fetched while the
 //! upstream is paused or its breaker is open. Failures are logged at a bounded rate.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::HashSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
 
 use arc_swap::ArcSwapOption;
 use holdfast_proto::{Key, ShardId, peer::UpstreamRecord, timeline::Millis, v1::FailureClass};
@@ -41,6 +48,8 @@ pub(crate) struct UpstreamGate {
     warned: Mutex<LogRateLimiter>,
     breaker: Mutex<Breaker>,
     probes: ProbeCounter,
+    /// This node's share of the concurrent probes. Closing still takes the configured successes.
+    probe_slots: AtomicU32,
     calls: Mutex<CallStats>,
     /// Shards in which the record of a no longer configured breaker has been cleared.
     forgotten: Mutex<HashSet<ShardId>>,
@@ -94,6 +103,17 @@ impl UpstreamGate {
     pub(crate) fn set_breaker(&self, settings: Option<BreakerSettings>) {
         self.settings.store(settings.map(Arc::new));
         self.forgotten.lock().clear();
+    }
+
+    pub(crate) fn limit_probes(&self, slots: u32) {
+        self.probe_slots.store(slots, Ordering::Relaxed);
+    }
+
+    /// Returns the settings by which calls are admitted, with this node's share of the probes.
+    fn admission(&self) -> Option<BreakerSettings> {
+        let probes = self.probe_slots.load(Ordering::Relaxed).max(1);
+        self.breaker()
+            .map(|settings| BreakerSettings { probes, ..settings })
     }
 
     pub(crate) fn breaker(&self) -> Option<BreakerSettings> {
@@ -176,7 +196,7 @@ impl UpstreamGate {
 
     /// Whether a probe may still be sent to an upstream that failed and may work again.
     pub(crate) fn has_probe(&self, record: Option<&UpstreamRecord>, now: Millis) -> bool {
-        let settings = self.breaker();
+        let settings = self.admission();
         match (state(record, settings.is_some(), now), settings) {
             (GateState::HalfOpen, Some(settings)) => self.probes.may_begin(&settings),
             _ => true,
@@ -196,7 +216,7 @@ impl UpstreamGate {
         }
         let (key, is_forced) = (KeyHash::of(key), need == Need::Newest);
         // Admission holds the lock, so no call can take the slot of a probe that has just failed.
-        let admitted = self.breaker().map(|settings| {
+        let admitted = self.admission().map(|settings| {
             let breaker = self.breaker.lock();
             breaker.admit(key, is_forced, record, &self.probes, &settings, now)
         });

@@ -5,5 +5,6 @@ mod flight;
 pub(crate) mod join;
 pub(crate) mod outcome;
 pub(crate) mod queue;
+mod shares;
 mod tags;
 pub(crate) mod waiter;

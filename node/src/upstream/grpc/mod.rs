@@ -35,7 +35,6 @@ use http::{
     header::{self, HeaderMap, HeaderName, HeaderValue},
     uri::Scheme,
 };
-use tokio::sync::Semaphore;
 use tonic::{Code, Extensions, Request, Response, Status, metadata::MetadataMap};
 use url::{Position, Url};
 use xxhash_rust::xxh3::xxh3_64;
@@ -49,6 +48,7 @@ use super::{
     batches::{BatchKey, BatchSource, Batches},
     cause,
     http::USER_AGENT,
+    limits::CallSlots,
     secret::Secrets,
     template::{Refused, TextTemplate},
     tls::Tls,
@@ -105,7 +105,7 @@ struct Loader {
     config_hash: u64,
     link: LoaderLink,
     /// Limits concurrent calls, since one batch may split into several.
-    calls: Semaphore,
+    calls: CallSlots,
     /// LoadBatch is skipped until this time, in ms on the monotonic clock.
     without_batches_until: AtomicU64,
     clock: Clock,
@@ -199,7 +199,7 @@ impl Loader {
             link: LoaderLink::new(spec.url.0.clone(), tls, connect_timeout, clock.clone()),
             url: spec.url.clone(),
             bounds: spec.bounds,
-            calls: Semaphore::new(parts.limits.max_concurrent),
+            calls: parts.call_slots(),
             without_batches_until: AtomicU64::new(0),
             clock,
         })
@@ -288,8 +288,7 @@ impl Loader {
         context: &CallContext,
         method: Method<Q, A>,
     ) -> Result<A, CallError> {
-        // Never closed.
-        let _call = self.calls.acquire().await.ok();
+        let _call = self.calls.acquire().await;
         let began_at = self.clock.monotonic();
         loop {
             let mut lease = self.link.checkout().await.map_err(CallError::Transport)?;

@@ -34,7 +34,7 @@ use crate::{
         status_map::{StatusGuard, StatusMap},
     },
     telemetry::{metrics::UpstreamMetrics, trace::Trace},
-    upstream::Limits,
+    upstream::{Limits, Upstream},
 };
 
 /// Maximum readers on this node that wait for one upstream, which has about 10,000 flights when it
@@ -251,9 +251,18 @@ impl FetchQueue {
         self.usual_fetch_us.store(usual, Ordering::Relaxed);
     }
 
-    pub(crate) fn set_limits(&self, limits: Limits) {
+    /// Applies this node's share of the upstream's limits.
+    pub(crate) fn set_limits(&self, upstream: &Upstream) {
+        // The share is read under the lock, so that the last caller applies the latest one.
+        let mut flights = self.flights.lock();
+        let limits = upstream.limits();
         self.gate.set_breaker(limits.breaker);
-        self.flights.lock().slots.set_limits(limits);
+        if let Some(settings) = limits.breaker {
+            let probes = upstream.share().of_count(settings.probes as usize);
+            self.gate.limit_probes(probes as u32);
+        }
+        flights.slots.set_limits(limits);
+        flights.slots.set_share(upstream.own_limits());
     }
 
     /// Lets a reader wait briefly for a fresher value than it has. Returns `None` while the

@@ -15,7 +15,10 @@ use std::{
 
 use holdfast_proto::Key;
 
-use crate::{policy::Priority, upstream::Limits};
+use crate::{
+    policy::Priority,
+    upstream::{Limits, Rate},
+};
 
 /// A refresh that has been queued this long is dropped. The key's next reader requests it again.
 const REFRESH_WAITS_MAX: Duration = Duration::from_secs(30);
@@ -61,7 +64,9 @@ pub(crate) enum SlotAdmission {
 /// The slots of one upstream.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
+    /// This node's share of the limits.
     limits: Limits,
+    configured_rate: Option<Rate>,
     pacer: Pacer,
     /// Consecutive misses that overtook a queued refresh.
     misses_in_a_row: u32,
@@ -89,10 +94,16 @@ struct Pacer {
 impl Slots {
     /// Applies new limits. Running and queued flights are not affected.
     pub(crate) fn set_limits(&mut self, limits: Limits) {
-        if self.limits.rate != limits.rate {
+        if self.configured_rate != limits.rate {
+            self.configured_rate = limits.rate;
             self.pacer = Pacer::default();
         }
         self.limits = limits;
+    }
+
+    /// Narrows the limits to this node's share. Unlike a new rate, a new share allows no new burst.
+    pub(crate) fn set_share(&mut self, own: Limits) {
+        self.limits = own;
     }
 
     pub(crate) fn limits(&self) -> Limits {
@@ -296,7 +307,6 @@ impl Pacer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::upstream::Rate;
 
     const NOW: Duration = Duration::from_secs(100);
     const MISS: FetchRank = normal(FetchCause::Miss);

@@ -1,0 +1,38 @@
+//! Gives this node its share of each upstream's limits, in proportion to the shards that it fetches for.
+
+use std::sync::Arc;
+
+use crate::{refresh::Refresher, upstream::LimitShare};
+
+impl Refresher {
+    pub(crate) async fn follow_limits(self: Arc<Self>) {
+        let mut reconfigured = self.reconfigured.subscribe();
+        loop {
+            self.apply_limits();
+            if reconfigured.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    pub(crate) fn apply_limits(&self) {
+        if !self.has_upstreams() {
+            return;
+        }
+        // Shards have equal numbers of slots, to within one.
+        let replicas = self.replicas.replicas();
+        let led =
+            replicas.filter(|replica| replica.leads().is_some() || self.is_failing_over(replica));
+        let share = LimitShare::new(led.count() as u32, self.replicas.shards());
+        let rules = self.rules.load();
+        let per_node = &rules.policy_set().node.per_node_upstreams;
+        for upstream in rules.upstreams() {
+            if !per_node.contains(upstream.name()) {
+                upstream.set_share(share);
+            }
+            if let Some(queue) = self.queues.load().get(upstream.name()) {
+                queue.set_limits(upstream);
+            }
+        }
+    }
+}
