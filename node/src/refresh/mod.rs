@@ -57,7 +57,10 @@ use self::{
     access_times::{AccessTimes, KeyHash, own_key},
     backlog::DueBacklog,
     failover::FailoverState,
-    fetch::queue::{FetchCause, FetchQueue, FetchRank},
+    fetch::{
+        CommitGroups,
+        queue::{FetchCause, FetchQueue, FetchRank},
+    },
     remote::client::LeaderLinks,
     scheduler::Wakeups,
 };
@@ -101,6 +104,7 @@ pub struct Refresher {
     /// By upstream name, created on first use.
     queues: ArcSwap<HashMap<String, Arc<FetchQueue>>>,
     flight_joined: Notify,
+    commit_groups: CommitGroups,
     metrics: Arc<Metrics>,
     clock: Clock,
     marks: AccessTimes,
@@ -173,6 +177,7 @@ impl Refresher {
             wakeups: Wakeups::default(),
             queues: ArcSwap::default(),
             flight_joined: Notify::new(),
+            commit_groups: CommitGroups::default(),
             metrics,
             clock,
             links: LeaderLinks::default(),

@@ -8,3 +8,5 @@ pub(crate) mod queue;
 mod shares;
 mod tags;
 pub(crate) mod waiter;
+
+pub(super) use self::flight::CommitGroups;

@@ -9,6 +9,7 @@
 //! A failed fetch leaves the stored value unchanged. A flight always ends, and once running it
 //! continues even if all its waiters leave.
 
+mod group;
 mod unlogged;
 
 use std::{
@@ -19,6 +20,7 @@ use std::{
     time::Duration,
 };
 
+use futures::FutureExt as _;
 use holdfast_proto::{
     Key, Revision, content_hash,
     limits::{FETCH_TIMEOUT_MAX, VALUE_BYTES_MAX},
@@ -32,6 +34,8 @@ use holdfast_proto::{
 use holdfast_raft::{InMemory, Replica, View};
 use tracing::Instrument as _;
 
+pub(crate) use self::group::CommitGroups;
+use self::group::{GROUP_DELAY, GROUP_FLIGHTS_MIN};
 use super::{
     outcome::{CommitOutcome, FetchOutcome, Need},
     queue::{FetchCause, FetchQueue, Flight, FlightRequest, HeldSlot, ReadyFlight},
@@ -536,8 +540,16 @@ impl Refresher {
         let (result, stored_as) = round.result(came);
         let commit = Op::CommitFetch(round.commit(result));
         let deadline = self.clock.deadline(COMMIT_TIMEOUT);
-        let mut write = Box::pin(flight.replica.write(commit, None, &deadline));
-        let patience = policy.soft_timeout.max(COMMIT_WAIT_MIN);
+        let mut patience = policy.soft_timeout.max(COMMIT_WAIT_MIN);
+        let is_grouped = matches!(came.body, FetchedBody::Same(_))
+            && !flight.has_waiters()
+            && round.queue.flight_count() >= GROUP_FLIGHTS_MIN;
+        let mut write = if is_grouped {
+            patience = patience.saturating_add(GROUP_DELAY);
+            self.commit_in_group(&flight.replica, commit)
+        } else {
+            flight.replica.write(commit, None, &deadline).boxed()
+        };
         let written = match tokio::time::timeout(patience, &mut write).await {
             Ok(written) => written,
             Err(_) => {

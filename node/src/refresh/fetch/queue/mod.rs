@@ -41,9 +41,9 @@ use crate::{
 /// is saturated.
 const READERS_MAX: usize = 12_000;
 /// The largest budget per upstream for fetched values awaiting their commit, in units: 64 MiB.
-const COMMITS_MAX: usize = 1_024;
+const COMMITS_MAX: usize = 4_096;
 /// The unit of that budget. When it is used up, flights keep their slots until there is capacity.
-const COMMIT_UNIT_BYTES: usize = 64 << 10;
+const COMMIT_UNIT_BYTES: usize = 16 << 10;
 /// After this many consecutive soft timeouts, an upstream counts as slow for all its keys.
 const SLOW_AFTER: u32 = 3;
 /// While an upstream is slow, only one reader per node and interval waits for it, as a probe.
@@ -481,8 +481,12 @@ impl FetchQueue {
         }
     }
 
+    pub(crate) fn flight_count(&self) -> u64 {
+        self.count.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn is_idle(&self) -> bool {
-        self.count.load(Ordering::Relaxed) == 0
+        self.flight_count() == 0
     }
 
     /// Takes all locks of this upstream.

@@ -1,0 +1,122 @@
+//! Commits background revalidations in groups. No reader waits for them, and a log entry costs far
+//! more than one of its commands.
+//!
+//! The first commit of a shard opens a group, which is written after a short delay. The flights' commit
+//! budget bounds its size.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use futures::future::{BoxFuture, join_all};
+use holdfast_proto::{
+    ShardId,
+    peer::{Outcome, command::Op},
+};
+use holdfast_raft::{Replica, WriteError};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::COMMIT_TIMEOUT;
+use crate::refresh::Refresher;
+
+/// How long a group stays open.
+pub(super) const GROUP_DELAY: Duration = Duration::from_millis(25);
+/// Commits are grouped only while their upstream has this many flights.
+pub(super) const GROUP_FLIGHTS_MIN: u64 = 32;
+/// Commands per batch, which fit in one log entry even with long keys.
+const BATCH_COMMANDS: usize = 256;
+
+type CommitResult = Result<Outcome, WriteError>;
+type GroupedCommit = (Op, oneshot::Sender<CommitResult>);
+
+/// The open group of each shard.
+#[derive(Clone, Default)]
+pub(crate) struct CommitGroups(Arc<Mutex<HashMap<ShardId, Vec<GroupedCommit>>>>);
+
+impl Refresher {
+    /// Adds a command to its shard's group, and returns its outcome once the group is written.
+    pub(super) fn commit_in_group(
+        &self,
+        replica: &Arc<Replica>,
+        op: Op,
+    ) -> BoxFuture<'static, CommitResult> {
+        let (done, result) = oneshot::channel();
+        if self.commit_groups.add(replica.shard(), (op, done)) {
+            let (groups, replica) = (self.commit_groups.clone(), replica.clone());
+            let stop = self.stop.clone();
+            self.tasks.spawn_apart("commit group", async move {
+                tokio::time::sleep(GROUP_DELAY).await;
+                let mut batches = Vec::new();
+                for batch in groups.take(replica.shard()) {
+                    batches.push(write(&replica, batch));
+                }
+                tokio::select! {
+                    _ = join_all(batches) => {}
+                    () = stop.cancelled() => {}
+                }
+            });
+        }
+        Box::pin(async move {
+            let stopped = |_| Err(WriteError::Unknown("this node is stopping".into()));
+            result.await.unwrap_or_else(stopped)
+        })
+    }
+}
+
+impl CommitGroups {
+    /// Returns whether the commit opened a new group.
+    fn add(&self, shard: ShardId, commit: GroupedCommit) -> bool {
+        let mut groups = self.0.lock();
+        let group = groups.entry(shard).or_default();
+        group.push(commit);
+        group.len() == 1
+    }
+
+    /// Closes a shard's group and splits it into batches, without the commits of ended flights.
+    fn take(&self, shard: ShardId) -> Vec<Vec<GroupedCommit>> {
+        let group = self.0.lock().remove(&shard).unwrap_or_default();
+        let mut wanted = group.into_iter().filter(|(_, done)| !done.is_closed());
+        let next_batch = || {
+            let batch: Vec<_> = wanted.by_ref().take(BATCH_COMMANDS).collect();
+            (!batch.is_empty()).then_some(batch)
+        };
+        std::iter::from_fn(next_batch).collect()
+    }
+}
+
+async fn write(replica: &Replica, batch: Vec<GroupedCommit>) {
+    let mut commands = Vec::with_capacity(batch.len());
+    let mut senders = Vec::with_capacity(batch.len());
+    for (op, done) in batch {
+        commands.push((op, None));
+        senders.push(done);
+    }
+    let deadline = replica.deadline(COMMIT_TIMEOUT);
+    let outcomes = replica.write_batch(commands, &deadline).await;
+    for (done, outcome) in senders.into_iter().zip(outcomes) {
+        let _ = done.send(outcome);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::peer::CommitFetch;
+
+    use super::*;
+
+    #[test]
+    fn group_is_split_into_batches_without_ended_flights() {
+        let groups = CommitGroups::default();
+        let add = |shard| {
+            let (done, result) = oneshot::channel();
+            let op = Op::CommitFetch(CommitFetch::default());
+            (groups.add(shard, (op, done)), result)
+        };
+        let mut added: Vec<_> = (0..BATCH_COMMANDS + 3).map(|_| add(1)).collect();
+        assert_eq!(added.iter().filter(|(is_first, _)| *is_first).count(), 1);
+        assert!(add(2).0, "each shard has its own group");
+        added.pop();
+        let sizes: Vec<_> = groups.take(1).iter().map(Vec::len).collect();
+        assert_eq!(sizes, [BATCH_COMMANDS, 2]);
+        assert!(add(1).0);
+    }
+}
