@@ -41,6 +41,7 @@ pub(crate) fn config(shard: u32) -> Result<Arc<Config>, openraft::ConfigError> {
         // A restored leader could serve a state that is not yet replayed, so require an election.
         enable_leader_restore: Some(false),
         // `election::campaign` drives elections and heartbeats.
+        enable_tick: false,
         enable_elect: false,
         enable_heartbeat: false,
         // Resend entries to a follower that lost the end of its log; otherwise it would be stuck

@@ -40,7 +40,7 @@ use openraft::{
     },
     type_config::alias::SnapshotOf,
 };
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tonic::{Code, Status};
 
 use self::piggyback::piggyback;
@@ -481,6 +481,8 @@ impl RaftNetworkV2<Types> for PeerClient {
 struct StreamProgress {
     sent: AtomicU64,
     answered: AtomicU64,
+    /// Notified after each increment of `sent`.
+    on_send: Notify,
     behind: AtomicBool,
 }
 
@@ -509,6 +511,7 @@ impl PeerClient {
                     return None;
                 }
                 progress.sent.fetch_add(1, Ordering::Relaxed);
+                progress.on_send.notify_waiters();
                 let mut entries: Vec<_> = rpc.entries.iter().map(entry_to).collect();
                 let packs = is_far && network.all_unpack();
                 let packed = packs.then(|| packed::pack(&entries)).flatten();
@@ -541,11 +544,20 @@ impl PeerClient {
             if let Ok(response) = tokio::time::timeout(CHECK_EVERY, &mut response).await {
                 return Ok(response);
             }
+            // Created before the check, so that it misses no request.
+            let next_send = progress.on_send.notified();
+            let answered = progress.answered.load(Ordering::Relaxed);
+            if progress.sent.load(Ordering::Relaxed) <= answered {
+                // An idle stream needs no timer.
+                tokio::select! {
+                    ended = &mut response => return Ok(ended),
+                    () = next_send => continue,
+                }
+            }
             let has_advanced = upload.has_advanced();
             if !was_waiting {
                 // The first check proves nothing: even a dead link takes one window of data.
-                was_waiting = progress.sent.load(Ordering::Relaxed)
-                    > progress.answered.load(Ordering::Relaxed);
+                was_waiting = true;
             } else if has_advanced {
                 silent_for = Duration::ZERO;
                 self.note_transferring();
