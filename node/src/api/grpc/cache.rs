@@ -12,7 +12,7 @@ use holdfast_proto::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{authorized, exchange::Exchange, session::SessionTokens};
+use super::{authorized, exchange::Exchange, routing, session::SessionTokens};
 use crate::{
     api::{authorization_of, dispatch::batch_get},
     cache::{Cache, name_lease},
@@ -72,7 +72,7 @@ impl CacheService for CacheServer {
         let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.set(request, operation.call());
-        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(&self.cache, operation.run(Box::pin(write)).await?))
     }
 
     async fn touch(
@@ -82,7 +82,7 @@ impl CacheService for CacheServer {
         let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.touch(request, operation.call());
-        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(&self.cache, operation.run(Box::pin(write)).await?))
     }
 
     async fn delete(
@@ -92,7 +92,7 @@ impl CacheService for CacheServer {
         let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.delete(request, operation.call());
-        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(&self.cache, operation.run(Box::pin(write)).await?))
     }
 
     async fn invalidate(
@@ -102,7 +102,7 @@ impl CacheService for CacheServer {
         let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.invalidate(request, operation.call());
-        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(&self.cache, operation.run(Box::pin(write)).await?))
     }
 
     async fn inspect(
@@ -133,7 +133,7 @@ impl CacheService for CacheServer {
         let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.complete_lease(request, operation.call());
-        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(&self.cache, operation.run(Box::pin(write)).await?))
     }
 
     async fn abandon_lease(
@@ -143,7 +143,7 @@ impl CacheService for CacheServer {
         let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.abandon_lease(request, operation.call());
-        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(&self.cache, operation.run(Box::pin(write)).await?))
     }
 
     async fn scan(
@@ -188,6 +188,9 @@ impl CacheService for CacheServer {
         let exchange = Exchange::new(
             cache, operations, operation, client, session, caller, messages,
         );
-        Ok(Response::new(exchange))
+        let mut response = Response::new(exchange);
+        // Replies have no metadata, so the stream's own tells the client how keys map to shards.
+        routing::add_shard_leaders(&self.cache, response.metadata_mut());
+        Ok(response)
     }
 }

@@ -6,6 +6,7 @@ mod cache;
 mod cluster;
 mod exchange;
 mod gzip;
+mod routing;
 mod session;
 #[cfg(test)]
 mod tests;

@@ -5,14 +5,15 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD_INDIFFERENT as BASE64};
 use bytes::Bytes;
-use holdfast_proto::{Token, reason, v1};
+use holdfast_proto::{Token, v1};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use tonic::{
-    Response,
-    metadata::{MetadataMap, MetadataValue},
-};
+use tonic::{Response, metadata::MetadataMap};
 
-use crate::{cache::Acknowledged, error::Error};
+use super::routing;
+use crate::{
+    cache::{Acknowledged, Cache},
+    error::Error,
+};
 
 const TOKEN_KEY: &str = "holdfast-token-bin";
 static TOKEN_HEADER: HeaderName = HeaderName::from_static(TOKEN_KEY);
@@ -57,13 +58,15 @@ impl SessionTokens {
     }
 
     /// Builds the response to a write. The leader hint lets the client send its next write there.
-    pub(super) fn acknowledged<T: SessionResponse>(self, written: Acknowledged<T>) -> Response<T> {
+    pub(super) fn acknowledged<T: SessionResponse>(
+        self,
+        cache: &Cache,
+        written: Acknowledged<T>,
+    ) -> Response<T> {
         let Acknowledged { response, leader } = written;
         let mut response = self.response(response);
-        if let Some(leader) = leader.and_then(|leader| MetadataValue::try_from(leader).ok()) {
-            response
-                .metadata_mut()
-                .insert(reason::LEADER_HEADER, leader);
+        if let Some(leader) = leader {
+            routing::add_leader(cache, leader, response.metadata_mut());
         }
         response
     }

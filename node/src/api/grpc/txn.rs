@@ -33,7 +33,7 @@ impl TxnService for TxnServer {
         let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.txn(request, operation.call());
-        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(&self.cache, operation.run(Box::pin(write)).await?))
     }
 
     async fn incr(
@@ -43,7 +43,7 @@ impl TxnService for TxnServer {
         let session = SessionTokens::of(request.metadata().as_ref())?;
         let (operation, request) = authorized(request)?;
         let write = self.cache.incr(request, operation.call());
-        Ok(session.acknowledged(operation.run(Box::pin(write)).await?))
+        Ok(session.acknowledged(&self.cache, operation.run(Box::pin(write)).await?))
     }
 
     async fn atomic_get(
