@@ -345,6 +345,21 @@ impl Client {
         self.begin(kind, deadline).run(send).await
     }
 
+    /// Runs a mutation, starting at the leader of the key's shard.
+    pub(crate) async fn call_leader<T, F, S>(
+        &self,
+        kind: CallKind,
+        key: Option<&[u8]>,
+        deadline: Deadline,
+        send: F,
+    ) -> Result<T, Error>
+    where
+        F: Fn(Connection, Duration) -> S,
+        S: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.begin(kind, deadline).with_key(key).run(send).await
+    }
+
     /// Runs an admin RPC with the client's timeout. Each attempt sends a copy of `message`.
     pub(crate) async fn admin<M, T, F, S>(
         &self,

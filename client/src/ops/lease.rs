@@ -179,7 +179,8 @@ impl GetLease {
             request_id: mutation.as_ref().map(RequestIdGuard::id),
             ..Default::default()
         };
-        let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
+        let key = Some(&request.key[..]);
+        let response = client.call_leader(kind(mutation.as_ref()), key, deadline, |wire, left| {
             wire.get(request.clone(), left)
         });
         let mut response = client.reset_session_if_rejected(token, response.await)?;
@@ -290,10 +291,12 @@ impl CompleteLease {
         let deadline = client.deadline(timeout);
         let mutation = client.mutation(deadline).await?;
         request.request_id = mutation.as_ref().map(RequestIdGuard::id);
-        let response = client.call(kind(mutation.as_ref()), deadline, |channel, left| {
-            let request = timed(request.clone(), left);
-            async move { channel.cache().complete_lease(request).await }
-        });
+        let key = Some(&request.key[..]);
+        let response =
+            client.call_leader(kind(mutation.as_ref()), key, deadline, |channel, left| {
+                let request = timed(request.clone(), left);
+                async move { channel.cache().complete_lease(request).await }
+            });
         let response = response.await;
         if let (Ok(_) | Err(Error::LeaseLost { .. }), Some(lease)) = (&response, lease) {
             lease.keep();
@@ -329,10 +332,12 @@ impl AbandonLease {
         let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
         self.request.request_id = mutation.as_ref().map(RequestIdGuard::id);
-        let response = client.call(kind(mutation.as_ref()), deadline, |channel, left| {
-            let request = timed(self.request.clone(), left);
-            async move { channel.cache().abandon_lease(request).await }
-        });
+        let key = Some(&self.request.key[..]);
+        let response =
+            client.call_leader(kind(mutation.as_ref()), key, deadline, |channel, left| {
+                let request = timed(self.request.clone(), left);
+                async move { channel.cache().abandon_lease(request).await }
+            });
         let response = response.await?;
         done(client, response.existed, response.replica, &response.token)
     }

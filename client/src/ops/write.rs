@@ -108,7 +108,8 @@ impl Set {
         let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
         self.request.request_id = mutation.as_ref().map(RequestIdGuard::id);
-        let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
+        let key = Some(&self.request.key[..]);
+        let response = client.call_leader(kind(mutation.as_ref()), key, deadline, |wire, left| {
             wire.set(self.request.clone(), left)
         });
         let response = response.await?;
@@ -145,7 +146,8 @@ impl Touch {
         let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
         self.request.request_id = mutation.as_ref().map(RequestIdGuard::id);
-        let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
+        let key = Some(&self.request.key[..]);
+        let response = client.call_leader(kind(mutation.as_ref()), key, deadline, |wire, left| {
             wire.touch(self.request.clone(), left)
         });
         let response = response.await?;
@@ -176,7 +178,11 @@ impl Delete {
             target: Some(self.target),
             request_id: mutation.as_ref().map(RequestIdGuard::id),
         };
-        let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
+        let key = match &request.target {
+            Some(delete_request::Target::Key(key)) => Some(&key[..]),
+            _ => None,
+        };
+        let response = client.call_leader(kind(mutation.as_ref()), key, deadline, |wire, left| {
             wire.delete(request.clone(), left)
         });
         let response = response.await?;
@@ -207,7 +213,11 @@ impl Invalidate {
             target: Some(self.target),
             request_id: mutation.as_ref().map(RequestIdGuard::id),
         };
-        let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
+        let key = match &request.target {
+            Some(invalidate_request::Target::Key(key)) => Some(&key[..]),
+            _ => None,
+        };
+        let response = client.call_leader(kind(mutation.as_ref()), key, deadline, |wire, left| {
             wire.invalidate(request.clone(), left)
         });
         let response = response.await?;

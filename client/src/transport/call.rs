@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
-use holdfast_proto::v1;
+use holdfast_proto::{ShardLeaders, v1};
 use tokio::time::Instant;
 use tonic::{Response, Status};
 use tracing::Instrument as _;
@@ -15,6 +15,7 @@ use crate::{
         connection::Connection,
         deadline::{Deadline, now},
         hedge::Hedging,
+        leaders::Target,
         node::{Connected, Node},
         race::race,
         retry::{self, Backoff, CallKind, RetryBudget, RetryDecision},
@@ -28,6 +29,8 @@ const PROMPT_RESPONSE: Duration = Duration::from_millis(300);
 pub(crate) struct Call<'a> {
     routes: &'a Routes,
     kind: CallKind,
+    /// The key whose shard's leader is tried first.
+    key: Option<&'a [u8]>,
     deadline: Deadline,
     retry_policy: &'a RetryPolicy,
     backoff: Backoff,
@@ -102,6 +105,7 @@ impl<'a> Call<'a> {
         Self {
             routes,
             kind,
+            key: None,
             deadline,
             retry_policy,
             backoff: Backoff::new(retry_policy.retries),
@@ -114,6 +118,12 @@ impl<'a> Call<'a> {
             unknown: false,
             last: None,
         }
+    }
+
+    /// Routes a mutation to the leader of this key's shard.
+    pub(crate) fn with_key(mut self, key: Option<&'a [u8]>) -> Self {
+        self.key = key;
+        self
     }
 
     /// Runs the call. `send` makes one attempt on the given connection, with the remaining time.
@@ -179,12 +189,19 @@ impl<'a> Call<'a> {
         }
     }
 
+    fn target(&self) -> Target<'a> {
+        Target {
+            kind: self.kind,
+            key: self.key,
+        }
+    }
+
     /// Returns the next node to try, or `None` if the round is over.
     async fn next_node(&mut self, lag_max: Option<Duration>) -> Option<Arc<Node>> {
         let node = self
             .routes
-            .pick(self.kind, lag_max, &self.tried, self.asked)?;
-        if node.is_usable() || !self.routes.has_choice(self.kind) {
+            .pick(self.target(), lag_max, &self.tried, self.asked)?;
+        if node.is_usable() || !self.routes.has_choice(self.target()) {
             return Some(node);
         }
         // Boxed because connecting is rare and its future is large.
@@ -195,7 +212,7 @@ impl<'a> Call<'a> {
     async fn first_responsive(&mut self, lag_max: Option<Duration>) -> Option<Arc<Node>> {
         let mut nodes = self
             .routes
-            .entrants(self.kind, lag_max, &self.tried, self.asked);
+            .entrants(self.target(), lag_max, &self.tried, self.asked);
         let is_leaderless = self.leaderless.is_some();
         if is_leaderless {
             // `pick` dials these in the background, so later calls find one that has returned.
@@ -275,7 +292,7 @@ impl<'a> Call<'a> {
                     Err(error) => {
                         let asked = from_second.await;
                         // Record this failure here; the caller sees only the second node's result.
-                        self.routes.failed(&first, &error);
+                        self.routes.failed(self.target(), &first, &error);
                         (second.clone(), asked)
                     }
                 },
@@ -285,7 +302,7 @@ impl<'a> Call<'a> {
                         (second.clone(), Ok(response))
                     }
                     Err(error) => {
-                        self.routes.failed(&second, &error);
+                        self.routes.failed(self.target(), &second, &error);
                         (first.clone(), from_first.await)
                     }
                 },
@@ -324,13 +341,13 @@ impl<'a> Call<'a> {
 
     /// Connects, leaving half of the remaining time for other nodes if there are any.
     async fn connect(&self, node: &Arc<Node>) -> Result<Connected, Error> {
-        let limit = if self.routes.has_other(self.kind, &self.tried) {
+        let limit = if self.routes.has_other(self.target(), &self.tried) {
             self.deadline.left() / 2
         } else {
             self.deadline.left()
         };
         let connect_timeout = self.routes.connect_timeout();
-        let connected = if node.is_usable() || !self.routes.has_choice(self.kind) {
+        let connected = if node.is_usable() || !self.routes.has_choice(self.target()) {
             node.connected(limit.min(connect_timeout)).await
         } else {
             tokio::time::timeout(limit, node.verify(connect_timeout))
@@ -352,7 +369,7 @@ impl<'a> Call<'a> {
         let left = self.deadline.left();
         // A read gives an unresponsive node half of its time. A mutation waits, because giving up
         // would turn the node's "not applied" into "unknown".
-        let limit = if !mutation && self.routes.has_other(self.kind, &self.tried) {
+        let limit = if !mutation && self.routes.has_other(self.target(), &self.tried) {
             left / 2
         } else {
             left
@@ -387,12 +404,27 @@ impl<'a> Call<'a> {
 
     fn answered<T>(&self, node: &Arc<Node>, response: Response<T>) -> T {
         if let Some(leader) = error::header(response.metadata()) {
-            self.routes.learn_leader(&leader);
+            self.learn_shard_leaders(&response);
+            self.routes.learn_leader(self.target(), &leader);
         }
         node.started();
         self.routes.answered(self.kind, node);
         self.retry_policy.budget.earn();
         response.into_inner()
+    }
+
+    /// Records the leaders of all shards, which come with the response to a forwarded write.
+    fn learn_shard_leaders<T>(&self, response: &Response<T>) {
+        let header = response.metadata().get(ShardLeaders::HEADER);
+        let text = header.and_then(|header| header.to_str().ok());
+        if let Some(leaders) = text.and_then(ShardLeaders::decode) {
+            self.routes.learn_shard_leaders(&leaders);
+        } else if let Some(leaders) = response.extensions().get::<Arc<ShardLeaders>>()
+            // These are as old as their Exchange stream, so they must not replace newer hints.
+            && !self.routes.knows_shards()
+        {
+            self.routes.learn_shard_leaders(leaders);
+        }
     }
 
     /// Handles a failed attempt. Returns `Ok` if another attempt follows.
@@ -443,7 +475,7 @@ impl<'a> Call<'a> {
             self.leaderless = Some(self.leaderless.unwrap_or(reported).min(reported));
         }
         node.started();
-        self.routes.failed(node, error);
+        self.routes.failed(self.target(), node, error);
         self.unknown |= self.kind.is_mutation() && error.applied() == Applied::Unknown;
     }
 
@@ -503,7 +535,7 @@ impl<'a> Call<'a> {
 
 impl Routes {
     /// Updates the routes after a failed attempt.
-    fn failed(&self, node: &Arc<Node>, error: &Error) {
+    fn failed(&self, target: Target<'_>, node: &Arc<Node>, error: &Error) {
         if matches!(error, Error::Deadline { .. }) {
             self.doubt(node);
         }
@@ -511,7 +543,7 @@ impl Routes {
             self.not_leader(node);
         }
         if let Some(leader) = error.leader() {
-            self.learn_leader(leader);
+            self.learn_leader(target, leader);
         }
     }
 }

@@ -20,7 +20,7 @@ use std::{
 };
 
 use holdfast_proto::{
-    reason,
+    ShardLeaders, reason,
     v1::{self, exchange_call::Call, exchange_reply::Reply},
 };
 use parking_lot::Mutex;
@@ -120,6 +120,8 @@ pub(crate) enum CallReply {
         reply: Reply,
         /// The leader's address, or empty if the responding node is the leader.
         leader: String,
+        /// With a `leader`: the leaders of all shards at the start of the stream.
+        shard_leaders: Option<Arc<ShardLeaders>>,
     },
 }
 
@@ -208,7 +210,7 @@ impl StreamSlot {
     async fn run(self: Arc<Self>, stream: Arc<ExchangeStream>, channel: Channel) {
         let begun = cache(channel).exchange(RequestStream(stream.clone())).await;
         let ended_by = match begun {
-            Ok(replies) => self.take(&stream, replies.into_inner()).await,
+            Ok(replies) => self.take(&stream, replies).await,
             Err(status) => Err(status),
         };
         self.change(&stream, |was| match (was, &ended_by) {
@@ -225,8 +227,13 @@ impl StreamSlot {
     async fn take(
         &self,
         stream: &Arc<ExchangeStream>,
-        mut messages: Streaming<v1::ExchangeResponse>,
+        response: Response<Streaming<v1::ExchangeResponse>>,
     ) -> Result<(), Status> {
+        let (metadata, mut messages, _) = response.into_parts();
+        let shard_leaders = metadata
+            .get(ShardLeaders::HEADER)
+            .and_then(|header| ShardLeaders::decode(header.to_str().ok()?))
+            .map(Arc::new);
         let mut is_first = true;
         while let Some(message) = messages.message().await? {
             if std::mem::take(&mut is_first) {
@@ -236,7 +243,7 @@ impl StreamSlot {
                 self.change(stream, |_| SlotState::default());
                 stream.close();
             }
-            let answered = stream.replied(message);
+            let answered = stream.replied(message, shard_leaders.as_ref());
             self.in_flight.fetch_sub(answered, Ordering::Relaxed);
         }
         Ok(())
@@ -287,7 +294,11 @@ impl ExchangeStream {
     }
 
     /// Delivers a message's replies and returns the number of calls completed.
-    fn replied(&self, message: v1::ExchangeResponse) -> usize {
+    fn replied(
+        &self,
+        message: v1::ExchangeResponse,
+        shard_leaders: Option<&Arc<ShardLeaders>>,
+    ) -> usize {
         let v1::ExchangeResponse {
             replies,
             replica,
@@ -312,7 +323,11 @@ impl ExchangeStream {
                 None => Err(Status::internal("the node sent an empty reply")),
                 Some(Reply::Error(error)) => Err(status_of(error)),
                 Some(Reply::Answer(answer)) => Ok(CallReply::Answer(answer, position.clone())),
-                Some(reply) => Ok(CallReply::Other { reply, leader }),
+                Some(reply) => Ok(CallReply::Other {
+                    reply,
+                    shard_leaders: shard_leaders.filter(|_| !leader.is_empty()).cloned(),
+                    leader,
+                }),
             };
             // The caller may have used another node's response, or given up.
             let _ = waiting.send(outcome);
@@ -417,8 +432,12 @@ impl Future for PendingReply {
 impl CallReply {
     /// Converts the reply to the response of the equivalent unary RPC.
     pub(crate) fn into_response(self) -> Response<Reply> {
-        let (reply, leader) = match self {
-            Self::Other { reply, leader } => (reply, leader),
+        let (reply, leader, shard_leaders) = match self {
+            Self::Other {
+                reply,
+                leader,
+                shard_leaders,
+            } => (reply, leader, shard_leaders),
             Self::Answer(answer, position) => {
                 let response = v1::GetResponse {
                     answer: Some(answer),
@@ -426,7 +445,7 @@ impl CallReply {
                     token: position.token.clone(),
                     lease: None,
                 };
-                (Reply::Get(response.into()), String::new())
+                (Reply::Get(response.into()), String::new(), None)
             }
         };
         let mut response = Response::new(reply);
@@ -435,6 +454,9 @@ impl CallReply {
         {
             let metadata = response.metadata_mut();
             metadata.insert(reason::LEADER_HEADER, leader);
+        }
+        if let Some(shard_leaders) = shard_leaders {
+            response.extensions_mut().insert(shard_leaders);
         }
         response
     }
@@ -475,10 +497,11 @@ mod tests {
                 id,
                 ..Default::default()
             };
-            stream.replied(v1::ExchangeResponse {
+            let message = v1::ExchangeResponse {
                 replies: ids.map(reply).collect(),
                 ..Default::default()
-            })
+            };
+            stream.replied(message, None)
         };
         for _ in 0..2 {
             answer(0..1);

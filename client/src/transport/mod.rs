@@ -5,6 +5,7 @@ pub(crate) mod connection;
 pub(crate) mod deadline;
 pub(crate) mod exchange;
 pub(crate) mod hedge;
+pub(crate) mod leaders;
 pub(crate) mod node;
 pub(crate) mod probe;
 pub(crate) mod race;

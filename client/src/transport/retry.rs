@@ -183,7 +183,9 @@ impl RetryBudget {
 /// Returns true if the error shows that the node should not be treated as the leader.
 pub(crate) fn rules_out_leader(error: &Error) -> bool {
     match error {
-        Error::Unavailable { .. } => error.reason() != reason::BEHIND,
+        Error::Unavailable { .. } => {
+            !matches!(error.reason(), reason::BEHIND | reason::UPSTREAM_FAILED)
+        }
         // An unreachable node may still be the leader. It is in backoff but stays recorded.
         _ => false,
     }

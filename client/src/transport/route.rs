@@ -1,5 +1,5 @@
-//! Chooses the node for each attempt: the nearest responsive node for reads, and the leader for
-//! mutations once a response has named it.
+//! Chooses the node for each attempt: the nearest responsive node for reads, and the leader of the
+//! key's shard for mutations, once a response has named it.
 //!
 //! ```text
 //! read     last good node among the nearest ─► the other nearest ─► farther nodes ─► end of round
@@ -13,10 +13,11 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use holdfast_proto::v1;
+use holdfast_proto::{ShardLeaders, v1};
 use parking_lot::Mutex;
 
 use crate::transport::{
+    leaders::{Leaders, Target},
     node::{Connected, HTTPS, InvalidEndpoint, Node, Reachability},
     retry::CallKind,
     security::Security,
@@ -32,10 +33,11 @@ const TIME_SLACK: Duration = Duration::from_millis(1);
 /// The nodes that a client uses in addition to its endpoints, at their advertised addresses.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Follow {
-    /// Uses all members, once connected. Reads go to the nearest member and writes to the leader.
+    /// Uses all members, once connected. Reads go to the nearest member, and writes to the leader of
+    /// their shard.
     #[default]
     Members,
-    /// Sends writes to the leader. Reads use the endpoints, in order.
+    /// Sends writes to the leader of their shard. Reads use the endpoints, in order.
     Leader,
     /// Uses only the endpoints; followers forward writes to the leader. Choose this if the
     /// advertised addresses are unreachable, for example behind a load balancer.
@@ -75,7 +77,7 @@ struct RoutingState {
     preferred: Arc<Node>,
     /// Whether `preferred` was chosen with a latency sample from every nearest node.
     is_chosen: bool,
-    leader: Option<Arc<Node>>,
+    leaders: Leaders,
     learned: VecDeque<Arc<Node>>,
 }
 
@@ -111,7 +113,7 @@ impl Routes {
                 .collect(),
             preferred: first.clone(),
             is_chosen: false,
-            leader: None,
+            leaders: Leaders::default(),
             learned: VecDeque::new(),
         };
         Ok(Self {
@@ -151,22 +153,22 @@ impl Routes {
     /// by more than `lag_max` is tried only if no node was connected to in this round (`asked`).
     pub(crate) fn pick(
         &self,
-        kind: CallKind,
+        target: Target<'_>,
         lag_max: Option<Duration>,
         tried: &[Arc<Node>],
         asked: bool,
     ) -> Option<Arc<Node>> {
         // The fast path for writes, which avoids building the candidate list.
-        if kind.is_mutation()
+        if target.kind.is_mutation()
             && tried.is_empty()
             && let state = self.state.lock()
-            && let Some(first) = state.leader.as_ref().or_else(|| state.nearest())
+            && let Some(first) = state.leaders.of(target).or_else(|| state.nearest())
             && first.reach() == Reachability::Ready
             && !first.is_behind(lag_max)
         {
             return Some(first.clone());
         }
-        let candidates = self.candidates(kind);
+        let candidates = self.candidates(target);
         let mut untried = candidates.iter().filter(|node| !contains(tried, node));
         let does = |node: &&Arc<Node>| !node.is_behind(lag_max);
         let ready = untried
@@ -194,13 +196,13 @@ impl Routes {
     /// Returns the nodes that `pick` could return, in the order in which they should race.
     pub(crate) fn entrants(
         &self,
-        kind: CallKind,
+        target: Target<'_>,
         lag_max: Option<Duration>,
         tried: &[Arc<Node>],
         asked: bool,
     ) -> Vec<Arc<Node>> {
         let is_last_resort = |node: &Node| node.is_in_backoff() || node.is_behind(lag_max);
-        let mut nodes = self.candidates(kind);
+        let mut nodes = self.candidates(target);
         nodes.retain(|node| !(contains(tried, node) || (asked && is_last_resort(node))));
         // Cached, because other calls change the keys during the sort.
         nodes.sort_by_cached_key(|node| (is_last_resort(node), node.is_down()));
@@ -208,14 +210,19 @@ impl Routes {
     }
 
     /// Returns true if more than one node could serve the call.
-    pub(crate) fn has_choice(&self, kind: CallKind) -> bool {
-        self.candidates(kind).len() > 1
+    pub(crate) fn has_choice(&self, target: Target<'_>) -> bool {
+        self.candidates(target).len() > 1
     }
 
     /// Requires a probe of every open connection, except to `responsive`. Nodes often fail together,
     /// and an idle connection does not notice.
     pub(crate) fn suspect_all_but(&self, responsive: &[Arc<Node>]) {
-        let nodes = self.candidates(CallKind::Write);
+        let mut nodes = self.candidates(CallKind::Read.into());
+        for leader in self.state.lock().leaders.all() {
+            if !contains(&nodes, leader) {
+                nodes.push(leader.clone());
+            }
+        }
         if nodes.len() == 1 {
             return;
         }
@@ -239,7 +246,7 @@ impl Routes {
         lag_max: Option<Duration>,
         tried: &[Arc<Node>],
     ) -> Option<Arc<Node>> {
-        let mut candidates = self.candidates(CallKind::Read).into_iter();
+        let mut candidates = self.candidates(CallKind::Read.into()).into_iter();
         candidates.find(|node| {
             !contains(tried, node)
                 && node.reach() == Reachability::Ready
@@ -248,8 +255,8 @@ impl Routes {
     }
 
     /// Returns true if an untried node is not in backoff.
-    pub(crate) fn has_other(&self, kind: CallKind, tried: &[Arc<Node>]) -> bool {
-        self.candidates(kind)
+    pub(crate) fn has_other(&self, target: Target<'_>, tried: &[Arc<Node>]) -> bool {
+        self.candidates(target)
             .iter()
             .any(|node| !contains(tried, node) && !node.is_in_backoff())
     }
@@ -258,12 +265,12 @@ impl Routes {
         self.connect_timeout
     }
 
-    /// Records a response. Reads stick to the node unless another is nearer. A write to the leader
+    /// Records a response. Reads stick to the node unless another is nearer. A write to a leader
     /// does not affect where reads go.
     pub(crate) fn answered(&self, kind: CallKind, node: &Arc<Node>) {
         let mut state = self.state.lock();
         let is_leader = |leader: &Arc<Node>| Arc::ptr_eq(leader, node);
-        if kind.is_mutation() && state.leader.as_ref().is_some_and(is_leader) {
+        if kind.is_mutation() && state.leaders.all().any(is_leader) {
             return;
         }
         // An endpoint that is only slow to connect keeps its place in the order of preference.
@@ -298,33 +305,36 @@ impl Routes {
     }
 
     pub(crate) fn not_leader(&self, node: &Arc<Node>) {
-        self.state
-            .lock()
-            .leader
-            .take_if(|leader| Arc::ptr_eq(leader, node));
+        self.state.lock().leaders.forget(node);
     }
 
-    /// Records the leader's client address. It is only a hint, so an invalid address is ignored.
-    pub(crate) fn learn_leader(&self, address: &str) {
+    /// Records the client address of the leader of a call's shard. It is only a hint, so an invalid
+    /// address is ignored.
+    pub(crate) fn learn_leader(&self, target: Target<'_>, address: &str) {
         if self.follow == Follow::Nobody {
             return;
         }
         let mut state = self.state.lock();
-        let is_known = |leader: &Arc<Node>| leader.address() == address;
-        if state.leader.as_ref().is_some_and(is_known) {
+        if let Some(leader) = self.remember(&mut state, address) {
+            state.leaders.set(target, leader);
+        }
+    }
+
+    /// Records how keys map to shards, and the leader of each shard.
+    pub(crate) fn learn_shard_leaders(&self, reported: &ShardLeaders) {
+        if self.follow == Follow::Nobody {
             return;
         }
-        let Some(leader) = self.find_or_learn(&state, address) else {
-            return;
-        };
-        let is_learned = |leader| state.learned.iter().any(|node| Arc::ptr_eq(node, leader));
-        if state.position(&leader).is_none() && !is_learned(&leader) {
-            if state.learned.len() == LEARNED_MAX {
-                state.learned.pop_front();
-            }
-            state.learned.push_back(leader.clone());
+        let mut state = self.state.lock();
+        let mut nodes = Vec::with_capacity(reported.addresses().len());
+        for address in reported.addresses() {
+            nodes.push(self.remember(&mut state, address));
         }
-        state.leader = Some(leader);
+        state.leaders.set_all(reported, &nodes);
+    }
+
+    pub(crate) fn knows_shards(&self) -> bool {
+        self.state.lock().leaders.knows_shards()
     }
 
     /// Replaces the known nodes with `members` and the endpoints. Requires a tokio runtime.
@@ -353,19 +363,37 @@ impl Routes {
         state.known = known;
         state.choose();
         let leads = |member: &&v1::Member| member.role() == v1::Role::Leader;
+        // A member's role is its role in shard 0.
+        let first_shard = Target::from(CallKind::Write);
         let leader = members
             .iter()
             .find(leads)
-            .filter(|_| state.leader.is_none());
+            .filter(|_| state.leaders.of(first_shard).is_none());
         drop(state);
         if let Some(leader) = leader {
-            self.learn_leader(&leader.client_address);
+            self.learn_leader(first_shard, &leader.client_address);
         }
+    }
+
+    /// Returns a leader's node, and keeps its connection and backoff for when it is named again.
+    fn remember(&self, state: &mut RoutingState, address: &str) -> Option<Arc<Node>> {
+        let leader = self.find_or_learn(state, address)?;
+        let is_learned = state.learned.iter().any(|node| Arc::ptr_eq(node, &leader));
+        if state.position(&leader).is_none() && !is_learned {
+            if state.learned.len() == LEARNED_MAX {
+                state.learned.pop_front();
+            }
+            state.learned.push_back(leader.clone());
+        }
+        Some(leader)
     }
 
     fn find_or_learn(&self, state: &RoutingState, address: &str) -> Option<Arc<Node>> {
         let known = state.known.iter().map(|(_, node)| node);
-        let mut known = known.chain(&self.endpoints).chain(&state.learned);
+        let mut known = known
+            .chain(&self.endpoints)
+            .chain(&state.learned)
+            .chain(state.leaders.all());
         if let Some(node) = known.find(|node| node.address() == address) {
             return Some(node.clone());
         }
@@ -373,10 +401,10 @@ impl Routes {
         node.ok().map(Arc::new)
     }
 
-    fn candidates(&self, kind: CallKind) -> Vec<Arc<Node>> {
+    fn candidates(&self, target: Target<'_>) -> Vec<Arc<Node>> {
         let state = self.state.lock();
         let mut candidates: Vec<Arc<Node>> = Vec::with_capacity(state.known.len() + 1);
-        candidates.extend(state.leader.iter().filter(|_| kind.is_mutation()).cloned());
+        candidates.extend(state.leaders.of(target).cloned());
         for near in state.known.chunk_by(|one, next| one.0 == next.0) {
             let is_preferred = |known: &(_, Arc<Node>)| Arc::ptr_eq(&known.1, &state.preferred);
             let first = near.iter().position(is_preferred).unwrap_or(0);
@@ -482,9 +510,25 @@ mod tests {
         .unwrap()
     }
 
-    fn order(routes: &Routes, kind: CallKind) -> Vec<String> {
+    fn keyless() -> Target<'static> {
+        CallKind::Write.into()
+    }
+
+    fn write_of(key: &str) -> Target<'_> {
+        Target {
+            kind: CallKind::Write,
+            key: Some(key.as_bytes()),
+        }
+    }
+
+    fn leader(routes: &Routes) -> Arc<Node> {
+        routes.state.lock().leaders.of(keyless()).unwrap().clone()
+    }
+
+    fn order<'a>(routes: &Routes, target: impl Into<Target<'a>>) -> Vec<String> {
+        let target: Target<'a> = target.into();
         let mut tried = Vec::new();
-        while let Some(node) = routes.pick(kind, None, &tried, false) {
+        while let Some(node) = routes.pick(target, None, &tried, false) {
             tried.push(node);
         }
         tried.iter().map(|node| node.address().to_owned()).collect()
@@ -569,7 +613,7 @@ mod tests {
         let b = routes.endpoints[1].clone();
         routes.answered(CallKind::Read, &b);
         assert_eq!(order(&routes, CallKind::Read), ["b:1", "c:1", "a:1"]);
-        routes.learn_leader("c:1");
+        routes.learn_leader(keyless(), "c:1");
         assert_eq!(
             order(&routes, CallKind::IdempotentWrite),
             ["c:1", "b:1", "a:1"]
@@ -581,31 +625,70 @@ mod tests {
     #[tokio::test]
     async fn a_leader_beyond_the_endpoints_takes_writes_only_and_once_it_is_connected() {
         let routes = routes(&["a:1"]);
-        routes.learn_leader("z:9");
+        routes.learn_leader(keyless(), "z:9");
         assert_eq!(order(&routes, CallKind::Write), ["a:1", "z:9"]);
-        let leader = routes.state.lock().leader.clone().unwrap();
+        let leader = leader(&routes);
         leader.joined(leader.endpoint.connect_lazy());
         assert_eq!(order(&routes, CallKind::Write), ["z:9", "a:1"]);
         assert_eq!(order(&routes, CallKind::Read), ["a:1"]);
-        routes.learn_leader("not an address");
+        routes.learn_leader(keyless(), "not an address");
         assert_eq!(order(&routes, CallKind::Write), ["z:9", "a:1"]);
     }
 
     #[test]
     fn a_leader_named_again_is_the_same_node_with_its_rest() {
         let routes = routes(&["a:1"]);
-        routes.learn_leader("z:9");
-        routes.state.lock().leader.as_ref().unwrap().back_off();
-        routes.learn_leader("a:1");
-        routes.learn_leader("z:9");
+        routes.learn_leader(keyless(), "z:9");
+        leader(&routes).back_off();
+        routes.learn_leader(keyless(), "a:1");
+        routes.learn_leader(keyless(), "z:9");
         assert_eq!(order(&routes, CallKind::Write)[0], "a:1");
+    }
+
+    fn sharded(reported: &str) -> Routes {
+        let routes = routes(&["a:1", "b:1", "c:1"]);
+        routes.learn_shard_leaders(&ShardLeaders::decode(reported).unwrap());
+        routes
+    }
+
+    // The key `greeting` has slot 1857, and so shard 1 of 4.
+    #[test]
+    fn write_goes_to_the_leader_of_its_shard() {
+        for (reported, key) in [
+            ("whole_key;b:1,c:1;0,1,0,0", "greeting"),
+            ("hash_tags;b:1,c:1;0,1,0,0", "a{greeting}b"),
+        ] {
+            let routes = sharded(reported);
+            assert_eq!(order(&routes, write_of(key)), ["c:1", "a:1", "b:1"]);
+            assert_eq!(order(&routes, keyless())[0], "b:1");
+            routes.answered(CallKind::Write, &routes.endpoints[2]);
+            assert_eq!(order(&routes, CallKind::Read)[0], "a:1");
+        }
+    }
+
+    #[test]
+    fn leader_hint_changes_one_shard() {
+        let routes = sharded("whole_key;b:1;0,0,0,0");
+        routes.learn_leader(write_of("greeting"), "c:1");
+        routes.learn_leader(CallKind::Read.into(), "c:1");
+        assert_eq!(order(&routes, write_of("greeting"))[0], "c:1");
+        assert_eq!(order(&routes, keyless())[0], "b:1");
+    }
+
+    #[test]
+    fn node_that_timed_out_leads_no_shard() {
+        let routes = sharded("whole_key;b:1,c:1;0,0,1,1");
+        routes.doubt(&routes.endpoints[1]);
+        assert_eq!(order(&routes, write_of("greeting"))[0], "a:1");
+        assert_eq!(order(&routes, keyless())[0], "a:1");
+        assert_eq!(routes.state.lock().leaders.all().count(), 2);
     }
 
     #[test]
     fn leaders_learned_are_bounded() {
         let routes = routes(&["a:1"]);
         for port in 1..100 {
-            routes.learn_leader(&format!("z:{port}"));
+            routes.learn_leader(keyless(), &format!("z:{port}"));
         }
         assert_eq!(routes.state.lock().learned.len(), LEARNED_MAX);
     }
@@ -614,27 +697,34 @@ mod tests {
     fn a_resting_node_is_asked_only_if_no_other_was() {
         let routes = routes(&["a:1", "b:1"]);
         routes.endpoints[0].back_off();
-        let first = routes.pick(CallKind::Read, None, &[], false).unwrap();
+        let first = routes
+            .pick(CallKind::Read.into(), None, &[], false)
+            .unwrap();
         assert_eq!(first.address(), "b:1");
         assert!(
             routes
-                .pick(CallKind::Read, None, std::slice::from_ref(&first), true)
+                .pick(
+                    CallKind::Read.into(),
+                    None,
+                    std::slice::from_ref(&first),
+                    true
+                )
                 .is_none()
         );
         assert_eq!(
             routes
-                .pick(CallKind::Read, None, &[first], false)
+                .pick(CallKind::Read.into(), None, &[first], false)
                 .unwrap()
                 .address(),
             "a:1"
         );
-        assert!(!routes.has_other(CallKind::Read, &routes.endpoints[1..]));
+        assert!(!routes.has_other(CallKind::Read.into(), &routes.endpoints[1..]));
     }
 
     #[test]
     fn a_node_that_took_too_long_comes_last() {
         let routes = routes(&["a:1", "b:1"]);
-        routes.learn_leader("a:1");
+        routes.learn_leader(keyless(), "a:1");
         routes.doubt(&routes.endpoints[0].clone());
         assert_eq!(order(&routes, CallKind::Write), ["b:1", "a:1"]);
     }
@@ -705,7 +795,7 @@ mod tests {
         let routes = routes(&["a:1", "b:1"]);
         routes.endpoints[0].lags(Some(Duration::from_secs(3)));
         let first = |lag_max| {
-            let picked = routes.pick(CallKind::Read, lag_max, &[], false);
+            let picked = routes.pick(CallKind::Read.into(), lag_max, &[], false);
             picked.unwrap().address().to_owned()
         };
         assert_eq!(first(Some(Duration::from_secs(1))), "b:1");

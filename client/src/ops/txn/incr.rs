@@ -71,7 +71,8 @@ impl Incr {
         let deadline = client.deadline(self.timeout);
         let mutation = client.mutation(deadline).await?;
         self.request.request_id = mutation.as_ref().map(RequestIdGuard::id);
-        let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
+        let key = Some(&self.request.key[..]);
+        let response = client.call_leader(kind(mutation.as_ref()), key, deadline, |wire, left| {
             let request = timed(self.request.clone(), left);
             async move {
                 let response = stub::txn(wire.channel()).incr(request).await;

@@ -89,7 +89,8 @@ impl Txn {
         if request.request_id.is_none() {
             request.request_id = mutation.as_ref().map(RequestIdGuard::id);
         }
-        let response = client.call(kind(mutation.as_ref()), deadline, |wire, left| {
+        let key = first_key(&request);
+        let response = client.call_leader(kind(mutation.as_ref()), key, deadline, |wire, left| {
             let request = timed(request.clone(), left);
             async move {
                 let response = stub::txn(wire.channel()).txn(request).await;
@@ -120,6 +121,25 @@ impl IntoFuture for Txn {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.send())
     }
+}
+
+/// Returns the key that routes a transaction. With several shards, all its keys share a slot.
+fn first_key(request: &v1::TxnRequest) -> Option<&[u8]> {
+    use v1::txn_op::Op;
+    if let Some(compare) = request.compare.first() {
+        return Some(&compare.key[..]);
+    }
+    let first = request.then.first().or(request.otherwise.first())?;
+    let key = match first.op.as_ref()? {
+        Op::Get(op) => &op.key,
+        Op::Set(op) => &op.key,
+        Op::Delete(op) => &op.key,
+        Op::Invalidate(op) => &op.key,
+        Op::Touch(op) => &op.key,
+        Op::Add(op) => &op.key,
+        Op::Append(op) => &op.key,
+    };
+    Some(&key[..])
 }
 
 /// Replaces the bare `UNIMPLEMENTED` of a node without TxnService, which cannot have applied the
