@@ -3,7 +3,8 @@
 //! ```text
 //! call ─► queue ─► one message with all queued calls ─► node ─► one message with all ready replies ─► call
 //! ```
-//! When one stream is busy another is opened, so that sending overlaps with the node's work.
+//! When one stream is busy another is opened, so that sending overlaps with the node's work. Writes
+//! stay on one stream, because the node commits the writes of a message together.
 //!
 //! The first calls on a connection are unary RPCs, as are all calls until the node has responded to
 //! an empty message. An older node or a buffering proxy therefore delays no call. Each call is sent
@@ -24,6 +25,7 @@ use holdfast_proto::{
     v1::{self, exchange_call::Call, exchange_reply::Reply},
 };
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::{sync::oneshot, time::Instant};
 use tonic::{Code, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt as _};
@@ -49,6 +51,8 @@ const REOPEN_DELAY: Duration = Duration::from_secs(1);
 const STREAMS_MAX: usize = 4;
 /// The calls in flight at which another stream is opened. With fewer, batches would be smaller.
 const IN_FLIGHT_BUSY: usize = 64;
+/// A message takes no further call once its Sets have this size, which keeps it below the node's limit.
+const MESSAGE_BYTES: usize = 1 << 20;
 
 /// The Exchange streams of one connection.
 #[derive(Default)]
@@ -140,7 +144,12 @@ impl Exchange {
         traceparent: impl FnOnce() -> String,
         left: Duration,
     ) -> Dispatch {
-        let slot = self.slot(channel);
+        let busy = if matches!(call, Call::Get(_)) {
+            IN_FLIGHT_BUSY
+        } else {
+            CALLS_MAX
+        };
+        let slot = self.slot(channel, busy);
         let Some(stream) = slot.open(channel) else {
             return Dispatch::Unary(Box::new(call));
         };
@@ -153,9 +162,9 @@ impl Exchange {
         sent
     }
 
-    /// Returns the first open slot that is not busy, or else the least busy one while another
-    /// opens.
-    fn slot(&self, channel: &Channel) -> &Arc<StreamSlot> {
+    /// Returns the first open slot with fewer than `busy` calls in flight, or else the least busy
+    /// one while another opens.
+    fn slot(&self, channel: &Channel, busy: usize) -> &Arc<StreamSlot> {
         let [first, ..] = &self.0;
         let (mut least, mut closed) = (None, None);
         for slot in &self.0 {
@@ -164,7 +173,7 @@ impl Exchange {
                 continue;
             }
             let in_flight = slot.in_flight.load(Ordering::Relaxed);
-            if in_flight < IN_FLIGHT_BUSY {
+            if in_flight < busy {
                 return slot;
             }
             if least.is_none_or(|(_, least)| in_flight < least) {
@@ -368,6 +377,21 @@ impl CallTable {
         Some(waiting)
     }
 
+    /// Returns how many of the queued calls fit into the next message.
+    fn next_message_len(&self) -> usize {
+        let (mut len, mut bytes) = (0, 0);
+        for queued in self.queue.iter().take(CALLS_MAX) {
+            if bytes >= MESSAGE_BYTES {
+                break;
+            }
+            if let Some(Call::Set(set)) = &queued.call {
+                bytes += set.encoded_len();
+            }
+            len += 1;
+        }
+        len
+    }
+
     fn in_flight(&self) -> usize {
         self.waiting.len() - self.free_ids.len()
     }
@@ -392,12 +416,12 @@ impl futures::Stream for RequestStream {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let calls = match calls.queue.len() {
+        let len = calls.next_message_len();
+        let calls = if len == calls.queue.len() {
             // The next batch is likely to have a similar size.
-            queued @ ..=CALLS_MAX => {
-                std::mem::replace(&mut calls.queue, Vec::with_capacity(queued))
-            }
-            _ => calls.queue.drain(..CALLS_MAX).collect(),
+            std::mem::replace(&mut calls.queue, Vec::with_capacity(len))
+        } else {
+            calls.queue.drain(..len).collect()
         };
         Poll::Ready(Some(v1::ExchangeRequest { calls }))
     }
@@ -526,12 +550,27 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn queued_sets_are_split_into_bounded_messages() {
+        let stream = Arc::new(ExchangeStream::default());
+        let set = v1::SetRequest {
+            value: vec![0; MESSAGE_BYTES / 64].into(),
+            ..Default::default()
+        };
+        for _ in 0..100 {
+            drop(stream.send(Call::Set(set.clone()), String::new(), REOPEN_DELAY));
+        }
+        stream.close();
+        let sizes = RequestStream(stream).map(|message| message.calls.len());
+        assert_eq!(sizes.collect::<Vec<_>>().await, [64, 36]);
+    }
+
+    #[tokio::test]
     async fn who_has_enough_to_do_with_one_stream_begins_another() {
         let channel = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
         let channel = Channel::new(channel, Credentials::default());
         let exchange = Exchange::default();
         let chosen = || {
-            let slot = exchange.slot(&channel);
+            let slot = exchange.slot(&channel, IN_FLIGHT_BUSY);
             exchange.0.iter().position(|one| Arc::ptr_eq(one, slot))
         };
         let is_begun =
