@@ -5,7 +5,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 use futures::future::join_all;
 use tokio::io::{AsyncWriteExt as _, WriteHalf};
 
@@ -26,6 +26,8 @@ use crate::{
 
 /// Replies are sent when they reach this size, even if more commands have been received.
 const FLUSH_BYTES: usize = 256 << 10;
+/// The most that is allocated for the replies of a read batch in advance.
+const EXPECTED_BYTES_MAX: usize = 64 << 10;
 /// The replies that one batch may hold back behind a read that waits.
 const HELD_REPLIES_MAX: usize = 128;
 /// The fetches that one batch may wait for. This is an upstream's default concurrency.
@@ -44,6 +46,8 @@ pub(super) struct Pipeline {
     peeked: Option<Command>,
     stream: WriteHalf<MaybeTlsStream>,
     output: BytesMut,
+    /// The size of the replies that were last sent together.
+    sent_bytes: usize,
 }
 
 /// A reply that cannot be sent before an earlier read has finished.
@@ -63,6 +67,7 @@ impl Pipeline {
             peeked: None,
             stream,
             output: BytesMut::new(),
+            sent_bytes: 0,
         }
     }
 
@@ -95,6 +100,7 @@ impl Pipeline {
     }
 
     async fn run_reads(&mut self, first: ReadCommand) -> io::Result<()> {
+        self.reserve_output();
         let (pending, held) = self.look_up(first);
         if pending.is_empty() {
             return Ok(());
@@ -283,6 +289,14 @@ impl Pipeline {
         })
     }
 
+    /// Sizes an empty buffer like the previous replies, because growing it copies the values again.
+    fn reserve_output(&mut self) {
+        if self.output.is_empty() {
+            let expected = self.sent_bytes + self.sent_bytes / 8;
+            self.output.reserve(expected.min(EXPECTED_BYTES_MAX));
+        }
+    }
+
     fn reply(&mut self, reply: &Reply) {
         reply.write(self.session.protocol, &mut self.output);
     }
@@ -304,16 +318,16 @@ impl Pipeline {
             self.session.release_buffers();
             return Ok(());
         }
+        self.sent_bytes = self.output.len();
         while !self.output.is_empty() {
-            let write = self.stream.write_buf(&mut self.output);
-            if self
-                .input
-                .send(write, || self.session.is_authenticated())
-                .await?
-                == 0
-            {
+            // `write_buf` would call writev, which costs more than send.
+            let write = self.stream.write(&self.output);
+            let send = self.input.send(write, || self.session.is_authenticated());
+            let written = send.await?;
+            if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
+            self.output.advance(written);
         }
         self.input
             .send(self.stream.flush(), || self.session.is_authenticated())

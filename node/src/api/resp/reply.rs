@@ -107,7 +107,7 @@ impl Reply {
             Self::Array(replies) | Self::Set(replies) => {
                 let is_set = is_resp3 && matches!(self, Self::Set(_));
                 let kind = if is_set { b'~' } else { b'*' };
-                line(out, kind, &replies.len().to_string());
+                length(out, kind, replies.len());
                 replies.iter().for_each(|reply| reply.encode(is_resp3, out));
             }
             Self::Map(pairs) => {
@@ -130,16 +130,31 @@ impl Reply {
 
 fn map_header(out: &mut BytesMut, is_resp3: bool, pairs: usize) {
     if is_resp3 {
-        line(out, b'%', &pairs.to_string());
+        length(out, b'%', pairs);
     } else {
-        line(out, b'*', &(2 * pairs).to_string());
+        length(out, b'*', 2 * pairs);
     }
 }
 
 fn blob(out: &mut BytesMut, kind: u8, bytes: &[u8]) {
-    line(out, kind, &bytes.len().to_string());
+    length(out, kind, bytes.len());
     out.put_slice(bytes);
     out.put_slice(b"\r\n");
+}
+
+/// Writes a length header. It precedes every value, so it avoids the cost of `fmt`.
+fn length(out: &mut BytesMut, kind: u8, mut length: usize) {
+    let mut text = *b"$18446744073709551615\r\n";
+    let mut start = text.len() - 3;
+    loop {
+        text[start] = b'0' + (length % 10) as u8;
+        (start, length) = (start - 1, length / 10);
+        if length == 0 {
+            break;
+        }
+    }
+    text[start] = kind;
+    out.put_slice(&text[start..]);
 }
 
 fn line(out: &mut BytesMut, kind: u8, text: &str) {
@@ -232,6 +247,15 @@ mod tests {
             let mut out = BytesMut::new();
             reply.write(protocol, &mut out);
             assert_eq!(out, expected);
+        }
+    }
+
+    #[test]
+    fn lengths_are_decimal() {
+        for number in [0, 9, 10, 256, 1_000_000, usize::MAX] {
+            let mut out = BytesMut::new();
+            length(&mut out, b'*', number);
+            assert_eq!(out, format!("*{number}\r\n").as_str());
         }
     }
 

@@ -1,7 +1,7 @@
 //! An incremental parser for RESP commands: arrays of bulk strings, and inline commands.
 //!
-//! Nothing is allocated for a length that is only declared, and a command that exceeds a limit is
-//! rejected from its first bytes.
+//! At most 1 KiB is allocated for a length that is only declared, and a command that exceeds a limit
+//! is rejected from its first bytes.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use holdfast_proto::limits::CLIENT_MESSAGE_BYTES_MAX;
@@ -14,11 +14,18 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 const WORDS_MAX: i64 = 1 << 18;
 /// Shorter words are copied, so that they do not pin the read buffer.
 const COPIED_BYTES: usize = 16 << 10;
+/// The words of one command up to this length share an allocation.
+const SHORT_WORD_BYTES: usize = 128;
+/// The room that is allocated in advance: for this many words, of this length each.
+const EXPECTED_WORDS_MAX: usize = 16;
+const EXPECTED_WORD_BYTES: usize = 32;
 
 /// The state of a partly parsed command.
 #[derive(Debug, Default)]
 pub(super) struct Parser {
     words: Vec<Bytes>,
+    /// Room for the next short words. It ends with the command, so a word pins no other command.
+    short_words: BytesMut,
     /// Words still to come.
     left: usize,
     /// The length of the current word, once its header is parsed.
@@ -39,7 +46,7 @@ impl Parser {
                     return Ok(None);
                 }
                 let word = if length <= COPIED_BYTES {
-                    let word = Bytes::copy_from_slice(&buffer[..length]);
+                    let word = self.copy_word(&buffer[..length]);
                     buffer.advance(length);
                     word
                 } else {
@@ -57,42 +64,19 @@ impl Parser {
                 self.words.push(word);
                 (self.length, self.left) = (None, self.left - 1);
                 if self.left == 0 {
-                    self.bytes = 0;
+                    (self.bytes, self.short_words) = (0, BytesMut::new());
                     return Ok(Some(std::mem::take(&mut self.words)));
                 }
                 continue;
             }
-            let Some(line) = self.line(buffer)? else {
+            let Some(end) = self.line_end(buffer)? else {
                 return Ok(None);
             };
-            if self.left > 0 {
-                let Some(length) = line.strip_prefix(b"$") else {
-                    let found = line.first().map_or(' ', |byte| char::from(*byte));
-                    return Err(ProtocolError(format!("expected '$', got '{found}'")));
-                };
-                let length = parse_integer(length).and_then(|length| usize::try_from(length).ok());
-                let length = length.ok_or_else(|| ProtocolError::new("invalid bulk length"))?;
-                self.bytes += length;
-                if self.bytes > CLIENT_MESSAGE_BYTES_MAX {
-                    return Err(ProtocolError::new("invalid bulk length"));
-                }
-                self.length = Some(length);
-                continue;
-            }
-            match line.strip_prefix(b"*") {
-                Some(words) => match parse_integer(words) {
-                    Some(words @ 1..=WORDS_MAX) => {
-                        self.left = usize::try_from(words).unwrap_or_default()
-                    }
-                    Some(..=0) => {}
-                    _ => return Err(ProtocolError::new("invalid multibulk length")),
-                },
-                None => {
-                    let words = inline::split(&line)?;
-                    if !words.is_empty() {
-                        return Ok(Some(words));
-                    }
-                }
+            let line = &buffer[..end];
+            let inline = self.parse_line(line.strip_suffix(b"\r").unwrap_or(line));
+            buffer.advance(end + 1);
+            if let Some(words) = inline? {
+                return Ok(Some(words));
             }
         }
     }
@@ -115,21 +99,59 @@ impl Parser {
         }
     }
 
-    /// Takes one line without its terminator, or returns `None` if the line is incomplete.
-    fn line(&self, buffer: &mut BytesMut) -> Result<Option<Bytes>, ProtocolError> {
+    /// Returns the position of the first newline, or `None` if the line is incomplete.
+    fn line_end(&self, buffer: &[u8]) -> Result<Option<usize>, ProtocolError> {
         let looked_at = &buffer[..buffer.len().min(LINE_BYTES_MAX)];
-        let Some(end) = looked_at.iter().position(|byte| *byte == b'\n') else {
-            return match buffer.first() {
-                _ if buffer.len() < LINE_BYTES_MAX => Ok(None),
-                _ if self.left > 0 => Err(ProtocolError::new("too big bulk count string")),
-                Some(b'*') => Err(ProtocolError::new("too big mbulk count string")),
-                _ => Err(ProtocolError::new("too big inline request")),
+        let end = looked_at.iter().position(|byte| *byte == b'\n');
+        match buffer.first() {
+            _ if end.is_some() || buffer.len() < LINE_BYTES_MAX => Ok(end),
+            _ if self.left > 0 => Err(ProtocolError::new("too big bulk count string")),
+            Some(b'*') => Err(ProtocolError::new("too big mbulk count string")),
+            _ => Err(ProtocolError::new("too big inline request")),
+        }
+    }
+
+    /// Parses a length header, or returns the words of an inline command.
+    fn parse_line(&mut self, line: &[u8]) -> Result<Option<Vec<Bytes>>, ProtocolError> {
+        if self.left > 0 {
+            let Some(length) = line.strip_prefix(b"$") else {
+                let found = line.first().map_or(' ', |byte| char::from(*byte));
+                return Err(ProtocolError(format!("expected '$', got '{found}'")));
             };
+            let length = parse_integer(length).and_then(|length| usize::try_from(length).ok());
+            let length = length.ok_or_else(|| ProtocolError::new("invalid bulk length"))?;
+            self.bytes += length;
+            if self.bytes > CLIENT_MESSAGE_BYTES_MAX {
+                return Err(ProtocolError::new("invalid bulk length"));
+            }
+            self.length = Some(length);
+            return Ok(None);
+        }
+        let Some(words) = line.strip_prefix(b"*") else {
+            let words = inline::split(line)?;
+            return Ok((!words.is_empty()).then_some(words));
         };
-        let line = &buffer[..end];
-        let line = Bytes::copy_from_slice(line.strip_suffix(b"\r").unwrap_or(line));
-        buffer.advance(end + 1);
-        Ok(Some(line))
+        match parse_integer(words) {
+            Some(words @ 1..=WORDS_MAX) => {
+                self.left = usize::try_from(words).unwrap_or_default();
+                self.words = Vec::with_capacity(self.left.min(EXPECTED_WORDS_MAX));
+            }
+            Some(..=0) => {}
+            _ => return Err(ProtocolError::new("invalid multibulk length")),
+        }
+        Ok(None)
+    }
+
+    fn copy_word(&mut self, word: &[u8]) -> Bytes {
+        if word.len() > SHORT_WORD_BYTES {
+            return Bytes::copy_from_slice(word);
+        }
+        if self.short_words.capacity() < word.len() {
+            let expected = self.left.min(EXPECTED_WORDS_MAX) * EXPECTED_WORD_BYTES;
+            self.short_words = BytesMut::with_capacity(expected.max(word.len()));
+        }
+        self.short_words.extend_from_slice(word);
+        self.short_words.split().freeze()
     }
 }
 
@@ -157,6 +179,23 @@ mod tests {
                 .unwrap();
         let expected: [&[&[u8]]; 3] = [&[b"GET", b"a\r\nb"], &[b"PING", b"x"], &[b""]];
         assert_eq!(commands, expected);
+    }
+
+    #[test]
+    fn words_of_every_length_keep_their_bytes() {
+        let word = |length: usize| vec![length as u8; length];
+        let words: Vec<Vec<u8>> = (0..2 * SHORT_WORD_BYTES).map(word).collect();
+        let mut command = format!("*{}\r\n", words.len()).into_bytes();
+        for word in &words {
+            command.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
+            command.extend_from_slice(word);
+            command.extend_from_slice(b"\r\n");
+        }
+        let commands = all(&command.repeat(2)).unwrap();
+        assert_eq!(commands.len(), 2);
+        for parsed in commands {
+            assert_eq!(parsed, words);
+        }
     }
 
     #[test]
