@@ -313,6 +313,11 @@ impl Client {
         Ok(session)
     }
 
+    /// Like [`Self::see`], for the token that the replies of one Exchange message share.
+    pub(crate) fn see_message(&self, token: &Arc<Token>) {
+        self.session.see_message(token);
+    }
+
     pub(crate) fn has_seen_beyond(&self, shard: ShardId, revision: Revision) -> bool {
         self.session.has_seen_beyond(shard, revision)
     }

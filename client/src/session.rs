@@ -1,5 +1,7 @@
 //! Tracks the revisions that one session has seen, as the token that its reads carry.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use holdfast_proto::{Revision, ShardId, Token};
 use parking_lot::Mutex;
@@ -13,6 +15,8 @@ struct SessionState {
     token: Token,
     /// Cached until the token changes, which is rare between two reads.
     encoded: Option<Bytes>,
+    /// The token of the last Exchange message, which `token` already includes.
+    last_message: Option<Arc<Token>>,
 }
 
 impl Session {
@@ -22,7 +26,7 @@ impl Session {
 
     /// Returns the token encoded for a read, or no bytes if it is empty.
     pub(crate) fn encoded(&self) -> Bytes {
-        let SessionState { token, encoded } = &mut *self.0.lock();
+        let SessionState { token, encoded, .. } = &mut *self.0.lock();
         if token.is_empty() {
             Bytes::new()
         } else {
@@ -38,15 +42,16 @@ impl Session {
     }
 
     pub(crate) fn see(&self, token: &Token) {
-        let mut seen = self.0.lock();
-        let moves_watch_start = token.seen().any(|(shard, _)| {
-            let furthest = token.furthest_read(shard);
-            let known = seen.token.furthest_read(shard);
-            furthest > known.max(seen.token.revision(shard)) || token.watch_start(shard) < furthest
-        });
-        if moves_watch_start || !seen.token.covers(token) {
-            seen.token.merge(token);
-            seen.encoded = None;
+        self.0.lock().see(token);
+    }
+
+    /// Like `see`, for the token that the replies of one Exchange message share. It is merged once.
+    pub(crate) fn see_message(&self, token: &Arc<Token>) {
+        let mut state = self.0.lock();
+        let last = state.last_message.as_ref();
+        if last.is_none_or(|last| !Arc::ptr_eq(last, token)) {
+            state.see(token);
+            state.last_message = Some(token.clone());
         }
     }
 
@@ -56,6 +61,20 @@ impl Session {
         let mut seen = self.0.lock();
         if seen.token.epoch() == epoch {
             *seen = SessionState::default();
+        }
+    }
+}
+
+impl SessionState {
+    fn see(&mut self, token: &Token) {
+        let moves_watch_start = token.seen().any(|(shard, _)| {
+            let furthest = token.furthest_read(shard);
+            let known = self.token.furthest_read(shard);
+            furthest > known.max(self.token.revision(shard)) || token.watch_start(shard) < furthest
+        });
+        if moves_watch_start || !self.token.covers(token) {
+            self.token.merge(token);
+            self.encoded = None;
         }
     }
 }
@@ -81,6 +100,19 @@ mod tests {
             (session.token().epoch(), session.token().revision(0)),
             (2, 1)
         );
+    }
+
+    #[test]
+    fn message_token_is_seen_again_after_a_reset() {
+        let session = Session::default();
+        let (first, second) = (Arc::new(token(1, 7)), Arc::new(token(1, 9)));
+        for message in [&first, &first, &second, &first] {
+            session.see_message(message);
+        }
+        assert_eq!(session.token().revision(0), 9);
+        session.forget_epoch(1);
+        session.see_message(&first);
+        assert_eq!(session.token().revision(0), 7);
     }
 
     #[test]

@@ -21,7 +21,7 @@ use std::{
 };
 
 use holdfast_proto::{
-    ShardLeaders, reason,
+    ShardLeaders, Token, reason,
     v1::{self, exchange_call::Call, exchange_reply::Reply},
 };
 use parking_lot::Mutex;
@@ -314,9 +314,11 @@ impl ExchangeStream {
             token,
             ..
         } = message;
+        let decoded = Token::decode(&token).ok();
         let position = Arc::new(ReplyPosition {
             replica,
             token,
+            decoded: decoded.map(|token| Arc::new(token.unwrap_or_default())),
             came_at: now(),
         });
         // Wake callers outside the lock, because each will immediately send its next call.

@@ -1,6 +1,9 @@
 //! The response types, and their conversions from the API messages.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use bytes::Bytes;
 use holdfast_proto::{Revision, Token, v1};
@@ -237,6 +240,8 @@ pub struct MatchedPolicy {
 pub(crate) struct ReplyPosition {
     pub(crate) replica: Option<v1::Replica>,
     pub(crate) token: Bytes,
+    /// `token`, decoded once for all replies. `None` if it is invalid.
+    pub(crate) decoded: Option<Arc<Token>>,
     pub(crate) came_at: Instant,
 }
 
@@ -506,10 +511,13 @@ impl Inspection {
 /// Like `Found::from_wire`, for a reply in an Exchange message.
 #[inline]
 pub(crate) fn found(answer: v1::Answer, position: &ReplyPosition) -> Result<Found, Error> {
+    let decoded = position.decoded.as_deref();
     Ok(Found {
         answer: answer.into(),
         replica: replica(position.replica.clone(), false)?,
-        token: token(&position.token, false)?,
+        token: decoded
+            .cloned()
+            .ok_or_else(|| Error::malformed("invalid session token", false))?,
     })
 }
 

@@ -8,10 +8,10 @@ use tokio::time::{Instant, Timeout};
 use tonic::{Response, Status};
 
 use crate::{
-    Error, Found,
+    Client, Error, Found,
     client::ClientInner,
     transport::{
-        call::{InFlightRead, RetryPolicy},
+        call::InFlightRead,
         deadline::Deadline,
         exchange::{CallOutcome, CallReply, Dispatch, PendingReply},
         node::Node,
@@ -67,24 +67,28 @@ impl FirstAttempt {
         tokio::time::timeout_at(self.at + self.wait, &mut self.asked)
     }
 
-    /// Completes the Get if the reply came from memory. Otherwise keeps it for
-    /// [`Self::into_in_flight`].
+    /// Completes the Get and advances the session if the reply came from memory. Otherwise keeps
+    /// the reply for [`Self::into_in_flight`].
     #[inline]
     pub(crate) fn finish(
         &mut self,
         reply: CallOutcome,
-        retry_policy: &RetryPolicy,
+        client: &Client,
     ) -> Option<Result<Found, Error>> {
         let Ok(CallReply::Answer(answer, position)) = reply else {
             self.asked.put_back(reply);
             return None;
         };
+        let retry_policy = &client.shared.retry_policy;
         let took = position.came_at.saturating_duration_since(self.at);
         self.node.answered(took);
         if let Some(hedging) = &retry_policy.hedging {
             hedging.took(took);
         }
         retry_policy.budget.earn();
+        if let Some(token) = &position.decoded {
+            client.see_message(token);
+        }
         Some(answer::found(answer, &position))
     }
 

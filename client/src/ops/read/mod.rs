@@ -164,9 +164,9 @@ impl Get {
         let mut quick = FirstAttempt::send(&client.shared, || self.request(&token), deadline);
         if let Some(quick) = &mut quick
             && let Ok(reply) = quick.reply().await
-            && let Some(found) = quick.finish(reply, &client.shared.retry_policy)
+            && let Some(found) = quick.finish(reply, client)
         {
-            return found.inspect(|found| client.see(&found.token));
+            return found;
         }
         self.send_with_retries(token, deadline, quick).await
     }
