@@ -7,7 +7,10 @@ use std::{
     fs::File,
     io::{self, BufWriter, Write as _},
     path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -27,7 +30,7 @@ use super::{
     paths,
     times::timeout,
 };
-use crate::{Builder, Client, Consistency, FOREVER};
+use crate::{Builder, Client, Consistency, FOREVER, Role};
 
 /// Keys that are written together before reads begin.
 const FILL_AT_ONCE: usize = 256;
@@ -103,6 +106,8 @@ struct MeasuredJson {
     max_us: f64,
     /// Of the processes named, for each call.
     cpu_us: Option<f64>,
+    /// The Sets that a node forwarded to their leader, including those of the warm-up.
+    forwarded: u64,
 }
 
 struct Bench {
@@ -112,6 +117,7 @@ struct Bench {
     keys: Arc<Keys>,
     value: Bytes,
     random: SmallRng,
+    forwarded: Arc<AtomicU64>,
 }
 
 struct Keys {
@@ -158,6 +164,7 @@ pub(super) async fn run(
         processes: arguments.processes.clone(),
     };
     let done = Done::default();
+    let forwarded = Arc::new(AtomicU64::new(0));
     let caller = |n: usize| Bench {
         client: clients[n % clients.len()].clone(),
         work: arguments.work,
@@ -165,6 +172,7 @@ pub(super) async fn run(
         keys: keys.clone(),
         value: value.clone(),
         random: SmallRng::seed_from_u64(n as u64),
+        forwarded: forwarded.clone(),
     };
     let shown = tokio::spawn(show(done.clone(), arguments.duration));
     let measured = load.run(caller, &done).await;
@@ -173,7 +181,7 @@ pub(super) async fn run(
     if let Some(path) = &arguments.hdr {
         write_hdr(&measured, path).map_err(|why| Failure::file(path, why))?;
     }
-    print(&measured, output)?;
+    print(&measured, forwarded.load(Ordering::Relaxed), output)?;
     match (measured.times.is_empty(), &measured.error) {
         (true, Some(error)) => Err(Failure::Unfinished(error.clone())),
         (false, Some(error)) => {
@@ -211,7 +219,11 @@ impl Caller for Bench {
         };
         if writes {
             let set = self.client.set(key, self.value.clone()).await;
-            return set.map(drop).map_err(|error| error.to_string());
+            let stored = set.map_err(|error| error.to_string())?;
+            if stored.replica.role != Role::Leader {
+                self.forwarded.fetch_add(1, Ordering::Relaxed);
+            }
+            return Ok(());
         }
         let get = self.client.get(&key).consistency(match self.work {
             Work::Linearizable => Consistency::Linearizable,
@@ -257,7 +269,7 @@ async fn show(done: Done, duration: Duration) {
     }
 }
 
-fn print(measured: &Measured, output: &mut Output) -> io::Result<()> {
+fn print(measured: &Measured, forwarded: u64, output: &mut Output) -> io::Result<()> {
     let us = |time: Duration| (time.as_secs_f64() * 1e7).round() / 10.0;
     let json = MeasuredJson {
         calls: measured.times.len(),
@@ -273,6 +285,7 @@ fn print(measured: &Measured, output: &mut Output) -> io::Result<()> {
         cpu_us: measured
             .cpu_per_call()
             .map(|cpu| (cpu.as_secs_f64() * 1e8).round() / 100.0),
+        forwarded,
     };
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => output.object(&json),
@@ -284,6 +297,7 @@ fn print(measured: &Measured, output: &mut Output) -> io::Result<()> {
             output.fields(&[
                 ("calls", count(json.calls)),
                 ("failed", count(json.failed).filter(|_| json.failed > 0)),
+                ("forwarded", count(forwarded).filter(|_| forwarded > 0)),
                 ("per second", count(json.per_second as u64)),
                 ("p50", time(json.p50_us)),
                 ("p90", time(json.p90_us)),
