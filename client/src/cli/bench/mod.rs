@@ -34,6 +34,8 @@ use crate::{Builder, Client, Consistency, FOREVER, Role};
 
 /// Keys that are written together before reads begin.
 const FILL_AT_ONCE: usize = 256;
+/// Values are cut from this many random bytes, so that storage cannot compress them.
+const RANDOM_BYTES: usize = 16 << 20;
 /// Of keys that are read stale.
 const STALE_TTL: Duration = Duration::from_millis(1);
 
@@ -118,9 +120,15 @@ struct Bench {
     work: Work,
     reads: u8,
     keys: Arc<Keys>,
-    value: Bytes,
+    values: Values,
     random: SmallRng,
     forwarded: Arc<AtomicU64>,
+}
+
+#[derive(Clone)]
+struct Values {
+    random_bytes: Bytes,
+    len: usize,
 }
 
 struct Keys {
@@ -161,9 +169,9 @@ pub(super) async fn run(
         count: arguments.keys,
         skewed: skewed.and_then(Result::ok),
     });
-    let value = Bytes::from(vec![b'v'; arguments.value_bytes]);
+    let values = Values::new(arguments.value_bytes);
     if arguments.work != Work::Set {
-        fill(&clients[0], &keys, &value, arguments.work).await?;
+        fill(&clients[0], &keys, &values, arguments.work).await?;
     }
     let load = Load {
         callers: arguments.callers as usize,
@@ -179,7 +187,7 @@ pub(super) async fn run(
         work: arguments.work,
         reads: arguments.reads,
         keys: keys.clone(),
-        value: value.clone(),
+        values: values.clone(),
         random: SmallRng::seed_from_u64(n as u64),
         forwarded: forwarded.clone(),
     };
@@ -218,6 +226,26 @@ impl Keys {
     }
 }
 
+impl Values {
+    fn new(len: usize) -> Self {
+        let mut random = SmallRng::seed_from_u64(0);
+        let mut bytes = vec![0; RANDOM_BYTES + len];
+        for word in bytes.chunks_mut(8) {
+            let len = word.len();
+            word.copy_from_slice(&random.random::<u64>().to_le_bytes()[..len]);
+        }
+        Self {
+            random_bytes: bytes.into(),
+            len,
+        }
+    }
+
+    fn any(&self, random: &mut SmallRng) -> Bytes {
+        let start: usize = random.random_range(0..RANDOM_BYTES);
+        self.random_bytes.slice(start..start + self.len)
+    }
+}
+
 impl Caller for Bench {
     async fn call(&mut self) -> Result<(), String> {
         let key = self.keys.any(&mut self.random);
@@ -227,7 +255,8 @@ impl Caller for Bench {
             _ => false,
         };
         if writes {
-            let set = self.client.set(key, self.value.clone()).await;
+            let value = self.values.any(&mut self.random);
+            let set = self.client.set(key, value).await;
             let stored = set.map_err(|error| error.to_string())?;
             if stored.replica.role != Role::Leader {
                 self.forwarded.fetch_add(1, Ordering::Relaxed);
@@ -246,11 +275,12 @@ impl Caller for Bench {
     }
 }
 
-async fn fill(client: &Client, keys: &Keys, value: &Bytes, work: Work) -> Result<(), Failure> {
+async fn fill(client: &Client, keys: &Keys, values: &Values, work: Work) -> Result<(), Failure> {
+    let mut random = SmallRng::seed_from_u64(0);
     let names: Vec<String> = (0..keys.count).map(|n| keys.name(n)).collect();
     for some in names.chunks(FILL_AT_ONCE) {
         let sets = some.iter().map(|key| {
-            let set = client.set(key, value.clone());
+            let set = client.set(key, values.any(&mut random));
             match work {
                 Work::Stale => set.ttl(STALE_TTL).stale_while_revalidate(FOREVER),
                 _ => set,
