@@ -41,6 +41,8 @@ class Node(grpc.GenericRpcHandler):
         self._answers = list(answers)
         #: In the order in which they came.
         self.requests: list[Any] = []
+        #: The initial metadata of every successful response.
+        self.headers: list[tuple[str, str]] = []
         self._server = grpc.server(futures.ThreadPoolExecutor(4), handlers=[self])
         self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
         self._server.start()
@@ -66,4 +68,6 @@ class Node(grpc.GenericRpcHandler):
         if isinstance(answer, Refusal):
             context.set_trailing_metadata([("grpc-status-details-bin", answer.status.SerializeToString())])
             context.abort(answer.code, "as it was told")
+        if self.headers:
+            context.send_initial_metadata(self.headers)
         return answer

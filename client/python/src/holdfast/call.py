@@ -41,12 +41,16 @@ class Patience:
 
 
 class Call:
-    def __init__(self, routes: Routes, patience: Patience, sleep: Sleep, kind: Kind, timer: Timer) -> None:
+    def __init__(
+        self, routes: Routes, patience: Patience, sleep: Sleep, kind: Kind, timer: Timer, key: bytes | None = None
+    ) -> None:
         self._routes = routes
         self._budget = patience.budget
         self._has_retries = patience.retries > 0
         self._sleep = sleep
         self._kind = kind
+        #: The key whose shard's leader is tried first.
+        self._key = key
         self._timer = timer
         self._backoff = Backoff(patience.retries)
         self._unreachable_left = patience.unreachable_retries
@@ -67,8 +71,8 @@ class Call:
 
     async def run(self, send: Send[T]) -> T:
         while True:
-            node = self._routes.pick(self._kind, self._tried, self._has_asked)
-            if node and (self._suspects_all or not node.is_connected) and self._routes.has_choice(self._kind):
+            node = self._routes.pick(self._kind, self._key, self._tried, self._has_asked)
+            if node and (self._suspects_all or not node.is_connected) and self._routes.has_choice(self._kind, self._key):
                 node = await self._first_responsive()
             if node is None:
                 await self._next_round()
@@ -86,7 +90,7 @@ class Call:
 
     async def _first_responsive(self) -> Node | None:
         """Races the remaining nodes of this round."""
-        nodes = self._routes.entrants(self._kind, self._tried, self._has_asked)
+        nodes = self._routes.entrants(self._kind, self._key, self._tried, self._has_asked)
         if self._leaderless is not None:
             # `pick` dials these in the background, so later calls find one that has returned.
             nodes = [node for node in nodes if not node.is_down]
@@ -109,7 +113,7 @@ class Call:
             raise self._last or out_of_time(self._timer.total)
         # A read gives a silent node half of its time. A mutation stays: a cut would turn the node's `no` into our
         # `unknown`.
-        has_other = self._kind is Kind.READ and self._routes.has_other(self._kind, self._tried)
+        has_other = self._kind is Kind.READ and self._routes.has_other(self._kind, self._key, self._tried)
         limit = left / 2 if has_other else left
         node.asked()
         try:
@@ -165,10 +169,10 @@ class Call:
                 self._leaderless = outage if self._leaderless is None else min(self._leaderless, outage)
                 self._suspects_all = True
             # Unreachable from here it may well lead: it rests, and is remembered.
-            if error.reason != "BEHIND":
+            if error.reason not in ("BEHIND", "UPSTREAM_FAILED"):
                 self._routes.not_leader(node)
         if error.leader:
-            self._routes.learn_leader(error.leader)
+            self._routes.learn_leader(self._kind, self._key, error.leader)
         self._is_unknown |= error.applied is Applied.UNKNOWN
 
     async def _next_round(self) -> None:

@@ -28,6 +28,7 @@ from .retry import Budget, Kind
 from .route import Node, Routes
 from .security import Tls, Wiring
 from .session import Session
+from .shards import routing_key
 from .times import Seconds, seconds
 from .token import Token
 from .waiting import Waiting
@@ -143,19 +144,22 @@ class Handle:
 
     async def _call(self, kind: Kind, method: Method, request: Message, timer: Timer) -> Any:
         shared = self._shared
+        key = routing_key(request) if kind is Kind.WRITE else None
 
         async def send(node: Node, limit: float) -> Any:
             try:
-                answer, leader = await shared.waiting.call(node, method, request, limit)
+                answer, headers = await shared.waiting.call(node, method, request, limit)
             except grpc.RpcError as ended:
                 if method.needs_upgrade and ended.code() is grpc.StatusCode.UNIMPLEMENTED:
                     raise status.outdated(node.address) from None
                 raise
-            if leader:
-                shared.routes.learn_leader(leader)
+            if leader := status.leader_of(headers):
+                if leaders := status.shard_leaders_of(headers):
+                    shared.routes.learn_shard_leaders(leaders)
+                shared.routes.learn_leader(kind, key, leader)
             return answer
 
-        return await Call(shared.routes, self._patience, shared.waiting.sleep, kind, timer).run(send)
+        return await Call(shared.routes, self._patience, shared.waiting.sleep, kind, timer, key).run(send)
 
     @contextlib.contextmanager
     def _sending(self, token: Token | None) -> Iterator[bytes]:

@@ -15,7 +15,7 @@ from .contract import HEALTH_CHECK, Method, serialize
 from .loop_state import LoopStates
 from .route import Node, Probe
 from .security import Wiring
-from .status import error_of, leader_of, watch_ended
+from .status import error_of, watch_ended
 
 #: Things done in the background at once.
 _BACKGROUND_MAX = 128
@@ -31,13 +31,13 @@ class Loop:
         self._loops = LoopStates()
         self._inherited: list[Any] = []
 
-    async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, str | None]:
+    async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, Any]:
         call = self._channel(node).unary_unary(
             method.path, request_serializer=serialize, response_deserializer=method.parse
         )
         ended = call(request, timeout=timeout, metadata=self._wiring.metadata)
         answer = await ended
-        return answer, leader_of(await ended.initial_metadata())
+        return answer, await ended.initial_metadata()
 
     def stream(self, node: Node, method: Method, request: Message) -> LoopStream:
         call = self._channel(node, is_watch=True).unary_stream(

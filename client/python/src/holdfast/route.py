@@ -1,5 +1,5 @@
-"""Which node to ask: for reads the last good one, for mutations the leader, once a node has named it. Knows connections
-and nothing of requests.
+"""Which node to ask: for reads the last good one, for mutations the leader of the key's shard, once a node has named
+it. Knows connections and nothing of requests.
 
     read     the last good one ─► the next of the endpoints ─► … (round over)
     write    leader ─► as for a read
@@ -16,6 +16,7 @@ from collections.abc import Collection, Sequence
 from typing import Callable, Protocol
 
 from .retry import Kind
+from .shards import Layout, ShardLeaders
 
 #: A node rests this long after its first failed connection, in seconds, twice as long after each further one.
 _REST_FIRST = 0.25
@@ -90,6 +91,17 @@ class Node:
         return self._is_connected or not (self._failures or self._is_learned or self._was_outraced)
 
 
+class _Leaders:
+    """The leader of each shard. Without a layout, one leader stands for all keys."""
+
+    def __init__(self, layout: Layout | None = None) -> None:
+        self.layout = layout
+        self.nodes: list[Node | None] = [None] * (layout.shards if layout else 1)
+
+    def shard_of(self, key: bytes | None) -> int:
+        return self.layout.shard_of(key) if self.layout and key else 0
+
+
 class Routes:
     def __init__(
         self,
@@ -106,15 +118,16 @@ class Routes:
         self._follows_leader = follows_leader
         self._dial = dial
         self.probe = probe
-        self._leader: Node | None = None
+        #: Replaced as a whole when the layout changes, so that other threads never index the wrong list.
+        self._leaders = _Leaders()
         #: Never changed, only replaced: other threads look at it.
         self._learned: list[Node] = []
 
-    def pick(self, kind: Kind, tried: Collection[Node], has_asked: bool) -> Node | None:
+    def pick(self, kind: Kind, key: bytes | None, tried: Collection[Node], has_asked: bool) -> Node | None:
         """The next node to ask in this round, or None if the round is over. A resting one only while no other has been
         asked.
         """
-        untried = [node for node in self._candidates(kind) if node not in tried]
+        untried = [node for node in self._candidates(kind, key) if node not in tried]
         for node in untried:
             if node.rests:
                 continue
@@ -125,18 +138,18 @@ class Routes:
         awake = (node for node in untried if not node.rests)
         return next(awake, None) or (untried[0] if untried and not has_asked else None)
 
-    def entrants(self, kind: Kind, tried: Collection[Node], has_asked: bool) -> list[Node]:
+    def entrants(self, kind: Kind, key: bytes | None, tried: Collection[Node], has_asked: bool) -> list[Node]:
         """Returns the nodes that `pick` could return, in the order in which they should race."""
-        nodes = (node for node in self._candidates(kind) if node not in tried and not (has_asked and node.rests))
+        nodes = (node for node in self._candidates(kind, key) if node not in tried and not (has_asked and node.rests))
         return sorted(nodes, key=lambda node: (node.rests, node.is_down))
 
-    def has_choice(self, kind: Kind) -> bool:
+    def has_choice(self, kind: Kind, key: bytes | None) -> bool:
         """Returns whether more than one node could serve the call."""
-        return len(self._candidates(kind)) > 1
+        return len(self._candidates(kind, key)) > 1
 
-    def has_other(self, kind: Kind, tried: Collection[Node]) -> bool:
+    def has_other(self, kind: Kind, key: bytes | None, tried: Collection[Node]) -> bool:
         """Whether a further node would be asked after those tried."""
-        return any(node not in tried and not node.rests for node in self._candidates(kind))
+        return any(node not in tried and not node.rests for node in self._candidates(kind, key))
 
     def answered(self, kind: Kind, node: Node) -> None:
         """Reads stay with it; a write to the leader says nothing of where to read."""
@@ -144,7 +157,7 @@ class Routes:
         # A first endpoint that is only slow to connect keeps its place in the order of preference.
         if self._awaits_first and self._preferred.is_starting_late:
             return
-        if node in self._endpoints and not (kind is Kind.WRITE and node is self._leader):
+        if node in self._endpoints and not (kind is Kind.WRITE and node in self._leaders.nodes):
             self._awaits_first &= node is self._preferred
             self._preferred = node
 
@@ -163,23 +176,44 @@ class Routes:
         self._preferred = self._endpoints[following % len(self._endpoints)]
 
     def not_leader(self, node: Node) -> None:
-        if node is self._leader:
-            self._leader = None
+        """Forgets a node in every shard, so that a failed node does not cost one failed write per shard."""
+        leaders = self._leaders.nodes
+        for shard, leader in enumerate(leaders):
+            if leader is node:
+                leaders[shard] = None
 
-    def learn_leader(self, address: str) -> None:
-        """A node has named the leader by its client address."""
-        leader = self._leader
-        if not self._follows_leader or (leader and leader.address == address):
+    def learn_leader(self, kind: Kind, key: bytes | None, address: str) -> None:
+        """Records the leader that a response named. The shard of a read is not tracked, so its response counts only
+        while one leader stands for all keys.
+        """
+        leaders = self._leaders
+        if self._follows_leader and (kind is Kind.WRITE or leaders.layout is None):
+            leaders.nodes[leaders.shard_of(key)] = self._node_at(address)
+
+    def learn_shard_leaders(self, reported: ShardLeaders) -> None:
+        """Records how keys map to shards, and the leader of each shard."""
+        if not self._follows_leader:
             return
-        known = (node for node in (*self._endpoints, *self._learned) if node.address == address)
-        leader = next(known, None)
-        if leader is None:
-            leader = Node(address, is_learned=True)
-            self._learned = [*self._learned, leader][-_LEARNED_MAX:]
-        self._leader = leader
+        leaders = self._leaders
+        if leaders.layout != reported.layout:
+            leaders = _Leaders(reported.layout)
+        nodes = {address: self._node_at(address) for address in set(reported.addresses) if address}
+        for shard, address in enumerate(reported.addresses):
+            if address:
+                leaders.nodes[shard] = nodes[address]
+        self._leaders = leaders
 
-    def _candidates(self, kind: Kind) -> list[Node]:
+    def _node_at(self, address: str) -> Node:
+        for known in (*self._endpoints, *self._learned, *self._leaders.nodes):
+            if known and known.address == address:
+                return known
+        node = Node(address, is_learned=True)
+        self._learned = [*self._learned, node][-_LEARNED_MAX:]
+        return node
+
+    def _candidates(self, kind: Kind, key: bytes | None) -> list[Node]:
         first = self._endpoints.index(self._preferred)
         nodes = self._endpoints[first:] + self._endpoints[:first]
-        leader = self._leader if kind is Kind.WRITE else None
+        leaders = self._leaders
+        leader = leaders.nodes[leaders.shard_of(key)] if kind is Kind.WRITE else None
         return nodes if leader is None else [leader, *(node for node in nodes if node is not leader)]

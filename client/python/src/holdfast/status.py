@@ -12,11 +12,13 @@ from google.protobuf.message import DecodeError
 from . import error as errors
 from .details_pb2 import ErrorInfo, RetryInfo, Status
 from .error import Applied, Error
+from .shards import ShardLeaders
 from .token import InvalidToken, Token
 
 _DOMAIN = "holdfast"
 #: Names the client address of the leader of the request's shard.
 _LEADER_HEADER = "holdfast-leader"
+_SHARD_LEADERS_HEADER = "holdfast-shard-leaders"
 _DETAILS_HEADER = "grpc-status-details-bin"
 #: How gRPC begins to say that it had no connection to send the call over. Should it say that in other words one day,
 #: such a mutation is `UNKNOWN`, which is safe.
@@ -103,6 +105,10 @@ def status_code(number: int) -> grpc.StatusCode:
 
 def leader_of(headers: Iterable[Any] | None) -> str | None:
     return _headers(headers).get(_LEADER_HEADER) or None
+
+
+def shard_leaders_of(headers: Iterable[Any] | None) -> ShardLeaders | None:
+    return ShardLeaders.parse(_headers(headers).get(_SHARD_LEADERS_HEADER, ""))
 
 
 def deadline(total: float, applied: Applied = Applied.NO) -> errors.Deadline:

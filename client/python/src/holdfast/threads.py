@@ -19,7 +19,7 @@ from .fork import LOCK
 from .greenlets import close_excluded_channel, cooperate_with_gevent, exclude_new_channel
 from .route import Node, Probe
 from .security import Wiring
-from .status import error_of, leader_of, watch_ended
+from .status import error_of, watch_ended
 from .waiting import finished
 
 _log = logging.getLogger("holdfast")
@@ -40,7 +40,7 @@ class Threads:
         self._background: set[threading.Thread] = set()
         self._inherited: list[Any] = []
 
-    async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, str | None]:
+    async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, Any]:
         call = self._callables.get((node.address, method))
         if call is None:
             call = self._channel(node).unary_unary(
@@ -48,7 +48,7 @@ class Threads:
             )
             self._callables[node.address, method] = call
         answer, ended = call.with_call(request, timeout=timeout, metadata=self._wiring.metadata)
-        return answer, leader_of(ended.initial_metadata())
+        return answer, ended.initial_metadata()
 
     def stream(self, node: Node, method: Method, request: Message) -> BlockingStream:
         call = self._channel(node, is_watch=True).unary_stream(

@@ -23,8 +23,8 @@ class Stream(Protocol):
 
 
 class Waiting(Protocol):
-    async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, str | None]:
-        """The answer, and the leader's address if the node named it. Raises `grpc.RpcError`."""
+    async def call(self, node: Node, method: Method, request: Message, timeout: float) -> tuple[Any, Any]:
+        """Returns the response and its initial metadata. Raises `grpc.RpcError`."""
 
     def stream(self, node: Node, method: Method, request: Message) -> Stream: ...
 
