@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
+    Token,
     limits::{DEADLINE_DEFAULT, ENTRY_COMMANDS_MAX},
     reason,
     v1::{self, batch_get_result},
@@ -69,10 +70,19 @@ pub(super) struct WriteBatch {
 
 impl<'a> Reader<'a> {
     pub(super) fn new(cache: &'a Cache, admission: &'a Admission) -> Self {
+        Self::with_batch(cache, admission, cache.read_batch())
+    }
+
+    /// Returns a reader for a front end that keeps the session itself, and sends no tokens.
+    pub(super) fn for_session(cache: &'a Cache, admission: &'a Admission) -> Self {
+        Self::with_batch(cache, admission, cache.session_batch())
+    }
+
+    fn with_batch(cache: &'a Cache, admission: &'a Admission, batch: ReadBatch) -> Self {
         Self {
             cache,
             admission,
-            batch: cache.read_batch(),
+            batch,
             recorder: admission.recorder(),
             has_answers: false,
         }
@@ -116,6 +126,13 @@ impl<'a> Reader<'a> {
             .has_answers
             .then(|| self.cache.batch_position(&self.batch));
         position?.ok()
+    }
+
+    /// Makes `session` require what the ready answers reflect.
+    pub(super) fn extend_session(&self, session: &mut Token) {
+        if self.has_answers {
+            session.merge(&self.cache.required_by(&self.batch));
+        }
     }
 
     /// Returns a ready answer as a response of its own.

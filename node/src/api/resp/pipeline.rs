@@ -150,7 +150,8 @@ impl Pipeline {
     fn look_up(&mut self, first: ReadCommand) -> (Vec<Box<PendingGet>>, Vec<HeldReply>) {
         let (resp, admission) = (self.session.resp.clone(), self.session.admission());
         let _in_flight = self.session.caller.begin_request();
-        let mut reader = Reader::new(&resp.cache, &admission);
+        self.session.cover_applied_writes();
+        let mut reader = Reader::for_session(&resp.cache, &admission);
         let (mut pending, mut held): (Vec<Box<PendingGet>>, _) = (Vec::new(), Vec::new());
         let mut read = first;
         loop {
@@ -185,9 +186,7 @@ impl Pipeline {
                 }
             }
         }
-        if let Some((_, token)) = reader.position() {
-            self.session.saw(&token);
-        }
+        self.session.saw_answers(&reader);
         (pending, held)
     }
 

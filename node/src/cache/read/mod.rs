@@ -130,11 +130,20 @@ impl Cache {
 
     pub(crate) fn read_batch(&self) -> ReadBatch {
         ReadBatch {
+            revisions: self.shard_revisions(),
+            ..self.session_batch()
+        }
+    }
+
+    /// Returns a batch whose token no watch starts from. It does not visit the shards that it does not
+    /// read.
+    pub(crate) fn session_batch(&self) -> ReadBatch {
+        ReadBatch {
             rules: self.rules.load_full(),
             options: ReadOptions::default(),
             session: Token::default(),
             omits_watch_hints: false,
-            revisions: self.shard_revisions(),
+            revisions: Vec::new(),
             shards: Vec::new(),
         }
     }

@@ -8,12 +8,34 @@ use holdfast_proto::{Key, Revision, ShardId, Token, v1};
 use holdfast_raft::{ReadRequirement, Replica, View};
 
 use super::{
-    ShardRead, Stage,
+    ReadBatch, ShardRead, Stage,
     options::{FetchOptions, ReadOptions},
 };
 use crate::{cache::Cache, policy::rules::Rules};
 
 impl Cache {
+    /// Returns whether this node can serve a session with this token without waiting.
+    pub(crate) fn has_applied(&self, token: &Token) -> bool {
+        let required = ReadRequirement::Token(token.clone());
+        token.seen().all(|(shard, _)| {
+            let replica = self.replicas.replica(shard);
+            replica.is_some_and(|replica| replica.has_seen(&required))
+        })
+    }
+
+    /// Returns the revisions that a batch's local answers require, without a watch position.
+    pub(crate) fn required_by(&self, batch: &ReadBatch) -> Token {
+        let Some(peers) = self.replicas.peers() else {
+            return Token::default();
+        };
+        let mut token = Token::new(peers.identity().epoch);
+        for shard in batch.shards.iter().filter(|shard| shard.local_keys > 0) {
+            let replica = &shard.replica;
+            token.see(replica.shard(), shard.required.min(replica.visible()));
+        }
+        token
+    }
+
     /// Evaluates an entry like [`Self::evaluate`], and records the change that the answer reflects.
     #[inline]
     pub(super) fn evaluate_in_session(

@@ -6,6 +6,7 @@ mod reads;
 mod writes;
 
 use std::{
+    borrow::Cow,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -48,6 +49,8 @@ pub(super) struct Session {
     opened: Duration,
     /// Covers the connection's reads and writes.
     token: Token,
+    /// How many of the node's acknowledged writes `token` is known to cover.
+    covered_writes: u64,
     /// The token of the latest read, and its encoding.
     read_token: (Token, Bytes),
     /// The deadline of the running command.
@@ -74,6 +77,7 @@ impl Session {
             library: (Bytes::new(), Bytes::new()),
             id: IDS.fetch_add(1, Ordering::Relaxed),
             token: Token::default(),
+            covered_writes: 0,
             read_token: (Token::default(), Bytes::new()),
             has_stalled: false,
             is_closing: false,
@@ -87,6 +91,7 @@ impl Session {
         self.client = ClientSession::new(Some(self.caller.clone()), None);
         self.name = Bytes::new();
         self.token = Token::default();
+        self.covered_writes = 0;
         self.database = Database::DEFAULT;
     }
 
@@ -191,19 +196,34 @@ impl Session {
         self.resp.acknowledged.record(key, &token);
     }
 
+    /// Adds all acknowledged writes to the session if this node has applied them. Reads then need not
+    /// look up their keys' slots, which costs a cache miss for each key.
+    pub(super) fn cover_applied_writes(&mut self) {
+        if self.resp.acknowledged.count() == self.covered_writes {
+            return;
+        }
+        let (token, count) = self.resp.acknowledged.snapshot();
+        if self.resp.cache.has_applied(&token) {
+            self.token.merge(&token);
+            self.covered_writes = count;
+        }
+    }
+
     /// Returns the token for a read of `keys`, or of any key if `None`.
     pub(super) fn read_token(&mut self, keys: Option<&[Bytes]>) -> Bytes {
-        let mut token = self.token.clone();
-        match keys {
-            Some(keys) => self.resp.acknowledged.cover(keys, &mut token),
-            None => self.resp.acknowledged.cover_all(&mut token),
+        let mut token = Cow::Borrowed(&self.token);
+        if self.resp.acknowledged.count() != self.covered_writes {
+            match keys {
+                Some(keys) => self.resp.acknowledged.cover(keys, token.to_mut()),
+                None => self.resp.acknowledged.cover_all(token.to_mut()),
+            }
         }
         if token.is_empty() {
             return Bytes::new();
         }
-        if token != self.read_token.0 {
+        if *token != self.read_token.0 {
             let encoded = token.encode();
-            self.read_token = (token, encoded);
+            self.read_token = (token.into_owned(), encoded);
         }
         self.read_token.1.clone()
     }

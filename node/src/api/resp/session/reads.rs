@@ -42,6 +42,11 @@ impl ReadReply {
 }
 
 impl Session {
+    /// Makes later reads at least as new as a reader's ready answers.
+    pub(in crate::api::resp) fn saw_answers(&mut self, reader: &Reader<'_>) {
+        reader.extend_session(&mut self.token);
+    }
+
     pub(in crate::api::resp) fn with_token(
         &mut self,
         mut request: v1::GetRequest,
@@ -59,10 +64,10 @@ impl Session {
         tokio::task::coop::consume_budget().await;
         let (resp, admission) = (self.resp.clone(), self.admission());
         let get = {
-            let mut reader = Reader::new(&resp.cache, &admission);
+            let mut reader = Reader::for_session(&resp.cache, &admission);
             match reader.get(self.with_token(request), &Trace::Outside)? {
                 Read::Ready(answer) => {
-                    self.saw(&reader.position().unwrap_or_default().1);
+                    self.saw_answers(&reader);
                     return Ok(answer);
                 }
                 Read::Pending(get) => get,
