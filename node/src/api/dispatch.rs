@@ -13,7 +13,10 @@ use holdfast_proto::{
 use prost::Message as _;
 
 use crate::{
-    cache::{Cache, Lookup, Mutation, PendingRead, ReadBatch, WriteOrder, Written, name_lease},
+    cache::{
+        Cache, Lookup, Mutation, PendingRead, ReadBatch, WriteOrder, Written, name_lease,
+        read::atomic::AtomicLookup,
+    },
     error::{Code, Error},
     request::{Admission, Answered, Operation, Recorder, RequestInfo},
     telemetry::{methods::Method, trace::Trace},
@@ -21,6 +24,8 @@ use crate::{
 
 /// A larger value must reserve space in the response buffers.
 pub(super) const SMALL_VALUE_BYTES: usize = 4 << 10;
+/// The same for all values of a BatchGet together.
+const SMALL_BATCH_BYTES: usize = 16 << 10;
 /// The size of a write batch. A larger write is a batch of its own.
 const WRITE_BATCH_BYTES: usize = 256 << 10;
 
@@ -56,6 +61,19 @@ pub(super) struct FinishedGet {
     request: v1::GetRequest,
     operation: Arc<Operation>,
     result: Result<v1::GetResponse, Error>,
+}
+
+pub(super) enum BatchRead {
+    /// Every key has an answer, and the BatchGet is recorded.
+    Ready(Vec<v1::BatchGetResult>),
+    Pending(Box<PendingBatchGet>),
+}
+
+/// An atomic BatchGet that has been charged and looked up, and needs an operation to finish.
+pub(super) struct PendingBatchGet {
+    request: v1::BatchGetRequest,
+    batch: ReadBatch,
+    lookup: AtomicLookup,
 }
 
 /// Accepted writes that are committed together, under one deadline.
@@ -120,6 +138,43 @@ impl<'a> Reader<'a> {
         self.finish(get.request, lookup, trace)
     }
 
+    /// Admits an atomic BatchGet and looks it up in memory, for a reader made by [`Self::for_session`].
+    /// Call [`Self::extend_session`] after each one that is ready. An error is already recorded.
+    pub(super) fn atomic_batch_get(
+        &mut self,
+        request: v1::BatchGetRequest,
+    ) -> Result<BatchRead, Error> {
+        let (cache, admission) = (self.cache, self.admission);
+        admission.accept(Method::BATCH_GET, &request)?;
+        let info = || RequestInfo::of(Method::BATCH_GET, &request);
+        let is_ready = |lookup: &AtomicLookup| {
+            let bytes = cache.complete_bytes(lookup, &request.keys);
+            bytes.is_some_and(|bytes| bytes <= SMALL_BATCH_BYTES)
+        };
+        match cache.lookup_atomic(&mut self.batch, &request, admission.principal()) {
+            Ok(lookup) if is_ready(&lookup) => {
+                let results = lookup.into_results();
+                self.has_answers = true;
+                self.recorder.count_lookups(&results);
+                self.recorder
+                    .record(Method::BATCH_GET, Code::Ok, "", None, info);
+                Ok(BatchRead::Ready(results))
+            }
+            Ok(lookup) => Ok(BatchRead::Pending(Box::new(PendingBatchGet {
+                request,
+                batch: self.take_batch(),
+                lookup,
+            }))),
+            Err(error) => {
+                // Keys that are left pending must not reach the next read.
+                drop(self.take_batch());
+                self.recorder
+                    .record(Method::BATCH_GET, error.code(), "", None, info);
+                Err(error)
+            }
+        }
+    }
+
     /// Returns the replica and the session token for all ready answers, if there are any.
     pub(super) fn position(&self) -> Option<(v1::Replica, Bytes)> {
         let position = self
@@ -138,6 +193,11 @@ impl<'a> Reader<'a> {
     /// Returns a ready answer as a response of its own.
     pub(super) fn response(&self, answer: v1::Answer) -> Result<v1::GetResponse, Error> {
         self.cache.get_response(&self.batch, answer)
+    }
+
+    fn take_batch(&mut self) -> ReadBatch {
+        self.has_answers = false;
+        std::mem::replace(&mut self.batch, self.cache.session_batch())
     }
 
     #[inline]
@@ -249,6 +309,34 @@ impl FinishedGet {
         let response = operation
             .run_read_from(std::future::ready(result), again)
             .await?;
+        Ok((response, operation))
+    }
+}
+
+impl PendingBatchGet {
+    pub(super) fn keys(&self) -> &[Bytes] {
+        &self.request.keys
+    }
+
+    /// Completes the BatchGet. The operation holds the response's buffer space until it is dropped.
+    pub(super) async fn run(
+        self: Box<Self>,
+        cache: &Cache,
+        admission: Admission,
+        timeout: Option<Duration>,
+    ) -> Result<(v1::BatchGetResponse, Arc<Operation>), Error> {
+        let Self {
+            request,
+            batch,
+            lookup,
+        } = *self;
+        let mut operation = Operation::start(admission, Method::BATCH_GET, timeout)?;
+        operation.add(RequestInfo::of(Method::BATCH_GET, &request), 0)?;
+        let operation = Arc::new(operation);
+        let read = Box::pin(cache.resume_atomic(batch, &request.keys, lookup, operation.call()));
+        let again = || cache.atomic_batch_get(request.clone(), false, operation.call());
+        let response = operation.run_read_from(read, again).await?;
+        audit_forbidden(&operation, &request.keys, &response);
         Ok((response, operation))
     }
 }
@@ -365,6 +453,14 @@ pub(super) async fn atomic_batch_get(
 
 pub(super) fn value_len(answer: &v1::Answer) -> usize {
     answer.value.as_ref().map_or(0, Bytes::len)
+}
+
+/// Returns the value in a key's result, if it has one.
+pub(super) fn batch_value(result: &v1::BatchGetResult) -> Option<&Bytes> {
+    match &result.result {
+        Some(batch_get_result::Result::Answer(answer)) => answer.value.as_ref(),
+        _ => None,
+    }
 }
 
 fn audit_forbidden(operation: &Operation, keys: &[Bytes], response: &v1::BatchGetResponse) {

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use holdfast_proto::v1::BatchGetResult;
 use holdfast_raft::task;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
@@ -247,6 +248,10 @@ impl Admission {
         self.rejected.is_none() && self.principal.may_read_all()
     }
 
+    pub(crate) fn principal(&self) -> &Principal {
+        &self.principal
+    }
+
     pub(crate) fn client_name(&self) -> &str {
         self.principal.name()
     }
@@ -338,6 +343,11 @@ impl Recorder<'_> {
     /// Notes a wait that all of the requests shared.
     pub(crate) fn waited(&mut self, reason: &'static str, time: Duration) {
         self.waited.push((reason, time));
+    }
+
+    /// Counts the keys of a BatchGet that memory has answered as hits and misses.
+    pub(crate) fn count_lookups(&self, results: &[BatchGetResult]) {
+        self.admission.operations.lookups.add_batch(results, 0);
     }
 
     /// Records one request. `state` is empty unless the response has one. `info` is called only if a

@@ -1,7 +1,8 @@
 //! Runs the commands of one connection, and sends their replies in order.
 //!
-//! Consecutive reads form one read batch, and consecutive writes one write batch. A batch ends before
-//! the next one begins. Within a batch, commands on the same key take effect in order.
+//! Consecutive single-key reads form one read batch, and so do consecutive MGETs. Consecutive writes
+//! form one write batch. A batch ends before the next one begins. Within a batch, commands on the same
+//! key take effect in order.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -14,11 +15,14 @@ use super::{
     commands::{self, Command, ReadCommand, Transaction},
     input::{CommandKind, Input, ProtocolError},
     plan::Plan,
-    reply::Reply,
+    reply::{Reply, write_values},
     session::{ReadReply, Session},
 };
 use crate::{
-    api::dispatch::{FinishedGet, PendingGet, Read, Reader, SMALL_VALUE_BYTES},
+    api::dispatch::{
+        BatchRead, FinishedGet, PendingBatchGet, PendingGet, Read, Reader, SMALL_VALUE_BYTES,
+        batch_value,
+    },
     cache::{PendingRead, TxnOp},
     net::{Caller, MaybeTlsStream},
     telemetry::trace::Trace,
@@ -83,6 +87,7 @@ impl Pipeline {
         {
             match command {
                 Command::Read(read) => self.run_reads(read).await?,
+                Command::Mget(keys) => self.run_mgets(keys).await?,
                 Command::Write(write) => self.run_writes(write).await?,
                 Command::Other(kind, words) => self.run_other(kind, words).await?,
                 Command::Invalid(reply) => self.reply(&reply),
@@ -188,6 +193,49 @@ impl Pipeline {
         }
         self.session.saw_answers(&reader);
         (pending, held)
+    }
+
+    async fn run_mgets(&mut self, first: Vec<Bytes>) -> io::Result<()> {
+        self.reserve_output();
+        let Some(pending) = self.look_up_mgets(first) else {
+            return Ok(());
+        };
+        let (in_flight, is_authenticated) = self.begin(CommandKind::Read);
+        let finish = Box::pin(commands::finish_mget(&mut self.session, pending));
+        let (reply, started) = self.input.run(finish, is_authenticated).await;
+        self.session.has_stalled |= reply.is_err();
+        drop(in_flight);
+        self.account(CommandKind::Read, started);
+        self.send_replies(vec![reply.unwrap_or_else(Reply::from)])
+            .await
+    }
+
+    /// Answers consecutive MGETs from memory, and stops at the first that has to wait.
+    fn look_up_mgets(&mut self, first: Vec<Bytes>) -> Option<Box<PendingBatchGet>> {
+        let (resp, admission) = (self.session.resp.clone(), self.session.admission());
+        let _in_flight = self.session.caller.begin_request();
+        self.session.cover_applied_writes();
+        let mut reader = Reader::for_session(&resp.cache, &admission);
+        let mut keys = first;
+        loop {
+            match self.session.look_up_batch(&mut reader, keys) {
+                Ok(BatchRead::Ready(results)) => {
+                    let hits = results.iter().filter_map(batch_value).count();
+                    resp.stats.lookups(hits, results.len() - hits);
+                    let values = results.iter().map(batch_value);
+                    write_values(values, self.session.protocol, &mut self.output);
+                }
+                Ok(BatchRead::Pending(pending)) => return Some(pending),
+                Err(error) => self.reply(&Reply::from(error)),
+            }
+            match self.next_command() {
+                Some(Command::Mget(next)) if self.output.len() < FLUSH_BYTES => keys = next,
+                other => {
+                    self.peeked = other;
+                    return None;
+                }
+            }
+        }
     }
 
     async fn run_writes(&mut self, first: Plan) -> io::Result<()> {

@@ -128,6 +128,21 @@ impl Reply {
     }
 }
 
+/// Writes an array of values and nulls without building a [`Reply`] for it.
+pub(super) fn write_values<'a>(
+    values: impl ExactSizeIterator<Item = Option<&'a Bytes>>,
+    protocol: Protocol,
+    out: &mut BytesMut,
+) {
+    length(out, b'*', values.len());
+    for value in values {
+        match value {
+            Some(value) => blob(out, b'$', value),
+            None => Reply::Null.encode(protocol == Protocol::Three, out),
+        }
+    }
+}
+
 fn map_header(out: &mut BytesMut, is_resp3: bool, pairs: usize) {
     if is_resp3 {
         length(out, b'%', pairs);

@@ -17,6 +17,7 @@ use holdfast_proto::{
 use holdfast_raft::ReadRequirement;
 
 use super::{
+    ReadBatch,
     batch_get::{check, limit_size, slot},
     forward::Hop,
     options::{ConsistencyParams, FetchOptions, ReadOptions},
@@ -24,13 +25,21 @@ use super::{
 use crate::{
     cache::{Cache, Mutation, Txn, TxnOp, WriteOrder, txn::cross_slot},
     error::Error,
-    request::Call,
+    request::{Call, auth::Principal},
 };
 
 /// How often the keys are read locally before the read goes through the log.
 const LOCAL_ATTEMPTS: usize = 3;
 /// How long a repeated read waits for a transaction that is being published.
 const PUBLISH_PAUSE: Duration = Duration::from_millis(1);
+
+/// What memory has for the keys of an atomic read.
+pub(crate) struct AtomicLookup {
+    /// A pending key has no result.
+    results: Vec<v1::BatchGetResult>,
+    /// The sum of the sequence counters before the lookup, unless one was odd.
+    sequence: Option<u64>,
+}
 
 /// Whether the results of one attempt may show part of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,17 +99,57 @@ impl Cache {
         self.read_atomically(&request.keys, options, call).await
     }
 
+    /// Runs the first stage of [`Self::atomic_batch_get`]. `batch` may have answered earlier reads,
+    /// but has no pending keys, and reports only this read afterwards.
+    pub(crate) fn lookup_atomic(
+        &self,
+        batch: &mut ReadBatch,
+        request: &v1::BatchGetRequest,
+        principal: &Principal,
+    ) -> Result<AtomicLookup, Error> {
+        let options = check(&request.keys, ConsistencyParams::of_batch(request))?;
+        for shard in &mut batch.shards {
+            shard.local_keys = 0;
+        }
+        self.begin_attempt(batch, &request.keys, options, principal)
+    }
+
+    /// Returns the size of a lookup's values, if it has answered every key and is atomic.
+    pub(crate) fn complete_bytes(&self, lookup: &AtomicLookup, keys: &[Bytes]) -> Option<usize> {
+        let mut bytes = 0;
+        for result in &lookup.results {
+            let Some(KeyResult::Answer(answer)) = &result.result else {
+                return None;
+            };
+            bytes += answer.value.as_ref().map_or(0, Bytes::len);
+        }
+        self.is_undisturbed(keys, lookup.sequence).then_some(bytes)
+    }
+
+    /// Completes an atomic read after its lookup.
+    pub(crate) async fn resume_atomic(
+        &self,
+        mut batch: ReadBatch,
+        keys: &[Bytes],
+        lookup: AtomicLookup,
+        call: &Call,
+    ) -> Result<v1::BatchGetResponse, Error> {
+        let (response, isolation) = self.finish_attempt(&mut batch, keys, lookup, call).await?;
+        if isolation == Isolation::Atomic || !self.supports_txn() {
+            return Ok(response);
+        }
+        Box::pin(self.read_again(keys, response, isolation, batch.options, call)).await
+    }
+
     async fn read_atomically(
         &self,
         keys: &[Bytes],
         options: ReadOptions,
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
-        let (response, isolation) = self.attempt_read(keys, options.clone(), call).await?;
-        if isolation == Isolation::Atomic || !self.supports_txn() {
-            return Ok(response);
-        }
-        Box::pin(self.read_again(keys, response, isolation, options, call)).await
+        let mut batch = self.read_batch();
+        let lookup = self.begin_attempt(&mut batch, keys, options, call.principal())?;
+        self.resume_atomic(batch, keys, lookup, call).await
     }
 
     /// Replaces the results of the keys that one transaction may have written together.
@@ -138,7 +187,12 @@ impl Cache {
             if self.sequence_sum(&repeated).is_none() {
                 tokio::time::sleep(PUBLISH_PAUSE).await;
             }
-            let attempt = self.attempt_read(&repeated, options.clone(), call).await?;
+            let mut batch = self.read_batch();
+            let lookup =
+                self.begin_attempt(&mut batch, &repeated, options.clone(), call.principal())?;
+            let attempt = self
+                .finish_attempt(&mut batch, &repeated, lookup, call)
+                .await?;
             isolation = attempt.1;
             if isolation == Isolation::Atomic {
                 return replace(response, &indexes, attempt.0);
@@ -148,24 +202,43 @@ impl Cache {
         replace(response, &indexes, logged)
     }
 
-    async fn attempt_read(
+    fn begin_attempt(
         &self,
+        batch: &mut ReadBatch,
         keys: &[Bytes],
         options: ReadOptions,
+        principal: &Principal,
+    ) -> Result<AtomicLookup, Error> {
+        let sequence = self.sequence_sum(keys);
+        batch.set_options(options);
+        let results = self.lookup_keys(batch, keys, principal)?;
+        Ok(AtomicLookup { results, sequence })
+    }
+
+    async fn finish_attempt(
+        &self,
+        batch: &mut ReadBatch,
+        keys: &[Bytes],
+        lookup: AtomicLookup,
         call: &Call,
     ) -> Result<(v1::BatchGetResponse, Isolation), Error> {
-        let before = self.sequence_sum(keys);
-        let mut batch = self.read_batch();
-        batch.set_options(options);
-        let response = self.read_into(&mut batch, keys, Hop::Allowed, call).await?;
+        let AtomicLookup { results, sequence } = lookup;
+        let response = self
+            .resume_keys(batch, keys, results, Hop::Allowed, call)
+            .await?;
         let isolation = if batch.shards.iter().any(|shard| !shard.forwarded.is_empty()) {
             Isolation::Forwarded
-        } else if before.is_some() && before == self.sequence_sum(keys) {
+        } else if self.is_undisturbed(keys, sequence) {
             Isolation::Atomic
         } else {
             Isolation::Overlapped
         };
         Ok((response, isolation))
+    }
+
+    /// Returns whether no transaction has been published since `before` was summed.
+    fn is_undisturbed(&self, keys: &[Bytes], before: Option<u64>) -> bool {
+        before.is_some() && before == self.sequence_sum(keys)
     }
 
     /// Adds the sequence counters of the keys' replicas, or returns `None` if one is odd. The counters
@@ -231,6 +304,12 @@ impl Cache {
         }
         response.token = token.encode();
         Ok(response)
+    }
+}
+
+impl AtomicLookup {
+    pub(crate) fn into_results(self) -> Vec<v1::BatchGetResult> {
+        self.results
     }
 }
 

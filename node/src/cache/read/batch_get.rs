@@ -13,7 +13,11 @@ use super::{
     options::{ConsistencyParams, FetchOptions, ReadOptions},
     storage::UNRESERVED_BYTES,
 };
-use crate::{cache::Cache, error::Error, request::Call};
+use crate::{
+    cache::Cache,
+    error::Error,
+    request::{Call, auth::Principal},
+};
 
 impl Cache {
     pub async fn batch_get(
@@ -47,20 +51,20 @@ impl Cache {
     ) -> Result<v1::BatchGetResponse, Error> {
         let mut batch = self.read_batch();
         batch.set_options(options);
-        self.read_into(&mut batch, keys, hop, call).await
+        let results = self.lookup_keys(&mut batch, keys, call.principal())?;
+        self.resume_keys(&mut batch, keys, results, hop, call).await
     }
 
-    /// Reads keys as a batch that has its options and no lookups yet.
-    pub(super) async fn read_into(
+    /// Looks up keys in memory. A pending key has no result yet.
+    pub(super) fn lookup_keys(
         &self,
         batch: &mut ReadBatch,
         keys: &[Bytes],
-        hop: Hop,
-        call: &Call,
-    ) -> Result<v1::BatchGetResponse, Error> {
-        let (mut results, mut is_pending) = (Vec::with_capacity(keys.len()), false);
+        principal: &Principal,
+    ) -> Result<Vec<v1::BatchGetResult>, Error> {
+        let mut results = Vec::with_capacity(keys.len());
         for (index, key) in keys.iter().enumerate() {
-            let key = call.principal().check_read(key).and_then(|()| {
+            let key = principal.check_read(key).and_then(|()| {
                 Key::new(key.clone()).map_err(|invalid| Error::key("keys", invalid))
             });
             let result = match key {
@@ -69,10 +73,21 @@ impl Cache {
                     .map(KeyResult::Answer),
                 Err(error) => Some(KeyResult::Error(error.into())),
             };
-            is_pending |= result.is_none();
             results.push(v1::BatchGetResult { result });
         }
-        if is_pending {
+        Ok(results)
+    }
+
+    /// Completes the results of [`Self::lookup_keys`], and builds the response.
+    pub(super) async fn resume_keys(
+        &self,
+        batch: &mut ReadBatch,
+        keys: &[Bytes],
+        mut results: Vec<v1::BatchGetResult>,
+        hop: Hop,
+        call: &Call,
+    ) -> Result<v1::BatchGetResponse, Error> {
+        if results.iter().any(|result| result.result.is_none()) {
             let is_large = self.release_hits(batch, keys, &mut results)?;
             let resumed = Box::pin(self.resume(batch, keys, hop, is_large, call));
             for (index, result) in resumed.await {

@@ -9,7 +9,7 @@
 //! This file has the first stage, and `resume` has the second.
 
 pub(super) mod answer;
-mod atomic;
+pub(crate) mod atomic;
 mod batch_get;
 pub(super) mod census;
 mod forward;

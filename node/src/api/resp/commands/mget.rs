@@ -2,14 +2,18 @@
 
 use bytes::Bytes;
 use holdfast_proto::{
+    database::Database,
     limits::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, REDIS_TXN_ITEMS_MAX},
     peer::TxnOpResult,
     reason,
-    v1::batch_get_result,
+    v1::{BatchGetResult, batch_get_result},
 };
 
 use crate::{
-    api::resp::{session::Session, table::Spec},
+    api::{
+        dispatch::PendingBatchGet,
+        resp::{plan::stored_key, reply::Reply, session::Session, table::Spec},
+    },
     cache::{Txn, TxnOp},
     error::{Code, Error},
 };
@@ -20,6 +24,33 @@ pub(super) fn handles(spec: &Spec, arguments: &[Bytes]) -> bool {
         (spec.name, arguments),
         ("MGET", _) | ("EXISTS" | "TOUCH", [_, _, ..])
     )
+}
+
+/// Returns the stored keys of an MGET that is exactly one BatchGet, and so can join a read batch.
+pub(super) fn batch_keys(database: Database, names: &[Bytes]) -> Option<Vec<Bytes>> {
+    if names.len() > BATCH_KEYS_MAX {
+        return None;
+    }
+    let mut keys = Vec::with_capacity(names.len());
+    for name in names {
+        keys.push(stored_key(database, name)?);
+    }
+    Some(keys)
+}
+
+/// Returns the reply to an MGET that its read batch left pending.
+pub(in crate::api::resp) async fn finish_mget(
+    session: &mut Session,
+    read: Box<PendingBatchGet>,
+) -> Result<Reply, Error> {
+    let keys = read.keys().to_vec();
+    let results = session.finish_batch(read).await?;
+    let mut values = Vec::with_capacity(keys.len());
+    for (key, result) in keys.iter().zip(results) {
+        let value = value_of(session, key, true, result).await?;
+        values.push(Reply::bulk_or_null(value));
+    }
+    Ok(Reply::Array(values))
 }
 
 /// Runs the Gets of one command. Those that return values fetch a missing one from its upstream.
@@ -78,17 +109,10 @@ async fn read_batches(
             .iter()
             .zip(session.batch_get(batch, !with_values).await?)
         {
-            let value = match result.result {
-                Some(batch_get_result::Result::Answer(answer)) => answer.value,
-                Some(batch_get_result::Result::Error(error)) => {
-                    recover(session, key, with_values, Error::from_key_error(error)).await?
-                }
-                None => return Err(Error::internal("MGET failed", "a key has no result")),
-            };
+            let value = value_of(session, key, with_values, result).await?;
             let existed = value.is_some();
             let value = value.filter(|_| with_values);
             bytes += value.as_ref().map_or(0, Bytes::len);
-            session.resp.stats.lookup(existed);
             results.push(TxnOpResult {
                 existed,
                 value,
@@ -103,6 +127,25 @@ async fn read_batches(
         session.reserve_reply(bytes).await?;
     }
     Ok(results)
+}
+
+/// Returns the value in a key's result, and counts it as a hit or a miss.
+async fn value_of(
+    session: &mut Session,
+    key: &Bytes,
+    with_values: bool,
+    result: BatchGetResult,
+) -> Result<Option<Bytes>, Error> {
+    let value = match result.result {
+        Some(batch_get_result::Result::Answer(answer)) => answer.value,
+        Some(batch_get_result::Result::Error(error)) => {
+            let error = Error::from_key_error(error);
+            Box::pin(recover(session, key, with_values, error)).await?
+        }
+        None => return Err(Error::internal("MGET failed", "a key has no result")),
+    };
+    session.resp.stats.lookup(value.is_some());
+    Ok(value)
 }
 
 /// Returns the value of a key whose read failed with `error`, if the reply does not depend on that

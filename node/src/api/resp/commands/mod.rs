@@ -10,7 +10,7 @@ mod multi;
 use bytes::Bytes;
 use holdfast_proto::{database::Database, v1};
 
-pub(super) use self::multi::Transaction;
+pub(super) use self::{mget::finish_mget, multi::Transaction};
 use super::{
     input::{CommandKind, ProtocolError},
     plan::{Plan, stored_key},
@@ -22,6 +22,8 @@ use crate::cache::TxnOp;
 
 pub(super) enum Command {
     Read(ReadCommand),
+    /// An MGET that is one BatchGet of these keys.
+    Mget(Vec<Bytes>),
     Write(Plan),
     /// A command that runs alone, through [`answer`].
     Other(CommandKind, Vec<Bytes>),
@@ -57,13 +59,16 @@ impl Command {
         }
     }
 
-    /// Returns the command if it can join a batch: it is one Get, or it writes.
+    /// Returns the command if it can join a batch: it is one Get or BatchGet, or it writes.
     fn batched(spec: &Spec, database: Database, arguments: &[Bytes]) -> Option<Self> {
         if let ("GET" | "GETEX", [name]) = (spec.name, arguments) {
             return Some(Self::Read(ReadCommand {
                 key: stored_key(database, name)?,
                 reply: ReadReply::Value,
             }));
+        }
+        if spec.name == "MGET" {
+            return mget::batch_keys(database, arguments).map(Self::Mget);
         }
         if !matches!(spec.kind, Kind::Read | Kind::Write) || mget::handles(spec, arguments) {
             return None;

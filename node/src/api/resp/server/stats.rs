@@ -63,6 +63,13 @@ impl Stats {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Counts the lookups of several keys.
+    pub(in crate::api::resp) fn lookups(&self, hits: usize, misses: usize) {
+        let stripe = self.stripe();
+        stripe.hits.fetch_add(hits as u64, Ordering::Relaxed);
+        stripe.misses.fetch_add(misses as u64, Ordering::Relaxed);
+    }
+
     pub(super) fn totals(&self) -> StatsTotals {
         let sum = |counter: fn(&Stripe) -> &AtomicU64| -> u64 {
             let counters = self.stripes.iter().map(counter);

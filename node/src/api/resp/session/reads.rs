@@ -10,7 +10,10 @@ use holdfast_raft::Deadline;
 use super::{DISK_TIMEOUT, Session, writes::results_too_large};
 use crate::{
     api::{
-        dispatch::{self, FinishedGet, PendingGet, Read, Reader, SMALL_VALUE_BYTES},
+        dispatch::{
+            self, BatchRead, FinishedGet, PendingBatchGet, PendingGet, Read, Reader,
+            SMALL_VALUE_BYTES,
+        },
         resp::{Resp, plan::PlanReply, reply::Reply},
     },
     cache::{Cache, PendingRead, Txn, TxnOp},
@@ -112,6 +115,33 @@ impl Session {
             self.buffered.push(operation);
         }
         Ok(reply)
+    }
+
+    /// Looks up the keys of an MGET in memory.
+    pub(in crate::api::resp) fn look_up_batch(
+        &mut self,
+        reader: &mut Reader<'_>,
+        keys: Vec<Bytes>,
+    ) -> Result<BatchRead, Error> {
+        let read = reader.atomic_batch_get(v1::BatchGetRequest {
+            token: self.read_token(Some(&keys[..])),
+            keys,
+            ..Default::default()
+        })?;
+        self.saw_answers(reader);
+        Ok(read)
+    }
+
+    /// Completes a read that [`Self::look_up_batch`] left pending.
+    pub(in crate::api::resp) async fn finish_batch(
+        &mut self,
+        read: Box<PendingBatchGet>,
+    ) -> Result<Vec<v1::BatchGetResult>, Error> {
+        let (admission, timeout) = (self.admission(), self.deadline.left().max(DISK_TIMEOUT));
+        let (response, operation) = read.run(&self.resp.cache, admission, Some(timeout)).await?;
+        self.saw(&response.token);
+        self.hold_until_sent(operation);
+        Ok(response.results)
     }
 
     /// Reads one batch of keys without observing part of a transaction.

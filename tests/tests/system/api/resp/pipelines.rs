@@ -460,3 +460,40 @@ async fn short_replies_about_large_values_hold_no_response_buffers() -> anyhow::
     assert_eq!(replies, vec![count(VALUE_BYTES); COMMANDS]);
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelined_mgets_keep_their_order_and_count_once() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::compute(|path, _| Answer::text(path.to_owned())));
+    let cluster = node(&users(&origin, "", "")).await?;
+    let mut connection = connect(&cluster, 0).await?;
+    let large = "v".repeat(20 << 10);
+    let sets = ["SET a 1".to_owned(), format!("SET large {large}")];
+    assert_eq!(connection.pipeline(&sets).await?, vec![RespReply::Ok; 2]);
+
+    let labels = ["method=\"BatchGet\""];
+    let requests = async || cluster.metric(0, "holdfast_requests_total", &labels).await;
+    let before = requests().await?;
+    let mgets = [
+        ("MGET a absent a", vec![bulk(1), RespReply::Nil, bulk(1)]),
+        (
+            "MGET absent user/7 a",
+            vec![RespReply::Nil, bulk("/7"), bulk(1)],
+        ),
+        ("MGET a", vec![bulk(1)]),
+        ("MGET large a", vec![bulk(&large), bulk(1)]),
+        ("MGET absent", vec![RespReply::Nil]),
+    ];
+    let (commands, values): (Vec<&str>, Vec<Vec<RespReply>>) = mgets.into_iter().unzip();
+    let expected: Vec<RespReply> = values.into_iter().map(RespReply::Array).collect();
+    assert_eq!(connection.pipeline(&commands).await?, expected);
+
+    assert_eq!(requests().await? - before, commands.len() as f64);
+    let RespReply::Bulk(stats) = connection.call("INFO stats").await? else {
+        anyhow::bail!("INFO did not return text");
+    };
+    for line in ["keyspace_hits:7\r", "keyspace_misses:3\r"] {
+        ensure!(stats.contains(line), "{stats}");
+    }
+    cluster.stop().await
+}
