@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::local::LocalNode;
+use super::{heartbeats, local::LocalNode};
 use crate::{
     consensus::{
         election::campaign::vote_request_bypassing_lease,
@@ -167,6 +167,18 @@ impl ReplicaService for ReplicaServer {
             }),
             result: Some(result),
         }))
+    }
+
+    type BeatStream = BoxStream<'static, Result<wire::BeatResponse, Status>>;
+
+    async fn beat(
+        &self,
+        request: Request<Streaming<wire::BeatRequest>>,
+    ) -> Result<Response<Self::BeatStream>, Status> {
+        let local = self.local.clone();
+        let requests = request.into_inner();
+        let responses = requests.map(move |message| heartbeats::answer(&local, &message?));
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn vote(

@@ -40,7 +40,7 @@ pub(crate) fn config(shard: u32) -> Result<Arc<Config>, openraft::ConfigError> {
         election_timeout_max: millis(OPENRAFT_LEASE),
         // A restored leader could serve a state that is not yet replayed, so require an election.
         enable_leader_restore: Some(false),
-        // `election::campaign` drives elections and heartbeats.
+        // The node's heartbeat loop drives elections and heartbeats.
         enable_tick: false,
         enable_elect: false,
         enable_heartbeat: false,

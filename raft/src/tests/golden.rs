@@ -308,6 +308,39 @@ fn what_peers_say() {
         },
     );
     sent(
+        "peer/beat-request.11",
+        &peer::BeatRequest {
+            header: Some(header()),
+            shards: vec![peer::ShardBeat {
+                shard: 1,
+                term: 3,
+                log_time_ms: 1_800_000_000_000,
+                proof: Some(peer::LeaderProof {
+                    ms_ago: 6,
+                    confirmed: None,
+                }),
+                agreed: Some(state_hash()),
+                refuses_values: true,
+            }],
+        },
+    );
+    sent(
+        "peer/beat-response.11",
+        &peer::BeatResponse {
+            header: Some(reply_header()),
+            acks: vec![peer::ShardBeatAck {
+                shard: 1,
+                term: 3,
+                applied_index: 7,
+                revision: 5,
+                mark: 19,
+                state_hash: Some(state_hash()),
+                diverged: true,
+            }],
+            declined: vec![2],
+        },
+    );
+    sent(
         "peer/vote-request.1",
         &peer::VoteRequest {
             header: Some(header()),

@@ -1,6 +1,7 @@
 //! Crate-level tests: openraft's storage suite on both engines, and whole clusters in one process.
 
 mod backup;
+mod beats;
 mod divergence;
 mod forwarding;
 mod golden;

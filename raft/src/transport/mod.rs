@@ -5,6 +5,7 @@
 //! match is rejected on arrival, and both sides log the rejection.
 
 mod acknowledged;
+pub(crate) mod beats;
 pub(crate) mod call;
 mod channel;
 mod dial;
@@ -118,6 +119,8 @@ pub struct Peers {
     acknowledged: Acknowledged,
     /// Excludes the peer's processing time.
     round_trips: RoundTrips,
+    /// Until when each peer counts as unreachable, in monotonic time.
+    unreachable_until: Mutex<HashMap<u64, Duration>>,
     sync_ms: AtomicU32,
     /// While set, this node neither sends to peers nor accepts their requests.
     closed: AtomicBool,
@@ -150,6 +153,7 @@ impl Peers {
             roster: Roster::default(),
             acknowledged: Acknowledged::default(),
             round_trips: RoundTrips::default(),
+            unreachable_until: Mutex::default(),
             sync_ms: AtomicU32::new(0),
             closed: AtomicBool::new(false),
             retired: AtomicBool::new(false),

@@ -3,6 +3,8 @@
 //! openraft handles terms, votes and everything that safety depends on. This module replaces its
 //! fixed timers with the cluster's adaptive timeouts. A candidate runs a pre-vote first, so one
 //! that cannot reach a quorum does not raise the term.
+//!
+//! A replica has no periodic timer. Its tasks sleep until the node's heartbeat loop wakes them.
 
 use std::{
     collections::BTreeSet,
@@ -20,6 +22,7 @@ use holdfast_proto::{
 };
 use openraft::{ServerState, raft::VoteRequest, type_config::async_runtime::watch::WatchReceiver};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::{Candidate, ElectionRole, ElectionTimer, timeouts::RaftTimeouts};
 use crate::{
@@ -30,16 +33,11 @@ use crate::{
         quorum::Voters,
         types::{LeaderId, LogId, Types, Vote, log_id_to, vote_from, vote_to},
     },
-    runtime::task,
     transport::Peers,
 };
 
-/// How often a replica checks whether to campaign once its leader's lease is about to expire.
-const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// How often it checks otherwise.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// A gap this long between two checks means that the process was paused.
-const PAUSE_THRESHOLD: Duration = Duration::from_millis(200);
+/// How often the node calls [`Campaign::check_timer`].
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Campaign {
     shard: ShardId,
@@ -54,7 +52,11 @@ pub(crate) struct Campaign {
     log_is_short: Arc<AtomicBool>,
     /// The state differs from the majority's. The log is sound, so it votes but does not campaign.
     diverged: Arc<AtomicBool>,
+    /// Until this time, the replica votes but does not campaign.
+    held_until: Mutex<Duration>,
     election: Mutex<ElectionTimer>,
+    election_due: Notify,
+    heartbeat_due: Notify,
 }
 
 impl Campaign {
@@ -82,7 +84,10 @@ impl Campaign {
             quiet_until,
             log_is_short,
             diverged,
+            held_until: Mutex::default(),
             election: Mutex::default(),
+            election_due: Notify::new(),
+            heartbeat_due: Notify::new(),
         }
     }
 
@@ -94,7 +99,12 @@ impl Campaign {
 
     // ---- heartbeats ----
 
-    /// Sends heartbeats while this replica leads, the first as soon as it is elected.
+    /// Makes this replica send a heartbeat to each follower, if it leads.
+    pub(crate) fn request_heartbeat(&self) {
+        self.heartbeat_due.notify_one();
+    }
+
+    /// Sends heartbeats on request, and as soon as this replica is elected or its members change.
     pub(crate) async fn send_heartbeats(&self) {
         let mut server = self.raft.server_metrics();
         loop {
@@ -102,7 +112,7 @@ impl Campaign {
                 return;
             }
             tokio::select! {
-                () = task::until_next(self.leader_clock.pace().heartbeat()) => {}
+                () = self.heartbeat_due.notified() => {}
                 changed = server.changed() => if changed.is_err() { return },
             }
         }
@@ -110,35 +120,51 @@ impl Campaign {
 
     // ---- campaigning ----
 
+    /// Keeps this replica from campaigning before the monotonic time `until`. The last call counts.
+    pub(crate) fn hold_back(&self, until: Duration) {
+        *self.held_until.lock() = until;
+    }
+
+    /// Advances the election timer, and wakes its task if it expires before the next check.
+    /// `was_paused` says that the process has not run for a while.
+    pub(crate) fn check_timer(&self, now: Duration, was_paused: bool) {
+        if self.expires_in(now, was_paused).is_some() {
+            self.election_due.notify_one();
+        }
+    }
+
     /// Campaigns whenever the election timeout expires.
     pub(crate) async fn run_election_timer(&self) {
-        let mut leader_counts_for = Duration::ZERO;
         loop {
-            let looked_at = self.leader_clock.monotonic();
-            if leader_counts_for > 2 * IDLE_CHECK_INTERVAL {
-                task::until_next(IDLE_CHECK_INTERVAL).await;
-            } else {
-                // Unaligned, so that nodes in one process do not campaign at the same moment.
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
-            let (now, pace) = (self.leader_clock.monotonic(), self.own_pace());
-            let situation = self.situation();
-            let is_due = {
-                let mut election = self.election.lock();
-                if now.saturating_sub(looked_at) >= PAUSE_THRESHOLD {
-                    election.on_pause(now, pace, rand::random());
+            self.election_due.notified().await;
+            while let Some(left) = self.expires_in(self.leader_clock.monotonic(), false) {
+                if !left.is_zero() {
+                    // Waiting for the next check instead would round away the random part of the wait.
+                    tokio::time::sleep(left).await;
+                } else if self.campaign(self.own_pace()).await.is_err() {
+                    return;
                 }
-                election.is_due(now, situation, pace, rand::random())
-            };
-            if is_due && self.campaign(pace).await.is_err() {
-                return;
             }
-            leader_counts_for = match situation {
-                ElectionRole::Leads | ElectionRole::Bystander => Duration::MAX,
-                ElectionRole::Follows { until } => until.saturating_sub(now),
-                ElectionRole::Leaderless => Duration::ZERO,
-            };
         }
+    }
+
+    /// Advances the election timer. Returns the time left, if it expires before the next check.
+    fn expires_in(&self, now: Duration, was_paused: bool) -> Option<Duration> {
+        let situation = self.situation(now);
+        if situation.has_leader(now) {
+            *self.election.lock() = ElectionTimer::default();
+            return None;
+        }
+        let pace = self.own_pace();
+        let mut election = self.election.lock();
+        if was_paused {
+            election.on_pause(now, pace, rand::random());
+        }
+        if election.is_due(now, situation, pace, rand::random()) {
+            return Some(Duration::ZERO);
+        }
+        let left = election.due_at()?.saturating_sub(now);
+        (left <= CHECK_INTERVAL).then_some(left)
     }
 
     /// Returns the cluster's timeouts, or longer ones if local measurements call for them: a
@@ -152,26 +178,31 @@ impl Campaign {
         self.leader_clock.pace().max(own)
     }
 
-    fn situation(&self) -> ElectionRole {
+    fn situation(&self, now: Duration) -> ElectionRole {
         let me = self.peers.identity().node_id;
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
+        if metrics.state == ServerState::Leader {
+            return ElectionRole::Leads;
+        }
+        let role = match self.leader_clock.leader_until(metrics.current_term) {
+            Some(until) => ElectionRole::Follows { until },
+            None => ElectionRole::Leaderless,
+        };
+        if role.has_leader(now) {
+            return role;
+        }
         let votes = [
             &metrics.membership_config,
             &metrics.committed_membership_config,
         ]
         .iter()
         .any(|membership| membership.voter_ids().any(|voter| voter == me));
-        if metrics.state == ServerState::Leader {
-            return ElectionRole::Leads;
-        }
-        if !votes || self.is_quiet() || self.diverged.load(Ordering::Relaxed) {
+        let is_held = now < *self.held_until.lock();
+        if !votes || is_held || self.is_quiet() || self.diverged.load(Ordering::Relaxed) {
             return ElectionRole::Bystander;
         }
-        match self.leader_clock.leader_until(metrics.current_term) {
-            Some(until) => ElectionRole::Follows { until },
-            None => ElectionRole::Leaderless,
-        }
+        role
     }
 
     /// Runs a pre-vote, and starts an election if it succeeds. Fails if the replica has stopped.

@@ -37,6 +37,17 @@ pub(crate) enum ElectionRole {
     Leaderless,
 }
 
+impl ElectionRole {
+    /// Returns true if this replica leads, or its leader's lease is still running.
+    pub(crate) fn has_leader(self, now: Duration) -> bool {
+        match self {
+            Self::Leads => true,
+            Self::Follows { until } => until > now,
+            Self::Bystander | Self::Leaderless => false,
+        }
+    }
+}
+
 /// Ordered by preference: a greater candidate can win a lesser one's vote, but not the reverse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Candidate {
@@ -90,6 +101,14 @@ impl ElectionTimer {
         };
         let next = *self.next.get_or_insert(from + pace.election(jitter));
         now >= next && self.promised(now).is_none()
+    }
+
+    /// Returns when the next pre-vote is due, as of the last [`is_due`](Self::is_due).
+    pub(crate) fn due_at(&self) -> Option<Duration> {
+        let promised_until = self
+            .promised
+            .map_or(Duration::ZERO, |promise| promise.until);
+        Some(self.next?.max(promised_until))
     }
 
     /// Extends the timer once after a process pause. The leader may not have been silent: its
@@ -252,6 +271,7 @@ mod tests {
         assert!(!election.promise(at(120), candidate(3), pace));
         assert!(!election.is_due(at(1000), ElectionRole::Leaderless, pace, 0.0));
         let over = at(110) + pace.vote_timeout();
+        assert_eq!(election.due_at(), Some(over));
         assert!(election.is_due(over, ElectionRole::Leaderless, pace, 0.0));
         assert!(
             election.promise(over, candidate(3), pace),

@@ -12,7 +12,13 @@ mod replica_time;
 pub(crate) mod replication_monitor;
 mod seq_cell;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use holdfast_proto::{ShardId, peer, timeline::Millis};
 use parking_lot::Mutex;
@@ -75,6 +81,8 @@ pub(crate) struct LeaderClock {
     peers: Arc<Peers>,
     pace: Arc<SharedTimeouts>,
     lease: Lease,
+    /// The latest term whose leadership this replica has offered to another voter, or 0.
+    transferred_term: AtomicU64,
     heard: Mutex<Option<LeaderContact>>,
     time: SeqCell<ReplicaTime, 8>,
     quorum: Mutex<Quorum>,
@@ -99,6 +107,7 @@ impl LeaderClock {
             peers,
             pace,
             lease: Lease::default(),
+            transferred_term: AtomicU64::new(0),
             heard: Mutex::default(),
             time: SeqCell::new(time),
             quorum: Mutex::default(),
@@ -108,43 +117,46 @@ impl LeaderClock {
         }
     }
 
-    /// Records a message from a leader.
+    /// Records an append or heartbeat from a leader.
     pub(crate) fn hear(&self, vote: Option<&peer::Vote>, header: Option<&peer::Header>) {
-        let (Some(vote), Some(header)) = (vote, header) else {
-            return;
-        };
+        if let (Some(vote), Some(header)) = (vote, header) {
+            self.hear_from(header.from, vote.term, header.now_ms, header.proof);
+        }
+    }
+
+    /// Records any message from the leader of `term`.
+    pub(crate) fn hear_from(
+        &self,
+        leader: u64,
+        term: u64,
+        log_time: Millis,
+        proof: Option<peer::LeaderProof>,
+    ) {
         let at = self.clock.monotonic();
         {
             let mut heard = self.heard.lock();
             // Ignore a deposed leader that does not know it yet.
-            if heard.is_some_and(|heard| heard.term > vote.term) {
+            if heard.is_some_and(|heard| heard.term > term) {
                 return;
             }
-            let before =
-                heard.filter(|heard| heard.term == vote.term && heard.leader == header.from);
+            let before = heard.filter(|heard| heard.term == term && heard.leader == leader);
             // Not every message carries a proof; the previous one still holds.
-            let quorum_at = header
-                .proof
-                .as_ref()
+            let quorum_at = proof
                 .map(|proof| at.saturating_sub(Duration::from_millis(proof.ms_ago)))
                 .or(before.and_then(|before| before.quorum_at));
             *heard = Some(LeaderContact {
-                leader: header.from,
-                term: vote.term,
+                leader,
+                term,
                 at,
                 first_at: before.map_or(at, |before| before.first_at),
                 quorum_at,
             });
         }
-        self.lease.superseded(vote.term);
-        self.time.update(|time| time.follow(header.now_ms, at));
-        if let Some(confirmed) = header
-            .proof
-            .as_ref()
-            .and_then(|proof| proof.confirmed.as_ref())
-        {
+        self.lease.superseded(term);
+        self.time.update(|time| time.follow(log_time, at));
+        if let Some(confirmed) = proof.and_then(|proof| proof.confirmed) {
             self.lag.remember(self.state.applied().index, None);
-            self.lag.confirmed(at, confirmed);
+            self.lag.confirmed(at, &confirmed);
         }
     }
 
@@ -211,6 +223,15 @@ impl LeaderClock {
     pub(crate) fn has_lease(&self, term: u64, now: Duration) -> bool {
         self.quorum_acknowledged_ago(term, now)
             .is_some_and(|ago| ago < self.pace().lease())
+    }
+
+    /// Records that this leader is transferring the leadership of `term`. That cannot be undone.
+    pub(crate) fn begin_transfer(&self, term: u64) {
+        self.transferred_term.fetch_max(term, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_transferring(&self, term: u64) -> bool {
+        self.transferred_term.load(Ordering::Relaxed) == term
     }
 
     /// Updates the voters, on followers too: a new leader needs them for its first stamp.

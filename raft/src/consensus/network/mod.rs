@@ -74,7 +74,7 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// measured yet.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Long enough to reach the most distant learner. Any response within this time counts.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The limit on heartbeats in flight to one peer: enough to last until the first times out.
 const HEARTBEATS_MAX: usize = 64;
 const PACKED_SINCE_LEVEL: u32 = 6;
@@ -182,6 +182,16 @@ impl PeerClient {
         Ok(())
     }
 
+    /// Like `open`, but also fails for a peer that is down. The node's Beats probe it for all shards.
+    fn reachable(&self) -> Rpc<()> {
+        if self.network.peers.is_unreachable(self.target) {
+            return Err(RPCError::Unreachable(Unreachable::from_string(
+                "the peer does not accept connections",
+            )));
+        }
+        self.open()
+    }
+
     fn client(
         &self,
         purpose: ChannelPurpose,
@@ -222,7 +232,7 @@ impl PeerClient {
         rpc: &AppendEntriesRequest<Types>,
         timeout: Duration,
     ) -> Rpc<AppendEntriesResponse<Types>> {
-        self.open()?;
+        self.reachable()?;
         let too_many = |_| network_error("the peer has not responded to earlier heartbeats");
         let permit = self
             .heartbeats
@@ -350,7 +360,7 @@ impl RaftNetworkV2<Types> for PeerClient {
             let Some(mut first) = input.next().await else {
                 return Ok(futures::stream::empty().boxed());
             };
-            self.open()?;
+            self.reachable()?;
             // openraft's heartbeat worker sends one request per stream and waits for it, so return
             // by the time the next heartbeat is due.
             if self.purpose == ChannelPurpose::Control {
@@ -449,6 +459,8 @@ impl RaftNetworkV2<Types> for PeerClient {
         req: TransferLeaderRequest<Types>,
         _option: RPCOption,
     ) -> Rpc<openraft::raft::TransferLeaderResponse<Types>> {
+        let term = req.from_leader().leader_id.term;
+        self.network.leader_clock.begin_transfer(term);
         let request = wire::TransferLeaderRequest {
             header: None,
             from_leader: Some(vote_to(req.from_leader())),

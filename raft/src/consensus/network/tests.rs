@@ -87,6 +87,15 @@ impl wire::replica_service_server::ReplicaService for Follower {
         }))
     }
 
+    type BeatStream = BoxStream<'static, Result<wire::BeatResponse, Status>>;
+
+    async fn beat(
+        &self,
+        _: Request<Streaming<wire::BeatRequest>>,
+    ) -> Result<Response<Self::BeatStream>, Status> {
+        no_part()
+    }
+
     async fn vote(
         &self,
         _: Request<wire::VoteRequest>,
