@@ -218,13 +218,11 @@ impl ReplicaService for ReplicaServer {
         Self::may_vote(&replica)?;
         let candidate = vote_from(message.vote).map_err(missing)?;
         let last = message.last_log_id.map(log_id_from);
-        // A committed vote comes from a leader that looks for a successor. Placement would otherwise
-        // return leadership to this node, and stop all writes, every few seconds.
-        let has_placement = !self.local.options().leader_regions.is_empty();
-        if candidate.committed && has_placement && replica.stalled_recently() {
-            return Err(Status::unavailable(
-                "this node recently failed to replicate as leader",
-            ));
+        // A committed vote comes from a leader that looks for a successor.
+        if candidate.committed
+            && let Some(why) = self.local.why_declining_leadership(&replica)
+        {
+            return Err(Status::unavailable(why));
         }
         let granted = replica.campaign().would_vote(&candidate, last);
         Ok(Response::new(wire::PreVoteResponse {
