@@ -15,7 +15,7 @@ use prost::Message as _;
 use crate::{
     cache::{
         Cache, Lookup, Mutation, PendingRead, ReadBatch, WriteOrder, Written, name_lease,
-        read::atomic::AtomicLookup,
+        read::{atomic::AtomicLookup, provenance::Provenance},
     },
     error::{Code, Error},
     request::{Admission, Answered, Operation, Recorder, RequestInfo},
@@ -60,7 +60,7 @@ enum Continuation {
 pub(super) struct FinishedGet {
     request: v1::GetRequest,
     operation: Arc<Operation>,
-    result: Result<v1::GetResponse, Error>,
+    result: Result<(v1::GetResponse, Provenance), Error>,
 }
 
 pub(super) enum BatchRead {
@@ -255,10 +255,9 @@ impl PendingGet {
         admission: Admission,
         timeout: Option<Duration>,
     ) -> Result<(v1::GetResponse, Arc<Operation>), Error> {
-        self.wait(cache, admission, timeout)
-            .await?
-            .buffer(cache)
-            .await
+        let finished = self.wait(cache, admission, timeout).await?;
+        let (response, _, operation) = finished.buffer(cache).await?;
+        Ok((response, operation))
     }
 
     /// Does the first half of [`Self::run`], for front ends that send responses in order.
@@ -276,10 +275,10 @@ impl PendingGet {
         )?;
         let operation = Arc::new(operation);
         let result = match next {
-            Continuation::Buffer(response) => Ok(*response),
+            Continuation::Buffer(response) => Ok((*response, Provenance::Cache)),
             Continuation::Read(read) => {
                 let resumed = Box::pin(cache.resume_get(read, &request, operation.call()));
-                operation.wait(resumed).await.map(|(response, _)| response)
+                operation.wait(resumed).await
             }
         };
         Ok(FinishedGet {
@@ -299,17 +298,17 @@ impl FinishedGet {
     pub(super) async fn buffer(
         self,
         cache: &Cache,
-    ) -> Result<(v1::GetResponse, Arc<Operation>), Error> {
+    ) -> Result<(v1::GetResponse, Provenance, Arc<Operation>), Error> {
         let Self {
             request,
             operation,
             result,
         } = self;
-        let again = || cache.get(request, operation.call());
-        let response = operation
+        let again = || cache.get_with_provenance(request, operation.call());
+        let (response, provenance) = operation
             .run_read_from(std::future::ready(result), again)
             .await?;
-        Ok((response, operation))
+        Ok((response, provenance, operation))
     }
 }
 

@@ -47,6 +47,12 @@ pub(crate) trait ProtocolAdapter: Send + 'static {
     /// Returns the timeout that the client specified.
     fn timeout(&self, headers: &HeaderMap) -> Option<Duration>;
 
+    /// Returns false for a request that its handler admits itself, without reading the body. If the
+    /// handler starts an operation, it adds that to the extensions of its response.
+    fn needs_operation(&self, _headers: &HeaderMap) -> bool {
+        true
+    }
+
     /// Checks the request before any of its body is read.
     fn before_body(&self, _operation: &Operation) -> Result<(), Error> {
         Ok(())
@@ -79,7 +85,8 @@ pub(crate) struct OperationService<S, D> {
 #[derive(Debug)]
 pub(crate) struct RequestBody<B> {
     body: B,
-    operation: Arc<Operation>,
+    /// `None` if the handler admits the request, which then has no body.
+    operation: Option<Arc<Operation>>,
     /// Whether the permit is parked until more of the body arrives.
     is_parked: bool,
 }
@@ -147,6 +154,10 @@ where
             Ok(routed) => routed,
             Err(answer) => return immediate(*answer),
         };
+        if !adapter.needs_operation(request.headers()) {
+            let request = request.map(|body| RequestBody::new(body, None));
+            return Box::pin(answered_by_handler(self.inner.call(request)));
+        }
         let trace = match method.rpc() {
             Some(name) => Trace::of_client(request.headers(), || request::span(name)),
             None => Trace::Outside,
@@ -167,11 +178,7 @@ where
             return immediate(adapter.refuse(refused));
         }
         request.extensions_mut().insert(operation.clone());
-        let arriving = request.map(|body| RequestBody {
-            body,
-            operation: operation.clone(),
-            is_parked: false,
-        });
+        let arriving = request.map(|body| RequestBody::new(body, Some(operation.clone())));
         let answer = trace.enter(|| self.inner.call(arriving));
         Box::pin(trace.within(answered(operation, adapter, answer)))
     }
@@ -191,6 +198,14 @@ async fn answered(
         operation.ended(code, "");
     }
     Ok(answer.map(|body| ResponseBody::new(body, Some(operation))))
+}
+
+async fn answered_by_handler(
+    answer: impl Future<Output = Result<http::Response<Body>, Infallible>>,
+) -> Result<http::Response<ResponseBody>, Infallible> {
+    let mut answer = answer.await?;
+    let operation = answer.extensions_mut().remove::<Arc<Operation>>();
+    Ok(answer.map(|body| ResponseBody::new(body, operation)))
 }
 
 /// Returns the `Authorization` header. A repeated header yields an empty value, which is malformed.
@@ -219,8 +234,11 @@ where
             return Poll::Pending;
         };
         self.unpark();
+        let Some(operation) = &self.operation else {
+            return Poll::Ready(None);
+        };
         let Some(frame) = frame else {
-            self.operation.mark_request_complete();
+            operation.mark_request_complete();
             return Poll::Ready(None);
         };
         let frame = match frame {
@@ -228,10 +246,10 @@ where
             Err(error) => return Poll::Ready(Some(Err(Status::from_error(error.into())))),
         };
         if self.body.is_end_stream() {
-            self.operation.mark_request_complete();
+            operation.mark_request_complete();
         }
         let bytes = frame.data_ref().map_or(0, Bytes::len);
-        let counted = self.operation.reserve_request_bytes(bytes);
+        let counted = operation.reserve_request_bytes(bytes);
         Poll::Ready(Some(counted.map(|()| frame).map_err(Status::from)))
     }
 
@@ -245,15 +263,27 @@ where
 }
 
 impl<B> RequestBody<B> {
+    fn new(body: B, operation: Option<Arc<Operation>>) -> Self {
+        Self {
+            body,
+            operation,
+            is_parked: false,
+        }
+    }
+
     fn park(&mut self) {
-        let is_bounded = self.operation.method().kind != Kind::Endless;
-        let permit = self.operation.call().permit().filter(|_| is_bounded);
+        let Some(operation) = &self.operation else {
+            return;
+        };
+        let is_bounded = operation.method().kind != Kind::Endless;
+        let permit = operation.call().permit().filter(|_| is_bounded);
         self.is_parked = self.is_parked || permit.is_some_and(Permit::park_if_busy);
     }
 
     fn unpark(&mut self) {
         if std::mem::take(&mut self.is_parked)
-            && let Some(permit) = self.operation.call().permit()
+            && let Some(operation) = &self.operation
+            && let Some(permit) = operation.call().permit()
         {
             permit.unpark();
         }

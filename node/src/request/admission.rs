@@ -238,6 +238,14 @@ impl Admission {
         charged.map_err(|error| self.refuse(method, Subject::None, error))
     }
 
+    /// Charges and records a request that cannot be parsed. Returns the error for its client.
+    pub(crate) fn reject(&self, method: &'static Method, error: Error) -> Error {
+        match self.charge(method) {
+            Ok(()) => self.refuse(method, Subject::None, error),
+            Err(refused) => refused,
+        }
+    }
+
     /// Returns whether the client may send any request at all. Charges and records nothing.
     pub(crate) fn is_authenticated(&self) -> bool {
         self.rejected.is_none() && self.principal.check(&Permission::ReadEach).is_ok()

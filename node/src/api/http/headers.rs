@@ -97,6 +97,11 @@ impl CacheControl {
         }
         control
     }
+
+    /// Returns whether the first answer may be unacceptable, so that the key is read again.
+    pub(super) fn may_read_twice(&self) -> bool {
+        self.max_age.is_some_and(|seconds| seconds > 0) || self.max_stale.is_some()
+    }
 }
 
 impl Versions {

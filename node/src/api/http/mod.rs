@@ -38,7 +38,7 @@ use serde_json::{Map, Value};
 use tonic::{Status, body::Body};
 use tower::Service;
 
-use self::cachish::CachishPaths;
+use self::{cachish::CachishPaths, headers::CacheControl};
 use super::{EarlyResponse, FrontEnd, ProtocolAdapter, layer::RequestBody, usage::UsageSources};
 use crate::{
     cache::Cache,
@@ -53,6 +53,8 @@ const SANDBOX_POLICY: HeaderValue = HeaderValue::from_static("sandbox; default-s
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// Beyond this size a body's buffer is allocated once, because each doubling leaves a copy resident.
 const GROWING_BODY_BYTES_MAX: usize = 256 << 10;
+
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 /// Routes a request to one of the HTTP APIs.
 #[derive(Debug, Clone)]
@@ -126,7 +128,12 @@ impl Route {
 
 impl ProtocolAdapter for Route {
     fn timeout(&self, headers: &HeaderMap) -> Option<Duration> {
-        input::parse_duration(headers.get(TIMEOUT)?.to_str().ok()?).ok()
+        timeout_of(headers)
+    }
+
+    fn needs_operation(&self, headers: &HeaderMap) -> bool {
+        !matches!(self, Self::Rest(rest::Route::Get(_)))
+            || CacheControl::of(headers).may_read_twice()
     }
 
     fn refuse(&self, error: Error) -> Response<Body> {
@@ -183,7 +190,7 @@ where
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
@@ -191,15 +198,20 @@ where
 
     fn call(&mut self, request: Request<RequestBody<B>>) -> Self::Future {
         let (mut head, body) = request.into_parts();
-        let known = (head.extensions.remove(), head.extensions.remove());
-        let (Some(route), Some(operation)) = known else {
-            let error = Error::internal(
-                "the request has no operation context",
-                "the admission layer is missing",
-            );
-            return Box::pin(std::future::ready(Ok(problem::of(error))));
+        let route = head.extensions.remove::<Route>();
+        let (route, operation) = match (route, head.extensions.remove::<Arc<Operation>>()) {
+            (Some(route), Some(operation)) => (route, operation),
+            (Some(Route::Rest(rest::Route::Get(key))), None) => {
+                return rest::admit_get(self, key, head);
+            }
+            _ => {
+                return respond(problem::of(Error::internal(
+                    "the request has no operation context",
+                    "the admission layer is missing",
+                )));
+            }
         };
-        let (route, handler): (Route, _) = (route, self.clone());
+        let handler = self.clone();
         let admitted = AdmittedRequest {
             operation,
             head,
@@ -263,6 +275,14 @@ impl AdmittedRequest {
         }
         json_body::object(&body)
     }
+}
+
+fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
+    input::parse_duration(headers.get(TIMEOUT)?.to_str().ok()?).ok()
+}
+
+fn respond(response: Response<Body>) -> ResponseFuture {
+    Box::pin(std::future::ready(Ok(response)))
 }
 
 /// Returns whether a browser sent the request from another origin. Such a page cannot read the

@@ -479,3 +479,49 @@ async fn its_openapi_document_is_true() -> anyhow::Result<()> {
     outcome.map_err(anyhow::Error::msg)?;
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gets_have_the_same_headers_and_count_once_however_they_are_served() -> anyhow::Result<()> {
+    let cluster = cluster("").await?;
+    let web = web(&cluster, 0);
+    is(&web.put("/v1/kv/small", "v").await?, 204)?;
+    is(&web.put("/v1/kv/large", "v".repeat(100_000)).await?, 204)?;
+    let count = async |code: &str| {
+        let code = format!("code=\"{code}\"");
+        let labels = ["method=\"Get\"", code.as_str()];
+        cluster.metric(0, "holdfast_requests_total", &labels).await
+    };
+    let before = count("OK").await?;
+    let with_max_age = web.clone().with("cache-control", "max-age=3600");
+    for (web, key, length) in [
+        (&web, "small", "1"),
+        (&web, "large", "100000"),
+        (&with_max_age, "small", "1"),
+    ] {
+        let got = web.get(&format!("/v1/kv/{key}")).await?;
+        is(&got, 200)?;
+        for (name, start) in [
+            ("content-length", length),
+            ("content-security-policy", "sandbox"),
+            ("x-content-type-options", "nosniff"),
+            ("cache-control", "no-cache"),
+            ("cache-status", "Holdfast; hit; detail=FRESH"),
+            ("holdfast-state", "FRESH"),
+            ("holdfast-token", "A"),
+            ("holdfast-replica", "node="),
+            ("etag", "\""),
+        ] {
+            ensure!(
+                header(&got, name).starts_with(start),
+                "{name}: {:?}",
+                got.headers()
+            );
+        }
+        ensure!(header(&got, "age").parse::<u64>().is_ok());
+    }
+    is(&web.get("/v1/kv/small?unknown=1").await?, 400)?;
+
+    assert_eq!(count("OK").await? - before, 3.0);
+    assert_eq!(count("INVALID_ARGUMENT").await?, 1.0);
+    cluster.stop().await
+}

@@ -25,6 +25,7 @@ use http::{Method as Verb, Request, Response, StatusCode, header::CONTENT_TYPE};
 use serde_json::{Map, Value};
 use tonic::body::Body;
 
+pub(super) use self::read::admit_get;
 use super::{AdmittedRequest, HttpHandler, JSON, headers, json, plain, problem};
 use crate::{
     api::{EarlyResponse, json as contract},

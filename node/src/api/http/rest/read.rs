@@ -6,8 +6,9 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use holdfast_proto::v1::{self, State};
 use http::{
-    HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode,
+    HeaderMap, HeaderName, HeaderValue, Method as Verb, Response, StatusCode,
     header::{AGE, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_NONE_MATCH},
+    request::Parts,
 };
 use serde_json::{Map, Value};
 use tonic::body::Body;
@@ -15,15 +16,22 @@ use tonic::body::Body;
 use super::{AdmittedRequest, HttpHandler, contract, json_response, list_response, plain, problem};
 use crate::{
     api::{
-        dispatch::batch_get,
-        http::headers::{self, CacheControl, Versions},
+        authorization_of,
+        dispatch::{Read, Reader, batch_get},
+        http::{
+            ResponseFuture,
+            headers::{self, CacheControl, Versions},
+            respond, timeout_of,
+        },
     },
     cache::{
         Cache,
         read::provenance::{FetchStatus, ForwardReason, Provenance},
     },
     error::Error,
+    net::Caller,
     request::Call,
+    telemetry::{self, methods::Method, trace::Trace},
 };
 
 /// The session token. A client that sends it back reads its own writes.
@@ -35,6 +43,59 @@ const REPLICA: HeaderName = HeaderName::from_static("holdfast-replica");
 const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
+/// Admits and serves a GET or HEAD. It gets an operation only if it has to wait.
+pub(in crate::api::http) fn admit_get(
+    handler: &HttpHandler,
+    key: Vec<u8>,
+    mut head: Parts,
+) -> ResponseFuture {
+    let trace = Trace::of_client(&head.headers, || {
+        telemetry::request::span(Method::GET.rpc().unwrap_or_default())
+    });
+    let (operations, caller) = (
+        &handler.usage.operations,
+        head.extensions.remove::<Caller>(),
+    );
+    let admission = operations.admission(caller, authorization_of(&head.headers));
+    let request = match parse_get(key, &head, &CacheControl::of(&head.headers)) {
+        Ok(request) => request,
+        Err(error) => {
+            let error = trace.enter(|| admission.reject(Method::GET, error));
+            return respond(problem::of(error));
+        }
+    };
+    let known = Versions::of(&head.headers, &IF_NONE_MATCH);
+    let (only_if_cached, is_head) = (request.only_if_cached, head.method == Verb::HEAD);
+    let mut reader = Reader::new(&handler.cache, &admission);
+    let get = match reader.get(request, &trace) {
+        Ok(Read::Ready(answer)) => {
+            return respond(match reader.response(answer) {
+                Ok(found) => shown(found, Provenance::Cache, known, only_if_cached, is_head),
+                Err(error) => problem::of(error),
+            });
+        }
+        Ok(Read::Pending(get)) => get,
+        Err(error) => return respond(problem::of(error)),
+    };
+    drop(reader);
+    let (cache, timeout) = (handler.cache.clone(), timeout_of(&head.headers));
+    Box::pin(trace.within(async move {
+        let buffered = match get.wait(&cache, admission, timeout).await {
+            Ok(finished) => finished.buffer(&cache).await,
+            Err(error) => Err(error),
+        };
+        Ok(match buffered {
+            Ok((found, provenance, operation)) => {
+                let mut response = shown(found, provenance, known, only_if_cached, is_head);
+                response.extensions_mut().insert(operation);
+                response
+            }
+            Err(error) => problem::of(error),
+        })
+    }))
+}
+
+/// Serves a GET or HEAD that may read its key twice. Both reads share one operation.
 pub(super) async fn get(
     handler: &HttpHandler,
     key: Vec<u8>,
@@ -43,6 +104,22 @@ pub(super) async fn get(
     let head = &admitted.head;
     let control = CacheControl::of(&head.headers);
     let known = Versions::of(&head.headers, &IF_NONE_MATCH);
+    let request = parse_get(key, head, &control)?;
+    admitted.authorize(&request)?;
+    let call = admitted.operation.call();
+    let read = || read(&handler.cache, &request, &control, call);
+    let (response, provenance) = admitted.operation.run_read(read).await?;
+    let is_head = head.method == Verb::HEAD;
+    Ok(shown(
+        response,
+        provenance,
+        known,
+        request.only_if_cached,
+        is_head,
+    ))
+}
+
+fn parse_get(key: Vec<u8>, head: &Parts, control: &CacheControl) -> Result<v1::GetRequest, Error> {
     let mut fields = headers::query(head.uri.query());
     level(&mut fields, &head.headers)?;
     let mut request: v1::GetRequest = contract::read_query("GetRequest", fields)?;
@@ -58,18 +135,7 @@ pub(super) async fn get(
     request.key = key.into();
     request.no_cache |= control.no_cache || control.max_age == Some(0);
     request.only_if_cached |= control.only_if_cached;
-    admitted.authorize(&request)?;
-    let call = admitted.operation.call();
-    let read = || read(&handler.cache, &request, &control, call);
-    let (response, provenance) = admitted.operation.run_read(read).await?;
-    let is_head = head.method == Method::HEAD;
-    Ok(shown(
-        response,
-        provenance,
-        known,
-        request.only_if_cached,
-        is_head,
-    ))
+    Ok(request)
 }
 
 /// Runs a Get, applying the `max-age` and `max-stale` directives of `Cache-Control`.

@@ -108,7 +108,7 @@ impl Session {
         get: Result<FinishedGet, Error>,
         reply: &ReadReply,
     ) -> Result<Reply, Error> {
-        let (response, operation) = get?.buffer(&self.resp.cache).await?;
+        let (response, _, operation) = get?.buffer(&self.resp.cache).await?;
         self.saw(&response.token);
         let reply = reply.format(&self.resp, response.answer.unwrap_or_default());
         if matches!(&reply, Reply::Bulk(value) if value.len() > SMALL_VALUE_BYTES) {
