@@ -19,6 +19,10 @@ pub(super) fn read_query<M: Message + Default>(
     name: &str,
     mut query: Map<String, Value>,
 ) -> Result<M, Error> {
+    // Most GETs have no query, and reflection costs more than their lookup.
+    if query.is_empty() {
+        return Ok(M::default());
+    }
     for field in descriptor(name).fields().filter(|field| field.is_list()) {
         if let Some(one) = query
             .get_mut(field.name())

@@ -51,6 +51,8 @@ use crate::{
 const TIMEOUT: HeaderName = HeaderName::from_static("holdfast-timeout");
 const SANDBOX_POLICY: HeaderValue = HeaderValue::from_static("sandbox; default-src 'none'");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
+/// The headers of a GET's response, which has the most.
+const RESPONSE_HEADERS: usize = 11;
 /// Beyond this size a body's buffer is allocated once, because each doubling leaves a copy resident.
 const GROWING_BODY_BYTES_MAX: usize = 256 << 10;
 
@@ -311,6 +313,7 @@ fn plain(status: StatusCode, body: impl Into<Bytes>) -> Response<Body> {
     let mut answer = Response::new(Body::new(Full::new(body.into())));
     *answer.status_mut() = status;
     let headers = answer.headers_mut();
+    headers.reserve(RESPONSE_HEADERS);
     headers.insert(CONTENT_SECURITY_POLICY, SANDBOX_POLICY);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     answer

@@ -3,7 +3,7 @@
 use std::{fmt::Write as _, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use holdfast_proto::v1::{self, State};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method as Verb, Response, StatusCode,
@@ -42,6 +42,8 @@ const REPLICA: HeaderName = HeaderName::from_static("holdfast-replica");
 /// RFC 9211.
 const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
+/// The usual size of all formatted header values of a GET's response.
+const HEADER_TEXT_BYTES: usize = 192;
 
 /// Admits and serves a GET or HEAD. It gets an operation only if it has to wait.
 pub(in crate::api::http) fn admit_get(
@@ -225,12 +227,6 @@ fn shown(
         Some(Versions::These(versions)) => versions.contains(&answer.version),
         None => false,
     };
-    let headers = headers(
-        &answer,
-        provenance,
-        response.replica.as_ref(),
-        &response.token,
-    );
     let state = state(&answer);
     let mut shown = match &answer.value {
         // The value is omitted if the query named the stored version.
@@ -271,7 +267,14 @@ fn shown(
             problem::problem(status, title, detail, more)
         }
     };
-    shown.headers_mut().extend(headers);
+    let replica = response.replica.as_ref();
+    add_headers(
+        shown.headers_mut(),
+        &answer,
+        provenance,
+        replica,
+        &response.token,
+    );
     shown
 }
 
@@ -292,98 +295,106 @@ fn state(answer: &v1::Answer) -> &'static str {
     name.strip_prefix("STATE_").unwrap_or(name)
 }
 
-/// Builds the response headers that describe an answer.
-fn headers(
+/// Adds the response headers that describe an answer. Their values share one allocation.
+fn add_headers(
+    headers: &mut HeaderMap,
     answer: &v1::Answer,
     provenance: Provenance,
     replica: Option<&v1::Replica>,
     token: &[u8],
-) -> HeaderMap {
-    let mut headers = HeaderMap::new();
-    let mut say = |name: HeaderName, value: String| {
-        // These are always valid header values, because regions are validated names.
-        if let Ok(value) = HeaderValue::from_str(&value) {
-            headers.insert(name, value);
-        }
-    };
-    let state = state(answer);
-    say(STATE, state.to_owned());
-    say(TOKEN, URL_SAFE_NO_PAD.encode(token));
-    say(CACHE_STATUS, cache_status(answer, provenance));
+) {
+    let text = &mut BytesMut::with_capacity(HEADER_TEXT_BYTES);
+    headers.insert(STATE, HeaderValue::from_static(state(answer)));
+    text.extend_from_slice(URL_SAFE_NO_PAD.encode(token).as_bytes());
+    take_header(headers, TOKEN, text);
+    write_cache_status(text, answer, provenance);
+    take_header(headers, CACHE_STATUS, text);
     // Intermediate caches must revalidate on every request, and must not keep a value that the
     // cluster does not hold or that a lagging replica served.
     let is_unstored = is_served(answer) && !answer.stored;
-    if is_unstored || replica.is_some_and(|replica| replica.stale) {
-        say(CACHE_CONTROL, "no-store".to_owned());
+    let directive = if is_unstored || replica.is_some_and(|replica| replica.stale) {
+        "no-store"
     } else {
-        say(CACHE_CONTROL, "no-cache".to_owned());
-    }
+        "no-cache"
+    };
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static(directive));
     if has_version(answer) {
-        say(ETAG, etag(answer.version));
+        let _ = write!(text, "\"{}\"", answer.version);
+        take_header(headers, ETAG, text);
     }
     if has_version(answer) || is_unstored {
-        say(AGE, (answer.age_ms / 1000).to_string());
+        let _ = write!(text, "{}", answer.age_ms / 1000);
+        take_header(headers, AGE, text);
     }
     if let Some(replica) = replica {
-        let role = match replica.role() {
-            v1::Role::Leader => "leader",
-            v1::Role::Learner => "learner",
-            v1::Role::Voter | v1::Role::Unspecified => "voter",
-        };
-        let mut said = format!(
-            "node={}; role={role}; revision={}",
-            replica.node_id, replica.revision
-        );
-        if !replica.region.is_empty() {
-            let _ = write!(said, "; region=\"{}\"", replica.region);
-        }
-        if let Some(lag) = replica.replica_lag_ms {
-            let _ = write!(said, "; lag_ms={lag}");
-        }
-        if replica.stale {
-            said.push_str("; stale");
-        }
-        say(REPLICA, said);
+        write_replica(text, replica);
+        take_header(headers, REPLICA, text);
     }
-    headers
+}
+
+/// Moves `text` into a header.
+fn take_header(headers: &mut HeaderMap, name: HeaderName, text: &mut BytesMut) {
+    // These are always valid header values, because regions are validated names.
+    if let Ok(value) = HeaderValue::from_maybe_shared(text.split().freeze()) {
+        headers.insert(name, value);
+    }
+}
+
+fn write_replica(text: &mut BytesMut, replica: &v1::Replica) {
+    let role = match replica.role() {
+        v1::Role::Leader => "leader",
+        v1::Role::Learner => "learner",
+        v1::Role::Voter | v1::Role::Unspecified => "voter",
+    };
+    let (node, revision) = (replica.node_id, replica.revision);
+    let _ = write!(text, "node={node}; role={role}; revision={revision}");
+    if !replica.region.is_empty() {
+        let _ = write!(text, "; region=\"{}\"", replica.region);
+    }
+    if let Some(lag) = replica.replica_lag_ms {
+        let _ = write!(text, "; lag_ms={lag}");
+    }
+    if replica.stale {
+        text.extend_from_slice(b"; stale");
+    }
 }
 
 /// Formats `Cache-Status` (RFC 9211). A miss that went nowhere is neither `hit` nor `fwd`.
-fn cache_status(answer: &v1::Answer, provenance: Provenance) -> String {
-    let mut status = "Holdfast".to_owned();
+fn write_cache_status(text: &mut BytesMut, answer: &v1::Answer, provenance: Provenance) {
+    text.extend_from_slice(b"Holdfast");
     match provenance {
         Provenance::Cache | Provenance::Upstream(_, FetchStatus::Skipped) => {
             if answer.stored || is_served(answer) {
-                status.push_str("; hit");
+                text.extend_from_slice(b"; hit");
             } else if answer.state() == State::Placeholder && answer.refreshing {
-                status.push_str("; fwd=uri-miss");
+                text.extend_from_slice(b"; fwd=uri-miss");
             }
         }
         Provenance::Upstream(reason, fetch) => {
-            status.push_str(match reason {
+            let forward = match reason {
                 ForwardReason::Miss => "; fwd=uri-miss",
                 ForwardReason::Stale => "; fwd=stale",
                 ForwardReason::Request => "; fwd=request",
                 ForwardReason::Policy => "; fwd=bypass",
-            });
+            };
+            text.extend_from_slice(forward.as_bytes());
             match fetch {
-                FetchStatus::Succeeded if answer.stored => status.push_str("; stored"),
+                FetchStatus::Succeeded if answer.stored => text.extend_from_slice(b"; stored"),
                 FetchStatus::Failed { status: Some(code) } => {
-                    let _ = write!(status, "; fwd-status={code}");
+                    let _ = write!(text, "; fwd-status={code}");
                 }
                 _ => {}
             }
         }
         Provenance::Unknown if answer.stored && answer.upstream.is_empty() => {
-            status.push_str("; hit")
+            text.extend_from_slice(b"; hit");
         }
         Provenance::Unknown => {}
     }
     if let Some(ttl) = answer.ttl_ms {
-        let _ = write!(status, "; ttl={}", ttl.div_euclid(1000));
+        let _ = write!(text, "; ttl={}", ttl.div_euclid(1000));
     }
-    let _ = write!(status, "; detail={}", state(answer));
-    status
+    let _ = write!(text, "; detail={}", state(answer));
 }
 
 pub(super) fn etag(version: u64) -> String {
