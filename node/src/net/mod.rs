@@ -313,11 +313,7 @@ async fn connection<S, B>(
                 return;
             }
             () = caller.ended() => return,
-            () = caller.asked_to_leave(), if !is_ending => {
-                is_ending = true;
-                connection.as_mut().graceful_shutdown();
-            }
-            () = drain.cancelled(), if !is_ending => {
+            () = caller.draining(&drain), if !is_ending => {
                 is_ending = true;
                 connection.as_mut().graceful_shutdown();
             }
