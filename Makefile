@@ -2,7 +2,7 @@
 .POSIX:
 .SUFFIXES:
 .PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
-.PHONY: test-examples test-frameworks bench-atomic
+.PHONY: test-examples test-frameworks bench-internals
 
 # One target directory for all checkouts and one profile for everything, so that RocksDB is compiled once.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -29,9 +29,9 @@ help:
 	@echo "make test-examples   Run the Go, Java and Node examples through leader kills; as root, install their tools"
 	@echo "make soak            Run the tests RUNS times (10), stopping at the first failure"
 	@echo "make torture         Run the fault tests for much longer"
-	@echo "make bench           Compare with etcd and Redis, and write docs/benchmarks/; takes an hour"
+	@echo "make bench           Compare with Valkey, etcd, nginx and Varnish; ARGS=--help lists the options"
 	@echo "make bench-capacity  Measure memory, disk and I/O at capacity; ARGS=--help lists the options"
-	@echo "make bench-atomic    Measure INCR and a scripted rate limiter on one hot key"
+	@echo "make bench-internals Measure refreshes, regions, tracing and instruction counts"
 	@echo "make deps            Install what the build needs; without root, name it"
 
 run: deps
@@ -125,7 +125,13 @@ golden: deps tools
 	@HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --lib -- golden:: of_every_version
 
 bench: deps
-	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench compare --bench load --bench refresh --bench regions --bench traces
+	@sh .ci/prepare bench
+	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
+	@PATH="$(TARGET)/valkey/bin:$$PATH:/usr/sbin" PYTHONPATH=tests/benches exec python3 -B -m compare \
+	--build "$(TARGET)/release" --directory "$(TARGET)" --page docs/benchmarks/results.md $(ARGS)
+
+bench-internals: deps
+	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench load --bench refresh --bench regions --bench traces
 	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench hot -- instructions
 	@$(CARGO) run $(ALL) --package holdfast-raft --example memory
 
@@ -134,10 +140,6 @@ bench-capacity: deps
 	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
 	@PATH="$(TARGET)/valkey/bin:$$PATH" PYTHONPATH=tests/benches exec python3 -B -m capacity \
 	--holdfastd "$(TARGET)/release/holdfastd" --directory "$(TARGET)" $(ARGS)
-
-bench-atomic: deps
-	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
-	@exec python3 -B tests/benches/atomic.py --holdfastd "$(TARGET)/release/holdfastd" --directory "$(TARGET)" $(ARGS)
 
 deps:
 	@sh .ci/prepare

@@ -1,0 +1,29 @@
+"""The parts of the benchmark, one per module. Each starts its own servers, and adds its results to the report."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from ..report import Report
+from ..settings import Settings
+from . import atomic, idle, origin, refresh, shards, startup, throughput
+
+
+@dataclass(frozen=True)
+class Part:
+    run: Callable[[Settings, Report], None]
+    # The programs that it needs beside Valkey or Redis: always, and only to measure other servers.
+    programs: tuple[str, ...] = ()
+    peers: tuple[str, ...] = ()
+
+
+PARTS = {
+    "idle": Part(idle.run, peers=("etcd",)),
+    "throughput": Part(throughput.in_memory, programs=("wrk",), peers=("nginx",)),
+    "eviction": Part(throughput.with_eviction),
+    "shards": Part(shards.run),
+    "refresh": Part(refresh.run, programs=("nginx",)),
+    "atomic": Part(atomic.run),
+    "startup": Part(startup.run),
+    "origin": Part(origin.run, peers=("nginx", "varnishd")),
+}
+QUICK_PARTS = ["idle", "throughput", "shards", "refresh"]

@@ -1,0 +1,44 @@
+"""How soon a restarted node serves its first read, and has all entries in memory again."""
+
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+
+from capacity.cluster import START_SECONDS, Node
+from capacity.report import BenchmarkError
+from capacity.resp import Connection
+
+from .. import loads
+from ..report import Report
+from ..servers import holdfast
+from ..servers.process import restart
+from ..settings import Settings
+
+POLL_SECONDS = 0.02
+
+
+def run(settings: Settings, report: Report) -> None:
+    rows = []
+    for build in settings.builds:
+        with holdfast.running(settings, build, {}, nodes=1) as cluster, ExitStack() as stack:
+            loads.fill(cluster, settings.keys)
+            [node] = restart(cluster.servers, stack)
+            rows.append([build.name, *(f"{seconds:.2f} s" for seconds in measure(node, settings.keys))])
+    introduction = f"One node with {settings.keys:,} keys restarts, once, with a warm page cache."
+    report.section("Start-up", introduction, ["Server", "First read", "All entries in memory"], rows)
+
+
+def measure(node: Node, keys: int) -> tuple[float, float]:
+    started = time.monotonic()
+
+    def seconds_until(what: str, is_done: Callable[[], bool]) -> float:
+        while not is_done():
+            node.check_running()
+            if time.monotonic() - started > START_SECONDS:
+                raise BenchmarkError(f"the node had not {what} after {START_SECONDS} s")
+            time.sleep(POLL_SECONDS)
+        return time.monotonic() - started
+
+    with Connection(node.resp_port) as connection:
+        first = seconds_until("served a read", lambda: isinstance(connection.call(b"GET", loads.key(0)), bytes))
+    return first, seconds_until("loaded all entries", lambda: node.metric("memory_entries") >= keys)

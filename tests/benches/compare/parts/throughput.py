@@ -1,0 +1,221 @@
+"""Reads and writes beside Valkey and nginx, with all keys in memory and under eviction."""
+
+import os
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+
+from capacity.cluster import request
+from capacity.report import BenchmarkError
+from capacity.units import MIB, mib
+
+from .. import loads
+from ..loads import CALLERS, LIBRARY_PREFIX, RANDOM_KEY
+from ..report import Report, Target
+from ..rounds import Load, Sample, Series, alternate, charged, ratios, wait_until_quiet
+from ..servers import holdfast, proxies, stores
+from ..servers.holdfast import Holdfast
+from ..servers.process import Service
+from ..settings import BASELINE, HOLDFAST, TTL_SECONDS, VALUE_BYTES, Settings, has_valkey
+
+# Gives a memory limit of 1 GiB, whose write buffers the default key set exceeds.
+MEMORY_BYTES = 512 * MIB
+EVICTION_MEMORY_BYTES_MIN = 8 * MIB
+# `holdfast bench get` writes all of its keys before each run.
+LIBRARY_READ_KEYS = 10_000
+NEW_KEYS = 10**8
+# With CALLERS / 8 commands per pipeline, Valkey has as many in flight as the library.
+PIPELINED_CONNECTIONS = 8
+GET = [b"GET", RANDOM_KEY]
+MGET = [b"MGET", *[RANDOM_KEY] * 10]
+INCR = [b"INCR", b"counter:__rand_int__"]
+
+
+class Contest:
+    """The Holdfast builds and Valkey, filled with the same keys."""
+
+    def __init__(
+        self, settings: Settings, report: Report, stack: ExitStack, keys: int, max_bytes: int, *, evicts: bool
+    ) -> None:
+        self.settings, self.report, self.keys = settings, report, keys
+        config = {"memory": {"max_bytes": f"{max_bytes}B"}}
+        self.clusters = [stack.enter_context(holdfast.running(settings, build, config)) for build in settings.builds]
+        self.valkey = None
+        if settings.has_peers:
+            self.valkey = stack.enter_context(stores.valkey(settings, max_bytes if evicts else 0))
+        for service in [*self.clusters, *([self.valkey] if self.valkey else [])]:
+            loads.fill(service, keys)
+            wait_until_quiet(service)
+
+    def measure(
+        self,
+        title: str,
+        target: Target | None,
+        ours: Callable[[Holdfast], Sample],
+        theirs: Callable[[Service], Sample] | None,
+        peer: Service | None = None,
+    ) -> None:
+        """Runs `ours` on each build, and `theirs` on the peer, which is Valkey by default."""
+        peer = (peer or self.valkey) if theirs else None
+        sides = {cluster.name: charged(cluster, partial(ours, cluster)) for cluster in self.clusters}
+        if peer and theirs:
+            sides[peer.name] = charged(peer, partial(theirs, peer))
+        self.report.compare(title, alternate(title, sides, self.settings.rounds), peer.name if peer else None, target)
+
+    def commands(self, words: loads.Words, pipeline: int) -> Callable[[Service], Sample]:
+        return partial(loads.commands, words=words, pipeline=pipeline, keys=self.keys, seconds=self.settings.seconds)
+
+    def sets(self, pipeline: int) -> Callable[[Service], Sample]:
+        return partial(loads.sets, pipeline=pipeline, keys=self.keys, seconds=self.settings.seconds)
+
+
+def in_memory(settings: Settings, report: Report) -> None:
+    with ExitStack() as stack:
+        contest = Contest(settings, report, stack, settings.keys, MEMORY_BYTES, evicts=False)
+        # Writes come last, so that their compactions do not slow the reads.
+        _resp_reads(contest)
+        _rest_reads(contest)
+        _library_reads(contest)
+        _resp_writes(contest)
+        _library_writes(contest)
+        node = contest.clusters[0].leader
+        buffers = sum(node.metric("memory_budget_bytes", name) for name in ("write_buffers", "write_behind"))
+    data = settings.keys * (len(loads.key(0)) + VALUE_BYTES)
+    report.loads_section(
+        "All keys in memory",
+        f"{settings.keys:,} keys and their values take {mib(data)}. A node's write buffers hold {mib(buffers)}.\n"
+        f"{_durability()}",
+    )
+
+
+def with_eviction(settings: Settings, report: Report) -> None:
+    keys = max(1, settings.keys // 2)
+    max_bytes = max(EVICTION_MEMORY_BYTES_MIN, keys * VALUE_BYTES // 2)
+    with ExitStack() as stack:
+        contest = Contest(settings, report, stack, keys, max_bytes, evicts=True)
+        for title, load in [
+            ("RESP GET under eviction, pipeline 16", contest.commands(GET, 16)),
+            ("RESP SET under eviction, pipeline 1", contest.sets(1)),
+            ("RESP SET under eviction, pipeline 16", contest.sets(16)),
+        ]:
+            contest.measure(title, None, partial(_with_invalidation, load), load)
+        if not all(cluster.leader.metric("memory_misses_total") for cluster in contest.clusters):
+            raise BenchmarkError(f"all of {keys:,} keys fit in {mib(max_bytes)}; raise --keys")
+    report.loads_section(
+        "Eviction and an invalidation in force",
+        f"Each server has {mib(max_bytes)} for the entries of {keys:,} keys, whose values take "
+        f"{mib(keys * VALUE_BYTES)}.\nHoldfast reads an evicted value from disk, whereas the other server "
+        "has lost it and responds with a miss.\nHoldfast also has a tag invalidation in force.\n"
+        f"{_durability()}",
+    )
+
+
+def _resp_reads(contest: Contest) -> None:
+    for title, target, words, pipeline in [
+        ("RESP GET, pipeline 1", Target(1.0), GET, 1),
+        ("RESP GET, pipeline 16", Target(1.1), GET, 16),
+        ("RESP MGET of 10, pipeline 16", Target(0.9), MGET, 16),
+    ]:
+        load = partial(_without_misses, contest.commands(words, pipeline))
+        contest.measure(title, target, load, load)
+
+
+def _rest_reads(contest: Contest) -> None:
+    settings, path = contest.settings, f"/v1/kv/{loads.key(0).decode()}"
+    with ExitStack() as stack:
+        nginx = None
+        if settings.has_peers:
+            # The origin stops once the value is cached, so a miss fails the run.
+            with proxies.nginx_origin(settings) as origin:
+                cache = proxies.nginx_cache(settings, origin.port, TTL_SECONDS, keep_files_open=True)
+                nginx = stack.enter_context(cache)
+                request(nginx.port, "GET", path)
+        contest.measure(
+            "REST GET",
+            Target(1.0),
+            lambda cluster: loads.wrk(cluster.leader.client_port, path, settings.seconds),
+            lambda cache: loads.wrk(cache.port, path, settings.seconds),
+            nginx,
+        )
+
+
+def _library_reads(contest: Contest) -> None:
+    keys, seconds = min(contest.keys, LIBRARY_READ_KEYS), contest.settings.seconds
+    ours = partial(loads.library, prefix="library/", keys=keys, seconds=seconds)
+    theirs = partial(
+        loads.commands,
+        words=GET,
+        pipeline=CALLERS // PIPELINED_CONNECTIONS,
+        connections=PIPELINED_CONNECTIONS,
+        keys=keys,
+        seconds=seconds,
+    )
+    contest.measure("Library Get", Target(0.7), partial(ours, work="get"), partial(_without_misses, theirs))
+    if contest.settings.has_peers:
+        contest.measure("Library Get, linearizable", None, partial(ours, work="linearizable"), None)
+
+
+def _resp_writes(contest: Contest) -> None:
+    for pipeline, target in [(1, Target(1.3)), (16, Target(1.0))]:
+        load = contest.sets(pipeline)
+        contest.measure(f"RESP SET, pipeline {pipeline}", target if has_valkey() else None, load, load)
+
+
+def _library_writes(contest: Contest) -> None:
+    settings, report = contest.settings, contest.report
+    run = partial(loads.library, work="set", seconds=settings.seconds)
+    overwrite = partial(run, prefix=LIBRARY_PREFIX, keys=contest.keys)
+
+    def insert(cluster: Holdfast) -> Sample:
+        # The callers have fixed seeds, so each run needs its own prefix.
+        return run(cluster, prefix=f"{os.urandom(4).hex()[:7]}/", keys=NEW_KEYS)
+
+    sides: dict[str, Load] = {}
+    for cluster in contest.clusters:
+        sides[cluster.name] = charged(cluster, partial(overwrite, cluster))
+        sides[f"{cluster.name}, new keys"] = charged(cluster, partial(insert, cluster))
+    if valkey := contest.valkey:
+        pipelined = partial(
+            loads.sets,
+            valkey,
+            pipeline=CALLERS // PIPELINED_CONNECTIONS,
+            connections=PIPELINED_CONNECTIONS,
+            keys=contest.keys,
+            seconds=settings.seconds,
+            has_ttl=False,
+        )
+        sides[valkey.name] = charged(valkey, pipelined)
+    results = alternate("Library Set", sides, settings.rounds)
+    inserts = {cluster.name: results.pop(f"{cluster.name}, new keys") for cluster in contest.clusters}
+    report.compare("Library Set", results, valkey.name if valkey else None, Target(1.1) if has_valkey() else None)
+    report.compare("Library Set of new keys", inserts, None, None)
+    ours, baseline = (
+        ratios(inserts.get(name, Series()).values("rate"), results.get(name, Series()).values("rate"))
+        for name in (HOLDFAST, BASELINE)
+    )
+    report.target("Library Set of new keys, against overwrites", ours, Target(0.8), baseline)
+
+
+def _without_misses(load: Callable[[Service], Sample], service: Service) -> Sample:
+    before = stores.keyspace_misses(service.port)
+    sample = load(service)
+    if misses := stores.keyspace_misses(service.port) - before:
+        raise BenchmarkError(f"{misses:,} reads found no value")
+    return sample
+
+
+def _with_invalidation(load: Callable[[Service], Sample], cluster: Holdfast) -> Sample:
+    """Makes sure that the leader checks entries against an invalidation during the whole run."""
+    node = cluster.leader
+    if not node.metric("barriers"):
+        loads.run_tool([cluster.build.cli, "-e", f"127.0.0.1:{node.client_port}", "invalidate", "--tag", "other"])
+    sample = load(cluster)
+    if not node.metric("barriers"):
+        raise BenchmarkError("the invalidation was retired during the run; lower --seconds")
+    return sample
+
+
+def _durability() -> str:
+    if has_valkey():
+        return "Valkey's writes end with `WAITAOF 1 1 0`, which the load tool's latencies do not cover."
+    return "**Redis's writes wait only for the primary's fsync**, which favours it: this run had no `WAITAOF`."

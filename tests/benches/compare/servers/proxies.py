@@ -1,0 +1,105 @@
+"""nginx and Varnish as caches, configured to serve stale values, and nginx as a cheap origin."""
+
+import os
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+
+from capacity.cluster import free_ports, request
+
+from ..settings import VALUE_BYTES, Settings, program
+from .process import Service, daemon, scratch
+
+NGINX = """
+daemon off;
+{user}
+worker_processes {workers};
+pid nginx.pid;
+events {{ worker_connections 1024; }}
+http {{
+    access_log off;
+    keepalive_requests 100000000;
+    client_body_temp_path body;
+    proxy_temp_path proxy;
+    fastcgi_temp_path fastcgi;
+    uwsgi_temp_path uwsgi;
+    scgi_temp_path scgi;
+    {http}
+    server {{
+        listen 127.0.0.1:{port} reuseport;
+        location = /ready {{ return 200; }}
+        location / {{ {location} }}
+    }}
+}}
+"""
+NGINX_CACHE = """
+    proxy_pass http://127.0.0.1:{origin};
+    proxy_cache cache;
+    proxy_cache_valid 200 {ttl}s;
+    proxy_cache_lock on;
+    proxy_cache_background_update on;
+    proxy_cache_use_stale error timeout updating http_500 http_502 http_503 http_504;
+"""
+NGINX_ORIGIN = """
+    add_header ETag '"1"';
+    if ($http_if_none_match) {{ return 304; }}
+    return 200 {value};
+"""
+VCL = """
+vcl 4.1;
+backend origin {{ .host = "127.0.0.1"; .port = "{origin}"; }}
+sub vcl_recv {{
+    if (req.url == "/ready") {{ return (synth(200)); }}
+}}
+sub vcl_backend_response {{
+    if (beresp.status >= 500 && bereq.is_bgfetch) {{ return (abandon); }}
+    if (beresp.status == 200) {{
+        set beresp.ttl = {ttl}s;
+        set beresp.grace = 30d;
+    }}
+}}
+"""
+
+
+def nginx_cache(
+    settings: Settings, origin_port: int, ttl_seconds: int, *, keep_files_open: bool = False
+) -> AbstractContextManager[Service]:
+    """`keep_files_open` makes hits cheaper, but hides a refreshed file for a while."""
+    http = "proxy_cache_path cache keys_zone=cache:8m inactive=30d;"
+    http += " open_file_cache max=100;" if keep_files_open else ""
+    return _nginx(settings, "auto", http, NGINX_CACHE.format(origin=origin_port, ttl=ttl_seconds))
+
+
+def nginx_origin(settings: Settings) -> AbstractContextManager[Service]:
+    """Serves one value under every path, and responds to every conditional request with 304."""
+    return _nginx(settings, "1", "", NGINX_ORIGIN.format(value="v" * VALUE_BYTES))
+
+
+@contextmanager
+def varnish(settings: Settings, origin_port: int, ttl_seconds: int) -> Iterator[Service]:
+    with scratch(settings) as root:
+        [port] = free_ports(1)
+        (root / "cache.vcl").write_text(VCL.format(origin=origin_port, ttl=ttl_seconds))
+        # Without `-j none`, root's varnishd changes to a user who cannot enter the scratch directory.
+        command = [program("varnishd"), "-j", "none", "-F", "-T", "none", "-a", f"127.0.0.1:{port}"]
+        command += ["-n", str(root / "work"), "-f", str(root / "cache.vcl"), "-s", "malloc,64m", "-l", "4m"]
+        with daemon(command, root / "varnish.log") as server:
+            server.wait_until_ready(lambda: is_ready(port))
+            yield Service("Varnish", [server], port)
+
+
+def is_ready(port: int) -> bool:
+    # Connecting is not enough: Varnish listens while it still compiles its configuration.
+    return request(port, "GET", "/ready")[0] == 200
+
+
+@contextmanager
+def _nginx(settings: Settings, workers: str, http: str, location: str) -> Iterator[Service]:
+    with scratch(settings) as root:
+        [port] = free_ports(1)
+        # Root's workers would run as `nobody`, who cannot enter the scratch directory.
+        user = "user root;" if os.geteuid() == 0 else ""
+        config = root / "nginx.conf"
+        config.write_text(NGINX.format(user=user, workers=workers, http=http, port=port, location=location))
+        with daemon([program("nginx"), "-p", root, "-e", "stderr", "-c", config], root / "nginx.log") as server:
+            server.wait_until_ready(lambda: is_ready(port))
+            yield Service("nginx", [server], port)
