@@ -72,7 +72,11 @@ class Call:
     async def run(self, send: Send[T]) -> T:
         while True:
             node = self._routes.pick(self._kind, self._key, self._tried, self._has_asked)
-            if node and (self._suspects_all or not node.is_connected) and self._routes.has_choice(self._kind, self._key):
+            if (
+                node
+                and (self._suspects_all or not node.is_connected)
+                and self._routes.has_choice(self._kind, self._key)
+            ):
                 node = await self._first_responsive()
             if node is None:
                 await self._next_round()
