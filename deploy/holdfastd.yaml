@@ -150,12 +150,15 @@ cluster:
 #     connect_timeout: 2s
 #     ## A larger body, before or after decoding, fails the fetch. At most 64MiB.
 #     max_body_bytes: 8MiB
-#     ## Limits for each node that leads a shard. max_concurrent is the number of calls in flight, with a quarter
-#     ## reserved for misses and a quarter for refreshes. max_backlog is the number of queued fetches; beyond it, reads
+#     ## max_concurrent is the number of calls in flight, with a quarter reserved for misses and a quarter
+#     ## for refreshes. max_backlog is the number of queued fetches on each node; beyond it, reads
 #     ## without a stored value are rejected. rate_limit, if set, limits calls started: 100/s, 30/min, 5/h.
 #     max_concurrent: 32
 #     max_backlog: 10000
 #     # rate_limit: 100/s
+#     ## With `cluster`, each node gets a share of max_concurrent, rate_limit and the breaker's probes in proportion to
+#     ## the shards that it leads, and at least one call. With `node`, each node gets them in full.
+#     limits_per: cluster
 #     ## The breaker opens when, within `window`, `share` of the calls failed (no connection, timeout, 5xx, 429) for at least
 #     ## `calls` different keys. It stays open for a quarter of the outage so far (1s to `open`), then admits `probes` calls
 #     ## at a time until that many have succeeded. Fewer keys never open it: if `calls` calls fail and none succeeds, only
@@ -346,6 +349,7 @@ storage:
   ## space also counts, whatever filled the disk; the tighter limit applies.
   # max_bytes: 100GiB
   ## How much Raft log to keep for lagging nodes. A node that is further behind receives a snapshot.
+  ## `log_keep_entries` applies to each shard, and `log_keep_bytes` to all shards together.
   ## The log of all shards also stays within about an eighth of the disk budget.
   log_keep_entries: 100000
   log_keep_bytes: 512MiB

@@ -23,6 +23,7 @@ pub mod verdict;
 
 mod generated;
 mod key;
+mod leaders;
 mod scope;
 mod shard;
 #[cfg(any(test, feature = "test-support"))]
@@ -33,6 +34,7 @@ mod upstream_state;
 
 pub use generated::holdfast::{peer::v1 as peer, v1};
 pub use key::{InvalidKey, Key};
+pub use leaders::ShardLeaders;
 pub use scope::{InvalidScope, Scope};
 pub use shard::{SLOTS, ShardId, Slot, SlotRule, SlotTable};
 pub use token::{InvalidToken, Token};

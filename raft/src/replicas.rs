@@ -25,6 +25,7 @@ use crate::{
     cluster::{
         bootstrap::Bootstrap,
         concurrent::{concurrently, try_concurrently},
+        heartbeats,
         identity::{IdentityError, IdentityFile},
         local::{LocalNode, Membership, OpenReplicas, Options},
         membership::{self, ChangeCoordinator, HelloExchange, LeaderPlacement, MemberChange},
@@ -160,6 +161,7 @@ impl Replicas {
             }
         });
         self.duty("watch failures", self, Self::watch_failures);
+        self.duty("heartbeats", &self.local, heartbeats::run);
         let node = &self.maintenance;
         self.duty(
             "guard against stalls",
@@ -299,6 +301,11 @@ impl Replicas {
         let table = &self.local.opened()?.table;
         let is_known = table.shards() == 1 || !table.rule().uses_hash_tags();
         is_known.then(|| table.shard_of_hash(hash))
+    }
+
+    /// Returns the cluster's slot rule, or `None` until this node belongs to a cluster.
+    pub fn slot_rule(&self) -> Option<SlotRule> {
+        self.local.slot_rule()
     }
 
     /// Returns a key's slot, or `None` until this node belongs to a cluster.

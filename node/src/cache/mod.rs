@@ -8,6 +8,7 @@
 //! window waits for at most one disk read. Every response reports its freshness and the replica that
 //! served it. Every failed mutation reports whether it was applied.
 
+mod leaders;
 mod lease;
 mod preview;
 pub(crate) mod read;

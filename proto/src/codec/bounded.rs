@@ -33,6 +33,7 @@ const PEER_FIELDS_MAX: usize = 1 << 14;
 pub(super) fn has_too_many_items<M: 'static>(mut input: &[u8]) -> bool {
     let with_lists = [
         TypeId::of::<peer::AppendRequest>(),
+        TypeId::of::<peer::BeatRequest>(),
         TypeId::of::<peer::StreamAppendRequest>(),
         TypeId::of::<peer::ProposeManyRequest>(),
         TypeId::of::<peer::StreamProposeRequest>(),

@@ -2,6 +2,7 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod concurrent;
+pub(crate) mod heartbeats;
 pub(crate) mod identity;
 pub(crate) mod local;
 pub(crate) mod membership;

@@ -15,7 +15,7 @@ use holdfast_proto::{
 use super::Replica;
 use crate::{
     error::WriteError,
-    runtime::task::{blocking_io, every},
+    runtime::task::blocking_io,
     state::{
         record,
         usage::{KeyCount, Quotas, Usage, entry_bytes},
@@ -26,8 +26,6 @@ use crate::{
 const EVICTS_SINCE_LEVEL: u32 = 9;
 const PAGE_ENTRIES: usize = 2_048;
 const EVICT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often to check whether a snapshot has replaced the counted state.
-const COUNT_EVERY: Duration = Duration::from_millis(500);
 
 /// A stored entry as of its own last change, ignoring barriers.
 #[derive(Debug, Clone)]
@@ -140,18 +138,15 @@ impl Replica {
 
     /// Counts the entries after a start, a snapshot or a change of quotas.
     pub(super) async fn count_usage(self: Arc<Self>) {
-        let mut every = every(COUNT_EVERY);
         loop {
-            tokio::select! {
-                _ = every.tick() => {}
-                () = self.quota.classes_changed.notified() => {}
-            }
             let (state, quotas) = (self.state.clone(), self.quota.classes.load_full());
             if !state.is_counted(quotas.as_ref())
                 && let Err(error) = blocking_io(move || state.count_usage(quotas)).await
             {
                 tracing::warn!(%error, shard = self.shard, "cannot count the stored entries; eviction waits for that");
             }
+            // The scheduler also signals this while the state is not counted.
+            self.quota.classes_changed.notified().await;
         }
     }
 }

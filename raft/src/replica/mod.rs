@@ -2,6 +2,7 @@
 //! forwarded once to the leader (`write`). Reads wait as their consistency level requires (`read`)
 //! and then use the local state (`lookup`). Background work is in `tasks`.
 
+mod beat;
 pub(crate) mod evict;
 mod forward;
 mod leader;

@@ -14,4 +14,5 @@ mod quiet;
 mod settle;
 mod slow_links;
 mod suite;
+mod ticks;
 mod unreachable;

@@ -471,7 +471,7 @@ impl ReplicaGauges {
         }
         set(&self.feature_level, replica.feature_level().into());
         for upstream in refresher.upstream_names() {
-            let record = replica.upstream(&upstream);
+            let record = refresher.upstream_record(replica, &upstream);
             let shard = replica.shard();
             let label = ShardUpstreamLabel { shard, upstream };
             let is_open = record

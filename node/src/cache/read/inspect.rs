@@ -95,7 +95,8 @@ impl Cache {
                 ..answer::stored(view, now, status)
             },
         );
-        let upstream = policy.and_then(|policy| replica.upstream(&policy.upstream));
+        let upstream =
+            policy.and_then(|policy| self.refresher.upstream_record(replica, &policy.upstream));
         let facts = KeyFacts {
             view: view.as_ref(),
             tombstone: tombstone.as_ref(),

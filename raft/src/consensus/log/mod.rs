@@ -181,6 +181,7 @@ impl SharedLog {
             log: self.clone(),
             tail,
             purging: Arc::default(),
+            is_saving_vote: Arc::default(),
         })
     }
 
@@ -314,6 +315,7 @@ pub(crate) struct ShardLog {
     log: SharedLog,
     tail: Arc<Tail>,
     purging: Arc<tokio::sync::Mutex<()>>,
+    is_saving_vote: Arc<AtomicBool>,
 }
 
 impl RaftLogReader<Types> for ShardLog {
@@ -372,11 +374,13 @@ impl RaftLogStorage<Types> for ShardLog {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, durable) = oneshot::channel();
         let (shard, vote) = (self.shard, *vote);
+        self.is_saving_vote.store(true, Ordering::Release);
         self.log.enqueue(Write::Vote { shard, vote, done }).await?;
         durable
             .await
             .map_err(|_| io::Error::other("the log is closed"))??;
         self.tail.state.write().vote = Some(vote);
+        self.is_saving_vote.store(false, Ordering::Release);
         Ok(())
     }
 

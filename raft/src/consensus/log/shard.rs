@@ -1,7 +1,7 @@
 //! Operations on a shard's log beyond openraft's traits: bounds, retention, loss detection and
 //! crash repair.
 
-use std::io;
+use std::{io, sync::atomic::Ordering};
 
 use holdfast_proto::peer;
 use openraft::entry::RaftEntry;
@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::{LogKept, PURGE_SHARE, ShardLog, stored_entry, thread::Write};
 use crate::{
-    consensus::types::{Entry, LogId, entry_bytes, log_id_from},
+    consensus::types::{Entry, LogId, Vote, entry_bytes, log_id_from},
     runtime::task,
     storage::LostWrites,
 };
@@ -130,6 +130,14 @@ impl ShardLog {
     pub(crate) async fn clear_lost(&self) -> io::Result<()> {
         let (store, shard) = (self.log.inner.store()?, self.shard);
         task::blocking_io(move || store.clear_lost(shard)).await
+    }
+
+    /// Returns the durable vote, or `None` while a newer one is being written.
+    pub(crate) fn settled_vote(&self) -> Option<Vote> {
+        if self.is_saving_vote.load(Ordering::Acquire) {
+            return None;
+        }
+        self.tail.state.read().vote
     }
 
     pub(crate) fn has_vote(&self) -> bool {

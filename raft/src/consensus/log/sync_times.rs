@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use parking_lot::Mutex;
 
-/// The number of samples. An idle leader syncs twice a second.
+/// The number of samples. An idle node adds one or two a second.
 const SAMPLES: usize = 64;
 /// How many of the slowest samples are ignored as outliers.
 const OUTLIERS: usize = 1;

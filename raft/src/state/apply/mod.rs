@@ -47,13 +47,16 @@ use super::{
     barriers::{self, BarrierStamp},
     feed::{ChangeKind, KeyChange},
     hash,
-    record::{FEATURE_LEVEL, FORMAT},
+    record::{FEATURE_LEVEL, FORMAT, IDLE_TICKS_SINCE_LEVEL},
     txn::records::{at, may_set, may_touch},
     write::Writer,
 };
 
 /// Hashes are compared at multiples of this index, so that replicas need to keep few.
 const HASH_EVERY: u64 = 256;
+/// They are also compared at the first entry in each such period of log time, for shards with few
+/// entries.
+const HASH_EVERY_MS: Millis = 120_000;
 
 // ---- batches ----
 
@@ -103,6 +106,7 @@ impl State {
         );
         let mut outcomes = Vec::with_capacity(run.len());
         let mut hashes = Vec::new();
+        let mut period = batch.applied.log_time_ms / HASH_EVERY_MS;
         for Committed { log_id, payload } in run {
             if batch.is_full() {
                 break;
@@ -125,7 +129,13 @@ impl State {
                     Vec::new()
                 }
             });
-            if log_id.index.is_multiple_of(HASH_EVERY) {
+            let previous = period;
+            period = batch.applied.log_time_ms / HASH_EVERY_MS;
+            // Log time is 0 before a shard's first stamp.
+            let starts_period = period != previous
+                && previous != 0
+                && batch.applied.feature_level >= IDLE_TICKS_SINCE_LEVEL;
+            if starts_period || log_id.index.is_multiple_of(HASH_EVERY) {
                 hashes.push(StateHash {
                     index: log_id.index,
                     hash: batch.hash(),

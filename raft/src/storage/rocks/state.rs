@@ -88,17 +88,28 @@ impl RocksState {
 
     /// Builds the batch for one attempt to write `changes`.
     fn batch(&self, changes: &[StateChange]) -> WriteBatch {
-        let mut batch = WriteBatch::default();
+        // An estimate of what a row adds to its key and record.
+        const ROW_BYTES: usize = 32;
+        let row_bytes = |change: &StateChange| match change {
+            StateChange::Put(_, key, value) | StateChange::PutNew(_, key, value) => {
+                ROW_BYTES + key.len() + value.size_bytes()
+            }
+            StateChange::Delete(_, key) => ROW_BYTES + key.len(),
+            StateChange::DeleteRange(..) => ROW_BYTES,
+        };
+        let mut batch = WriteBatch::with_capacity_bytes(changes.iter().map(row_bytes).sum());
+        let handles = Family::ALL.map(|family| self.family(family));
+        let handle = |family: &Family| handles[*family as usize];
         for change in changes {
             match change {
                 StateChange::Put(family, key, value) | StateChange::PutNew(family, key, value) => {
-                    batch.put_cf(self.family(*family), &**key, value.clone().into_bytes())
+                    batch.put_cf(handle(family), &**key, value.clone().into_bytes())
                 }
-                StateChange::Delete(family, key) => batch.delete_cf(self.family(*family), &**key),
+                StateChange::Delete(family, key) => batch.delete_cf(handle(family), &**key),
                 // RocksDB rejects the whole batch if a range ends before it begins.
                 StateChange::DeleteRange(_, from, end) if from >= end => {}
                 StateChange::DeleteRange(family, from, end) => {
-                    batch.delete_range_cf(self.family(*family), from, end)
+                    batch.delete_range_cf(handle(family), from, end)
                 }
             }
         }

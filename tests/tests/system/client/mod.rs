@@ -4,4 +4,5 @@
 pub(crate) mod library;
 pub(crate) mod python;
 pub(crate) mod released_api;
+pub(crate) mod routing;
 pub(crate) mod txn;

@@ -152,6 +152,10 @@ async fn known_everywhere(cluster: &Cluster) -> anyhow::Result<()> {
     let now = cluster
         .metric(leader, "holdfast_applied_index", &[])
         .await?;
+    let client = cluster.client_of_all();
+    for _ in 0..2 {
+        client.set("marker", "v").await?;
+    }
     for node in 0..cluster.len() {
         let known = async || {
             cluster
@@ -159,7 +163,7 @@ async fn known_everywhere(cluster: &Cluster) -> anyhow::Result<()> {
                 .await
                 .is_ok_and(|index| index >= now + 2.0)
         };
-        cluster.until("log time goes on", known).await?;
+        cluster.until("the node has applied both", known).await?;
     }
     Ok(())
 }

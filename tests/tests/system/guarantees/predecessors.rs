@@ -851,12 +851,13 @@ async fn ad09_a_set_that_races_the_end_of_the_old_value_survives() -> anyhow::Re
         ensure!(text(&missed?.answer) != "old");
         assert_eq!(text(&read(&client, &key).await?), "new");
     }
+    client.set("last", "old").ttl(MINUTE).await?;
+    let revision = async || cluster.metric(0, "holdfast_applied_revision", &[]).await;
+    let before = revision().await?;
+    cluster.advance(2 * MINUTE).await?;
     cluster
-        .until("the broom has been through", async || {
-            cluster
-                .metric(0, "holdfast_applied_index", &[])
-                .await
-                .is_ok_and(|index| index > 60.0)
+        .until("a sweep has removed the last key", async || {
+            revision().await.is_ok_and(|now| now > before)
         })
         .await?;
     for round in 0..20 {

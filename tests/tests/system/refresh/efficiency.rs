@@ -74,18 +74,16 @@ async fn log_of(cluster: &Cluster, node: usize) -> anyhow::Result<(f64, f64)> {
 
 /// Until a node's log grows by ticks alone.
 async fn until_log_is_idle(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
-    let mut last = (0.0, 0.0);
+    // Longer than the leader takes to start work on a barrier.
+    const QUIET: Duration = Duration::from_millis(1500);
     cluster
         .until("the log is idle", async || {
-            let Ok(now) = log_of(cluster, node).await else {
+            let before = log_of(cluster, node).await;
+            tokio::time::sleep(QUIET).await;
+            let (Ok(before), Ok(now)) = (before, log_of(cluster, node).await) else {
                 return false;
             };
-            let (entries, bytes) = (now.0 - last.0, now.1 - last.1);
-            if entries < 2.0 {
-                return false;
-            }
-            last = now;
-            bytes <= entries * TICK_BYTES
+            now.1 - before.1 <= (now.0 - before.0) * TICK_BYTES
         })
         .await
 }

@@ -1,7 +1,7 @@
 //! A voter whose state diverges from the majority's, even the leader, serves nothing until it has
 //! the majority's state.
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use holdfast_proto::{
     peer::AppliedRecord,
     v1::{Consistency, Role},
 };
-use holdfast_raft::{Budget, Engine, Family, StateBatch, StateStore, Stores};
+use holdfast_raft::{Budget, Clock, Engine, Family, StateBatch, StateStore, Stores};
 use holdfast_tests::{cluster::Cluster, wire::text};
 use prost::Message as _;
 use tracing::info;
@@ -56,9 +56,22 @@ fn spoil(data_dir: &Path) -> anyhow::Result<()> {
 /// States are compared at multiples of this index.
 const COMPARED_EVERY: u64 = 256;
 
+/// States are also compared at the first entry in each period of two minutes. Waits for the next
+/// period if this one is about to end.
+async fn avoid_timed_comparison() {
+    const PERIOD_MS: u64 = 120_000;
+    const NEEDED_MS: u64 = 15_000;
+    let left_ms = PERIOD_MS - Clock::system().wall_ms() % PERIOD_MS;
+    if left_ms < NEEDED_MS {
+        tokio::time::sleep(Duration::from_millis(left_ms + 100)).await;
+    }
+}
+
 /// Until states were compared just now: what is wrong from here on is not found out for a while.
 async fn write_past_a_comparison(cluster: &Cluster) -> anyhow::Result<()> {
     let (client, leader) = (cluster.client_of_all(), cluster.leader().await?);
+    avoid_timed_comparison().await;
+    client.set("k", "v").await?;
     loop {
         let index = cluster
             .metric(leader, "holdfast_applied_index", &[])
@@ -125,6 +138,7 @@ async fn a_state_that_is_not_the_majoritys_is_replaced_whoever_has_it() -> anyho
 /// compared again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_does_not_make_a_diverged_state_right() -> anyhow::Result<()> {
+    avoid_timed_comparison().await;
     let mut cluster = processes().start().await?;
     cluster.client_of_all().set("k", "v").await?;
     let odd = cluster.follower().await?;

@@ -150,7 +150,7 @@ struct Sync {
 }
 
 /// Whether a sync lies between the two instants. What strace writes late is waited for: it is there
-/// once a later sync is, and an idle leader's ticks see to one.
+/// once a later sync is, and an idle node syncs to probe its disk.
 async fn synced_between(trace: &Path, from_us: u64, to_us: u64) -> anyhow::Result<bool> {
     let within = |sync: &Sync| sync.began_us >= from_us && sync.ended_us <= to_us;
     let mut seen = Vec::new();

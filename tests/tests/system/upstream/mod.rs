@@ -8,3 +8,4 @@ pub(crate) mod http_requests;
 pub(crate) mod loader_examples;
 pub(crate) mod outages;
 pub(crate) mod secrets;
+pub(crate) mod shards;

@@ -274,12 +274,12 @@ impl Node {
         Ok(self.client().get(request).await?.into_inner())
     }
 
-    /// Looks again after everything that is applied here.
+    /// Checks again after each applied entry, and regularly for conditions outside the state.
     pub(super) async fn until<'n, F: Future<Output = bool>>(&'n self, so: impl Fn(&'n Self) -> F) {
         let mut applied = self.replicas.replica(0).unwrap().watch_applied();
         let reached = async {
             while !so(self).await {
-                applied.changed().await.unwrap();
+                let _ = tokio::time::timeout(Duration::from_millis(50), applied.changed()).await;
             }
         };
         tokio::time::timeout(PATIENCE, reached)
