@@ -117,7 +117,7 @@ async fn running_client_leaves_a_lost_region() {
     let builder = patient(endpoints).follow(Follow::Nobody);
     let client = builder.timeout(Duration::from_secs(6)).build().unwrap();
     let routes = &client.shared.routes;
-    let nodes = routes.entrants(CallKind::Read, None, &[], false);
+    let nodes = routes.entrants(CallKind::Read.into(), None, &[], false);
     for node in nodes {
         node.connected(PATIENCE).await.unwrap();
     }

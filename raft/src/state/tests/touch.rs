@@ -104,7 +104,7 @@ async fn overwrites_leave_one_due_row_and_no_buffered_deletions() {
             lifetime: Some(peer::Lifetime::default()),
             ..Default::default()
         };
-        applied(&state, 1, stamp_ms, peer::command::Op::Set(set));
+        applied(&state, 1, stamp_ms, Op::Set(set));
     };
     let due_times = || {
         let store = state.store();
