@@ -1,7 +1,7 @@
 //! Holds back the next log entry of a congested shard, so that it carries more commands.
 //!
 //! An entry costs the cluster as much as dozens of commands. When commits take much longer than the
-//! fastest one did, the nodes are short of CPU, and more entries in flight would only queue there.
+//! fastest recent one, the nodes are short of CPU, and more entries in flight would only queue there.
 //! The next entry then waits for those in flight, and briefly for the next writes of the callers that
 //! were just answered.
 //!
@@ -14,6 +14,8 @@ use tokio::sync::Notify;
 
 /// The least queueing delay that counts as congestion. Timers cannot measure a shorter wait.
 const QUEUEING_MIN: Duration = Duration::from_millis(1);
+/// The fastest commit is remembered for one to two periods, because a quorum can become slower for good.
+const BASELINE_PERIOD: Duration = Duration::from_secs(30);
 /// How long one slow commit marks the shard as congested, and the longest that an entry is held.
 const HOLD_MAX: Duration = Duration::from_millis(100);
 /// The longest wait for answered callers. It is also at most their entry's queueing delay.
@@ -43,13 +45,21 @@ pub(super) struct SentEntry {
 
 #[derive(Default)]
 struct ShardLoad {
-    fastest_commit: Option<Duration>,
+    fastest_commit: FastestCommit,
     congested_until: Duration,
     entries_in_flight: usize,
     returning: Option<ReturningCallers>,
     /// What has arrived since the queue was last drained.
     queued_commands: usize,
     queued_bytes: usize,
+}
+
+/// The lowest commit latency of the current period and of the one before it.
+#[derive(Default)]
+struct FastestCommit {
+    current: Option<Duration>,
+    previous: Option<Duration>,
+    period_ends: Duration,
 }
 
 /// The answered callers that have not written again. Clients may merge or split their batches, so
@@ -153,8 +163,7 @@ impl ShardLoad {
     fn add_commit(&mut self, entry: SentEntry, now: Duration) {
         self.end_entry();
         let took = now.saturating_sub(entry.at);
-        let fastest = self.fastest_commit.map_or(took, |known| known.min(took));
-        self.fastest_commit = Some(fastest);
+        let fastest = self.fastest_commit.update(took, now);
         let unloaded = fastest.max(entry.round_trip);
         let queueing = took.saturating_sub(unloaded);
         if queueing < QUEUEING_MIN.max(unloaded / 2) {
@@ -174,6 +183,19 @@ impl ShardLoad {
         self.entries_in_flight = self.entries_in_flight.saturating_sub(1);
         self.congested_until = Duration::ZERO;
         self.returning = None;
+    }
+}
+
+impl FastestCommit {
+    /// Records a commit's latency, and returns the lowest recent one.
+    fn update(&mut self, took: Duration, now: Duration) -> Duration {
+        if now >= self.period_ends {
+            self.previous = self.current.take();
+            self.period_ends = now + BASELINE_PERIOD;
+        }
+        let current = self.current.map_or(took, |known| known.min(took));
+        self.current = Some(current);
+        self.previous.map_or(current, |known| known.min(current))
     }
 }
 
@@ -255,6 +277,27 @@ mod tests {
         };
         pacer.committed(entry, NOW);
         assert_eq!(hold(&pacer), Duration::ZERO);
+    }
+
+    #[test]
+    fn lasting_rise_in_latency_stops_counting_as_congestion() {
+        let mut load = ShardLoad::default();
+        let mut is_held_after = |took: Duration, periods: u32| {
+            let now = NOW + BASELINE_PERIOD * periods;
+            let entry = SentEntry {
+                at: now - took,
+                callers: 20,
+                commands: 20,
+                round_trip: Duration::ZERO,
+            };
+            load.add_commit(entry, now);
+            load.held_until() > now
+        };
+        assert!(!is_held_after(ms(1), 0));
+        assert!(is_held_after(ms(30), 0));
+        assert!(is_held_after(ms(30), 1));
+        assert!(!is_held_after(ms(30), 2));
+        assert!(is_held_after(ms(60), 2));
     }
 
     #[test]
