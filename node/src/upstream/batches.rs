@@ -83,7 +83,7 @@ struct QueueState {
     /// Whether a dispatcher task is running.
     has_dispatcher: bool,
     /// On the monotonic clock.
-    next_call_at: Duration,
+    last_call_at: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -229,18 +229,25 @@ impl<S: BatchSource> BatchQueue<S> {
         }
     }
 
-    /// Waits until the rate limit allows another call.
+    /// Waits until the rate limit allows another call. A long wait ends early if this node's share
+    /// grows.
     async fn wait_for_rate_limit(&self) {
+        const RECHECK_EVERY: Duration = Duration::from_secs(1);
         let Some(rate) = self.limits.rate else { return };
-        let rate = self.calls.share().of_rate(rate);
-        let now = self.clock.monotonic();
-        let turn = {
-            let mut state = self.state.lock();
-            let turn = state.next_call_at.max(now);
-            state.next_call_at = turn + rate.interval();
-            turn
-        };
-        tokio::time::sleep(turn - now).await;
+        let last = self.state.lock().last_call_at;
+        let mut now = self.clock.monotonic();
+        loop {
+            let interval = self.calls.share().of_rate(rate).interval();
+            let turn = last.map_or(now, |last| last.saturating_add(interval).max(now));
+            let left = turn - now;
+            if left <= RECHECK_EVERY {
+                self.state.lock().last_call_at = Some(turn);
+                tokio::time::sleep(left).await;
+                return;
+            }
+            tokio::time::sleep(RECHECK_EVERY).await;
+            now += RECHECK_EVERY;
+        }
     }
 
     /// Takes a batch from the front of the queue, skipping cancelled fetches.

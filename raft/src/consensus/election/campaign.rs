@@ -52,7 +52,7 @@ pub(crate) struct Campaign {
     log_is_short: Arc<AtomicBool>,
     /// The state differs from the majority's. The log is sound, so it votes but does not campaign.
     diverged: Arc<AtomicBool>,
-    /// Until this time, the replica votes but does not campaign.
+    /// Until this time, the replica votes but campaigns only to replace a leader that it has heard.
     held_until: Mutex<Duration>,
     election: Mutex<ElectionTimer>,
     election_due: Notify,
@@ -120,7 +120,7 @@ impl Campaign {
 
     // ---- campaigning ----
 
-    /// Keeps this replica from campaigning before the monotonic time `until`. The last call counts.
+    /// Keeps this replica from starting the first election before the monotonic time `until`.
     pub(crate) fn hold_back(&self, until: Duration) {
         *self.held_until.lock() = until;
     }
@@ -198,7 +198,7 @@ impl Campaign {
         ]
         .iter()
         .any(|membership| membership.voter_ids().any(|voter| voter == me));
-        let is_held = now < *self.held_until.lock();
+        let is_held = matches!(role, ElectionRole::Leaderless) && now < *self.held_until.lock();
         if !votes || is_held || self.is_quiet() || self.diverged.load(Ordering::Relaxed) {
             return ElectionRole::Bystander;
         }

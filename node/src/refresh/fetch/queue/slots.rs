@@ -89,6 +89,8 @@ struct QueuedFlight {
 struct Pacer {
     /// When the next call would start if calls were evenly spaced.
     next: Duration,
+    /// The interval that the last call added to `next`.
+    charged: Duration,
 }
 
 impl Slots {
@@ -104,6 +106,7 @@ impl Slots {
     /// Narrows the limits to this node's share. Unlike a new rate, a new share allows no new burst.
     pub(crate) fn set_share(&mut self, own: Limits) {
         self.limits = own;
+        self.pacer.shorten_wait(&own);
     }
 
     pub(crate) fn limits(&self) -> Limits {
@@ -294,6 +297,17 @@ impl Pacer {
     fn begins(&mut self, limits: &Limits, now: Duration) {
         if let Some(rate) = limits.rate {
             self.next = self.next.max(now) + rate.interval();
+            self.charged = rate.interval();
+        }
+    }
+
+    /// Charges the last call at a larger share's rate. Otherwise one call made while this node led
+    /// few shards would stall all the shards that it has gained since.
+    fn shorten_wait(&mut self, limits: &Limits) {
+        if let Some(rate) = limits.rate {
+            let refund = self.charged.saturating_sub(rate.interval());
+            self.next = self.next.saturating_sub(refund);
+            self.charged -= refund;
         }
     }
 
@@ -333,6 +347,26 @@ mod tests {
             slots.enter(&key(n), rank, NOW),
             SlotAdmission::Queued { instead_of: None }
         );
+    }
+
+    #[test]
+    fn larger_share_shortens_the_wait_without_a_burst() {
+        let at_rate = |rate| Limits {
+            rate: Some(Rate::per_second(rate)),
+            ..Limits::default()
+        };
+        let mut slots = Slots::default();
+        slots.set_limits(at_rate(1.0));
+        slots.set_share(at_rate(1.0 / 64.0));
+        runs(&mut slots, 0, MISS);
+        waits(&mut slots, 1, MISS);
+        let later = NOW + Duration::from_secs(1);
+        assert!(slots.next(later).is_none());
+        for rate in [1.0, 1.0 / 64.0, 1.0] {
+            slots.set_share(at_rate(rate));
+        }
+        assert!(slots.next(NOW).is_none());
+        assert!(slots.next(later).is_some());
     }
 
     /// Each kind has all it may have, so that everything else waits.
