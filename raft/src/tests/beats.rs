@@ -4,7 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::peer::{Header, ShardBeat};
 
-use super::group::{Node, formed, formed_of, nodes, patience, set, stop, write_on};
+use super::group::{
+    Node, formed, formed_of, leader_of, nodes, patience, set, stop, value, write_on,
+};
 use crate::{Replica, storage::Stores};
 
 /// Longer than a lease, so only Beats can have kept a leader for this long.
@@ -74,6 +76,25 @@ async fn shards_fail_over_and_become_quiet_while_a_node_is_down() {
     until("a leader finds the node unreachable", || {
         let mut peers = nodes.iter().filter_map(|node| node.replicas().peers());
         peers.any(|peers| peers.is_unreachable(id))
+    })
+    .await;
+    until_quiet(&nodes).await;
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_follower_catches_up_on_a_quiet_shard() {
+    let mut nodes = sharded(1).await;
+    until_quiet(&nodes).await;
+    let leader = leader_of(&nodes).await;
+    let follower = (leader + 1) % 3;
+    nodes[follower].stop().await;
+    write_on(&nodes[leader].replica(), set("k", "v")).await;
+    nodes[follower].start().await;
+    nodes[follower].member().await;
+    until("every replica has applied the write", || {
+        let mut replicas = nodes.iter().map(Node::replica);
+        replicas.all(|replica| value(&replica, "k").is_some())
     })
     .await;
     until_quiet(&nodes).await;
