@@ -63,7 +63,7 @@ pub(crate) async fn run(local: Arc<LocalNode>) {
         }
         let was_paused = now.saturating_sub(checked_at) >= PAUSE_THRESHOLD;
         checked_at = now;
-        for replica in opened.replicas() {
+        for replica in opened.replicas().filter(|replica| !replica.is_resting(now)) {
             replica.campaign().check_timer(now, was_paused);
         }
     }
@@ -120,7 +120,7 @@ impl BeatSender {
     fn send(&mut self, opened: &OpenReplicas, now: Duration, pace: RaftTimeouts) {
         let mut beats = BTreeMap::<u64, Vec<ShardBeat>>::new();
         if !opened.peers.is_closed() {
-            for replica in opened.replicas() {
+            for replica in opened.replicas().filter(|replica| !replica.is_resting(now)) {
                 replica.collect_beats(|peer, beat| beats.entry(peer).or_default().push(beat));
             }
         }

@@ -79,7 +79,7 @@ impl Replica {
     }
 
     /// On the leader, returns its term and all members, itself included.
-    fn replication_targets(&self) -> Option<(u64, SmallVec<[u64; 8]>)> {
+    pub(super) fn replication_targets(&self) -> Option<(u64, SmallVec<[u64; 8]>)> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         if metrics.state != ServerState::Leader || metrics.running_state.is_err() {

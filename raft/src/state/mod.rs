@@ -76,7 +76,10 @@ use self::{
     sequence::TxnSequence,
     write::{Writer, applied_of},
 };
-use crate::storage::{StateStore, Stores};
+use crate::{
+    consensus::leadership::seq_cell::{SeqCell, Words},
+    storage::{StateStore, Stores},
+};
 
 /// A replica's applied position. A read that starts now sees everything up to it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -86,6 +89,26 @@ pub struct Applied {
     pub log_time: Millis,
     /// The cluster's Raft timing, kept in shard 0.
     pub pace: SetPace,
+}
+
+impl Words<4> for Applied {
+    fn to_words(&self) -> [u64; 4] {
+        let pace = (u64::from(self.pace.sync_ms) << 32) | u64::from(self.pace.round_trip_ms);
+        [self.index, self.revision, self.log_time, pace]
+    }
+
+    #[inline]
+    fn from_words([index, revision, log_time, pace]: [u64; 4]) -> Self {
+        Self {
+            index,
+            revision,
+            log_time,
+            pace: SetPace {
+                sync_ms: (pace >> 32) as u32,
+                round_trip_ms: pace as u32,
+            },
+        }
+    }
 }
 
 /// Statistics of the memory tier.
@@ -140,6 +163,8 @@ pub struct State {
     generation: ArcSwap<Generation>,
     visible: AtomicU64,
     applied: watch::Sender<Applied>,
+    /// A copy of `applied` that is read without a lock or an indirection.
+    position: SeqCell<Applied, 4>,
     /// The index up to which the store is durable. A restart replays from here, and the log is
     /// never purged beyond it.
     flushed_index: AtomicU64,
@@ -242,6 +267,7 @@ impl State {
             generation: ArcSwap::from_pointee(generation),
             visible: AtomicU64::new(applied.revision),
             applied: watch::Sender::new(applied),
+            position: SeqCell::new(applied),
             flushed_index: AtomicU64::new(applied.index),
             passed_index: AtomicU64::new(applied.index),
             published: ArcSwap::from_pointee(writer.published.clone()),
@@ -327,7 +353,7 @@ impl State {
 
     /// Takes no lock, and is never behind what `watch_applied` shows.
     pub fn applied(&self) -> Applied {
-        applied_of(&self.published.load().applied)
+        self.position.read()
     }
 
     pub fn watch_applied(&self) -> watch::Receiver<Applied> {

@@ -104,8 +104,10 @@ impl State {
     /// Publishes the applied position. Called at the end of every change.
     pub(super) fn publish(&self, writer: &Writer) {
         self.published.store(Arc::new(writer.published.clone()));
-        self.applied
-            .send_replace(applied_of(&writer.published.applied));
+        // In this order, so that whoever sees the position also sees its metadata.
+        let applied = applied_of(&writer.published.applied);
+        self.position.set(applied);
+        self.applied.send_replace(applied);
     }
 
     pub(super) fn remember_hashes(&self, new: Vec<StateHash>) {

@@ -370,6 +370,18 @@ impl Peers {
         views.get(&(shard, peer)).map(|report| report.view)
     }
 
+    /// Returns true if this node's disk is full, or a peer's was in its last report for any shard.
+    pub(crate) fn knows_full_disk(&self) -> bool {
+        const FULL_PERMILLE: u32 = 1000;
+        if self.file_system_is_full() || self.disk_used_permille() >= FULL_PERMILLE {
+            return true;
+        }
+        let views = self.views.lock();
+        views.values().any(|report| {
+            report.view.file_system_is_full || report.view.disk_used_permille >= FULL_PERMILLE
+        })
+    }
+
     /// Returns the disk capacity that a peer last reported.
     pub(crate) fn reported_capacity(&self, shard: ShardId, peer: u64) -> Option<DiskCapacity> {
         let views = self.views.lock();

@@ -101,6 +101,7 @@ impl NodeMaintenance {
         let mut every = every(MEASURE_EVERY);
         let mut turnover = self.log.turnover();
         let mut listings = BTreeMap::new();
+        let mut was_full = false;
         let (mut ticks, mut turnover_due, mut listing_due) = (0u32, u64::MAX, Duration::ZERO);
         loop {
             let is_early = tokio::select! {
@@ -136,8 +137,14 @@ impl NodeMaintenance {
                 }
                 Err(error) => tracing::warn!(%error, "measuring the disk failed"),
             }
+            // While all disks have space, only a shard that still refuses values can decide otherwise.
+            let is_full = opened.peers.knows_full_disk();
+            let decides_all = is_scheduled || is_full || was_full;
+            was_full = is_full;
             for replica in opened.replicas() {
-                replica.update_disk_decision();
+                if decides_all || replica.refuses_values() {
+                    replica.update_disk_decision();
+                }
                 if opened.peers.file_system_is_full() {
                     replica.hand_over_for_space().await;
                 }

@@ -10,7 +10,7 @@ mod lease;
 mod log_time;
 mod replica_time;
 pub(crate) mod replication_monitor;
-mod seq_cell;
+pub(crate) mod seq_cell;
 
 use std::{
     sync::{
@@ -190,6 +190,13 @@ impl LeaderClock {
         (*self.heard.lock()).filter(|heard| counts(heard.at) && heard.quorum_at.is_some_and(counts))
     }
 
+    /// Returns until when the leader that was last heard remains known and keeps its lease here,
+    /// even if it sends nothing more.
+    pub(crate) fn follows_until(&self) -> Option<Duration> {
+        let (pace, heard) = (self.pace(), (*self.heard.lock())?);
+        Some(heard.until(pace).min(heard.quorum_at? + pace.heard_for()))
+    }
+
     /// Returns how long the leader has been silent beyond two heartbeat intervals.
     pub(crate) fn overdue(&self) -> Duration {
         self.heard().map_or(Duration::ZERO, |heard| {
@@ -328,10 +335,14 @@ impl LeaderClock {
         }
     }
 
+    pub(crate) fn knows_time(&self) -> bool {
+        self.time.read().is_known()
+    }
+
     /// Brings this leader's time up to the voters' clocks. Returns whether the time is known.
     pub(crate) fn synchronize(&self) -> bool {
         self.stamp();
-        self.time.read().is_known()
+        self.knows_time()
     }
 
     /// Returns the timestamp for a new log entry. Stamps never decrease.

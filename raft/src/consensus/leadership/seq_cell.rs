@@ -14,12 +14,12 @@ use std::{
 use parking_lot::Mutex;
 
 /// A value that converts to and from `N` words.
-pub(super) trait Words<const N: usize> {
+pub(crate) trait Words<const N: usize> {
     fn to_words(&self) -> [u64; N];
     fn from_words(words: [u64; N]) -> Self;
 }
 
-pub(super) struct SeqCell<T, const N: usize> {
+pub(crate) struct SeqCell<T, const N: usize> {
     /// The number of completed writes. Its lowest bit selects the current slot.
     version: AtomicU64,
     slots: [[AtomicU64; N]; 2],
@@ -28,7 +28,7 @@ pub(super) struct SeqCell<T, const N: usize> {
 }
 
 impl<T: Words<N>, const N: usize> SeqCell<T, N> {
-    pub(super) fn new(value: T) -> Self {
+    pub(crate) fn new(value: T) -> Self {
         Self {
             version: AtomicU64::new(0),
             slots: [value.to_words(); 2].map(|words| words.map(AtomicU64::new)),
@@ -38,7 +38,7 @@ impl<T: Words<N>, const N: usize> SeqCell<T, N> {
     }
 
     #[inline]
-    pub(super) fn read(&self) -> T {
+    pub(crate) fn read(&self) -> T {
         loop {
             let version = self.version.load(Ordering::Acquire);
             let slot = self.slot(version);
@@ -50,7 +50,7 @@ impl<T: Words<N>, const N: usize> SeqCell<T, N> {
         }
     }
 
-    pub(super) fn set(&self, value: T) {
+    pub(crate) fn set(&self, value: T) {
         self.update(|current| *current = value);
     }
 

@@ -92,18 +92,22 @@ impl Replica {
 
     /// Keeps a leader's log time and lag proofs current, and wakes `watch_who_leads` unless what it
     /// last published still holds. Returns true if this node is the leader and has its lease.
-    fn check_leader(&self) -> bool {
+    fn check_leader(&self, now: Duration, is_full: bool) -> bool {
         self.leader_clock.follow_pace();
         let (leader, leads) = (self.leader(), self.leads());
         let own_term = leader
             .filter(|leader| leader.is_self)
             .map(|leader| leader.term);
         if let Some(term) = own_term {
-            self.leader_clock.keep_time();
-            if leads == own_term {
-                let group = Arc::clone(&self.raft.metrics().borrow_watched().membership_config);
-                let members = group.nodes().map(|(&id, _)| id);
-                self.leader_clock.confirm(term, members);
+            // Known time runs on by itself, and every stamp consults the voters' clocks.
+            if is_full || !self.leader_clock.knows_time() {
+                self.leader_clock.keep_time();
+            }
+            if leads == own_term
+                && let Some((_, members)) = self.replication_targets()
+            {
+                let followers = members.into_iter().filter(|&id| id != self.node_id());
+                self.leader_clock.confirm(term, followers);
             }
         }
         // Without a leader, each visit adds to the measured outage.
@@ -114,12 +118,19 @@ impl Replica {
         if !is_settled {
             self.wakeups.leader.notify_one();
         }
+        // Shard 0 does not rest, because it passes on the timeouts.
+        if is_settled && own_term.is_none() && self.shard != 0 {
+            self.rest(now);
+        } else {
+            self.end_rest();
+        }
         own_term.is_some()
     }
 
     async fn watch_who_leads(self: Arc<Self>) {
         let (mut server, mut is_told) = (self.raft.server_metrics(), true);
         loop {
+            self.end_rest();
             self.note_role();
             // Read from the channel that wakes this task: openraft updates its other metrics later.
             let group = Arc::clone(&server.borrow_watched().membership_config);

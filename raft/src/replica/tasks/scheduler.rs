@@ -3,9 +3,15 @@
 //! One loop per node visits each replica. A visit reads only memory and never waits: work that needs
 //! the disk or a peer belongs in a task. Deadlines are in log time, which can jump, so the loop
 //! compares them instead of setting timers.
+//!
+//! A follower *rests* while its leader's lease is certain to last. Only full visits examine it then.
+//! The rest ends with that lease, or as soon as openraft reports a new vote, role or membership.
 
 use std::{
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -13,12 +19,19 @@ use holdfast_proto::{timeline::Millis, v1::Role};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::{replica::Replica, runtime::task::every};
+use crate::{
+    replica::Replica,
+    runtime::{clock::millis, task::every},
+};
 
 /// How often each replica's leader is checked. It bounds how late a lost leader is reported.
 const VISIT_EVERY: Duration = Duration::from_millis(50);
 /// Everything else is checked on one visit in this many.
 const FULL_VISIT_EVERY: u32 = 5;
+/// An idle shard's replication, hashes and usage are checked on one visit in this many.
+const IDLE_VISIT_EVERY: u32 = 4 * FULL_VISIT_EVERY;
+/// A shard is idle once its whole log is applied and its newest stamp is this old.
+const IDLE_AFTER_MS: Millis = 2000;
 
 /// The open replicas of a node.
 #[derive(Default)]
@@ -35,6 +48,8 @@ pub(in crate::replica) struct Wakeups {
     pub(super) sweep: StateWakeup,
     pub(super) settle: StateWakeup,
     pub(super) purge: StateWakeup,
+    /// The monotonic time at which the replica's rest ends.
+    rests_until_ms: AtomicU64,
 }
 
 /// Wakes one task when its replica has applied an entry, or at a log time. Unlike a subscription to
@@ -56,17 +71,25 @@ impl TaskScheduler {
         let mut visits = 0u32;
         loop {
             every.tick().await;
-            self.visit_all(visits.is_multiple_of(FULL_VISIT_EVERY));
+            self.visit_all(visits);
             visits = visits.wrapping_add(1);
         }
     }
 
-    fn visit_all(&self, is_full: bool) {
+    fn visit_all(&self, visit: u32) {
+        let is_full = visit.is_multiple_of(FULL_VISIT_EVERY);
+        let includes_idle = visit.is_multiple_of(IDLE_VISIT_EVERY);
         let replicas = self.replicas.lock();
+        let mut began = None;
         for replica in replicas.iter().filter_map(Weak::upgrade) {
-            let is_leader = replica.check_leader();
+            let now = *began.get_or_insert_with(|| replica.monotonic());
+            if !is_full && replica.is_resting(now) {
+                continue;
+            }
+            let is_leader = replica.check_leader(now, is_full);
             if is_full {
-                replica.wake_due_tasks(is_leader);
+                let is_steady = is_leader || replica.is_resting(now);
+                replica.wake_due_tasks(is_leader, is_steady && !includes_idle);
             }
         }
     }
@@ -89,7 +112,27 @@ impl StateWakeup {
 }
 
 impl Replica {
-    fn wake_due_tasks(&self, is_leader: bool) {
+    /// Returns true if this replica is a follower whose leader needs no check at `now`.
+    pub(crate) fn is_resting(&self, now: Duration) -> bool {
+        millis(now) < self.wakeups.rests_until_ms.load(Ordering::Relaxed)
+    }
+
+    /// Lets a follower rest for as long as its leader's last message counts.
+    pub(super) fn rest(&self, now: Duration) {
+        let until = self.leader_clock.follows_until().unwrap_or_default();
+        if until > now {
+            // This resets the election timer, which is not checked during the rest.
+            self.campaign.check_timer(now, false);
+        }
+        let rests_until_ms = &self.wakeups.rests_until_ms;
+        rests_until_ms.store(millis(until), Ordering::Relaxed);
+    }
+
+    pub(super) fn end_rest(&self) {
+        self.wakeups.rests_until_ms.store(0, Ordering::Relaxed);
+    }
+
+    fn wake_due_tasks(&self, is_leader: bool, skips_idle: bool) {
         let (applied, now) = (self.applied(), self.now());
         let wakeups = &self.wakeups;
         for wakeup in [&wakeups.sweep, &wakeups.settle, &wakeups.purge] {
@@ -97,6 +140,12 @@ impl Replica {
         }
         if is_leader && self.needs_tick(applied.log_time, now) {
             self.refresh_log_time();
+        }
+        if skips_idle
+            && now.saturating_sub(applied.log_time) >= IDLE_AFTER_MS
+            && applied.index == self.log_last_index()
+        {
+            return;
         }
         // Also without a lease, which a stalled leader regains through the monitor.
         if self.noted_role() == Role::Leader {
