@@ -163,7 +163,12 @@ impl Replica {
         let replica = Arc::new(Self {
             shard,
             campaign,
-            proposer: Proposer::start(&tasks, raft.clone(), leader_clock.clone()),
+            proposer: Proposer::start(
+                &tasks,
+                raft.clone(),
+                leader_clock.clone(),
+                throttles.waves.clone(),
+            ),
             forwarder: Forwarder::start(&tasks, to_leader),
             throttles,
             read_rounds: ReadRounds::start(&tasks, proof.clone()),

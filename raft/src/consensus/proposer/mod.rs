@@ -1,5 +1,5 @@
 //! Batches commands into log entries. One task per shard drains a queue, stamps each entry with log
-//! time, and returns each caller's outcomes. It lingers only under congestion (`pacer`).
+//! time, and returns each caller's outcomes. It lingers only under congestion (`pacer`, `waves`).
 //!
 //! Once a command has left the queue, only openraft's `ForwardToLeader` proves that it was not
 //! applied.
@@ -8,6 +8,7 @@ pub(crate) mod lanes;
 mod pacer;
 pub(crate) mod queue;
 pub(crate) mod spans;
+pub(crate) mod waves;
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,6 +30,7 @@ use self::{
         respond_each,
     },
     spans::{EntrySpans, SpanHandle},
+    waves::{ShardWaves, WavePermit, Waves},
 };
 use super::{
     RaftHandle,
@@ -52,17 +54,47 @@ const WINDOW: u32 = 1 << 12;
 #[derive(Clone)]
 pub(crate) struct Proposer {
     queue: CommandQueue,
-    pacer: Arc<Pacer>,
+    pacing: Arc<Pacing>,
+}
+
+/// Decides when the shard's entries are proposed: alone, or together with those of other shards.
+struct Pacing {
+    pacer: Pacer,
+    waves: ShardWaves,
+}
+
+impl Pacing {
+    /// Waits until the next entry may be proposed. Returns a permit if it is part of a wave.
+    async fn ready(&self, leader_clock: &LeaderClock) -> Option<WavePermit> {
+        let now = || leader_clock.monotonic();
+        if !self.waves.is_active(now()) {
+            self.pacer.ready(now).await;
+            return None;
+        }
+        tokio::select! {
+            biased;
+            () = self.pacer.filled() => None,
+            permit = self.waves.join(now) => Some(permit),
+        }
+    }
 }
 
 impl Proposer {
-    pub(crate) fn start(tasks: &Tasks, raft: RaftHandle, leader_clock: Arc<LeaderClock>) -> Self {
+    pub(crate) fn start(
+        tasks: &Tasks,
+        raft: RaftHandle,
+        leader_clock: Arc<LeaderClock>,
+        waves: Arc<Waves>,
+    ) -> Self {
         let (queue, waiting) = CommandQueue::new();
-        let pacer = Arc::new(Pacer::default());
+        let pacing = Arc::new(Pacing {
+            pacer: Pacer::default(),
+            waves: ShardWaves::new(waves),
+        });
         let answering = tasks.clone();
-        let run = propose_all(raft, leader_clock, pacer.clone(), waiting, answering);
+        let run = propose_all(raft, leader_clock, pacing.clone(), waiting, answering);
         tasks.essential("proposer", run);
-        Self { queue, pacer }
+        Self { queue, pacing }
     }
 
     /// Returns the number of queued commands.
@@ -75,7 +107,9 @@ impl Proposer {
         let count = commands.len();
         let bytes = commands.iter().map(Command::encoded_len).sum();
         let enqueue = || self.queue.outcomes_of(commands, timeout);
-        self.pacer.arrive(count, bytes, enqueue).await
+        let outcomes = self.pacing.pacer.arrive(count, bytes, enqueue);
+        self.pacing.waves.arrived(count);
+        outcomes.await
     }
 }
 
@@ -83,7 +117,7 @@ impl Proposer {
 async fn propose_all(
     raft: RaftHandle,
     leader_clock: Arc<LeaderClock>,
-    pacer: Arc<Pacer>,
+    pacing: Arc<Pacing>,
     mut waiting: mpsc::Receiver<PendingProposal>,
     answering: Tasks,
 ) {
@@ -102,11 +136,11 @@ async fn propose_all(
         let Ok(mut taken) = window.clone().acquire_many_owned(share).await else {
             return;
         };
-        pacer.ready(|| leader_clock.monotonic()).await;
+        let wave = pacing.ready(&leader_clock).await;
         let entry = ProposalBatch::all(first, &mut waiting);
         held_back = entry.next;
         if held_back.is_none() {
-            pacer.drained();
+            pacing.pacer.drained();
         }
         if let Some(more) = share_of_bytes(entry.bytes).checked_sub(share) {
             let Ok(more) = window.clone().acquire_many_owned(more).await else {
@@ -117,7 +151,8 @@ async fn propose_all(
         last = entry.commands.len();
         if last > 0 {
             let entry = (entry.commands, entry.callers);
-            propose(&raft, &leader_clock, &pacer, entry, taken, &answering).await;
+            let permits = (taken, wave);
+            propose(&raft, &leader_clock, &pacing, entry, permits, &answering).await;
         }
     }
 }
@@ -141,9 +176,9 @@ fn share_of_bytes(bytes: usize) -> u32 {
 async fn propose(
     raft: &RaftHandle,
     leader_clock: &Arc<LeaderClock>,
-    pacer: &Arc<Pacer>,
+    pacing: &Arc<Pacing>,
     (commands, callers): (Vec<Command>, Vec<Caller>),
-    in_flight: OwnedSemaphorePermit,
+    (in_flight, wave): (OwnedSemaphorePermit, Option<WavePermit>),
     answering: &Tasks,
 ) {
     if !may_propose(raft, leader_clock, &commands) {
@@ -173,16 +208,18 @@ async fn propose(
         fail_all(callers, &WriteError::Stopped);
         return;
     }
-    pacer.sent();
-    let (pacer, leader_clock) = (pacer.clone(), leader_clock.clone());
+    pacing.pacer.sent();
+    let (pacing, leader_clock) = (pacing.clone(), leader_clock.clone());
     let answer = async move {
         let result = applied.await;
         if matches!(result, Ok(Ok(_))) {
-            pacer.committed(sent, leader_clock.monotonic());
+            let now = leader_clock.monotonic();
+            let queueing = pacing.pacer.committed(sent, now);
+            pacing.waves.committed(sent, queueing, wave.as_ref(), now);
         } else {
-            pacer.failed();
+            pacing.pacer.failed();
         }
-        drop((in_flight, steps));
+        drop((in_flight, wave, steps));
         match result {
             Ok(Ok(response)) => {
                 // Entries that arrived as part of a replacement state have no outcomes.

@@ -17,11 +17,11 @@ const QUEUEING_MIN: Duration = Duration::from_millis(1);
 /// The fastest commit is remembered for one to two periods, because a quorum can become slower for good.
 const BASELINE_PERIOD: Duration = Duration::from_secs(30);
 /// How long one slow commit marks the shard as congested, and the longest that an entry is held.
-const HOLD_MAX: Duration = Duration::from_millis(100);
+pub(super) const HOLD_MAX: Duration = Duration::from_millis(100);
 /// The longest wait for answered callers. It is also at most their entry's queueing delay.
 const RETURN_WAIT_MAX: Duration = Duration::from_millis(10);
 /// Nothing waits for the callers of an entry with fewer commands.
-const RETURNING_COMMANDS_MIN: usize = 4;
+pub(super) const RETURNING_COMMANDS_MIN: usize = 4;
 /// An entry of this size gains little by growing.
 const ENOUGH_COMMANDS: usize = 256;
 const ENOUGH_BYTES: usize = 128 << 10;
@@ -103,6 +103,13 @@ impl Pacer {
         }
     }
 
+    /// Waits until the queue makes a large entry.
+    pub(super) async fn filled(&self) {
+        while !self.load.lock().has_enough() {
+            self.changed.notified().await;
+        }
+    }
+
     /// Records that an entry took every queued command.
     pub(super) fn drained(&self) {
         let mut load = self.load.lock();
@@ -114,10 +121,12 @@ impl Pacer {
         self.load.lock().entries_in_flight += 1;
     }
 
-    /// Records a commit. Call this before the entry's callers are answered.
-    pub(super) fn committed(&self, entry: SentEntry, now: Duration) {
-        self.load.lock().add_commit(entry, now);
+    /// Records a commit, and returns its queueing delay, or zero without congestion. Call this before
+    /// the entry's callers are answered.
+    pub(super) fn committed(&self, entry: SentEntry, now: Duration) -> Duration {
+        let queueing = self.load.lock().add_commit(entry, now);
         self.changed.notify_one();
+        queueing
     }
 
     /// Records a failed entry, whose latency says nothing about congestion.
@@ -146,7 +155,7 @@ impl ShardLoad {
 
     /// Returns whether this caller ends a hold.
     fn add_caller(&mut self, commands: usize, bytes: usize) -> bool {
-        let was_held = !self.held_until().is_zero();
+        let (was_held, had_enough) = (!self.held_until().is_zero(), self.has_enough());
         self.queued_commands = self.queued_commands.saturating_add(commands);
         self.queued_bytes = self.queued_bytes.saturating_add(bytes);
         self.returning = self
@@ -157,17 +166,17 @@ impl ShardLoad {
                 commands: returning.commands - commands,
                 ..returning
             });
-        was_held && self.held_until().is_zero()
+        (was_held && self.held_until().is_zero()) || (!had_enough && self.has_enough())
     }
 
-    fn add_commit(&mut self, entry: SentEntry, now: Duration) {
+    fn add_commit(&mut self, entry: SentEntry, now: Duration) -> Duration {
         self.end_entry();
         let took = now.saturating_sub(entry.at);
         let fastest = self.fastest_commit.update(took, now);
         let unloaded = fastest.max(entry.round_trip);
         let queueing = took.saturating_sub(unloaded);
         if queueing < QUEUEING_MIN.max(unloaded / 2) {
-            return;
+            return Duration::ZERO;
         }
         self.congested_until = now + HOLD_MAX;
         if entry.commands >= RETURNING_COMMANDS_MIN {
@@ -177,6 +186,7 @@ impl ShardLoad {
                 until: now + queueing.min(RETURN_WAIT_MAX),
             });
         }
+        queueing
     }
 
     fn end_entry(&mut self) {
@@ -322,6 +332,16 @@ mod tests {
             pacer.drained();
             assert_eq!(hold(&pacer), HOLD_MAX);
         }
+    }
+
+    #[test]
+    fn large_queue_wakes_a_proposer_that_waits_for_a_wave() {
+        let pacer = Pacer::default();
+        let mut filled = pin!(pacer.filled());
+        arrive(&pacer, ENOUGH_COMMANDS - 1);
+        assert!(filled.as_mut().now_or_never().is_none());
+        arrive(&pacer, 1);
+        assert!(filled.now_or_never().is_some());
     }
 
     #[tokio::test]
