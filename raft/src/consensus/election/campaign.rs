@@ -158,7 +158,7 @@ impl Campaign {
         let pace = self.own_pace();
         let mut election = self.election.lock();
         if was_paused {
-            election.on_pause(now, pace, rand::random());
+            election.on_pause(now, situation, pace, rand::random());
         }
         if election.is_due(now, situation, pace, rand::random()) {
             return Some(Duration::ZERO);

@@ -70,8 +70,8 @@ pub(crate) struct ElectionTimer {
     /// Elections started since there was last a leader.
     lost: u32,
     promised: Option<VotePromise>,
-    /// Whether a pause has already extended the timer since there was last a leader.
-    has_waited_anew: bool,
+    /// The role in which a pause last extended the timer. It differs once the leader was heard again.
+    extended_in: Option<ElectionRole>,
 }
 
 impl ElectionTimer {
@@ -113,8 +113,14 @@ impl ElectionTimer {
 
     /// Extends the timer once after a process pause. The leader may not have been silent: its
     /// messages may be waiting, or it may have been paused too.
-    pub(crate) fn on_pause(&mut self, now: Duration, pace: RaftTimeouts, jitter: f64) {
-        if !std::mem::replace(&mut self.has_waited_anew, true) {
+    pub(crate) fn on_pause(
+        &mut self,
+        now: Duration,
+        role: ElectionRole,
+        pace: RaftTimeouts,
+        jitter: f64,
+    ) {
+        if self.extended_in.replace(role) != Some(role) {
             self.next = Some(now + pace.heartbeat() + pace.election(jitter));
         }
     }
@@ -246,17 +252,22 @@ mod tests {
         let until = at(300);
         let follows = ElectionRole::Follows { until };
         assert!(!election.is_due(at(100), follows, pace, 0.0));
-        election.on_pause(at(60_000), pace, 0.0);
+        election.on_pause(at(60_000), follows, pace, 0.0);
         assert!(!election.is_due(at(60_000), follows, pace, 0.0));
         assert!(!election.is_due(at(60_249), follows, pace, 0.0));
         // One that never runs for long enough stands all the same.
-        election.on_pause(at(60_250), pace, 0.0);
+        election.on_pause(at(60_250), follows, pace, 0.0);
         assert!(election.is_due(at(60_250), follows, pace, 0.0));
 
         let until = at(61_000);
         assert!(!election.is_due(at(60_500), ElectionRole::Follows { until }, pace, 0.0));
-        election.on_pause(at(90_000), pace, 0.0);
+        election.on_pause(at(90_000), ElectionRole::Follows { until }, pace, 0.0);
         assert!(!election.is_due(at(90_249), ElectionRole::Follows { until }, pace, 0.0));
+
+        // The leader is heard, and the next pause begins before the timer is checked again.
+        let follows = ElectionRole::Follows { until: at(90_500) };
+        election.on_pause(at(120_000), follows, pace, 0.0);
+        assert!(!election.is_due(at(120_249), follows, pace, 0.0));
     }
 
     #[test]
