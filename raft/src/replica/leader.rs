@@ -49,6 +49,19 @@ impl Replica {
         self.leads.subscribe()
     }
 
+    /// Calls `changed` now and whenever the group's members or leader change, until the replica stops.
+    pub(crate) async fn on_group_change(&self, changed: impl Fn()) {
+        let (mut server, mut leads) = (self.raft.server_metrics(), self.watch_leads());
+        let mut is_running = true;
+        while is_running {
+            changed();
+            is_running = tokio::select! {
+                result = server.changed() => result.is_ok(),
+                result = leads.changed() => result.is_ok(),
+            };
+        }
+    }
+
     pub fn leads(&self) -> Option<u64> {
         *self.leads.borrow()
     }

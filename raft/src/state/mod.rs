@@ -77,7 +77,7 @@ use self::{
     write::{Writer, applied_of},
 };
 use crate::{
-    consensus::leadership::seq_cell::{SeqCell, Words},
+    runtime::seq_cell::{SeqCell, Words},
     storage::{StateStore, Stores},
 };
 

@@ -8,7 +8,6 @@ use std::{
 
 use futures::future::join_all;
 use holdfast_proto::peer::{Member, RaiseFeatureLevel, Standing, command::Op};
-use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 
 use super::NodeMaintenance;
 use crate::{
@@ -52,19 +51,8 @@ impl NodeMaintenance {
     /// Notes each change of a group's members or leader, for `maintain`.
     pub(crate) async fn watch_groups(self: Arc<Self>) {
         let opened = self.local.until_opened().await;
-        join_all(opened.replicas().map(|group| self.watch_group(group))).await;
-    }
-
-    async fn watch_group(&self, group: &Replica) {
-        let (mut server, mut leads) = (group.raft().server_metrics(), group.watch_leads());
-        let mut is_running = true;
-        while is_running {
-            self.groups_changed.store(true, Ordering::Release);
-            is_running = tokio::select! {
-                changed = server.changed() => changed.is_ok(),
-                changed = leads.changed() => changed.is_ok(),
-            };
-        }
+        let note = || self.groups_changed.store(true, Ordering::Release);
+        join_all(opened.replicas().map(|group| group.on_group_change(note))).await;
     }
 
     /// Takes one step in every group. Returns true if none needs another.

@@ -17,7 +17,7 @@ use std::{collections::BTreeMap, time::Duration};
 use holdfast_proto::peer::Confirmed;
 use parking_lot::Mutex;
 
-use super::seq_cell::{SeqCell, Words, instant_from_word, instant_to_word};
+use crate::runtime::seq_cell::{SeqCell, Words, instant_from_word, instant_to_word};
 
 // ---- the replica's side ----
 

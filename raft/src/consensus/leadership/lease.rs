@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use parking_lot::Mutex;
 
-use super::seq_cell::{SeqCell, Words, instant_from_word, instant_to_word};
 use crate::consensus::quorum::Quorum;
+use crate::runtime::seq_cell::{SeqCell, Words, instant_from_word, instant_to_word};
 
 /// The monotonic send times of acknowledged messages.
 #[derive(Default)]

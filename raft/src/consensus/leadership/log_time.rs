@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use holdfast_proto::timeline::Millis;
 
-use super::seq_cell::{Words, nanos};
 use crate::runtime::clock::millis;
+use crate::runtime::seq_cell::{Words, nanos};
 
 /// While log time is ahead, it skips one part in this many of elapsed time.
 const SLEWED_SHARE: u32 = 10;

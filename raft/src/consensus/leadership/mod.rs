@@ -10,7 +10,6 @@ mod lease;
 mod log_time;
 mod replica_time;
 pub(crate) mod replication_monitor;
-pub(crate) mod seq_cell;
 
 use std::{
     sync::{
@@ -28,14 +27,16 @@ use self::{
     lag::{LagConfirmations, LagTracker},
     lease::Lease,
     replica_time::ReplicaTime,
-    seq_cell::SeqCell,
 };
 use super::{
     election::timeouts::{RaftTimeouts, SharedTimeouts},
     quorum::Quorum,
 };
 use crate::{
-    runtime::clock::{Clock, Deadline, millis},
+    runtime::{
+        clock::{Clock, Deadline, millis},
+        seq_cell::SeqCell,
+    },
     state::State,
     transport::Peers,
 };

@@ -7,10 +7,8 @@ use std::time::Duration;
 
 use holdfast_proto::timeline::Millis;
 
-use super::{
-    log_time::LogTime,
-    seq_cell::{Words, instant_from_word, instant_to_word, nanos},
-};
+use super::log_time::LogTime;
+use crate::runtime::seq_cell::{Words, instant_from_word, instant_to_word, nanos};
 
 /// Sent by a leader that does not know the time yet.
 const UNKNOWN: Millis = 0;

@@ -55,7 +55,7 @@ impl<T: Words<N>, const N: usize> SeqCell<T, N> {
     }
 
     /// Applies `change` and returns its result. Other writers wait meanwhile.
-    pub(super) fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
+    pub(crate) fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
         let _writer = self.writer.lock();
         let mut value = self.read();
         let result = change(&mut value);
@@ -81,16 +81,16 @@ impl<T: Words<N> + Default, const N: usize> Default for SeqCell<T, N> {
 }
 
 /// Converts to nanoseconds, which saturate after 584 years.
-pub(super) fn nanos(duration: Duration) -> u64 {
+pub(crate) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// Encodes an optional instant, with 0 for `None`.
-pub(super) fn instant_to_word(instant: Option<Duration>) -> u64 {
+pub(crate) fn instant_to_word(instant: Option<Duration>) -> u64 {
     instant.map_or(0, |instant| nanos(instant).saturating_add(1))
 }
 
-pub(super) fn instant_from_word(word: u64) -> Option<Duration> {
+pub(crate) fn instant_from_word(word: u64) -> Option<Duration> {
     word.checked_sub(1).map(Duration::from_nanos)
 }
 
