@@ -22,7 +22,6 @@ use std::{
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
-use futures::{StreamExt as _, stream::FuturesUnordered};
 use holdfast_raft::Clock;
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
@@ -472,32 +471,13 @@ impl Caller {
     }
 
     pub(crate) async fn ended(&self) {
-        when_woken(self.state.end.cancelled()).await;
+        self.state.end.cancelled().await;
     }
 
     /// Waits until the connection should close gracefully, after its pending responses.
     pub(crate) async fn asked_to_leave(&self) {
         self.state.leave.cancelled().await;
     }
-
-    /// Like [`Self::asked_to_leave`], but also returns when the whole listener drains.
-    pub(crate) async fn draining(&self, drain: &CancellationToken) {
-        when_woken(async {
-            tokio::select! {
-                () = self.asked_to_leave() => {}
-                () = drain.cancelled() => {}
-            }
-        })
-        .await;
-    }
-}
-
-/// Polls `signal` only when it has fired, not with every request on the task's connection. Polling a
-/// cancellation token takes two locks, which the connections of a listener may share.
-async fn when_woken(signal: impl Future<Output = ()>) {
-    let mut signals = FuturesUnordered::new();
-    signals.push(signal);
-    signals.next().await;
 }
 
 impl Drop for Registration {

@@ -313,7 +313,11 @@ async fn connection<S, B>(
                 return;
             }
             () = caller.ended() => return,
-            () = caller.draining(&drain), if !is_ending => {
+            () = caller.asked_to_leave(), if !is_ending => {
+                is_ending = true;
+                connection.as_mut().graceful_shutdown();
+            }
+            () = drain.cancelled(), if !is_ending => {
                 is_ending = true;
                 connection.as_mut().graceful_shutdown();
             }

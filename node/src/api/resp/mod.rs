@@ -89,12 +89,12 @@ impl Resp {
         let _connection = self.stats.connection();
         let mut pipeline = Pipeline::new(self, stream, caller.clone());
         let serve = async {
-            let mut leave = std::pin::pin!(caller.draining(&drain));
             while let Ok(true) = pipeline.run_received().await {
                 tokio::select! {
                     is_open = pipeline.receive() => if !is_open { return },
                     // No command is running, and an incomplete one has had no effect.
-                    () = leave.as_mut() => return,
+                    () = caller.asked_to_leave() => return,
+                    () = drain.cancelled() => return,
                 }
             }
         };
