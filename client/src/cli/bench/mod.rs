@@ -64,9 +64,6 @@ pub(super) struct BenchArguments {
     /// Number of connections that the callers share, each with its own client
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     connections: u32,
-    /// Number of threads that run the callers [default: half the cores]
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1024))]
-    threads: Option<u32>,
     /// Requests per second. Time spent queued counts as latency [default: as fast as possible]
     #[arg(long, value_parser = positive)]
     rate: Option<f64>,
@@ -137,7 +134,7 @@ struct Keys {
     skewed: Option<Zipf<f64>>,
 }
 
-/// Runs the benchmark on a runtime of its own, with clients that `builder` makes.
+/// With clients that `builder` makes, on all cores.
 pub(super) fn bench(
     builder: &Builder,
     arguments: BenchArguments,
@@ -147,13 +144,7 @@ pub(super) fn bench(
     let clients: Vec<Client> = clients
         .collect::<Result<_, _>>()
         .map_err(|error| Failure::usage("endpoints", error.to_string()))?;
-    // The other cores are left to servers on the same machine.
-    let half = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
-    let threads = arguments.threads.map_or(half, |threads| threads as usize);
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(threads)
-        .enable_all()
-        .build()?;
+    let runtime = tokio::runtime::Runtime::new()?;
     runtime.block_on(run(&clients, arguments, output))
 }
 
