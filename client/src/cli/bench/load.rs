@@ -10,22 +10,16 @@ use std::{
 };
 
 use hdrhistogram::Histogram;
-use parking_lot::Mutex;
 use tokio::{task::JoinSet, time::Instant};
 
 use crate::transport::deadline::now;
 
 /// Longer times are counted as this.
 const LONGEST: Duration = Duration::from_secs(60);
-/// Two significant digits give a precision of one percent.
+/// Two digits: a percent, and little memory for each caller.
 const DIGITS: u8 = 2;
 /// In which Linux counts a process's time, on every architecture.
 const TICK: Duration = Duration::from_millis(10);
-
-/// A caller records its latencies in groups of this size, so that callers rarely touch the same memory.
-const SAMPLES_MAX: usize = 32;
-/// A slow caller records a smaller group after this long, so that the progress display keeps moving.
-const SAMPLES_WAIT: Duration = Duration::from_millis(200);
 
 /// The target and size of the load.
 #[derive(Debug, Clone)]
@@ -74,20 +68,13 @@ impl Load {
     ) -> std::io::Result<Measured> {
         let from = now() + self.warm_up;
         let until = from + self.duration;
-        let latencies = Arc::new(Mutex::new(times()));
         let mut callers = JoinSet::new();
         for n in 0..self.callers {
             let pace = self.rate.map(|rate| CallSchedule {
                 next: now() + Duration::from_secs_f64(n as f64 / rate),
                 step: Duration::from_secs_f64(self.callers as f64 / rate),
             });
-            let recorder = LatencyRecorder {
-                samples: Vec::with_capacity(SAMPLES_MAX),
-                flushed_at: from,
-                latencies: latencies.clone(),
-                done: done.clone(),
-            };
-            callers.spawn(call(caller(n), pace, (from, until), recorder));
+            callers.spawn(call(caller(n), pace, (from, until), done.clone()));
         }
         tokio::time::sleep_until(from).await;
         let before = cpu_of(&self.processes)?;
@@ -100,13 +87,14 @@ impl Load {
         let elapsed = now() - from;
         let cpu = cpu_of(&self.processes)?.saturating_sub(before);
         let mut all = Measured {
-            times: latencies.lock().clone(),
+            times: times(),
             failed: 0,
             error: None,
             elapsed,
             cpu: (!self.processes.is_empty()).then_some(cpu),
         };
         for seen in all_seen {
+            all.times.add(seen.times).map_err(std::io::Error::other)?;
             all.failed += seen.failed;
             all.error = all.error.or(seen.error);
         }
@@ -138,47 +126,19 @@ struct CallSchedule {
 }
 
 struct CallerStats {
+    times: Histogram<u64>,
     failed: u64,
     error: Option<String>,
-}
-
-/// Buffers one caller's latencies for the histogram of all callers.
-struct LatencyRecorder {
-    /// In nanoseconds.
-    samples: Vec<u64>,
-    flushed_at: Instant,
-    latencies: Arc<Mutex<Histogram<u64>>>,
-    done: Done,
-}
-
-impl LatencyRecorder {
-    fn record(&mut self, began: Instant, ended: Instant) {
-        let took = ended.saturating_duration_since(began);
-        self.samples
-            .push(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
-        if self.samples.len() == SAMPLES_MAX || ended >= self.flushed_at + SAMPLES_WAIT {
-            self.flushed_at = ended;
-            self.flush();
-        }
-    }
-
-    fn flush(&mut self) {
-        self.done
-            .fetch_add(self.samples.len() as u64, Ordering::Relaxed);
-        let mut latencies = self.latencies.lock();
-        for took in self.samples.drain(..) {
-            latencies.saturating_record(took);
-        }
-    }
 }
 
 async fn call<C: Caller>(
     mut caller: C,
     mut pace: Option<CallSchedule>,
     (from, until): (Instant, Instant),
-    mut recorder: LatencyRecorder,
+    done: Done,
 ) -> CallerStats {
     let mut seen = CallerStats {
+        times: times(),
         failed: 0,
         error: None,
     };
@@ -196,7 +156,6 @@ async fn call<C: Caller>(
             }
         };
         if began >= until {
-            recorder.flush();
             return seen;
         }
         let called = caller.call().await;
@@ -204,10 +163,14 @@ async fn call<C: Caller>(
         if began < from || ended > until + LONGEST {
             continue;
         }
+        done.fetch_add(1, Ordering::Relaxed);
         match called {
-            Ok(()) => recorder.record(began, ended),
+            Ok(()) => {
+                let took = ended.saturating_duration_since(began);
+                let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+                seen.times.saturating_record(took);
+            }
             Err(error) => {
-                recorder.done.fetch_add(1, Ordering::Relaxed);
                 seen.failed += 1;
                 seen.error.get_or_insert(error);
             }
@@ -249,22 +212,6 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(10)).await;
             Ok(())
         }
-    }
-
-    #[tokio::test]
-    async fn progress_and_latencies_count_the_same_calls() {
-        let load = Load {
-            callers: 2,
-            rate: Some(20.0),
-            warm_up: Duration::ZERO,
-            duration: Duration::from_millis(500),
-            processes: Vec::new(),
-        };
-        let done = Done::default();
-        let measured = load.run(|_| Slow, &done).await.unwrap();
-        // The schedule starts a moment after the measurement, which can cost the last calls.
-        assert!((2..=10).contains(&measured.times.len()), "{measured:?}");
-        assert_eq!(measured.times.len(), done.load(Ordering::Relaxed));
     }
 
     #[tokio::test]
