@@ -10,9 +10,8 @@ use holdfast_proto::{
     Key, Revision, Scope,
     limits::TOMBSTONE_KEPT,
     peer::{
-        AppliedRecord, BarrierRecord, Command, Done, EntryRecord, Fenced, LeaseRecord, LogId,
-        Membership, Outcome, Rejected, RosterRecord, TombstoneRecord, Unchanged, command::Op,
-        outcome,
+        AppliedRecord, BarrierRecord, Done, EntryRecord, Fenced, LeaseRecord, LogId, Membership,
+        Outcome, Rejected, RosterRecord, TombstoneRecord, Unchanged, outcome,
     },
     timeline::{FOREVER, Millis, after},
     v1::ChangeCause,
@@ -176,18 +175,6 @@ impl<'a> ApplyBatch<'a> {
         self.entries.reserve(commands);
         self.events.reserve(commands);
         self.effects.batch.reserve(4 * commands + AT_THE_END);
-    }
-
-    /// Prefetches the memory tier for an entry's Sets, unless they are few or were just looked up.
-    pub(crate) fn prefetch(&self, commands: &[Command]) {
-        const COMMANDS_MIN: usize = 4;
-        if commands.len() >= COMMANDS_MIN && self.resident.is_empty() {
-            let keys = commands.iter().filter_map(|command| match &command.op {
-                Some(Op::Set(set)) => Some(&set.key[..]),
-                _ => None,
-            });
-            self.memory.prefetch(keys);
-        }
     }
 
     /// Applies a blank or membership entry. The caller records the membership.

@@ -213,7 +213,6 @@ impl ApplyBatch<'_> {
             .forget_idle(self.applied.log_time_ms, &mut self.effects);
 
         self.reserve(entry.commands.len());
-        self.prefetch(&entry.commands);
         self.entry_budget = EntryBudget::default();
         let mut outcomes = Vec::with_capacity(entry.commands.len());
         for command in &entry.commands {

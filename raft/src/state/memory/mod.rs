@@ -62,7 +62,6 @@ use std::{
 
 use holdfast_proto::Key;
 use parking_lot::{Mutex, MutexGuard};
-use smallvec::SmallVec;
 
 use self::{
     changes::{ChangeCounters, stripe},
@@ -84,8 +83,6 @@ const SEGMENTS_MAX: u64 = 4096;
 const FILTER_SHARE: u64 = 32;
 /// Enough for 200 million keys.
 const FILTER_BYTES_MAX: u64 = 256 << 20;
-/// Tables pinned at a time. `ArcSwap` is slower for a thread that holds more than eight guards.
-const PREFETCH_GROUP: usize = 6;
 
 /// The result of a lookup in the memory tier.
 pub(crate) enum Lookup {
@@ -174,25 +171,6 @@ impl Memory {
     /// Looks up a key without counting a read.
     pub(crate) fn peek(&self, key: &[u8]) -> Lookup {
         self.look_up(key, false)
-    }
-
-    /// Brings what writes of these keys need into the CPU's caches. The loads are independent, so
-    /// their misses overlap, whereas a write takes them one after another.
-    pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        let hashes = keys.map(|key| self.changes.hash(key));
-        let mut tables = hashes.map(|hash| (hash, self.segment(hash).table.pin()));
-        loop {
-            let group: SmallVec<[_; PREFETCH_GROUP]> =
-                tables.by_ref().take(PREFETCH_GROUP).collect();
-            if group.is_empty() {
-                return;
-            }
-            for (hash, table) in &group {
-                let mark = table.first_mark(KeyToken::of(*hash));
-                let ticket = self.changes.ticket(*hash);
-                std::hint::black_box((mark, ticket, self.segment(*hash).bytes()));
-            }
-        }
     }
 
     /// Applies a batch's changes; `None` is a removal. Call this for one batch at a time, with only

@@ -17,7 +17,7 @@ use std::{
     },
 };
 
-use arc_swap::{ArcSwap, ArcSwapAny, Guard};
+use arc_swap::{ArcSwap, ArcSwapAny};
 use smallvec::SmallVec;
 
 use super::entry::{Entry, PackedEntry, key_of};
@@ -104,17 +104,6 @@ pub(super) struct Table {
     places: ArcSwap<TableSlots>,
 }
 
-/// A table's current slots, which are read without any atomic write.
-pub(super) struct PinnedTable(Guard<Arc<TableSlots>>);
-
-impl PinnedTable {
-    /// Reads the mark at which the token's probe begins.
-    pub(super) fn first_mark(&self, token: KeyToken) -> Option<u16> {
-        let marks = &self.0.marks;
-        Some(marks.get(token.among(marks.len()))?.load(Ordering::Relaxed))
-    }
-}
-
 #[derive(Default)]
 struct TableSlots {
     marks: Box<[AtomicU16]>,
@@ -137,10 +126,6 @@ impl Table {
             let _ = places.marks[found.place].compare_exchange(mark, mark + 1, relaxed, relaxed);
         }
         Some(found.entry)
-    }
-
-    pub(super) fn pin(&self) -> PinnedTable {
-        PinnedTable(self.places.load())
     }
 
     pub(super) fn len(&self) -> usize {
