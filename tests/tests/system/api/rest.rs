@@ -151,10 +151,10 @@ async fn what_a_caller_says_of_caches_is_heeded() -> anyhow::Result<()> {
     );
     let age: u64 = header(&stale, "age").parse()?;
     ensure!((119..=130).contains(&age), "{age}");
-    assert_eq!(
-        asking("max-stale=10").get("/v1/kv/user/7").await?.body(),
-        "4"
-    );
+    // The stale read started a refresh. If that ends after this read has found the value too stale,
+    // the read fetches the key again.
+    let fetched = asking("max-stale=10").get("/v1/kv/user/7").await?;
+    ensure!(matches!(&fetched.body()[..], b"4" | b"5"), "{fetched:?}");
 
     // What has no upstream has its only origin here.
     plain.put("/v1/kv/plain", "value").await?;
