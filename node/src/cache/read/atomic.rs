@@ -33,7 +33,7 @@ const LOCAL_ATTEMPTS: usize = 3;
 /// How long a repeated read waits for a transaction that is being published.
 const PUBLISH_PAUSE: Duration = Duration::from_millis(1);
 
-/// What memory has for the keys of an atomic read.
+/// The result of looking up the keys of an atomic read in memory.
 pub(crate) struct AtomicLookup {
     /// A pending key has no result.
     results: Vec<v1::BatchGetResult>,

@@ -49,7 +49,7 @@ struct ShardLoad {
     congested_until: Duration,
     entries_in_flight: usize,
     returning: Option<ReturningCallers>,
-    /// What has arrived since the queue was last drained.
+    /// The commands that have arrived since the queue was last drained.
     queued_commands: usize,
     queued_bytes: usize,
 }
