@@ -1,6 +1,6 @@
 //! Queues the jobs that share a key, and runs each queue in a task of its own.
 //!
-//! The task belongs to no connection, so a client that disconnects strands nobody. It ends when its
+//! The task belongs to no connection, so it outlives a client that disconnects. It ends when its
 //! queue is empty, which the jobs' deadlines bound.
 
 use std::{
@@ -30,7 +30,7 @@ const CONFLICTS_BEFORE_PAUSE: usize = 2;
 pub(super) struct Queues(Mutex<HashMap<u64, (Arc<Queue>, usize)>>);
 
 /// Directs later jobs on the same keys to a job's queue, until it is dropped.
-pub(super) struct Place<'a> {
+pub(super) struct QueueRegistration<'a> {
     queues: &'a Queues,
     hashes: Vec<u64>,
 }
@@ -45,7 +45,7 @@ struct QueueState {
 }
 
 /// Adds a job to the queue of one of its keys, or to a new one.
-pub(super) fn submit(resp: &Arc<Resp>, job: Job) -> Result<Place<'_>, Error> {
+pub(super) fn submit(resp: &Arc<Resp>, job: Job) -> Result<QueueRegistration<'_>, Error> {
     let (queue, place) = resp.scripts.queues.join(&job.keys);
     let mut state = queue.0.lock();
     if state.jobs.len() >= WAITING_MAX {
@@ -100,7 +100,7 @@ fn distinct_keys(jobs: &[Job]) -> Vec<Bytes> {
 }
 
 impl Queues {
-    fn join(&self, keys: &[Bytes]) -> (Arc<Queue>, Place<'_>) {
+    fn join(&self, keys: &[Bytes]) -> (Arc<Queue>, QueueRegistration<'_>) {
         let hashes: Vec<u64> = keys.iter().map(|key| xxh3_64(key)).collect();
         let mut by_key = self.0.lock();
         let existing = hashes.iter().find_map(|hash| by_key.get(hash));
@@ -109,11 +109,11 @@ impl Queues {
             by_key.entry(*hash).or_insert_with(|| (queue.clone(), 0)).1 += 1;
         }
         let queues = self;
-        (queue, Place { queues, hashes })
+        (queue, QueueRegistration { queues, hashes })
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueueRegistration<'_> {
     fn drop(&mut self) {
         let mut by_key = self.queues.0.lock();
         for hash in &self.hashes {

@@ -9,7 +9,7 @@ use crate::cluster::{concurrent::SHARDS_AT_ONCE, membership::caught_up::STABLE_F
 
 /// The pause after a transfer starts at `STABLE_FOR` and doubles this often, to 320 s.
 const DOUBLINGS_MAX: u32 = 6;
-/// The backoff starts anew after this long without a transfer.
+/// The backoff resets after this long without a transfer.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
 
 /// A shard, and the voter that should take it over.
