@@ -24,7 +24,7 @@ use crate::{
         log::{LogKept, ShardLog, SharedLog, pins::LogPins},
         majority_hash::MajorityHash,
         network::Network,
-        proposer::Proposer,
+        proposer::{Proposer, waves::ShardWaves},
         read_index::{ReadRounds, leader_proof::LeaderProof},
         snapshot,
         state_machine::{StateMachine, replay},
@@ -96,6 +96,7 @@ impl Replica {
         leader_clock.follow_pace();
         let pins = LogPins::new(clock.clone());
         let monitor = Arc::new(ReplicationMonitor::default());
+        let waves = Arc::new(ShardWaves::new(throttles.waves.clone()));
         let network = Network {
             peers: peers.clone(),
             state: state.clone(),
@@ -107,6 +108,7 @@ impl Replica {
             monitor: monitor.clone(),
             agreed: agreed.clone(),
             refuses_values: refuses_values.clone(),
+            waves: waves.clone(),
         };
         let machine = StateMachine::new(state.clone(), snapshots.clone(), events.clone())?;
         if log.first_index() > state.applied().index + 1 {
@@ -163,12 +165,7 @@ impl Replica {
         let replica = Arc::new(Self {
             shard,
             campaign,
-            proposer: Proposer::start(
-                &tasks,
-                raft.clone(),
-                leader_clock.clone(),
-                throttles.waves.clone(),
-            ),
+            proposer: Proposer::start(&tasks, raft.clone(), leader_clock.clone(), waves),
             forwarder: Forwarder::start(&tasks, to_leader),
             throttles,
             read_rounds: ReadRounds::start(&tasks, proof.clone()),

@@ -48,6 +48,7 @@ use super::{
     leadership::{LeaderClock, replication_monitor::ReplicationMonitor},
     log::pins::LogPins,
     majority_hash::MajorityHash,
+    proposer::waves::ShardWaves,
     snapshot::SnapshotError,
     state_machine::SnapshotData,
     types::{Types, Vote, entry_to, log_id_from, log_id_to, vote_from, vote_to},
@@ -97,6 +98,7 @@ pub(crate) struct Network {
     pub(crate) monitor: Arc<ReplicationMonitor>,
     pub(crate) agreed: Arc<MajorityHash>,
     pub(crate) refuses_values: Arc<AtomicBool>,
+    pub(crate) waves: Arc<ShardWaves>,
 }
 
 impl Network {
@@ -511,7 +513,9 @@ impl PeerClient {
     {
         let (network, target) = (self.network.clone(), self.target);
         let is_far = network.peers.is_in_another_region(target);
-        piggyback(input, |rpc| rpc.entries.is_empty())
+        let (waves, leader_clock) = (network.waves.clone(), network.leader_clock.clone());
+        let in_waves = move || waves.is_active(leader_clock.monotonic());
+        piggyback(input, |rpc| rpc.entries.is_empty(), in_waves)
             .map(move |rpc| {
                 let next = rpc.prev_log_id.as_ref().map_or(0, |prev| prev.index() + 1);
                 if network.peers.is_closed() {

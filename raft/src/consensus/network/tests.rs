@@ -202,6 +202,7 @@ impl Pair {
         let snapshots =
             snapshot::Sender::new(stores, scratch, Arc::new(()), space).expect("snapshots");
         let network = Network {
+            waves: Arc::new(ShardWaves::new(Arc::default())),
             agreed: Arc::default(),
             monitor: Arc::default(),
             refuses_values: Arc::default(),

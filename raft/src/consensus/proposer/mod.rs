@@ -30,7 +30,7 @@ use self::{
         respond_each,
     },
     spans::{EntrySpans, SpanHandle},
-    waves::{ShardWaves, WavePermit, Waves},
+    waves::{ShardWaves, WavePermit},
 };
 use super::{
     RaftHandle,
@@ -60,7 +60,7 @@ pub(crate) struct Proposer {
 /// Decides when the shard's entries are proposed: alone, or together with those of other shards.
 struct Pacing {
     pacer: Pacer,
-    waves: ShardWaves,
+    waves: Arc<ShardWaves>,
 }
 
 impl Pacing {
@@ -84,12 +84,12 @@ impl Proposer {
         tasks: &Tasks,
         raft: RaftHandle,
         leader_clock: Arc<LeaderClock>,
-        waves: Arc<Waves>,
+        waves: Arc<ShardWaves>,
     ) -> Self {
         let (queue, waiting) = CommandQueue::new();
         let pacing = Arc::new(Pacing {
             pacer: Pacer::default(),
-            waves: ShardWaves::new(waves),
+            waves,
         });
         let answering = tasks.clone();
         let run = propose_all(raft, leader_clock, pacing.clone(), waiting, answering);

@@ -15,12 +15,12 @@ use super::pacer::{HOLD_MAX, RETURNING_COMMANDS_MIN, SentEntry};
 
 /// The longest wait for answered callers. It is also at most twice their entry's queueing delay,
 /// because their next writes arrive only after the other nodes' waves.
-const RETURN_WAIT_MAX: Duration = Duration::from_millis(20);
+pub(crate) const RETURN_WAIT_MAX: Duration = Duration::from_millis(20);
 /// How long after its start a wave admits a shard whose proposer woke late.
 const LATE_JOIN: Duration = Duration::from_millis(1);
 
 /// One shard's handle to its node's waves. Times are on the monotonic clock.
-pub(super) struct ShardWaves {
+pub(crate) struct ShardWaves {
     waves: Arc<Waves>,
     id: u64,
     state: Mutex<ShardState>,
@@ -68,7 +68,7 @@ struct Wave {
 }
 
 impl ShardWaves {
-    pub(super) fn new(waves: Arc<Waves>) -> Self {
+    pub(crate) fn new(waves: Arc<Waves>) -> Self {
         let mut node = waves.state.lock();
         let id = node.next_id;
         node.next_id += 1;
@@ -81,7 +81,7 @@ impl ShardWaves {
     }
 
     /// Returns whether this shard's next entry belongs in a wave.
-    pub(super) fn is_active(&self, now: Duration) -> bool {
+    pub(crate) fn is_active(&self, now: Duration) -> bool {
         let crowded_until = self.state.lock().crowded_until;
         now < crowded_until && now < self.waves.state.lock().active_until
     }
