@@ -154,6 +154,22 @@ async fn nodes_are_replaced_forward_and_back_and_nobody_notices() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rolling_upgrade_of_sixteen_shards_fails_no_request() -> anyhow::Result<()> {
+    let level = level_of(TODAY).await?;
+    let (origin, configuration) = upstream().await?;
+    let setup = setup(earlier()?).shards(16).extra(configuration);
+    let mut cluster = setup.start().await?;
+    let mut applications = Applications::start(&cluster, origin).await?;
+    for node in 0..cluster.len() {
+        applications.go_on().await?;
+        replace(&mut cluster, node, TODAY).await?;
+    }
+    cluster.until_level(level as u32).await?;
+    applications.stop(&cluster).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lone_node_goes_on_with_what_an_earlier_one_wrote_and_back_unless_its_level_was_raised()
 -> anyhow::Result<()> {
     let earlier = earlier()?;
