@@ -1,0 +1,145 @@
+//! With distant voters or slow disks, a cluster keeps a running leader and replaces a crashed one
+//! within a bound.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use futures::future::try_join_all;
+use tokio::time::sleep;
+
+use super::{
+    NODES, all_but, leader, ms,
+    requests::{read, set, set_request, succeeded},
+    script,
+    writers::Writers,
+};
+use crate::world::{NodeId, Script, Setup, World};
+
+/// Several times the longest leader lease.
+const IDLE: Duration = Duration::from_secs(5);
+
+pub(super) fn distant_voters(setup: &mut Setup, world: World, round_trip: Duration) -> Script {
+    setup.plan.latency = round_trip / 2;
+    script(world, async move {
+        let took = timed_write(world, leader(world).await, "first").await?;
+        ensure!(took >= round_trip, "a write took only {took:?}");
+
+        // By then the leader has measured the round trip and adapted the timeouts.
+        sleep(IDLE).await;
+        without_an_election(world, serves_after_idling(world)).await?;
+        writes_are_pipelined(world, round_trip).await?;
+
+        let writers = Writers::new(world);
+        let steps = async {
+            writers.more(3).await;
+            let gap_max = round_trip * 10 + Duration::from_secs(1);
+            let crashed = crash_leader(world, &writers, gap_max).await?;
+            writers.check(all_but(crashed)[0]).await
+        };
+        writers.during(1, steps).await
+    })
+}
+
+pub(super) async fn slow_disks(
+    world: World,
+    sync_time: Duration,
+    gap_max: Duration,
+) -> anyhow::Result<()> {
+    for node in NODES {
+        world.slow_disk(node, Some(sync_time));
+    }
+    let took = timed_write(world, leader(world).await, "first").await?;
+    ensure!(took >= sync_time, "a write took only {took:?}");
+
+    let writers = Writers::new(world);
+    let steps = async {
+        for _ in 0..2 {
+            writers.more(4).await;
+            let writes = async {
+                writers.more(20).await;
+                Ok(())
+            };
+            without_an_election(world, writes).await?;
+            let crashed = crash_leader(world, &writers, gap_max).await?;
+            world.start(crashed).await;
+            writers.more(4).await;
+            writers.check(all_but(crashed)[0]).await?;
+        }
+        Ok(())
+    };
+    writers.during(4, steps).await
+}
+
+/// Crashes the leader, checks that writes resume within `gap_max`, and returns the crashed node.
+async fn crash_leader(
+    world: World,
+    writers: &Writers,
+    gap_max: Duration,
+) -> anyhow::Result<NodeId> {
+    let crashed = leader(world).await;
+    let crashed_at = world.time();
+    world.crash(&[crashed]).await;
+    writers.more(4).await;
+    let gap = writers.longest_gap_since(crashed_at);
+    ensure!(gap <= gap_max, "no write was acknowledged for {gap:?}");
+    Ok(crashed)
+}
+
+async fn without_an_election(
+    world: World,
+    steps: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    let term = || {
+        let nodes = NODES.into_iter().filter_map(|node| world.node(node));
+        let terms = nodes.filter_map(|node| Some(node.replicas.replica(0)?.term()));
+        terms.max()
+    };
+    let before = term();
+    steps.await?;
+    let after = term();
+    ensure!(
+        after == before,
+        "the term rose from {before:?} to {after:?} while the leader was running"
+    );
+    Ok(())
+}
+
+async fn serves_after_idling(world: World) -> anyhow::Result<()> {
+    for round in 0..3 {
+        sleep(IDLE).await;
+        let key = format!("idle/{round}");
+        timed_write(world, leader(world).await, &key).await?;
+        for node in NODES {
+            let answer = read(world, node, &key).await?;
+            ensure!(answer.value.is_some(), "n{node} lacks {key}");
+            let knows_leader = world.on(node, |node| async move {
+                Ok(node.replicas.replicas().all(|one| one.leader().is_some()))
+            });
+            ensure!(succeeded(knows_leader.await)?, "n{node} knows no leader");
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a write does not wait for the commit of the one just before it.
+async fn writes_are_pipelined(world: World, round_trip: Duration) -> anyhow::Result<()> {
+    let leader = leader(world).await;
+    let writes = (0..16).map(|number| async move {
+        sleep(ms(5) * number).await;
+        timed_write(world, leader, &format!("pipelined/{number}")).await
+    });
+    let mut took = try_join_all(writes).await?;
+    took.sort_unstable();
+    ensure!(
+        took[took.len() * 3 / 4] < round_trip * 3 / 2,
+        "with a round trip of {round_trip:?}, writes took {took:?}"
+    );
+    Ok(())
+}
+
+async fn timed_write(world: World, node: NodeId, key: &str) -> anyhow::Result<Duration> {
+    let reply = set(world, node, set_request(key, None)).await;
+    let took = reply.end.time - reply.start.time;
+    succeeded(reply)?;
+    Ok(took)
+}

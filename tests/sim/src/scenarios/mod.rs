@@ -1,0 +1,113 @@
+//! Named scenarios: scripted faults with exact limits on simulated time.
+
+mod clocks;
+mod failover;
+mod leaders;
+mod partitions;
+mod requests;
+mod writers;
+
+use std::time::Duration;
+
+use crate::world::{NodeId, Scenario, Script, World};
+
+pub(crate) const ALL: &[Scenario] = &[
+    Scenario {
+        name: "voters_80_ms_apart_fail_over",
+        build: |setup, world| failover::distant_voters(setup, world, ms(80)),
+    },
+    Scenario {
+        name: "voters_150_ms_apart_fail_over",
+        build: |setup, world| failover::distant_voters(setup, world, ms(150)),
+    },
+    Scenario {
+        name: "voters_300_ms_apart_fail_over",
+        build: |setup, world| failover::distant_voters(setup, world, ms(300)),
+    },
+    Scenario {
+        name: "syncs_of_400_ms_fail_over_within_6_s",
+        build: |_, world| script(world, failover::slow_disks(world, ms(400), ms(6_000))),
+    },
+    Scenario {
+        name: "syncs_of_1_s_fail_over_within_15_s",
+        build: |_, world| script(world, failover::slow_disks(world, ms(1_000), ms(15_000))),
+    },
+    Scenario {
+        name: "leaders_spread_again_after_a_restart",
+        build: leaders::spread_after_a_restart,
+    },
+    Scenario {
+        name: "leaders_spread_within_the_preferred_region",
+        build: leaders::spread_within_the_preferred_region,
+    },
+    Scenario {
+        name: "manual_transfer_suspends_balancing",
+        build: leaders::manual_transfer_suspends_balancing,
+    },
+    Scenario {
+        name: "stopping_node_hands_over_every_shard",
+        build: leaders::stopping_node_hands_over,
+    },
+    Scenario {
+        name: "one_clock_a_year_ahead_is_ignored",
+        build: |setup, world| clocks::one_wrong_clock(setup, world, clocks::YEAR_MS),
+    },
+    Scenario {
+        name: "one_clock_a_year_behind_is_ignored",
+        build: |setup, world| clocks::one_wrong_clock(setup, world, -clocks::YEAR_MS),
+    },
+    Scenario {
+        name: "time_advances_after_all_clocks_were_a_year_ahead",
+        build: |setup, world| clocks::all_clocks_corrected(setup, world, clocks::YEAR_MS),
+    },
+    Scenario {
+        name: "time_advances_after_all_clocks_were_an_hour_ahead",
+        build: |setup, world| clocks::all_clocks_corrected(setup, world, clocks::HOUR_MS),
+    },
+    Scenario {
+        name: "value_that_expired_during_an_outage_is_never_served",
+        build: |_, world| script(world, clocks::expiry_during_an_outage(world)),
+    },
+    Scenario {
+        name: "isolated_node_serves_reads_and_states_its_lag",
+        build: partitions::isolated_node,
+    },
+];
+
+/// The nodes of a scenario's default plan.
+const NODES: [NodeId; 3] = [0, 1, 2];
+/// The limit on waits whose length a scenario does not check.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// Reports the error of `steps` as a violation.
+fn script(world: World, steps: impl Future<Output = anyhow::Result<()>> + 'static) -> Script {
+    Box::pin(async move {
+        if let Err(error) = steps.await {
+            world.violation(format_args!("{error:#}"));
+        }
+    })
+}
+
+/// Waits for a leader of shard 0, and returns it.
+async fn leader(world: World) -> NodeId {
+    loop {
+        if let Some(leader) = world.leader(0) {
+            return leader;
+        }
+        let is_elected = || world.leader(0).is_some();
+        world.until("a leader", TIMEOUT, is_elected).await;
+    }
+}
+
+fn all_but(node: NodeId) -> Vec<NodeId> {
+    NODES.into_iter().filter(|&other| other != node).collect()
+}
+
+async fn transfer(world: World, via: NodeId, to: NodeId) -> anyhow::Result<()> {
+    let transferred = world.transfer_leader(via, to).await;
+    transferred.map_err(|error| anyhow::anyhow!("the transfer to n{to} failed: {error}"))
+}
