@@ -2,7 +2,7 @@
 .POSIX:
 .SUFFIXES:
 .PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
-.PHONY: test-examples test-frameworks bench-internals
+.PHONY: test-examples test-frameworks bench-internals sim sim-replay sim-search sim-mutants fuzz
 
 # One target directory for all checkouts and one profile for everything, so that RocksDB is compiled once.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -10,6 +10,15 @@ CARGO = CARGO_TARGET_DIR="$(TARGET)" cargo
 # The same features everywhere, or cargo would build the crates again.
 ALL = --locked --release --workspace --features holdfast-client/cli
 MEMORY = --locked --release --workspace --no-default-features --features holdfast-client/cli
+FORMAT_SIM = cargo fmt --manifest-path tests/sim/Cargo.toml --package holdfast-sim --package holdfast-fuzz
+
+# Set on the command line, as in `make sim SEED=7`.
+SEED =
+SCENARIO =
+MINUTES = 60
+MUTANTS =
+SECONDS = 300
+TARGETS =
 
 help:
 	@echo "make run             Run three nodes and a demo upstream in one process"
@@ -29,6 +38,11 @@ help:
 	@echo "make test-examples   Run the Go, Java and Node examples through leader kills; as root, install their tools"
 	@echo "make soak            Run the tests RUNS times (10), stopping at the first failure"
 	@echo "make torture         Run the fault tests for much longer"
+	@echo "make sim             Simulate the fixed seeds and scenarios, or one SEED or SCENARIO"
+	@echo "make sim-replay      Check that 100 seeds replay identically"
+	@echo "make sim-search      Simulate random seeds for MINUTES (60)"
+	@echo "make sim-mutants     Check that the simulation finds planted bugs; MUTANTS selects some"
+	@echo "make fuzz            Fuzz each parser for SECONDS (300); TARGETS selects some"
 	@echo "make bench           Compare with Valkey, etcd, nginx and Varnish; ARGS=--help lists the options"
 	@echo "make bench-capacity  Measure memory, disk and I/O at capacity; ARGS=--help lists the options"
 	@echo "make bench-internals Measure refreshes, regions, tracing and instruction counts"
@@ -91,6 +105,28 @@ torture: deps
 	HOLDFAST_CYCLES=$${HOLDFAST_CYCLES:-200} HOLDFAST_ENTRIES=$${HOLDFAST_ENTRIES:-1000000} \
 	HOLDFAST_KEYS=$${HOLDFAST_KEYS:-100000} $(CARGO) test $(ALL) --no-fail-fast --test system -- \
 	a_frozen_leader p9_ p1_acknowledged_write_survives a_tag_of_many_entries a_dead_upstream_of_thousands region_loss::
+	@HOLDFAST_CRASHES=all $(CARGO) test $(ALL) --lib -- tests::crash::
+
+sim:
+	@sh .ci/prepare demo
+	@if [ -n "$(SCENARIO)" ]; then seed="$(SEED)"; .ci/sim run scenario $(SCENARIO) $${seed:+--seed $$seed} $(ARGS); \
+	elif [ -n "$(SEED)" ]; then .ci/sim run run $(SEED) $(ARGS); \
+	else .ci/sim run check $(ARGS); fi
+
+sim-replay:
+	@sh .ci/prepare demo
+	@.ci/sim run replay $(ARGS)
+
+sim-search:
+	@sh .ci/prepare demo
+	@.ci/sim run search --minutes $(MINUTES) $(ARGS)
+
+sim-mutants:
+	@sh .ci/prepare demo
+	@.ci/sim mutants $(MUTANTS)
+
+fuzz:
+	@.ci/fuzz $(SECONDS) $(TARGETS)
 
 install: deps
 	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
@@ -101,11 +137,13 @@ verify: lint docs test
 
 fmt:
 	@cargo fmt --all --check
+	@$(FORMAT_SIM) --check
 
 clippy: deps
 	@$(CARGO) clippy $(ALL) --all-targets -- -D warnings
 	@$(CARGO) clippy $(ALL) --test upgrade -- -D warnings
 	@$(CARGO) clippy $(MEMORY) --features holdfast-client/tower --all-targets -- -D warnings
+	@.ci/sim clippy
 
 lint: fmt clippy tools linters
 	@.ci/lint
@@ -119,6 +157,7 @@ docs: deps
 fix: deps
 	@$(CARGO) clippy --fix --allow-dirty --allow-staged --release --workspace --features holdfast-client/cli --all-targets
 	@cargo fmt --all
+	@$(FORMAT_SIM)
 
 golden: deps tools
 	@HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --test deploy

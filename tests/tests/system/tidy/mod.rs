@@ -151,13 +151,17 @@ fn nothing_is_left_unfinished() {
 
 /// The workspace's lint is `deny`, which an attribute can override.
 #[test]
-fn only_the_allocators_allow_unsafe_code() {
+fn only_listed_files_allow_unsafe_code() {
+    const ALLOWED: [&str; 2] = [
+        "node/src/cli/allocators.rs",
+        "tests/sim/src/machine/determinism.rs",
+    ];
     let is_override = |line: &str| line.contains("unsafe_code") && !line.starts_with("#![forbid(");
     assert_none(
-        "unsafe code is allowed outside node/src/cli/allocators.rs",
+        "unsafe code is allowed outside the allocators and the simulated clock",
         sources_outside_tidy()
             .iter()
-            .filter(|source| !source.is_in(&["node/src/cli/allocators.rs"]))
+            .filter(|source| !source.is_in(&ALLOWED))
             .flat_map(|source| source.find(is_override)),
     );
 }
