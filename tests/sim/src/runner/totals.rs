@@ -1,0 +1,138 @@
+//! Adds up the reports of many runs, and fails a set of seeds that exercised too little.
+
+use std::collections::BTreeMap;
+
+use super::{Case, Report};
+use crate::{workloads, world::FaultKind};
+
+/// Smaller sets of seeds vary too much to be held to the minimums.
+const SEEDS_MIN: u64 = 40;
+/// The least that the counters of the cluster must reach per 10 seeds. Each fault kind needs 1.
+const MINIMUMS: &[(&str, u64)] = &[
+    ("requests.ok", 2000),
+    ("cluster.elections", 30),
+    ("cluster.equal_hashes", 1000),
+    ("cluster.lost_writes", 1),
+    ("cluster.removals", 1),
+    ("cluster.snapshots", 2),
+];
+
+#[derive(Default)]
+pub(super) struct Totals {
+    seeds: u64,
+    scenarios: u64,
+    simulated_ms: u64,
+    /// The number of seeds that ran each workload.
+    workloads: BTreeMap<String, u64>,
+    /// Covers only seeds, so that scenarios cannot make up for a weak nemesis.
+    counts: BTreeMap<String, u64>,
+    failures: Vec<Case>,
+}
+
+impl Totals {
+    pub(super) fn add(&mut self, case: &Case, report: Report) {
+        if !report.has_passed() {
+            self.failures.push(case.clone());
+        }
+        self.simulated_ms += report.simulated_ms;
+        if matches!(case, Case::Scenario { .. }) {
+            self.scenarios += 1;
+            return;
+        }
+        self.seeds += 1;
+        for name in report.workloads {
+            *self.workloads.entry(name).or_default() += 1;
+        }
+        for (name, count) in report.counts {
+            *self.counts.entry(name).or_default() += count;
+        }
+    }
+
+    pub(super) fn seeds(&self) -> u64 {
+        self.seeds
+    }
+
+    pub(super) fn count(&self, name: &str) -> u64 {
+        self.counts.get(name).copied().unwrap_or(0)
+    }
+
+    pub(super) fn has_failure(&self) -> bool {
+        !self.failures.is_empty()
+    }
+
+    pub(super) fn summary(&self) -> String {
+        format!(
+            "{} seeds, {} scenarios, {} simulated seconds, {} failed",
+            self.seeds,
+            self.scenarios,
+            self.simulated_ms / 1000,
+            self.failures.len()
+        )
+    }
+
+    /// Prints the counts and the failures, and returns whether the set passed.
+    pub(super) fn conclude(mut self) -> bool {
+        for (name, count) in &self.counts {
+            println!("{count:>12}  {name}");
+        }
+        for (name, seeds) in &self.workloads {
+            println!("{seeds:>12}  seeds with {name}");
+        }
+        println!("{}", self.summary());
+        let shortfalls = self.shortfalls();
+        for shortfall in &shortfalls {
+            println!("FAILED: {shortfall}");
+        }
+        self.failures.sort_by_key(Case::seed);
+        let is_seed = |case: &&Case| matches!(case, Case::Seed { .. });
+        if let Some(first) = self.failures.iter().find(is_seed) {
+            println!("first failing seed: {}", first.seed());
+        }
+        for case in &self.failures {
+            println!("{case}");
+        }
+        shortfalls.is_empty() && self.failures.is_empty()
+    }
+
+    /// Describes each counter that is below its minimum.
+    fn shortfalls(&self) -> Vec<String> {
+        if self.seeds < SEEDS_MIN {
+            return Vec::new();
+        }
+        let runs = |name: &str| self.workloads.get(name).copied().unwrap_or(0);
+        let mut minimums = Vec::new();
+        for workload in workloads::ALL {
+            let each = workload.minimums.iter();
+            minimums.extend(each.map(|&(name, least)| (name, least * runs(workload.name))));
+        }
+        // A single workload need not have upstreams, nor write enough to cause snapshots.
+        if self.workloads.len() != 1 {
+            let faults = FaultKind::ALL.iter().map(|kind| (kind.counter(), 1));
+            let each = faults.chain(MINIMUMS.iter().copied());
+            minimums.extend(each.map(|(name, least)| (name, least * self.seeds)));
+        }
+        let shortfall = |(name, tenfold): (&str, u64)| {
+            let (count, least) = (self.count(name), tenfold / 10);
+            (count < least).then(|| format!("`{name}` is {count}, below the minimum of {least}"))
+        };
+        minimums.into_iter().filter_map(shortfall).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passing_seeds_without_faults_or_requests_fail_the_set() {
+        let mut totals = Totals::default();
+        for seed in 0..SEEDS_MIN {
+            let workload = None;
+            totals.add(&Case::Seed { seed, workload }, Report::default());
+        }
+        let shortfalls = totals.shortfalls().join("\n");
+        assert!(shortfalls.contains("`faults.crash` is 0"), "{shortfalls}");
+        assert!(shortfalls.contains("`requests.ok` is 0"), "{shortfalls}");
+        assert!(!totals.has_failure() && !totals.conclude());
+    }
+}

@@ -1,0 +1,59 @@
+//! The workloads that a seed chooses from. Each drives one feature and checks its guarantees.
+
+pub(crate) mod eviction;
+pub(crate) mod expiry;
+pub(crate) mod invalidation;
+mod key_group;
+pub(crate) mod leases;
+pub(crate) mod registers;
+pub(crate) mod sessions;
+pub(crate) mod transactions;
+pub(crate) mod upstream;
+pub(crate) mod watches;
+
+use std::rc::Rc;
+
+use crate::world::{Script, Setup, Workload, World};
+
+pub(crate) const ALL: &[Registration] = &[
+    Registration::of::<registers::Registers>(),
+    Registration::of::<sessions::Sessions>(),
+    Registration::of::<transactions::Transactions>(),
+    Registration::of::<expiry::Expiry>(),
+    Registration::of::<invalidation::Invalidation>(),
+    Registration::of::<leases::Leases>(),
+    Registration::of::<watches::Watches>(),
+    Registration::of::<upstream::Upstream>(),
+    Registration::of::<eviction::Eviction>(),
+];
+
+/// A [`Workload`] without its type.
+pub(crate) struct Registration {
+    pub(crate) name: &'static str,
+    pub(crate) minimums: &'static [(&'static str, u64)],
+    pub(crate) build: fn(&mut Setup, World) -> Phases,
+}
+
+pub(crate) struct Phases {
+    pub(crate) run: Script,
+    pub(crate) verify: Script,
+}
+
+impl Registration {
+    const fn of<W: Workload>() -> Self {
+        Self {
+            name: W::NAME,
+            minimums: W::MINIMUMS,
+            build: build::<W>,
+        }
+    }
+}
+
+fn build<W: Workload>(setup: &mut Setup, world: World) -> Phases {
+    let workload = Rc::new(W::new(setup, world));
+    let verifier = workload.clone();
+    Phases {
+        run: Box::pin(async move { workload.run(world).await }),
+        verify: Box::pin(async move { verifier.verify(world).await }),
+    }
+}

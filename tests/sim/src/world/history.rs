@@ -1,0 +1,173 @@
+//! The history of faults, which checks consult when a guarantee holds only without them.
+
+use std::{
+    cell::{Cell, RefCell},
+    fmt::Display,
+    time::Duration,
+};
+
+use tokio::sync::oneshot;
+
+use super::{Moment, NodeId, World};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum FaultKind {
+    /// A power loss or `kill -9`.
+    Crash,
+    /// A graceful stop.
+    Restart,
+    Partition,
+    OneWayPartition,
+    Delay,
+    /// Open connections are reset, and the bytes in flight are lost.
+    Reset,
+    SlowDisk,
+    FullDisk,
+    /// Never ends, because log time can stay ahead after the clock is corrected.
+    ClockStep,
+    Membership,
+    Transfer,
+    UpstreamOutage,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Fault {
+    pub(crate) kind: FaultKind,
+    pub(crate) nodes: Vec<NodeId>,
+    pub(crate) start: Moment,
+    pub(crate) end: Option<Moment>,
+}
+
+/// How all upstreams respond.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UpstreamHealth {
+    Up,
+    Slow(Duration),
+    /// Calls fail at once.
+    Down,
+    /// Calls never return.
+    Hung,
+}
+
+thread_local! {
+    static FAULTS: RefCell<Vec<Fault>> = RefCell::default();
+    static UPSTREAM_HEALTH: Cell<UpstreamHealth> = const { Cell::new(UpstreamHealth::Up) };
+    /// The smallest and the largest offset of any wall clock so far, in milliseconds.
+    static CLOCK_OFFSETS: Cell<(i64, i64)> = const { Cell::new((0, 0)) };
+    static AWAIT_ACK: RefCell<Vec<oneshot::Sender<NodeId>>> = RefCell::default();
+}
+
+impl FaultKind {
+    pub(crate) const ALL: &'static [Self] = &[
+        Self::Crash,
+        Self::Restart,
+        Self::Partition,
+        Self::OneWayPartition,
+        Self::Delay,
+        Self::Reset,
+        Self::SlowDisk,
+        Self::FullDisk,
+        Self::ClockStep,
+        Self::Membership,
+        Self::Transfer,
+        Self::UpstreamOutage,
+    ];
+
+    /// Returns the name of the counter of these faults.
+    pub(crate) fn counter(self) -> &'static str {
+        match self {
+            Self::Crash => "faults.crash",
+            Self::Restart => "faults.restart",
+            Self::Partition => "faults.partition",
+            Self::OneWayPartition => "faults.one_way_partition",
+            Self::Delay => "faults.delay",
+            Self::Reset => "faults.reset",
+            Self::SlowDisk => "faults.slow_disk",
+            Self::FullDisk => "faults.full_disk",
+            Self::ClockStep => "faults.clock_step",
+            Self::Membership => "faults.membership",
+            Self::Transfer => "faults.transfer",
+            Self::UpstreamOutage => "faults.upstream_outage",
+        }
+    }
+}
+
+impl World {
+    pub(crate) fn faults(self) -> Vec<Fault> {
+        FAULTS.with_borrow(Vec::clone)
+    }
+
+    /// Returns true if a fault of one of these kinds overlapped the interval.
+    pub(crate) fn disturbed(self, from: Duration, to: Duration, kinds: &[FaultKind]) -> bool {
+        let overlaps = |fault: &Fault| {
+            kinds.contains(&fault.kind)
+                && fault.start.time <= to
+                && fault.end.is_none_or(|end| end.time >= from)
+        };
+        FAULTS.with_borrow(|faults| faults.iter().any(overlaps))
+    }
+
+    pub(crate) fn begin_fault(self, kind: FaultKind, nodes: &[NodeId], what: impl Display) {
+        self.trace(format_args!("fault {kind:?} {nodes:?}: {what}"));
+        self.count(kind.counter());
+        let fault = Fault {
+            kind,
+            nodes: nodes.to_vec(),
+            start: self.now(),
+            end: None,
+        };
+        FAULTS.with_borrow_mut(|faults| faults.push(fault));
+    }
+
+    /// Ends the open faults of these kinds: those on `node`, or all of them.
+    pub(crate) fn end_faults(self, kinds: &[FaultKind], node: Option<NodeId>) {
+        let now = self.now();
+        FAULTS.with_borrow_mut(|faults| {
+            for fault in faults {
+                let is_selected = kinds.contains(&fault.kind)
+                    && node.is_none_or(|node| fault.nodes.contains(&node));
+                if is_selected && fault.end.is_none() {
+                    fault.end = Some(now);
+                    self.trace(format_args!("end of {:?} {:?}", fault.kind, fault.nodes));
+                }
+            }
+        });
+    }
+
+    pub(crate) fn upstream_health(self) -> UpstreamHealth {
+        UPSTREAM_HEALTH.get()
+    }
+
+    pub(crate) fn set_upstream_health(self, health: UpstreamHealth) {
+        UPSTREAM_HEALTH.set(health);
+        self.end_faults(&[FaultKind::UpstreamOutage], None);
+        if health != UpstreamHealth::Up {
+            self.begin_fault(FaultKind::UpstreamOutage, &[], format_args!("{health:?}"));
+        }
+    }
+
+    /// Returns the largest difference so far between any two wall clocks, counting true time.
+    pub(crate) fn clock_spread(self) -> Duration {
+        let (min, max) = CLOCK_OFFSETS.get();
+        Duration::from_millis(max.abs_diff(min))
+    }
+
+    pub(crate) fn record_clock_offset(self, offset_ms: i64) {
+        let (min, max) = CLOCK_OFFSETS.get();
+        CLOCK_OFFSETS.set((min.min(offset_ms), max.max(offset_ms)));
+    }
+
+    /// Reports that `node` has just acknowledged a write, so that a fault can follow at once.
+    pub(crate) fn acknowledged(self, node: NodeId) {
+        for waiter in AWAIT_ACK.take() {
+            _ = waiter.send(node);
+        }
+    }
+
+    /// Waits for the next acknowledged write, and returns the node that acknowledged it.
+    pub(crate) async fn next_acknowledgement(self, timeout: Duration) -> Option<NodeId> {
+        let (sender, receiver) = oneshot::channel();
+        AWAIT_ACK.with_borrow_mut(|waiters| waiters.push(sender));
+        tokio::time::timeout(timeout, receiver).await.ok()?.ok()
+    }
+}

@@ -1,0 +1,115 @@
+//! Samples the replicas throughout a run. A term has at most one leader, and all replicas have the
+//! same state hash at the same log index, also across restarts.
+
+use std::{cell::RefCell, collections::BTreeMap};
+
+use holdfast_raft::Replica;
+
+use super::{Node, NodeId, World};
+
+/// A hash reads the whole state, so only every this many indexes are compared while clients write.
+const HASH_INTERVAL: u64 = 8;
+
+#[derive(Default)]
+struct Monitor {
+    compares_every_index: bool,
+    /// By shard and term.
+    leaders: BTreeMap<(u32, u64), NodeId>,
+    /// The first hash seen and its node, by shard and index.
+    hashes: BTreeMap<(u32, u64), (u64, NodeId)>,
+    /// By node and shard.
+    replicas: BTreeMap<(NodeId, u32), Sample>,
+}
+
+#[derive(Default)]
+struct Sample {
+    applied: u64,
+    is_installing: bool,
+    /// The last index at which the hash matched that of another node.
+    compared: u64,
+}
+
+thread_local! {
+    static MONITOR: RefCell<Monitor> = RefCell::default();
+}
+
+impl World {
+    /// Checks every running replica. Call it between steps.
+    pub(crate) fn sample_replicas(self) {
+        MONITOR.with_borrow_mut(|monitor| {
+            for id in 0..self.plan().node_count() {
+                let Some(node) = self.node(id) else {
+                    continue;
+                };
+                for replica in node.replicas.replicas() {
+                    monitor.check_leader(self, id, replica);
+                    monitor.check_state(self, id, &node, replica);
+                }
+            }
+        });
+    }
+
+    pub(super) fn compare_every_index(self, is_enabled: bool) {
+        MONITOR.with_borrow_mut(|monitor| monitor.compares_every_index = is_enabled);
+    }
+
+    /// Returns the last index at which a replica's state hash matched that of another node.
+    pub(super) fn compared_index(self, node: NodeId, shard: u32) -> u64 {
+        MONITOR.with_borrow(|monitor| {
+            let sample = monitor.replicas.get(&(node, shard));
+            sample.map_or(0, |sample| sample.compared)
+        })
+    }
+}
+
+impl Monitor {
+    fn check_leader(&mut self, world: World, id: NodeId, replica: &Replica) {
+        let (shard, Some(term)) = (replica.shard(), replica.leads()) else {
+            return;
+        };
+        match self.leaders.insert((shard, term), id) {
+            None => {
+                world.trace(format_args!("n{id} leads shard {shard} in term {term}"));
+                world.count("cluster.elections");
+            }
+            Some(other) if other != id => world.violation(format_args!(
+                "n{other} and n{id} both lead shard {shard} in term {term}"
+            )),
+            Some(_) => {}
+        }
+    }
+
+    fn check_state(&mut self, world: World, id: NodeId, node: &Node, replica: &Replica) {
+        let shard = replica.shard();
+        if replica.is_diverged() {
+            world.violation(format_args!("shard {shard} of n{id} has diverged"));
+        }
+        let sample = self.replicas.entry((id, shard)).or_default();
+        let was_installing = std::mem::replace(&mut sample.is_installing, replica.is_installing());
+        if sample.is_installing && !was_installing {
+            world.trace(format_args!("n{id} installs a snapshot of shard {shard}"));
+            world.count("cluster.snapshots");
+        }
+        let applied = replica.applied().index;
+        let is_due = self.compares_every_index || applied.is_multiple_of(HASH_INTERVAL);
+        if sample.is_installing || sample.applied == applied || !is_due {
+            return;
+        }
+        let Some((index, hash)) = node.state_hash(shard) else {
+            return;
+        };
+        sample.applied = index;
+        let (expected, other) = *self.hashes.entry((shard, index)).or_insert((hash, id));
+        if hash != expected {
+            world.violation(format_args!(
+                "at index {index} of shard {shard}, n{id} has the state hash {hash:x} and n{other} had {expected:x}"
+            ));
+        } else if other != id {
+            world.count("cluster.equal_hashes");
+            for node in [id, other] {
+                let sample = self.replicas.entry((node, shard)).or_default();
+                sample.compared = sample.compared.max(index);
+            }
+        }
+    }
+}
