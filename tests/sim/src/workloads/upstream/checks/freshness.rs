@@ -1,0 +1,111 @@
+//! P6: an answer's age, lifetime and state agree with true time, the policy and the request.
+
+use std::time::Duration;
+
+use holdfast_proto::v1::{Answer, State};
+
+use super::{Checker, Producer};
+use crate::workloads::upstream::{
+    history::{Change, Read, ReadMode},
+    profiles::{MIN_REFRESH_INTERVAL, TTL, TTL_JITTER},
+};
+
+/// The error of a lifetime that is computed from whole milliseconds.
+const ROUNDING: Duration = Duration::from_millis(3);
+
+impl Checker<'_> {
+    /// Checks an answer on the assumption that it comes from `producer`.
+    pub(super) fn check_freshness(
+        &self,
+        read: &Read,
+        answer: &Answer,
+        producer: Producer<'_>,
+    ) -> Result<(), String> {
+        let tolerance = (self.tolerance)(producer.start, read.end);
+        let age = Duration::from_millis(answer.age_ms);
+        let age_min = read.start.saturating_sub(producer.end);
+        let age_max = read.end.saturating_sub(producer.start);
+        let was_awaited = age_min <= tolerance.commit;
+        let is_accepted = match read.mode {
+            ReadMode::NoCache => false,
+            ReadMode::MaxAge(max_age) => age <= max_age,
+            ReadMode::Plain | ReadMode::OnlyIfCached | ReadMode::AsyncMiss => true,
+        };
+        // A value that could not be stored has no lifetime.
+        let is_unstored =
+            !answer.stored && answer.state() == State::Fresh && answer.ttl_ms == Some(0);
+        if (is_unstored || !is_accepted) && !was_awaited {
+            return Err(format!(
+                "the read needs a new value, and got one from {age_min:?} earlier"
+            ));
+        }
+        if is_unstored {
+            return Ok(());
+        }
+        if age + tolerance.clock < age_min || age > age_max + tolerance.clock {
+            return Err(format!(
+                "the true age is between {age_min:?} and {age_max:?}"
+            ));
+        }
+        let ttl_ms = answer.ttl_ms.ok_or("the value never becomes stale")?;
+        self.check_lifetime(read, answer.age_ms.saturating_add_signed(ttl_ms), producer)?;
+
+        let (while_revalidate, if_error) = match answer.state() {
+            State::Negative => (TTL, Duration::ZERO),
+            _ => (
+                self.profile.stale_while_revalidate,
+                self.profile.stale_if_error,
+            ),
+        };
+        let overdue = Duration::from_millis(ttl_ms.min(0).unsigned_abs());
+        // A read that waits may get a value that has expired in the meantime.
+        let has_waited = read.end > read.start;
+        let grace = if has_waited {
+            read.end - read.start + tolerance.commit + tolerance.clock
+        } else {
+            Duration::ZERO
+        };
+        if overdue.saturating_sub(grace) >= while_revalidate.max(if_error) {
+            return Err("an expired value was served".to_owned());
+        }
+        let is_true = match answer.state() {
+            State::Fresh => ttl_ms > 0,
+            State::Stale => ttl_ms <= 0 && (overdue < while_revalidate || has_waited),
+            State::StaleOnError => ttl_ms <= 0 && overdue >= while_revalidate,
+            state => state == State::Negative,
+        };
+        if !is_true {
+            return Err("the state contradicts the time to live".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Checks the time from a value's fetch until it becomes stale.
+    fn check_lifetime(
+        &self,
+        read: &Read,
+        lifetime_ms: u64,
+        producer: Producer<'_>,
+    ) -> Result<(), String> {
+        let lifetime = Duration::from_millis(lifetime_ms);
+        // After a slow fetch, a value stays fresh until it may be refreshed.
+        let took = producer
+            .fetch
+            .map_or(Duration::ZERO, |_| producer.end - producer.start);
+        let longest = TTL.max(took + MIN_REFRESH_INTERVAL) + ROUNDING;
+        let may_be_invalidated = self.history.writes.iter().any(|write| {
+            write.change == Change::Invalidate
+                && write.start <= read.end
+                && write
+                    .revision
+                    .is_none_or(|revision| revision > producer.revision)
+        });
+        let shortest = TTL.mul_f64(1.0 - TTL_JITTER) - ROUNDING;
+        if lifetime > longest || lifetime < shortest && !may_be_invalidated {
+            return Err(format!(
+                "the value is fresh for {lifetime:?}, but the TTL is {TTL:?}"
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,227 @@
+//! Checks one key's history against the guarantees P2 to P7 of `docs/consistency.md`, and against
+//! failover mode's.
+//!
+//! Fencing is judged by revisions, so it is exact at every consistency level. Only `freshness` and the
+//! bound on a read's duration need a tolerance.
+
+mod freshness;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use holdfast_proto::{
+    Revision, reason,
+    v1::{Answer, Consistency, State},
+};
+
+use super::{
+    history::{Change, Fetch, KeyHistory, Read, ReadMode, Response, Role, Write},
+    profiles::{Profile, SOFT_TIMEOUT},
+};
+
+pub(super) struct Checker<'a> {
+    pub(super) profile: Profile,
+    pub(super) history: &'a KeyHistory,
+    /// Returns the tolerance for an interval.
+    pub(super) tolerance: &'a dyn Fn(Duration, Duration) -> Tolerance,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Tolerance {
+    /// The largest error of a reported age.
+    pub(super) clock: Duration,
+    /// How long after the upstream's response a reader can still join its fetch.
+    pub(super) commit: Duration,
+    /// The longest local read; `None` if the disk is faulty.
+    pub(super) disk_read: Option<Duration>,
+}
+
+/// A fetch or Set that may have produced an answer. A value has several if it was revalidated.
+#[derive(Debug, Clone, Copy)]
+struct Producer<'a> {
+    start: Duration,
+    end: Duration,
+    /// It came after the writes up to this revision.
+    revision: Revision,
+    /// `None` for a Set.
+    fetch: Option<&'a Fetch>,
+}
+
+impl Checker<'_> {
+    /// Returns the first violation.
+    pub(super) fn check(&self) -> Result<(), String> {
+        self.check_fetches()?;
+        self.history.reads.iter().try_for_each(|read| {
+            let checked = self
+                .check_availability(read)
+                .and_then(|()| self.check_answer(read));
+            checked.map_err(|violation| format!("{violation}; {read}"))
+        })
+    }
+
+    /// Counts the successful fetches that a write overtook, which is when fencing matters.
+    pub(super) fn raced_fetches(&self) -> u64 {
+        let is_raced = |fetch: &&Fetch| {
+            let overtakes = |write: &Write| {
+                write.revision > Some(fetch.revision) && Some(write.end) < fetch.end
+            };
+            fetch.response != Response::Failed && self.history.writes.iter().any(overtakes)
+        };
+        self.history.fetches.iter().filter(is_raced).count() as u64
+    }
+
+    /// P5: one fetch at a time per term, or per node in failover mode, and none by any other node.
+    fn check_fetches(&self) -> Result<(), String> {
+        let fetches = &self.history.fetches;
+        for (index, fetch) in fetches.iter().enumerate() {
+            let (node, role, start) = (fetch.node, fetch.role, fetch.start);
+            if role == Role::Follower {
+                return Err(format!(
+                    "n{node} fetched at {start:?}, neither as leader nor in failover mode"
+                ));
+            }
+            let overlaps = |earlier: &&Fetch| {
+                earlier.role == role
+                    && (role != Role::Failover || earlier.node == node)
+                    && earlier.end.is_none_or(|end| end > start)
+            };
+            if let Some(earlier) = fetches[..index].iter().find(overlaps) {
+                return Err(format!(
+                    "n{node} fetched at {start:?} as {role:?}, during the fetch that n{} started at {:?}",
+                    earlier.node, earlier.start
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// P2, P3 and P7: a replica that has a value serves it without delay, whatever else has failed.
+    fn check_availability(&self, read: &Read) -> Result<(), String> {
+        if read.consistency != Consistency::Local {
+            return Ok(());
+        }
+        let lacks_leader = read
+            .result
+            .as_ref()
+            .is_err_and(|why| why == reason::NO_LEADER);
+        if read.is_failing_over && lacks_leader {
+            return Err("a node in failover mode did not fetch for itself".to_owned());
+        }
+        let has_value = read.applied.zip(self.first_value());
+        if !self.profile.retains_values()
+            || has_value.is_none_or(|(applied, first)| applied < first)
+            || matches!(read.mode, ReadMode::NoCache | ReadMode::MaxAge(_))
+        {
+            return Ok(());
+        }
+        let Some(disk_read) = (self.tolerance)(read.start, read.end).disk_read else {
+            return Ok(());
+        };
+        if read.answer().is_none_or(|answer| answer.value.is_none()) {
+            return Err("a stored value was not served".to_owned());
+        }
+        let may_wait = self.profile.stale_while_revalidate < self.profile.stale_if_error;
+        let limit = disk_read
+            + if may_wait {
+                SOFT_TIMEOUT
+            } else {
+                Duration::ZERO
+            };
+        if read.end - read.start > limit {
+            return Err(format!("a read of a stored value took more than {limit:?}"));
+        }
+        Ok(())
+    }
+
+    /// Returns the earliest revision at which the key is known to have had a value.
+    fn first_value(&self) -> Option<Revision> {
+        let answers = self.history.reads.iter().filter_map(Read::answer);
+        let stored = answers.filter(|answer| answer.stored && answer.value.is_some());
+        stored.map(|answer| answer.version).min()
+    }
+
+    fn check_answer(&self, read: &Read) -> Result<(), String> {
+        let Ok((answer, position)) = &read.result else {
+            return Ok(());
+        };
+        if matches!(answer.state(), State::Miss | State::Placeholder) {
+            return Ok(());
+        }
+        let mut producers = self.producers(read, answer);
+        if producers.is_empty() {
+            return Err("no fetch or Set that this read may see produced its answer".to_owned());
+        }
+        if let Some((write, revision)) = self.fence(read, answer, *position) {
+            producers.retain(|producer| producer.revision >= revision);
+            if producers.is_empty() {
+                return Err(format!(
+                    "the answer was fetched or set before {} at revision {revision}",
+                    write.change
+                ));
+            }
+        }
+        // Any one producer may explain the answer. Report why the latest does not.
+        let mut result = Ok(());
+        for producer in producers {
+            result = self.check_freshness(read, answer, producer);
+            if result.is_ok() {
+                break;
+            }
+        }
+        result
+    }
+
+    fn producers(&self, read: &Read, answer: &Answer) -> Vec<Producer<'_>> {
+        let response = answer
+            .value
+            .clone()
+            .map_or(Response::NotFound, Response::Value);
+        // What failover mode fetches is never stored, and serves only its node's weaker reads.
+        let sees_overlay = !answer.stored && read.consistency == Consistency::Local;
+        let fetches = self.history.fetches.iter().filter_map(|fetch| {
+            let end = fetch.end.filter(|&end| end <= read.end)?;
+            let is_visible =
+                fetch.role != Role::Failover || sees_overlay && fetch.node == read.node;
+            (is_visible && fetch.response == response).then_some(Producer {
+                start: fetch.start,
+                end,
+                revision: fetch.revision,
+                fetch: Some(fetch),
+            })
+        });
+        let sets = self.history.writes.iter().filter(|write| {
+            matches!(&write.change, Change::Set(value) if answer.value.as_ref() == Some(value))
+                && write
+                    .revision
+                    .is_none_or(|revision| revision == answer.version)
+        });
+        let sets = sets.map(|write| Producer {
+            start: write.start,
+            // A Set with an unknown outcome may take effect at any time.
+            end: write.revision.map_or(read.end, |_| write.end),
+            revision: answer.version,
+            fetch: None,
+        });
+        fetches.chain(sets).collect()
+    }
+
+    /// P4: returns the latest write that the answer's producer must not predate.
+    fn fence(
+        &self,
+        read: &Read,
+        answer: &Answer,
+        position: Revision,
+    ) -> Option<(&Write, Revision)> {
+        let is_fresh = answer.state() == State::Fresh || answer.ttl_ms.is_some_and(|ttl| ttl > 0);
+        let fences = self.history.writes.iter().filter_map(|write| {
+            let revision = write.revision?;
+            let is_reflected = revision <= position
+                || read.consistency == Consistency::Linearizable && write.end < read.start;
+            // An invalidated value is still served, but not as fresh.
+            let hides_older = is_fresh || write.change != Change::Invalidate;
+            (revision <= answer.version || is_reflected && hides_older).then_some((write, revision))
+        });
+        fences.max_by_key(|&(_, revision)| revision)
+    }
+}

@@ -1,0 +1,161 @@
+//! The checker accepts small correct histories and rejects one mistake of each kind.
+
+use bytes::Bytes;
+
+use super::*;
+use crate::workloads::upstream::profiles::PROFILES;
+
+const VALUE: Bytes = Bytes::from_static(b"value");
+
+fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// A fetch at revision 1 that is stored as version 2, and a fresh read of it.
+fn history() -> KeyHistory {
+    let fetch = Fetch {
+        key: "key".to_owned(),
+        node: 0,
+        role: Role::Leader { term: 1 },
+        revision: 1,
+        start: ms(100),
+        end: Some(ms(200)),
+        response: Response::Value(VALUE),
+    };
+    let answer = Answer {
+        value: Some(VALUE),
+        state: State::Fresh.into(),
+        version: 2,
+        age_ms: 700,
+        ttl_ms: Some(300),
+        stored: true,
+        ..Answer::default()
+    };
+    let read = Read {
+        node: 1,
+        consistency: Consistency::Local,
+        mode: ReadMode::Plain,
+        start: ms(800),
+        end: ms(800),
+        applied: Some(2),
+        is_failing_over: false,
+        result: Ok((answer, 2)),
+    };
+    KeyHistory {
+        fetches: vec![fetch],
+        writes: Vec::new(),
+        reads: vec![read],
+    }
+}
+
+fn write(change: Change, revision: Revision) -> Write {
+    Write {
+        change,
+        start: ms(140),
+        end: ms(150),
+        revision: Some(revision),
+    }
+}
+
+fn response(history: &mut KeyHistory) -> &mut (Answer, Revision) {
+    history.reads[0].result.as_mut().unwrap()
+}
+
+fn check(edit: impl FnOnce(&mut KeyHistory)) -> Result<(), String> {
+    let mut history = history();
+    edit(&mut history);
+    let tolerance = Tolerance {
+        clock: ms(50),
+        commit: ms(50),
+        disk_read: Some(ms(10)),
+    };
+    let checker = Checker {
+        profile: PROFILES[0],
+        history: &history,
+        tolerance: &|_, _| tolerance,
+    };
+    checker.check()
+}
+
+#[track_caller]
+fn assert_rejected(expected: &str, edit: impl FnOnce(&mut KeyHistory)) {
+    let violation = check(edit).unwrap_err();
+    assert!(violation.contains(expected), "{violation}");
+}
+
+#[test]
+fn fetch_may_not_overwrite_a_later_write() {
+    for change in [
+        Change::Set(Bytes::new()),
+        Change::Delete,
+        Change::Invalidate,
+    ] {
+        assert_eq!(
+            check(|history| history.writes.push(write(change.clone(), 1))),
+            Ok(())
+        );
+        assert_rejected("before", |history| {
+            history.writes.push(write(change, 2));
+            response(history).0.version = 3;
+        });
+    }
+}
+
+#[test]
+fn invalidated_value_is_fresh_only_on_a_lagging_replica() {
+    let invalidate = |history: &mut KeyHistory| history.writes.push(write(Change::Invalidate, 3));
+    assert_eq!(check(invalidate), Ok(()));
+    assert_rejected("before Invalidate", |history| {
+        invalidate(history);
+        response(history).1 = 3;
+    });
+    assert_rejected("before Invalidate", |history| {
+        invalidate(history);
+        history.reads[0].consistency = Consistency::Linearizable;
+    });
+}
+
+#[test]
+fn fetches_overlap_only_across_terms() {
+    let overlap = |role| {
+        move |history: &mut KeyHistory| {
+            let mut second = history.fetches[0].clone();
+            (second.role, second.start) = (role, ms(150));
+            history.fetches.push(second);
+        }
+    };
+    assert_eq!(check(overlap(Role::Leader { term: 2 })), Ok(()));
+    assert_rejected("during the fetch", overlap(Role::Leader { term: 1 }));
+    assert_rejected("neither as leader", overlap(Role::Follower));
+}
+
+#[test]
+fn overlay_value_is_not_stored() {
+    assert_rejected("no fetch or Set", |history| {
+        history.fetches[0].role = Role::Failover
+    });
+}
+
+#[test]
+fn labels_must_be_true() {
+    assert_rejected("true age", |history| response(history).0.age_ms = 100);
+    assert_rejected("fresh for", |history| {
+        response(history).0.ttl_ms = Some(900)
+    });
+    assert_rejected("contradicts", |history| {
+        response(history).0.set_state(State::Stale)
+    });
+    assert_rejected("needs a new value", |history| {
+        history.reads[0].mode = ReadMode::NoCache
+    });
+}
+
+#[test]
+fn stored_value_is_served_at_once() {
+    assert_rejected("took more", |history| history.reads[0].end = ms(900));
+    assert_rejected("not served", |history| {
+        let mut failed = history.reads[0].clone();
+        failed.result = Err(reason::UPSTREAM_FAILED.to_owned());
+        history.reads.push(failed);
+    });
+}

@@ -1,0 +1,197 @@
+//! Reads keys through their upstreams while Sets, Deletes and invalidations race with the fetches.
+//!
+//! A seed runs two of the policies in `profiles`, each with a scripted upstream of its own. `checks`
+//! judges each key's history at the end, once refreshes have been seen to resume.
+
+mod checks;
+mod group;
+pub(crate) mod history;
+pub(crate) mod origin;
+mod profiles;
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use holdfast_proto::v1::{Consistency, State};
+
+use self::{
+    checks::{Checker, Tolerance},
+    group::{Group, Scope},
+    history::{Change, ReadMode, Response},
+    profiles::{PROFILES, Profile},
+};
+use crate::world::{FaultKind, NodeId, Setup, Workload, World};
+
+const CLIENTS_PER_GROUP: usize = 4;
+/// How long refreshes may take to resume. A new leader spreads overdue ones over 10 seconds.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long a node waits for the commit of a fetched value.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) struct Upstream {
+    groups: [Group; 2],
+}
+
+impl Workload for Upstream {
+    const NAME: &'static str = "upstream";
+    const MINIMUMS: &'static [(&'static str, u64)] = &[
+        ("upstream.fresh_reads", 500),
+        ("upstream.stale_reads", 50),
+        ("upstream.not_modified", 20),
+        ("upstream.raced_fetches", 30),
+    ];
+
+    fn new(setup: &mut Setup, world: World) -> Self {
+        let first = world.index(PROFILES.len());
+        let second = (first + 1 + world.index(PROFILES.len() - 1)) % PROFILES.len();
+        let groups = [first, second].map(|index| Group::declare(setup, world, PROFILES[index]));
+        Self { groups }
+    }
+
+    async fn run(&self, world: World) {
+        let clients = self.groups.iter().flat_map(|group| {
+            // With few writes, values live long enough to go stale and expire.
+            let writes = world.pick(&[0.05, 0.15, 0.3]);
+            (0..CLIENTS_PER_GROUP).map(move |_| client(world, group, writes))
+        });
+        join_all(clients).await;
+    }
+
+    async fn verify(&self, world: World) {
+        join_all(self.groups.iter().map(|group| recover(world, group))).await;
+        for group in &self.groups {
+            let profile = group.profile;
+            for (index, key) in group.keys.iter().enumerate() {
+                let history = group.take_history(index);
+                let checker = Checker {
+                    profile,
+                    history: &history,
+                    tolerance: &|from, to| tolerance(world, profile, from, to),
+                };
+                world.add("upstream.raced_fetches", checker.raced_fetches());
+                if let Err(violation) = checker.check() {
+                    world.violation(format_args!("{key}: {violation}"));
+                }
+            }
+        }
+    }
+}
+
+async fn client(world: World, group: &Group, writes: f64) {
+    while world.is_running() {
+        let (node, index) = (world.any_node(), world.index(group.keys.len()));
+        if world.chance(writes) {
+            let scope = world.pick(&[
+                Scope::Key,
+                Scope::Key,
+                Scope::Key,
+                Scope::Prefix,
+                Scope::Tag,
+            ]);
+            match world.range(0..7) {
+                0 => group.refresh(node, index).await,
+                1 | 2 => group.set(node, index).await,
+                3 | 4 if !group.profile.retains_values() => {
+                    group.write(node, index, Change::Delete, scope).await;
+                }
+                _ => group.write(node, index, Change::Invalidate, scope).await,
+            }
+        } else {
+            let consistency = match world.range(0..6) {
+                0 => Consistency::Linearizable,
+                1 => Consistency::Bounded,
+                _ => Consistency::Local,
+            };
+            let mode = match world.range(0..16) {
+                0 => ReadMode::OnlyIfCached,
+                1 => ReadMode::AsyncMiss,
+                2 => ReadMode::NoCache,
+                3 => ReadMode::MaxAge(Duration::from_millis(world.range(100..1_500))),
+                _ => ReadMode::Plain,
+            };
+            group.read(node, index, consistency, mode).await;
+        }
+        world.pause(10..250).await;
+    }
+}
+
+/// Checks that refreshes resume without readers, and then that every node serves new values.
+async fn recover(world: World, group: &Group) {
+    group.origin.end_irregular_responses();
+    let since = world.time();
+    let refetches = |key: &str| {
+        let mut fetches = group.origin.fetches(key);
+        fetches.retain(|fetch| fetch.start > since && matches!(fetch.response, Response::Value(_)));
+        fetches.len()
+    };
+    for (index, key) in group.keys.iter().enumerate() {
+        let (node, mode) = (world.any_node(), ReadMode::OnlyIfCached);
+        let stored = group.read(node, index, Consistency::Local, mode).await;
+        if group.profile.refreshes_unread && stored.is_some_and(|answer| answer.value.is_some()) {
+            while refetches(key) < 2 {
+                if world.time() > since + RECOVERY_TIMEOUT {
+                    return world.violation(format_args!("{key}: refresh-ahead did not resume"));
+                }
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+    let deadline = world.time() + RECOVERY_TIMEOUT;
+    let nodes = world.nodes().into_iter();
+    join_all(nodes.map(|node| read_new_values(world, group, node, since, deadline))).await;
+}
+
+/// Reads each key until the node serves a fresh value that was fetched after `since`.
+async fn read_new_values(
+    world: World,
+    group: &Group,
+    node: NodeId,
+    since: Duration,
+    deadline: Duration,
+) {
+    for (index, key) in group.keys.iter().enumerate() {
+        loop {
+            let answer = group
+                .read(node, index, Consistency::Local, ReadMode::Plain)
+                .await;
+            let fresh = answer.filter(|answer| answer.state() == State::Fresh && answer.stored);
+            let value = fresh.and_then(|answer| answer.value).map(Response::Value);
+            let fetches = group.origin.fetches(key);
+            let mut new = fetches.into_iter().filter(|fetch| fetch.start > since);
+            if value.is_some_and(|value| new.any(|fetch| fetch.response == value)) {
+                break;
+            }
+            if world.time() > deadline {
+                return world.violation(format_args!("{key}: n{node} serves no new value"));
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
+}
+
+/// Returns how far the nodes' times may be from true time between `from` and `to`.
+fn tolerance(world: World, profile: Profile, from: Duration, to: Duration) -> Tolerance {
+    const DISK_FAULTS: [FaultKind; 2] = [FaultKind::SlowDisk, FaultKind::FullDisk];
+    let plan = world.plan();
+    let usual = Duration::from_millis(200) + 4 * (plan.latency + plan.region_latency);
+    let disturbed = |kinds: &[FaultKind]| world.disturbed(from.saturating_sub(usual), to, kinds);
+    let commit = |is_slow: bool| {
+        usual
+            + if is_slow {
+                COMMIT_TIMEOUT
+            } else {
+                Duration::ZERO
+            }
+    };
+    // A value's age counts from its log entry's stamp, which waits for disks and quotas. A replica's
+    // time lags by the delay of the leader's messages.
+    let is_late =
+        profile.quota.is_some() || disturbed(&DISK_FAULTS) || disturbed(&[FaultKind::Delay]);
+    let mut cluster_faults = FaultKind::ALL.to_vec();
+    cluster_faults.retain(|kind| ![FaultKind::UpstreamOutage, FaultKind::ClockStep].contains(kind));
+    Tolerance {
+        clock: commit(is_late) + 2 * world.clock_spread(),
+        commit: commit(is_late || disturbed(&cluster_faults)),
+        disk_read: (!disturbed(&DISK_FAULTS)).then_some(Duration::from_millis(30)),
+    }
+}
