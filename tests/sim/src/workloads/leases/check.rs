@@ -1,0 +1,161 @@
+//! Checks that a key has one lease at a time, and that an expired or voided lease cannot write.
+
+use std::collections::BTreeSet;
+
+use holdfast_proto::Revision;
+
+use crate::workloads::key_group::{ClusterTime, Span};
+
+#[derive(Default)]
+pub(super) struct History {
+    pub(super) grants: Vec<Grant>,
+    pub(super) changes: Vec<Change>,
+    /// The values of completions that were not applied.
+    pub(super) rejected: BTreeSet<u64>,
+    pub(super) served: BTreeSet<u64>,
+}
+
+pub(super) struct Grant {
+    pub(super) key: usize,
+    pub(super) id: u64,
+    /// From the first attempt to the response.
+    pub(super) span: Span,
+    pub(super) timeout_ms: u64,
+    pub(super) ending: Option<Ending>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Ending {
+    Completed(Span, Revision),
+    /// Any other request that may have ended the lease.
+    Released(Span),
+}
+
+/// A Set, Delete or Invalidate, which voids the key's lease.
+#[derive(Clone, Copy)]
+pub(super) struct Change {
+    pub(super) key: usize,
+    pub(super) span: Span,
+    /// `None` if the outcome is unknown.
+    pub(super) revision: Option<Revision>,
+}
+
+impl History {
+    pub(super) fn check(&self, time: &ClusterTime) -> Result<(), String> {
+        if let Some(value) = self.rejected.intersection(&self.served).next() {
+            return Err(format!("value {value} was rejected, and yet served"));
+        }
+        for (index, grant) in self.grants.iter().enumerate() {
+            self.check_completion(grant, time)?;
+            let mut rivals = self.grants[..index].iter();
+            if let Some(rival) = rivals.find(|rival| {
+                rival.key == grant.key
+                    && !self.may_end_before(rival, grant, time)
+                    && !self.may_end_before(grant, rival, time)
+            }) {
+                return Err(format!("{rival} and {grant} were held at the same time"));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_completion(&self, grant: &Grant, time: &ClusterTime) -> Result<(), String> {
+        let Some(Ending::Completed(span, revision)) = grant.ending else {
+            return Ok(());
+        };
+        if *time.elapsed(grant.span, span).start() >= grant.timeout_ms.cast_signed() {
+            return Err(format!("{grant} had expired when it wrote at {span}"));
+        }
+        let of_key = self.changes.iter().filter(|change| change.key == grant.key);
+        let mut later = of_key.filter(|change| grant.span.precedes(change.span));
+        if let Some(change) = later.find(|change| change.revision.is_some_and(|at| at < revision)) {
+            return Err(format!(
+                "{grant} overwrote the change at {} with revision {revision}",
+                change.span
+            ));
+        }
+        // A lease that writes was valid from its grant until then.
+        let interrupts = |other: &&Grant| {
+            other.key == grant.key && grant.span.precedes(other.span) && other.span.precedes(span)
+        };
+        match self.grants.iter().find(interrupts) {
+            Some(other) => Err(format!("{grant} wrote at {span}, after {other}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether `first` can have been granted and have ended before `second` was granted.
+    fn may_end_before(&self, first: &Grant, second: &Grant, time: &ClusterTime) -> bool {
+        let is_between = |span: Span| !span.precedes(first.span) && !second.span.precedes(span);
+        let is_voided = |change: &Change| change.key == first.key && is_between(change.span);
+        let is_ended = |(Ending::Completed(span, _) | Ending::Released(span))| is_between(span);
+        !second.span.precedes(first.span)
+            && (first.ending.is_some_and(is_ended)
+                || self.changes.iter().any(is_voided)
+                || *time.elapsed(first.span, second.span).end() >= first.timeout_ms.cast_signed())
+    }
+}
+
+impl std::fmt::Display for Grant {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "lease {} (key {}, {} ms, won at {})",
+            self.id, self.key, self.timeout_ms, self.span
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> Span {
+        Span::between(ms, ms + 5)
+    }
+
+    /// Returns a lease of one second that is completed with revision 5, if at all.
+    fn grant(won: u64, completed: Option<u64>) -> Grant {
+        Grant {
+            key: 0,
+            id: won,
+            span: at(won),
+            timeout_ms: 1_000,
+            ending: completed.map(|ms| Ending::Completed(at(ms), 5)),
+        }
+    }
+
+    fn is_accepted(grants: Vec<Grant>, changes: &[(u64, Revision)]) -> bool {
+        let change = |&(ms, revision): &(u64, Revision)| Change {
+            key: 0,
+            span: at(ms),
+            revision: Some(revision),
+        };
+        let history = History {
+            grants,
+            changes: changes.iter().map(change).collect(),
+            ..History::default()
+        };
+        history.check(&ClusterTime::default()).is_ok()
+    }
+
+    #[test]
+    fn a_second_lease_needs_the_end_of_the_first() {
+        assert!(!is_accepted(vec![grant(0, None), grant(500, None)], &[]));
+        assert!(!is_accepted(vec![grant(0, None), grant(2, None)], &[]));
+        assert!(is_accepted(vec![grant(0, None), grant(1_000, None)], &[]));
+        assert!(is_accepted(vec![grant(0, Some(99)), grant(500, None)], &[]));
+        assert!(is_accepted(
+            vec![grant(0, None), grant(500, None)],
+            &[(99, 1)]
+        ));
+    }
+
+    #[test]
+    fn an_expired_or_voided_lease_cannot_write() {
+        assert!(!is_accepted(vec![grant(0, Some(1_100))], &[]));
+        assert!(!is_accepted(vec![grant(0, Some(200))], &[(199, 4)]));
+        assert!(is_accepted(vec![grant(0, Some(200))], &[(199, 6)]));
+        assert!(is_accepted(vec![grant(100, Some(200))], &[(99, 4)]));
+    }
+}
