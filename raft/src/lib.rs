@@ -11,7 +11,7 @@
 //! | `transport` | Connections and calls to peers |
 //! | `state` | The state machine and its memory tier |
 //! | `storage` | The RocksDB and memory engines |
-//! | `runtime` | The clock, task supervision and event hooks |
+//! | `runtime` | The clock, task supervision, event hooks and the interface to the simulation |
 //! | `error` | The errors of reads, writes and membership changes |
 //!
 //! Positions in a shard's log, on any replica:
@@ -60,6 +60,8 @@ pub use replica::{
     evict::{EntryInfo, EntryPage},
 };
 pub use replicas::{OpenError, Replicas};
+#[cfg(holdfast_sim)]
+pub use runtime::sim;
 pub use runtime::{
     clock::{Clock, Deadline},
     events::Events,

@@ -26,10 +26,12 @@ use holdfast_raft::Clock;
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
-use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
-use super::encryption::{self, MaybeTlsStream};
+use super::{
+    TcpStream,
+    encryption::{self, MaybeTlsStream},
+};
 use crate::net::tls::{Certificate, ListenerTls};
 
 /// The minimum interval between handshake warnings, since rejected clients retry indefinitely.

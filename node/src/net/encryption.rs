@@ -3,11 +3,13 @@
 use std::io;
 
 use rustls::{CertificateError, pki_types::CertificateDer};
-use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 
-use super::tls::{Certificate, ListenerTls};
+use super::{
+    TcpStream,
+    tls::{Certificate, ListenerTls},
+};
 
 /// The first byte of every TLS connection: the content type of a handshake record.
 const HANDSHAKE: u8 = 22;

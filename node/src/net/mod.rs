@@ -10,6 +10,8 @@ mod encryption;
 mod limits;
 mod listeners;
 pub(crate) mod resources;
+#[cfg(holdfast_sim)]
+mod sim;
 pub mod tls;
 
 use std::{
@@ -26,13 +28,16 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto,
 };
-use tokio::net::{TcpListener, TcpSocket};
+#[cfg(not(holdfast_sim))]
+pub(crate) use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
 
 use self::connections::InFlight;
 pub use self::limits::Limits;
+#[cfg(holdfast_sim)]
+pub(crate) use self::sim::{TcpListener, TcpSocket, TcpStream};
 pub(crate) use self::{
     connections::{Caller, Connections, ListenerLimits},
     encryption::MaybeTlsStream,

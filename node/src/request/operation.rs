@@ -527,6 +527,16 @@ impl Drop for Operation {
 }
 
 impl Call {
+    #[cfg(holdfast_sim)]
+    pub(crate) fn without_permit(admission: &Admission, deadline: Deadline) -> Self {
+        Self {
+            deadline,
+            principal: admission.principal.clone(),
+            access_changed: None,
+            permit: None,
+        }
+    }
+
     pub(crate) fn principal(&self) -> &Arc<Principal> {
         &self.principal
     }

@@ -10,6 +10,8 @@
 mod memory;
 mod raft_threads;
 mod reload;
+#[cfg(holdfast_sim)]
+mod sim;
 #[cfg(test)]
 mod tests;
 
@@ -24,7 +26,6 @@ use holdfast_raft::{
 use parking_lot::Mutex;
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
-use tokio::net::TcpListener;
 use tonic::service::Routes;
 use tonic_health::{
     pb::health_server::{Health, HealthServer},
@@ -51,7 +52,8 @@ use crate::{
     cache::{self, Cache},
     config::{self, Address, Config, ConfigError, Engine, Place, Role},
     net::{
-        self, BoundSocket, Http2Windows, ListenError, Listeners, Protocol, ServerHandle, resources,
+        self, BoundSocket, Http2Windows, ListenError, Listeners, Protocol, ServerHandle,
+        TcpListener, resources,
     },
     policy::rules::{CurrentRules, Rules},
     refresh::Refresher,
@@ -166,10 +168,15 @@ impl Node {
     /// Starts a node and returns once it is listening. Cluster discovery continues afterwards.
     // Boxed, like `stop`, so that programs that start a node do not recompile the server.
     pub fn start(config: Config, clock: Clock) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::open(config, clock))
+        Box::pin(Self::open(config, clock, None))
     }
 
-    async fn open(config: Config, clock: Clock) -> Result<Self, StartError> {
+    /// Opens the configured stores, unless the simulation passes its own.
+    async fn open(
+        config: Config,
+        clock: Clock,
+        stores: Option<Stores>,
+    ) -> Result<Self, StartError> {
         let engine = engine(&config)?;
         let budget = memory_budget(&config);
         let shared = Shared::new(clock.clone()).with_body_bytes(budget.requests);
@@ -197,13 +204,16 @@ impl Node {
         let options = options(&config, engine, &budget, addresses, &peer_links)
             .map_err(StartError::Storage)?;
         memory::report(&budget);
-        let stores = Stores::open_within(
-            engine,
-            &config.node.data_dir,
-            budget,
-            options.disk_bytes_max,
-        )
-        .map_err(StartError::Storage)?;
+        let stores = match stores {
+            Some(stores) => stores,
+            None => Stores::open_within(
+                engine,
+                &config.node.data_dir,
+                budget,
+                options.disk_bytes_max,
+            )
+            .map_err(StartError::Storage)?,
+        };
         let shards = usize::from(config.cluster.shards);
         let raft_threads = RaftThreads::start(shards).map_err(StartError::Threads)?;
         let opening = Replicas::open(options, stores, clock.clone(), metrics.clone());

@@ -22,12 +22,15 @@ use crate::telemetry::trace::Trace;
 const CORES_PER_THREAD: usize = 4;
 
 pub(super) struct RaftThreads {
-    /// `None` only during drop.
+    /// `None` during drop, and in the simulation, where a node has one runtime.
     runtime: Option<Runtime>,
 }
 
 impl RaftThreads {
     pub(super) fn start(shards: usize) -> io::Result<Self> {
+        if cfg!(holdfast_sim) {
+            return Ok(Self { runtime: None });
+        }
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = Builder::new_multi_thread()
             .worker_threads(thread_count(cores, shards))

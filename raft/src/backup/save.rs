@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use crate::{
     consensus::snapshot::{self, Checkpoint, STALLED, read_chunk},
     replica::{ReadRequirement, Replica},
-    runtime::{clock::Clock, task::Tasks},
+    runtime::{File, clock::Clock, task::Tasks},
     transport::Identity,
 };
 
@@ -113,7 +113,7 @@ impl SnapshotExport {
         send(begun).await?;
         for Checkpoint { dir, files, .. } in checkpoints {
             for file in files {
-                let mut file = tokio::fs::File::open(dir.path().join(file.name)).await?;
+                let mut file = File::open(dir.path().join(file.name)).await?;
                 loop {
                     let data = read_chunk(&mut file).await?;
                     if data.is_empty() {

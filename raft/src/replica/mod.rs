@@ -150,6 +150,12 @@ impl Replica {
         self.state.applied()
     }
 
+    /// Returns the state hash that the replica maintains, and the one computed from its records.
+    #[cfg(holdfast_sim)]
+    pub fn state_hashes(&self) -> io::Result<(u64, u64)> {
+        self.state.maintained_and_stored_hash()
+    }
+
     /// Returns the feature level that all members support. Nothing newer is proposed.
     pub fn feature_level(&self) -> u32 {
         self.state.applied_record().feature_level

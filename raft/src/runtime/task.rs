@@ -10,6 +10,8 @@ use std::{
 };
 
 use futures::FutureExt;
+#[cfg(not(holdfast_sim))]
+use tokio::task::spawn_blocking;
 use tokio::{
     sync::watch,
     task::JoinHandle,
@@ -19,6 +21,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{Instrument, Span};
 
 use super::events::Events;
+#[cfg(holdfast_sim)]
+use super::sim::spawn_blocking;
 
 /// The pause before a background task that panicked is restarted.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -158,14 +162,17 @@ pub fn request_span() -> Span {
 }
 
 /// Runs blocking work off the async threads, inside the caller's span.
-#[expect(clippy::disallowed_methods, reason = "the wrapper that keeps the span")]
+#[cfg_attr(
+    not(holdfast_sim),
+    expect(clippy::disallowed_methods, reason = "the wrapper that keeps the span")
+)]
 pub fn blocking<F, T>(work: F) -> JoinHandle<T>
 where
     F: FnOnce() -> T + Send + 'static,
     T: Send + 'static,
 {
     let span = Span::current();
-    tokio::task::spawn_blocking(move || span.in_scope(work))
+    spawn_blocking(move || span.in_scope(work))
 }
 
 /// Runs blocking I/O with [`blocking`] and waits for it. A panic becomes an error.

@@ -16,7 +16,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use foldhash::HashMap;
 use holdfast_proto::{
     Key, Revision,
     peer::{FailureRecord, LeaseRecord, SweepKey},
@@ -25,7 +24,10 @@ use holdfast_proto::{
 use tokio_util::sync::CancellationToken;
 
 use super::record;
-use crate::storage::{Family, StateStore};
+use crate::{
+    runtime::HashMap,
+    storage::{Family, StateStore},
+};
 
 /// The leases of one state. Only apply writes them.
 #[derive(Default)]

@@ -101,6 +101,13 @@ impl State {
         self.publish(&writer);
     }
 
+    /// Returns the hash that `apply` maintains, and the one computed from the stored records.
+    #[cfg(holdfast_sim)]
+    pub(crate) fn maintained_and_stored_hash(&self) -> io::Result<(u64, u64)> {
+        let stored = HashSum::of(self.generation.load().store.as_ref())?;
+        Ok((self.applied_record().hash_sum, stored.0))
+    }
+
     /// Publishes the applied position. Called at the end of every change.
     pub(super) fn publish(&self, writer: &Writer) {
         self.published.store(Arc::new(writer.published.clone()));

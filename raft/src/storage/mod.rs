@@ -218,13 +218,13 @@ impl Family {
 
 /// Changes to the logs of any number of shards. They apply in order, so a put after a truncation is
 /// kept.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub struct LogBatch {
     changes: Vec<LogChange>,
     size_bytes: usize,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum LogChange {
     Put(ShardId, u64, Bytes),
     TruncateFrom(ShardId, u64),

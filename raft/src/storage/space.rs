@@ -18,6 +18,8 @@ use std::{
 use parking_lot::Mutex;
 
 use super::{durable, permissions};
+#[cfg(holdfast_sim)]
+pub(crate) use crate::runtime::sim::{free_bytes, total_bytes};
 
 const FILE: &str = "ballast";
 /// 1/64 of the file system is kept free. It must hold the engine's write buffers, which also scale
@@ -269,6 +271,7 @@ fn remove(directory: &Path) -> io::Result<()> {
 }
 
 /// Returns the bytes available to unprivileged users.
+#[cfg(not(holdfast_sim))]
 pub(crate) fn free_bytes(directory: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(directory)
         .map_err(|error| durable::named(error.into(), "check disk usage of", directory))?;
@@ -276,6 +279,7 @@ pub(crate) fn free_bytes(directory: &Path) -> io::Result<u64> {
 }
 
 /// The size of the file system.
+#[cfg(not(holdfast_sim))]
 pub(super) fn total_bytes(directory: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(directory)
         .map_err(|error| durable::named(error.into(), "check disk usage of", directory))?;

@@ -108,6 +108,26 @@ impl Stores {
         }
     }
 
+    /// Returns durable memory stores with what survives a crash of these. `lose` gets the number of
+    /// unsynced log writes, and returns how many of the last ones are lost.
+    #[cfg(holdfast_sim)]
+    pub fn after_crash(
+        &self,
+        budget: MemoryBudget,
+        disk_quota: u64,
+        lose: impl FnOnce(usize) -> usize,
+    ) -> Self {
+        let disk = match &self.disk {
+            Disk::Memory(disk) => Disk::Memory(Arc::new(disk.after_crash(lose))),
+            #[cfg(feature = "rocksdb")]
+            Disk::Rocks(_) => self.disk.clone(),
+        };
+        Self {
+            lasting: true,
+            ..Self::new(disk, budget, disk_quota)
+        }
+    }
+
     /// Returns the node's memory budgets.
     pub fn memory_budget(&self) -> MemoryBudget {
         self.budget

@@ -5,12 +5,16 @@ use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwapOption;
 use http::Uri;
-use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
+use hyper_util::rt::TokioIo;
 use rustls::{ClientConfig, pki_types::ServerName};
+#[cfg(not(holdfast_sim))]
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
-use tower::{BoxError, ServiceExt as _};
+use tower::BoxError;
+
+#[cfg(holdfast_sim)]
+use crate::runtime::sim::{self, TcpStream};
 
 /// The TCP connect timeout, across all addresses of a name.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -57,15 +61,30 @@ impl PeerLinks {
             Some(detour) => format!("http://{detour}").parse()?,
             None => to,
         };
-        let mut connector = HttpConnector::new();
-        connector.enforce_http(false);
-        connector.set_nodelay(true);
-        connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let stream = connector.oneshot(to).await?.into_inner();
-        // Unsent data of an abandoned connection must not compete with its replacement for the link.
-        stream.set_zero_linger()?;
-        Ok(stream)
+        open(to).await
     }
+}
+
+#[cfg(not(holdfast_sim))]
+async fn open(to: Uri) -> Result<TcpStream, BoxError> {
+    use hyper_util::client::legacy::connect::HttpConnector;
+    use tower::ServiceExt as _;
+
+    let mut connector = HttpConnector::new();
+    connector.enforce_http(false);
+    connector.set_nodelay(true);
+    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    let stream = connector.oneshot(to).await?.into_inner();
+    // Unsent data of an abandoned connection must not compete with its replacement for the link.
+    stream.set_zero_linger()?;
+    Ok(stream)
+}
+
+#[cfg(holdfast_sim)]
+async fn open(to: Uri) -> Result<TcpStream, BoxError> {
+    let address = to.authority().map_or("", |address| address.as_str());
+    let connecting = sim::host().connect(address);
+    Ok(tokio::time::timeout(CONNECT_TIMEOUT, connecting).await??)
 }
 
 pub(super) async fn connect(to: Uri, links: Arc<PeerLinks>) -> Result<PeerStream, BoxError> {

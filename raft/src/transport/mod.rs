@@ -23,7 +23,6 @@ use std::{
     time::Duration,
 };
 
-use foldhash::HashMap;
 use holdfast_proto::{
     ShardId,
     limits::PEER_MESSAGE_BYTES_MAX,
@@ -46,7 +45,7 @@ pub(crate) use self::{
 };
 use self::{roster::PeerRejection, round_trips::RoundTrips};
 use crate::{
-    runtime::{clock::Clock, events::Events},
+    runtime::{HashMap, clock::Clock, events::Events},
     state::{State, record::FEATURE_LEVEL},
     storage::space::{DiskCapacity, DiskUsage},
 };

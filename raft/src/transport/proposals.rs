@@ -9,7 +9,6 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use foldhash::HashMap;
 use futures::{Stream, StreamExt as _};
 use holdfast_proto::{
     ShardId,
@@ -25,7 +24,7 @@ use super::{
     CallError, ChannelPurpose, Peers,
     call::{SendState, classify_failure},
 };
-use crate::runtime::{clock::Deadline, task};
+use crate::runtime::{HashMap, clock::Deadline, task};
 
 /// The limit on a stream's messages in flight: enough for the longest round trip between nodes.
 pub(crate) const IN_FLIGHT_MAX: usize = 64;

@@ -153,6 +153,11 @@ impl SharedLog {
             thread: parking_lot::Mutex::new(None),
         });
         let syncer = Syncer::new(inner.clone(), events);
+        #[cfg(holdfast_sim)]
+        if crate::runtime::sim::try_host().is_some() {
+            drop(tokio::spawn(syncer.run_simulated(writes)));
+            return Self { inner };
+        }
         let thread = std::thread::Builder::new()
             .name("log-sync".into())
             .spawn(move || syncer.run(writes));
@@ -291,6 +296,8 @@ impl SharedLog {
         if let Some(thread) = thread {
             let _ = crate::runtime::task::blocking(move || thread.join()).await;
         }
+        #[cfg(holdfast_sim)]
+        self.inner.queue.closed().await;
         self.inner.store.write().take();
     }
 

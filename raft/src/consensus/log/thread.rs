@@ -140,6 +140,44 @@ impl Syncer {
         }
     }
 
+    /// Like [`run`](Self::run), as a task. Other tasks run, and the machine may lose power, between
+    /// a write and its sync.
+    #[cfg(holdfast_sim)]
+    pub(super) async fn run_simulated(mut self, mut writes: mpsc::Receiver<Write>) {
+        use crate::runtime::sim::host;
+
+        loop {
+            let mut group = Vec::new();
+            let timeout = self.committed.may_wait(self.log.clock.monotonic());
+            let received = writes.recv_many(&mut group, QUEUE);
+            let _ = tokio::time::timeout(timeout.unwrap_or(Duration::MAX), received).await;
+            self.looked_at = self.log.clock.monotonic();
+            let close = group.iter().any(|write| matches!(write, Write::Close));
+            let (batch, write) = self.begin(group);
+            let (log, sync) = (self.log.clone(), write.sync);
+            let written = async move {
+                if batch.is_empty() && !sync {
+                    return Ok(());
+                }
+                let writable = host().log_writable();
+                writable.await;
+                log.store()?.write(batch, false)?;
+                if sync {
+                    let synced = host().log_sync();
+                    synced.await?;
+                }
+                log.store()?.write(LogBatch::default(), sync)
+            };
+            let result = written.await;
+            // A real store fails every write after the first error.
+            let has_failed = result.is_err();
+            self.complete(write, result);
+            if close || has_failed {
+                return;
+            }
+        }
+    }
+
     /// Parks until there may be work. While the log is busy the thread wakes on a timer, so that a
     /// commit index need not wake it.
     fn wait(&mut self, writes: &mpsc::Receiver<Write>, busy_until: Duration) {
@@ -160,6 +198,18 @@ impl Syncer {
 
     /// Writes a group as one batch, syncs if any write needs it, and runs the callbacks.
     fn write(&mut self, group: Vec<Write>) {
+        let (batch, write) = self.begin(group);
+        let sync = write.sync;
+        let result = if batch.is_empty() && !sync {
+            Ok(())
+        } else {
+            self.log.store().and_then(|store| store.write(batch, sync))
+        };
+        self.complete(write, result);
+    }
+
+    /// Builds a group's batch and starts timing its write.
+    fn begin(&mut self, group: Vec<Write>) -> (LogBatch, WriteInFlight) {
         let mut batch = LogBatch::default();
         let mut waiting = BatchWaiters::default();
         for write in group {
@@ -174,13 +224,23 @@ impl Syncer {
         self.log
             .writing_since_ms
             .store(self.log.clock.monotonic_ms().max(1), Ordering::Relaxed);
-        let began = self.log.clock.monotonic();
-        let bytes = batch.size_bytes() as u64;
-        let result = if batch.is_empty() && !sync {
-            Ok(())
-        } else {
-            self.log.store().and_then(|store| store.write(batch, sync))
+        let write = WriteInFlight {
+            waiting,
+            sync,
+            began: self.log.clock.monotonic(),
+            bytes: batch.size_bytes() as u64,
         };
+        (batch, write)
+    }
+
+    /// Records the result of a write and runs its callbacks.
+    fn complete(&self, write: WriteInFlight, result: io::Result<()>) {
+        let WriteInFlight {
+            waiting,
+            sync,
+            began,
+            bytes,
+        } = write;
         let took = self.log.clock.monotonic().saturating_sub(began);
         self.log.writing_since_ms.store(0, Ordering::Relaxed);
 
@@ -252,6 +312,14 @@ impl Syncer {
             Write::Close => waiting.durable = true,
         }
     }
+}
+
+/// A batch that the store is writing.
+struct WriteInFlight {
+    waiting: BatchWaiters,
+    sync: bool,
+    began: Duration,
+    bytes: u64,
 }
 
 struct PendingAppend {

@@ -10,6 +10,7 @@ use tonic::Streaming;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{STALLED, SnapshotError};
+use crate::runtime::File;
 
 /// The limit on files in a snapshot. Terabytes of large values take about as many blob files.
 const FILES_MAX: usize = 300_000;
@@ -27,7 +28,7 @@ pub(super) async fn receive_files(
         )));
     }
     for (number, file) in header.files.iter().enumerate() {
-        let mut out = tokio::fs::File::create_new(dir.join(safe_name(&file.name)?)).await?;
+        let mut out = File::create_new(dir.join(safe_name(&file.name)?)).await?;
         let (mut hasher, mut size) = (Xxh3::new(), 0u64);
         while size < file.size_bytes {
             let chunk = next_chunk(parts).await?;

@@ -20,6 +20,7 @@ use tokio::io::AsyncReadExt;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{CHUNK_BYTES, SnapshotError};
+use crate::runtime::File;
 
 /// The progress of a transfer.
 #[derive(Default)]
@@ -59,7 +60,7 @@ pub(super) fn chunks(
     let chunks =
         futures::stream::iter(files.into_iter().enumerate()).flat_map(move |(number, file)| {
             let path = dir.join(&file.name);
-            let open = async move { tokio::fs::File::open(path).await };
+            let open = async move { File::open(path).await };
             futures::stream::once(open).flat_map(move |opened| match opened {
                 Ok(file) => read_chunks(file, number).left_stream(),
                 Err(error) => {
@@ -79,10 +80,7 @@ pub(super) fn chunks(
     chunks.inspect(moved).chain(end)
 }
 
-fn read_chunks(
-    file: tokio::fs::File,
-    number: usize,
-) -> impl Stream<Item = InstallSnapshotRequest> + Send {
+fn read_chunks(file: File, number: usize) -> impl Stream<Item = InstallSnapshotRequest> + Send {
     futures::stream::unfold(file, move |mut file| async move {
         match read_up_to(&mut file, CHUNK_BYTES).await {
             Ok(data) if data.is_empty() => None,
@@ -108,11 +106,11 @@ fn read_chunks(
 }
 
 /// Reads the next part of a file. Returns an empty buffer at the end.
-pub(crate) async fn read_chunk(file: &mut tokio::fs::File) -> io::Result<Vec<u8>> {
+pub(crate) async fn read_chunk(file: &mut File) -> io::Result<Vec<u8>> {
     read_up_to(file, holdfast_proto::image::PART_BYTES).await
 }
 
-async fn read_up_to(file: &mut tokio::fs::File, bytes: usize) -> io::Result<Vec<u8>> {
+async fn read_up_to(file: &mut File, bytes: usize) -> io::Result<Vec<u8>> {
     // Leave space to append a checksum.
     let mut data = Vec::with_capacity(bytes + size_of::<u64>());
     file.take(bytes as u64).read_to_end(&mut data).await?;

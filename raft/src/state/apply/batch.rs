@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use foldhash::HashMap;
 use holdfast_proto::{
     Key, Revision, Scope,
     limits::TOMBSTONE_KEPT,
@@ -24,6 +23,7 @@ use super::{
     error::ApplyError,
 };
 use crate::{
+    runtime::HashMap,
     state::{
         Generation,
         barriers::{self, BarrierCount, BarrierCover, Barriers, ChangedBarriers},

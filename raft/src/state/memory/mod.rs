@@ -181,6 +181,10 @@ impl Memory {
                 Some(entry) => self.put(entry),
                 None => self.remove(&key),
             }
+            #[cfg(holdfast_sim)]
+            if let Some(host) = crate::runtime::sim::try_host() {
+                host.key_published();
+            }
         }
     }
 

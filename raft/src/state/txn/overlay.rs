@@ -4,7 +4,6 @@
 //! nothing. Its cost comes from the records alone, and is the same whichever values are loaded.
 
 use bytes::Bytes;
-use foldhash::HashMap;
 use holdfast_proto::{
     Revision, content_hash,
     limits::{TXN_BYTES_MAX, VALUE_BYTES_MAX},
@@ -21,6 +20,7 @@ use super::{
     numbers::{DECIMAL_BYTES_MAX, Decimal, INTEGER_BYTES_MAX, parse_integer},
     records::{self, Stamp},
 };
+use crate::runtime::HashMap;
 
 /// An upper bound on the encoded size of a result, without the contents of its entry and value.
 const RESULT_BYTES: u64 = 32;

@@ -20,6 +20,8 @@ use super::{
 };
 
 mod file;
+#[cfg(holdfast_sim)]
+mod journal;
 
 /// Identifies this engine in snapshot headers.
 pub(super) const VERSION: &str = "memory 1";
@@ -36,6 +38,8 @@ pub(super) struct MemoryDisk {
 struct LogSlot {
     shards: Arc<RwLock<HashMap<ShardId, ShardLog>>>,
     open: Weak<MemoryLog>,
+    #[cfg(holdfast_sim)]
+    journal: Arc<Mutex<journal::Journal>>,
 }
 
 #[derive(Default)]
@@ -50,6 +54,8 @@ impl MemoryDisk {
         refuse_second(&slot.open, "the log")?;
         let log = Arc::new(MemoryLog {
             shards: slot.shards.clone(),
+            #[cfg(holdfast_sim)]
+            journal: slot.journal.clone(),
         });
         slot.open = Arc::downgrade(&log);
         Ok(log)
@@ -114,6 +120,8 @@ fn refuse_second<T>(open: &Weak<T>, what: &str) -> io::Result<()> {
 
 pub(super) struct MemoryLog {
     shards: Arc<RwLock<HashMap<ShardId, ShardLog>>>,
+    #[cfg(holdfast_sim)]
+    journal: Arc<Mutex<journal::Journal>>,
 }
 
 #[derive(Default)]
@@ -130,6 +138,8 @@ impl MemoryLog {
 
 impl LogStore for MemoryLog {
     fn write(&self, batch: LogBatch, _sync: bool) -> io::Result<()> {
+        #[cfg(holdfast_sim)]
+        self.journal.lock().record(&batch, _sync);
         let mut shards = self.shards.write();
         for change in batch.changes {
             match change {
@@ -306,6 +316,10 @@ impl StateStore for MemoryState {
                     live.delete_range(family, &from, &end)
                 }
             }
+        }
+        #[cfg(holdfast_sim)]
+        if crate::runtime::sim::try_host().is_some_and(|host| host.flushes_early()) {
+            *self.flushed.lock() = live.clone();
         }
         Ok(())
     }

@@ -109,6 +109,9 @@ impl<S: StateStore> WriteBehind<S> {
         let Some(changes) = self.inner.take() else {
             return Ok(());
         };
+        if cfg!(holdfast_sim) {
+            return self.inner.pass(&changes);
+        }
         let named = std::thread::Builder::new().name("state-write".to_owned());
         let (inner, beside) = (self.inner.clone(), changes.clone());
         // The next write or flush reports a failure.

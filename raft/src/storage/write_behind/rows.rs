@@ -5,9 +5,10 @@
 
 use std::collections::hash_map::Entry;
 
-use foldhash::HashMap;
-
-use crate::storage::{Family, Record, RowKey, StateBatch};
+use crate::{
+    runtime::HashMap,
+    storage::{Family, Record, RowKey, StateBatch},
+};
 
 const PAIRED: [Family; 2] = [Family::Entry, Family::Value];
 
