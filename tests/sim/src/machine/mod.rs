@@ -1,0 +1,168 @@
+//! Simulated machines, which run the real server. Turmoil schedules and crashes their runtimes; this
+//! module supplies their clocks, entropy, disks and network.
+
+pub(crate) mod determinism;
+mod disk;
+mod network;
+mod node;
+mod stream;
+
+use std::{
+    cell::{Cell, RefCell},
+    io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    ops::RangeInclusive,
+    path::PathBuf,
+    rc::Rc,
+    time::Duration,
+};
+
+use futures::future::BoxFuture;
+use holdfast_raft::{
+    Clock,
+    sim::{Host, TcpStream},
+};
+use rand::{RngExt as _, rngs::StdRng};
+use tokio::sync::mpsc;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+pub(crate) use self::{
+    disk::{Disk, Space},
+    network::Network,
+    node::{Handles, RunningNode},
+};
+
+const PEER_PORT: u16 = 7001;
+
+/// What outlives a node: its address, disk and clock skew. Clones share one machine.
+#[derive(Clone)]
+pub(crate) struct Machine(Rc<Hardware>);
+
+struct Hardware {
+    index: usize,
+    network: Network,
+    disk: Disk,
+    skew_ms: Cell<i64>,
+    /// The clock of the node that started last.
+    clock: RefCell<Option<Clock>>,
+    lost_power: Cell<bool>,
+    has_small_buffers: Cell<bool>,
+    publish_hooks: RefCell<Vec<Rc<dyn Fn()>>>,
+}
+
+impl Machine {
+    pub(crate) fn new(index: usize, network: &Network, seed: u64) -> Self {
+        Self(Rc::new(Hardware {
+            index,
+            network: network.clone(),
+            disk: Disk::new(xxh3_64_with_seed(&index.to_le_bytes(), seed)),
+            skew_ms: Cell::new(0),
+            clock: RefCell::default(),
+            lost_power: Cell::new(false),
+            has_small_buffers: Cell::new(false),
+            publish_hooks: RefCell::default(),
+        }))
+    }
+
+    pub(crate) fn peer_address(index: usize) -> String {
+        SocketAddr::new(Self::ip(index), PEER_PORT).to_string()
+    }
+
+    /// Turns the crash of the host that must follow into a power loss: peers hear nothing, and
+    /// unsynced writes may be lost. Otherwise a crash only kills the process.
+    pub(crate) fn cut_power(&self) {
+        self.0.lost_power.set(true);
+        self.0.network.set_powered(self.0.index, false);
+    }
+
+    /// Replaces the disk of a machine that is down with an empty one.
+    pub(crate) fn wipe(&self) {
+        self.0.disk.wipe();
+        let _ = std::fs::remove_dir_all(self.data_dir());
+    }
+
+    /// Steps the wall clock. The skew survives restarts.
+    pub(crate) fn step_clock(&self, by_ms: i64) {
+        self.0.skew_ms.update(|skew| skew + by_ms);
+        if let Some(clock) = &*self.0.clock.borrow() {
+            clock.skew_wall_ms(by_ms);
+        }
+    }
+
+    pub(crate) fn clock_skew_ms(&self) -> i64 {
+        self.0.skew_ms.get()
+    }
+
+    pub(crate) fn disk(&self) -> &Disk {
+        &self.0.disk
+    }
+
+    /// Makes later nodes drain their write-behind buffers and read their logs from disk often.
+    pub(crate) fn shrink_buffers(&self) {
+        self.0.has_small_buffers.set(true);
+    }
+
+    /// Runs `hook` after each key that a replica on this machine publishes, in the middle of a batch.
+    pub(crate) fn on_publish(&self, hook: impl Fn() + 'static) {
+        self.0.publish_hooks.borrow_mut().push(Rc::new(hook));
+    }
+
+    /// Returns a loopback address, on which a node needs neither TLS nor authentication.
+    fn ip(index: usize) -> IpAddr {
+        let host = u8::try_from(index + 1).expect("there are at most 255 machines");
+        Ipv4Addr::new(127, 0, 1, host).into()
+    }
+
+    fn index_of(address: SocketAddr) -> Option<usize> {
+        (0..usize::from(u8::MAX)).find(|&index| Self::ip(index) == address.ip())
+    }
+
+    fn data_dir(&self) -> PathBuf {
+        format!("machine-{}", self.0.index).into()
+    }
+}
+
+impl Host for Hardware {
+    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<TcpStream>> {
+        Box::pin(self.network.clone().connect(self.index, address.to_owned()))
+    }
+
+    fn listen(&self, address: SocketAddr) -> mpsc::Receiver<(TcpStream, SocketAddr)> {
+        self.network.listen(address)
+    }
+
+    fn blocking_delay(&self) -> BoxFuture<'static, ()> {
+        Box::pin(self.disk.clone().blocking_delay())
+    }
+
+    fn log_writable(&self) -> BoxFuture<'static, ()> {
+        Box::pin(self.disk.clone().writable())
+    }
+
+    fn log_sync(&self) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(self.disk.clone().sync())
+    }
+
+    fn flushes_early(&self) -> bool {
+        self.disk.flushes_early()
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.disk.free_bytes()
+    }
+
+    fn total_bytes(&self) -> u64 {
+        disk::TOTAL_BYTES
+    }
+
+    fn key_published(&self) {
+        let hooks = self.publish_hooks.borrow().clone();
+        hooks.iter().for_each(|hook| hook());
+    }
+}
+
+/// Draws a duration in whole milliseconds, the resolution of simulated time.
+fn draw_millis(random: &mut StdRng, range: &RangeInclusive<Duration>) -> Duration {
+    let [least, most] = [range.start(), range.end()].map(|bound| bound.as_millis() as u64);
+    Duration::from_millis(random.random_range(least..=most))
+}

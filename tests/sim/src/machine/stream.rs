@@ -1,0 +1,207 @@
+//! One end of a connection on the simulated network. Writes never block: HTTP/2 flow control bounds
+//! the bytes in flight.
+
+use std::{
+    collections::VecDeque,
+    fmt, io,
+    pin::Pin,
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use holdfast_raft::sim::Connection;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::{
+    determinism::{now, wake_at},
+    network::{Network, State},
+};
+
+const DIALLER: usize = 0;
+
+pub(super) struct Stream {
+    network: Network,
+    connection: u64,
+    side: usize,
+}
+
+/// What the network keeps for one end of a connection.
+pub(super) struct Endpoint {
+    pub(super) machine: usize,
+    /// Segments in order, each with its earliest time of arrival.
+    incoming: VecDeque<(Duration, Segment)>,
+    reader: Option<Waker>,
+    is_reset: bool,
+    is_dropped: bool,
+}
+
+enum Segment {
+    Data(Bytes),
+    Fin,
+    Reset,
+}
+
+impl Stream {
+    /// Returns the dialling and the accepting end of an open connection.
+    pub(super) fn pair(network: &Network, connection: u64) -> [Self; 2] {
+        [DIALLER, 1 - DIALLER].map(|side| Self {
+            network: network.clone(),
+            connection,
+            side,
+        })
+    }
+
+    /// Returns this end and the other one.
+    fn ends<'a>(&self, state: &'a mut State) -> (&'a mut Endpoint, &'a mut Endpoint) {
+        let ends = state.connections.get_mut(&self.connection);
+        let [dialled, accepted] = ends.expect("a connection outlives its streams");
+        if self.side == DIALLER {
+            (dialled, accepted)
+        } else {
+            (accepted, dialled)
+        }
+    }
+
+    fn send(&self, segment: Segment) -> io::Result<()> {
+        let state = &mut *self.network.0.lock();
+        let (own, other) = self.ends(state);
+        if own.is_reset {
+            return Err(io::ErrorKind::ConnectionReset.into());
+        }
+        let (from, to, is_dropped) = (own.machine, other.machine, other.is_dropped);
+        if state.unpowered.contains(&from) {
+            return Ok(());
+        }
+        let arrival = now() + state.latency(from, to);
+        if let Segment::Data(data) = &segment {
+            state.digest.update(&self.connection.to_le_bytes());
+            state.digest.update(&arrival.as_millis().to_le_bytes());
+            state.digest.update(data);
+        }
+        if !is_dropped {
+            self.ends(state).1.receive(arrival, segment);
+        } else if state.connects(from, to) {
+            // This is how a peer learns that a machine lost power and has restarted.
+            let arrival = arrival + state.latency(to, from);
+            self.ends(state).0.receive(arrival, Segment::Reset);
+        }
+        Ok(())
+    }
+}
+
+impl Endpoint {
+    pub(super) fn new(machine: usize) -> Self {
+        Self {
+            machine,
+            incoming: VecDeque::new(),
+            reader: None,
+            is_reset: false,
+            is_dropped: false,
+        }
+    }
+
+    pub(super) fn wake(&mut self) {
+        if let Some(reader) = self.reader.take() {
+            reader.wake();
+        }
+    }
+
+    pub(super) fn reset(&mut self) {
+        self.is_reset = true;
+        self.wake();
+    }
+
+    fn receive(&mut self, arrival: Duration, segment: Segment) {
+        self.incoming.push_back((arrival, segment));
+        if let Some(reader) = self.reader.take() {
+            wake_at(arrival, reader);
+        }
+    }
+}
+
+impl Connection for Stream {}
+
+impl AsyncRead for Stream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let state = &mut *self.network.0.lock();
+        let (own, other) = self.ends(state);
+        let (from, to) = (other.machine, own.machine);
+        let is_blocked = state.is_blocked(from, to);
+        let (own, _) = self.ends(state);
+        if own.is_reset {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+        }
+        match own.incoming.front_mut().filter(|_| !is_blocked) {
+            None => {
+                own.reader = Some(context.waker().clone());
+                Poll::Pending
+            }
+            Some((arrival, _)) if *arrival > now() => {
+                wake_at(*arrival, context.waker().clone());
+                Poll::Pending
+            }
+            Some((_, Segment::Data(data))) => {
+                buffer.put_slice(&data.split_to(data.len().min(buffer.remaining())));
+                if data.is_empty() {
+                    own.incoming.pop_front();
+                }
+                Poll::Ready(Ok(()))
+            }
+            Some((_, Segment::Fin)) => Poll::Ready(Ok(())),
+            Some((_, Segment::Reset)) => {
+                own.is_reset = true;
+                Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()))
+            }
+        }
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        data: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        // The reader would take an empty segment for the end of the stream.
+        if !data.is_empty() {
+            self.send(Segment::Data(Bytes::copy_from_slice(data)))?;
+        }
+        Poll::Ready(Ok(data.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(self.send(Segment::Fin))
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        // Nodes dial with a zero linger time, which closes with a reset.
+        let _ = self.send(if self.side == DIALLER {
+            Segment::Reset
+        } else {
+            Segment::Fin
+        });
+        let state = &mut *self.network.0.lock();
+        let (own, other) = self.ends(state);
+        own.is_dropped = true;
+        if other.is_dropped {
+            state.connections.remove(&self.connection);
+        }
+    }
+}
+
+impl fmt::Debug for Stream {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "connection {}", self.connection)
+    }
+}
