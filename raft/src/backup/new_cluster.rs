@@ -84,7 +84,9 @@ pub(super) fn create_cluster(
         let last = rewrite_membership(&state, &cluster, &member)?;
         begin_log(&mut log, state.shard(), last, member.id);
     }
+    crate::runtime::failpoint!("new_cluster.states_written");
     stores.open_log()?.write(log, true)?;
+    crate::runtime::failpoint!("new_cluster.log_written");
     let identity = IdentityRecord {
         name: member.name,
         incarnation: member.incarnation,

@@ -173,12 +173,14 @@ fn build(
     let mut states = Vec::new();
     for shard in 0..cluster.shards.max(1) {
         let state = copy(&old, &new, shard, &anew, cluster)?;
+        crate::runtime::failpoint!("recover.copied");
         if state.is_held() {
             doubts.push(format!(
                 "shard {shard}: the node's state had diverged from the majority"
             ));
         }
         apply_log(&state, log.as_ref(), progress)?;
+        crate::runtime::failpoint!("recover.applied");
         let last = state.applied().index;
         let elsewhere = acknowledged.furthest(shard).unwrap_or(0);
         let here = log.lost(shard).map_or(0, |lost| lost.acknowledged);

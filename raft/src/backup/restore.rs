@@ -153,6 +153,7 @@ fn build(
     let header = reader.unpack(|shard, file| {
         permissions::create_file(&unpacked(shard).join(&file.name)).map(SyncOnFlush)
     })?;
+    crate::runtime::failpoint!("restore.unpacked");
     let founded = || -> io::Result<Founded> {
         let stores = Stores::open(Engine::Rocksdb, &anew, Budget::default())?;
         let mut states = Vec::new();

@@ -38,6 +38,7 @@ pub(super) fn commit(data_dir: &Path, identity: &IdentityRecord) -> io::Result<O
     write_identity(&anew, identity)?;
     permissions::create_directory(&replaced)?;
     sync(&anew)?;
+    crate::runtime::failpoint!("staging.built");
     for name in [IDENTITY, ACKNOWLEDGED] {
         move_if_there(name, data_dir, &replaced)?;
     }
@@ -46,6 +47,7 @@ pub(super) fn commit(data_dir: &Path, identity: &IdentityRecord) -> io::Result<O
         move_if_there(part, &anew, data_dir)?;
     }
     move_if_there(IDENTITY, &anew, data_dir)?;
+    crate::runtime::failpoint!("staging.committed");
     finish(data_dir)
 }
 
@@ -58,6 +60,7 @@ pub(crate) fn finish(data_dir: &Path) -> io::Result<Option<String>> {
             let epoch = replaced.cluster.map_or(0, |cluster| cluster.epoch);
             let kept = unused_name(data_dir, epoch);
             fs::rename(anew.join(REPLACED), data_dir.join(&kept))?;
+            crate::runtime::failpoint!("staging.archived");
             sync(data_dir)?;
             Some(kept)
         }
@@ -96,6 +99,7 @@ pub(super) fn undo(data_dir: &Path) -> io::Result<()> {
                 remove(&data_dir.join(part))?;
             }
         }
+        crate::runtime::failpoint!("staging.rolling_back");
         for name in PARTS.into_iter().chain([ACKNOWLEDGED, IDENTITY]) {
             move_if_there(name, &replaced, data_dir)?;
         }
@@ -107,7 +111,10 @@ fn move_if_there(name: &str, from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from.join(name), to.join(name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
-        Ok(()) => sync(to).and_then(|()| sync(from)),
+        Ok(()) => {
+            crate::runtime::failpoint!("staging.moved");
+            sync(to).and_then(|()| sync(from))
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 pub(crate) mod clock;
 pub(crate) mod disk_reads;
 pub(crate) mod events;
+pub(crate) mod failpoint;
 pub(crate) mod seq_cell;
 #[cfg(holdfast_sim)]
 pub mod sim;
@@ -20,3 +21,5 @@ pub(crate) use tokio::fs::File;
 
 #[cfg(holdfast_sim)]
 pub(crate) use self::sim::File;
+
+pub(crate) use self::failpoint::failpoint;

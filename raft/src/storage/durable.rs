@@ -66,8 +66,10 @@ pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut file = permissions::create_file(&new).map_err(|error| named(error, "create", &new))?;
     file.write_all(bytes)?;
+    crate::runtime::failpoint!("file.written");
     file.sync_all()?;
     fs::rename(&new, path).map_err(|error| named(error, "replace", path))?;
+    crate::runtime::failpoint!("file.renamed");
     sync_parent(path)
 }
 

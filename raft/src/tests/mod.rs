@@ -2,6 +2,8 @@
 
 mod backup;
 mod beats;
+#[cfg(all(feature = "rocksdb", target_os = "linux"))]
+mod crash;
 mod divergence;
 mod forwarding;
 mod golden;

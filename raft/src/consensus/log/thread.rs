@@ -279,6 +279,7 @@ impl Syncer {
                         record::encode(&entry_to(entry)),
                     );
                 }
+                crate::runtime::failpoint!("log.append.staged");
                 waiting.appends.push(PendingAppend {
                     shard,
                     watched: entries.iter().filter_map(watched).cloned().collect(),
@@ -289,10 +290,12 @@ impl Syncer {
             }
             Write::Vote { shard, vote, done } => {
                 batch.set_mark(shard, LogMark::Vote, record::encode(&vote_to(&vote)));
+                crate::runtime::failpoint!("log.vote.staged");
                 waiting.marks.push(done);
             }
             Write::Owner { owner, done } => {
                 batch.set_mark(OWNER_SHARD, LogMark::Cluster, record::encode(&owner));
+                crate::runtime::failpoint!("log.owner.staged");
                 waiting.marks.push(done);
             }
             Write::Committed { shard, committed } => {
@@ -300,6 +303,7 @@ impl Syncer {
             }
             Write::Truncate { shard, from } => {
                 batch.truncate_from(shard, from);
+                crate::runtime::failpoint!("log.truncate.staged");
                 waiting.durable = true;
             }
             // The purge mark goes first, in the same batch as the deletion.
@@ -307,6 +311,7 @@ impl Syncer {
                 waiting.purged_bytes += bytes;
                 batch.set_mark(shard, LogMark::Purged, record::encode(&log_id_to(&to)));
                 batch.purge_to(shard, to.index());
+                crate::runtime::failpoint!("log.purge.staged");
             }
             Write::Barrier { done } => waiting.barriers.push(done),
             Write::Close => waiting.durable = true,

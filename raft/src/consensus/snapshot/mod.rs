@@ -299,6 +299,7 @@ impl Sender {
             Ok((scratch, applied))
         })
         .await?;
+        crate::runtime::failpoint!("snapshot.received");
         Ok((scratch, applied, bytes))
     }
 

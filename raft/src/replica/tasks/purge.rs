@@ -131,6 +131,7 @@ impl Replica {
         tokio::time::timeout(FLUSH_TIMEOUT, flushed)
             .await
             .map_err(|_| timeout())??;
+        crate::runtime::failpoint!("purge.flushed");
         self.raft
             .trigger()
             .purge_log(upto)

@@ -90,6 +90,7 @@ impl Generations {
         durable::remove_directory(&self.path(next))?;
         fs::rename(from_dir, self.path(next))
             .map_err(|error| durable::named(error, "install", from_dir))?;
+        crate::runtime::failpoint!("install.adopted");
         durable::sync_parent(from_dir)?;
         durable::sync_directory(&self.root)?;
         Ok(next)

@@ -147,9 +147,11 @@ impl RocksDisk {
                 return Err(error);
             }
         };
+        crate::runtime::failpoint!("install.opened");
         // On an error, keep both generations: the pointer on disk may name either, and both are
         // complete.
         generations.point_to(next)?;
+        crate::runtime::failpoint!("install.switched");
         match old {
             Some(old) => old.retire(),
             None => current.map_or(Ok(()), |current| generations.discard(current))?,

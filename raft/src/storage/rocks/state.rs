@@ -153,6 +153,7 @@ impl Drop for GenerationDir {
         if !self.retired.load(Ordering::Acquire) {
             return;
         }
+        crate::runtime::failpoint!("install.removing_old");
         if let Err(error) = durable::remove_directory(&self.generation) {
             tracing::warn!(%error, "cannot remove a replaced state; will retry at the next start");
         }
@@ -207,10 +208,12 @@ impl StateStore for RocksState {
 
     fn flush(&self) -> io::Result<()> {
         self.poison.check()?;
+        crate::runtime::failpoint!("state.flushing");
         let families = Family::ALL.map(|family| self.family(family));
         let flushed = self.waiting.for_space("the state", &self.db, || {
             self.db.flush_cfs_opt(&families, &FlushOptions::default())
         });
+        crate::runtime::failpoint!("state.flushed");
         self.poison.watch(flushed)
     }
 
@@ -219,6 +222,7 @@ impl StateStore for RocksState {
         // It flushes first; that flush is atomic as every flush here.
         let checkpoint = Checkpoint::new(&self.db).map_err(io_error)?;
         checkpoint.create_checkpoint(dir).map_err(io_error)?;
+        crate::runtime::failpoint!("state.checkpointed");
         durable::sync_files(dir)
     }
 

@@ -15,6 +15,9 @@
 //! Pages of an unsynced write reach the disk in any order, so a power loss can leave anything after
 //! the last sync. Damage there, in the last file that was written to, is cut off as well.
 
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
+
 use std::{
     fs::{self, File},
     io::{self, Read},
@@ -42,7 +45,8 @@ pub(super) fn truncate_torn(
 ) -> io::Result<()> {
     let files = written_files(directory)?;
     for path in &files {
-        let whole_bytes = match read_tail(path)? {
+        let tail = File::open(path).and_then(read_tail);
+        let whole_bytes = match tail.map_err(|error| durable::named(error, "read", path))? {
             WalTail::Whole => continue,
             WalTail::Torn { at } => at,
             WalTail::Damaged { at, .. } if Some(path) == files.last() && synced_is_intact() => at,
@@ -58,6 +62,7 @@ pub(super) fn truncate_torn(
         let file = File::options().write(true).open(path);
         file.and_then(|file| file.set_len(whole_bytes).and_then(|()| file.sync_all()))
             .map_err(|error| durable::named(error, "cut", path))?;
+        crate::runtime::failpoint!("log.tail_truncated");
     }
     Ok(())
 }
@@ -85,15 +90,13 @@ enum WalTail {
     Damaged { at: u64, what: &'static str },
 }
 
-fn read_tail(path: &Path) -> io::Result<WalTail> {
-    let failed = |error| durable::named(error, "read", path);
-    let mut file = File::open(path).map_err(failed)?;
+fn read_tail(mut file: impl Read) -> io::Result<WalTail> {
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     let (mut offset, mut tail, mut end) = (0u64, WalTail::Whole, None);
     loop {
         block.clear();
         let mut part = Read::by_ref(&mut file).take(BLOCK_BYTES as u64);
-        if part.read_to_end(&mut block).map_err(failed)? == 0 {
+        if part.read_to_end(&mut block)? == 0 {
             return Ok(tail);
         }
         if let Some(at) = end {

@@ -162,6 +162,7 @@ impl<S: StateStore> Inner<S> {
     /// Writes a buffer to the engine as one atomic batch.
     fn pass(&self, changes: &WriteBuffer) -> io::Result<()> {
         let passed = self.engine.write(changes.rows.batch());
+        crate::runtime::failpoint!("state.drained");
         self.has_failed.store(passed.is_err(), Ordering::Release);
         self.kept.write().passing = None;
         self.share.resize(changes.bytes, 0);

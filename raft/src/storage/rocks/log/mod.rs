@@ -229,7 +229,9 @@ impl LogStore for RocksLog {
         });
         self.poison.watch(written)?;
         if sync {
+            crate::runtime::failpoint!("log.synced");
             self.poison.watch(self.note_synced(&mut writer))?;
+            crate::runtime::failpoint!("log.recorded");
         }
         Ok(())
     }
@@ -320,6 +322,7 @@ impl LogStore for RocksLog {
             self.db.flush_cfs_opt(&families, &FlushOptions::default())
         });
         self.poison.watch(flushed)?;
+        crate::runtime::failpoint!("log.flushed");
         let entries = Compactor {
             db: &self.db,
             family: self.family(LOG_ENTRIES),

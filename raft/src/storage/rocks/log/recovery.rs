@@ -59,6 +59,7 @@ fn migrate(directory: &Path, shared: &SharedResources) -> io::Result<()> {
     wal::truncate_torn(directory, || false)?;
     // Opening flushes the replayed records to table files, so everything read below is durable.
     let db = open_database(directory, shared)?;
+    crate::runtime::failpoint!("migrate.replayed");
     let [entries, marks] = [LOG_ENTRIES, LOG_MARKS].map(|name| {
         db.cf_handle(name)
             .expect("the database was opened with all its families")
@@ -89,6 +90,7 @@ fn migrate(directory: &Path, shared: &SharedResources) -> io::Result<()> {
         shards.push((shard, SyncedChange { last_index, vote }));
     }
     SyncedFile::create(directory, db.latest_sequence_number(), shards)?;
+    crate::runtime::failpoint!("migrate.recorded");
     tracing::info!(directory = %directory.display(), "migrated the Raft log of an earlier release");
     Ok(())
 }
