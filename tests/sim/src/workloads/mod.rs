@@ -2,6 +2,7 @@
 
 pub(crate) mod eviction;
 pub(crate) mod expiry;
+mod history;
 pub(crate) mod invalidation;
 mod key_group;
 pub(crate) mod leases;
