@@ -2,6 +2,7 @@
 //!
 //! | Module | Job |
 //! |--|--|
+//! | `fuzz` | Entry points for fuzzers; only in test and fuzz builds |
 //! | `cli` | The commands of `holdfastd`, and the life of its process |
 //! | [`server`] | Builds, reloads and stops one node |
 //! | [`api`] | Protocol front ends: gRPC, REST, Redis, the admin port and peer RPCs |
@@ -19,6 +20,9 @@ pub mod api;
 pub mod cache;
 pub mod config;
 pub mod error;
+#[cfg(any(test, fuzzing))]
+#[doc(hidden)]
+pub mod fuzz;
 pub mod net;
 pub mod policy;
 pub mod refresh;

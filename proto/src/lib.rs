@@ -9,6 +9,9 @@
 
 pub mod codec;
 pub mod database;
+#[cfg(any(test, fuzzing, feature = "test-support"))]
+#[doc(hidden)]
+pub mod fuzz;
 pub mod image;
 pub mod input;
 #[cfg(feature = "json")]

@@ -74,6 +74,9 @@ pub use state::{
     KeyLease, MemoryUse, Part, ScanContent, Scanned, View, txn,
     usage::{KeyCount, Quotas, Usage},
 };
+#[cfg(all(fuzzing, not(feature = "rocksdb")))]
+#[doc(hidden)]
+pub use storage::rocks::wal::fuzz;
 pub use storage::{
     Budget, DiskCapacity, Engine, Family, MemoryBudget, StateBatch, StateStore, Stores,
 };

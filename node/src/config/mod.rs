@@ -14,6 +14,8 @@ mod doors;
 mod error;
 mod failover;
 mod fields;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod layers;
 mod limits;
 mod memory;

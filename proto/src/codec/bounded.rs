@@ -26,7 +26,7 @@ const TXN_OTHERWISE_FIELD: u32 = 3;
 const OP_SET_FIELD: u32 = 2;
 
 /// Above what any node sends: 1,024 entries or commands, 10,024 fetches or 8,000 reported keys.
-const PEER_FIELDS_MAX: usize = 1 << 14;
+pub(super) const PEER_FIELDS_MAX: usize = 1 << 14;
 
 /// Returns whether a peer request has more fields than any node sends, without decoding them. Such a
 /// request must be refused as a whole, because its handler would apply a shortened list.

@@ -3,6 +3,8 @@
 
 mod answers;
 mod bounded;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 
 use std::marker::PhantomData;
 

@@ -37,6 +37,12 @@ mod poison;
 pub(crate) mod reclaim;
 #[cfg(feature = "rocksdb")]
 mod rocks;
+/// The WAL reader is fuzzed without the engine, which takes long to compile.
+#[cfg(all(fuzzing, not(feature = "rocksdb")))]
+#[allow(dead_code, reason = "the fuzz target reads no files")]
+pub(crate) mod rocks {
+    pub(crate) mod wal;
+}
 mod row;
 pub(crate) mod space;
 mod stores;

@@ -16,13 +16,13 @@ use serde_json::{Map, Value, value::RawValue};
 use crate::error::Error;
 
 /// Array elements and object members in one body. The largest valid request is a full batch.
-const ITEMS_MAX: usize = BATCH_KEYS_MAX + 24;
+pub(super) const ITEMS_MAX: usize = BATCH_KEYS_MAX + 24;
 /// The same for a transaction, whose operations are objects with several members and tags.
-const TXN_JSON_ITEMS_MAX: usize = 32 * TXN_ITEMS_MAX;
+pub(super) const TXN_JSON_ITEMS_MAX: usize = 32 * TXN_ITEMS_MAX;
 /// Longest member name. Error messages quote names.
 const NAME_BYTES_MAX: usize = 1024;
 /// Longest string handed to the parser, which copies strings that contain escapes several times.
-const STRING_BYTES_MAX: usize = 64 << 10;
+pub(super) const STRING_BYTES_MAX: usize = 64 << 10;
 /// Characters in a body without a cache value. A full batch of the longest keys in base64 fits.
 const TEXT_CHARS_MAX: usize = 2 << 20;
 /// A longer string is unescaped in pieces of about this size.

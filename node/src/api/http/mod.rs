@@ -10,6 +10,8 @@
 
 pub(crate) mod cachish;
 mod dache;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod headers;
 mod json_body;
 mod problem;

@@ -8,13 +8,13 @@
 
 mod commands;
 mod cursors;
-mod input;
-mod keyspace;
+pub(crate) mod input;
+pub(crate) mod keyspace;
 mod numbers;
 mod pipeline;
 mod plan;
 mod reply;
-mod script;
+pub(crate) mod script;
 mod server;
 mod session;
 mod table;

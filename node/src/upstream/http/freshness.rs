@@ -19,7 +19,7 @@ const SECONDS_MAX: u64 = 1 << 31;
 const VALIDATOR_BYTES_MAX: usize = 256;
 
 /// Returns the response's caching instructions, before any policy is applied.
-pub(super) fn parse(headers: &HeaderMap) -> CacheDirectives {
+pub(crate) fn parse(headers: &HeaderMap) -> CacheDirectives {
     CacheDirectives {
         age: age(headers),
         no_store: CacheControl::of(headers).no_store,
@@ -56,7 +56,7 @@ pub(super) fn cache_directives(headers: &HeaderMap) -> Directives {
 }
 
 /// Returns the validators for a later conditional request. `source` identifies this request.
-pub(super) fn validators(headers: &HeaderMap, source: u64) -> Option<Validators> {
+pub(crate) fn validators(headers: &HeaderMap, source: u64) -> Option<Validators> {
     let text = |name: HeaderName| {
         let text = headers.get(name)?.to_str().ok()?.trim();
         (1..=VALIDATOR_BYTES_MAX)
@@ -134,7 +134,7 @@ impl CacheControl {
 }
 
 /// Splits a header line into lowercase directive names and their unquoted arguments.
-pub(super) fn directives(line: &str) -> Vec<(String, Option<String>)> {
+pub(crate) fn directives(line: &str) -> Vec<(String, Option<String>)> {
     let mut directives = Vec::new();
     let mut rest = line;
     while !rest.is_empty() {

@@ -16,7 +16,7 @@ mod response;
 mod client;
 pub(super) mod connection;
 pub(super) mod dial;
-mod freshness;
+pub(crate) mod freshness;
 mod headers;
 mod origin;
 mod pool;

@@ -3,6 +3,8 @@
 //! While a command or a reply is slow, the connection reads ahead into a bounded backlog. That tells
 //! when later commands arrived, and unblocks clients that send a whole pipeline before they read.
 
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod inline;
 mod parser;
 

@@ -9,7 +9,7 @@ use holdfast_proto::{
     v1::{self, delete_request::Target},
 };
 
-pub(super) use self::pattern::Pattern;
+pub(crate) use self::pattern::Pattern;
 use super::{
     numbers,
     reply::{CommandError, Reply},

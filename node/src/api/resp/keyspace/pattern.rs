@@ -4,7 +4,7 @@
 use holdfast_proto::limits::KEY_BYTES_MAX;
 
 /// A parsed pattern.
-pub(in crate::api::resp) struct Pattern(Vec<Token>);
+pub(crate) struct Pattern(Vec<Token>);
 
 enum Token {
     Star,
@@ -16,7 +16,7 @@ enum Token {
 struct ByteSet([u64; 4]);
 
 impl Pattern {
-    pub(in crate::api::resp) fn parse(mut text: &[u8]) -> Self {
+    pub(crate) fn parse(mut text: &[u8]) -> Self {
         let (mut tokens, mut length) = (Vec::new(), 0);
         // Once the pattern needs more bytes than a key has, its remainder is irrelevant.
         while length <= KEY_BYTES_MAX
@@ -40,7 +40,7 @@ impl Pattern {
     }
 
     /// Returns the prefix that all matching keys share.
-    pub(super) fn literal_prefix(&self) -> Vec<u8> {
+    pub(crate) fn literal_prefix(&self) -> Vec<u8> {
         let bytes = self.0.iter().map_while(|token| match token {
             Token::Byte(byte) => Some(*byte),
             Token::Star | Token::Class(_) => None,
@@ -48,7 +48,7 @@ impl Pattern {
         bytes.collect()
     }
 
-    pub(in crate::api::resp) fn matches(&self, key: &[u8]) -> bool {
+    pub(crate) fn matches(&self, key: &[u8]) -> bool {
         let (mut token, mut at) = (0, 0);
         // Only the latest star needs to be extended after a mismatch.
         let mut retry = None;

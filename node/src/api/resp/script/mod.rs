@@ -9,6 +9,8 @@
 
 mod batch;
 mod execution;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod fuzz;
 mod job;
 mod lua;
 mod queue;

@@ -1,0 +1,36 @@
+//! The fuzz entry points of this crate. Those of private parsers are beside the parser.
+//!
+//! [`holdfast_proto::fuzz`] describes what an entry point does, and `tests/fuzz` runs them.
+
+mod cache_control;
+mod glob;
+mod template;
+mod token;
+
+pub use self::{cache_control::cache_control, glob::glob, template::template, token::token};
+pub use crate::{
+    api::{
+        http::fuzz::rest,
+        resp::{input::fuzz::resp, script::fuzz::lua},
+    },
+    config::fuzz::config,
+};
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::fuzz::replay;
+
+    use super::*;
+
+    #[test]
+    fn seeds() {
+        replay("cache_control", cache_control);
+        replay("config", config);
+        replay("glob", glob);
+        replay("lua", lua);
+        replay("resp", resp);
+        replay("rest", rest);
+        replay("template", template);
+        replay("token", token);
+    }
+}
