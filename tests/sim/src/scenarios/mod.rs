@@ -5,11 +5,12 @@ mod failover;
 mod leaders;
 mod partitions;
 mod requests;
+mod upstreams;
 mod writers;
 
 use std::time::Duration;
 
-use crate::world::{NodeId, Scenario, Script, World};
+use crate::world::{NodeId, Scenario, Script, UpstreamHealth, World};
 
 pub(crate) const ALL: &[Scenario] = &[
     Scenario {
@@ -71,6 +72,18 @@ pub(crate) const ALL: &[Scenario] = &[
     Scenario {
         name: "isolated_node_serves_reads_and_states_its_lag",
         build: partitions::isolated_node,
+    },
+    Scenario {
+        name: "no_cache_read_gets_no_old_value_after_a_failed_fetch",
+        build: |setup, world| {
+            upstreams::no_cache_during_invalidations(setup, world, UpstreamHealth::Hung)
+        },
+    },
+    Scenario {
+        name: "no_cache_read_gets_no_old_value_after_fenced_fetches",
+        build: |setup, world| {
+            upstreams::no_cache_during_invalidations(setup, world, UpstreamHealth::Slow(ms(300)))
+        },
     },
 ];
 
