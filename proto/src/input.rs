@@ -35,7 +35,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, ParseError> {
     if units.any(|unit| unit == "M") {
         return invalid("is ambiguous: `M` could mean minutes or months; write `min` or `months`");
     }
-    match humantime::parse_duration(&spelled.to_ascii_lowercase()) {
+    match sum_terms(&spelled.to_ascii_lowercase()) {
         Ok(duration) => Ok(duration),
         Err(humantime::DurationError::NumberOverflow) => invalid("is out of range for a duration"),
         Err(_) => invalid("is not a duration; expected a value such as `60s`, `10min` or `30d`"),
@@ -171,6 +171,26 @@ pub fn secret_text(bytes: &[u8]) -> Result<&str, ParseError> {
         .map_err(|_| ParseError("the file is not UTF-8 text".to_owned()))
 }
 
+/// Parses each number and its unit separately, because `humantime` panics if the nanoseconds of a
+/// sum carry into `u64::MAX` seconds.
+fn sum_terms(mut text: &str) -> Result<Duration, humantime::DurationError> {
+    let mut sum = Duration::ZERO;
+    loop {
+        let unit = text.find(char::is_alphabetic).unwrap_or(text.len());
+        let next = text[unit..].find(|c: char| c.is_ascii_digit());
+        let (term, rest) = text.split_at(next.map_or(text.len(), |next| unit + next));
+        sum = sum
+            .checked_add(humantime::parse_duration(term)?)
+            .ok_or(humantime::DurationError::NumberOverflow)?;
+        match rest {
+            "" => return Ok(sum),
+            // Zero needs no unit only when it stands alone.
+            "0" => return Err(humantime::DurationError::Empty),
+            _ => text = rest,
+        }
+    }
+}
+
 /// Rewrites `P1DT10M` as `1D10min`. A month keeps its ambiguous `M`.
 fn from_iso_8601(text: &str) -> Option<String> {
     let period = text.strip_prefix('P')?;
@@ -255,7 +275,10 @@ mod tests {
                 ("", "not a duration"),
                 ("PT", "not a duration"),
                 ("soon", "not a duration"),
+                ("5s 0", "not a duration"),
                 ("99999999999999999999s", "out of range"),
+                ("18446744073709551615s 1000ms", "out of range"),
+                ("18446744073709551615.5s 0.5s", "out of range"),
             ],
         );
     }
