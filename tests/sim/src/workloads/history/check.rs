@@ -122,7 +122,8 @@ fn place_read(keys: &Keys<'_>, read: &Read) -> Result<Vec<Revision>, String> {
 
 fn describe(read: &Read, result: &KeyRead, problem: &str) -> String {
     let KeyRead { key, found, .. } = result;
-    format!("a read of {key:?} found {found:?}, {problem}: {read:?}")
+    let node = read.node;
+    format!("a read of {key:?} on n{node} found {found:?}, {problem}: {read:?}")
 }
 
 impl KeyHistory<'_> {

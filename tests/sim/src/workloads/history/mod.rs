@@ -23,7 +23,7 @@ pub(crate) use self::{
     client::Client,
     command::{Change, Command, Decision},
     query::{Query, QueryResponse, ReadMethod},
-    record::{Condition, Found, Level},
+    record::{Condition, Level},
 };
 use self::{client::Request, record::History};
 use crate::world::World;
