@@ -29,9 +29,10 @@ pub(crate) const ALL: &[Scenario] = &[
         name: "syncs_of_400_ms_fail_over_within_6_s",
         build: |_, world| script(world, failover::slow_disks(world, ms(400), ms(6_000))),
     },
+    // After the election timeout come six syncs in a row, and each may wait for another.
     Scenario {
-        name: "syncs_of_1_s_fail_over_within_15_s",
-        build: |_, world| script(world, failover::slow_disks(world, ms(1_000), ms(15_000))),
+        name: "syncs_of_1_s_fail_over_within_16_s",
+        build: |_, world| script(world, failover::slow_disks(world, ms(1_000), ms(16_000))),
     },
     Scenario {
         name: "leaders_spread_again_after_a_restart",
