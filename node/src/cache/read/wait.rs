@@ -405,11 +405,16 @@ impl Cache {
             is_client_deadline,
             has_value: live.is_some(),
         };
+        // An entry can change without getting a recent value: it may be invalidated or touched, or
+        // this replica may only now have applied an old write.
+        let fetch = &read.options.fetch;
+        let is_recent = |view: &View| {
+            view.timeline().fetched_at >= began || !fetch.no_cache && fetch.accepts_age(view, now)
+        };
         match live {
-            Some(view) if required.falls_back || required.is_new(&view) => Ok(WaitOutcome::Stored(
-                view,
-                FetchStatus::of_fallback(&outcome, began),
-            )),
+            Some(view) if required.falls_back || required.is_new(&view) && is_recent(&view) => Ok(
+                WaitOutcome::Stored(view, FetchStatus::of_fallback(&outcome, began)),
+            ),
             _ => Err(self.with_leader_hint(read.replica, why.error(outcome))),
         }
     }

@@ -251,6 +251,7 @@ impl Refresher {
         let Some((matched, upstream)) = source(&rules, queue, &flight.key) else {
             return FetchOutcome::NoPolicy.into();
         };
+        let first_revision = flight.replica.applied().revision;
         for _ in 0..ATTEMPTS_MAX {
             let started = flight.begin_attempt();
             let stored = self.entry_to_refresh(&flight.replica, &flight.key, flight.term);
@@ -365,8 +366,13 @@ impl Refresher {
                 CommitOutcome::Unstored(_) | CommitOutcome::Fenced => {}
             }
         }
+        // A waiter that requires a new value must not get the one that it has ruled out.
+        let is_enough = |view: &View| {
+            view.is_live(flight.replica.now())
+                && (flight.need() == Need::IfDue || view.version() > first_revision)
+        };
         match flight.replica.peek(&flight.key).await {
-            Ok(Some(live)) if live.is_live(flight.replica.now()) => FetchOutcome::Committed {
+            Ok(Some(live)) if is_enough(&live) => FetchOutcome::Committed {
                 revision: live.changed(),
             }
             .into(),
