@@ -1,4 +1,4 @@
-//! With distant voters or slow disks, a cluster keeps a running leader and replaces a crashed one
+//! With distant voters or slow disks, a cluster keeps a running leader and replaces a killed one
 //! within a bound.
 
 use std::time::Duration;
@@ -33,8 +33,8 @@ pub(super) fn distant_voters(setup: &mut Setup, world: World, round_trip: Durati
         let steps = async {
             writers.more(3).await;
             let gap_max = round_trip * 10 + Duration::from_secs(1);
-            let crashed = crash_leader(world, &writers, gap_max).await?;
-            writers.check(all_but(crashed)[0]).await
+            let killed = kill_leader(world, &writers, gap_max).await?;
+            writers.check(all_but(killed)[0]).await
         };
         writers.during(1, steps).await
     })
@@ -60,29 +60,25 @@ pub(super) async fn slow_disks(
                 Ok(())
             };
             without_an_election(world, writes).await?;
-            let crashed = crash_leader(world, &writers, gap_max).await?;
-            world.start(crashed).await;
+            let killed = kill_leader(world, &writers, gap_max).await?;
+            world.start(killed).await;
             writers.more(4).await;
-            writers.check(all_but(crashed)[0]).await?;
+            writers.check(all_but(killed)[0]).await?;
         }
         Ok(())
     };
     writers.during(4, steps).await
 }
 
-/// Crashes the leader, checks that writes resume within `gap_max`, and returns the crashed node.
-async fn crash_leader(
-    world: World,
-    writers: &Writers,
-    gap_max: Duration,
-) -> anyhow::Result<NodeId> {
-    let crashed = leader(world).await;
-    let crashed_at = world.time();
-    world.crash(&[crashed]).await;
+/// Kills the leader, checks that writes resume within `gap_max`, and returns the killed node.
+async fn kill_leader(world: World, writers: &Writers, gap_max: Duration) -> anyhow::Result<NodeId> {
+    let killed = leader(world).await;
+    let killed_at = world.time();
+    world.kill(&[killed]).await;
     writers.more(4).await;
-    let gap = writers.longest_gap_since(crashed_at);
+    let gap = writers.longest_gap_since(killed_at);
     ensure!(gap <= gap_max, "no write was acknowledged for {gap:?}");
-    Ok(crashed)
+    Ok(killed)
 }
 
 async fn without_an_election(
