@@ -95,6 +95,8 @@ impl Disk {
     /// unsynced writes.
     pub(super) fn reopen(&self, budget: MemoryBudget, quota: u64, lost_power: bool) -> Stores {
         let state = &mut *self.state.lock();
+        // A node that cannot sync at its start would exit before the harness can tell why.
+        state.fails_next_sync = false;
         state.stores = state.stores.after_crash(budget, quota, |unsynced| {
             let lost = if !lost_power {
                 0
