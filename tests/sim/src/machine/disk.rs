@@ -87,10 +87,6 @@ impl Disk {
         self.state.lock().lost_writes
     }
 
-    pub(super) fn wipe(&self) {
-        self.state.lock().stores = Stores::memory();
-    }
-
     /// Returns the stores for a new process. After a power loss they lack a seeded suffix of the
     /// unsynced writes.
     pub(super) fn reopen(&self, budget: MemoryBudget, quota: u64, lost_power: bool) -> Stores {

@@ -75,12 +75,6 @@ impl Machine {
         self.0.network.set_powered(self.0.index, false);
     }
 
-    /// Replaces the disk of a machine that is down with an empty one.
-    pub(crate) fn wipe(&self) {
-        self.0.disk.wipe();
-        let _ = std::fs::remove_dir_all(self.data_dir());
-    }
-
     /// Steps the wall clock. The skew survives restarts.
     pub(crate) fn step_clock(&self, by_ms: i64) {
         self.0.skew_ms.update(|skew| skew + by_ms);

@@ -7,9 +7,7 @@ use holdfast_node::{
     Node, StartError,
     cache::Cache,
     config::{Config, Overrides},
-    refresh::Refresher,
     request::{Call, Operations},
-    telemetry::metrics::Metrics,
     upstream::{Embedded, Source, Spec},
 };
 use holdfast_raft::{Clock, Replicas};
@@ -31,9 +29,7 @@ pub(crate) struct RunningNode {
 pub(crate) struct Handles {
     pub(crate) cache: Arc<Cache>,
     pub(crate) replicas: Arc<Replicas>,
-    pub(crate) refresher: Arc<Refresher>,
-    pub(crate) operations: Arc<Operations>,
-    pub(crate) metrics: Arc<Metrics>,
+    operations: Arc<Operations>,
     pub(crate) clock: Clock,
 }
 
@@ -90,9 +86,7 @@ impl Machine {
         let handles = Handles {
             cache: node.cache().clone(),
             replicas: node.replicas().clone(),
-            refresher: node.refresher().clone(),
             operations: node.operations().clone(),
-            metrics: node.metrics().clone(),
             clock,
         };
         Ok(RunningNode { node, handles })
