@@ -358,8 +358,14 @@ impl RaftLogReader<Types> for ShardLog {
         parts.try_flatten().boxed()
     }
 
+    /// Returns nothing if `start` is purged. A replication task can run a command that openraft has
+    /// since withdrawn, and would send later entries as if they followed `start - 1`.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.entries(start, end, APPEND_BATCH_BYTES).await
+        let mut entries = self.entries(start, end, APPEND_BATCH_BYTES).await?;
+        if entries.first().is_some_and(|first| first.index() != start) {
+            entries.clear();
+        }
+        Ok(entries)
     }
 }
 

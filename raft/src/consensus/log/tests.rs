@@ -189,6 +189,19 @@ async fn a_commit_costs_no_write_of_its_own_and_reaches_the_file_soon_and_at_the
     reopened.close().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replication_reads_nothing_from_a_purged_index() {
+    let shared = open(&counting());
+    let mut log = shared.shard(0).expect("a shard's log");
+    fill(&mut log, 1..11, 10).await;
+    log.purge(log_id(1, 5)).await.expect("purged");
+    shared.measure().await.expect("synced");
+    let purged = log.limited_get_log_entries(3, 11).await.expect("read");
+    let kept = log.limited_get_log_entries(6, 11).await.expect("read");
+    assert_eq!((purged.len(), kept.len()), (0, 5));
+    shared.close().await;
+}
+
 /// On one thread: a read on it would stop everything.
 #[tokio::test]
 async fn a_device_that_hangs_stops_no_other_task() {

@@ -521,8 +521,10 @@ impl PeerClient {
                 if network.peers.is_closed() {
                     return None;
                 }
-                // An empty append only carries the commit index or probes the follower's log.
-                if !rpc.entries.is_empty() && next < network.keep_from.load(Ordering::Relaxed) {
+                // One empty append only carries the commit index or probes the follower's log.
+                // Further ones mean that the entries were purged before openraft could read them.
+                let is_probe = rpc.entries.is_empty() && progress.sent.load(Ordering::Relaxed) == 0;
+                if !is_probe && next < network.keep_from.load(Ordering::Relaxed) {
                     progress.behind.store(true, Ordering::Relaxed);
                     return None;
                 }

@@ -342,18 +342,20 @@ async fn a_heartbeat_is_a_call_of_its_own_and_reaches_a_follower_that_the_log_ha
     );
 
     // On the append stream what tells only of a commit goes through; what needs purged entries ends
-    // it.
-    let input = futures::stream::iter([heartbeat(), append(6), heartbeat()]);
-    let mut client = pair.appends().await;
-    let answers = client
-        .stream_append(input, RPCOption::new(HEARTBEAT))
-        .await
-        .expect("connected");
-    let answers: Vec<_> = answers.collect().await;
-    assert!(
-        matches!(answers.as_slice(), [Ok(Ok(_)), Err(RPCError::Network(_))]),
-        "{answers:?}"
-    );
+    // it. A second empty append stands for entries that were purged before they were read.
+    for second in [append(6), heartbeat()] {
+        let input = futures::stream::iter([heartbeat(), second, heartbeat()]);
+        let mut client = pair.appends().await;
+        let answers = client
+            .stream_append(input, RPCOption::new(HEARTBEAT))
+            .await
+            .expect("connected");
+        let answers: Vec<_> = answers.collect().await;
+        assert!(
+            matches!(answers.as_slice(), [Ok(Ok(_)), Err(RPCError::Network(_))]),
+            "{answers:?}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
