@@ -11,7 +11,6 @@ use crate::{
     cache::{Acknowledged, Cache, Mutation, WriteOrder},
     config::Config,
     error::Error,
-    refresh::Refresher,
     request::{Call, Operations},
 };
 
@@ -29,10 +28,6 @@ impl Node {
 
     pub fn cache(&self) -> &Arc<Cache> {
         &self.parts.cache
-    }
-
-    pub fn refresher(&self) -> &Arc<Refresher> {
-        &self.parts.refresher
     }
 
     pub fn operations(&self) -> &Arc<Operations> {
