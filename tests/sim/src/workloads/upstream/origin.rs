@@ -160,7 +160,7 @@ impl OriginClient {
     fn begin(&self, key: &str) -> CallGuard<'_> {
         let world = self.origin.world;
         let node = world.node(self.node).expect("a node that fetches is up");
-        let replica = node.replicas.of_key(key.as_bytes());
+        let replica = node.replicas.replica(world.shard_of(key.as_bytes()));
         let replica = replica.expect("a node that fetches has the key's shard");
         let leaderless = replica.leaderless_for().zip(world.plan().failover_after);
         let role = if leaderless.is_some_and(|(leaderless, after)| leaderless >= after) {

@@ -28,7 +28,8 @@ impl Checker<'_> {
         let was_awaited = age_min <= tolerance.commit;
         let is_accepted = match read.mode {
             ReadMode::NoCache => false,
-            ReadMode::MaxAge(max_age) => age <= max_age,
+            // A read that waits may fall back to the value that was young enough when it began.
+            ReadMode::MaxAge(max_age) => age <= max_age + (read.end - read.start),
             ReadMode::Plain | ReadMode::OnlyIfCached | ReadMode::AsyncMiss => true,
         };
         // A value that could not be stored has no lifetime.
