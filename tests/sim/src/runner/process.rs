@@ -22,8 +22,6 @@ use crate::{
 
 /// The real time that one simulated millisecond may take.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of steps between two samples of the replicas.
-const SAMPLE_INTERVAL: u64 = 4;
 
 /// The simulated milliseconds so far.
 static STEPS: AtomicU64 = AtomicU64::new(0);
@@ -36,7 +34,8 @@ pub(crate) struct Output {
     #[arg(long)]
     trace: bool,
     /// Prints the nodes' logs. Takes a filter such as `info,holdfast_raft=debug`.
-    #[arg(long, value_name = "FILTER", num_args = 0..=1, default_missing_value = "info")]
+    #[arg(long, value_name = "FILTER", num_args = 0..=1)]
+    #[arg(default_missing_value = "info,openraft=error")]
     log: Option<Targets>,
     /// Prints the report as JSON.
     #[arg(long)]
@@ -79,10 +78,8 @@ fn simulate(case: &Case, prints_trace: bool) -> Report {
             Ok(Err(error)) => world.violation(error),
         }
         world.run_commands(&mut sim);
-        let steps = STEPS.fetch_add(1, Ordering::Relaxed);
-        if steps.is_multiple_of(SAMPLE_INTERVAL) {
-            world.sample_replicas();
-        }
+        world.sample_replicas();
+        STEPS.fetch_add(1, Ordering::Relaxed);
     }
     // The process is about to exit, and hosts may have been interrupted by a panic.
     std::mem::forget(sim);

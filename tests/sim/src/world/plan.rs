@@ -88,7 +88,7 @@ impl Plan {
             hash_tags: shards > 1 && world.chance(0.8),
             failover_after: world.chance(0.35).then(|| world.millis(1000..3000)),
             auto_promote: world.chance(0.7),
-            log_keep_entries: world.pick(&[8, 32, 128, 100_000]),
+            log_keep_entries: world.pick(&[2, 8, 32, 100_000]),
             memory_bytes: world.pick(&[None, None, Some(4 << 10), Some(64 << 10)]),
             small_buffers: world.chance(0.5),
             latency: ms(world.pick(&[0, 1, 1, 2, 5])),
