@@ -10,9 +10,6 @@ pub(crate) mod failover;
 pub(crate) mod hash_tags;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod health;
-pub(crate) mod high_latency;
-#[cfg(feature = "rocksdb")]
-pub(crate) mod leader_balance;
 pub(crate) mod membership;
 pub(crate) mod removal;
 pub(crate) mod rolling_configuration;

@@ -24,16 +24,16 @@ const READS: usize = 150;
 
 /// Knows when each version of one key was acknowledged.
 #[derive(Default)]
-pub(crate) struct Recorder {
+struct Recorder {
     acknowledged: Mutex<Vec<(Duration, u64)>>,
     stop: AtomicBool,
 }
 
 impl Recorder {
-    pub(crate) const KEY: &str = "recorded";
+    const KEY: &str = "recorded";
 
     /// One after the other until it is stopped.
-    pub(crate) async fn write(self: Arc<Self>, client: Client, clock: Clock) {
+    async fn write(self: Arc<Self>, client: Client, clock: Clock) {
         while !self.stop.load(Ordering::Relaxed) {
             if let Ok(stored) = client.set(Self::KEY, "v").await {
                 let at = clock.monotonic();
@@ -42,7 +42,7 @@ impl Recorder {
         }
     }
 
-    pub(crate) fn stop(&self) {
+    fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
@@ -57,12 +57,7 @@ impl Recorder {
 
     /// That an answer to who asked at that instant shows all that was acknowledged until so long
     /// before it.
-    pub(crate) fn check(
-        &self,
-        asked_at: Duration,
-        version: u64,
-        ago: Duration,
-    ) -> anyhow::Result<()> {
+    fn check(&self, asked_at: Duration, version: u64, ago: Duration) -> anyhow::Result<()> {
         let newest = self.newest_at(asked_at.saturating_sub(ago));
         ensure!(
             version >= newest,
