@@ -110,13 +110,14 @@ impl Read {
 
     /// Reads and records the result. A scan reads its later pages on other nodes.
     pub(crate) async fn run(&self, world: World, group: &KeyGroup) -> Option<ReadResult> {
-        let mut pages = vec![self.page(world, group, self.node, Bytes::new()).await?];
+        let mut pages = vec![self.page(world, group, Bytes::new()).await?];
         while let Some(page) = pages.last().filter(|page| !page.next_cursor.is_empty()) {
             if pages.len() == PAGES_MAX {
                 return None;
             }
-            let cursor = page.next_cursor.clone();
-            pages.push(self.page(world, group, world.any_node(), cursor).await?);
+            let next = self.continued(world, &pages[0]);
+            let next = next.page(world, group, page.next_cursor.clone()).await;
+            pages.push(next.filter(|next| !next.replica.stale)?);
         }
         let answers: Vec<_> = pages.iter().flat_map(|page| &page.answers).collect();
         let keys: Vec<_> = answers.iter().map(|(key, _)| key).collect();
@@ -150,6 +151,17 @@ impl Read {
         })
     }
 
+    /// Returns the read for a later page, which must be at least as recent as the first.
+    fn continued(&self, world: World, first: &Page) -> Self {
+        let mut next = self.clone();
+        next.node = world.any_node();
+        if self.consistency != Consistency::Linearizable {
+            next.consistency = Consistency::Session;
+            next.session.merge(&decode(&first.token));
+        }
+        next
+    }
+
     fn floor(&self, group: &KeyGroup, key: usize, pages: &[Page]) -> Floor {
         let mut revision = match (self.method, pages) {
             (Method::Get(_), [page]) => page.replica.revision,
@@ -171,13 +183,7 @@ impl Read {
         }
     }
 
-    async fn page(
-        &self,
-        world: World,
-        group: &KeyGroup,
-        node: NodeId,
-        cursor: Bytes,
-    ) -> Option<Page> {
+    async fn page(&self, world: World, group: &KeyGroup, cursor: Bytes) -> Option<Page> {
         let (method, consistency) = (self.method, self.consistency.into());
         let token = if self.consistency == Consistency::Session && !self.session.is_empty() {
             self.session.encode_for_read()
@@ -186,7 +192,7 @@ impl Read {
         };
         let keys: Vec<Bytes> = group.keys.iter().map(|(key, _)| key.clone()).collect();
         let (prefix, limit) = (group.prefix.clone().into(), world.pick(&[3, 100]));
-        let reply = world.request(node, TIMEOUT, move |cache, call| async move {
+        let reply = world.request(self.node, TIMEOUT, move |cache, call| async move {
             Ok(match method {
                 Method::Get(key) => {
                     let request = v1::GetRequest {
