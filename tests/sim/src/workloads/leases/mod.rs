@@ -91,7 +91,9 @@ impl Leases {
         let start = world.now();
         for _ in 0..ATTEMPTS {
             let (node, request) = (world.any_node(), request.clone());
-            let reply = world.request(node, TIMEOUT, |cache, call| async move {
+            // A short timeout makes a retry overtake the attempt before it.
+            let timeout = world.pick(&[TIMEOUT, TIMEOUT / 20]);
+            let reply = world.request(node, timeout, |cache, call| async move {
                 cache.get(request, &call).await
             });
             let reply = reply.await;
