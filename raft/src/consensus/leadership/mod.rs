@@ -328,12 +328,11 @@ impl LeaderClock {
     }
 
     /// Adopts the leader's time from a ReadIndex round, so that the read sees as expired whatever
-    /// earlier reads on other nodes did.
-    pub(crate) fn catch_up_to(&self, leader_time: Millis) {
+    /// earlier reads on other nodes did, and not what later ones will still serve.
+    pub(crate) fn adopt_time(&self, leader_time: Millis, round_trip: Duration) {
         let at = self.clock.monotonic();
-        if self.time.read().for_followers(at) < leader_time {
-            self.time.update(|time| time.follow(leader_time, at));
-        }
+        self.time
+            .update(|time| time.adopt(leader_time, round_trip, at));
     }
 
     pub(crate) fn knows_time(&self) -> bool {

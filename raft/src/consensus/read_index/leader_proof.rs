@@ -133,7 +133,7 @@ impl LeaderProof {
         match response.read_log_id {
             Some(log_id) if response.confirmed => {
                 self.leader_clock.proven(began, log_id.index);
-                self.leader_clock.catch_up_to(response.log_time_ms);
+                self.leader_clock.adopt_time(response.log_time_ms, took);
                 Ok(log_id.index)
             }
             _ => Err(ReadIndexError::NoQuorum),
