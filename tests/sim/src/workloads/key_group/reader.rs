@@ -42,6 +42,8 @@ pub(crate) struct ReadResult {
     pub(crate) observations: Vec<Observation>,
     /// The token from which a watch continues the read.
     pub(crate) token: Token,
+    /// The node was behind the session, and answered because it is in failover mode.
+    pub(crate) is_stale: bool,
 }
 
 /// The counters of the reads that found a fresh value, a stale one, and none.
@@ -148,6 +150,7 @@ impl Read {
         Some(ReadResult {
             observations,
             token: decode(&pages.first()?.token),
+            is_stale: pages.first()?.replica.stale,
         })
     }
 

@@ -113,7 +113,8 @@ impl Watches {
             read.session = earlier.run(world, group).await?.token;
         }
         let mut result = read.run(world, group).await?;
-        if is_merged {
+        // A stale response is outside the session, so only its own token continues it.
+        if is_merged && !result.is_stale {
             result.token.merge(&read.session);
         }
         let watch = Watch::new(watched, Start::Read(result.observations));
