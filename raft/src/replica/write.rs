@@ -11,7 +11,10 @@ use prost::Message as _;
 
 use super::{Replica, forward};
 use crate::{
-    consensus::{leadership::Leader, proposer::queue::Outcomes},
+    consensus::{
+        leadership::Leader,
+        proposer::{fetch_delay::FetchDelay, queue::Outcomes},
+    },
     error::WriteError,
     runtime::{clock::Deadline, task},
     state::deferral,
@@ -78,10 +81,13 @@ impl Replica {
     }
 
     async fn send_until_accepted(&self, commands: &[Command], deadline: &Deadline) -> Outcomes {
+        let delay = FetchDelay::begin(commands, || self.clock.monotonic());
         let mut last = None;
         while !deadline.has_passed() {
             if let Some(leader) = self.leader() {
-                let outcomes = self.send(leader, commands.to_vec(), deadline).await;
+                let mut attempt = commands.to_vec();
+                delay.add_to(&mut attempt, || self.clock.monotonic());
+                let outcomes = self.send(leader, attempt, deadline).await;
                 if !is_retryable(&outcomes) {
                     return outcomes;
                 }
@@ -125,6 +131,7 @@ impl Replica {
         timeout: Duration,
     ) -> Outcomes {
         let deadline = self.clock.deadline(timeout);
+        let delay = FetchDelay::begin(&commands, || self.clock.monotonic());
         let wait = || (self.pace().round_trip, timeout);
         let _lane = match self.throttles.proposed.enter(&commands, wait).await {
             Ok(permit) => permit,
@@ -132,7 +139,7 @@ impl Replica {
         };
         let timeout = deadline.left();
         if !self.is_at_a_quota(&commands) {
-            return self.proposer.propose(commands, timeout).await;
+            return self.proposer.propose(commands, timeout, delay).await;
         }
         // Half of the time is left for the commit, or for the refusal to reach the client.
         let refusals = Box::pin(self.check_quotas(&commands, timeout / 2)).await;
@@ -144,7 +151,8 @@ impl Replica {
         }
         let mut outcomes = Vec::new();
         if !commands.is_empty() {
-            outcomes = self.proposer.propose(commands, deadline.left()).await;
+            let timeout = deadline.left();
+            outcomes = self.proposer.propose(commands, timeout, delay).await;
         }
         for (position, refusal) in refusals.into_iter().enumerate() {
             if let Some(error) = refusal {

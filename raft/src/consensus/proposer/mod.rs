@@ -4,6 +4,7 @@
 //! Once a command has left the queue, only openraft's `ForwardToLeader` proves that it was not
 //! applied.
 
+pub(crate) mod fetch_delay;
 pub(crate) mod lanes;
 mod pacer;
 pub(crate) mod queue;
@@ -24,6 +25,7 @@ use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use self::{
+    fetch_delay::FetchDelay,
     pacer::{Pacer, SentEntry},
     queue::{
         Caller, CommandQueue, MANY_COMMANDS, Outcomes, PendingProposal, ProposalBatch, fail_all,
@@ -103,10 +105,15 @@ impl Proposer {
     }
 
     /// Proposes the commands locally in one log entry and waits for the outcomes. Needs leadership.
-    pub(crate) async fn propose(&self, commands: Vec<Command>, timeout: Duration) -> Outcomes {
+    pub(crate) async fn propose(
+        &self,
+        commands: Vec<Command>,
+        timeout: Duration,
+        delay: FetchDelay,
+    ) -> Outcomes {
         let count = commands.len();
         let bytes = commands.iter().map(Command::encoded_len).sum();
-        let enqueue = || self.queue.outcomes_of(commands, timeout);
+        let enqueue = || self.queue.timed_outcomes_of(commands, timeout, delay);
         let outcomes = self.pacing.pacer.arrive(count, bytes, enqueue);
         self.pacing.waves.arrived(count);
         outcomes.await
@@ -177,7 +184,7 @@ async fn propose(
     raft: &RaftHandle,
     leader_clock: &Arc<LeaderClock>,
     pacing: &Arc<Pacing>,
-    (commands, callers): (Vec<Command>, Vec<Caller>),
+    (mut commands, callers): (Vec<Command>, Vec<Caller>),
     (in_flight, wave): (OwnedSemaphorePermit, Option<WavePermit>),
     answering: &Tasks,
 ) {
@@ -191,6 +198,12 @@ async fn propose(
         commands: commands.len(),
         round_trip: leader_clock.pace().round_trip,
     };
+    let mut start = 0;
+    for caller in &callers {
+        let own = &mut commands[start..start + caller.commands];
+        caller.delay.add_to(own, || sent.at);
+        start += caller.commands;
+    }
     let entry = LogEntry {
         format: u32::from(FORMAT),
         stamp_ms: leader_clock.stamp(),

@@ -15,6 +15,7 @@ use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tracing::Span;
 
+use super::fetch_delay::FetchDelay;
 use crate::{error::WriteError, runtime::task};
 
 /// The queue's capacity in commands. More are rejected.
@@ -45,7 +46,8 @@ pub(crate) struct PendingProposal {
 /// A caller waiting for the outcomes of its commands.
 pub(crate) struct Caller {
     done: oneshot::Sender<Outcomes>,
-    commands: usize,
+    pub(super) commands: usize,
+    pub(super) delay: FetchDelay,
     timeout: Duration,
     /// The request's span, if it is traced.
     pub(crate) span: Span,
@@ -80,8 +82,18 @@ impl CommandQueue {
         commands: Vec<Command>,
         timeout: Duration,
     ) -> impl Future<Output = Outcomes> + use<> {
+        self.timed_outcomes_of(commands, timeout, FetchDelay::default())
+    }
+
+    /// Like [`Self::outcomes_of`], and passes `delay` on to the consumer.
+    pub(super) fn timed_outcomes_of(
+        &self,
+        commands: Vec<Command>,
+        timeout: Duration,
+        delay: FetchDelay,
+    ) -> impl Future<Output = Outcomes> + use<> {
         let count = commands.len();
-        let queued = self.push(commands, timeout);
+        let queued = self.push(commands, timeout, delay);
         async move {
             let all = |error: WriteError| vec![Err(error); count];
             let (slot, outcomes) = match queued {
@@ -104,6 +116,7 @@ impl CommandQueue {
         &self,
         commands: Vec<Command>,
         timeout: Duration,
+        delay: FetchDelay,
     ) -> Result<(CommandSlot, oneshot::Receiver<Outcomes>), WriteError> {
         let count = commands.len();
         let wanted = u32::try_from(count).unwrap_or(u32::MAX);
@@ -117,6 +130,7 @@ impl CommandQueue {
             caller: Caller {
                 done,
                 commands: count,
+                delay,
                 timeout,
                 span: task::request_span(),
             },

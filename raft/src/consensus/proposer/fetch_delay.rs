@@ -1,0 +1,39 @@
+//! Counts the time that a fetch's result waits for its log entry as part of the fetch. `apply` dates
+//! the value `took_ms` before the entry's stamp, so an uncounted wait would make it seem younger.
+
+use std::time::Duration;
+
+use holdfast_proto::peer::{Command, command::Op, commit_fetch};
+
+use crate::runtime::clock::millis;
+
+/// The start of a wait, on the monotonic clock. Other commands are not timed, to spare them the clock.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct FetchDelay(Option<Duration>);
+
+impl FetchDelay {
+    pub(crate) fn begin(commands: &[Command], now: impl FnOnce() -> Duration) -> Self {
+        let is_fetch = |command: &Command| matches!(command.op, Some(Op::CommitFetch(_)));
+        Self(commands.iter().any(is_fetch).then(now))
+    }
+
+    /// Adds the wait so far to each fetch among `commands`.
+    pub(crate) fn add_to(self, commands: &mut [Command], now: impl FnOnce() -> Duration) {
+        let Some(began) = self.0 else {
+            return;
+        };
+        let waited_ms = millis(now().saturating_sub(began));
+        for command in commands {
+            let Some(Op::CommitFetch(commit)) = &mut command.op else {
+                continue;
+            };
+            let took_ms = match &mut commit.result {
+                Some(commit_fetch::Result::Fetched(fetched)) => &mut fetched.took_ms,
+                Some(commit_fetch::Result::Revalidated(revalidated)) => &mut revalidated.took_ms,
+                Some(commit_fetch::Result::NotFound(not_found)) => &mut not_found.took_ms,
+                _ => continue,
+            };
+            *took_ms = took_ms.saturating_add(waited_ms);
+        }
+    }
+}
