@@ -3,6 +3,7 @@
 mod clocks;
 mod failover;
 mod leaders;
+mod members;
 mod partitions;
 mod requests;
 mod upstreams;
@@ -75,6 +76,10 @@ pub(crate) const ALL: &[Scenario] = &[
         build: partitions::isolated_node,
     },
     Scenario {
+        name: "age_includes_the_wait_for_the_commit",
+        build: upstreams::late_commit,
+    },
+    Scenario {
         name: "no_cache_read_gets_no_old_value_after_a_failed_fetch",
         build: |setup, world| {
             upstreams::no_cache_during_invalidations(setup, world, UpstreamHealth::Hung)
@@ -85,6 +90,14 @@ pub(crate) const ALL: &[Scenario] = &[
         build: |setup, world| {
             upstreams::no_cache_during_invalidations(setup, world, UpstreamHealth::Slow(ms(300)))
         },
+    },
+    Scenario {
+        name: "atomic_read_on_a_joining_node_shows_whole_transactions",
+        build: members::atomic_read_while_joining,
+    },
+    Scenario {
+        name: "removed_leader_adds_no_member",
+        build: members::join_during_leader_removal,
     },
 ];
 

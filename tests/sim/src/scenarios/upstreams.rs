@@ -1,4 +1,4 @@
-//! Reads that require a new value from an upstream.
+//! The freshness of fetched values when writes or faults interfere with a fetch.
 
 use anyhow::ensure;
 use holdfast_proto::v1::{Consistency, GetRequest, InvalidateRequest, invalidate_request::Target};
@@ -22,15 +22,7 @@ pub(super) fn no_cache_during_invalidations(
     world: World,
     health: UpstreamHealth,
 ) -> Script {
-    let behaviour = Behaviour {
-        latency_max_ms: 1,
-        value_bytes: 0,
-        changes: 1.0,
-        irregular: 0.0,
-        allows_no_store: false,
-    };
-    let origin = Origin::declare(setup, world, "origin", "", behaviour);
-    setup.policy(format!("{{match: {KEY}, upstream: origin, ttl: 1h}}"));
+    let origin = declare(setup, world);
     script(world, async move {
         let node = leader(world).await;
         let old = read(world, node, KEY).await?;
@@ -63,4 +55,49 @@ pub(super) fn no_cache_during_invalidations(
         ensure!(value != old.value, "the read got the old value {value:?}");
         Ok(())
     })
+}
+
+/// Cuts the leader off from its quorum while a fetch returns. The wait for the commit counts towards
+/// the value's age.
+pub(super) fn late_commit(setup: &mut Setup, world: World) -> Script {
+    // The other voter cannot be elected, so the leader keeps its term.
+    setup.plan.voters = 2;
+    let origin = declare(setup, world);
+    script(world, async move {
+        let node = leader(world).await;
+        world.set_upstream_health(UpstreamHealth::Slow(ms(700)));
+        world.partition(&[node]);
+        let outage = async {
+            tokio::time::sleep(ms(1_300)).await;
+            world.heal();
+            tokio::time::sleep(ms(1_000)).await;
+        };
+        tokio::join!(
+            get(world, node, get_request(KEY, Consistency::Local)),
+            outage
+        );
+        let now = world.time();
+        let age = ms(read(world, node, KEY).await?.age_ms);
+        let fetches = origin.fetches(KEY);
+        ensure!(fetches.len() == 1, "{} fetches", fetches.len());
+        let true_age = now - fetches[0].start;
+        ensure!(
+            age.abs_diff(true_age) < ms(50),
+            "the age is {age:?} instead of {true_age:?}"
+        );
+        Ok(())
+    })
+}
+
+/// Gives `KEY` an upstream whose value changes at every call.
+fn declare(setup: &mut Setup, world: World) -> Origin {
+    let behaviour = Behaviour {
+        latency_max_ms: 1,
+        value_bytes: 0,
+        changes: 1.0,
+        irregular: 0.0,
+        allows_no_store: false,
+    };
+    setup.policy(format!("{{match: {KEY}, upstream: origin, ttl: 1h}}"));
+    Origin::declare(setup, world, "origin", "", behaviour)
 }

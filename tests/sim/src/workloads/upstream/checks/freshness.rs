@@ -89,11 +89,12 @@ impl Checker<'_> {
         producer: Producer<'_>,
     ) -> Result<(), String> {
         let lifetime = Duration::from_millis(lifetime_ms);
-        // After a slow fetch, a value stays fresh until it may be refreshed.
+        // After a slow fetch or commit, a value stays fresh until it may be refreshed.
         let took = producer
             .fetch
             .map_or(Duration::ZERO, |_| producer.end - producer.start);
-        let longest = TTL.max(took + MIN_REFRESH_INTERVAL) + ROUNDING;
+        let commit = (self.tolerance)(producer.start, read.end).commit;
+        let longest = TTL.max(took + commit + MIN_REFRESH_INTERVAL) + ROUNDING;
         let may_be_invalidated = self.history.writes.iter().any(|write| {
             write.change == Change::Invalidate
                 && write.start <= read.end
