@@ -135,7 +135,18 @@ impl Cache {
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
         let (response, isolation) = self.finish_attempt(&mut batch, keys, lookup, call).await?;
-        if isolation == Isolation::Atomic || !self.supports_txn() {
+        // Only the keys' own shards count: on a joining node, others may not have caught up yet.
+        let can_txn = |key: &Bytes| {
+            self.replicas
+                .of_key(key)
+                .is_some_and(|replica| replica.can_txn())
+        };
+        let is_final = match isolation {
+            Isolation::Atomic => true,
+            Isolation::Overlapped => false,
+            Isolation::Forwarded => !keys.iter().all(can_txn),
+        };
+        if is_final {
             return Ok(response);
         }
         Box::pin(self.read_again(keys, response, isolation, batch.options, call)).await
