@@ -123,7 +123,12 @@ async fn reconcile(first: &Replica, group: &Replica) {
         return;
     }
     let roster = first.state().roster();
-    let Some(step) = rules::next_step(&group_of(group), &roster) else {
+    let membership = group_of(group);
+    // A leader that has removed itself leads for another moment. Its successor takes the next step.
+    if !membership.members.contains_key(&group.node_id()) {
+        return;
+    }
+    let Some(step) = rules::next_step(&membership, &roster) else {
         return;
     };
     tracing::info!(shard = group.shard(), %step, "changing cluster membership");
