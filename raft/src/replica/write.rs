@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use holdfast_proto::{
     peer::{Command, Outcome, ProposeRequest, command::Op},
+    reason,
     v1::RequestId,
 };
 use prost::Message as _;
@@ -213,11 +214,11 @@ fn is_retryable(outcomes: &Outcomes) -> bool {
     let is_absent = |outcome: &Result<Outcome, WriteError>| {
         outcome.as_ref().is_err_and(WriteError::not_applied)
     };
-    let needs_leader = |outcome: &Result<Outcome, WriteError>| {
-        matches!(
-            outcome,
-            Err(WriteError::NotLeader { .. } | WriteError::NoQuorum | WriteError::Unreachable)
-        )
+    let needs_leader = |outcome: &Result<Outcome, WriteError>| match outcome {
+        Err(WriteError::NotLeader { .. } | WriteError::NoQuorum | WriteError::Unreachable) => true,
+        // The node that the commands were forwarded to no longer leads.
+        Err(error @ WriteError::Remote { .. }) => error.reason() == reason::NO_LEADER,
+        _ => false,
     };
     outcomes.iter().all(is_absent) && outcomes.iter().any(needs_leader)
 }

@@ -2,6 +2,7 @@
 
 mod clocks;
 mod failover;
+mod forwarding;
 mod leaders;
 mod members;
 mod partitions;
@@ -74,6 +75,10 @@ pub(crate) const ALL: &[Scenario] = &[
     Scenario {
         name: "isolated_node_serves_reads_and_states_its_lag",
         build: partitions::isolated_node,
+    },
+    Scenario {
+        name: "forwarded_write_follows_a_leader_transfer",
+        build: |_, world| script(world, forwarding::writes_during_transfers(world)),
     },
     Scenario {
         name: "age_includes_the_wait_for_the_commit",
