@@ -158,7 +158,9 @@ impl Eviction {
         for number in 0..OVERFLOW {
             let key = format!("{NEVER}final/{number}");
             let value = padded(&key, VALUE_BYTES);
-            if let Err(failure) = self.pin(world, key, value, PATIENT_TIMEOUT).await {
+            if let Err(failure) = self.pin(world, key, value, PATIENT_TIMEOUT).await
+                && !is_leader_change(&failure)
+            {
                 let bytes = stored_bytes(world, NEVER).await;
                 if failure.reason() != reason::DISK_FULL || bytes < QUOTA_BYTES {
                     world.violation(format_args!("{NEVER} holds {bytes} bytes: {failure}"));
@@ -221,10 +223,17 @@ async fn set_new_keys(world: World) {
 async fn overflow(world: World) {
     for number in 0..OVERFLOW {
         let key = format!("{ALL}final/{number}");
-        if let Err(failure) = set(world, &key, padded(&key, VALUE_BYTES), PATIENT_TIMEOUT).await {
+        if let Err(failure) = set(world, &key, padded(&key, VALUE_BYTES), PATIENT_TIMEOUT).await
+            && !is_leader_change(&failure)
+        {
             return world.violation(format_args!("eviction made no room for {key}: {failure}"));
         }
     }
+}
+
+/// Leaders move in a healthy cluster too, which leaves the outcome of a write in flight unknown.
+fn is_leader_change(failure: &Failure) -> bool {
+    failure.reason() == reason::NO_QUORUM && !failure.is_not_applied()
 }
 
 fn check_pinned(world: World, key: &str, value: &Bytes, found: Option<&Bytes>) {

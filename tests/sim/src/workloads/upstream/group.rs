@@ -92,6 +92,14 @@ impl Group {
             observed.0.set(Some(replica.applied().revision));
             let start = world.time();
             let result = cache.get(request, &call).await;
+            // A node that was removed during the read is out of service.
+            if world
+                .node(node)
+                .is_none_or(|node| node.replicas.why_retired().is_some())
+            {
+                observed.0.set(None);
+                return result;
+            }
             let leaderless = replica.leaderless_for().zip(world.plan().failover_after);
             let elapsed = world.time() - start;
             observed
