@@ -102,6 +102,7 @@ impl Replica {
             state: state.clone(),
             shard,
             keep_from: keep_from.clone(),
+            voted_term: log.voted_term.clone(),
             snapshots: snapshots.clone(),
             leader_clock: leader_clock.clone(),
             pins: pins.clone(),

@@ -187,6 +187,7 @@ impl SharedLog {
             tail,
             purging: Arc::default(),
             is_saving_vote: Arc::default(),
+            voted_term: Arc::default(),
         })
     }
 
@@ -323,6 +324,8 @@ pub(crate) struct ShardLog {
     tail: Arc<Tail>,
     purging: Arc<tokio::sync::Mutex<()>>,
     is_saving_vote: Arc<AtomicBool>,
+    /// The term of the last vote saved since the log was opened.
+    pub(crate) voted_term: Arc<AtomicU64>,
 }
 
 impl RaftLogReader<Types> for ShardLog {
@@ -388,6 +391,8 @@ impl RaftLogStorage<Types> for ShardLog {
         let (done, durable) = oneshot::channel();
         let (shard, vote) = (self.shard, *vote);
         self.is_saving_vote.store(true, Ordering::Release);
+        self.voted_term
+            .store(vote.leader_id.term, Ordering::Release);
         self.log.enqueue(Write::Vote { shard, vote, done }).await?;
         durable
             .await

@@ -17,6 +17,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    task::Poll,
     time::Duration,
 };
 
@@ -92,6 +93,8 @@ pub(crate) struct Network {
     pub(crate) shard: ShardId,
     /// The log below this index is about to be purged. Followers that need it get a snapshot.
     pub(crate) keep_from: Arc<AtomicU64>,
+    /// The term of this replica's latest vote. It ends the append streams of earlier terms.
+    pub(crate) voted_term: Arc<AtomicU64>,
     pub(crate) snapshots: Arc<super::snapshot::Sender>,
     pub(crate) leader_clock: Arc<LeaderClock>,
     pub(crate) pins: LogPins,
@@ -384,6 +387,14 @@ impl RaftNetworkV2<Types> for PeerClient {
                 self.move_pin(&answer);
                 return Ok(futures::stream::iter([Ok(answer)]).boxed());
             }
+            // openraft would build a deposed leader's next request from the new leader's log.
+            let (term, voted_term) = (first.vote.leader_id.term, self.network.voted_term.clone());
+            let input = futures::stream::poll_fn(move |context| {
+                if voted_term.load(Ordering::Acquire) > term {
+                    return Poll::Ready(None);
+                }
+                input.poll_next_unpin(context)
+            });
             let input = futures::stream::iter([first]).chain(input);
             let progress = Arc::new(StreamProgress::default());
             let upload = Arc::new(Upload::default());

@@ -217,6 +217,7 @@ impl Pair {
             state,
             shard: 0,
             keep_from: Arc::default(),
+            voted_term: Arc::default(),
             snapshots: Arc::new(snapshots),
             pins: LogPins::new(clock),
         };
@@ -426,6 +427,19 @@ async fn a_node_that_leaves_its_peers_ends_its_append_streams() {
         answers.next().await,
         Some(Err(RPCError::Unreachable(_)))
     ));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deposed_leader_takes_no_more_requests_from_openraft() {
+    let pair = Pair::new().await;
+    pair.network.voted_term.store(2, Ordering::Release);
+    let input = futures::stream::iter([append(6), append(7)]);
+    let mut client = pair.appends().await;
+    let answers = client
+        .stream_append(input, RPCOption::new(HEARTBEAT))
+        .await
+        .expect("connected");
+    assert_eq!(answers.count().await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
