@@ -13,6 +13,7 @@ use holdfast_proto::{
     v1::RequestId,
 };
 use tokio::{net::TcpListener, task::JoinHandle};
+use tokio_util::sync::CancellationToken;
 use tonic::transport::{Server, server::TcpIncoming};
 
 use super::Checked;
@@ -35,6 +36,8 @@ pub(super) struct Cluster {
 
 struct RunningNode {
     replicas: Arc<Replicas>,
+    /// Ends the open connections, which would otherwise keep peers talking to the closed node.
+    shutdown: CancellationToken,
     server: JoinHandle<Result<(), tonic::transport::Error>>,
 }
 
@@ -83,13 +86,19 @@ impl Cluster {
         let opening = Replicas::open(options, stores, Clock::system(), Arc::new(()));
         let replicas = Box::pin(opening).await?;
         let has_lost = replicas.replicas().any(|replica| replica.log_is_short());
+        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+        let shutdown = CancellationToken::new();
         let server = Server::builder()
             .add_service(replicas.replica_service())
             .add_service(replicas.membership_service())
-            .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
+            .serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned());
         let server = tokio::spawn(server);
         replicas.start();
-        self.running[node] = Some(RunningNode { replicas, server });
+        self.running[node] = Some(RunningNode {
+            replicas,
+            shutdown,
+            server,
+        });
         if has_lost {
             return Err(format!("{} reports lost log entries", name(node)).into());
         }
@@ -106,6 +115,7 @@ impl Cluster {
     pub(super) async fn stop(&mut self, node: usize) {
         if let Some(running) = self.running[node].take() {
             running.replicas.close().await;
+            running.shutdown.cancel();
             running.server.abort();
             let _ = running.server.await;
         }
