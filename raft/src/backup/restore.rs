@@ -19,7 +19,7 @@ use crate::{
     consensus::snapshot::{engine_family, is_plain_name},
     runtime::clock::Clock,
     state::State,
-    storage::{Budget, Engine, Stores, permissions, space},
+    storage::{Budget, Engine, Stores, durable, permissions, space},
 };
 
 const UNPACKED: &str = "unpacked";
@@ -77,7 +77,7 @@ pub fn restore_stream(
 
     let failed = |error| FoundError::io(data_dir, error);
     let is_new = !data_dir.exists();
-    permissions::create_directories(data_dir).map_err(failed)?;
+    durable::create_directory(data_dir).map_err(failed)?;
     let _lock = lock(data_dir)?;
     staging::undo(data_dir).map_err(failed)?;
     refuse_data(data_dir)?;

@@ -100,6 +100,8 @@ pub(super) fn undo(data_dir: &Path) -> io::Result<()> {
             }
         }
         crate::runtime::failpoint!("staging.rolling_back");
+        // Without `replaced`, a part that a power loss brought back would pass for existing data.
+        sync(data_dir)?;
         for name in PARTS.into_iter().chain([ACKNOWLEDGED, IDENTITY]) {
             move_if_there(name, &replaced, data_dir)?;
         }

@@ -40,7 +40,7 @@ pub(super) fn sync_files(directory: &Path) -> io::Result<()> {
 
 /// Durably creates a directory and its missing parents. If it exists, its creator may not have
 /// synced the parent, so this does, unless it lacks permission to open the parent.
-pub(super) fn create_directory(directory: &Path) -> io::Result<()> {
+pub(crate) fn create_directory(directory: &Path) -> io::Result<()> {
     if directory.is_dir() {
         return match sync_parent(directory) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),

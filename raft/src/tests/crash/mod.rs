@@ -87,7 +87,16 @@ fn restore_completes_or_can_be_repeated() {
     check(&backup, &[]);
     let mut start = backup.crash(backup.events.len(), Loss::Nothing);
     start.disk = Disk::with(start.disk.tree());
-    check_command(Workload::Restore, start);
+    let repeated = check_command(Workload::Restore, start);
+
+    // The rollback changes several directories, which reach the disk in any order.
+    let position = repeated.marks("restore.unpacked")[0];
+    restart_each_layout(&repeated, position).unwrap();
+    let broken = repeated.without_syncs(repeated.marks(ROLLBACK)[0], "restored/n1");
+    let error = restart_each_layout(&broken, position)
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("restore into an empty directory"), "{error}");
 }
 
 #[test]
@@ -141,12 +150,31 @@ fn every_failpoint_is_tested() {
 }
 
 /// Checks an offline command, and its repetition after a crash just before its commit point.
-fn check_command(workload: Workload, start: Crash) {
+/// Returns the repetition.
+fn check_command(workload: Workload, start: Crash) -> Recording {
     let recording = Recording::new(workload, start);
     check(&recording, &[]);
     let moves = recording.marks("staging.moved");
     let interrupted = recording.crash(moves[moves.len() - 2], Loss::Everything);
-    check(&Recording::new(workload, interrupted), &[ROLLBACK]);
+    let repeated = Recording::new(workload, interrupted);
+    check(&repeated, &[ROLLBACK]);
+    repeated
+}
+
+/// Restarts once for each arrangement of the staged parts that random crashes at `position` leave.
+fn restart_each_layout(recording: &Recording, position: usize) -> Checked {
+    const PARTS: [&str; 3] = ["log", "state", "replaced"];
+    let (running, mut seen) = (recording.crash(position, Loss::Nothing), BTreeSet::new());
+    for _ in 0..200 {
+        let mut crash = running.clone();
+        crash.disk.crash(Loss::Scattered);
+        let mut layout = crash.disk.tree();
+        layout.retain(|path, _| PARTS.iter().any(|part| path.ends_with(part)));
+        if seen.insert(layout) {
+            restart(recording.workload, &crash)?;
+        }
+    }
+    Ok(())
 }
 
 /// Crashes a recorded run at its workload's crash points, at `more_points` and at random syncs.
