@@ -12,6 +12,9 @@
 //! ([`SyncedFile::handle`]): a kill loses nothing, and a power loss leaves an older, still valid
 //! record. It is never ahead of the log, so it never reports a false loss. A lost vote is restored
 //! from here, because a node that forgot its vote could vote twice in a term.
+//!
+//! A power loss can tear every unsynced slot that spans sectors. Such slots therefore alternate only
+//! after a sync, so that one is always intact.
 
 use std::{
     collections::BTreeMap,
@@ -33,6 +36,8 @@ use crate::{
 pub(super) const FILE: &str = "SYNCED";
 const FORMAT: u8 = 1;
 const SLOT_BYTES: u64 = 64 << 10;
+/// The disk's atomic write unit.
+const SECTOR_BYTES: usize = 512;
 const HEAD_BYTES: usize = 21;
 const SHARD_BYTES: usize = 93;
 const VOTE_BYTES_MAX: usize = 64;
@@ -42,7 +47,10 @@ const NONE: u64 = u64::MAX;
 pub(super) struct SyncedFile {
     file: File,
     path: PathBuf,
+    /// Its parity selects the slot.
     serial: u64,
+    /// The last serial that is known to be durable.
+    durable_serial: u64,
     shards: BTreeMap<ShardId, SyncedMark>,
 }
 
@@ -96,12 +104,16 @@ impl SyncedFile {
                 );
                 invalid_data(message)
             })?;
-        Ok(Self {
+        let mut opened = Self {
             file,
             path,
             serial,
+            durable_serial: 0,
             shards,
-        })
+        };
+        // A killed process leaves its last slot unsynced.
+        opened.sync()?;
+        Ok(opened)
     }
 
     /// Compares the file with the log's last `sequence`, and durably records any loss before new
@@ -153,19 +165,28 @@ impl SyncedFile {
         self.sync()
     }
 
-    /// Returns a handle for syncing the file without blocking the writer.
-    pub(super) fn handle(&self) -> io::Result<File> {
-        self.file.try_clone()
+    /// Returns a handle for syncing the file without blocking the writer, and the serial to pass to
+    /// [`SyncedFile::mark_durable`] afterwards.
+    pub(super) fn handle(&self) -> io::Result<(File, u64)> {
+        Ok((self.file.try_clone()?, self.serial))
     }
 
-    fn sync(&self) -> io::Result<()> {
+    pub(super) fn mark_durable(&mut self, serial: u64) {
+        self.durable_serial = serial;
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
         self.file
             .sync_data()
-            .map_err(|error| durable::named(error, "sync", &self.path))
+            .map_err(|error| durable::named(error, "sync", &self.path))?;
+        self.mark_durable(self.serial);
+        Ok(())
     }
 
     fn write(&mut self) -> io::Result<()> {
-        self.serial += 1;
+        let can_tear = HEAD_BYTES + self.shards.len() * SHARD_BYTES > SECTOR_BYTES;
+        let keeps_slot = can_tear && self.durable_serial != self.serial;
+        self.serial += if keeps_slot { 2 } else { 1 };
         let slot = encode(self.serial, &self.shards);
         self.file
             .write_all_at(&slot, (self.serial % 2) * SLOT_BYTES)
@@ -323,6 +344,24 @@ mod tests {
         let shards = BTreeMap::from([(0, SyncedMark::default()), (1, mark)]);
         let kept = golden("log/synced.1", &encode(3, &shards));
         assert_eq!(decode(&kept), Some((3, shards)));
+    }
+
+    #[test]
+    fn large_slot_stays_intact_until_the_other_is_synced() {
+        let home = tempfile::tempdir().unwrap();
+        let mut synced = created(home.path());
+        for sequence in 1..=5 {
+            let changes = (0..8).map(|shard| (shard, at(sequence)));
+            synced.advance(sequence, changes).unwrap();
+            if sequence == 2 {
+                synced.sync().unwrap();
+            }
+        }
+        assert_eq!(reopened(home.path()).sequence(), 5);
+
+        let newest = (synced.serial % 2) * SLOT_BYTES;
+        synced.file.write_all_at(&[0xFF; 30], newest).unwrap();
+        assert_eq!(reopened(home.path()).sequence(), 2);
     }
 
     #[test]

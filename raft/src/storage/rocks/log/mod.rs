@@ -302,9 +302,13 @@ impl LogStore for RocksLog {
         match self.writer.try_lock() {
             None => Ok(()),
             Some(writer) => {
-                let note = writer.synced.handle()?;
+                let (file, serial) = writer.synced.handle()?;
                 drop(writer);
-                note.sync_data()
+                file.sync_data()?;
+                if let Some(mut writer) = self.writer.try_lock() {
+                    writer.synced.mark_durable(serial);
+                }
+                Ok(())
             }
         }
     }
