@@ -3,6 +3,9 @@
 //! It promises little more than POSIX does. Syncing a file makes its data durable, but not its
 //! name; syncing a directory makes its names durable. Sector writes and renames are atomic, and the
 //! changes to one directory reach the disk in order.
+//!
+//! One assumption is RocksDB's: a `MANIFEST` grows on disk only as its data is written. RocksDB
+//! accepts one that is cut short, but does not open with a hole in its unsynced end.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -67,6 +70,7 @@ struct FileData {
     /// Each change with its time.
     unsynced: Vec<(usize, DataChange)>,
     len: usize,
+    is_manifest: bool,
 }
 
 #[derive(Clone)]
@@ -104,7 +108,8 @@ impl Disk {
             Event::CreateDirectory(path) => self.change_names(None, Some((path, self.clock))),
             Event::CreateFile { path, truncate } => {
                 if self.inode(path).is_none() {
-                    self.files.insert(self.clock, FileData::default());
+                    let file = self.files.entry(self.clock).or_default();
+                    file.is_manifest = path.to_string_lossy().contains("MANIFEST-");
                     self.change_names(None, Some((path, self.clock)));
                 } else if *truncate {
                     self.change_data(path, |_| DataChange::Resize(0));
@@ -257,6 +262,10 @@ impl FileData {
                 if let Some((_, DataChange::Write(_, data))) = self.unsynced.last_mut() {
                     data.truncate(data.len() / 2);
                 }
+            }
+            Loss::Scattered if self.is_manifest => {
+                let len = rand::random_range(self.durable.len().min(self.len)..=self.len);
+                self.unsynced.push((0, DataChange::Resize(len)));
             }
             Loss::Scattered => self.scatter(),
         }
