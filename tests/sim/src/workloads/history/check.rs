@@ -102,22 +102,28 @@ fn place_read(keys: &Keys<'_>, read: &Read) -> Result<Vec<Revision>, String> {
             .map_err(|problem| describe(read, result, &problem))
     };
     let positions = read.results.iter().map(|result| place(result, 0));
-    let positions: Vec<_> = positions.collect::<Result<_, _>>()?;
+    let mut positions: Vec<_> = positions.collect::<Result<_, _>>()?;
     if read.isolation == Isolation::PerKey {
         return Ok(positions);
     }
-    let last_shown = |key: &Bytes| {
-        let shown = read.results.iter().zip(&positions);
+    let last_shown = |key: &Bytes, positions: &[Revision]| {
+        let shown = read.results.iter().zip(positions);
         let shown = shown.filter_map(|(other, &position)| {
             let mut writes = keys[&other.key].applied.range(..=position);
             writes.rfind(|(_, (write, _))| write.changes.iter().any(|change| change.key == key))
         });
         shown.map(|(&revision, _)| revision).max().unwrap_or(0)
     };
-    let results = read.results.iter();
-    results
-        .map(|result| place(result, last_shown(&result.key)))
-        .collect()
+    // A miss that moves to a later delete shows that transaction too. Positions only rise.
+    loop {
+        let results = read.results.iter();
+        let raised = results.map(|result| place(result, last_shown(&result.key, &positions)));
+        let raised: Vec<_> = raised.collect::<Result<_, _>>()?;
+        if raised == positions {
+            return Ok(positions);
+        }
+        positions = raised;
+    }
 }
 
 fn describe(read: &Read, result: &KeyRead, problem: &str) -> String {
