@@ -22,7 +22,7 @@ use super::trace::{Event, is_modelled};
 const SECTOR_BYTES: usize = 512;
 const ROOT: Inode = 0;
 
-/// What a crash does to the changes that were not synced.
+/// The effect of a crash on unsynced changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Loss {
     /// The process is killed. The changes stay visible, and a later power loss can discard them.

@@ -33,7 +33,7 @@ use crate::{
 
 const KEYS: u64 = 23;
 
-/// What the workload had been told when the crash came.
+/// The acknowledgements that the workload had received before the crash.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Acknowledged {
     pub(super) writes: u64,

@@ -34,7 +34,7 @@ pub(crate) use self::{
 
 const PEER_PORT: u16 = 7001;
 
-/// What outlives a node: its address, disk and clock skew. Clones share one machine.
+/// The state that survives a restart: the address, disk and clock skew. Clones share one machine.
 #[derive(Clone)]
 pub(crate) struct Machine(Rc<Hardware>);
 

@@ -26,7 +26,7 @@ pub(super) struct Stream {
     side: usize,
 }
 
-/// What the network keeps for one end of a connection.
+/// The state of one end of a connection.
 pub(super) struct Endpoint {
     pub(super) machine: usize,
     /// Segments in order, each with its earliest time of arrival.

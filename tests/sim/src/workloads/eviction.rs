@@ -19,7 +19,7 @@ const NEVER: &str = "eviction/never/";
 
 const QUOTA_BYTES: u64 = 8 << 10;
 const VALUE_BYTES: usize = 400;
-/// What an entry counts for in addition to its key and value.
+/// The bytes charged for an entry in addition to its key and value.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
 /// More entries than a quota holds.
 const OVERFLOW: u64 = 2 * QUOTA_BYTES / VALUE_BYTES as u64;

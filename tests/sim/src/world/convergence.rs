@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_proto::v1;
 
-use super::{NodeId, World, hosts::Standing, node_name};
+use super::{NodeId, World, hosts::MemberState, node_name};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The time for each stage of [`World::settle`].
@@ -89,7 +89,7 @@ impl World {
 
     async fn read_probe(self, node: NodeId, key: &Bytes, value: &Bytes) -> Result<(), String> {
         self.check_groups()?;
-        if self.standing(node) == Standing::Removed {
+        if self.member_state(node) == MemberState::Removed {
             return Ok(());
         }
         let request = v1::GetRequest {
@@ -134,7 +134,7 @@ impl World {
         }
         for id in self.nodes() {
             let is_listed = roster.iter().any(|member| member.name == node_name(id));
-            if !is_listed && self.standing(id) == Standing::Leaving {
+            if !is_listed && self.member_state(id) == MemberState::Leaving {
                 self.record_removal(id);
             } else if let Some(node) = self.node(id) {
                 let mut replicas = node.replicas.replicas();

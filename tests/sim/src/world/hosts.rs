@@ -31,7 +31,7 @@ struct Hosts {
 struct Host {
     machine: Machine,
     process: Process,
-    standing: Standing,
+    member_state: MemberState,
     /// Whether turmoil knows this host.
     is_registered: bool,
     runtime: Option<runtime::Id>,
@@ -50,7 +50,7 @@ enum Process {
 
 /// A node's place in the cluster, as far as its operator knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum MemberState {
     NeverStarted,
     Member,
     /// Its removal was requested, with an unknown outcome.
@@ -83,7 +83,7 @@ impl World {
         let host = |node| Host {
             machine: Machine::new(node, &network, self.range(0..u64::MAX)),
             process: Process::Down,
-            standing: Standing::NeverStarted,
+            member_state: MemberState::NeverStarted,
             is_registered: false,
             runtime: None,
         };
@@ -105,8 +105,12 @@ impl World {
 
     /// Returns the nodes that have started and were not removed. Some may be down.
     pub(crate) fn nodes(self) -> Vec<NodeId> {
-        let is_member =
-            |&node: &NodeId| matches!(self.standing(node), Standing::Member | Standing::Leaving);
+        let is_member = |&node: &NodeId| {
+            matches!(
+                self.member_state(node),
+                MemberState::Member | MemberState::Leaving
+            )
+        };
         (0..self.plan().node_count()).filter(is_member).collect()
     }
 
@@ -127,7 +131,8 @@ impl World {
     }
 
     pub(crate) fn next_spare(self) -> Option<NodeId> {
-        (0..self.plan().node_count()).find(|&node| self.standing(node) == Standing::NeverStarted)
+        (0..self.plan().node_count())
+            .find(|&node| self.member_state(node) == MemberState::NeverStarted)
     }
 
     /// Returns a running node, for its getters. Other calls must go through [`World::on`].
@@ -162,8 +167,8 @@ impl World {
             let host = &mut hosts.hosts[node];
             if matches!(host.process, Process::Down) {
                 host.process = Process::Starting;
-                if host.standing == Standing::NeverStarted {
-                    host.standing = Standing::Member;
+                if host.member_state == MemberState::NeverStarted {
+                    host.member_state = MemberState::Member;
                 }
                 hosts.commands.push(Command::Start(node));
             }
@@ -233,17 +238,17 @@ impl World {
     }
 
     pub(crate) fn record_removal_request(self, node: NodeId) {
-        if self.standing(node) == Standing::Member {
-            with_host(node, |host| host.standing = Standing::Leaving);
+        if self.member_state(node) == MemberState::Member {
+            with_host(node, |host| host.member_state = MemberState::Leaving);
         }
     }
 
     pub(crate) fn record_removal(self, node: NodeId) {
-        with_host(node, |host| host.standing = Standing::Removed);
+        with_host(node, |host| host.member_state = MemberState::Removed);
     }
 
-    pub(super) fn standing(self, node: NodeId) -> Standing {
-        with_host(node, |host| host.standing)
+    pub(super) fn member_state(self, node: NodeId) -> MemberState {
+        with_host(node, |host| host.member_state)
     }
 
     /// Queues a job on a node's host, or drops it if the node is not running.
@@ -311,7 +316,7 @@ impl World {
         let retired = async {
             let is_retired = |now: &Membership| matches!(now, Membership::Retired(_));
             _ = membership.wait_for(is_retired).await;
-            if self.standing(id) != Standing::Member {
+            if self.member_state(id) != MemberState::Member {
                 pending::<()>().await;
             }
             handles.replicas.why_retired().unwrap_or_default()

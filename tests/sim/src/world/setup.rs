@@ -1,4 +1,4 @@
-//! What workloads and scenarios contribute before any node starts, and the resulting configuration.
+//! The settings that workloads and scenarios contribute before any node starts, and the resulting configuration.
 
 use std::{collections::BTreeMap, sync::Arc};
 

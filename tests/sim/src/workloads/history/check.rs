@@ -30,7 +30,7 @@ pub(super) fn check(history: &History) -> Result<(), String> {
     for read in reads {
         let positions = place_read(&keys, read)?;
         for (result, position) in read.results.iter().zip(positions) {
-            keys.entry(&result.key).or_default().seen.push(Seen {
+            keys.entry(&result.key).or_default().seen.push(CompletedOp {
                 position,
                 end: read.end,
                 session: read.session,
@@ -49,12 +49,12 @@ struct KeyHistory<'h> {
     applied: BTreeMap<Revision, (&'h Write, &'h KeyWrite)>,
     /// All other writes.
     unseen: Vec<(&'h Write, &'h KeyWrite)>,
-    seen: Vec<Seen>,
+    seen: Vec<CompletedOp>,
 }
 
 /// The position of an operation that has ended.
 #[derive(Debug)]
-struct Seen {
+struct CompletedOp {
     position: Revision,
     end: Moment,
     session: Option<usize>,
@@ -74,7 +74,7 @@ fn order_writes(history: &History) -> Result<Keys<'_>, String> {
             if let Some((other, _)) = key.applied.insert(revision, (write, change)) {
                 return Err(format!("two writes share a revision: {other:?}, {write:?}"));
             }
-            key.seen.push(Seen {
+            key.seen.push(CompletedOp {
                 position: revision,
                 end,
                 session: write.session,
@@ -184,7 +184,8 @@ impl KeyHistory<'_> {
     /// Checks that each write follows all operations that ended before it started.
     fn check_write_order(&self) -> Result<(), String> {
         for (&revision, (write, change)) in &self.applied {
-            let is_later = |seen: &&Seen| seen.end < write.start && seen.position >= revision;
+            let is_later =
+                |seen: &&CompletedOp| seen.end < write.start && seen.position >= revision;
             if let Some(seen) = self.seen.iter().find(is_later) {
                 return Err(format!(
                     "the revision of {:?} went back to {revision} after {seen:?}: {write:?}",
@@ -233,7 +234,7 @@ impl KeyHistory<'_> {
         result: &KeyRead,
         transaction: Revision,
     ) -> (Revision, &'static str) {
-        let newest = |must_reflect: &dyn Fn(&Seen) -> bool| {
+        let newest = |must_reflect: &dyn Fn(&CompletedOp) -> bool| {
             let before = self.seen.iter().filter(|seen| seen.end < read.start);
             let before = before.filter(|seen| must_reflect(seen));
             before.map(|seen| seen.position).max().unwrap_or(0)

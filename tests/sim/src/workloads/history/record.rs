@@ -1,4 +1,4 @@
-//! What clients observed: the input of the checker.
+//! The operations that clients observed, which are the input of the checker.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ pub(crate) struct KeyWrite {
     pub(super) key: Bytes,
     /// `None` for a delete.
     pub(super) value: Option<String>,
-    /// What the request and its response imply about the state that the write replaced.
+    /// Conditions on the replaced state, implied by the request and its response.
     pub(super) replaces: Vec<Condition>,
 }
 

@@ -41,7 +41,7 @@ pub(crate) struct KeyState {
     pub(crate) entry: Option<Entry>,
 }
 
-/// What one read returned for one key.
+/// The result of one read for one key.
 #[derive(Debug, Clone)]
 pub(crate) struct Observation {
     pub(crate) key: usize,

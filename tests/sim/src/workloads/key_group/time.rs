@@ -25,7 +25,7 @@ pub(crate) struct Span {
     pub(crate) end: Moment,
 }
 
-/// What limits the accuracy of the nodes' time in one run.
+/// The limits on the accuracy of the nodes' time in one run.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterTime {
     /// The longest one-way latency without faults.

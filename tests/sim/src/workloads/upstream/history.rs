@@ -29,7 +29,7 @@ pub(crate) struct Fetch {
     pub(crate) response: Response,
 }
 
-/// What a node was to the key's shard when it called the upstream.
+/// A node's role in the key's shard when it called the upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     Leader { term: u64 },

@@ -21,7 +21,7 @@ pub(super) enum Watched {
     Prefix,
 }
 
-/// What the client knew when the watch began.
+/// The client's state when the watch began.
 pub(super) enum Start {
     /// Becomes `Read` once the first state is complete.
     FirstState,
@@ -30,7 +30,7 @@ pub(super) enum Start {
     Write(usize),
 }
 
-/// What a client received over all the streams of one watch.
+/// The messages that a client received over all the streams of one watch.
 pub(super) struct Watch {
     pub(super) watched: Watched,
     start: Start,
