@@ -269,6 +269,12 @@ impl Replica {
         self.leader_clock.now()
     }
 
+    /// Returns the time against which a linearizable read evaluates expiry: the leader's time during
+    /// the read's ReadIndex round, or a later one.
+    pub fn read_index_time(&self) -> Millis {
+        self.leader_clock.read_index_time()
+    }
+
     /// Returns true if the replica is catching up or has diverged. It must not serve local reads.
     pub fn must_catch_up(&self) -> bool {
         self.must_catch_up.load(Ordering::Relaxed) || self.is_diverged()

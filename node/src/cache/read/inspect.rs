@@ -66,7 +66,7 @@ impl Cache {
             tombstone,
         } = inspected.map_err(|error| Error::disk(&error))?;
         let read_position = read_position.showing(view.as_ref().map_or(0, View::version));
-        let now = replica.now();
+        let now = options.now(replica);
         let rules = self.rules.load_full();
         let matched = rules.matched(&key);
         let policy = matched.as_ref().map(|matched| matched.policy);

@@ -183,6 +183,7 @@ impl Cache {
             None => batch.shards.push_mut(ShardRead::new(replica.clone())),
         };
         let required = if is_confirmed {
+            shard.now = batch.options.now(replica);
             &ReadRequirement::Anything
         } else {
             &batch.options.requirement

@@ -8,7 +8,7 @@ use holdfast_proto::{
     timeline::Millis,
     v1::{self, Consistency, FetchOnMiss, OnBehind},
 };
-use holdfast_raft::{ReadRequirement, View};
+use holdfast_raft::{ReadRequirement, Replica, View};
 
 use crate::{
     cache::times::millis,
@@ -136,6 +136,15 @@ impl FetchOptions {
 }
 
 impl ReadOptions {
+    /// Returns the time at which the read evaluates expiry, once `replica` meets its requirement.
+    pub(crate) fn now(&self, replica: &Replica) -> Millis {
+        if self.requirement == ReadRequirement::Everything {
+            replica.read_index_time()
+        } else {
+            replica.now()
+        }
+    }
+
     pub(crate) fn parse(params: ConsistencyParams) -> Result<Self, Error> {
         let ConsistencyParams {
             consistency,

@@ -246,7 +246,7 @@ impl Cache {
             return;
         }
         let views = context.storage.read(&shard.replica, &keys).await;
-        shard.now = shard.replica.now();
+        shard.now = context.options.now(&shard.replica);
         let (rules, fetch) = (context.rules, &context.options.fetch);
         for ((index, key), view) in indexes.into_iter().zip(keys).zip(views) {
             match view.map(|view| self.evaluate_in_session(shard, rules, fetch, &key, view)) {

@@ -64,6 +64,7 @@ struct ScanPage {
     prefix: Bytes,
     content: ScanContent,
     with_entries: bool,
+    options: ReadOptions,
     /// A replica does not meet the consistency requirement.
     stale: bool,
     /// Earlier than the request's deadline. A page that skips many rows may be short or empty.
@@ -128,6 +129,7 @@ impl Cache {
             prefix: params.prefix,
             content: params.content,
             with_entries: params.with_entries,
+            options: params.options,
             stale,
             ends_at: call.deadline.at_most(call.deadline.left() * 3 / 4),
             has_moved: false,
@@ -253,7 +255,7 @@ impl ScanPage {
                 return Ok(None);
             };
             let ShardRows { replica, rows, .. } = &mut self.shards[first];
-            let now = replica.now();
+            let now = self.options.now(replica);
             let Some((key, view)) = rows.ahead.front() else {
                 continue;
             };

@@ -86,6 +86,8 @@ pub(crate) struct LeaderClock {
     transferred_term: AtomicU64,
     heard: Mutex<Option<LeaderContact>>,
     time: SeqCell<ReplicaTime, 8>,
+    /// The leader's latest time in a ReadIndex round.
+    read_index_time: AtomicU64,
     quorum: Mutex<Quorum>,
     lag: LagTracker,
     confirmations: LagConfirmations,
@@ -111,6 +113,7 @@ impl LeaderClock {
             transferred_term: AtomicU64::new(0),
             heard: Mutex::default(),
             time: SeqCell::new(time),
+            read_index_time: AtomicU64::new(0),
             quorum: Mutex::default(),
             lag: LagTracker::new(),
             confirmations: LagConfirmations::default(),
@@ -327,12 +330,31 @@ impl LeaderClock {
         self.time.read().for_followers(at)
     }
 
-    /// Adopts the leader's time from a ReadIndex round, so that the read sees as expired whatever
-    /// earlier reads on other nodes did, and not what later ones will still serve.
-    pub(crate) fn adopt_time(&self, leader_time: Millis, round_trip: Duration) {
+    /// Returns the time for a read that has just completed a ReadIndex round. Unlike [`Self::now`], it
+    /// is not extrapolated: a replica that was cut off while its leader slewed is ahead of the leader.
+    pub(crate) fn read_index_time(&self) -> Millis {
+        let leader_time = self.read_index_time.load(Ordering::Acquire);
+        let applied = self.state.applied().log_time;
+        // The recorded time is the later one only if the cluster's time has gone back since.
+        leader_time.max(applied).min(self.now())
+    }
+
+    /// Records this leader's time during a ReadIndex round.
+    pub(crate) fn record_read_index_time(&self) {
+        self.read_index_time.fetch_max(self.now(), Ordering::AcqRel);
+    }
+
+    /// Adopts the leader's time from a ReadIndex response. A leader of the first release sends 0.
+    pub(crate) fn adopt_read_index_time(&self, leader_time: Millis) {
+        if leader_time == 0 {
+            return self.record_read_index_time();
+        }
         let at = self.clock.monotonic();
-        self.time
-            .update(|time| time.adopt(leader_time, round_trip, at));
+        if self.time.read().for_followers(at) < leader_time {
+            self.time.update(|time| time.follow(leader_time, at));
+        }
+        self.read_index_time
+            .fetch_max(leader_time, Ordering::AcqRel);
     }
 
     pub(crate) fn knows_time(&self) -> bool {

@@ -8,17 +8,12 @@ use std::time::Duration;
 use holdfast_proto::timeline::Millis;
 
 use super::log_time::LogTime;
-use crate::runtime::{
-    clock::millis,
-    seq_cell::{Words, instant_from_word, instant_to_word, nanos},
-};
+use crate::runtime::seq_cell::{Words, instant_from_word, instant_to_word, nanos};
 
 /// Sent by a leader that does not know the time yet.
 const UNKNOWN: Millis = 0;
 /// How long reads wait for a leader's earlier time to catch up. After that the leader is believed.
 const HOLD_MAX: Duration = Duration::from_secs(10);
-/// Two readings of one time, each in whole milliseconds, can differ by this much.
-const ROUNDING_MS: Millis = 2;
 /// A leader that has been silent for this long is not catching up.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -84,18 +79,6 @@ impl ReplicaTime {
         self.log = LogTime::new(leader_time, now);
         self.update_hold(reached, now);
         self.is_known = true;
-    }
-
-    /// Adopts the time in a leader's response. Unlike a message, it has a known maximum delay, so it
-    /// can prove that this replica is ahead: one that is cut off does not slow down with its leader.
-    pub(super) fn adopt(&mut self, leader_time: Millis, round_trip: Duration, now: Duration) {
-        let latest = leader_time.saturating_add(millis(round_trip) + ROUNDING_MS);
-        if leader_time != UNKNOWN && self.for_reads(now).is_some_and(|own| own > latest) {
-            self.log = LogTime::new(leader_time, now);
-            self.hold = None;
-        } else if self.for_followers(now) < leader_time {
-            self.follow(leader_time, now);
-        }
     }
 
     /// Takes a leader's step, as [`LogTime::advance`], and returns its stamp.
@@ -199,19 +182,6 @@ mod tests {
         for later in [0, 3_000, 60_000] {
             assert_eq!(time.for_reads(at(HOUR + later)), Some(NOW + HOUR + later));
         }
-    }
-
-    #[test]
-    fn only_a_prompt_response_moves_time_back() {
-        let mut time = ReplicaTime::new(0, at(0));
-        time.follow(NOW, at(0));
-        // The leader ran 10% slower while this replica was cut off.
-        time.follow(NOW + 9_000, at(10_000));
-        time.adopt(NOW + 9_000, at(1_000), at(10_000));
-        time.adopt(UNKNOWN, at(5), at(10_000));
-        assert_eq!(time.for_reads(at(10_000)), Some(NOW + 10_000));
-        time.adopt(NOW + 9_000, at(5), at(10_000));
-        assert_eq!(time.for_reads(at(10_000)), Some(NOW + 9_000));
     }
 
     #[test]

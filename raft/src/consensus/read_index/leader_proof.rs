@@ -133,7 +133,8 @@ impl LeaderProof {
         match response.read_log_id {
             Some(log_id) if response.confirmed => {
                 self.leader_clock.proven(began, log_id.index);
-                self.leader_clock.adopt_time(response.log_time_ms, took);
+                self.leader_clock
+                    .adopt_read_index_time(response.log_time_ms);
                 Ok(log_id.index)
             }
             _ => Err(ReadIndexError::NoQuorum),
@@ -193,7 +194,11 @@ impl LeaderProof {
         let mut answers: FuturesUnordered<_> = others
             .filter_map(|voter| Some(self.ask(voter, addresses.get(&voter)?, vote)))
             .collect();
-        while !is_enough(&agreed) {
+        loop {
+            self.leader_clock.record_read_index_time();
+            if is_enough(&agreed) {
+                break;
+            }
             let answer = answers.next().await.ok_or(ReadIndexError::NoQuorum)?;
             agreed.by.extend(answer);
         }
