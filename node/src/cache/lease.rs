@@ -48,6 +48,9 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The largest integer that every JSON parser represents exactly.
 const ID_MAX: u64 = (1 << 53) - 1;
+/// The bits of a lease's ID that differ between the proposals of one request. If they were equal, a
+/// delayed proposal could bring back a lease that a write has voided.
+const PROPOSAL_BITS: u64 = (1 << 16) - 1;
 /// The longest backoff after a failure.
 const RETRY_AFTER_MAX: Millis = 86_400_000;
 
@@ -55,8 +58,8 @@ const RETRY_AFTER_MAX: Millis = 86_400_000;
 struct LeaseRequest<'r> {
     key: Key,
     options: ReadOptions,
-    /// The lease's id if the caller wins it.
-    id: u64,
+    /// The other bits of the lease's ID, by which a retry recognizes its lease. Never 0.
+    owner: u64,
     timeout_ms: Millis,
     policy: &'r Policy,
     is_async: bool,
@@ -67,6 +70,7 @@ enum LeaseHolder {
     /// Another client has already stored a value that is not due.
     Nobody,
     Caller {
+        id: u64,
         until: Millis,
     },
     Other {
@@ -181,9 +185,9 @@ impl Cache {
                     is_current = true;
                     continue;
                 }
-                (LeaseHolder::Caller { until }, _) => {
+                (LeaseHolder::Caller { id, until }, _) => {
                     self.metrics.lease("won");
-                    (lease(LeaseState::Won, request.id, until), None)
+                    (lease(LeaseState::Won, id, until), None)
                 }
                 (LeaseHolder::Unavailable(error), None) => return Err(error),
                 (LeaseHolder::Unavailable(_), Some(_)) => {
@@ -236,31 +240,37 @@ impl Cache {
         deadline: &Deadline,
     ) -> LeaseHolder {
         let now = replica.now();
-        let known = replica.lease(&request.key, live);
-        if let Some(lease) = known.filter(|lease| now < lease.until()) {
-            let (until, failure) = (lease.until(), lease.failure().copied().map(Failure::from));
-            return if lease.id() == request.id && failure.is_none() {
-                LeaseHolder::Caller { until }
+        let known = || {
+            let lease = replica.lease(&request.key, live)?;
+            let (id, until) = (lease.id(), lease.until());
+            let failure = lease.failure().copied().map(Failure::from);
+            let is_own = id & !PROPOSAL_BITS == request.owner && failure.is_none();
+            (now < until).then_some(if is_own {
+                LeaseHolder::Caller { id, until }
             } else {
                 LeaseHolder::Other { until, failure }
-            };
+            })
+        };
+        if let Some(holder) = known() {
+            return holder;
         }
         let wait_deadline = match live {
             Some(_) => deadline.at_most(ACQUIRE_TIMEOUT),
             None => deadline.clone(),
         };
-        match self.acquire(request, replica, &wait_deadline).await {
-            Ok(outcome::Result::Won(Leased { until_ms, .. })) => {
-                LeaseHolder::Caller { until: until_ms }
-            }
+        let id = request.owner | rand::random::<u64>() & PROPOSAL_BITS;
+        match self.acquire(request, id, replica, &wait_deadline).await {
+            Ok(outcome::Result::Won(Leased { until_ms, .. })) => LeaseHolder::Caller {
+                id,
+                until: until_ms,
+            },
             Ok(outcome::Result::Held(Leased { until_ms, index })) => {
-                // Apply the lease locally, so that a waiter sees it end.
+                // Apply the lease locally, so that a retry recognizes it and a waiter sees it end.
                 let _ = replica.wait_for_index(index, &wait_deadline).await;
-                let lease = replica.lease(&request.key, live);
-                LeaseHolder::Other {
+                known().unwrap_or(LeaseHolder::Other {
                     until: until_ms,
-                    failure: lease.and_then(|lease| lease.failure().copied().map(Failure::from)),
-                }
+                    failure: None,
+                })
             }
             Ok(outcome::Result::Unchanged(at)) => {
                 // The value is committed, and about to be applied here.
@@ -278,6 +288,7 @@ impl Cache {
     async fn acquire(
         &self,
         request: &LeaseRequest<'_>,
+        id: u64,
         replica: &Replica,
         wait_deadline: &Deadline,
     ) -> Result<outcome::Result, Error> {
@@ -290,7 +301,7 @@ impl Cache {
         }
         let op = Op::AcquireLease(AcquireLease {
             key: request.key.as_bytes().clone(),
-            id: request.id,
+            id,
             timeout_ms: request.timeout_ms,
         });
         let peers = self.peers()?;
@@ -519,7 +530,7 @@ impl<'r> LeaseRequest<'r> {
         };
         Ok(Self {
             options: ReadOptions::parse(params)?,
-            id: (hash & ID_MAX).max(1),
+            owner: (hash & ID_MAX & !PROPOSAL_BITS).max(PROPOSAL_BITS + 1),
             timeout_ms,
             is_async: fetch.is_async(policy),
             policy,
@@ -582,7 +593,7 @@ mod tests {
     fn a_request_has_one_lease() {
         let rules = Rules::default();
         let id =
-            |request: &v1::GetRequest| LeaseRequest::check(request.clone(), &rules).unwrap().id;
+            |request: &v1::GetRequest| LeaseRequest::check(request.clone(), &rules).unwrap().owner;
         let mut request = v1::GetRequest {
             key: "k".into(),
             lease: true,
