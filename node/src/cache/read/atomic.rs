@@ -39,6 +39,7 @@ pub(crate) struct AtomicLookup {
     results: Vec<v1::BatchGetResult>,
     /// The sum of the sequence counters before the lookup, unless one was odd.
     sequence: Option<u64>,
+    hop: Hop,
 }
 
 /// Whether the results of one attempt may show part of a transaction.
@@ -71,7 +72,9 @@ impl Cache {
         if !self.can_combine(&request.keys) {
             return Err(cross_slot());
         }
-        let response = self.read_atomically(&request.keys, options, call).await?;
+        let response = self
+            .read_atomically(&request.keys, options, Hop::Allowed, call)
+            .await?;
         let answer = |result: v1::BatchGetResult| match result.result {
             Some(KeyResult::Answer(answer)) => Ok(answer),
             Some(KeyResult::Error(error)) if error.reason == reason::TOO_LARGE => Err(too_large()),
@@ -96,7 +99,8 @@ impl Cache {
     ) -> Result<v1::BatchGetResponse, Error> {
         let mut options = check(&request.keys, ConsistencyParams::of_batch(&request))?;
         options.fetch.only_if_cached = only_if_cached;
-        self.read_atomically(&request.keys, options, call).await
+        self.read_atomically(&request.keys, options, Hop::Allowed, call)
+            .await
     }
 
     /// Runs the first stage of [`Self::atomic_batch_get`]. `batch` may have answered earlier reads,
@@ -111,7 +115,7 @@ impl Cache {
         for shard in &mut batch.shards {
             shard.local_keys = 0;
         }
-        self.begin_attempt(batch, &request.keys, options, principal)
+        self.begin_attempt(batch, &request.keys, options, Hop::Allowed, principal)
     }
 
     /// Returns the size of a lookup's values, if it has answered every key and is atomic.
@@ -134,6 +138,7 @@ impl Cache {
         lookup: AtomicLookup,
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
+        let hop = lookup.hop;
         let (response, isolation) = self.finish_attempt(&mut batch, keys, lookup, call).await?;
         // Only the keys' own shards count: on a joining node, others may not have caught up yet.
         let can_txn = |key: &Bytes| {
@@ -149,17 +154,18 @@ impl Cache {
         if is_final {
             return Ok(response);
         }
-        Box::pin(self.read_again(keys, response, isolation, batch.options, call)).await
+        Box::pin(self.read_again(keys, response, isolation, batch.options, hop, call)).await
     }
 
-    async fn read_atomically(
+    pub(super) async fn read_atomically(
         &self,
         keys: &[Bytes],
         options: ReadOptions,
+        hop: Hop,
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
         let mut batch = self.read_batch();
-        let lookup = self.begin_attempt(&mut batch, keys, options, call.principal())?;
+        let lookup = self.begin_attempt(&mut batch, keys, options, hop, call.principal())?;
         self.resume_atomic(batch, keys, lookup, call).await
     }
 
@@ -170,6 +176,7 @@ impl Cache {
         mut response: v1::BatchGetResponse,
         mut isolation: Isolation,
         mut options: ReadOptions,
+        hop: Hop,
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
         let groups = self.combinable_groups(keys, &response.results);
@@ -199,8 +206,13 @@ impl Cache {
                 tokio::time::sleep(PUBLISH_PAUSE).await;
             }
             let mut batch = self.read_batch();
-            let lookup =
-                self.begin_attempt(&mut batch, &repeated, options.clone(), call.principal())?;
+            let lookup = self.begin_attempt(
+                &mut batch,
+                &repeated,
+                options.clone(),
+                hop,
+                call.principal(),
+            )?;
             let attempt = self
                 .finish_attempt(&mut batch, &repeated, lookup, call)
                 .await?;
@@ -218,12 +230,17 @@ impl Cache {
         batch: &mut ReadBatch,
         keys: &[Bytes],
         options: ReadOptions,
+        hop: Hop,
         principal: &Principal,
     ) -> Result<AtomicLookup, Error> {
         let sequence = self.sequence_sum(keys);
         batch.set_options(options);
         let results = self.lookup_keys(batch, keys, principal)?;
-        Ok(AtomicLookup { results, sequence })
+        Ok(AtomicLookup {
+            results,
+            sequence,
+            hop,
+        })
     }
 
     async fn finish_attempt(
@@ -233,10 +250,12 @@ impl Cache {
         lookup: AtomicLookup,
         call: &Call,
     ) -> Result<(v1::BatchGetResponse, Isolation), Error> {
-        let AtomicLookup { results, sequence } = lookup;
-        let response = self
-            .resume_keys(batch, keys, results, Hop::Allowed, call)
-            .await?;
+        let AtomicLookup {
+            results,
+            sequence,
+            hop,
+        } = lookup;
+        let response = self.resume_keys(batch, keys, results, hop, call).await?;
         let isolation = if batch.shards.iter().any(|shard| !shard.forwarded.is_empty()) {
             Isolation::Forwarded
         } else if self.is_undisturbed(keys, sequence) {

@@ -26,11 +26,15 @@ impl Cache {
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
         let options = check(&request.keys, ConsistencyParams::of_batch(&request))?;
-        self.read_keys(&request.keys, options, Hop::Allowed, call)
+        let mut batch = self.read_batch();
+        batch.set_options(options);
+        let results = self.lookup_keys(&mut batch, &request.keys, call.principal())?;
+        self.resume_keys(&mut batch, &request.keys, results, Hop::Allowed, call)
             .await
     }
 
-    /// Answers a read that another node forwarded. It is not forwarded again.
+    /// Answers a read that another node forwarded, and does not forward it again. The read is atomic,
+    /// because a joining node cannot repeat it as a transaction before it knows the feature level.
     pub(crate) async fn read_for_peer(
         &self,
         keys: Vec<Bytes>,
@@ -39,20 +43,8 @@ impl Cache {
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
         let options = check(&keys, consistency)?.with(fetch)?;
-        self.read_keys(&keys, options, Hop::Forwarded, call).await
-    }
-
-    async fn read_keys(
-        &self,
-        keys: &[Bytes],
-        options: ReadOptions,
-        hop: Hop,
-        call: &Call,
-    ) -> Result<v1::BatchGetResponse, Error> {
-        let mut batch = self.read_batch();
-        batch.set_options(options);
-        let results = self.lookup_keys(&mut batch, keys, call.principal())?;
-        self.resume_keys(&mut batch, keys, results, hop, call).await
+        self.read_atomically(&keys, options, Hop::Forwarded, call)
+            .await
     }
 
     /// Looks up keys in memory. A pending key has no result yet.
