@@ -272,11 +272,12 @@ impl Cache {
             wait_deadline = wait_deadline.at_most(read.deadline.left() / 10 * 9);
         }
         let allows_overlay = read.options.fetch.allows_overlay;
+        let mut need = required.need;
         for _ in 0..FETCHES_MAX {
             let timeout = wait_deadline.left();
             let outcome = self
                 .refresher
-                .fetch_for_read(read.key, policy, timeout, required.need, allows_overlay)
+                .fetch_for_read(read.key, policy, timeout, need, allows_overlay)
                 .instrument(waits.span())
                 .await;
             let revision = match outcome {
@@ -312,9 +313,19 @@ impl Cache {
             }
             let view = self.read_local(read).await?;
             let now = read.replica.now();
-            if let Some(view) = view.filter(|view| is_fetched(view, revision, now)) {
+            let Some(view) = view.filter(|view| is_fetched(view, revision, now)) else {
+                continue;
+            };
+            if !is_too_old(&view, &read.options.fetch, need, revision, began) {
                 return Ok(WaitOutcome::Stored(view, FetchStatus::Succeeded));
             }
+            if need != Need::IfDue {
+                let fenced = FetchOutcome::Overloaded;
+                return self
+                    .handle_failed_fetch(read, policy, required, fenced, false, began)
+                    .await;
+            }
+            need = Need::Anew;
         }
         Ok(WaitOutcome::Absent)
     }
@@ -433,6 +444,26 @@ fn is_fetched(view: &View, revision: Revision, now: Millis) -> bool {
     view.is_live(now)
         || view.changed() == revision
         || (view.version() >= revision && view.changed() == view.version())
+}
+
+/// Returns whether a flight that ended at `revision` stored nothing, and left a value from before the
+/// wait `began` that the reader does not accept.
+fn is_too_old(
+    view: &View,
+    fetch: &FetchOptions,
+    need: Need,
+    revision: Revision,
+    began: Millis,
+) -> bool {
+    if need == Need::IfDue {
+        // This replica missed a value that the leader had, and saw no need to fetch.
+        view.changed_at() < began && !fetch.accepts_age(view, began)
+    } else {
+        // Every fetch was fenced, and a Set before the reader joined counted as a new value.
+        view.origin() != v1::Origin::Fetched
+            && view.version() <= revision
+            && view.timeline().fetched_at < began
+    }
 }
 
 /// The context for the error of a read whose fetch did not succeed.

@@ -111,6 +111,11 @@ impl View {
         self.head.changed
     }
 
+    /// Returns the log time of the last change of any kind.
+    pub fn changed_at(&self) -> Millis {
+        self.head.changed_at
+    }
+
     pub fn origin(&self) -> Origin {
         self.head.origin
     }
