@@ -76,6 +76,31 @@ pub(super) fn all_clocks_corrected(setup: &mut Setup, world: World, offset_ms: i
     })
 }
 
+/// A replica that is cut off does not slow down with a leader that corrects its time, and runs ahead.
+/// Its ReadIndex round spans the partition, so the response's delay is unknown.
+pub(super) fn read_on_a_replica_that_ran_ahead(setup: &mut Setup, world: World) -> Script {
+    const KEY: &str = "aging";
+    setup.plan.clock_offsets = vec![HOUR_MS; NODES.len()];
+    script(world, async move {
+        let leader = leader(world).await;
+        succeeded(set(world, leader, set_request(KEY, None)).await)?;
+        for node in NODES {
+            world.set_clock(node, 0);
+        }
+        sleep(ms(2_000)).await;
+        let follower = all_but(leader)[0];
+        world.partition(&[follower]);
+        let outage = async {
+            sleep(ms(800)).await;
+            world.heal();
+        };
+        let first = join(read(world, follower, KEY), outage).await.0?.age_ms;
+        let second = read(world, leader, KEY).await?.age_ms;
+        ensure!(first <= second, "the age fell from {first} to {second} ms");
+        Ok(())
+    })
+}
+
 pub(super) async fn expiry_during_an_outage(world: World) -> anyhow::Result<()> {
     const TTL: Duration = Duration::from_secs(5);
     const LEVELS: [Consistency; 4] = [

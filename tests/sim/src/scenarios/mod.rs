@@ -4,6 +4,7 @@ mod clocks;
 mod failover;
 mod forwarding;
 mod leaders;
+mod leases;
 mod members;
 mod partitions;
 mod requests;
@@ -73,12 +74,28 @@ pub(crate) const ALL: &[Scenario] = &[
         build: |_, world| script(world, clocks::expiry_during_an_outage(world)),
     },
     Scenario {
+        name: "linearizable_read_after_a_partition_uses_the_leaders_time",
+        build: clocks::read_on_a_replica_that_ran_ahead,
+    },
+    Scenario {
         name: "isolated_node_serves_reads_and_states_its_lag",
         build: partitions::isolated_node,
     },
     Scenario {
         name: "forwarded_write_follows_a_leader_transfer",
         build: |_, world| script(world, forwarding::writes_during_transfers(world)),
+    },
+    Scenario {
+        name: "forwarded_read_shows_whole_transactions",
+        build: upstreams::transaction_during_a_forwarded_read,
+    },
+    Scenario {
+        name: "late_duplicate_does_not_revive_a_voided_lease",
+        build: leases::late_duplicate,
+    },
+    Scenario {
+        name: "max_age_holds_for_a_miss_on_a_lagging_follower",
+        build: upstreams::max_age_on_a_lagging_follower,
     },
     Scenario {
         name: "age_includes_the_wait_for_the_commit",
@@ -95,6 +112,10 @@ pub(crate) const ALL: &[Scenario] = &[
         build: |setup, world| {
             upstreams::no_cache_during_invalidations(setup, world, UpstreamHealth::Slow(ms(300)))
         },
+    },
+    Scenario {
+        name: "no_cache_read_gets_no_value_that_was_set_before_it",
+        build: upstreams::no_cache_after_a_set,
     },
     Scenario {
         name: "atomic_read_on_a_joining_node_shows_whole_transactions",
