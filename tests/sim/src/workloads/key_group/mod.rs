@@ -17,7 +17,7 @@ use std::cell::RefCell;
 use bytes::Bytes;
 use holdfast_proto::{Revision, ShardId, Token};
 
-pub(crate) use self::time::{ClusterTime, Span, duration};
+pub(crate) use self::time::{ClusterTime, DELAYED_MESSAGE_HOLD, Span, duration};
 use self::{
     client::Outcome,
     model::{Entry, KeyState, Lifetime, Observation, Phase},

@@ -7,7 +7,7 @@ use crate::world::{Fault, FaultKind, Moment, Reply, World};
 /// Allows for scheduling, jitter and clocks that count whole milliseconds.
 const RESOLUTION: Duration = Duration::from_millis(20);
 /// A replica's time stands still for up to this long after a delayed message from its leader.
-const DELAYED_MESSAGE_HOLD: Duration = Duration::from_secs(2);
+pub(crate) const DELAYED_MESSAGE_HOLD: Duration = Duration::from_secs(2);
 /// A leader uses a voter's clock sample, which may have been delayed, for this long.
 const CLOCK_SAMPLE_TTL: Duration = Duration::from_secs(10);
 

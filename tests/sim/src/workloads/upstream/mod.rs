@@ -20,6 +20,7 @@ use self::{
     history::{Change, ReadMode, Response},
     profiles::{PROFILES, Profile},
 };
+use super::key_group::DELAYED_MESSAGE_HOLD;
 use crate::world::{FaultKind, NodeId, Setup, Workload, World};
 
 const CLIENTS_PER_GROUP: usize = 4;
@@ -172,6 +173,8 @@ async fn read_new_values(
 /// Returns how far the nodes' times may be from true time between `from` and `to`.
 fn tolerance(world: World, profile: Profile, from: Duration, to: Duration) -> Tolerance {
     const DISK_FAULTS: [FaultKind; 2] = [FaultKind::SlowDisk, FaultKind::FullDisk];
+    /// After a fault, the leader may take this long to reconnect to its quorum.
+    const RECONNECT: Duration = Duration::from_secs(1);
     let plan = world.plan();
     let usual = Duration::from_millis(200) + 4 * (plan.latency + plan.region_latency);
     let disturbed = |kinds: &[FaultKind]| world.disturbed(from.saturating_sub(usual), to, kinds);
@@ -189,9 +192,17 @@ fn tolerance(world: World, profile: Profile, from: Duration, to: Duration) -> To
         profile.quota.is_some() || disturbed(&DISK_FAULTS) || disturbed(&[FaultKind::Delay]);
     let mut cluster_faults = FaultKind::ALL.to_vec();
     cluster_faults.retain(|kind| ![FaultKind::UpstreamOutage, FaultKind::ClockStep].contains(kind));
+    let is_recovering = world.disturbed(from.saturating_sub(RECONNECT), to, &cluster_faults);
+    // The end of a partition delivers delayed messages.
+    let partitions = [FaultKind::Partition, FaultKind::OneWayPartition];
+    let hold = if world.disturbed(to.saturating_sub(2 * DELAYED_MESSAGE_HOLD), to, &partitions) {
+        DELAYED_MESSAGE_HOLD
+    } else {
+        Duration::ZERO
+    };
     Tolerance {
-        clock: commit(is_late) + 2 * world.clock_spread(),
-        commit: commit(is_late || disturbed(&cluster_faults)),
+        clock: commit(is_late) + hold + 2 * world.clock_spread(),
+        commit: commit(is_late || is_recovering),
         disk_read: (!disturbed(&DISK_FAULTS)).then_some(Duration::from_millis(30)),
     }
 }

@@ -29,7 +29,10 @@ impl Checker<'_> {
         let is_accepted = match read.mode {
             ReadMode::NoCache => false,
             // A read that waits may fall back to the value that was young enough when it began.
-            ReadMode::MaxAge(max_age) => age <= max_age + (read.end - read.start),
+            ReadMode::MaxAge(max_age) => {
+                age <= max_age + (read.end - read.start)
+                    || read.end > read.start && age_min <= max_age
+            }
             ReadMode::Plain | ReadMode::OnlyIfCached | ReadMode::AsyncMiss => true,
         };
         // A value that could not be stored has no lifetime.
