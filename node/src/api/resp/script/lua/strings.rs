@@ -170,6 +170,8 @@ impl<'a> Match<'a> {
         loop {
             template = match template {
                 [] => return Ok(()),
+                // Lua 5.1, and so Redis, takes the string's terminator for the escaped byte.
+                [b'%'] => return budget.append(output, b"\0"),
                 [b'%', b'0', rest @ ..] => {
                     budget.append(output, &self.text[self.range.clone()])?;
                     rest
