@@ -5,15 +5,18 @@ use std::time::Duration;
 
 use holdfast_proto::{
     peer::{
-        AppendRequest, LogId, PreVoteRequest, ProposeRequest, Vote, VoteRequest,
+        self, AppendRequest, LogId, PreVoteRequest, ProposeRequest, Vote, VoteRequest,
         replica_service_client::ReplicaServiceClient,
     },
     v1,
 };
 use tonic::Code;
 
-use super::group::{
-    Node, PATIENCE, free_address, leader_of, nodes, patience, set, value, write_on,
+use super::{
+    group::{
+        Node, PATIENCE, formed_of, free_address, leader_of, nodes, patience, set, value, write_on,
+    },
+    link::Uplink,
 };
 use crate::{Membership, ReadRequirement, storage::Stores, transport::Acknowledged};
 
@@ -270,7 +273,7 @@ async fn who_is_in_no_roster_is_no_peer() {
     let own = peers.header(peers.identity().node_id, 0);
     // One that never was a member, and one that says it is a member and is another process.
     for (from, session) in [(99, 1), (own.from, own.from_session + 1)] {
-        let header = Some(holdfast_proto::peer::Header {
+        let header = Some(peer::Header {
             from,
             from_session: session,
             ..own.clone()
@@ -310,6 +313,43 @@ async fn who_is_in_no_roster_is_no_peer() {
     }
     assert!(replica.term() < term);
     write_on(&replica, set("k", "v")).await;
+    stop_all(&mut nodes).await;
+}
+
+/// A leader can attribute a restarted voter's acknowledgements to its previous process.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delayed_hello_does_not_retire_a_voter_with_a_complete_log() {
+    let mut nodes = nodes(3, 3, 1);
+    let uplinks = Uplink::install(&mut nodes).await;
+    let (mut nodes, leader) = formed_of(nodes).await;
+    let [voter, judge] = others(3, leader)[..] else {
+        unreachable!()
+    };
+    write_on(&nodes[voter].replica(), set("k", "before")).await;
+    let peers = |node: usize| nodes[node].replicas().peers().unwrap();
+    let id = |node| peers(node).identity().node_id;
+    let (voter_peers, judge_id) = (peers(voter), id(judge));
+    let is_verified = || !voter_peers.roster().is_to_greet(judge_id);
+    until("the first handshake", async || is_verified()).await;
+
+    peers(judge).acknowledged().note(&[peer::Acknowledged {
+        shard: 0,
+        id: id(voter),
+        session: !voter_peers.identity().session,
+        index: nodes[leader].replica().highest_log_index() + 1,
+    }]);
+    uplinks[voter].state.lock().delay = Duration::from_millis(700);
+    voter_peers.roster().reset_handshake(judge_id);
+    // The Hello is on its way when the voter acknowledges that entry.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    write_on(&nodes[leader].replica(), set("k", "after")).await;
+    uplinks[voter].state.lock().delay = Duration::ZERO;
+
+    until("a verdict", async || {
+        is_verified() || voter_peers.is_closed()
+    })
+    .await;
+    assert!(!voter_peers.is_closed(), "the voter retired");
     stop_all(&mut nodes).await;
 }
 

@@ -4,7 +4,9 @@
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use futures::future::join_all;
-use holdfast_proto::peer::{HelloRequest, HelloResponse, IdentityRecord, NodeState, Successor};
+use holdfast_proto::peer::{
+    HelloRequest, HelloResponse, IdentityRecord, NodeState, Standing, Successor,
+};
 
 use super::DiscoveredNode;
 use crate::{
@@ -90,7 +92,13 @@ async fn ask(
     timeout: Duration,
 ) -> Result<HelloResponse, CallError> {
     let deadline = local.clock().deadline(timeout);
-    let response = call_address(address, &local.options().peer_links, &deadline, hello).await?;
+    let reported = hello.last_index.clone();
+    let mut response = call_address(address, &local.options().peer_links, &deadline, hello).await?;
+    // The peer may have judged the old positions against entries that this process acknowledged since:
+    // a delayed handshake can make a leader attribute them to the previous process. Ask again.
+    if response.standing() == Standing::LostLog && last_indexes(local) != reported {
+        response.set_standing(Standing::Unspecified);
+    }
     if let Some(successor) = &response.successor {
         succession::learn(local, successor);
     }
@@ -100,7 +108,6 @@ async fn ask(
 /// Builds the request that describes this node.
 fn hello(local: &LocalNode) -> HelloRequest {
     let record = local.identity().record();
-    let logs = local.replicas();
     HelloRequest {
         self_: Some(local.myself()),
         state: state_of(&record).into(),
@@ -110,11 +117,16 @@ fn hello(local: &LocalNode) -> HelloRequest {
             .unwrap_or_default(),
         expect: local.options().expect,
         session: local.session(),
-        log_is_short: logs.clone().any(|replica| replica.log_is_short()),
-        last_index: logs.map(|replica| replica.highest_log_index()).collect(),
+        log_is_short: local.replicas().any(|replica| replica.log_is_short()),
+        last_index: last_indexes(local),
         is_probe: false,
         successor: succession::announcement(local),
     }
+}
+
+fn last_indexes(local: &LocalNode) -> Vec<u64> {
+    let logs = local.replicas();
+    logs.map(|replica| replica.highest_log_index()).collect()
 }
 
 pub(crate) fn state_of(record: &IdentityRecord) -> NodeState {
