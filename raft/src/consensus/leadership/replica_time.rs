@@ -81,17 +81,16 @@ impl ReplicaTime {
         self.is_known = true;
     }
 
-    /// Takes a leader's step, as [`LogTime::advance`], and returns its stamp.
+    /// Takes a leader's step, as [`LogTime::advance`], and returns its stamp. A leader resumes from the
+    /// time that its reads have reached, because its predecessor's messages may have been delayed.
     pub(super) fn advance(
         &mut self,
         now: Duration,
         voters: Option<Millis>,
         applied: Millis,
     ) -> Millis {
-        self.log.advance(now, voters, applied);
-        if let Some(hold) = self.hold {
-            self.update_hold(hold.at(now), now);
-        }
+        let reached = self.hold.take().map_or(0, |hold| hold.at(now));
+        self.log.advance(now, voters, applied.max(reached));
         self.is_known |= voters.is_some();
         self.log.at(now)
     }
@@ -185,11 +184,22 @@ mod tests {
     }
 
     #[test]
+    fn delayed_message_does_not_move_a_leaders_stamps_back() {
+        let mut time = ReplicaTime::new(0, at(0));
+        time.follow(NOW, at(0));
+        // The voters' clocks are behind, so they cannot restore the time.
+        let before = time.advance(at(1_000), Some(NOW - HOUR), 0);
+        time.follow(NOW + 50, at(1_000));
+        assert_eq!(time.advance(at(1_000), Some(NOW - HOUR), 0), before);
+        assert_eq!(time.for_followers(at(1_000)), before);
+    }
+
+    #[test]
     fn conversion_to_words_keeps_the_time_and_the_hold() {
         let mut time = ReplicaTime::new(0, at(0));
         time.follow(NOW, at(0));
-        time.follow(NOW + 50, at(HOUR));
-        time.advance(at(HOUR) + Duration::from_nanos(7), Some(NOW), 0);
+        time.advance(Duration::from_nanos(7), Some(NOW - 5), 0);
+        time.follow(NOW + 50, at(HOUR) + Duration::from_nanos(7));
         assert!(time.hold.is_some());
         let copy = ReplicaTime::from_words(time.to_words());
         assert_eq!(format!("{copy:?}"), format!("{time:?}"));
