@@ -203,6 +203,10 @@ impl Error {
     }
 
     pub fn disk(error: &io::Error) -> Self {
+        if error.kind() == io::ErrorKind::NotConnected {
+            let why = "this node has closed its state; retry on another node";
+            return Self::new(reason::NOT_READY, why);
+        }
         Self::internal("failed to read the state from disk", error)
     }
 
@@ -393,6 +397,13 @@ mod tests {
             next_attempt: Some(Duration::from_millis(1234)),
             has_value: false,
         }
+    }
+
+    #[test]
+    fn read_of_a_closed_state_can_be_retried_elsewhere() {
+        let code = |kind: io::ErrorKind| Error::disk(&kind.into()).code();
+        assert_eq!(code(io::ErrorKind::NotConnected), Code::Unavailable);
+        assert_eq!(code(io::ErrorKind::InvalidData), Code::Internal);
     }
 
     #[test]
