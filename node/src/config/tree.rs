@@ -191,7 +191,9 @@ fn reason(error: &serde_saphyr::Error) -> String {
 /// An IPv6 address and its port in a line, in no quotes: `[::1]:7400`.
 pub(super) fn bare_ipv6(line: &str) -> Option<&str> {
     line.match_indices('[').find_map(|(start, _)| {
-        let end = start + line[start..].find("]:")?;
+        // Stopping at the next bracket of either kind keeps the search linear.
+        let end = start + 1 + line[start + 1..].find(['[', ']'])?;
+        line[end..].strip_prefix("]:")?;
         line[start + 1..end].parse::<Ipv6Addr>().ok()?;
         let port = line[end + 2..]
             .bytes()
