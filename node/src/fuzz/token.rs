@@ -36,6 +36,8 @@ pub fn token(input: &[u8]) -> bool {
         response.narrow(shard, revision);
         assert_eq!(response.watch_start(shard), start);
         assert!((required.min(revision)..=required).contains(&response.revision(shard)));
+        // A response's token has no lag before this.
+        response.set_watch_start(shard, start);
         response.note_lag(shard, other.furthest_read(shard));
         assert!(response.watch_start(shard) <= start);
     }
