@@ -33,6 +33,10 @@ impl World {
 
     /// Fails the next sync of a node's log. The node must then stop, and its machine reboots.
     pub(crate) fn fail_next_sync(self, node: NodeId) {
+        // A node that fails during its start would look like one that cannot recover.
+        if self.node(node).is_none() {
+            return;
+        }
         self.begin_fault(FaultKind::Crash, &[node], "the next sync fails");
         self.machine(node).disk().fail_next_sync();
     }

@@ -175,6 +175,8 @@ fn tolerance(world: World, profile: Profile, from: Duration, to: Duration) -> To
     const DISK_FAULTS: [FaultKind; 2] = [FaultKind::SlowDisk, FaultKind::FullDisk];
     /// After a fault, the leader may take this long to reconnect to its quorum.
     const RECONNECT: Duration = Duration::from_secs(1);
+    /// A leader with a full disk notices free space only after its attempt to hand over has ended.
+    const HAND_OVER: Duration = Duration::from_secs(4);
     let plan = world.plan();
     let usual = Duration::from_millis(200) + 4 * (plan.latency + plan.region_latency);
     let disturbed = |kinds: &[FaultKind]| world.disturbed(from.saturating_sub(usual), to, kinds);
@@ -192,7 +194,8 @@ fn tolerance(world: World, profile: Profile, from: Duration, to: Duration) -> To
         profile.quota.is_some() || disturbed(&DISK_FAULTS) || disturbed(&[FaultKind::Delay]);
     let mut cluster_faults = FaultKind::ALL.to_vec();
     cluster_faults.retain(|kind| ![FaultKind::UpstreamOutage, FaultKind::ClockStep].contains(kind));
-    let is_recovering = world.disturbed(from.saturating_sub(RECONNECT), to, &cluster_faults);
+    let is_recovering = world.disturbed(from.saturating_sub(RECONNECT), to, &cluster_faults)
+        || world.disturbed(from.saturating_sub(HAND_OVER), to, &[FaultKind::FullDisk]);
     // The end of a partition delivers delayed messages.
     let partitions = [FaultKind::Partition, FaultKind::OneWayPartition];
     let hold = if world.disturbed(to.saturating_sub(2 * DELAYED_MESSAGE_HOLD), to, &partitions) {
