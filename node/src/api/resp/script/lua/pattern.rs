@@ -256,22 +256,30 @@ impl ByteSet {
     /// Parses a set after its opening bracket.
     fn bracketed(source: &[u8]) -> Result<(Self, &[u8])> {
         let is_negated = source.starts_with(b"^");
-        let mut rest = &source[usize::from(is_negated)..];
-        let (mut set, mut is_first) = (Self::default(), true);
+        let source = &source[usize::from(is_negated)..];
+        // Lua finds the end before it looks for ranges, so `%` escapes a bracket even in `a-%]`.
+        let mut end = 0;
+        while end == 0 || source.get(end) != Some(&b']') {
+            end += match source.get(end) {
+                Some(b'%') => 2,
+                Some(_) => 1,
+                None => return Err(Error::runtime("malformed pattern (missing ']')")),
+            };
+        }
+        let (mut set, mut rest) = (Self::default(), &source[..end]);
         loop {
             let members;
             (members, rest) = match rest {
-                [b']', after @ ..] if !is_first => {
-                    return Ok((if is_negated { set.complement() } else { set }, after));
-                }
+                [] => break,
+                [b'%'] => (Self::class(b']'), &[][..]),
                 [b'%', class, after @ ..] => (Self::class(*class), after),
-                [low, b'-', high, after @ ..] if *high != b']' => (Self::of(*low..=*high), after),
+                [low, b'-', high, after @ ..] => (Self::of(*low..=*high), after),
                 [byte, after @ ..] => (Self::of([*byte]), after),
-                [] => return Err(Error::runtime("malformed pattern (missing ']')")),
             };
             set = Self(std::array::from_fn(|word| set.0[word] | members.0[word]));
-            is_first = false;
         }
+        let set = if is_negated { set.complement() } else { set };
+        Ok((set, &source[end + 1..]))
     }
 
     /// Returns the set for `%` and the given character.
