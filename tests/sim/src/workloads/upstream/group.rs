@@ -102,9 +102,10 @@ impl Group {
             }
             let leaderless = replica.leaderless_for().zip(world.plan().failover_after);
             let elapsed = world.time() - start;
-            observed
-                .1
-                .set(leaderless.is_some_and(|(since, after)| since > after + elapsed));
+            let has_failed_over = leaderless.is_some_and(|(since, after)| since > after + elapsed);
+            // A node that is stopping ends its fetches.
+            let is_running = world.running_nodes().contains(&node);
+            observed.1.set(has_failed_over && is_running);
             result
         });
         let reply = reply.await;
