@@ -336,14 +336,24 @@ async fn delayed_hello_does_not_retire_a_voter_with_a_complete_log() {
         shard: 0,
         id: id(voter),
         session: !voter_peers.identity().session,
-        index: nodes[leader].replica().highest_log_index() + 1,
+        // The leader's later positions would replace a lower one.
+        index: u64::MAX,
     }]);
-    uplinks[voter].state.lock().delay = Duration::from_millis(700);
+    let set_delay = |delay| {
+        for node in [voter, judge] {
+            uplinks[node].state.lock().delay = delay;
+        }
+    };
+    set_delay(Duration::from_millis(700));
     voter_peers.roster().reset_handshake(judge_id);
-    // The Hello is on its way when the voter acknowledges that entry.
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    write_on(&nodes[leader].replica(), set("k", "after")).await;
-    uplinks[voter].state.lock().delay = Duration::ZERO;
+    // The voter's log grows while its Hello is on its way.
+    until("the accusation", async || {
+        write_on(&nodes[leader].replica(), set("k", "after")).await;
+        !peers(judge).roster().refused().is_empty()
+    })
+    .await;
+    peers(judge).acknowledged().keep_only(|_| false);
+    set_delay(Duration::ZERO);
 
     until("a verdict", async || {
         is_verified() || voter_peers.is_closed()
