@@ -58,7 +58,7 @@ const RETRY_AFTER_MAX: Millis = 86_400_000;
 struct LeaseRequest<'r> {
     key: Key,
     options: ReadOptions,
-    /// The other bits of the lease's ID, by which a retry recognizes its lease. Never 0.
+    /// The lease ID without [`PROPOSAL_BITS`], by which a retry recognizes its lease. Never 0.
     owner: u64,
     timeout_ms: Millis,
     policy: &'r Policy,

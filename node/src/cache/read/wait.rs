@@ -446,8 +446,8 @@ fn is_fetched(view: &View, revision: Revision, now: Millis) -> bool {
         || (view.version() >= revision && view.changed() == view.version())
 }
 
-/// Returns whether a flight that ended at `revision` stored nothing, and left a value from before the
-/// wait `began` that the reader does not accept.
+/// Returns whether the entry predates the reader's wait and does not satisfy its request. This happens
+/// when a flight ends at `revision` without storing a value.
 fn is_too_old(
     view: &View,
     fetch: &FetchOptions,

@@ -344,7 +344,7 @@ impl LeaderClock {
         self.read_index_time.fetch_max(self.now(), Ordering::AcqRel);
     }
 
-    /// Adopts the leader's time from a ReadIndex response. A leader of the first release sends 0.
+    /// Adopts the leader's time from a ReadIndex response. An older leader sends 0.
     pub(crate) fn adopt_read_index_time(&self, leader_time: Millis) {
         if leader_time == 0 {
             return self.record_read_index_time();
