@@ -26,6 +26,10 @@ pub(super) const LOG_MARKS: &str = "marks";
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
+/// The format of table files. RocksDB's default rises with its releases, and an older Holdfast
+/// could not open newer tables after a rollback. A change needs a feature level.
+const TABLE_FORMAT_VERSION: i32 = 7;
+
 /// The smallest log entry that goes to a blob file. Only the ticks of an idle shard are smaller.
 const LOG_BLOB_BYTES_MIN: u64 = 96;
 /// The smallest value that goes to a blob file: one that would fill a block by itself.
@@ -221,6 +225,7 @@ impl SharedResources {
 
     fn family(&self, filter: Filter, buffer_bytes: usize) -> Options {
         let mut table = BlockBasedOptions::default();
+        table.set_format_version(TABLE_FORMAT_VERSION);
         table.set_block_cache(&self.cache);
         // Indexes and filters grow with the data: in the cache they are part of the budget. Only
         // the lists of their partitions are pinned.
