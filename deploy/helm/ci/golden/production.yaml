@@ -578,7 +578,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job's pod is immutable, so the name changes with it.
-  name: holdfast-backup-bind-540729
+  name: holdfast-backup-bind-5abfa9
   labels:
     app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
