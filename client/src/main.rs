@@ -7,5 +7,6 @@
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
+    holdfast_proto::version::set_build(option_env!("HOLDFAST_BUILD"));
     holdfast_client::cli::main()
 }

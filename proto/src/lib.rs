@@ -23,6 +23,8 @@ pub mod timeout;
 pub mod tls;
 #[doc(hidden)]
 pub mod verdict;
+#[doc(hidden)]
+pub mod version;
 
 mod generated;
 mod key;

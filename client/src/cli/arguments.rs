@@ -34,7 +34,8 @@ const PORT_DEFAULT: u16 = 7400;
 
 /// Command-line client for a Holdfast cluster.
 #[derive(Debug, Parser)]
-#[command(name = "holdfast", version, after_help = EXIT_CODES, arg_required_else_help = true, subcommand_required = true)]
+#[command(name = "holdfast", version = holdfast_proto::version::full())]
+#[command(after_help = EXIT_CODES, arg_required_else_help = true, subcommand_required = true)]
 pub(super) struct Arguments {
     /// Nodes to connect to, as HOST, HOST:PORT or https://HOST:PORT. The default port is 7400.
     /// Separate several with commas, or repeat the option

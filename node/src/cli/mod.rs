@@ -42,7 +42,8 @@ const RESTART_PAUSE: Duration = Duration::from_millis(500);
 /// ./holdfast-data. Flags override HOLDFAST__SECTION__KEY environment variables, which override the
 /// configuration file. Set RUST_LOG to change the log level.
 #[derive(Debug, Parser)]
-#[command(name = "holdfastd", version, args_conflicts_with_subcommands = true)]
+#[command(name = "holdfastd", version = holdfast_proto::version::full())]
+#[command(args_conflicts_with_subcommands = true)]
 struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,

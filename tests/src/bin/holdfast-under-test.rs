@@ -3,5 +3,6 @@
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {
+    holdfast_proto::version::set_build(option_env!("HOLDFAST_BUILD"));
     holdfast_client::cli::main()
 }

@@ -7,5 +7,6 @@
 static ALLOCATOR: holdfast_node::Allocator = holdfast_node::Allocator;
 
 fn main() {
+    holdfast_proto::version::set_build(option_env!("HOLDFAST_BUILD"));
     holdfast_node::main()
 }

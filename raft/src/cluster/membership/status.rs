@@ -106,7 +106,7 @@ fn retired_status(local: &LocalNode) -> v1::StatusResponse {
             id: me.id,
             region: me.region,
             zone: me.zone,
-            version: env!("CARGO_PKG_VERSION").into(),
+            version: holdfast_proto::version::full().into(),
             client_address: me.client_address,
             peer_address: me.peer_address,
             problems: vec![why],
@@ -261,7 +261,7 @@ pub(crate) fn report(local: &LocalNode) -> ReportResponse {
     ReportResponse {
         policy_hash: local.policy_hash().load(Ordering::Relaxed),
         header: peers.map(|peers| peers.reply(first.map(|first| first.state().as_ref()))),
-        version: env!("CARGO_PKG_VERSION").into(),
+        version: holdfast_proto::version::full().into(),
         shards: local.replicas().map(|shard| of(shard)).collect(),
         problems: local
             .opened()
