@@ -356,7 +356,8 @@ storage:
 
 memory:
   ## Memory for the whole process, at least 192MiB. All budgets derive from it. Default: the cgroup's limit or the
-  ## machine's memory. If max_bytes is set, the default is at most max_bytes plus as much again, or plus 128MiB.
+  ## machine's memory. If only max_bytes is set, storage buffers are sized for max_bytes plus as much again, or plus
+  ## 128MiB, and only the buffers of requests in flight follow the machine.
   # limit: 8GiB
   ## The part of the limit that holds cached entries. Default: half of it, or less of a limit below 352MiB.
   # max_bytes: 4GiB

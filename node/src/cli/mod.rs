@@ -134,8 +134,7 @@ async fn run(run: RunArguments) -> Result<(), CliError> {
     let mut signals = Signals::new()?;
     let load_config = || ConfigWatcher::load(run.data_dir.config.clone(), run.overrides());
     let (mut source, mut config) = load_config().await?;
-    allocators::start_releasing(server::memory_budget(&config).limit)
-        .map_err(StartError::Threads)?;
+    allocators::start_releasing(server::resident_target(&config)).map_err(StartError::Threads)?;
     let mut retries = 0;
     loop {
         let node = tokio::select! {

@@ -17,6 +17,15 @@ pub(crate) fn memory_budget(config: &Config) -> MemoryBudget {
     )
 }
 
+/// Returns the size that the process should keep to while few requests are in flight.
+pub(crate) fn resident_target(config: &Config) -> usize {
+    let limit = memory_budget(config).limit;
+    match (config.memory_limit(), config.memory.max_bytes) {
+        (None, Some(values)) => implied_limit(size(values)).min(limit),
+        _ => limit,
+    }
+}
+
 /// Logs the budgets, and warns if they exceed the memory that is available.
 pub(super) fn report(budget: &MemoryBudget) {
     let MemoryBudget { limit, values, .. } = *budget;
@@ -51,9 +60,29 @@ fn divide(
         budget.limit = limit;
         return budget;
     };
-    // Without a limit, the memory tier keeps the share that it has by default: half.
-    let implied = values.saturating_add(values.max(MemoryBudget::OVERHEAD_MIN));
-    MemoryBudget::with_values(limit.unwrap_or(implied.min(available)), values)
+    if let Some(limit) = limit {
+        return MemoryBudget::with_values(limit, values);
+    }
+    // Storage buffers fill up and stay full, so they follow the memory tier. Requests take memory
+    // only while in flight, and a small tier says nothing about their number, so they follow the
+    // machine.
+    let mut budget = MemoryBudget::with_values(implied_limit(values).min(available), values);
+    let machine = MemoryBudget::with_values(available, values);
+    for (bytes, larger) in [
+        (&mut budget.requests, machine.requests),
+        (&mut budget.responses, machine.responses),
+        (&mut budget.disk_reads, machine.disk_reads),
+        (&mut budget.watch_queues, machine.watch_queues),
+    ] {
+        budget.limit = budget.limit.saturating_add(larger - *bytes).min(available);
+        *bytes = larger;
+    }
+    budget
+}
+
+/// Returns the limit of which a memory tier of `values` has its default share: half.
+fn implied_limit(values: usize) -> usize {
+    values.saturating_add(values.max(MemoryBudget::OVERHEAD_MIN))
 }
 
 fn size(bytes: u64) -> usize {
@@ -84,10 +113,28 @@ mod tests {
     }
 
     #[test]
-    fn max_bytes_shrinks_the_default_limit() {
-        assert_eq!(divided(None, Some(128)), (256, 128));
-        assert_eq!(divided(None, Some(8)), (136, 8));
-        assert_eq!(divided(Some(1024), Some(8)), (1024, 8));
+    fn max_bytes_alone_shrinks_storage_buffers_but_not_request_capacity() {
+        let budget = divide(None, Some(64 << 20), 4096 << 20, 1);
+        let small = MemoryBudget::with_values(192 << 20, 64 << 20);
+        assert_eq!(budget.write_buffers, small.write_buffers);
+        assert_eq!(budget.block_cache, small.block_cache);
+        assert_eq!((budget.requests >> 20, budget.responses >> 20), (256, 128));
+    }
+
+    #[test]
+    fn max_bytes_alone_stays_within_the_available_memory() {
+        for available in (192..4096).map(|mib| mib << 20) {
+            let budget = divide(None, Some(64 << 20), available, 1);
+            let total: usize = budget.by_name().iter().map(|(_, bytes)| bytes).sum();
+            assert!(total < budget.limit, "{budget:?}");
+            assert!(budget.limit <= available, "{budget:?}");
+        }
+    }
+
+    #[test]
+    fn explicit_limit_bounds_request_capacity() {
+        let budget = divide(Some(256 << 20), Some(8 << 20), usize::MAX, 1);
+        assert_eq!(budget, MemoryBudget::with_values(256 << 20, 8 << 20));
     }
 
     #[test]

@@ -34,7 +34,7 @@ use tonic_health::{
 use tower::Layer as _;
 use tracing::Span;
 
-pub(crate) use self::memory::memory_budget;
+pub(crate) use self::memory::{memory_budget, resident_target};
 use self::raft_threads::{OnRuntime, RaftThreads};
 pub use self::reload::ReloadError;
 use crate::{

@@ -32,7 +32,7 @@ use super::process::{CliError, Signals, load, path_parser};
 use crate::{
     config::{Config, ConfigError, Overrides, Place},
     net::{BoundSocket, ListenError, resources},
-    server::{Node, StartError, memory_budget},
+    server::{Node, StartError, resident_target},
 };
 
 const PORTS_PER_NODE: u16 = 10;
@@ -122,7 +122,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<(), CliError> {
         })
         .collect();
     let configs = configs?;
-    let limits = configs.iter().map(|config| memory_budget(config).limit);
+    let limits = configs.iter().map(resident_target);
     super::allocators::start_releasing(limits.sum()).map_err(StartError::Threads)?;
 
     let mut nodes = Vec::new();

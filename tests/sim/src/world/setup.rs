@@ -97,7 +97,12 @@ impl Setup {
         let sources = self.sources.iter();
         let sources = sources.map(|(name, source)| (name.clone(), source(node)));
         let mut config = machine.config(&nest(settings.collect()), &Vec::from_iter(sources))?;
-        config.memory.max_bytes = self.plan.memory_bytes.or(config.memory.max_bytes);
+        if let Some(bytes) = self.plan.memory_bytes {
+            config.memory.max_bytes = Some(bytes);
+            config.set_memory_limit(Some(
+                bytes + holdfast_raft::MemoryBudget::OVERHEAD_MIN as u64,
+            ));
+        }
         Ok(config)
     }
 

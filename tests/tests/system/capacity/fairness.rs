@@ -21,9 +21,11 @@ use crate::{
 
 const MB: usize = 1_000_000;
 
-/// Nodes whose budgets are all at their minimum of 8 to 12 MiB.
+/// Nodes whose budgets are all near their minimum, at 8 to 13 MiB.
 fn small_nodes() -> Setup {
-    in_process().resp().extra("memory: {max_bytes: 8MiB}")
+    in_process()
+        .resp()
+        .extra("memory: {limit: 192MiB, max_bytes: 8MiB}")
 }
 
 async fn connect(cluster: &Cluster, node: usize) -> anyhow::Result<RespConnection> {

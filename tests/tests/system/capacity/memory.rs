@@ -1,6 +1,7 @@
 //! A node's budgets follow its memory limit, whatever its shard count.
 
 use anyhow::ensure;
+use futures::future::try_join_all;
 use holdfast_tests::{
     cluster::{Cluster, sum_of},
     origin::Origin,
@@ -21,7 +22,7 @@ async fn one_node(shards: u32, config: &str) -> anyhow::Result<Cluster> {
 async fn budgets_add_up_to_less_than_the_limit() -> anyhow::Result<()> {
     for (config, values) in [
         ("memory: {limit: 256MiB}\n", 80.0),
-        ("memory: {max_bytes: 128MiB}\n", 128.0),
+        ("memory: {limit: 256MiB, max_bytes: 128MiB}\n", 128.0),
     ] {
         let cluster = one_node(1, config).await?;
         let (_, page) = cluster.admin(0, "/metrics").await?;
@@ -54,7 +55,7 @@ async fn largest_value_fits_the_smallest_budgets() -> anyhow::Result<()> {
     // Only a policy with an upstream can raise the size limit of a Set.
     let origin = Origin::start().await?;
     let config = format!(
-        "memory: {{max_bytes: 8MiB}}\nupstreams: {{files: {{http: {{url: \"{}\"}}}}}}\npolicies: [{{match: large, upstream: files, ttl: 1h, max_value_bytes: 8MiB}}]\n",
+        "memory: {{limit: 192MiB, max_bytes: 8MiB}}\nupstreams: {{files: {{http: {{url: \"{}\"}}}}}}\npolicies: [{{match: large, upstream: files, ttl: 1h, max_value_bytes: 8MiB}}]\n",
         origin.url("/large")
     );
     let cluster = one_node(4, &config).await?;
@@ -62,5 +63,18 @@ async fn largest_value_fits_the_smallest_budgets() -> anyhow::Result<()> {
     let value = vec![7_u8; 8 << 20];
     client.set("large", value.clone()).await?;
     ensure!(client.get("large").await?.answer.value.as_deref() == Some(&value[..]));
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn small_memory_tier_keeps_request_capacity() -> anyhow::Result<()> {
+    let cluster = one_node(1, "memory: {max_bytes: 64MiB}\n").await?;
+    let (_, page) = cluster.admin(0, "/metrics").await?;
+    let limit = sum_of(&page, "holdfast_memory_limit_bytes", &[]);
+    ensure!(sum_of(&page, BUDGET, &[]) < limit, "{page}");
+    ensure!(sum_of(&page, BUDGET, &["\"requests\""]) > 40.0 * MIB);
+    let client = cluster.client(0);
+    let set = async |n: usize| client.set(format!("k{n}"), vec![7_u8; 900_000]).await;
+    try_join_all((0..40).map(set)).await?;
     cluster.stop().await
 }
