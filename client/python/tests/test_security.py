@@ -55,6 +55,12 @@ def test_a_client_is_known_by_its_token(secured: Cluster, tls: holdfast.Tls, key
         nobody.get(key)
 
 
+def test_token_read_from_a_file_may_end_in_a_newline(secured: Cluster, tls: holdfast.Tls, key: str) -> None:
+    with holdfast.Client(secured.endpoints, token=f"{TOKEN}\n", tls=tls) as client:
+        client.set(key, "1")
+        assert client.get(key).value == b"1"
+
+
 def test_a_node_that_nobody_vouches_for_is_told_nothing(secured: Cluster, tls: holdfast.Tls, key: str) -> None:
     others = holdfast.Tls(ca=trustme.CA().cert_pem.bytes(), server_name="node.test")
     for distrusts in (others, holdfast.Tls()):

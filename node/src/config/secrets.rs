@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use holdfast_proto::input::{expand_home, secret_text};
+use holdfast_proto::input::{expand_home, secret_text, strip_bom};
 
 use super::{
     error::Problems,
@@ -119,17 +119,22 @@ fn secret(
         text if text.chars().any(|c| c.is_ascii_control() && c != '\t') => Err(
             "it contains a line break or another control character, which is not allowed in a header".to_owned(),
         ),
+        text if had_file => Ok(Secret::from_line(text)),
         text => Ok(Secret::new(text)),
     });
     read.map_err(|reason| problems.add(&place, format!("secret `{name}` cannot be read: {reason}")))
         .ok()
 }
 
+/// Returns a file's text without blank lines around it.
 fn read_file(path: &Path) -> Result<String, String> {
     let in_file = |reason: String| format!("`{}`: {reason}", path.display());
     let bytes = read_bounded(path, SECRET_BYTES_MAX, "64 KiB")
         .map_err(|error| in_file(error.to_string()))?;
-    secret_text(&bytes)
-        .map(str::to_owned)
-        .map_err(|error| in_file(error.to_string()))
+    let trimmed = secret_text(&bytes).map_err(|error| in_file(error.to_string()))?;
+    let text = String::from_utf8_lossy(strip_bom(&bytes));
+    let mut lines = text.split(['\r', '\n', '\x0C']);
+    // Several lines, or none, stay as they are for the caller to refuse.
+    let line = lines.find(|line| !trimmed.is_empty() && line.trim_ascii() == trimmed);
+    Ok(line.unwrap_or(trimmed).to_owned())
 }

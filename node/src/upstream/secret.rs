@@ -7,16 +7,37 @@ use std::{collections::BTreeMap, fmt};
 
 /// One credential.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Secret(String);
+pub struct Secret {
+    token: String,
+    /// The same with the spaces that surrounded it in its file.
+    password: String,
+}
 
 impl Secret {
     pub fn new(text: impl Into<String>) -> Self {
-        Self(text.into())
+        let token = text.into();
+        let password = token.clone();
+        Self { token, password }
     }
 
-    /// Returns the plaintext. Use it only for the request that carries the credential.
+    /// Creates a secret from a line of a file. Spaces around a token are an accident of editing,
+    /// but those around a password belong to it.
+    pub(crate) fn from_line(line: &str) -> Self {
+        Self {
+            token: line.trim_ascii().to_owned(),
+            password: line.to_owned(),
+        }
+    }
+
+    /// Returns the plaintext as a token, for a header or a URL. Use it only for the request that
+    /// carries the credential.
     pub fn expose(&self) -> &str {
-        &self.0
+        &self.token
+    }
+
+    /// Like [`Self::expose`], for a password or a key, which may begin or end with a space.
+    pub(crate) fn expose_password(&self) -> &str {
+        &self.password
     }
 }
 

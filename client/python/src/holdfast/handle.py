@@ -63,7 +63,7 @@ class Shared:
         follow_leader: bool,
     ) -> None:
         nodes, tls = addresses(endpoints, tls)
-        self.waiting = waiting(Wiring(tls, token, seconds(connect_timeout)))
+        self.waiting = waiting(Wiring(tls, token and token.strip(), seconds(connect_timeout)))
         self.routes = Routes(nodes, follow_leader, self.waiting.dial, self.waiting.probe)
         #: The same nodes over connections of their own: a watch that is read slowly fills its connection, and calls
         #: must not wait.

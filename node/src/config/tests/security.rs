@@ -219,6 +219,27 @@ fn byte_order_marks_and_trailing_space_are_ignored() {
 }
 
 #[test]
+fn only_tokens_lose_surrounding_spaces() {
+    let fixture = fixture("secrets: {s: {file: AT/secret}}");
+    let file = fixture.directory.path().join("secret");
+    for text in [" a b\t", "\u{feff} a b\t\r\n", "\n \n a b\t\n  \n"] {
+        std::fs::write(&file, text).unwrap();
+        let secrets = fixture.loaded().secrets;
+        let secret = secrets.get("s").unwrap();
+        assert_eq!(
+            (secret.expose(), secret.expose_password()),
+            ("a b", " a b\t")
+        );
+        let header = crate::upstream::template::TextTemplate::parse("Bearer ${secret:s}").unwrap();
+        assert_eq!(header.fill(b"", &[], &secrets).unwrap(), "Bearer a b");
+    }
+    for (text, reason) in [(" \n", "it is empty"), ("a\nb\n", "a line break")] {
+        std::fs::write(&file, text).unwrap();
+        assert!(fixture.complaints().contains(reason), "{text:?}");
+    }
+}
+
+#[test]
 fn paths_may_start_in_the_home_directory() {
     let home = std::env::home_dir().unwrap();
     let config = load("node: {data_dir: ~/data}\n");

@@ -49,7 +49,7 @@ impl Proxy {
             return Ok(None);
         };
         let password = match &url.password_secret {
-            Some(name) => auth::secret(name, secrets)?.expose(),
+            Some(name) => auth::secret(name, secrets)?.expose_password(),
             None => "",
         };
         let authorization = url.user.as_ref().and_then(|user| {

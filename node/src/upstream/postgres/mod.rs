@@ -149,7 +149,7 @@ impl Kind for PostgresSpec {
 impl Postgres {
     fn new(spec: &PostgresSpec, parts: Parts<'_>) -> Result<Self, InvalidPostgres> {
         let password = spec.password.as_ref();
-        let password = password.map(|password| password.fill(b"", &[], parts.secrets));
+        let password = password.map(|password| password.fill_password(parts.secrets));
         let dialer = Arc::new(Dialer::new(spec, password.transpose()?, parts)?);
         let query = |statement: &Statement, shape| Query {
             statement: statement.clone(),

@@ -280,7 +280,7 @@ impl Dialer {
             info = info.set_username(user);
         }
         if let Some(password) = &self.password {
-            info = info.set_password(password.expose());
+            info = info.set_password(password.expose_password());
         }
         // Callers apply their own timeouts.
         let config = AsyncConnectionConfig::new().set_response_timeout(None);

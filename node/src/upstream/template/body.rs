@@ -85,7 +85,7 @@ impl BodyTemplate {
     ) -> Result<Bytes, Refused> {
         let mut body = Vec::new();
         for (part, escape) in &self.0 {
-            escape.write(part.bytes(key, captures, secrets)?, &mut body)?;
+            escape.write(part.exact_bytes(key, captures, secrets)?, &mut body)?;
         }
         Ok(body.into())
     }

@@ -292,6 +292,15 @@ impl TextTemplate {
         String::from_utf8(bytes).map_err(|_| Refused::NotUtf8)
     }
 
+    /// Fills a template that consists of secrets, taking each as a password.
+    pub(crate) fn fill_password(&self, secrets: &Secrets) -> Result<String, Refused> {
+        let mut bytes = Vec::new();
+        for part in &self.0 {
+            bytes.extend_from_slice(part.exact_bytes(b"", &[], secrets)?);
+        }
+        String::from_utf8(bytes).map_err(|_| Refused::NotUtf8)
+    }
+
     /// Like [`Self::fill`], but allows any bytes, for length-prefixed protocols.
     pub fn fill_bytes(
         &self,
@@ -322,6 +331,19 @@ impl Part {
                 let secret = secrets.get(name).ok_or(Refused::NoSuchSecret)?;
                 Ok(secret.expose().as_bytes())
             }
+        }
+    }
+
+    /// Like [`Self::bytes`], but takes a secret as a password.
+    fn exact_bytes<'a>(
+        &'a self,
+        key: &'a [u8],
+        captures: &[&'a [u8]],
+        secrets: &'a Secrets,
+    ) -> Result<&'a [u8], Refused> {
+        match self.secret().and_then(|name| secrets.get(name)) {
+            Some(secret) => Ok(secret.expose_password().as_bytes()),
+            None => self.bytes(key, captures, secrets),
         }
     }
 

@@ -273,7 +273,7 @@ fn find_in(directory: &Path, text: &str) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p8_a_password_is_followed_when_it_changes_and_found_nowhere() -> anyhow::Result<()> {
-    const PASSWORDS: [&str; 2] = ["planted-password-one", "planted-password-two"];
+    const PASSWORDS: [&str; 2] = ["planted-password-one", " planted-password-two "];
     let (redis, secrets) = (Redis::start().await?, tempfile::tempdir()?);
     let secret = secrets.path().join("password");
     let may_read = async |password: &str| {
@@ -333,7 +333,7 @@ async fn p8_a_password_is_followed_when_it_changes_and_found_nowhere() -> anyhow
 
     let shown = cluster.holdfast(0, &["upstream", "list", "-o", "json"])?;
     let shown = String::from_utf8(shown.stdout)? + &cluster.admin(0, "/metrics").await?.1;
-    for password in PASSWORDS {
+    for password in PASSWORDS.map(str::trim) {
         ensure!(!shown.contains(password), "{shown}");
         find_in(cluster.dir(), password)?;
     }

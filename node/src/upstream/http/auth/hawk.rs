@@ -81,7 +81,7 @@ pub(in crate::upstream::http) struct SignedBody {
 
 impl Signer {
     pub(super) fn new(spec: &Hawk, parts: Parts<'_>) -> Result<Self, InvalidHttp> {
-        let key = secret(&spec.key, parts.secrets)?.expose();
+        let key = secret(&spec.key, parts.secrets)?.expose_password();
         let key = Key::new(key, spec.algorithm)?;
         Ok(Self {
             credentials: Credentials {

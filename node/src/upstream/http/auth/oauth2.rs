@@ -182,7 +182,7 @@ impl TokenSource {
         let dialer = dialer.with_proxy(Proxy::of(spec, parts.secrets)?);
         let secret = match auth.client_secret.as_str() {
             "" if spec.tls.identity.is_some() => None,
-            name => Some(secret(name, parts.secrets)?.expose()),
+            name => Some(secret(name, parts.secrets)?.expose_password()),
         };
         Ok(Self {
             name: parts.name.to_owned(),

@@ -26,8 +26,8 @@ use tempfile::TempDir;
 
 use crate::in_process;
 
-/// Planted, and the one that takes its place.
-const PASSWORDS: [&str; 2] = ["hunter2-is-planted", "battery-staple-is-next"];
+/// The first password, and its replacement, whose spaces are part of it.
+const PASSWORDS: [&str; 2] = ["hunter2-is-planted", " battery-staple-is-next "];
 const MINUTE: Duration = Duration::from_secs(60);
 /// What a query of ours is known by in the server's own views.
 const OURS: &str = "application_name = 'holdfast'";

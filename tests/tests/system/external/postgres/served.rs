@@ -190,7 +190,7 @@ async fn a_password_can_be_changed_and_is_found_nowhere() -> anyhow::Result<()> 
     read_all(cluster.data_dir(0), &mut places)?;
     for (place, password) in places
         .iter()
-        .flat_map(|place| PASSWORDS.map(|password| (place, password)))
+        .flat_map(|place| PASSWORDS.map(|password| (place, password.trim())))
     {
         ensure!(!place.contains(password), "{place}");
     }
