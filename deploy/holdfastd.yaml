@@ -11,7 +11,8 @@
 ## and when their files change. Other changes need a restart. A reload is all or nothing, and a rejected one is logged.
 
 node:
-  ## Unique in the cluster; letters, digits, `-`, `_`, `.`. Default: the host name.
+  ## Unique in the cluster; letters, digits, `-`, `_`, `.`. Default: the name in the data directory, or the host name
+  ## if the directory is new.
   # name: holdfast-0
   ## The node's region. Clients that set their own region read from the nearest node. Default: none.
   region: ""

@@ -46,7 +46,7 @@ pub use backup::{
     SaveError, recover, recover_as, request_rejoin, restore, restore_stream,
 };
 pub use cluster::{
-    identity::IdentityError,
+    identity::{IdentityError, stored_node_name},
     local::{Autopilot, Membership, Options},
     membership_server::MembershipServer,
     replica_server::ReplicaServer,

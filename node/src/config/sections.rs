@@ -88,7 +88,9 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     let problems = Problems::default();
     let shown = shown::shown(&tree);
     let mut top = Fields::open("", without_anchors(tree), &TOP, &problems);
-    let (node, name_place, data_dir_place, role_place) = node(top.section("node", &NODE));
+    let node_fields = top.section("node", &NODE);
+    let has_name = node_fields.has("name");
+    let (mut node, name_place, data_dir_place, role_place) = node(node_fields);
     let security = security(top.section("security", &SECURITY));
     let secrets = secrets::secrets(top.take("secrets"), environment, &problems);
     // An invalid section still counts as present, so that it causes only one error.
@@ -121,6 +123,9 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
         problems.add(&role_place, "`node.role: learner` needs `cluster.discover`: a learner can only join an existing cluster");
     }
     let (storage, engine) = storage(top.section("storage", &STORAGE));
+    if !has_name {
+        node.name = default_name(&node.data_dir, storage.engine, &name_place, &problems);
+    }
     let declared = upstreams::upstreams(top.take("upstreams"), &node.region, &secrets, &problems);
     let logging = logging(top.section("logging", &LOGGING));
     let defaults = top.section("policy_defaults", &policies::POLICY_DEFAULTS);
@@ -205,15 +210,9 @@ fn named(text: &str) -> Result<String, String> {
 
 fn node(mut fields: Fields<'_>) -> (Node, Place, Place, Place) {
     let role_place = fields.place_of("role");
-    let had_name = fields.has("name");
-    let name = fields.parsed("name", named).unwrap_or_else(|| {
-        let place = Place::Default("node.name");
-        let value = if had_name {
-            String::new()
-        } else {
-            host_name(&place, fields.problems)
-        };
-        Located { value, place }
+    let name = fields.parsed("name", named).unwrap_or_else(|| Located {
+        value: String::new(),
+        place: Place::Default("node.name"),
     });
     let place = |text: &str| {
         if text.is_empty() {
@@ -248,7 +247,14 @@ fn node(mut fields: Fields<'_>) -> (Node, Place, Place, Place) {
     (node, name.place, data_dir.place, role_place)
 }
 
-fn host_name(place: &Place, problems: &Problems) -> String {
+/// Returns the name in the data directory, or else the host name, which changes whenever a
+/// container is recreated.
+fn default_name(data_dir: &Path, engine: Engine, place: &Place, problems: &Problems) -> String {
+    if engine == Engine::Rocksdb
+        && let Some(name) = holdfast_raft::stored_node_name(data_dir)
+    {
+        return name;
+    }
     let name = hostname::get()
         .map(|name| name.to_string_lossy().into_owned())
         .unwrap_or_default();

@@ -195,6 +195,11 @@ impl IdentityFile {
     }
 }
 
+/// Returns the name of the node that owns a data directory, if its identity file can be read.
+pub fn stored_node_name(dir: &Path) -> Option<String> {
+    Some(read_identity(dir).ok()??.name)
+}
+
 /// Reads the directory's identity file, if there is one.
 pub(crate) fn read_identity(dir: &Path) -> io::Result<Option<IdentityRecord>> {
     match std::fs::read(dir.join(IDENTITY)) {

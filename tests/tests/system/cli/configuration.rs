@@ -495,3 +495,23 @@ async fn variables_go_over_the_file_and_flags_over_them() -> anyhow::Result<()> 
     }
     Ok(())
 }
+
+#[cfg(feature = "rocksdb")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unnamed_node_takes_the_name_in_its_data_directory() -> anyhow::Result<()> {
+    let mut cluster = processes().nodes(1, 1).start().await?;
+    cluster.client(0).set("k", "kept").await?;
+    cluster.stop_node(0).await?;
+    let named = std::fs::read_to_string(cluster.config_file(0))?;
+    let unnamed = named.replace("name: node-1, ", "");
+    assert_ne!(named, unnamed);
+    std::fs::write(cluster.config_file(0), unnamed)?;
+
+    cluster.start_node(0).await?;
+    cluster.ready(0).await?;
+    let client = cluster.client(0);
+    assert_eq!(client.cluster().status().await?.nodes[0].name, "node-1");
+    let answer = client.get("k").await?;
+    assert_eq!(answer.answer.value.as_deref(), Some(b"kept".as_slice()));
+    cluster.stop().await
+}
