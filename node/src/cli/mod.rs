@@ -20,7 +20,7 @@ use clap::{Args, Parser, Subcommand};
 use holdfast_raft::Clock;
 
 use self::{
-    process::{CliError, DataDir, Signals, load},
+    process::{CliError, DataDir, Signals, ignore_hangup, load},
     reload::ConfigWatcher,
 };
 use crate::{
@@ -99,10 +99,9 @@ pub fn main() -> ! {
     allocators::configure();
     let arguments = Arguments::parse();
     let ended = match arguments.command {
-        None => match arguments.run.config() {
-            Ok(_) => with_runtime(run(arguments.run)),
-            Err(error) => Err(error.into()),
-        },
+        None => ignore_hangup()
+            .and_then(|()| Ok(arguments.run.config()?))
+            .and_then(|_| with_runtime(run(arguments.run))),
         Some(Command::CheckConfig(arguments)) => check::run(&arguments),
         Some(Command::DefaultConfig) => {
             print!("{DEFAULT_YAML}");

@@ -1,7 +1,10 @@
 //! Code shared by the subcommands: data directory options, configuration loading, signal handling
 //! and exit codes.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use clap::{
     Args,
@@ -61,6 +64,13 @@ pub(crate) fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
 /// Loads the configuration with the process's environment variables.
 pub(crate) fn load(file: Option<&Path>, overrides: &Overrides) -> Result<Config, ConfigError> {
     Config::load(file, std::env::vars_os(), overrides)
+}
+
+/// Keeps SIGHUP from ending the process before its reload handler exists. No reload is lost: the
+/// node reads its configuration after it installs that handler.
+pub(crate) fn ignore_hangup() -> Result<(), CliError> {
+    let registered = signal_hook::flag::register(signal_hook::consts::SIGHUP, Arc::default());
+    registered.map(drop).map_err(CliError::Signals)
 }
 
 impl CliError {

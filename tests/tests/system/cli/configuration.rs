@@ -515,3 +515,36 @@ async fn unnamed_node_takes_the_name_in_its_data_directory() -> anyhow::Result<(
     assert_eq!(answer.answer.value.as_deref(), Some(b"kept".as_slice()));
     cluster.stop().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sighup_during_startup_does_not_stop_the_node() -> anyhow::Result<()> {
+    use rustix::process::{Pid, Signal, kill_process};
+    use tokio::{io::AsyncWriteExt as _, net::unix::pipe};
+
+    let dir = tempfile::tempdir()?;
+    let ports = free_ports(3)?;
+    let yaml = format!(
+        "listen: {{client: '{}', peer: '{}', admin: '{}'}}\nstorage: {{engine: memory}}\n",
+        ports[0], ports[1], ports[2]
+    );
+    // A named pipe holds the process in its first read of the configuration.
+    let (file, regular) = (dir.path().join("f.yaml"), dir.path().join("regular.yaml"));
+    assert!(Command::new("mkfifo").arg(&file).status()?.success());
+    let mut command = holdfastd(dir.path(), &["--config", "f.yaml"], &[]);
+    let child = Child(command.stderr(Stdio::null()).spawn()?);
+    let mut writer = None;
+    until("the node opens its configuration", async || {
+        writer = pipe::OpenOptions::new().open_sender(&file).ok();
+        writer.is_some()
+    })
+    .await?;
+    kill_process(Pid::from_child(&child.0), Signal::HUP)?;
+
+    std::fs::write(&regular, &yaml)?;
+    std::fs::rename(&regular, &file)?;
+    writer.unwrap().write_all(yaml.as_bytes()).await?;
+    until("the node is ready", async || {
+        matches!(http_get(ports[2], "/readyz").await, Ok((200, _)))
+    })
+    .await
+}
