@@ -645,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upstreams_failure_names_it_its_class_and_status() {
+    fn upstream_error_carries_name_class_and_status() {
         let metadata = [
             ("upstream", "profiles"),
             ("class", "STATUS"),
@@ -671,7 +671,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_nodes_own_word_makes_a_failed_mutation_not_applied() {
+    fn failed_mutation_is_unknown_unless_marked_unapplied() {
         let applied = |metadata: &[(&str, &str)]| {
             Error::from_status(
                 &status(Code::Unavailable, reason::NO_QUORUM, metadata),
@@ -721,7 +721,7 @@ mod tests {
     }
 
     #[test]
-    fn another_domains_reason_is_not_ours() {
+    fn reason_from_another_domain_is_ignored() {
         let metadata = HashMap::from([("applied".to_owned(), "no".to_owned())]);
         let details = ErrorDetails::with_error_info(reason::DISK_FULL, "elsewhere", metadata);
         let error = Error::from_status(
@@ -733,7 +733,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_try_of_unknown_outcome_only_a_lost_precondition_is_certain() {
+    fn only_conflict_resolves_an_unknown_outcome() {
         let connect = Error::connect("a:1", "refused", true);
         assert_eq!(connect.applied(), Applied::No);
         assert_eq!(connect.after_unknown_try().applied(), Applied::Unknown);
@@ -756,7 +756,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reason_of_the_contract_becomes_an_error_of_its_own() {
+    fn each_reason_maps_to_its_error_variant() {
         let variant = |code, why| {
             let text = format!("{:?}", Error::from_status(&status(code, why, &[]), false));
             text.split_whitespace().next().unwrap().to_owned()

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_more_outcomes_are_asked_for_than_the_state_remembers() {
+    async fn outstanding_request_ids_are_bounded() {
         let mutations = RequestIds::new();
         let oldest = mutations.begin().await;
         for _ in 1..OUTCOMES_PER_CLIENT_MAX {

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_never_forgets_what_it_has_seen() {
+    fn session_token_never_regresses() {
         let session = Session::default();
         session.see(&token(1, 7));
         session.see(&token(1, 3));
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_reads_carry_follows_each_change() {
+    fn encoded_token_tracks_session_changes() {
         let session = Session::default();
         for seen in [token(1, 0), token(1, 7), token(2, 1)] {
             session.see(&seen);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_from_before_a_restore_is_let_go_but_not_a_newer_one() {
+    fn forget_epoch_keeps_a_newer_token() {
         let session = Session::default();
         session.see(&token(1, 7));
         session.forget_epoch(1);

@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_an_event_has_overtaken_is_not_kept() {
+    fn fill_older_than_an_event_is_discarded() {
         let mut store = store(5);
         let (slow, seen) = store.begin(&"k".into()).unwrap();
         assert_eq!(seen, token(5));
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_verified_is_as_old_as_the_question_whose_answer_the_watch_has_reached() {
+    fn verification_waits_for_watch_to_reach_probe() {
         let mut store = store(5);
         let began = now();
         fill(&mut store, "k", "v", 5);
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn without_its_watch_nothing_is_verified_and_all_is_still_there() {
+    fn lost_watch_keeps_entries_but_unverifies_them() {
         let mut store = store(5);
         fill(&mut store, "k", "v", 5);
         let (fill_under_way, _) = store.begin(&"l".into()).unwrap();
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_many_is_one_of_each_that_it_may_be_for() {
+    fn bulk_event_affects_every_possible_match() {
         let mut store = store(5);
         let doubted = |store: &mut EntryStore, key: &str| {
             let known = store.look_up(key.as_bytes(), now());
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lifetime_goes_on_and_what_is_used_least_makes_room() {
+    fn entries_age_and_least_recent_is_evicted() {
         let mut store = store(5);
         let began = now();
         fill(&mut store, "k", "v", 5);

@@ -449,7 +449,7 @@ async fn once_unknown_a_mutation_is_never_reported_as_not_applied() {
 }
 
 #[tokio::test]
-async fn a_lost_connection_leaves_a_write_unknown_and_a_named_one_is_taken_elsewhere() {
+async fn lost_connection_retries_only_with_request_id() {
     let b = Node::start([]).await;
     let to = |address: String| {
         let builder = Client::builder().endpoints([address, b.address.clone()]);
@@ -482,7 +482,7 @@ async fn a_lost_connection_leaves_a_write_unknown_and_a_named_one_is_taken_elsew
 }
 
 #[tokio::test]
-async fn writes_follow_the_leader_named_by_an_answer_and_reads_stay() {
+async fn only_writes_follow_the_leader_hint() {
     let leader = Node::start([]).await;
     let a = Node::start([Step::Hint(leader.address.clone())]).await;
     let client = client(&[&a]);
@@ -528,7 +528,7 @@ async fn black_hole() -> (String, Vec<tokio::net::TcpStream>) {
 }
 
 #[tokio::test]
-async fn a_leader_at_an_address_that_swallows_packets_stalls_no_write() {
+async fn blackholed_leader_does_not_stall_writes() {
     const CONNECT: Duration = Duration::from_secs(30);
     let (address, _queued) = black_hole().await;
     let a = Node::start([Step::Hint(address.clone()), Step::Hint(address)]).await;
@@ -549,7 +549,7 @@ async fn a_leader_at_an_address_that_swallows_packets_stalls_no_write() {
 }
 
 #[tokio::test]
-async fn the_next_call_waits_for_no_node_that_failed_before() {
+async fn next_call_skips_a_failed_node() {
     let (address, _queued) = black_hole().await;
     let a = Node::start([]).await;
     let endpoints = [address, a.address.clone()];
@@ -566,7 +566,7 @@ async fn the_next_call_waits_for_no_node_that_failed_before() {
 }
 
 #[tokio::test]
-async fn sessions_share_connections_and_request_ids_but_not_what_they_have_seen() {
+async fn sessions_share_request_ids_but_not_tokens() {
     let a = Node::start([]).await;
     let client = client(&[&a]);
     let (ada, bob) = (client.session(), client.session());
@@ -589,7 +589,7 @@ async fn sessions_share_connections_and_request_ids_but_not_what_they_have_seen(
 }
 
 #[tokio::test]
-async fn a_write_goes_at_once_to_the_leader_that_its_refusal_names() {
+async fn refused_write_follows_leader_hint_immediately() {
     let leader = Node::start([]).await;
     let metadata = [
         (reason::APPLIED, reason::APPLIED_NO),
@@ -602,7 +602,7 @@ async fn a_write_goes_at_once_to_the_leader_that_its_refusal_names() {
 }
 
 #[tokio::test]
-async fn a_leader_that_cannot_be_reached_costs_no_write() {
+async fn unreachable_leader_does_not_fail_writes() {
     let a = Node::start([Step::Hint(nobody().await)]).await;
     let client = client(&[&a]);
     client.set("k", "v").await.unwrap();
@@ -624,7 +624,7 @@ async fn a_dead_first_endpoint_fails_over() {
 }
 
 #[tokio::test]
-async fn a_node_that_dies_between_two_calls_costs_neither_reads_nor_writes() {
+async fn node_death_between_calls_fails_no_request() {
     let b = Node::start([]).await;
     let mortal = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
@@ -646,7 +646,7 @@ async fn a_node_that_dies_between_two_calls_costs_neither_reads_nor_writes() {
 }
 
 #[tokio::test]
-async fn a_silent_node_takes_only_half_of_a_reads_time_and_comes_last_afterwards() {
+async fn read_fails_over_and_demotes_silent_node() {
     let (a, b) = (Node::start([Step::Hang]).await, Node::start([]).await);
     let client = builder(&[&a, &b])
         .hedging(false)
@@ -659,7 +659,7 @@ async fn a_silent_node_takes_only_half_of_a_reads_time_and_comes_last_afterwards
 }
 
 #[tokio::test]
-async fn a_read_that_takes_long_is_answered_by_another_node_and_a_silent_one_is_left() {
+async fn slow_read_is_hedged_to_another_node() {
     let silent = std::iter::repeat_with(|| Step::Hang).take(10);
     let (a, b) = (Node::start(silent).await, Node::start([]).await);
     let client = client(&[&a, &b]);
@@ -678,7 +678,7 @@ async fn a_read_that_takes_long_is_answered_by_another_node_and_a_silent_one_is_
 
 #[cfg(feature = "cli")]
 #[tokio::test]
-async fn members_are_learned_from_any_endpoint_and_the_nearest_is_read() {
+async fn client_discovers_members_and_reads_the_nearest() {
     let (asked, near) = (Node::start([]).await, Node::start([]).await);
     let member = |name: &str, region: &str, node: &Node| v1::Member {
         name: name.into(),
@@ -707,7 +707,7 @@ async fn members_are_learned_from_any_endpoint_and_the_nearest_is_read() {
 }
 
 #[tokio::test]
-async fn a_read_goes_on_to_the_next_node_when_one_is_unavailable() {
+async fn read_fails_over_from_an_unavailable_node() {
     let (a, b) = (
         Node::start([unavailable(reason::NOT_READY, &[])]).await,
         Node::start([]).await,
@@ -741,7 +741,7 @@ async fn a_permanent_error_is_not_tried_again() {
 }
 
 #[tokio::test]
-async fn rounds_are_bounded_and_the_nodes_word_is_what_is_reported() {
+async fn exhausted_retries_report_the_server_error() {
     let a = Node::start(std::iter::repeat_with(no).take(10)).await;
     let client = Client::builder()
         .endpoints([a.address.clone(), nobody().await])
@@ -756,7 +756,7 @@ async fn rounds_are_bounded_and_the_nodes_word_is_what_is_reported() {
 }
 
 #[tokio::test]
-async fn each_try_carries_what_is_left_of_the_time() {
+async fn each_attempt_sends_the_remaining_timeout() {
     let a = Node::start([no(), no()]).await;
     client(&[&a])
         .set("k", "v")
@@ -782,7 +782,7 @@ async fn each_try_carries_what_is_left_of_the_time() {
 }
 
 #[tokio::test]
-async fn time_that_runs_out_after_a_write_was_sent_leaves_it_unknown() {
+async fn timeout_after_send_leaves_write_unknown() {
     let a = Node::start([Step::Hang]).await;
     let error = client(&[&a])
         .set("k", "v")
@@ -794,7 +794,7 @@ async fn time_that_runs_out_after_a_write_was_sent_leaves_it_unknown() {
 }
 
 #[tokio::test]
-async fn a_read_whose_time_runs_out_in_the_next_try_reports_what_the_node_said() {
+async fn timed_out_retry_reports_the_previous_error() {
     let a = Node::start([unavailable(reason::NO_LEADER, &[]), Step::Hang]).await;
     let error = client(&[&a])
         .get("k")
@@ -805,7 +805,7 @@ async fn a_read_whose_time_runs_out_in_the_next_try_reports_what_the_node_said()
 }
 
 #[tokio::test]
-async fn a_write_that_never_found_a_connection_did_not_happen() {
+async fn unconnected_write_is_not_applied() {
     let client = Client::builder()
         .endpoints([nobody().await])
         .timeout(Duration::from_millis(100))
@@ -818,7 +818,7 @@ async fn a_write_that_never_found_a_connection_did_not_happen() {
 }
 
 #[tokio::test]
-async fn what_a_write_answered_is_sent_with_the_next_session_read() {
+async fn session_read_sends_the_write_token() {
     let a = Node::start([]).await;
     let client = client(&[&a]);
     client.set("k", "v").await.unwrap();
@@ -838,7 +838,7 @@ async fn what_a_write_answered_is_sent_with_the_next_session_read() {
 }
 
 #[tokio::test]
-async fn a_token_from_before_a_restore_fails_one_read_and_is_let_go() {
+async fn old_epoch_token_is_dropped_after_error() {
     let details =
         ErrorDetails::with_error_info(reason::TOKEN_EPOCH, reason::DOMAIN, HashMap::new());
     let a = Node::start([Step::Fail(Status::with_error_details(
@@ -894,7 +894,7 @@ async fn a_page_is_whole_or_an_error() {
 }
 
 #[tokio::test]
-async fn a_stream_of_a_scan_goes_through_all_pages_and_knows_where_to_go_on() {
+async fn scan_stream_follows_pages_and_keeps_cursor() {
     use futures::{StreamExt as _, TryStreamExt as _};
 
     let page = |key: &'static str, next_cursor: &'static str| {
@@ -936,7 +936,7 @@ async fn a_stream_of_a_scan_goes_through_all_pages_and_knows_where_to_go_on() {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_at_another_node_from_where_it_was() {
+async fn watch_resumes_on_another_node() {
     let (a, b, c) = (
         Node::start([]).await,
         Node::start([out_of_range()]).await,
@@ -963,7 +963,7 @@ async fn a_watch_goes_on_at_another_node_from_where_it_was() {
 }
 
 #[tokio::test]
-async fn a_watch_from_before_what_any_node_keeps_fails_once_all_said_so() {
+async fn watch_fails_when_every_node_has_compacted() {
     let (a, b) = (
         Node::start([out_of_range()]).await,
         Node::start([out_of_range()]).await,

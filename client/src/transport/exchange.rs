@@ -514,7 +514,7 @@ mod tests {
     use crate::transport::security::Credentials;
 
     #[tokio::test]
-    async fn callers_that_were_answered_together_get_one_turn_to_call_together() {
+    async fn requests_coalesce_after_a_batched_response() {
         let stream = Arc::new(ExchangeStream::default());
         let mut sending = RequestStream(stream.clone()).map(|message| message.calls.len());
         let call = || drop(stream.send(Call::Get(Default::default()), String::new(), REOPEN_DELAY));
@@ -567,7 +567,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_has_enough_to_do_with_one_stream_begins_another() {
+    async fn busy_stream_opens_another() {
         let channel = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
         let channel = Channel::new(channel, Credentials::default());
         let exchange = Exchange::default();

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_delay_is_what_nineteen_of_twenty_reads_take() {
+    fn hedge_delay_is_the_95th_percentile() {
         let hedging = Hedging::default();
         assert_eq!(hedging.delay(), DELAY_FIRST);
         for read in 0..SAMPLES as u64 {
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn one_read_in_twenty_may_be_asked_twice() {
+    fn hedging_is_limited_to_five_percent() {
         let hedging = Hedging::default();
         while hedging.spend() {}
         let mut second = 0;

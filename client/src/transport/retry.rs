@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_without_a_name_is_sent_again_only_if_it_did_not_happen() {
+    fn write_without_id_retries_only_if_unapplied() {
         let verdict = |kind: CallKind, applied| {
             kind.verdict(
                 &error(Code::Unavailable, reason::NO_LEADER, applied, None, kind),
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_permanent_is_not_tried_again() {
+    fn permanent_errors_are_not_retried() {
         for (code, why) in [
             (Code::InvalidArgument, reason::INVALID_FIELD),
             (Code::Unimplemented, reason::NOT_BUILT),
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_node_is_asked_again_when_it_says_and_not_for_ever() {
+    fn overload_retries_follow_pushback_and_are_bounded() {
         let said = Some(Duration::from_millis(40));
         let full = error(
             Code::ResourceExhausted,
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_again_is_a_part_of_what_is_answered() {
+    fn retry_budget_refills_with_responses_and_time() {
         let (budget, began) = (RetryBudget::default(), now());
         let spent = |at: Instant| (0..200).filter(|_| budget.spend_at(at)).count();
         assert_eq!(spent(began), 100);

@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn one_scheme_has_to_do_for_all() {
+    fn mixed_endpoint_schemes_are_rejected() {
         let routes = |endpoints: &[&str], tls: Option<Tls>| {
             let endpoints: Vec<String> = endpoints.iter().map(ToString::to_string).collect();
             let security = Security {
@@ -623,7 +623,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_leader_beyond_the_endpoints_takes_writes_only_and_once_it_is_connected() {
+    async fn learned_leader_takes_only_writes_once_connected() {
         let routes = routes(&["a:1"]);
         routes.learn_leader(keyless(), "z:9");
         assert_eq!(order(&routes, CallKind::Write), ["a:1", "z:9"]);
@@ -636,7 +636,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_named_again_is_the_same_node_with_its_rest() {
+    fn relearned_leader_keeps_its_backoff() {
         let routes = routes(&["a:1"]);
         routes.learn_leader(keyless(), "z:9");
         leader(&routes).back_off();
@@ -694,7 +694,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resting_node_is_asked_only_if_no_other_was() {
+    fn node_in_backoff_is_the_last_resort() {
         let routes = routes(&["a:1", "b:1"]);
         routes.endpoints[0].back_off();
         let first = routes
@@ -740,7 +740,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_nearest_is_asked_first_by_zone_region_and_then_time() {
+    async fn nodes_rank_by_zone_region_and_latency() {
         let mut routes = routes(&["us:1", "service:1"]);
         routes.here = Locality {
             region: "eu".into(),
@@ -778,7 +778,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_answers_from_afar_is_left_once_a_nearer_one_is_back() {
+    async fn reads_return_to_a_recovered_nearer_node() {
         let mut routes = routes(&["us:1", "eu:1"]);
         routes.here.region = "eu".into();
         routes.learn_members(&[member("us/", "us:1"), member("eu/", "eu:1")]);
@@ -791,7 +791,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_replica_that_is_too_far_behind_is_asked_only_if_no_other_is_left() {
+    async fn lagging_replica_is_the_last_resort() {
         let routes = routes(&["a:1", "b:1"]);
         routes.endpoints[0].lags(Some(Duration::from_secs(3)));
         let first = |lag_max| {

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_certificate_is_said() {
+    fn invalid_client_certificate_is_rejected() {
         let endpoint = || Endpoint::from_static("https://a:1");
         let identity = Tls::new().ca("").identity("no certificate", "no key");
         assert!(identity.over(endpoint()).is_err());

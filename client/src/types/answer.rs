@@ -563,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_of_a_later_contract_is_kept_by_number() {
+    fn unknown_state_keeps_its_number() {
         assert_eq!(
             State::from(v1::State::StaleOnError as i32),
             State::StaleOnError
@@ -572,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_told_by_class_without_prefix() {
+    fn failure_class_has_no_enum_prefix() {
         let wire = v1::LastError {
             class: v1::FailureClass::MissingField as i32,
             count: 3,
@@ -586,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_its_parts_is_refused_not_guessed() {
+    fn malformed_response_is_rejected() {
         let lookup = Found::from_wire(v1::GetResponse::default());
         assert!(matches!(lookup, Err(Error::Internal { .. })));
         let batch = v1::BatchGetResponse {

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_state_is_one_of_four() {
+    fn states_map_to_four_lookup_variants() {
         let lookup = |state: v1::State, value: Option<&'static str>| {
             Lookup::from(Answer::from(v1::Answer {
                 state: state.into(),

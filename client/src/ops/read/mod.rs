@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_read_sends_what_was_seen_and_what_was_named() {
+    fn session_read_merges_session_and_explicit_tokens() {
         let client = client();
         assert_eq!(client.get("k").options.token_for(&client), None);
         client.see(&token(0, 5));
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_from_before_a_restore_is_sent_as_it_is_so_that_it_is_refused() {
+    fn old_epoch_token_is_sent_unchanged() {
         let client = client();
         let mut seen = Token::new(2);
         seen.see(0, 5);
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn a_local_read_sends_only_what_was_named() {
+    fn local_read_sends_only_the_explicit_token() {
         let client = client();
         client.see(&token(0, 5));
         let local = client.get("k").consistency(Consistency::Local);
