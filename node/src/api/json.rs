@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn a_get_is_one_flat_object_as_the_command_line_prints_it() {
+    fn get_response_is_a_flat_object() {
         let last_error = v1::LastError {
             class: v1::FailureClass::Status as i32,
             status: 503,
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_text_are_base64_under_their_own_name() {
+    fn binary_fields_use_the_base64_suffix() {
         let entry = v1::ScanEntry {
             key: b"\xff".as_slice().into(),
             answer: Some(v1::Answer {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_is_read_again() {
+    fn request_parses_from_body_and_query_forms() {
         let request = v1::SetRequest {
             key: b"\xff\0".as_slice().into(),
             value: "value".into(),
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_field_cannot_hold_is_refused_by_name() {
+    fn invalid_field_is_rejected_by_name() {
         for (written, field) in [
             (json!({"kye": "a"}), "kye"),
             (json!({"key": 1}), "key"),

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_says_which_check_failed_and_why() {
+    fn probe_lists_failed_checks_with_reasons() {
         let mut checks = Checks(vec![
             Check::new("running", None),
             Check::new("member", Some("it waits for 2 of 3 nodes".into())),

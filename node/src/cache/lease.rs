@@ -563,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_go_with_a_lease_is_named() {
+    fn invalid_lease_request_names_its_field() {
         assert_eq!(wrong(|get| get.max_age = seconds(1)), "max_age");
         assert_eq!(wrong(|get| get.only_if_cached = true), "only_if_cached");
         assert_eq!(wrong(|get| get.no_cache = true), "no_cache");
@@ -574,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn what_means_nothing_without_a_lease_is_named() {
+    fn lease_fields_require_a_lease() {
         let field = |change: fn(&mut v1::GetRequest)| {
             let mut request = v1::GetRequest::default();
             change(&mut request);

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_names_nothing_is_a_mistake() {
+    fn invalid_target_names_its_field() {
         use delete_request::Target as From;
         let field = |target: Option<From>| {
             let error = Target::try_from(target).err()?;
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preview_takes_what_a_policy_takes() {
+    fn preview_validates_its_glob_and_target() {
         use preview_request::Target as From;
         let error = PreviewTarget::try_from(Some(From::Match("a[".into()))).unwrap_err();
         assert_eq!(error.metadata("field"), Some("match"));

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_go_over_everything_and_errors_name_them() {
+    fn flags_apply_and_errors_name_them() {
         let run = |arguments: &[&str]| {
             Arguments::parse_from([&["holdfastd"], arguments].concat())
                 .run

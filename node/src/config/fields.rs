@@ -481,7 +481,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_misspelt_key_is_recognised_and_a_strange_one_is_not() {
+    fn only_close_misspellings_get_a_suggestion() {
         let keys = SectionKeys {
             built: &["ttl", "ttl_jitter", "soft_timeout"],
             not_built: &["keep"],

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_says_how_many_in_what_time() {
+    fn rate_parses_count_per_time_unit() {
         for (text, per_second) in [
             ("100/s", 100.0),
             ("30/min", 0.5),

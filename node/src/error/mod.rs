@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reason_has_a_code_and_only_ours_is_internal() {
+    fn every_reason_maps_to_its_code() {
         for known in REASONS {
             let error = Error::new(known.name, "");
             assert_eq!(error.code() as i32, known.code as i32, "{}", known.name);
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_says_no_only_when_it_is_certain() {
+    fn only_certain_failures_are_marked_unapplied() {
         let applied = |error: WriteError| {
             Error::from(error)
                 .metadata(reason::APPLIED)
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_names_its_field() {
+    fn invalid_argument_names_its_field() {
         let error = Error::key("key", InvalidKey::Empty);
         assert_eq!(
             (

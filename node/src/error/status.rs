@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_is_grpcs_own() {
+    fn codes_round_trip_through_tonic() {
         for number in 0..=16 {
             let code = tonic::Code::from_i32(number);
             assert_eq!(Code::from(code) as i32, number);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_tells_all_it_knows_and_survives_a_hop() {
+    fn error_details_round_trip_through_status() {
         let error = Error::new(reason::NO_QUORUM, "no quorum")
             .with_leader(Some("10.0.0.1:7400".into()))
             .maybe_applied();

@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_nothing_in_10_s_leaves_and_ends_soon_after() {
+    fn silent_connection_is_drained_then_closed() {
         let (connections, clock) = connections();
         let caller = connected(&connections);
         assert_eq!(sweep_action(&caller), SweepAction::Keep);
@@ -591,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handshake_that_never_ends_has_nobody_to_ask() {
+    fn stalled_handshake_is_closed_without_draining() {
         let (connections, clock) = connections();
         let caller = admit(&connections).unwrap();
         clock.advance(TERMS.handshake);
@@ -599,7 +599,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_old_is_asked_to_leave_and_has_time_for_its_requests() {
+    fn old_connection_drains_with_a_grace_period() {
         let (connections, clock) = connections();
         let minute = Duration::from_secs(60);
         let caller = connected(&connections);
@@ -625,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asked_may_be_idle_for_longer_and_who_waits_is_not_idle() {
+    fn busy_and_idle_connections_have_separate_timeouts() {
         let (connections, clock) = connections();
         let caller = admit(&connections).unwrap();
         let request = InFlight::of(caller.clone());
@@ -650,7 +650,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_listener_ends_its_idlest_connection_and_none_that_waits() {
+    fn full_listener_evicts_only_an_idle_connection() {
         let (connections, clock) = connections();
         let first = admit(&connections).unwrap();
         clock.advance(Duration::from_secs(1));
@@ -664,7 +664,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_shaking_hands_when_plain_text_came_to_its_end_stays() {
+    fn tls_handshake_survives_the_plaintext_ban() {
         let (connections, clock) = connections();
         let caller = admit(&connections).unwrap();
         caller.state.plaintext_banned_ms.store(1, Ordering::Relaxed);
@@ -674,7 +674,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_descriptors_are_not_for_connections() {
+    fn last_file_descriptors_are_reserved() {
         let (connections, _) = connections();
         let close = CancellationToken::new();
         assert!(connections.admit(99, &close).is_some());

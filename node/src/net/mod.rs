@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_is_known_before_it_is_open_and_refused_while_it_is_used() {
+    async fn bind_reserves_port_before_listening() {
         let bound = BoundSocket::bind("clients", loopback(0)).unwrap();
         let address = bound.address();
         assert_ne!(address.port(), 0);
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_says_nothing_or_half_a_preface_ends_by_itself() {
+    async fn silent_or_partial_preface_times_out() {
         for (protocol, begins) in [
             (Protocol::Http1, "GET / HT"),
             (Protocol::Http1, ""),
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_idle_for_too_long_is_let_go_after_its_answers() {
+    async fn idle_connection_closes_after_the_timeout() {
         let clock = Clock::system();
         let (address, connections, serving) = listening(Protocol::Http1, clock.clone());
         let mut caller = TcpStream::connect(address).await.unwrap();
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn silent_connections_keep_nobody_out() {
+    async fn silent_connections_do_not_block_new_clients() {
         let (address, connections, serving) = listening(Protocol::Http1, Clock::system());
         let mut silent = Vec::new();
         for _ in 0..2 {
@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_says_nothing_ends_when_its_listener_is_closed() {
+    async fn listener_stop_closes_silent_connections() {
         let (address, connections, serving) = listening(HTTP2, Clock::system());
         let mut silent = TcpStream::connect(address).await.unwrap();
         counted(&connections, 1).await;
@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn how_a_listener_is_encrypted_changes_while_it_runs() {
+    async fn tls_settings_change_at_runtime() {
         let (address, connections, serving) = listening(Protocol::Http1, Clock::system());
         let (both, trusts_both) = encrypted(true);
         let (only, trusts_only) = encrypted(false);
@@ -612,7 +612,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_handshake_that_never_ends_does() {
+    async fn stalled_tls_handshake_times_out() {
         let clock = Clock::system();
         let (address, connections, serving) = listening(Protocol::Http1, clock.clone());
         for or_plain in [false, true] {
@@ -631,14 +631,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_listener_that_panics_says_so() {
+    async fn listener_panic_is_reported() {
         let serving = ServerHandle::start(Arc::new(()), |_, _| async { panic!("it stops") });
         let why = serving.failed().await;
         assert!(why.contains("listener"), "{why}");
     }
 
     #[tokio::test]
-    async fn what_does_not_end_by_itself_is_closed() {
+    async fn stop_closes_a_server_that_never_drains() {
         let serving = ServerHandle::start(Arc::new(()), |_drain, close| async move {
             close.cancelled().await
         });

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_behind_a_network_is_known() {
+    fn network_file_systems_are_detected() {
         let kinds = [0x6969, 0xef53, 0x5846_5342, 0x0102_1994, 0xff53_4d42];
         let known = kinds.map(network_file_system_of);
         assert_eq!(known, [Some("NFS"), None, None, None, Some("SMB")]);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_limit_of_the_cgroups_counts() {
+    fn smallest_cgroup_limit_applies() {
         let root = tempfile::tempdir().unwrap();
         let inner = root.path().join("pod/container");
         fs::create_dir_all(&inner).unwrap();

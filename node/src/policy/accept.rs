@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn without_accept_html_never_replaces_what_was_not_html() {
+    fn html_cannot_replace_non_html_by_default() {
         let judged = |content_type: &str, before: Option<PreviousValue<'_>>| {
             AcceptRules::default().judge(&value("<h1>log in", content_type), before)
         };
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn accept_names_what_is_a_value() {
+    fn accept_filters_by_media_range() {
         let accept = |ranges: &[&str]| AcceptRules {
             accept: ranges
                 .iter()
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_body_is_a_value_unless_the_policy_says_otherwise() {
+    fn on_empty_decides_whether_empty_bodies_are_stored() {
         let judged = |on_empty, body, before: Option<PreviousValue<'_>>| {
             let wanted = AcceptRules {
                 on_empty,

@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_covers_what_it_matches_all_of() {
+    fn pattern_covers_narrower_patterns() {
         let covers = |one: &str, other: &str| {
             Glob::parse(one)
                 .unwrap()
@@ -451,7 +451,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whoever_covers_matches_too(one in "[ab*?]{1,5}", other in "[ab*?]{1,5}", key in "[ab]{0,6}") {
+        fn covering_pattern_matches_the_same_keys(one in "[ab*?]{1,5}", other in "[ab*?]{1,5}", key in "[ab]{0,6}") {
             let [one, other] = [one, other].map(|text| Glob::parse(&text).unwrap());
             if one.covers(&other) && other.matches(key.as_bytes()) {
                 prop_assert!(one.matches(key.as_bytes()));
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_that_cannot_be_read_says_why() {
+    fn invalid_pattern_reports_its_error() {
         for (pattern, error) in [
             ("", GlobError::Empty),
             ("a[b", GlobError::UnclosedSet),
@@ -545,7 +545,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_captures_what_trying_everything_would(tokens in prop::collection::vec(token(), 1..8), key in "[ab/]{0,10}") {
+        fn captures_agree_with_naive_matcher(tokens in prop::collection::vec(token(), 1..8), key in "[ab/]{0,10}") {
             let glob = Glob::parse(&written(&tokens)).unwrap();
             let captures = glob.captures(key.as_bytes()).map(|all| all.as_slice().iter().map(|one| one.to_vec()).collect::<Vec<_>>());
             prop_assert_eq!(captures, naive(&tokens, key.as_bytes()));

@@ -600,7 +600,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lifetime_is_what_the_defaults_say() {
+    fn lifetime_follows_the_default_policy() {
         let policy = policy("*");
         let lifetime = policy.lifetime(&unsaid(), 0.0, Duration::from_millis(50), false);
         assert_eq!(
@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ends_at_its_origin_is_served_no_longer_fresh_or_stale() {
+    fn source_expiry_caps_fresh_and_stale_windows() {
         let policy = policy("*");
         let life = |seconds| {
             let said = CacheDirectives {
@@ -704,7 +704,7 @@ mod tests {
     }
 
     #[test]
-    fn a_threshold_of_nothing_never_refreshes_ahead() {
+    fn zero_threshold_disables_refresh_ahead() {
         let policy = Policy {
             eager_refresh_threshold: 0.0,
             ..policy("*")
@@ -724,7 +724,7 @@ mod tests {
     }
 
     #[test]
-    fn retries_come_later_and_later_until_the_cap() {
+    fn retry_delay_grows_to_the_cap() {
         let policy = policy("*");
         let delays = [1, 2, 3, 100, u32::MAX].map(|count| policy.retry_delay(count, 1.0));
         assert_eq!(
@@ -789,7 +789,7 @@ mod tests {
         }
 
         #[test]
-        fn a_refresh_is_in_time_but_a_slow_upstream_is_not_called_more_often(policy in any_policy(), random in 0.0..=1.0f64, usual in 0..100_000u64, miss: bool) {
+        fn refresh_lead_time_is_bounded(policy in any_policy(), random in 0.0..=1.0f64, usual in 0..100_000u64, miss: bool) {
             prop_assume!(policy.eager_refresh_threshold > 0.0);
             let lifetime = policy.lifetime(&unsaid(), random, Duration::from_millis(usual), miss);
             let refresh = lifetime.refresh_after_ms;
@@ -801,7 +801,7 @@ mod tests {
         }
 
         #[test]
-        fn after_a_miss_a_fast_upstream_is_asked_between_three_and_eight_tenths(policy in any_policy(), random in 0.0..=1.0f64) {
+        fn refresh_after_miss_is_jittered_within_bounds(policy in any_policy(), random in 0.0..=1.0f64) {
             prop_assume!(policy.eager_refresh_threshold > 0.0);
             let policy = Policy { min_refresh_interval: Duration::ZERO, ..policy };
             let lifetime = policy.lifetime(&unsaid(), random, Duration::ZERO, true);

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_that_matches_is_found_wherever_it_stands() {
+    fn index_agrees_with_linear_search() {
         let patterns = [
             "user/*/profile",
             "a*",
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_begins_otherwise_is_not_looked_at() {
+    fn other_prefixes_are_not_examined() {
         let patterns: Vec<Glob> = (0..1_000)
             .map(|n| Glob::parse(&format!("k{n}/*")).unwrap())
             .collect();

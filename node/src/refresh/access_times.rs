@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_counts_once_a_tick_and_a_due_one_beside_it() {
+    fn reads_deduplicate_per_tick_and_due_flag() {
         let marks = AccessTimes::new(BYTES_MAX);
         assert!(!marks.is_repeated(hashed(1), false));
         assert!(marks.is_repeated(hashed(1), false));
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_read_counts_in_whatever_order_reads_are_told() {
+    fn latest_read_wins_in_any_order() {
         let marks = AccessTimes::new(BYTES_MAX);
         assert_eq!(marks.read_at(hashed(1)), None);
         marks.try_mark(hashed(1), 2_000);
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_invalidated_is_reported_though_its_read_was_just_now() {
+    fn invalidated_key_is_reported_despite_recent_read() {
         let marks = AccessTimes::new(BYTES_MAX);
         let key = 1usize.to_be_bytes();
         assert!(!marks.is_repeated(hashed(1), true));
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_bounded_and_the_newest_stay() {
+    fn access_times_are_bounded_and_keep_newest() {
         let marks = AccessTimes::new(BYTES_MAX);
         let many = BYTES_MAX / 4;
         (0..many).for_each(|n| marks.mark(hashed(n), 1));

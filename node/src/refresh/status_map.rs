@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_shows_the_oldest_notice_that_is_still_kept() {
+    fn key_shows_its_oldest_live_status() {
         let map = Arc::new(StatusMap::default());
         let [first, second, third] = [1, 2, 3].map(|status| map.post(b"k", status));
         assert_eq!((map.read(b"k"), map.read(b"other")), (Some(1), None));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_one_bucket_keep_their_notices_while_others_come_and_go() {
+    fn statuses_survive_concurrent_bucket_updates() {
         let map = &Arc::new(StatusMap::default());
         std::thread::scope(|threads| {
             for thread in 0..4 {

@@ -104,7 +104,7 @@ async fn a_hundred_concurrent_first_reads_cause_one_call() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_gets_what_was_fetched_before_a_delete_though_the_key_was_never_there() {
+async fn delete_of_absent_key_fences_its_fetch() {
     let origin = Origin::start().await;
     let node = Node::alone(&origin, policy(), Clock::system()).await;
     origin.lets_through(0);
@@ -125,7 +125,7 @@ async fn nobody_gets_what_was_fetched_before_a_delete_though_the_key_was_never_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deleted_key_that_nobody_reads_is_not_fetched_again() {
+async fn deleted_unread_key_is_not_refetched() {
     let origin = Origin::start().await;
     let clock = Clock::system();
     let node = Node::alone(&origin, policy(), clock.clone()).await;
@@ -176,7 +176,7 @@ async fn an_invalidate_during_a_fetch_causes_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_set_during_a_fetch_wins_and_is_what_readers_are_told_of() {
+async fn set_during_a_fetch_wins() {
     let origin = Origin::start().await;
     let node = Node::alone(&origin, policy(), Clock::system()).await;
     origin.lets_through(0);
@@ -255,7 +255,7 @@ async fn a_failed_miss_is_not_tried_again_within_error_ttl() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_refresh_changes_nothing_is_known_to_all_and_success_resets_it() {
+async fn failed_refresh_keeps_value_until_next_success() {
     let origin = Origin::start().await;
     let clock = Clock::system();
     let node = Node::alone(&origin, policy(), clock.clone()).await;
@@ -344,7 +344,7 @@ async fn more_than_24_misses_in_flight_and_10_000_waiting_are_refused_at_once() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fetch_that_runs_or_waits_keeps_the_key_and_not_the_message_it_came_in() {
+async fn pending_fetch_does_not_retain_request_buffer() {
     let origin = Origin::start().await;
     let node = Node::alone(&origin, policy(), Clock::system()).await;
     origin.lets_through(0);
@@ -378,7 +378,7 @@ async fn a_fetch_that_runs_or_waits_keeps_the_key_and_not_the_message_it_came_in
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flight_without_a_slot_ends_with_its_last_reader_and_the_upstream_is_not_blamed() {
+async fn queued_fetch_ends_with_its_last_reader() {
     let origin = Origin::start().await;
     let node = Node::alone(&origin, policy(), Clock::system()).await;
     origin.lets_through(0);
@@ -411,7 +411,7 @@ async fn a_flight_without_a_slot_ends_with_its_last_reader_and_the_upstream_is_n
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_read_is_refreshed_ahead_and_what_was_not_is_left_alone() {
+async fn only_read_keys_are_refreshed_ahead() {
     let origin = Origin::start().await;
     let clock = Clock::system();
     let node = Node::alone(&origin, policy(), clock.clone()).await;
@@ -439,7 +439,7 @@ async fn what_was_read_is_refreshed_ahead_and_what_was_not_is_left_alone() {
 
 /// The leadership may be lost in the moment in which the breaker opens: then the log never has it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_came_due_while_a_breaker_was_open_of_which_nobody_heard_is_made_up_for() {
+async fn refresh_resumes_after_an_unlogged_breaker_opening() {
     let origin = Origin::start().await;
     let always = Policy {
         refresh: Refresh::Always,
@@ -473,7 +473,7 @@ async fn what_came_due_while_a_breaker_was_open_of_which_nobody_heard_is_made_up
 
 /// While it is ahead of the clocks, log time passes more slowly than fetches do.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_a_value_refreshed_is_no_reader_of_the_new_one_though_clocks_were_set_back() {
+async fn clock_rollback_does_not_fake_a_new_read() {
     let origin = Origin::start().await;
     let clock = Clock::system();
     let node = Node::alone(&origin, policy(), clock.clone()).await;
@@ -496,7 +496,7 @@ async fn who_has_a_value_refreshed_is_no_reader_of_the_new_one_though_clocks_wer
 
 /// Nobody reads them, and nobody asks again for one that was refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refreshes_that_found_no_place_are_made_up_for_once_there_is_room() {
+async fn dropped_refreshes_retry_when_capacity_frees() {
     const KEYS: usize = 200;
     let origin = Origin::start().await;
     let clock = Clock::system();
@@ -529,7 +529,7 @@ async fn refreshes_that_found_no_place_are_made_up_for_once_there_is_room() {
 
 /// Who has just changed the source wants what it says now.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_began_before_does_not_count_for_who_wants_the_newest() {
+async fn newest_read_ignores_an_earlier_fetch() {
     let origin = Origin::start().await;
     let nodes = Node::cluster(3, &origin, policy(), Clock::system()).await;
     let leader = leading(&nodes).await;
@@ -622,7 +622,7 @@ async fn readers_get_their_value_though_the_leader_is_lost_in_mid_fetch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_cut_off_from_its_quorum_gives_no_value_that_it_could_not_store() {
+async fn isolated_leader_withholds_an_unstored_value() {
     let origin = Origin::start().await;
     let mut nodes = Node::cluster(
         3,
@@ -647,7 +647,7 @@ async fn a_leader_cut_off_from_its_quorum_gives_no_value_that_it_could_not_store
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_leader_nobody_fetches_and_readers_are_told() {
+async fn leaderless_fetch_fails_without_calling_upstream() {
     let origin = Origin::start().await;
     let mut nodes = Node::cluster(3, &origin, policy(), Clock::system()).await;
     let left = nodes.remove(leading(&nodes).await);
@@ -675,7 +675,7 @@ async fn without_a_leader_nobody_fetches_and_readers_are_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deposed_leader_lets_go_and_its_readers_get_their_value_from_the_next() {
+async fn deposed_leaders_readers_move_to_its_successor() {
     let origin = Origin::start().await;
     let nodes = Node::cluster(3, &origin, policy(), Clock::system()).await;
     origin.lets_through(0);
@@ -708,7 +708,7 @@ async fn a_deposed_leader_lets_go_and_its_readers_get_their_value_from_the_next(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_asks_once_for_a_key_however_many_readers_it_has() {
+async fn follower_forwards_one_request_per_key() {
     let origin = Origin::start().await;
     let nodes = Node::cluster(3, &origin, policy(), Clock::system()).await;
     let follower = &nodes[(leading(&nodes).await + 1) % 3];
@@ -794,7 +794,7 @@ async fn an_upstream_that_hangs_leaves_the_misses_of_another_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_stops_leading_tells_the_next_leader_what_was_read() {
+async fn outgoing_leader_transfers_its_access_times() {
     let origin = Origin::start().await;
     let mut nodes = Node::cluster(3, &origin, policy(), Clock::system()).await;
     let leader = nodes.remove(leading(&nodes).await);
@@ -829,7 +829,7 @@ fn plain(text: &str, value: &str) -> Op {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_node_without_the_policy_stored_is_refreshed_all_the_same() {
+async fn value_stored_without_policy_is_refreshed() {
     let origin = Origin::start().await;
     let clock = Clock::system();
     let node = Node::alone(&origin, policy(), clock.clone()).await;
@@ -845,7 +845,7 @@ async fn what_a_node_without_the_policy_stored_is_refreshed_all_the_same() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leaders_policies_judge_and_no_upstream_is_blamed() {
+async fn leader_policies_override_follower_policies() {
     let origin = Origin::start().await;
     let nodes = Node::cluster(3, &origin, policy(), Clock::system()).await;
     let leader = leading(&nodes).await;
@@ -910,7 +910,7 @@ async fn readers_learn_of_flights_and_failures_while_the_refresher_holds_its_loc
 
 /// A Get is looked at twice: for an answer at once, and then by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_probe_of_a_slow_upstream_goes_to_who_waits_and_not_to_who_only_looks() {
+async fn slow_upstream_probe_goes_to_waiting_reader() {
     let origin = Origin::start().await;
     let node = Node::alone(&origin, policy(), Clock::system()).await;
     let queue = node.refresher.queue(&node.policy.upstream);

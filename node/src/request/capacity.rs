@@ -669,7 +669,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_has_its_own_room_and_what_ends_gives_it_back() {
+    fn each_request_kind_has_its_own_pool() {
         let (load, _) = load(LIMITS);
         for kind in KINDS.into_iter().filter(|kind| *kind != Kind::Read) {
             let held = admit(&load, kind).unwrap();
@@ -686,7 +686,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_bounded_as_they_arrive_and_a_probe_fits_always() {
+    fn request_bytes_are_bounded_except_for_probes() {
         let (load, _) = load(LIMITS);
         let write = admit(&load, Kind::Write).unwrap();
         write.reserve_request_bytes(1000).unwrap();
@@ -706,7 +706,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_gives_its_place_to_who_need_not() {
+    fn parked_request_releases_its_permit() {
         let limits = Limits { reads: 1, ..LIMITS };
         let (load, _) = load(limits);
         let waits = admit(&load, Kind::Read).unwrap();
@@ -735,7 +735,7 @@ mod tests {
     }
 
     #[test]
-    fn one_connection_leaves_a_quarter_to_the_others() {
+    fn one_connection_gets_at_most_three_quarters() {
         let (load, _) = load(LIMITS);
         let callers = callers(2);
         let admit = |caller: &Caller| load.admit(Kind::Read, LONG, Some(caller.clone()));
@@ -746,7 +746,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_are_bounded_by_their_bytes_until_they_are_taken() {
+    async fn response_bytes_are_reserved_until_sent() {
         let (load, clock) = load(LIMITS);
         let first = admit(&load, Kind::Read).unwrap();
         let second = admit(&load, Kind::Read).unwrap();
@@ -824,7 +824,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_has_its_place_for_as_long_as_it_goes_on() {
+    fn transfer_keeps_its_permit_while_progressing() {
         let (load, clock) = load(LIMITS);
         let callers = callers(1);
         let held = load
@@ -842,7 +842,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_take_an_answer_long_after_its_deadline_is_ended_when_room_is_needed() {
+    fn slow_reader_is_disconnected_under_pressure() {
         let limits = Limits { reads: 1, ..LIMITS };
         let (load, clock) = load(limits);
         let callers = callers(1);
@@ -857,7 +857,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_take_an_answer_is_ended_in_time_though_nobody_needs_the_room() {
+    fn slow_reader_is_eventually_disconnected_without_pressure() {
         let (load, clock) = load(LIMITS);
         let callers = callers(1);
         let _held = load
@@ -872,7 +872,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_are_half_here_leave_half_the_room() {
+    fn partial_requests_hold_at_most_half_the_permits() {
         let limits = Limits {
             waiting: 32,
             ..LIMITS

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_has_so_many_lines() {
+    fn log_lines_are_limited_per_second() {
         let throttle = Throttle::default();
         let admitted = |second| {
             let now = Duration::from_secs(second);
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_and_slow_requests_have_a_line_unless_told_otherwise() {
+    fn errors_and_slow_requests_log_by_default() {
         let log = RequestLog::default();
         let (quick, slow) = (Duration::from_millis(1), Duration::from_secs(1));
         let wants = |log: &RequestLog| {

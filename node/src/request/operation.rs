@@ -653,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rules_are_given_a_little_less_than_the_caller_has() {
+    fn handler_deadline_precedes_the_client_deadline() {
         let (operations, _) = operations(10);
         let given = |timeout| begin(&operations, GET, timeout).call().deadline.left();
         let about = |timeout: Duration| timeout - timeout / 10..=timeout;
@@ -702,7 +702,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_is_counted_when_its_last_part_is_taken() {
+    async fn stream_is_counted_when_it_ends() {
         let (operations, metrics) = operations(10);
         let scan = "/holdfast.v1.CacheService/Scan";
         let counted = |state, code| metrics.requests_counted("Scan", state, code);
@@ -731,7 +731,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rules_that_do_not_answer_are_answered_for() {
+    async fn stuck_handler_gets_a_deadline_error() {
         let (operations, _) = operations(10);
         for (path, applied) in [(SET, Some("unknown")), (GET, None)] {
             let operation = begin(&operations, path, Some(Duration::from_millis(40)));
@@ -745,7 +745,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_read_that_waits_keeps_out_no_read_that_need_not() {
+    async fn waiting_read_does_not_block_hits() {
         let (operations, _) = operations(1);
         let reads = operations.load().pool(Kind::Read);
         let operation = begin(&operations, GET, None);
@@ -772,7 +772,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_without_room_is_let_go_and_read_again_when_there_is_some() {
+    async fn read_repeats_once_response_buffers_free() {
         let limits = Limits {
             answer_bytes: 1 << 20,
             ..Limits::default()

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_in_the_table_is_one_thing() {
+    fn unknown_methods_share_one_label() {
         for path in ["/holdfast.v2.CacheService/Get", "", "/", "Get", "/grpc.h"] {
             assert_eq!(Method::of(path).name, "other", "{path}");
         }
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_change_something_waits_in_no_readers_room() {
+    fn mutations_use_write_or_operator_pools() {
         for method in &METHODS {
             let changes = [Kind::Write, Kind::Operator].contains(&method.kind);
             assert_eq!(method.is_mutation, changes, "{method:?}");

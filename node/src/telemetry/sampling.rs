@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_says_whether_its_trace_is_recorded() {
+    fn sampling_follows_the_traceparent_flag() {
         let recorded = said("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
         let not = said("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00");
         assert_eq!(recorded.unwrap().id_low, 0x8448_eb21_1c80_319c);

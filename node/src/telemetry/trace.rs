@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_callers_trace_goes_on_to_nodes_and_upstreams() {
+    fn trace_propagates_to_peers_and_upstreams() {
         let (metadata, headers) = traced(|| {
             let trace = Trace::begin(&request(PARENT), true, || tracing::info_span!("request"));
             told(&trace)
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trace_that_is_not_recorded_goes_on_without_a_span() {
+    fn unsampled_trace_propagates_without_a_span() {
         for said in [UNRECORDED, PARENT] {
             // Nobody takes spans in this process.
             let trace = Trace::of_client(&request(said), || panic!("a span for nobody"));
@@ -333,7 +333,7 @@ mod tests {
 
     /// A duty has no end, and nobody waits for it.
     #[test]
-    fn a_duty_is_in_no_trace() {
+    fn background_task_is_outside_any_trace() {
         traced(|| {
             let duty = tracing::info_span!(target: holdfast_raft::task::DUTY, "duty");
             let here = duty.in_scope(Trace::here);

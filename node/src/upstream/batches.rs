@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_comes_alone_waits_for_others_no_longer_than_said() {
+    async fn partial_batch_is_sent_after_its_delay() {
         let echo = Arc::new(Echo::default());
         let batches = batches(&echo, of(100, 20));
         let waited = tokio::time::timeout(Duration::from_secs(5), fetch(&batches, "a"));
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_nobody_waits_for_waits_longer_for_others_and_goes_with_who_does_not() {
+    async fn background_fetch_waits_longer_to_batch() {
         let echo = Arc::new(Echo::default());
         let batches = batches(&echo, of(100, 400));
         let began = batches.0.clock.monotonic();
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_batch_is_larger_than_said_and_no_more_run_at_once() {
+    async fn batch_size_and_concurrency_are_bounded() {
         let echo = Arc::new(Echo {
             takes: Duration::from_millis(20),
             ..Echo::default()
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_that_fails_fails_for_all_and_one_that_is_too_large_for_itself() {
+    async fn batch_shares_call_failure_but_not_oversize() {
         let echo = Arc::new(Echo {
             is_down: true,
             ..Echo::default()
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_ends_with_the_last_who_waits_for_it() {
+    async fn batch_is_cancelled_with_its_last_waiter() {
         let echo = Arc::new(Echo {
             takes: Duration::from_secs(3_600),
             ..Echo::default()

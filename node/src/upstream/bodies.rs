@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn room_is_bounded_and_comes_back() {
+    async fn body_budget_is_bounded_and_released() {
         let budget = BodyBudget::new(BUDGET_BYTES);
         let all = budget.reserve(u64::MAX).await.unwrap();
         let more = tokio::time::timeout(Duration::from_millis(50), budget.reserve(1)).await;

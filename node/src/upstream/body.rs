@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn with_select_only_a_whole_object_will_do() {
+    fn select_requires_a_complete_json_object() {
         for body in [
             "",
             "[]",
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_that_says_it_is_json_must_be() {
+    fn json_content_type_requires_valid_json() {
         for content_type in [
             "application/json",
             "Application/JSON; charset=utf-8",

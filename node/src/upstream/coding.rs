@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_coded_comes_back_exactly_also_in_several_pieces() {
+    fn decoding_round_trips_concatenated_frames() {
         let text: Vec<u8> = (0..200_000u32).flat_map(u32::to_le_bytes).collect();
         for (coding, encode) in both() {
             let body = encode(&text);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_or_changed_is_malformed() {
+    fn truncated_or_corrupt_encoding_is_malformed() {
         for (coding, encode) in both() {
             let whole = encode(b"a value of some length, whole and unchanged");
             for end in 1..whole.len() {
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn one_coding_that_is_known_can_be_undone() {
+    fn only_one_known_content_encoding_is_accepted() {
         let of = |values: &[&str]| {
             let mut headers = HeaderMap::new();
             for value in values {

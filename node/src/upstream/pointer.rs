@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_is_missing_and_what_is_no_json_is_malformed() {
+    fn missing_fields_differ_from_malformed_json() {
         for pointer in [
             "/none",
             "/foo/2",
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_found_keeps_its_text() {
+    fn selected_value_keeps_its_exact_text() {
         let json =
             r#" {"a": [0, {"b" : 1.10000000000000000000001e+400 } , 2], "a": [3, { "b":4.0 }]} "#;
         assert_eq!(find("/a/1", json).unwrap(), r#"{ "b":4.0 }"#);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pointer_that_is_none_is_refused() {
+    fn invalid_pointer_is_rejected() {
         let parse = |text: &str| text.parse::<Pointer>();
         for text in ["a", "a/b", "#/a", "$.a", " /a"] {
             assert_eq!(parse(text), Err(InvalidPointer::NoSlash), "{text}");

@@ -76,7 +76,7 @@ mod tests {
     use crate::telemetry::trace;
 
     #[tokio::test]
-    async fn a_request_goes_on_in_its_callers_trace() {
+    async fn request_propagates_the_callers_trace() {
         let handler = service_fn(|_: http::Request<()>| async {
             Ok::<_, Infallible>(http::Response::new(trace::headers()))
         });

@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expiry_is_seconds_with_or_without_a_fraction() {
+    fn expiry_accepts_fractional_seconds() {
         let at = |seconds, nanos| Some(prost_types::Timestamp { seconds, nanos });
         assert_eq!(instant(1_700_000_000.0), at(1_700_000_000, 0));
         assert_eq!(instant(1.5), at(1, 500_000_000));

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_means_one_key() {
+    fn path_decodes_to_an_unambiguous_key() {
         for (path, named) in [
             ("user/7", &b"user/7"[..]),
             ("user%2F7", b"user/7"),
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_twice_is_a_list() {
+    fn repeated_query_parameter_becomes_a_list() {
         let object = Value::Object(query(Some("a=1&tags=x&tags=y+z&b")));
         assert_eq!(object, json!({"a": "1", "tags": ["x", "y z"], "b": ""}));
         assert!(query(None).is_empty());

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_problem_says_what_an_error_knows() {
+    async fn problem_json_includes_error_details() {
         let error = Error::field("ttl", "it is negative").not_applied();
         let answer = of(error);
         assert_eq!(answer.status(), 400);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reason_has_a_status_that_says_whose_fault_it_is() {
+    fn reasons_map_to_http_statuses() {
         for (name, status) in [
             (reason::UNAUTHENTICATED, 401),
             (reason::PERMISSION_DENIED, 403),
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn who_shall_wait_is_told_whole_seconds_and_never_none() {
+    fn retry_after_rounds_up_to_whole_seconds() {
         for (millis, seconds) in [(0, 1), (1, 1), (999, 1), (1000, 1), (1001, 2)] {
             assert_eq!(whole_seconds(Duration::from_millis(millis)), seconds);
         }

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn each_phase_of_a_life_is_told_as_it_is() {
+    fn answer_reflects_each_lifetime_phase() {
         assert_eq!(
             at(1_500),
             (v1::State::Fresh, 500, Some(500), Some(3_500), false)
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_carries_what_is_stored() {
+    fn answer_carries_stored_value_and_metadata() {
         let answer = stored(
             &view(),
             1_500,
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_entry_lives_for_ever_and_is_never_due() {
+    fn plain_entry_never_expires_or_refreshes() {
         let record = EntryRecord {
             fetched_at_ms: 1_000,
             refresh_at_ms: FOREVER,
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_keeps_the_value_and_says_when_and_how_often() {
+    fn failed_refresh_keeps_value_and_reports_error() {
         let failure = FailureRecord {
             class: FailureClass::Status.into(),
             status: 503,
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_stored_is_good_for_one_answer() {
+    fn unstored_value_has_zero_ttl() {
         let answer = unstored(Bytes::from_static(b"big"), "text/plain".into(), "profiles");
         assert_eq!(
             (answer.state(), answer.stored, answer.version),
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_miss_has_no_value_and_says_why() {
+    fn miss_reports_the_last_error() {
         let answer = miss(STATUS);
         assert_eq!(
             (answer.state(), answer.value, answer.version),

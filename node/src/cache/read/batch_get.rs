@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn values_beyond_one_answer_are_refused_one_by_one() {
+    fn oversized_batch_results_fail_individually() {
         let of = |size: usize| {
             KeyResult::Answer(v1::Answer {
                 value: Some(vec![0; size].into()),

@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_is_explained_by_its_phase() {
+    fn explanation_describes_the_lifetime_phase() {
         let record = EntryRecord {
             fetched_at_ms: 1_000,
             refresh_at_ms: 1_800,
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_and_a_tombstone_are_told() {
+    fn explanation_covers_failures_and_tombstones() {
         let failure = FailureRecord {
             class: FailureClass::Status.into(),
             status: 503,
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_told_with_all_its_instants() {
+    fn stored_entry_reports_its_timestamps() {
         let record = EntryRecord {
             version: 3,
             changed: 5,

@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_names_its_field() {
+    fn invalid_get_names_its_field() {
         assert_eq!(
             wrong(|get| get.key.clear()),
             (Code::InvalidArgument, "key".into())
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_and_nothing_else_is_enough() {
+    fn get_needs_only_a_key() {
         assert!(
             check(GetRequest {
                 key: "k".into(),

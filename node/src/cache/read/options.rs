@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_without_a_token_takes_what_is_there() {
+    fn read_requirement_follows_consistency_and_token() {
         assert_eq!(
             parse(0, b"").unwrap().requirement,
             ReadRequirement::Anything
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn invalid_option_names_its_field() {
         let field = |name: &str| Some(name.to_owned());
         assert_eq!(
             parse(9, b"").unwrap_err(),
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_is_more_than_nothing_and_goes_with_bounded_only() {
+    fn bounded_read_requires_positive_max_staleness() {
         let requirement = |params| checked(params).unwrap().requirement;
         assert_eq!(
             requirement(bounded(1, 500_000_000)),
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_linearizable_read_is_never_served_from_behind() {
+    fn linearizable_read_rejects_on_behind_serve() {
         let serve = |consistency: Consistency| {
             let params = ConsistencyParams {
                 consistency: consistency.into(),

@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_has_100_entries_unless_told_and_1000_at_most() {
+    fn scan_limit_defaults_and_bounds_are_enforced() {
         assert_eq!(checked(|_| ()).unwrap().limit, 100);
         assert_eq!(checked(|scan| scan.limit = 1000).unwrap().limit, 1000);
         assert_eq!(
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_that_is_none_of_ours_is_a_mistake() {
+    fn invalid_cursor_is_rejected() {
         let ours = encode_cursor(b"user/7");
         let from = |prefix: &'static str, cursor: Bytes| {
             checked(|scan| (scan.prefix, scan.cursor) = (prefix.into(), cursor))

@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiter_gets_what_its_fetch_brought_even_if_that_expired_at_once() {
+    fn waiter_accepts_its_own_expired_fetch() {
         assert!(is_fetched(&view(5, 5, 2_000), 5, 1_000));
         assert!(
             is_fetched(&view(5, 5, 2_000), 5, 2_000),
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_value_the_reader_learns_why() {
+    fn fetch_outcomes_map_to_read_errors() {
         let failure = |class| Failure {
             class,
             status: 0,
@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn who_ran_out_of_time_decides_what_is_said() {
+    fn client_deadline_differs_from_hard_timeout() {
         let hard_timeout = error_for(FetchOutcome::TimedOut);
         assert_eq!(
             (hard_timeout.code(), hard_timeout.metadata(reason::CLASS)),

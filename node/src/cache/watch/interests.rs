@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_concerned_is_woken_once_until_it_has_looked() {
+    fn affected_watcher_wakes_once_until_polled() {
         let mut interests = WatcherIndex::default();
         let wake = Arc::new(Notify::new());
         let [key, prefix, ..] = targets();
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn who_begins_behind_what_was_passed_looks_for_itself() {
+    fn late_watcher_reads_history() {
         let mut interests = WatcherIndex::default();
         interests.advance(10);
         let [.., all] = targets();
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_left_of_who_is_gone() {
+    fn removed_watchers_leave_the_index_empty() {
         let mut interests = WatcherIndex::default();
         let ids = targets().map(|target| {
             let twice = [(); 2].map(|()| interests.add(target.clone(), 0, Arc::default()));

@@ -632,7 +632,7 @@ mod tests {
     use crate::error::Code;
 
     #[test]
-    fn what_a_watch_cannot_be_names_its_field() {
+    fn invalid_watch_names_its_field() {
         let field = |change: fn(&mut v1::WatchRequest)| {
             let mut request = v1::WatchRequest {
                 target: Some(v1::watch_request::Target::All(true)),

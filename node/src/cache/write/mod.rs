@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_says_whether_the_write_counts() {
+    fn outcome_reports_whether_the_write_applied() {
         let ok = outcome::Result::Done(Done {
             revision: 9,
             existed: true,

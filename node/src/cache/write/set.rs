@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_names_its_field() {
+    fn invalid_set_names_its_field() {
         type Change = fn(&mut v1::SetRequest);
         let mistakes: [(&str, Change); 18] = [
             ("key", |set| set.key.clear()),
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_entry_lives_as_the_client_says() {
+    fn plain_entry_uses_the_requested_lifetime() {
         let forever = Lifetime {
             fresh_ms: FOREVER,
             refresh_after_ms: FOREVER,

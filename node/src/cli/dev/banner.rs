@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_client_is_the_one_that_the_shell_finds_or_the_one_beside() {
+    fn banner_finds_client_on_path_or_beside_server() {
         let dir = tempfile::tempdir().unwrap();
         let own = Path::new("/opt/with space/holdfastd");
         let path = dir.path().as_os_str();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lines_name_the_port_where_it_is_not_the_usual_one() {
+    fn banner_shows_only_nondefault_endpoints() {
         let at = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
         let banner = |port: u16| Banner {
             client: "holdfast".into(),

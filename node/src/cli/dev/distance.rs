@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_sent_comes_back_after_the_round_trip() {
+    async fn proxy_delays_echo_by_the_round_trip() {
         const ROUND_TRIP: Duration = Duration::from_millis(100);
         let (clock, node) = (
             Clock::system(),

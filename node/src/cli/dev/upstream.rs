@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn its_values_change_with_each_call() {
+    async fn demo_values_change_with_each_call() {
         let demo = DemoUpstream::start(Clock::system()).await.unwrap();
         let (first, second) = (get(demo.address()).await, get(demo.address()).await);
         assert_eq!(

@@ -96,7 +96,7 @@ fn times_that_contradict_each_other_are_refused_where_one_was_set() {
 }
 
 #[test]
-fn an_upstream_connects_within_its_fetch_and_a_value_is_no_larger_than_its_body() {
+fn upstream_limits_constrain_timeout_and_value_size() {
     let upstream = |lines: &str| format!("{UPSTREAM}    {lines}\n");
     refused(
         &upstream("fetch_timeout: 1s\n    connect_timeout: 2s"),
@@ -149,7 +149,7 @@ fn a_policy_that_can_never_match_is_refused_by_its_line() {
 }
 
 #[test]
-fn a_size_that_holds_nothing_or_that_nobody_has_is_a_slip() {
+fn implausible_sizes_are_rejected() {
     refused("memory: {max_bytes: 1B}\n", 1, "must be from 8388608 to");
     refused("memory: {max_bytes: 5000TiB}\n", 1, "must be from");
     refused(
@@ -185,7 +185,7 @@ fn memory_limit_changes_only_with_a_restart() {
 }
 
 #[test]
-fn what_is_no_answer_to_want_is_refused() {
+fn invalid_response_filters_are_rejected() {
     let http = |line: &str| format!("{UPSTREAM}      {line}\n");
     for (line, said) in [
         ("accept_status: [200, 206]", "206 is a partial response"),

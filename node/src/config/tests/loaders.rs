@@ -8,7 +8,7 @@ fn loader(lines: &str) -> String {
 }
 
 #[test]
-fn a_loader_is_at_an_address() {
+fn loader_needs_a_valid_url() {
     refused(
         "upstreams:\n  u:\n    grpc: {tls: {}}\n",
         3,
@@ -25,7 +25,7 @@ fn a_loader_is_at_an_address() {
 }
 
 #[test]
-fn what_is_sent_with_its_calls_is_the_same_for_all_keys() {
+fn invalid_loader_metadata_is_rejected() {
     let sent = |line: &str| {
         loader(&format!(
             "      url: http://h:1\n      metadata:\n        {line}\n"
@@ -40,7 +40,7 @@ fn what_is_sent_with_its_calls_is_the_same_for_all_keys() {
 }
 
 #[test]
-fn certificates_are_for_https() {
+fn tls_settings_require_https() {
     let lines = "      url: http://h:1\n      tls:\n        ca: /nonexistent\n";
     let complaints = super::Fixture::new(&loader(lines)).complaints();
     assert!(complaints.contains("use https://"), "{complaints}");

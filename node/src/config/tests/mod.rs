@@ -120,7 +120,7 @@ fn policy_with(line: &str) -> String {
 }
 
 #[test]
-fn nothing_said_is_the_defaults() {
+fn empty_configuration_uses_the_defaults() {
     let config = Config::load(None, [], &Overrides::default()).unwrap();
     assert_eq!(config.node.name, hostname::get().unwrap().to_string_lossy());
     assert_eq!(
@@ -360,7 +360,7 @@ security: {{insecure: true}}
 }
 
 #[test]
-fn values_made_under_leases_live_as_their_policy_says_or_else_as_all_do() {
+fn leased_values_use_policy_or_default_ttl() {
     let policy = "{match: job/*, leases: true, ttl: 1h}";
     let fixture = Fixture::new(&format!(
         "policy_defaults: {{ttl: 5min}}\npolicies: [{policy}]\n"
@@ -372,7 +372,7 @@ fn values_made_under_leases_live_as_their_policy_says_or_else_as_all_do() {
 }
 
 #[test]
-fn each_layer_goes_over_the_one_before() {
+fn later_layers_override_earlier_ones() {
     let yaml = "node: {name: from-file, region: from-file, role: learner}\ncluster: {expect: 2, discover: [a:1, b:1]}\n";
     let fixture = Fixture::new(yaml)
         .variable("HOLDFAST__NODE__NAME", "from-variable")
@@ -436,7 +436,7 @@ fn variables_reach_names_in_any_case_and_flags_prepend_policies() {
 }
 
 #[test]
-fn what_a_policy_does_not_say_is_as_policy_defaults_has_it() {
+fn policies_inherit_policy_defaults() {
     let policies = "policies:\n  - {match: a/*, upstream: u}\n  - {match: b/*, upstream: u, ttl: 1min, retry_base: 2s}\n";
     let defaults = "policy_defaults: {ttl: 5min, stale_if_error: forever, retry_base: 7s, accept: [text/plain], refresh: always}\n";
     let config = load(&format!("{UPSTREAM}{defaults}{policies}"));
@@ -480,7 +480,7 @@ fn a_retry_starts_with_a_share_of_the_ttl() {
 }
 
 #[test]
-fn the_unit_starts_what_is_documented() {
+fn systemd_unit_has_the_documented_settings() {
     let unit = include_str!("../../../../deploy/holdfastd.service");
     for line in [
         "Type=exec",

@@ -15,7 +15,7 @@ fn complaints(postgres: &str, around: &str) -> String {
 }
 
 #[test]
-fn what_is_wrong_with_a_query_or_its_server_is_said_before_it_is_asked() {
+fn invalid_query_or_url_fails_at_load() {
     const URL: &str = "url: 'postgres://me@db/app'";
     const QUERY: &str = "query: 'SELECT * FROM t WHERE id = $1'";
     assert_eq!(

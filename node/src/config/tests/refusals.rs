@@ -77,7 +77,7 @@ fn a_learner_needs_a_cluster_to_join() {
 }
 
 #[test]
-fn what_is_no_yaml_says_its_line() {
+fn invalid_yaml_reports_its_line() {
     refused(
         "node:\n  name: a\n  role: [voter\nlisten: {}\n",
         4,
@@ -108,7 +108,7 @@ fn what_is_no_yaml_says_its_line() {
 }
 
 #[test]
-fn an_unknown_key_is_no_key_not_built() {
+fn unknown_and_unsupported_keys_are_distinguished() {
     refused(
         "nodes: {}\n",
         1,
@@ -143,7 +143,7 @@ fn an_unknown_key_is_no_key_not_built() {
 }
 
 #[test]
-fn what_is_asked_of_an_upstream_and_which_values_are_refreshed_has_its_bounds() {
+fn invalid_limits_and_refresh_settings_are_rejected() {
     for (line, said) in [
         ("max_concurrent: 0", "`upstreams.u.max_concurrent`"),
         ("max_concurrent: 10001", "`upstreams.u.max_concurrent`"),
@@ -226,7 +226,7 @@ fn a_wrong_type_is_refused() {
 }
 
 #[test]
-fn a_bare_number_is_no_time_and_no_size() {
+fn durations_and_sizes_need_a_unit() {
     refused(&policy_with("ttl: 60"), 8, "`60` needs a unit: write `60s`");
     refused(&policy_with("soft_timeout: 0"), 8, "write `0s`");
     refused(&policy_with("soft_timeout: '0'"), 8, "write `0s`");
@@ -305,7 +305,7 @@ fn a_number_out_of_range_is_refused() {
 }
 
 #[test]
-fn a_name_is_neither_empty_nor_strange() {
+fn empty_or_invalid_names_are_rejected() {
     refused("node:\n  name: ''\n", 2, "the name is empty");
     refused("node:\n  name: a b\n", 2, "is not a valid name");
     refused("node:\n  region: ü\n", 2, "is not a valid name");
@@ -319,7 +319,7 @@ fn a_name_is_neither_empty_nor_strange() {
 }
 
 #[test]
-fn a_listener_beyond_loopback_takes_a_word() {
+fn public_plaintext_listener_requires_insecure_flag() {
     refused(
         "listen:\n  admin: 192.0.2.1:7402\n",
         2,
@@ -384,7 +384,7 @@ fn two_listeners_need_two_ports() {
 }
 
 #[test]
-fn a_cluster_says_how_many_and_where() {
+fn expect_and_discover_require_each_other() {
     refused(
         "cluster:\n  discover: [a:7401]\n",
         2,
@@ -537,7 +537,7 @@ fn a_file_upstream_has_a_path_of_its_own() {
 }
 
 #[test]
-fn an_upstream_says_what_and_where_it_is() {
+fn upstream_needs_valid_kind_and_url() {
     refused("upstreams:\n  u: {}\n", 2, "upstream `u` has no kind");
     refused(
         "upstreams:\n  u:\n    mysql: {}\n    http: {url: http://h/}\n",
@@ -642,7 +642,7 @@ fn a_policy_has_a_pattern_and_a_declared_upstream() {
 }
 
 #[test]
-fn a_policy_for_leases_says_nothing_of_upstreams() {
+fn lease_policy_rejects_upstream_settings() {
     refused(
         "policies:\n  - match: a/*\n    leases: true\n    warm: [a/1]\n",
         4,

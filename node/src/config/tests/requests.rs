@@ -148,7 +148,7 @@ fn a_method_has_a_body_that_its_content_type_allows() {
 }
 
 #[test]
-fn a_pointer_and_a_socket_are_such() {
+fn json_pointer_and_socket_path_are_validated() {
     wrong("pointer: data/0", 6, "a JSON pointer must start with `/`");
     wrong("pointer: /a~b", 6, "write `~0` for `~`");
     assert_eq!(
@@ -177,7 +177,7 @@ fn a_pointer_and_a_socket_are_such() {
 }
 
 #[test]
-fn who_asks_is_said_in_one_way_and_never_with_a_secret_inline() {
+fn auth_needs_one_scheme_without_inline_secrets() {
     const ISSUER: &str = "token_url: http://i/, client_id: me";
     const SECRET: &str = "\"${secret:s}\"";
     wrong(
@@ -230,7 +230,7 @@ fn who_asks_is_said_in_one_way_and_never_with_a_secret_inline() {
 }
 
 #[test]
-fn heroku_is_told_an_app_and_its_variables() {
+fn heroku_requires_app_and_config_vars() {
     let heroku =
         |fields: &str| upstream(&format!("heroku: {{token: \"${{secret:s}}\", {fields}}}"));
     for (fields, said) in [

@@ -59,7 +59,7 @@ tls:
 }
 
 #[test]
-fn each_mistake_is_said_where_it_stands() {
+fn invalid_security_settings_are_reported() {
     let web = "read: ['*'], token_sha256: ['9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08']";
     for (yaml, complaint) in [
         (
@@ -171,7 +171,7 @@ fn yaml_may_take_on_and_off_for_booleans() {
 }
 
 #[test]
-fn what_others_may_read_of_it_has_no_credential() {
+fn displayed_configuration_hides_credentials() {
     let yaml = "
 x-shared: {key: hunter2}
 secrets: {token: {env: TOKEN}}

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStringExt;
 use super::{refusals::refused, *};
 
 #[test]
-fn an_ipv6_address_is_one_in_a_variable_and_in_quotes_in_a_file() {
+fn ipv6_address_needs_quotes_only_in_files() {
     let fixture = Fixture::new("listen: {peer: \"[::1]:7501\"}\n")
         .variable("HOLDFAST__LISTEN__CLIENT", "[::1]:7500")
         .variable("HOLDFAST__LISTEN__ADMIN", "\"[::1]:7502\"")
@@ -33,7 +33,7 @@ fn an_ipv6_address_is_one_in_a_variable_and_in_quotes_in_a_file() {
 }
 
 #[test]
-fn a_variable_is_the_text_that_was_written_where_a_text_is_wanted() {
+fn string_variables_are_taken_verbatim() {
     for name in ["12", "1e3", "007", "true", "-1.50"] {
         let fixture = Fixture::new("").variable("HOLDFAST__NODE__NAME", name);
         assert_eq!(fixture.loaded().node.name, name);
@@ -64,7 +64,7 @@ fn a_variable_lists_with_commas() {
 }
 
 #[test]
-fn a_header_is_named_by_a_variable_as_servers_know_it() {
+fn header_variables_map_underscores_to_hyphens() {
     let yaml = format!("{UPSTREAM}      headers: {{x-request-id: a}}\n");
     let fixture = Fixture::new(&yaml)
         .variable("HOLDFAST__UPSTREAMS__U__HTTP__HEADERS__X_API_KEY", "12")
@@ -80,7 +80,7 @@ fn a_header_is_named_by_a_variable_as_servers_know_it() {
 }
 
 #[test]
-fn a_variable_that_is_no_text_is_refused_and_one_that_is_not_ours_is_not_read() {
+fn non_utf8_variable_fails_only_if_used() {
     let broken = || OsString::from_vec(b"a\xff".to_vec());
     let mut fixture = Fixture::new("");
     fixture.environment = vec![("HOLDFAST__NODE__NAME".into(), broken())];
@@ -102,7 +102,7 @@ fn a_variable_that_is_no_text_is_refused_and_one_that_is_not_ours_is_not_read() 
 }
 
 #[test]
-fn top_level_keys_of_the_users_own_hold_anchors() {
+fn top_level_extension_keys_hold_anchors() {
     let yaml = format!(
         "x-times: &times {{ttl: 5s, soft_timeout: 1s}}\n{UPSTREAM}policies:\n  - {{<<: *times, match: 'a/*', upstream: u}}\n"
     );

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_star_is_for_one_label() {
+    fn wildcard_matches_one_label() {
         let matches = |pattern: &str, name| pattern.parse::<NamePattern>().unwrap().matches(name);
         assert!(matches("*.peers.svc", "holdfast-0.peers.svc"));
         assert!(matches("*.peers.svc", "*.peers.svc"));
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_tells_its_names_and_its_end() {
+    fn certificate_exposes_names_and_expiry() {
         let mut params =
             rcgen::CertificateParams::new(vec!["Jobs.cache.svc".to_owned(), "10.0.0.1".to_owned()])
                 .unwrap();

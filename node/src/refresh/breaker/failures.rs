@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_goes_on_counting_where_the_log_stopped() {
+    fn new_leader_continues_the_logged_failure_count() {
         let failure = FailureRecord {
             class: FailureClass::Connect.into(),
             count: 8,
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_leader_logged_since_counts_more_than_what_is_remembered() {
+    fn newer_logged_failure_overrides_local_count() {
         let logged = |at_ms, count| {
             let failure = FailureRecord {
                 count,
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_is_the_least_and_ten_times_retry_cap_the_most_of_it() {
+    fn retry_after_is_honored_up_to_ten_caps() {
         let (failures, policy, record) = (FailureTracker::default(), policy(), value(7));
         let next = |retry_after| {
             failures
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_value_that_is_not_stored_is_known_and_keeps_nobody_from_asking() {
+    fn unstored_first_value_is_reported_without_backoff() {
         let failures = FailureTracker::default();
         let note = || failures.note_unstored(&key(0), FailureClass::TooLarge, 5_000);
         assert_eq!([note().count, note().count], [1, 2]);
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn a_success_that_another_node_had_resets_the_count_here_too() {
+    fn success_on_another_node_resets_the_count() {
         let (failures, policy) = (FailureTracker::default(), policy());
         let fetched = |fetched_at_ms| {
             View::from(EntryRecord {
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalidate_does_not_let_a_key_be_asked_for_before_its_next_attempt() {
+    fn invalidate_does_not_bypass_backoff() {
         let (failures, policy) = (FailureTracker::default(), policy());
         let stale_from = |fresh_until_ms| {
             View::from(EntryRecord {
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_known_how_long_the_first_value_lasts_that_cannot_be_refreshed() {
+    fn earliest_expiry_of_failing_keys_is_tracked() {
         let (failures, policy) = (FailureTracker::default(), policy());
         assert_eq!(failures.first_end(), None);
         failures.note(&key(0), None, &policy, &REFUSED, 0, 1.0);

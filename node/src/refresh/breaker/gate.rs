@@ -334,7 +334,7 @@ mod tests {
     use crate::refresh::test_support::policy;
 
     #[test]
-    fn a_pause_holds_without_a_breaker_and_what_is_known_of_one_does_not() {
+    fn pause_applies_without_a_breaker() {
         let gate = UpstreamGate::default();
         let record = |paused| UpstreamRecord {
             name: "u".into(),
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn one_fetch_that_many_readers_waited_for_failed_once_and_keeps_none_of_their_messages() {
+    fn shared_failure_counts_once_and_frees_request() {
         let gate = UpstreamGate::default();
         let message = bytes::Bytes::from(vec![b'k'; 9_000]);
         let key = Key::new(message.slice(..10)).unwrap();

@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_left_alone_for_longer_the_longer_it_fails() {
+    fn open_duration_grows_with_the_outage() {
         let seconds = |failing_for| {
             let open = open_for(&SETTINGS, Duration::from_secs(failing_for));
             open.as_secs()
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_that_hangs_does_not_open_it_again_once_others_have_closed_it() {
+    fn late_probe_failure_does_not_reopen_breaker() {
         let mut breaker = Breaker::default();
         let begun = admit(&breaker, 0, &ProbeCounter::default(), PROBE_AT).unwrap();
         let mut ended = |failed| breaker.called(begun, failed, &SETTINGS, 1_000);
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stands_as_the_record_says() {
+    fn breaker_state_follows_the_record() {
         let record = |paused, probe_at_ms| UpstreamRecord {
             name: "u".into(),
             paused,
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn one_keys_trouble_is_not_the_upstreams() {
+    fn key_errors_do_not_indicate_an_outage() {
         let failed = |class, status| FetchFailed {
             class,
             status,

@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_knows_the_last_seconds_and_no_more() {
+    fn window_counts_only_recent_calls() {
         let mut tally = SlidingWindow::default();
         (0..30).for_each(|n| tally.add(n % 3 == 0, 10, 1_000 + n * 500));
         // From 6 s on, two a second.

@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_value_that_was_not_asked_for_is_nothing_to_who_wants_it_anew() {
+    fn forced_refresh_rejects_an_unfetched_commit() {
         let committed = FetchOutcome::Committed { revision: 7 };
         assert!(Need::IfDue.is_met_by(&committed, false));
         assert!(Need::Anew.is_met_by(&committed, true));
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_hears_what_the_leader_says() {
+    fn fetch_outcomes_round_trip_through_protobuf() {
         let failure = Failure {
             class: FailureClass::Status,
             status: 503,

@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_tag_or_one_too_many_is_refused() {
+    fn invalid_or_excess_tags_are_rejected() {
         let longest = "t".repeat(TAG_BYTES_MAX);
         assert!(joined(Vec::new(), tags(&[&longest])).is_some());
         assert!(joined(Vec::new(), tags(&[&format!("{longest}t")])).is_none());
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn validators_are_what_they_were_only_under_the_same_tags_of_the_policy() {
+    fn validators_depend_on_the_policy_tags() {
         let own = Validators {
             etag: "1".into(),
             source: 7,

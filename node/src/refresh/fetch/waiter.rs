@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_was_told_before_the_end_is_heard_and_then_the_end() {
+    async fn waiter_sees_the_outcome_before_the_end() {
         let reporter = ProgressReporter::default();
         let mut waiter = reporter.waiter(|| {});
         reporter.called();
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_comes_late_hears_what_was_told_before() {
+    async fn late_waiter_sees_earlier_progress() {
         let reporter = ProgressReporter::default();
         reporter.called();
         reporter.report(FetchOutcome::Overloaded);

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn every_row_is_looked_at_once_and_the_cursor_goes_on_behind_it() {
+    fn cursor_visits_every_row_once() {
         let index: Vec<_> = (0..10_000).map(|n| (n, key(n))).collect();
         let (mut cursor, mut seen) = (DueCursor::at(0), BTreeMap::new());
         for until in (999..10_000).step_by(500) {
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_one_instant_that_do_not_fit_a_look_are_not_lost() {
+    fn cursor_pages_through_rows_of_one_instant() {
         let index: Vec<_> = (0..300_000)
             .map(|n| (7, key(n)))
             .chain([(8, key(300_000))])

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn overdue_keys_are_spread_evenly_over_what_is_left_of_ten_seconds() {
+    fn overdue_keys_spread_evenly_over_ten_seconds() {
         let overdue = OverdueQueue::new(3, 1_000_000);
         let mut seconds = [0; 10];
         for n in 0..10_000 {
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_found_late_is_spread_too_and_a_look_takes_a_bounded_part() {
+    fn late_keys_are_released_in_bounded_batches() {
         let mut overdue = OverdueQueue::new(3, 1_000_000);
         let late = overdue.began + 60_000;
         // Found twice, as a walk that begins anew does, it has one turn.
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_behind_a_walk_is_walked_through_after_it() {
+    fn rescan_behind_the_cursor_runs_after_walk() {
         let mut overdue = OverdueQueue::new(3, 1_000);
         let (mut walk, _) = overdue.to_read(10).unwrap();
         walk.cursor = DueCursor::at(500);

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_refused_and_not_shown() {
+    fn malformed_credentials_are_rejected_without_echo() {
         for header in [
             "",
             "s3cret",

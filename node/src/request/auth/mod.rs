@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn each_client_may_do_what_its_globs_say() {
+    fn permissions_follow_client_globs() {
         use Code::{Ok as Yes, PermissionDenied as No};
         let all = Permission::WriteMany(WriteScope::All);
         let under = |prefix| Permission::WriteMany(WriteScope::Prefix(prefix));
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn who_shows_nothing_may_read_what_is_public_and_is_asked_who_he_is_beyond_it() {
+    fn anonymous_client_reads_only_public_keys() {
         let nobody = access().identify(&Credentials::default()).unwrap();
         assert_eq!(code(nobody.check(&Permission::Read(b"public/1"))), Code::Ok);
         for asked in [
@@ -495,14 +495,14 @@ mod tests {
     }
 
     #[test]
-    fn credentials_that_nobody_has_are_refused_whatever_is_asked() {
+    fn unknown_token_is_rejected() {
         let refused = bearer("hunter2").unwrap_err();
         assert_eq!(refused.code(), Code::Unauthenticated);
         assert!(!refused.to_string().contains("hunter2"));
     }
 
     #[test]
-    fn a_certificate_names_its_client_and_a_token_goes_before_it() {
+    fn token_takes_precedence_over_certificate() {
         let certificate = Certificate {
             names: vec!["jobs.svc".into()],
             expires_at: 0,
@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_may_not_read_is_passed_over_at_once() {
+    fn scan_skips_to_next_readable_prefix() {
         let web = bearer("web").unwrap();
         let from = |key: &[u8]| web.reads_on_from(key);
         assert_eq!(from(b"job/1").unwrap(), b"public/");
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_may_read_under_a_prefix_is_some_all_or_nothing() {
+    fn prefix_access_is_full_partial_or_none() {
         let web = bearer("web").unwrap();
         let some_and_all =
             |prefix: &[u8]| (web.may_read_under(prefix), web.may_read_all_under(prefix));
@@ -567,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn access_is_the_same_unless_somebody_may_do_something_else() {
+    fn access_equality_compares_names_and_grants() {
         assert!(access() == access() && access() != Access::default());
         let public = || globs(&["public/*"]);
         let one = |name, read: &[&str]| Access::of(vec![client(name, read, &[], false)], public());
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn without_auth_everybody_may_do_everything() {
+    fn disabled_auth_allows_everything() {
         let anybody = Access::default().identify(&Credentials {
             authorization: Some(b"nonsense"),
             certificate: None,

@@ -199,7 +199,7 @@ async fn a_method_that_clients_do_not_have_is_unimplemented_and_counted() {
 }
 
 #[tokio::test]
-async fn probes_and_health_say_that_a_node_is_ready_and_that_it_stops() {
+async fn probes_and_health_track_readiness_and_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let node = alone(dir.path()).await;
     let channel = channel(&node).await;
@@ -228,7 +228,7 @@ async fn probes_and_health_say_that_a_node_is_ready_and_that_it_stops() {
 }
 
 #[tokio::test]
-async fn a_stop_ends_streams_that_have_no_end() {
+async fn stop_ends_open_streams() {
     let dir = tempfile::tempdir().unwrap();
     let node = alone(dir.path()).await;
     let (client, peer) = (node.client_address(), node.peer_address());
@@ -246,7 +246,7 @@ async fn a_stop_ends_streams_that_have_no_end() {
 }
 
 #[tokio::test]
-async fn who_waits_for_a_fetch_is_answered_before_a_stop_ends_its_connection() {
+async fn stop_answers_readers_waiting_for_a_fetch() {
     let dir = tempfile::tempdir().unwrap();
     // Takes calls and answers none.
     let upstream = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -286,7 +286,7 @@ async fn who_waits_for_a_fetch_is_answered_before_a_stop_ends_its_connection() {
 }
 
 #[tokio::test]
-async fn a_port_in_use_is_named_and_no_mistake_of_the_configuration() {
+async fn port_in_use_is_a_listen_error() {
     let dir = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = taken.local_addr().unwrap();
@@ -303,7 +303,7 @@ async fn a_port_in_use_is_named_and_no_mistake_of_the_configuration() {
 }
 
 #[tokio::test]
-async fn a_data_directory_that_cannot_be_used_is_a_mistake_of_the_configuration() {
+async fn unusable_data_directory_is_a_config_error() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("data"), "a file").unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();

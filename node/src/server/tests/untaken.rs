@@ -70,7 +70,7 @@ fn resident() -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_that_nobody_takes_are_bounded_and_end_when_their_room_is_needed() {
+async fn unread_responses_are_bounded_and_reclaimed() {
     let dir = tempfile::tempdir().unwrap();
     let node = alone(dir.path()).await;
     let mut caller = CacheServiceClient::new(channel(&node).await)

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn many_at_once_are_scraped_as_the_librarys_histogram_has_them_one_by_one() {
+    fn bulk_observations_match_the_library_histogram() {
         let bounds = [0.25, 1.0];
         let (ours, theirs) = (DurationHistogram::new(&bounds), Histogram::new(bounds));
         for (ms, count) in [(0, 1), (250, 3), (500, 0), (750, 5), (2_000, 2)] {

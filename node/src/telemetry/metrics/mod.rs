@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_not_happened_yet_is_counted_as_0() {
+    fn counters_start_at_zero() {
         let metrics = Metrics::new();
         metrics.begin(2, ["profiles"]);
         let text = text(&metrics);

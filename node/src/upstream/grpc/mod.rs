@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_a_secret_and_says_nothing_of_a_key_or_of_the_call_itself() {
+    fn metadata_is_validated_and_redacted() {
         let mut secrets = Secrets::default();
         secrets.insert("token", Secret::new("hunter2"));
         secrets.insert("broken", Secret::new("a\nb"));

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn an_etag_is_sent_back_for_the_same_question_only() {
+    fn etag_is_reused_only_for_same_request() {
         let first = question(&["7"], None);
         assert_eq!(first.request.etag, "");
         let response = LoadResponse {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_makes_no_sense_is_none() {
+    fn invalid_loader_response_is_malformed() {
         let first = question(&["7"], None);
         let says = |result| LoadResponse {
             result,
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_below_nothing_is_nothing() {
+    fn negative_duration_clamps_to_zero() {
         let of = |seconds, nanos| duration(prost_types::Duration { seconds, nanos });
         assert_eq!(of(-1, 0), Duration::ZERO);
         assert_eq!(of(0, -1), Duration::ZERO);
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_code_is_known_by_its_class_and_says_when_to_come_back() {
+    fn status_maps_to_class_and_retry_delay() {
         let delay = Some(Duration::from_secs(7));
         let details = ErrorDetails::with_retry_info(delay);
         let of = |code| {
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_batch_each_key_has_its_own_result_and_those_of_others_are_nobodys() {
+    fn batch_results_are_matched_by_key() {
         let asked = |key: &str| KeyRequest::of(&wanted(key), 1);
         let questions = ["a", "b", "c"].map(asked);
         let result = |key: &'static str, result| LoadBatchResult {

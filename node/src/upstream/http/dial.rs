@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_families_take_turns() {
+    fn address_families_are_interleaved() {
         let in_turn = |addresses: &[&str]| {
             let addresses = addresses.iter().map(|text| text.parse().unwrap());
             interleaved(addresses.collect())
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_refuses_gives_way_and_one_that_is_silent_is_overtaken() {
+    async fn dial_skips_refusing_and_silent_addresses() {
         let good = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let refusing = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let (good, refused) = (good.local_addr().unwrap(), refusing.local_addr().unwrap());

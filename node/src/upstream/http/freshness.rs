@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_a_word_says_nothing() {
+    fn unrelated_directives_leave_the_defaults() {
         assert_eq!(said(&[]), CacheDirectives::default());
         assert_eq!(
             control("public, immutable, private, foo=\"a, max-age=7\""),
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_never_makes_a_value_live_longer() {
+    fn invalid_max_age_never_extends_lifetime() {
         for wrong in [
             "max-age",
             "max-age=",
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn who_must_ask_again_serves_nothing_stale() {
+    fn must_revalidate_disables_stale_windows() {
         let windows = |line: &str| {
             let said = control(line);
             (said.stale_while_revalidate, said.stale_if_error)
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn no_store_is_seen_wherever_it_stands() {
+    fn no_store_is_recognized_in_any_position() {
         assert!(control("NO-STORE").no_store && control("max-age=9 ,no-store").no_store);
         assert!(said(&[("cache-control", "a"), ("cache-control", "no-store")]).no_store);
         assert!(!control("x=\"no-store\"").no_store && !control("no-stores").no_store);
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn validators_are_asked_with_as_they_came_unless_they_are_too_long() {
+    fn validators_are_echoed_unless_too_long() {
         let long = "x".repeat(VALIDATOR_BYTES_MAX + 1);
         let date = "Fri, 31 Dec 1999 23:59:59 GMT";
         let pairs = [("etag", "W/\"v 1\""), ("last-modified", date)];

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_redirect_stays_at_home_unless_the_configuration_names_the_host() {
+    fn cross_host_redirect_needs_an_allowlist_entry() {
         let hosts = ["g", "h2", "[::2]"].map(|host| Host::parse(host).unwrap());
         let led = |configured: &str, from: &str, to: &[u8]| {
             let headers =
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_reaches_nothing_of_this_machine_unless_the_configured_host_is_of_that_kind() {
+    fn redirect_to_local_addresses_is_restricted() {
         let own = OwnListeners::default();
         own.set(["127.0.0.1:7400", "0.0.0.0:7402"].map(|text| text.parse().unwrap()));
         let permits = |configured: AddressClass, address: &str| {

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_makes_a_get_of_a_post_or_keeps_all_of_it_and_takes_no_body_elsewhere() {
+    fn redirect_never_sends_body_to_another_host() {
         for (method, status, at_home, elsewhere) in [
             (Method::GET, 301, (Method::GET, 0, 2), Some(0)),
             (Method::GET, 307, (Method::GET, 0, 2), Some(0)),

@@ -68,14 +68,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_array_keeps_its_texts_apart_whatever_they_are() {
+    fn array_elements_are_escaped() {
         let texts = ["7", "", "a,b", "\"}", r"\", "NULL"].map(|text| TextParam(text.to_owned()));
         let array = TextParam::array(texts.iter());
         assert_eq!(array.as_str(), r#"{"7","","a,b","\"}","\\","NULL"}"#);
     }
 
     #[test]
-    fn what_no_text_can_be_is_none_and_nothing_is_shown() {
+    fn parameters_reject_binary_and_hide_their_text() {
         assert!(TextParam::new(vec![b'a', 0]).is_none() && TextParam::new(vec![0xff]).is_none());
         let shown = format!("{:?}", TextParam::new(b"ann@example.com".to_vec()));
         assert!(!shown.contains("ann"), "{shown}");

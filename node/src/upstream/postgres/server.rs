@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_stays_on_this_machine_is_plain_by_itself() {
+    fn only_local_hosts_default_to_plaintext() {
         for (url, expected) in [
             ("postgres://u@db.example.com/app", true),
             ("postgresql://u@10.0.0.1:5433/app", true),
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_that_will_not_do_says_why_and_shows_no_password() {
+    fn invalid_url_error_hides_the_password() {
         for (url, why) in [
             ("host=db user=u password=hunter2", "postgres://"),
             ("postgres://u:hunter2@db/app", "secret"),

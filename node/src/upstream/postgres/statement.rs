@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_in_texts_names_and_comments_does_not_count() {
+    fn parser_ignores_literals_identifiers_and_comments() {
         for text in [
             "SELECT '; $1 -- ', 'it''s; $2'",
             r"SELECT E'\'; $1'",
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_single_query_is_refused() {
+    fn only_a_single_query_is_accepted() {
         use InvalidStatement::*;
         for (text, why) in [
             ("", Empty),

@@ -359,7 +359,7 @@ mod tests {
 
     /// No connection and 5xx count for the breaker, the others are the key's own.
     #[test]
-    fn what_is_wrong_with_the_server_is_told_from_what_is_wrong_with_a_key() {
+    fn server_errors_differ_from_key_errors() {
         for (code, class, status) in [
             ("LOADING", FailureClass::Status, 503),
             ("MASTERDOWN", FailureClass::Status, 503),

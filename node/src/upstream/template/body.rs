@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn braces_are_the_bodys_own_but_for_placeholders() {
+    fn non_placeholder_braces_are_literal() {
         let query = "{user(id: $id) {name plan}} {{key} {{1}} ${{secret:x} $x {a{b}} }{";
         let filled = "{user(id: $id) {name plan}} {key} {1}} ${secret:x} $x {a{b}} }{";
         assert_eq!(fill(query, "", b"x").unwrap(), filled);
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_that_makes_no_json_is_refused() {
+    fn invalid_json_template_is_rejected() {
         for template in [
             "",
             "{\"a\": \"{1}\"",
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_body_cannot_hold_is_refused() {
+    fn unrepresentable_capture_is_rejected() {
         for capture in [
             "", "x", "1,2", "\"1\"", "01", "+1", "1 2", "null", "[1]", "-",
         ] {

@@ -678,7 +678,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_that_is_none_is_refused_by_its_fault() {
+    fn invalid_template_reports_its_error() {
         let unknown = |text: &str| Err(TemplateError::Unknown(text.to_owned()));
         assert_eq!(UrlTemplate::parse("http://h/{0}"), unknown("{0}"));
         assert_eq!(UrlTemplate::parse("http://h/{name}"), unknown("{name}"));

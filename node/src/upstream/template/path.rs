@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_names_a_file_below_the_directory_that_the_template_says() {
+    fn key_maps_to_file_under_template_directory() {
         for (template, directory, path) in [
             ("/etc/flags/{1}.json", "/etc/flags", "/etc/flags/a.json"),
             ("/etc/{1}/x/y", "/etc", "/etc/a/x/y"),
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_that_is_no_path_is_refused_by_its_fault() {
+    fn invalid_path_template_reports_its_error() {
         for (template, fault) in [
             ("flags/{1}", TemplateError::Relative),
             ("{1}", TemplateError::Relative),

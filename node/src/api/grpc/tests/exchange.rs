@@ -82,7 +82,7 @@ fn value_of(reply: &Reply) -> Option<&[u8]> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_on_a_stream_are_answered_as_those_by_themselves() {
+async fn streamed_calls_behave_like_unary_calls() {
     let cluster = Cluster::of(1).start().await;
     let node = &cluster.nodes[0];
     let mut exchange = Exchange::with(node).await;
@@ -137,7 +137,7 @@ async fn calls_on_a_stream_are_answered_as_those_by_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_waits_on_a_stream_keeps_nobody_else_there_waiting() {
+async fn slow_call_does_not_block_the_stream() {
     let origin = Origin::start().await;
     origin.hangs();
     let cluster = Cluster {
@@ -155,7 +155,7 @@ async fn who_waits_on_a_stream_keeps_nobody_else_there_waiting() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_that_should_end_says_so_and_answers_what_it_was_asked() {
+async fn closing_stream_still_answers_calls() {
     let cluster = Cluster::of(1).start().await;
     let node = &cluster.nodes[0];
     let mut exchange = Exchange::with(node).await;
@@ -241,7 +241,7 @@ async fn linearizable_gets_of_a_stream_see_every_write_before_them_on_any_node()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sets_that_come_together_have_each_its_own_outcome_on_any_node() {
+async fn batched_sets_have_individual_outcomes() {
     let setup = Cluster {
         shards: 2,
         ..Cluster::of(3)

@@ -92,7 +92,7 @@ fn told(status: &Status) -> (Code, String, BTreeMap<String, String>) {
 
 /// Those in a trace go the way of all other calls.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_get_that_is_answered_as_it_comes_is_answered_as_any_other() {
+async fn fast_path_get_matches_the_tonic_path() {
     let cluster = Cluster::of(1).start().await;
     let node = &cluster.nodes[0];
     node.client().set(set("k", "v")).await.unwrap();
@@ -142,7 +142,7 @@ async fn a_get_that_is_answered_as_it_comes_is_answered_as_any_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_plain_value_is_there_and_fresh_a_year_later_until_it_is_deleted() {
+async fn plain_value_stays_fresh_until_deleted() {
     let cluster = Cluster::of(1).start().await;
     let node = &cluster.nodes[0];
     assert_eq!(get(node, "k").await.state(), State::Miss);
@@ -176,7 +176,7 @@ async fn a_plain_value_is_there_and_fresh_a_year_later_until_it_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_value_goes_through_the_states_its_set_names_and_is_hidden_afterwards() {
+async fn value_passes_through_stale_windows_then_expires() {
     let cluster = Cluster::of(1).start().await;
     let node = &cluster.nodes[0];
     let request = v1::SetRequest {
@@ -258,7 +258,7 @@ async fn conditions_hold_or_nothing_changes_and_a_retry_happens_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mistake_is_named_and_changes_nothing() {
+async fn invalid_request_names_field_and_changes_nothing() {
     let cluster = Cluster::of(1).start().await;
     let node = &cluster.nodes[0];
     let both = v1::SetRequest {
@@ -332,7 +332,7 @@ async fn a_mistake_is_named_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_without_a_message_is_the_callers_mistake_on_every_service() {
+async fn empty_request_body_is_invalid_argument() {
     let cluster = Cluster::of(1).start().await;
     for path in [
         "/holdfast.v1.CacheService/Get",
@@ -459,7 +459,7 @@ async fn a_scan_shows_every_live_key_once_in_order_over_all_shards() {
 
 /// A short page is worth more to who waits than an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scan_that_runs_out_of_time_says_where_it_goes_on() {
+async fn timed_out_scan_returns_a_cursor() {
     let cluster = Cluster {
         shards: 3,
         ..Cluster::of(1)
@@ -499,7 +499,7 @@ async fn a_scan_that_runs_out_of_time_says_where_it_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_answers_each_key_for_itself() {
+async fn batch_get_has_per_key_results() {
     let cluster = Cluster {
         shards: 3,
         ..Cluster::of(1)
@@ -544,7 +544,7 @@ async fn a_batch_answers_each_key_for_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_miss_waits_for_its_upstream_and_a_failure_serves_what_was_good() {
+async fn miss_fetches_and_upstream_failure_serves_stale() {
     let origin = Origin::start().await;
     let cluster = Cluster {
         origin: Some(&origin),
@@ -608,7 +608,7 @@ async fn a_miss_waits_for_its_upstream_and_a_failure_serves_what_was_good() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_refreshed_ahead_is_refreshed_once_it_is_stale() {
+async fn zero_threshold_refreshes_only_stale_values() {
     let origin = Origin::start().await;
     let policy = Policy {
         eager_refresh_threshold: 0.0,
@@ -638,7 +638,7 @@ async fn what_is_not_refreshed_ahead_is_refreshed_once_it_is_stale() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upstream_that_hangs_costs_a_miss_its_hard_timeout_and_a_stale_reader_the_soft_one() {
+async fn hanging_upstream_serves_stale_and_fails_misses() {
     let origin = Origin::start().await;
     let cluster = Cluster {
         origin: Some(&origin),
@@ -678,7 +678,7 @@ async fn an_upstream_that_hangs_costs_a_miss_its_hard_timeout_and_a_stale_reader
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn inspect_tells_all_and_does_nothing() {
+async fn inspect_reports_details_without_fetching() {
     let origin = Origin::start().await;
     let cluster = Cluster {
         origin: Some(&origin),
@@ -776,7 +776,7 @@ async fn any_node_takes_any_request_and_names_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_on_a_follower_has_seen_its_session_over_all_shards() {
+async fn follower_batch_honors_session_across_shards() {
     let cluster = Cluster {
         shards: 3,
         ..Cluster::of(3)
@@ -827,7 +827,7 @@ async fn a_batch_on_a_follower_has_seen_its_session_over_all_shards() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_local_reads_go_on_and_writes_say_they_were_not_applied() {
+async fn quorum_loss_keeps_local_reads_and_rejects_writes() {
     let mut cluster = Cluster::of(3).start().await;
     let written = cluster.nodes[0]
         .client()
@@ -920,7 +920,7 @@ async fn without_a_quorum_local_reads_go_on_and_writes_say_they_were_not_applied
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_miss_on_any_node_is_one_call_and_a_failure_keeps_its_class_over_the_hop() {
+async fn forwarded_misses_coalesce_and_keep_failure_class() {
     let origin = Origin::start().await;
     let cluster = Cluster {
         origin: Some(&origin),

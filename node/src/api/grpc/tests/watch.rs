@@ -34,7 +34,7 @@ fn keys(response: &v1::WatchResponse) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_says_at_once_where_it_is_and_goes_on_saying_so() {
+async fn watch_sends_initial_and_periodic_progress() {
     let cluster = Cluster::of(1).start().await;
     let node = &cluster.nodes[0];
     let mut watched = watch(
@@ -68,7 +68,7 @@ async fn a_watch_says_at_once_where_it_is_and_goes_on_saying_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_goes_on_at_another_node_behind_its_token() {
+async fn watch_resumes_from_token_on_another_node() {
     let cluster = Cluster::of(3).start().await;
     let (here, there) = (&cluster.nodes[0], &cluster.nodes[1]);
     let mut watched = watch(here, all()).await;
@@ -93,7 +93,7 @@ async fn a_watch_goes_on_at_another_node_behind_its_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_first_state_has_no_token_before_it_is_complete_and_values_only_if_asked_for() {
+async fn initial_state_has_token_only_when_complete() {
     const LARGE: usize = 200 << 10;
     let cluster = Cluster::of(1).start().await;
     let node = &cluster.nodes[0];

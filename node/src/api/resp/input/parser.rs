@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn what_announces_too_much_is_refused_by_its_first_bytes() {
+    fn invalid_lengths_are_rejected_early() {
         for (bytes, why) in [
             (&b"*2147483648\r\n"[..], "invalid multibulk length"),
             (b"*x\r\n", "invalid multibulk length"),

@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_miss_goes_first_then_what_was_asked_for_then_what_is_due() {
+    fn queue_orders_misses_before_requested_before_due() {
         let mut slots = full();
         waits(&mut slots, 100, DUE);
         waits(&mut slots, 101, ASKED);
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_waiting_misses_the_newest_goes_first_of_few_the_oldest() {
+    fn misses_switch_to_lifo_under_backlog() {
         let mut slots = full();
         (100..200).for_each(|n| waits(&mut slots, n, MISS));
         let order: Vec<_> = (0..100)
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiting_refresh_for_which_a_miss_comes_is_a_miss() {
+    fn miss_promotes_a_queued_refresh() {
         let mut slots = Slots::default();
         (0..24).for_each(|n| runs(&mut slots, n, DUE));
         waits(&mut slots, 24, DUE);
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refresh_does_not_wait_for_ever_and_a_miss_for_as_long_as_its_reader() {
+    fn queued_refreshes_expire_but_misses_do_not() {
         let mut slots = full();
         waits(&mut slots, 100, ASKED);
         waits(&mut slots, 101, DUE);
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn of_one_cause_what_its_policy_holds_higher_goes_first_and_is_dropped_last() {
+    fn policy_priority_orders_fetches_of_one_cause() {
         let rank = |cause, priority| FetchRank { cause, priority };
         let mut slots = full();
         let ranks = [
@@ -557,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn of_what_a_rate_allows_refreshes_have_their_share() {
+    fn refreshes_get_a_share_of_the_rate() {
         let mut slots = Slots::default();
         let rate = Some(Rate::per_second(10.0));
         slots.set_limits(Limits {

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_an_upstream_says_has_changed_is_fetched_anew_though_nobody_reads_it() {
+    async fn change_notification_refetches_an_unread_key() {
         let origin = Origin::start().await;
         let node = Node::alone(&origin, policy(), Clock::system()).await;
         let telling = Arc::new(Telling {

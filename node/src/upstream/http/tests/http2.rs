@@ -114,7 +114,7 @@ async fn many_fetches_share_one_connection() {
 }
 
 #[tokio::test]
-async fn a_stream_that_was_refused_is_asked_for_again_and_one_that_failed_is_not() {
+async fn refused_stream_retries_but_failed_stream_does_not() {
     use Way::{Answer, Close, Fail, Refuse};
     let origin = Http2::start(&[Answer, Refuse, Answer, Close, Answer, Fail]).await;
     let http = origin.client(&[], Secrets::default());

@@ -49,7 +49,7 @@ fn spec(url: &str, headers: &[(&str, &str)]) -> HttpSpec {
 }
 
 #[test]
-fn what_could_never_be_sent_is_refused_when_built() {
+fn invalid_spec_is_rejected_at_build() {
     let mut secrets = Secrets::default();
     secrets.insert("good", Secret::new("hunter2"));
     secrets.insert("bad", Secret::new("hunter2\n"));
@@ -104,7 +104,7 @@ fn a_trace_names_the_method() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_the_roots_do_not_vouch_for_is_connect() {
+async fn untrusted_certificate_is_a_connect_failure() {
     let by_tls = async |host: &str, roots| fetch_by_tls(host, trusting(roots), false).await;
     for host in ["localhost", "127.0.0.1"] {
         assert_eq!(by_tls(host, Some(own_root())).await.unwrap().body, "by tls");
