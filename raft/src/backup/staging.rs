@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_built_takes_the_place_and_what_was_there_is_kept() {
+    fn commit_installs_staged_data_and_keeps_old() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 1);
         write_identity(dir.path(), &identity(1)).unwrap();
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_that_was_cut_off_anywhere_is_undone_and_until_then_nothing_starts() {
+    fn interrupted_replacement_blocks_startup_until_undone() {
         for was_there in [true, false] {
             let dir = tempfile::tempdir().unwrap();
             if was_there {

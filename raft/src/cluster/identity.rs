@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_stays_who_it_is_and_accepts_one_formation_ever() {
+    fn identity_persists_and_accepts_one_formation() {
         let dir = tempfile::tempdir().unwrap();
         let first = Formation {
             cluster_id: "first".into(),
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn data_without_an_identity_is_nobodys() {
+    fn data_without_an_identity_is_rejected() {
         for name in ["log", "state"] {
             let dir = tempfile::tempdir().unwrap();
             std::fs::create_dir(dir.path().join(name)).unwrap();

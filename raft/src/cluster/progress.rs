@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_behind_and_does_not_move_is_stuck() {
+    fn lagging_member_without_progress_is_stuck() {
         let progress = StallTracker::default();
         let at = |index, target, second| {
             progress

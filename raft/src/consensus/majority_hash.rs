@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn the_majority_is_right_whoever_is_the_odd_one() {
+    fn majority_hash_wins_over_any_outlier() {
         let (right, wrong) = (hash(256, 1, 1), hash(256, 2, 1));
         for odd in 1..=3 {
             let reports = [1, 2, 3].map(|voter| (voter, if voter == odd { wrong } else { right }));
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_majority_nobody_is_right() {
+    fn no_hash_wins_without_a_majority() {
         let (one, other, third) = (hash(256, 1, 1), hash(256, 2, 1), hash(256, 3, 1));
         let split = Some(HashVerdict::Split { index: 256 });
         assert_eq!(verdict(&[1, 2], &[(1, one), (2, other)]), split);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_index_that_says_something_counts() {
+    fn newest_conclusive_index_decides() {
         let reports = [
             (1, hash(256, 1, 1)),
             (2, hash(256, 1, 1)),

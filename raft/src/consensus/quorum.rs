@@ -116,14 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn while_voters_change_it_is_more_than_half_of_both() {
+    fn joint_quorum_needs_both_majorities() {
         assert!(!reached(&[&[1, 2, 3], &[3, 4, 5]], [1, 2, 3]));
         assert!(!reached(&[&[1, 2, 3], &[3, 4, 5]], [3, 4, 5]));
         assert!(reached(&[&[1, 2, 3], &[3, 4, 5]], [2, 3, 5]));
     }
 
     #[test]
-    fn a_quorum_has_reached_what_more_than_half_have() {
+    fn quorum_time_is_reached_by_a_majority() {
         let latest = |configs: &[&[u64]], of: &[(u64, u64)]| {
             quorum(configs)
                 .latest(|voter| {

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_run_is_bounded_by_entries_and_by_bytes() {
+    async fn apply_batch_is_bounded_by_entries_and_bytes() {
         async fn runs(sizes: Vec<usize>) -> Vec<(usize, usize)> {
             let mut entries = futures::stream::iter(sizes);
             let mut runs = Vec::new();

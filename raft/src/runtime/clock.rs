@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_gets_no_more_than_the_whole_has_left() {
+    fn child_deadline_never_exceeds_its_parent() {
         let clock = Clock::system();
         let whole = clock.deadline(10 * SECOND);
         let step = whole.at_most(2 * SECOND);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_does_not_come_in_time_is_given_up() {
+    async fn deadline_cancels_a_pending_future() {
         let clock = Clock::system();
         let deadline = clock.deadline(Duration::from_millis(5));
         let never = std::future::pending::<()>();

@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_duty_that_panics_is_counted_and_begins_again() {
+    async fn panicking_task_is_counted_and_restarted() {
         let panics = Arc::new(Panics::default());
         let tasks = Tasks::new(panics.clone());
         let (runs, mut begun) = (Arc::new(AtomicU32::new(0)), watch::channel(0));
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_that_panics_keeps_nobody_from_stopping() {
+    async fn panicking_task_does_not_block_stop() {
         let panics = Arc::new(Panics::default());
         let tasks = Tasks::new(panics.clone());
         tasks.spawn("the work", async { panic!("it stops") });
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_nobody_waits_for_is_not_gone_in_silence_either() {
+    async fn detached_task_panic_is_reported() {
         let panics = Arc::new(Panics::default());
         let tasks = Tasks::new(panics.clone());
         tasks.detach("the answer", async { panic!("it stops") });
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn duties_of_one_period_wake_together() {
+    async fn tasks_with_one_period_tick_together() {
         let period = Duration::from_millis(200);
         let mut first = every(period);
         first.tick().await;

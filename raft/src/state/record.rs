@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_what_is_kept_for_long_moves_seldom_and_is_never_early() {
+    fn long_retention_sweep_moves_rarely_and_never_early() {
         const DAY: Millis = 86_400_000;
         let fetched = |fresh_until_ms, stale_if_error_ms| EntryRecord {
             fresh_until_ms,
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_barriers_key_tells_its_scope() {
+    fn barrier_key_encodes_its_scope() {
         for scope in [
             Scope::All,
             Scope::prefix(&b"a/\xff"[..]).unwrap(),

@@ -112,12 +112,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lone_name_is_made_durable_where_it_is() {
+    fn sync_parent_accepts_a_bare_name() {
         sync_parent(Path::new("holdfast-data")).unwrap();
     }
 
     #[test]
-    fn a_directory_is_created_with_its_parents_and_again() {
+    fn create_directory_is_recursive_and_idempotent() {
         let home = tempfile::tempdir().unwrap();
         let directory = home.path().join("a").join("b");
         create_directory(&directory).unwrap();

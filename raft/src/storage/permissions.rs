@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_made_here_is_its_owners_alone_also_in_a_directory_that_is_open_to_all() {
+    fn new_files_are_private_to_their_owner() {
         let home = tempfile::tempdir().unwrap();
         std::fs::set_permissions(home.path(), PermissionsExt::from_mode(0o777)).unwrap();
         let made = ["a", "b", "b/c", "d", "e"].map(|name| home.path().join(name));

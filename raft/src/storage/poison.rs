@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_failure_is_told_for_ever() {
+    fn first_failure_poisons_permanently() {
         let poison = Poison::default();
         assert!(poison.watch(Ok(1)).is_ok());
         assert!(poison.check().is_ok());

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tighter_of_both_bounds_counts() {
+    fn usage_follows_the_tighter_limit() {
         let permille = |used: u64, max: u64, room| usage(used * MIB, max * MIB, room).used_permille;
         assert_eq!(permille(50, 100, None), 500);
         assert_eq!(
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_system_is_full_before_it_is_out_of_room() {
+    fn file_system_reports_full_before_exhaustion() {
         let fill = |free, held| {
             let room = room(free, held);
             let fill = usage(0, u64::MAX, room);
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn space_is_put_aside() {
+    fn ballast_file_reserves_space() {
         let home = tempfile::tempdir().unwrap();
         let space = DiskSpace::open(Some(home.path()), u64::MAX).unwrap();
         let fill = space.measure().unwrap();

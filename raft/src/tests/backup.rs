@@ -36,7 +36,7 @@ async fn saved(node: &Node) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_has_what_was_acknowledged_and_leaves_nothing_behind() {
+async fn snapshot_holds_acknowledged_writes_and_cleans_up() {
     let (nodes, _) = formed_of(nodes(1, 1, 2)).await;
     let node = &nodes[0];
     write(&node.replica(), "k").await;
@@ -100,7 +100,7 @@ mod durable {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_recovered_node_has_what_its_log_has_and_a_look_changes_nothing() {
+    async fn recovery_replays_log_even_after_dry_runs() {
         let (mut nodes, _) = formed_of(nodes(1, 1, 1)).await;
         let node = &mut nodes[0];
         write(&node.replica(), "k").await;
@@ -133,7 +133,7 @@ mod durable {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_restored_node_serves_and_one_snapshot_is_two_clusters() {
+    async fn each_restore_creates_a_distinct_cluster() {
         let (nodes, _) = formed_of(nodes(1, 1, 2)).await;
         write(&nodes[0].replica(), "k").await;
         let file = nodes[0].dir.path().join("saved");

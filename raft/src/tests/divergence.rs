@@ -62,7 +62,7 @@ fn are_level(replicas: &[Arc<Replica>], index: u64) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_whose_state_is_not_the_majoritys_gets_the_leaders() {
+async fn diverged_follower_is_repaired_from_the_leader() {
     let (nodes, leader) = formed(3).await;
     let replicas: Vec<_> = nodes.iter().map(Node::replica).collect();
     let odd = (leader + 1) % 3;
@@ -84,7 +84,7 @@ async fn a_follower_whose_state_is_not_the_majoritys_gets_the_leaders() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_state_is_not_the_majoritys_hands_over_and_gets_anothers() {
+async fn diverged_leader_steps_down_and_is_repaired() {
     let (nodes, leader) = formed(3).await;
     let replicas: Vec<_> = nodes.iter().map(Node::replica).collect();
     replicas[leader].state().spoil(42);
@@ -102,7 +102,7 @@ async fn a_leader_whose_state_is_not_the_majoritys_hands_over_and_gets_anothers(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_nobody_stops_and_the_leader_says_so() {
+async fn split_hashes_are_reported_without_stopping_replicas() {
     let mut nodes = nodes(3, 3, 1);
     for node in &mut nodes {
         // Who falls behind on a busy machine gets the log, not a snapshot: that would heal it.
@@ -126,7 +126,7 @@ async fn without_a_majority_nobody_stops_and_the_leader_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hash_from_anybody_but_the_leader_accuses_nobody() {
+async fn only_the_leaders_hash_marks_divergence() {
     let (nodes, leader) = formed(3).await;
     let follower = nodes[(leader + 1) % 3].replica();
     write_until(&nodes, || follower.state().hash().is_some()).await;
@@ -185,7 +185,7 @@ async fn a_hash_from_anybody_but_the_leader_accuses_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_committed_waits_while_a_state_is_held() {
+async fn held_state_defers_committed_entries() {
     let (nodes, leader) = formed(3).await;
     let (leads, follower) = (nodes[leader].replica(), nodes[(leader + 1) % 3].replica());
     follower.state().hold(true);

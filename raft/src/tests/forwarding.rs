@@ -147,7 +147,7 @@ async fn each_message_of_a_stream_has_its_own_answer() {
 
 /// On one thread, so that the transport takes nothing between two statements.
 #[tokio::test]
-async fn a_message_is_said_to_be_never_sent_only_if_it_never_will_be() {
+async fn never_sent_means_never_delivered() {
     let (nodes, leader, _) = forwarding().await;
     let (stream, deadline) = (stream_to(&nodes, leader).await, patience());
     let withdrawn = stream

@@ -190,7 +190,7 @@ fn the_hash_of_a_state() {
 }
 
 #[test]
-fn who_a_node_is() {
+fn node_identity() {
     let member = member(2);
     for (name, epoch) in [("node/identity.1", 0), ("node/identity.2", 1_800_000_000)] {
         stored(
@@ -250,7 +250,7 @@ fn who_a_node_is() {
 
 /// Every message is held to `contract`; these carry the most, and all others the same headers.
 #[test]
-fn what_peers_say() {
+fn peer_messages() {
     let entries = vec![
         entry(None),
         entry(Some(peer::entry::Payload::Commands("c".into()))),

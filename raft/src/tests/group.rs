@@ -406,7 +406,7 @@ async fn a_lone_node_is_a_cluster_of_three_shards() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_empty_nodes_that_expect_three_form_no_cluster_and_a_fourth_joins_one_that_is_there() {
+async fn fourth_node_joins_a_formed_cluster() {
     let mut nodes = nodes(4, 3, 1);
     for node in &mut nodes[..3] {
         node.start().await;
@@ -429,7 +429,7 @@ async fn five_empty_nodes_that_expect_three_form_no_cluster_and_a_fourth_joins_o
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_of_voters_that_nobody_finished_is_finished() {
+async fn abandoned_joint_configuration_is_completed() {
     let (mut nodes, _) = formed(3).await;
     let changes = |replica: &Replica| {
         let metrics = replica.raft().metrics();
@@ -474,7 +474,7 @@ async fn a_change_of_voters_that_nobody_finished_is_finished() {
 /// It votes for nobody yet, itself included: asked at once it would refuse, and nobody would lead.
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_goes_to_a_voter_that_just_started_once_it_can_take_it() {
+async fn leadership_transfers_to_a_restarted_voter() {
     let (mut nodes, _) = formed(3).await;
     for _ in 0..3 {
         let leader = leader_of(&nodes).await;
@@ -498,7 +498,7 @@ async fn leadership_goes_to_a_voter_that_just_started_once_it_can_take_it() {
 /// Both others have voted for somebody newer, and nobody told the leader: within its lease only
 /// their own word says so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_a_quorum_has_left_proves_nothing() {
+async fn deposed_leader_cannot_confirm_leadership() {
     let (mut nodes, _) = formed(3).await;
     let mut forged = 0;
     for round in 0..5 {

@@ -6,7 +6,7 @@ use super::group::{formed, stop};
 
 /// A round that proves who leads asks followers with messages of its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_that_says_nothing_of_the_quorum_takes_no_leader_away() {
+async fn append_without_proof_keeps_the_leader() {
     let (nodes, leader) = formed(3).await;
     let (leads, follower) = (nodes[leader].replica(), nodes[(leader + 1) % 3].replica());
     let mut known = follower.watch_leader();

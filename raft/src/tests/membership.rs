@@ -75,7 +75,7 @@ async fn status(node: &Node, name: &str) -> Option<v1::NodeStatus> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_removed_while_it_was_down_learns_it_and_serves_no_data_ever_after() {
+async fn member_removed_while_down_retires_permanently() {
     let mut nodes = formed(3).await;
     let leader = leader_of(&nodes).await;
     let gone = others(3, leader)[0];
@@ -104,7 +104,7 @@ async fn a_member_removed_while_it_was_down_learns_it_and_serves_no_data_ever_af
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_removed_while_it_runs_learns_it() {
+async fn member_removed_while_running_retires() {
     let mut nodes = formed(3).await;
     let leader = leader_of(&nodes).await;
     let gone = others(3, leader)[0];
@@ -123,7 +123,7 @@ async fn a_member_removed_while_it_runs_learns_it() {
 
 /// A removal that is repeated must not remove who came since under the name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_the_name_of_a_removed_member_stays() {
+async fn repeated_removal_spares_a_namesake() {
     let mut nodes = formed(3).await;
     let leader = leader_of(&nodes).await;
     let (replicas, before) = (nodes[leader].replicas(), 99);
@@ -136,7 +136,7 @@ async fn who_has_the_name_of_a_removed_member_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_copy_of_a_live_member_is_told_so_and_the_member_goes_on() {
+async fn duplicate_of_a_live_member_is_retired() {
     let mut nodes = formed(3).await;
     let leader = leader_of(&nodes).await;
     let original = others(3, leader)[0];
@@ -166,7 +166,7 @@ async fn the_copy_of_a_live_member_is_told_so_and_the_member_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_moved_is_found_where_it_is_now() {
+async fn moved_member_announces_its_new_address() {
     let mut nodes = formed(3).await;
     let leader = leader_of(&nodes).await;
     let [mover, other] = others(3, leader)[..] else {
@@ -202,7 +202,7 @@ async fn a_member_that_moved_is_found_where_it_is_now() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn when_all_have_moved_they_find_each_other_through_discover() {
+async fn moved_cluster_reconnects_through_discovery() {
     let mut nodes = formed(3).await;
     write_on(&nodes[0].replica(), set("k", "v")).await;
     stop_all(&mut nodes).await;
@@ -234,7 +234,7 @@ async fn when_all_have_moved_they_find_each_other_through_discover() {
 
 /// Nobody's address is right, and `discover` is of no use: an operator says where one is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn adding_a_known_member_says_where_it_is_now() {
+async fn adding_a_known_member_updates_its_address() {
     let mut nodes = formed(2).await;
     stop_all(&mut nodes).await;
     for node in &mut nodes {
@@ -253,7 +253,7 @@ async fn adding_a_known_member_says_where_it_is_now() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_in_no_roster_is_no_peer() {
+async fn non_member_requests_are_rejected() {
     let mut nodes = formed(1).await;
     let replica = nodes[0].replica();
     let peers = nodes[0].replicas().peers().unwrap();
@@ -365,7 +365,7 @@ async fn delayed_hello_does_not_retire_a_voter_with_a_complete_log() {
 
 /// The disk of a voter is as it was some time ago: entries that it had acknowledged are gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_whose_log_lost_what_it_acknowledged_elects_nobody_and_says_so() {
+async fn voter_with_lost_entries_cannot_vote() {
     let mut nodes = formed(3).await;
     let leader = leader_of(&nodes).await;
     let [lost, behind] = others(3, leader)[..] else {
@@ -418,7 +418,7 @@ async fn a_voter_whose_log_lost_what_it_acknowledged_elects_nobody_and_says_so()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_of_which_nothing_survives_comes_back_by_itself_while_a_quorum_stays() {
+async fn wiped_member_rejoins_automatically() {
     let mut nodes = nodes(3, 3, 1);
     for node in &mut nodes {
         node.stores = Stores::memory();

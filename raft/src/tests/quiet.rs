@@ -15,7 +15,7 @@ use super::group::{leader_of, nodes};
 use crate::{Clock, Replicas, cluster::replica_server::ReplicaServer};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_is_voted_for_within_two_leases_of_a_start() {
+async fn restarted_node_withholds_votes_for_two_leases() {
     let mut nodes = nodes(1, 1, 1);
     nodes[0].options.discover.clear();
     nodes[0].start().await;

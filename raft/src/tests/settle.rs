@@ -7,7 +7,7 @@ use crate::error::WriteError;
 
 /// One part that fails is tried again: a pass that began anew each time would never end.
 #[tokio::test]
-async fn what_barriers_cover_is_settled_though_too_many_writes_wait() {
+async fn settle_retries_when_the_queue_is_full() {
     let mut one = nodes(1, 1, 1);
     one[0].options.discover.clear();
     let (nodes, _) = formed_of(one).await;

@@ -10,7 +10,7 @@ use super::group::{formed, patience, set};
 use crate::{CallError, ReadError, ReadRequirement, WriteError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_whose_leader_cannot_be_reached_was_not_applied() {
+async fn write_to_unreachable_leader_is_not_applied() {
     let (mut nodes, leader) = formed(3).await;
     let (asked, third) = ((leader + 1) % 3, (leader + 2) % 3);
     let replica = nodes[asked].replica();
@@ -45,7 +45,7 @@ async fn a_write_whose_leader_cannot_be_reached_was_not_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bounded_read_does_not_wait_for_a_leader_that_has_been_silent_for_as_long() {
+async fn bounded_read_fails_fast_on_silent_leader() {
     const WAIT: Duration = Duration::from_millis(200);
     let (mut nodes, leader) = formed(3).await;
     let replica = nodes[(leader + 1) % 3].replica();

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_ends_before_what_an_earlier_process_acknowledged_has_lost_it() {
+    fn log_shorter_than_acknowledged_is_detected() {
         let known = Acknowledged::default();
         known.note(&[acknowledged(2, 7, 100)]);
         known.note(&[acknowledged(2, 7, 90)]);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_heard_outlives_the_process() {
+    fn acknowledged_indexes_survive_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let known = Acknowledged::default();
         known.read(dir.path()).unwrap();

@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_question_to_a_closed_port_was_never_sent() {
+    async fn call_to_closed_port_is_never_sent() {
         let (listener, address) = listen().await;
         drop(listener);
         let error = ask(&address, LONG).await;
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_question_whose_time_ends_during_the_dial_was_never_sent() {
+    async fn timeout_during_dial_is_never_sent() {
         // A listener whose queue is full lets a dial hang, as an address does that leads nowhere.
         let socket = TcpSocket::new_v4().expect("a socket");
         socket
@@ -447,14 +447,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_question_that_nobody_answers_may_have_been_heard() {
+    async fn unanswered_call_times_out() {
         let (_listener, address) = listen().await;
         let error = ask(&address, SHORT).await;
         assert!(matches!(error, CallError::Timeout), "{error:?}");
     }
 
     #[tokio::test]
-    async fn a_question_whose_connection_is_cut_may_have_been_heard() {
+    async fn cut_connection_is_a_lost_call() {
         let (listener, address) = listen().await;
         let cut = async {
             let (mut stream, _) = listener.accept().await.expect("a caller");
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_is_handed_over_once() {
+    fn send_and_withdraw_are_mutually_exclusive() {
         let sent = SendState::default();
         assert!(sent.send() && !sent.withdraw() && sent.send());
         let withdrawn = SendState::default();

@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_packed_where_that_pays_and_come_out_as_they_were() {
+    fn only_compressible_entries_are_packed() {
         let json = entries(r#"{"name":"Ada","plan":"pro"}"#.repeat(100));
         let packed = pack(&json).unwrap();
         assert!(packed.len() < 500, "{}", packed.len());
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_or_would_fill_the_memory_is_refused() {
+    fn corrupt_or_oversized_pack_is_rejected() {
         let packed = pack(&entries("a".repeat(4_000))).unwrap();
         assert!(unpack(&packed[..packed.len() / 2]).is_err());
         assert!(unpack(&[]).is_err() && unpack(&[1, 0]).is_err());

@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_member_that_was_met_counts() {
+    fn member_needs_a_handshake() {
         let roster = Roster::default();
         roster.set(&record(1, 4, &[1, 2]), []);
         assert_eq!(roster.check(&from(2, 7)), Err(PeerRejection::NoHandshake));
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_told_to_go_counts_until_its_groups_let_it_go() {
+    fn removed_member_counts_until_it_leaves_groups() {
         let roster = Roster::default();
         roster.set(&record(1, 4, &[1, 2, 3]), [1, 2, 3].map(member));
         roster.meet(&member(3), 7);
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn raft_is_spoken_with_those_that_judged_this_node() {
+    fn raft_requires_verification_by_the_peer() {
         let roster = Roster::default();
         roster.set(&record(1, 3, &[1, 2]), []);
         roster.meet(&member(2), 7);

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_that_waited_is_no_distance_and_a_longer_way_is() {
+    fn round_trip_estimate_ignores_outliers() {
         let round_trips = RoundTrips::default();
         let ms = Duration::from_millis;
         assert_eq!(round_trips.to(2), ms(0));

@@ -364,7 +364,7 @@ mod tests {
     const ALL: [u64; 3] = [1, 2, 3];
 
     #[test]
-    fn the_least_of_exactly_the_expected_nodes_proposes() {
+    fn lowest_of_the_expected_nodes_proposes() {
         let empty = |incarnation| met(incarnation, NodeState::Empty, &ALL);
         match next(&mine(1), &[empty(2), empty(3)]) {
             BootstrapStep::Propose(members) => {
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_with_a_node_that_knows_no_epochs_is_in_the_first() {
+    fn older_node_forces_the_first_epoch() {
         let mut others = [2, 3].map(|incarnation| met(incarnation, NodeState::Empty, &ALL));
         others[0].hello.feature_level = 4;
         assert_eq!(epoch(&others, 1_800_000_000), 1);
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn what_keeps_a_node_from_proposing_is_named() {
+    fn blocked_proposal_reports_its_reason() {
         let empty = |incarnation, sees: &[u64]| met(incarnation, NodeState::Empty, sees);
         let other_expect = {
             let mut met = empty(3, &ALL);
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_formed_cluster_is_joined_unless_it_is_ones_own() {
+    fn node_joins_formed_cluster_unless_a_founder() {
         let formed = accepted(2, NodeState::Formed, &formation(&ALL));
         assert_eq!(
             next(&mine(9), std::slice::from_ref(&formed)),
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_formation_begins_when_all_its_members_have_accepted_it() {
+    fn bootstrap_starts_once_all_members_accept() {
         let mine = LocalState {
             accepted: Some(formation(&ALL)),
             ..mine(1)
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_not_be_asked_does_not_accept() {
+    fn invalid_proposal_is_not_accepted() {
         let all = BTreeSet::from(ALL);
         let learner = {
             let mut formation = formation(&ALL);

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_comes_to_the_roster_one_change_at_a_time() {
+    fn membership_converges_one_step_at_a_time() {
         let joint = GroupMembership {
             is_joint: true,
             ..group(&[1, 2], &[])
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_far_learner_votes_only_where_voters_are_spread_already() {
+    fn remote_learner_promotion_needs_multi_region_voters() {
         for (voters, learner, may) in [
             (["eu", "eu"], "eu", true),
             (["eu", "eu"], "us", false),
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_voter_is_followed_by_a_ready_learner_of_its_region() {
+    fn successor_prefers_the_dead_voters_region() {
         let regions = ["eu", "us", "eu", "eu", "us", "eu"];
         let members = (1..).zip(regions).map(|(id, region)| in_region(id, region));
         let roster = RosterRecord {
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_leaves_a_quorum_and_is_decided_by_one() {
+    fn removal_needs_quorum_before_and_after() {
         for (voters, alive, gone, may) in [
             (&[1, 2, 3][..], &[1, 2, 3][..], 3, true),
             (&[1, 2, 3], &[1, 2], 3, true),

@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_healthy_if_nobody_knows_why_not() {
+    fn member_health_lists_reported_problems() {
         let leader = report(5000, &[(2, false), (3, true), (3, true), (4, false)]);
         let own = ReportResponse {
             problems: vec!["its disk is full".into()],

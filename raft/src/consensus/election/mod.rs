@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_stands_only_after_its_leaders_lease_and_a_wait() {
+    fn campaign_waits_for_lease_and_election_timeout() {
         let (mut election, pace) = (ElectionTimer::default(), RaftTimeouts::default());
         let follows = |until| ElectionRole::Follows { until: at(until) };
         let mut due = |now, situation| election.is_due(at(now), situation, pace, 0.5);
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_not_stand_or_leads_never_does() {
+    fn leaders_and_bystanders_never_campaign() {
         let (mut election, pace) = (ElectionTimer::default(), RaftTimeouts::default());
         for situation in [ElectionRole::Bystander, ElectionRole::Leads] {
             assert!(!election.is_due(at(0), situation, pace, 0.0));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_away_waits_once_more_for_its_leader() {
+    fn paused_follower_waits_again_for_its_leader() {
         let (mut election, pace) = (ElectionTimer::default(), RaftTimeouts::default());
         let until = at(300);
         let follows = ElectionRole::Follows { until };
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_promises_one_candidate_and_does_not_stand_meanwhile() {
+    fn voter_promises_one_candidate_and_defers_campaign() {
         let (mut election, pace) = (ElectionTimer::default(), slow());
         election.is_due(at(0), ElectionRole::Leaderless, pace, 0.0);
         assert!(election.promise(at(100), candidate(2), pace));
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_that_ask_each_other_one_gives_way() {
+    fn simultaneous_pre_votes_leave_one_candidate() {
         let pace = slow();
         let (mut lesser, mut greater) = (ElectionTimer::default(), ElectionTimer::default());
         lesser.start_pre_vote(at(0), candidate(1), pace);
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_that_ask_each_other_the_one_with_the_shorter_log_gives_way() {
+    fn candidate_with_shorter_log_yields() {
         let pace = slow();
         let with_log = |id, index| Candidate {
             last_log_id: Some(LogId::new(CommittedLeaderId::new(1), index)),
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_refused_asks_again_soon_and_may_promise_another_at_once() {
+    fn rejected_candidate_retries_and_may_promise_another() {
         let (mut election, pace) = (ElectionTimer::default(), slow());
         election.is_due(at(0), ElectionRole::Leaderless, pace, 0.0);
         election.start_pre_vote(at(200), ME, pace);

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn at_best_the_pace_is_that_of_fast_disks_in_one_place() {
+    fn fast_local_cluster_uses_minimum_timeouts() {
         let best = pace(0, 0);
         assert_eq!(best.heartbeat().as_millis(), 50);
         assert_eq!(best.lease().as_millis(), 300);
@@ -247,7 +247,7 @@ mod tests {
     /// The failover budget: the lease, the wait, the question, and the syncs of an
     /// election, of its first entry and of the write that waited.
     #[test]
-    fn a_failover_is_within_its_bound_at_any_pace() {
+    fn failover_bound_holds_at_any_latency() {
         for (sync_ms, gap_ms) in [(0, 1000), (150, 3000), (400, 6000), (1000, 15_000)] {
             let paced = pace(sync_ms * 12 / 10, 0);
             let gap = paced.lease() + paced.election(1.0) + Duration::from_millis(7 * sync_ms);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pace_slows_at_once_and_quickens_late() {
+    fn timeouts_grow_immediately_and_shrink_late() {
         let mut governor = TimeoutTuner::default();
         let at = Duration::from_secs;
         assert_eq!(governor.adjust(at(1), pace(0, 0), pace(19, 40)), None);

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_is_off_alarms_until_it_is_right() {
+    fn clock_alarm_follows_the_skew() {
         let alarms = ClockAlarms::default();
         for (own, ahead, is_skewed) in [
             (1000, 0, false),

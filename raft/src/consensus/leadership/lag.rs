@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_was_current_when_it_answered_once_it_has_applied_what_was_confirmed() {
+    fn replica_is_current_after_applying_confirmed_index() {
         let lag = LagTracker::new();
         assert_eq!(lag.current_at(100, None), None);
         lag.confirmed(at(50), &confirmed(&lag, 10, 7));
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_current_under_load_too_though_newer_claims_come_all_the_time() {
+    fn lag_stays_bounded_under_continuous_load() {
         let lag = LagTracker::new();
         for n in 1..100u64 {
             lag.remember(n.saturating_sub(4), None);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_word_takes_nothing_back() {
+    fn late_proof_does_not_increase_lag() {
         let lag = LagTracker::new();
         lag.proven(at(100), 9);
         lag.proven(at(60), 8);
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_cut_off_was_current_when_it_last_led() {
+    fn isolated_leader_lags_from_its_last_lease() {
         let lag = LagTracker::new();
         lag.proven(at(10), 1);
         assert_eq!(lag.current_at(5, Some(at(500))), Some(at(500)));
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_of_another_process_says_nothing() {
+    fn mark_from_another_process_is_ignored() {
         let (before, now) = (LagTracker::new(), LagTracker::new());
         now.confirmed(at(1000), &confirmed(&before, 900, 1));
         assert_eq!(now.current_at(1, None), None);
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_confirms_what_it_heard_before_it_led() {
+    fn leader_confirms_marks_preceding_quorum_ack() {
         let confirmations = LagConfirmations::default();
         let step = |term, mark, heard, quorum| {
             confirmations.step(term, 2, (mark, at(heard)), at(quorum), mark);

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_acknowledges_what_its_slowest_member_has() {
+    fn lease_starts_at_slowest_quorum_ack() {
         let lease = of_three();
         assert_eq!(lease.by_quorum(ME, 1, at(9)), None);
         lease.acknowledge(ME, 2, 1, at(10));
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_never_takes_back_a_later_one() {
+    fn late_ack_does_not_shorten_the_lease() {
         let lease = of_three();
         lease.acknowledge(ME, 2, 1, at(30));
         lease.acknowledge(ME, 2, 1, at(10));
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_acknowledged_in_another_term_does_not_count() {
+    fn acks_from_another_term_are_ignored() {
         let lease = of_three();
         lease.acknowledge(ME, 2, 1, at(10));
         assert_eq!(lease.by_quorum(ME, 2, at(99)), None);

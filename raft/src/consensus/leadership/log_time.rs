@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_where_a_quorums_clocks_are() {
+    fn log_time_follows_the_quorum_clock() {
         let mut time = LogTime::new(NOW, at(0));
         time.advance(at(100), Some(NOW + 100), NOW);
         assert_eq!(time.at(at(100)), NOW + 100);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_quorums_clocks_it_goes_on_by_monotonic_time() {
+    fn log_time_falls_back_to_monotonic_time() {
         let mut time = LogTime::new(NOW, at(0));
         for second in 1..=60 {
             time.advance(at(second * 1000), None, NOW);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn ahead_of_the_clocks_it_goes_on_a_tenth_slower_until_they_are_level() {
+    fn log_time_slews_until_clocks_catch_up() {
         let mut time = LogTime::new(NOW + 10_000, at(0));
         let mut level_at = None;
         // In steps so short that a tenth of each is less than a millisecond.
@@ -146,14 +146,14 @@ mod tests {
     }
 
     #[test]
-    fn slewing_ends_without_a_further_step() {
+    fn slewing_ends_without_another_advance() {
         let mut time = LogTime::new(NOW + 2, at(0));
         time.advance(at(0), Some(NOW), 0);
         assert_eq!(time.at(at(3_600_000)), NOW + 3_600_000);
     }
 
     #[test]
-    fn it_is_never_before_what_was_applied() {
+    fn log_time_never_precedes_applied_stamps() {
         let mut time = LogTime::new(NOW, at(0));
         time.advance(at(10), Some(NOW + 10), NOW + 5000);
         assert_eq!(time.at(at(10)), NOW + 5000);
@@ -164,7 +164,7 @@ mod tests {
         /// Whatever the clocks say: never back, never slower than nine tenths, and never faster than
         /// time but to where a quorum's clocks are.
         #[test]
-        fn it_goes_on_whatever_the_clocks_say(
+        fn log_time_advances_under_arbitrary_clocks(
             steps in prop::collection::vec((1u64..2000, prop::option::of(-(YEAR as i64)..YEAR as i64)), 1..200)
         ) {
             let mut time = LogTime::new(NOW, at(0));
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_that_was_overtaken_gains_no_time() {
+    fn out_of_order_advance_gains_no_time() {
         let mut time = LogTime::new(0, Duration::ZERO);
         time.advance(Duration::from_secs(2), None, 0);
         time.advance(Duration::from_secs(1), None, 0);

@@ -127,7 +127,7 @@ mod tests {
     const HALF: Duration = Duration::from_secs(GRACE.as_secs() / 2);
 
     #[test]
-    fn the_log_after_a_snapshot_is_kept_while_it_is_on_its_way_and_a_grace_longer() {
+    fn pin_lasts_through_transfer_and_grace_period() {
         let clock = Clock::system();
         let pins = LogPins::new(clock.clone());
         assert_eq!(pins.keep_from(100), 100);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_that_moves_keeps_its_pin_until_it_is_level() {
+    fn progressing_follower_keeps_pin_until_caught_up() {
         let clock = Clock::system();
         let pins = LogPins::new(clock.clone());
         pins.pin(1, 10).arrived();
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_does_not_arrive_holds_nothing() {
+    fn failed_snapshot_releases_its_pin() {
         let pins = LogPins::new(Clock::system());
         drop(pins.pin(1, 10));
         assert_eq!(pins.keep_from(100), 100);

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_as_slow_as_its_slower_syncs_and_one_hiccup_does_not_count() {
+    fn sync_estimate_ignores_one_outlier() {
         let ms = Duration::from_millis;
         let times = SyncTimes::default();
         assert_eq!(times.slow(), Duration::ZERO);

@@ -133,7 +133,7 @@ async fn fill(log: &mut ShardLog, range: Range<u64>, bytes: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_commit_costs_no_write_of_its_own_and_reaches_the_file_soon_and_at_the_end() {
+async fn commit_index_is_persisted_lazily() {
     let store = counting();
     let shared = open(&store);
     let mut log = shared.shard(0).expect("a shard's log");
@@ -204,7 +204,7 @@ async fn replication_reads_nothing_from_a_purged_index() {
 
 /// On one thread: a read on it would stop everything.
 #[tokio::test]
-async fn a_device_that_hangs_stops_no_other_task() {
+async fn hung_disk_does_not_block_other_tasks() {
     let store = counting();
     let shared = open(&store);
     fill(&mut shared.shard(0).expect("a shard's log"), 1..11, 10).await;
@@ -222,7 +222,7 @@ async fn a_device_that_hangs_stops_no_other_task() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_from_store_and_memory_together_passes_its_bound_by_one_entry_at_most() {
+async fn batch_exceeds_limit_by_at_most_one_entry() {
     const ENTRY: usize = 1 << 20;
     let store = counting();
     let shared = open(&store);
@@ -392,7 +392,7 @@ async fn uncommitted_entries_in_the_place_of_applied_ones_are_removed_at_a_start
 /// A sync ends after the log was truncated and filled again by another leader: what the store has
 /// by then is what was taken back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sync_that_ends_after_a_truncation_gives_up_no_entry_that_is_not_in_the_store() {
+async fn late_sync_does_not_resurrect_truncated_entries() {
     const ENTRY: usize = 1 << 20;
     let store = counting();
     let shared = open(&store);
@@ -458,7 +458,7 @@ async fn a_log_belongs_to_one_node_of_one_cluster() {
 
 /// A follower that comes back far behind holds a part of what it lags by, not all of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_to_be_applied_is_read_a_part_at_a_time() {
+async fn apply_stream_reads_in_bounded_chunks() {
     const ENTRIES: u64 = 24;
     let store = counting();
     let shared = open(&store);

@@ -89,8 +89,7 @@ mod tests {
 
     /// Even numbers stand for entries, odd ones for their commits.
     #[tokio::test]
-    async fn a_commit_rides_with_the_next_entries_only_in_a_steady_stream_and_the_last_goes_alone()
-    {
+    async fn commits_piggyback_only_in_a_steady_stream() {
         let (leader, appends) = mpsc::unbounded::<u32>();
         let mut sent = pin!(piggyback(appends, |append| append % 2 == 1, || false));
         (0..100).for_each(|append| leader.unbounded_send(append).unwrap());

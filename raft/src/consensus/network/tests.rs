@@ -360,8 +360,7 @@ async fn a_heartbeat_is_a_call_of_its_own_and_reaches_a_follower_that_the_log_ha
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_heartbeat_that_openraft_gave_up_still_arrives_and_a_peer_that_hangs_gets_no_pile_of_them()
- {
+async fn abandoned_heartbeats_arrive_and_are_bounded() {
     let pair = Pair::new().await;
     let mut client = pair.heartbeats().await;
     pair.answers.send_replace(false);
@@ -443,7 +442,7 @@ async fn deposed_leader_takes_no_more_requests_from_openraft() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_follower_has_moves_its_pin() {
+async fn follower_progress_advances_its_pin() {
     let pair = Pair::new().await;
     let pin = pair.network.pins.pin(2, 3);
     let mut client = pair.appends().await;
@@ -484,7 +483,7 @@ async fn send_snapshot(pair: &Pair) -> StreamingError<Types> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_checkpoint_is_made_for_a_peer_that_is_not_there_and_no_failure_is_repeated_at_once() {
+async fn unreachable_peer_gets_no_checkpoint() {
     let mut pair = Pair::new().await;
     let error = send_snapshot(&pair).await;
     assert!(matches!(error, StreamingError::Unreachable(_)), "{error}");
@@ -516,7 +515,7 @@ async fn no_checkpoint_is_made_for_a_peer_that_is_not_there_and_no_failure_is_re
 /// The pause between two tries is in the stream: who has left its peers asks for it first, or its
 /// threads would do nothing but try.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_left_its_peers_tries_at_openrafts_pace() {
+async fn closed_network_delays_append_failures() {
     let pair = Pair::new().await;
     pair.network.peers.set_closed(true);
     for mut client in [pair.appends().await, pair.heartbeats().await] {

@@ -274,13 +274,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_entries_are_on_their_way_to_near_voters_and_many_to_far_ones() {
+    fn entries_in_flight_grow_with_round_trip() {
         let entries = |round_trip| WINDOW / share_of_one(Duration::from_millis(round_trip), 1);
         assert_eq!([0, 1, 8, 100, 5_000].map(entries), [4, 4, 4, 50, 256]);
     }
 
     #[test]
-    fn large_entries_are_on_their_way_up_to_the_windows_bytes() {
+    fn window_bytes_limit_large_entries_in_flight() {
         let entries = |bytes| WINDOW / share_of_bytes(bytes);
         assert_eq!(
             [1 << 20, 4 << 20, 16 << 20, 1 << 30].map(entries),

@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_sets_out_together_waits_as_long_as_its_most_patient_caller() {
+    async fn batch_uses_the_longest_caller_timeout() {
         let (commands, mut waiting) = CommandQueue::new();
         let one = || vec![Command::default()];
         let wait = |seconds| commands.outcomes_of(one(), Duration::from_secs(seconds));
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_caller_has_the_outcomes_of_his_own_commands() {
+    async fn each_caller_gets_its_own_outcomes() {
         let (commands, mut waiting) = CommandQueue::new();
         let patience = Duration::from_secs(60);
         let ask = |count| commands.outcomes_of(vec![Command::default(); count], patience);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_not_taken_in_time_never_sets_out() {
+    async fn expired_commands_are_never_proposed() {
         let (commands, mut waiting) = CommandQueue::new();
         let outcomes = commands.outcomes_of(vec![Command::default(); 2], Duration::from_millis(1));
         let not_taken = [WriteError::DeadlineBefore, WriteError::DeadlineBefore];

@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_asks_counts_unless_it_has_voted_for_somebody_newer() {
+    fn requesting_voter_counts_unless_in_newer_term() {
         let alone = agreed(&[1, 2, 3], &[1]);
         assert!(!alone.is_quorum(None));
         assert!(alone.is_quorum(word(2, 4)));
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn of_five_it_is_one_of_those_that_are_needed() {
+    fn requester_adds_one_vote_among_five() {
         assert!(!agreed(&[1, 2, 3, 4, 5], &[1]).is_quorum(word(2, 4)));
         assert!(agreed(&[1, 2, 3, 4, 5], &[1, 3]).is_quorum(word(2, 4)));
     }

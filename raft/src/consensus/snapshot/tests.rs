@@ -47,7 +47,7 @@ async fn a_snapshot_for_which_the_disk_has_no_room_is_refused() {
 }
 
 #[tokio::test]
-async fn so_many_snapshots_are_received_at_a_time_and_no_more() {
+async fn concurrent_snapshot_receives_are_limited() {
     let home = tempfile::tempdir().expect("a directory");
     let (sender, _state) = sender(home.path());
     let mut turns: Vec<_> = (0..AT_A_TIME)
@@ -85,7 +85,7 @@ async fn nothing_left(scratch: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_checkpoint_whose_transfer_was_cancelled_leaves_nothing_behind() {
+async fn cancelled_transfer_removes_its_checkpoint() {
     let home = tempfile::tempdir().expect("a directory");
     let (sender, state) = sender(home.path());
     for _ in 0..20 {
@@ -104,7 +104,7 @@ async fn a_checkpoint_whose_transfer_was_cancelled_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_received_snapshot_that_is_not_installed_goes() {
+async fn uninstalled_snapshot_is_deleted() {
     let home = tempfile::tempdir().expect("a directory");
     let (sender, _state) = sender(home.path());
     let scratch = sender.scratch("receive");

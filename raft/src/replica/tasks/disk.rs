@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn values_go_on_where_a_quorum_has_room_and_nobody_is_over_its_limit() {
+    fn values_need_quorum_space_and_no_exceeded_quota() {
         for (disks, taken) in [
             (&[HasRoom][..], true),
             (&[Full], false),

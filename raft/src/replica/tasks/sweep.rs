@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_many_keys_that_expire_in_one_instant_each_is_seen_once() {
+    fn keys_expiring_together_are_swept_once() {
         let key = |n: usize| Key::new(format!("k{n:04}")).unwrap();
         for count in [0, 1, SWEEP_BATCH, 3 * SWEEP_BATCH + 1] {
             let index: Vec<_> = (0..count).map(|n| (7, key(n))).collect();

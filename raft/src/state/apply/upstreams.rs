@@ -71,7 +71,7 @@ mod tests {
     use crate::state::tests::{applied, empty};
 
     #[tokio::test]
-    async fn only_what_is_not_simply_asked_is_remembered() {
+    async fn only_paused_or_tripped_upstreams_are_stored() {
         let state = empty();
         let breaker = |upstream: &str, open_ms| {
             Op::SetBreaker(SetBreaker {

@@ -528,7 +528,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_packed_is_there(record in record(), key in proptest::collection::vec(any::<u8>(), 1..200),
+        fn packed_entry_round_trips(record in record(), key in proptest::collection::vec(any::<u8>(), 1..200),
                                    value in proptest::collection::vec(any::<u8>(), 0..700), has_own_hash: bool) {
             let record = if has_own_hash { EntryRecord { content_hash: content_hash(&value), size_bytes: value.len() as u64, ..record } } else { record };
             let entry = Entry::new(&key, &record, &value);

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_that_was_put_in_is_found_and_few_others_are() {
+    fn filter_finds_inserted_keys_and_few_others() {
         const KEYS: u64 = 100_000;
         let hasher = RandomState::new();
         let filters = Filters::new(KEYS * 10 / 8);
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worn_filter_is_rebuilt_and_what_comes_meanwhile_is_in_the_new_one() {
+    fn rebuilt_filter_includes_concurrent_inserts() {
         let hasher = RandomState::new();
         let hash = |key: u64| hasher.hash_one(key);
         let filters = Filters::new(1_024);
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rebuild_that_was_broken_off_changes_nothing() {
+    fn aborted_rebuild_keeps_the_old_filter() {
         let hasher = RandomState::new();
         let filters = Filters::new(1_024);
         filters.insert(hasher.hash_one(1));
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_of_too_many_keys_is_not_read_again_and_again() {
+    fn overfull_filter_is_not_rebuilt_repeatedly() {
         let hasher = RandomState::new();
         let filters = Filters::new(1_024);
         (0..10_000).for_each(|key| filters.insert(hasher.hash_one(key)));

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_seen_lately_comes_back_into_main() {
+    fn ghost_hit_enters_the_main_queue() {
         let mut segment = Segment::default();
         segment.insert("a");
         segment.insert("b");
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ghost_holds_no_more_keys_than_the_segment_and_forgets_the_old_ones() {
+    fn ghost_queue_is_bounded_and_forgets_oldest() {
         let mut segment = Segment::default();
         for i in 0..20 * GHOST_MIN {
             segment.insert(&format!("key{i}"));
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_deleted_and_set_for_ever_leaves_nothing_behind_and_still_goes() {
+    fn delete_and_set_churn_leaks_no_tokens() {
         let mut segment = Segment::default();
         segment.insert("b");
         for _ in 0..1_000 {

@@ -334,7 +334,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_holds_what_a_map_would(steps in proptest::collection::vec((any::<u8>(), 0..3u8), 0..2_000), is_poor: bool) {
+        fn table_matches_a_map_model(steps in proptest::collection::vec((any::<u8>(), 0..3u8), 0..2_000), is_poor: bool) {
             let hasher = RandomState::new();
             // Of a poor hash many keys have the same, and nearly all places are passed by a probe.
             let token_of = |key: &[u8]| if is_poor { KeyToken::of(u64::from(key[0] % 3) << 33) } else { KeyToken::of(hasher.hash_one(key)) };
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_are_counted_up_to_a_few_and_looks_are_not() {
+    fn read_frequency_saturates_and_ignores_peeks() {
         let (table, token) = (Table::default(), KeyToken::of(7 << 32));
         table.insert(entry(1, 1), QueueKind::Small, |_| token);
         let frequency = || {

@@ -80,7 +80,7 @@ fn absent_is_certain_only_after_loading() {
 }
 
 #[test]
-fn loading_never_goes_back_behind_apply() {
+fn load_never_overwrites_applied_changes() {
     let memory = Memory::with_room(UNBOUNDED, FILTER_BYTES);
     let other = of_another_stripe(&memory, &[key(1), key(2)]);
     let tickets = [&key(1), &key(2), &other].map(|key| memory.ticket(key));
@@ -106,7 +106,7 @@ fn loading_never_goes_back_behind_apply() {
 }
 
 #[test]
-fn loading_fills_without_evicting_and_remembers_what_found_no_room() {
+fn load_records_overflow_instead_of_evicting() {
     let memory = with_room(2, 10);
     let outcomes =
         [100, 101, 102].map(|n| memory.load(memory.ticket(&key(n)), entry(&key(n), 1, 10)));
@@ -136,7 +136,7 @@ fn a_miss_for_an_absent_key_needs_no_disk_after_evictions() {
 }
 
 #[test]
-fn a_filter_worn_out_by_keys_that_are_gone_is_renewed_from_the_store() {
+fn saturated_filter_is_rebuilt_from_the_store() {
     let memory = loaded(Memory::with_room(room_of(10, 10), 256));
     for n in 0..2_000 {
         memory.apply([set(n, 1, 10)]);
@@ -189,7 +189,7 @@ fn a_fill_loses_to_an_eviction_since_its_ticket() {
 }
 
 #[test]
-fn what_was_evicted_is_not_absent() {
+fn evicted_key_is_not_reported_absent() {
     let memory = loaded(with_room(2, 10));
     memory.apply([set(100, 1, 10), set(101, 2, 10)]);
     assert!(is_absent(&memory, &key(102)));
@@ -270,7 +270,7 @@ fn a_key_rewritten_for_ever_leaves_nothing_behind() {
 }
 
 #[test]
-fn overwriting_a_key_keeps_its_standing() {
+fn overwrite_keeps_read_frequency() {
     let memory = with_room(3, 10);
     memory.apply((100..103).map(|n| set(n, 1, 10)));
     (0..2).for_each(|_| drop(memory.get(&key(100))));
@@ -280,7 +280,7 @@ fn overwriting_a_key_keeps_its_standing() {
 }
 
 #[test]
-fn a_scan_of_keys_read_once_does_not_evict_what_is_read_repeatedly() {
+fn scan_does_not_evict_hot_keys() {
     let memory = with_room(100, 10);
     memory.apply((100..150).map(|n| set(n, 1, 10)));
     for n in 200..10_000 {
@@ -311,7 +311,7 @@ fn peek_does_not_keep_a_key() {
 }
 
 #[test]
-fn segments_stay_of_a_size_under_eviction() {
+fn segments_stay_balanced_under_eviction() {
     let memory = Memory::with_room(4 * SEGMENT_BYTES, FILTER_BYTES);
     memory.apply((0..60_000).map(|n| set(n, 1, 1_000)));
     let sizes: Vec<u64> = memory
@@ -438,14 +438,14 @@ fn compare(memory: &Memory, store: &HashMap<usize, Entry>) {
 
 proptest! {
     #[test]
-    fn with_room_for_all_memory_is_the_state(steps in prop::collection::vec(step(), 0..200)) {
+    fn unbounded_memory_mirrors_the_state(steps in prop::collection::vec(step(), 0..200)) {
         let memory = loaded(Memory::with_room(UNBOUNDED, FILTER_BYTES));
         play(&memory, steps);
         prop_assert!((0..12).all(|n| !matches!(memory.peek(&key(n)), Lookup::Unknown(_))));
     }
 
     #[test]
-    fn with_little_room_memory_never_lies(steps in prop::collection::vec(step(), 0..300), room in 2_000..12_000u64) {
+    fn bounded_memory_never_contradicts_the_state(steps in prop::collection::vec(step(), 0..300), room in 2_000..12_000u64) {
         play(&Memory::with_room(room, 32), steps);
     }
 }
@@ -585,8 +585,7 @@ fn readers_never_see_a_key_go_back_while_it_is_applied_filled_and_evicted() {
 }
 
 #[test]
-fn readers_never_take_a_stored_key_for_absent_while_it_is_loaded_evicted_filled_and_the_filter_renewed()
- {
+fn stored_key_is_never_absent_under_concurrency() {
     const STORED: std::ops::Range<usize> = 100..130;
     // A filter of one block, so that it is worn all the time.
     let memories: Vec<Memory> = (0..200)

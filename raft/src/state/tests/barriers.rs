@@ -141,7 +141,7 @@ fn is_fenced(outcome: &Option<peer::outcome::Result>) -> bool {
 }
 
 #[tokio::test]
-async fn what_is_in_the_scope_is_stale_or_gone_at_once_and_nothing_else_is() {
+async fn barrier_affects_exactly_its_scope_immediately() {
     for (scope, covered) in [
         (Scope::All, vec!["a", "ab", "b", "c"]),
         (prefix("a"), vec!["a", "ab"]),
@@ -189,7 +189,7 @@ async fn what_is_in_the_scope_is_stale_or_gone_at_once_and_nothing_else_is() {
 }
 
 #[tokio::test]
-async fn it_survives_a_restart() {
+async fn barriers_survive_a_restart() {
     let stores = Stores::memory();
     let state = State::open(&stores, 0, 1 << 20).unwrap();
     applied(&state, 1, 1_000, set("a", &["t"]));
@@ -207,7 +207,7 @@ async fn it_survives_a_restart() {
 
 /// A log entry may be a megabyte, and a barrier lives for minutes.
 #[tokio::test]
-async fn nothing_that_is_kept_holds_on_to_a_log_entry() {
+async fn state_does_not_retain_log_entry_buffers() {
     let state = empty();
     let ops = vec![
         set("a", &["t"]),
@@ -228,7 +228,7 @@ async fn nothing_that_is_kept_holds_on_to_a_log_entry() {
 
 /// Before the leader comes to settle anything.
 #[tokio::test]
-async fn what_ran_out_after_an_invalidate_does_not_come_back_by_the_next() {
+async fn second_invalidate_does_not_revive_expired_entry() {
     for scope in [Scope::All, prefix("a"), tag("t")] {
         let state = empty();
         applied(&state, 1, 1_000, set("a", &["t"]));
@@ -254,7 +254,7 @@ async fn what_ran_out_after_an_invalidate_does_not_come_back_by_the_next() {
 
 /// A barrier on the key itself fences it for as long.
 #[tokio::test]
-async fn only_what_its_tags_deleted_leaves_a_tombstone() {
+async fn only_tag_deletes_leave_tombstones() {
     let state = empty();
     applied(&state, 1, 1_000, set("a", &["t"]));
     applied(&state, 1, 1_000, set("b", &["t"]));
@@ -271,7 +271,7 @@ async fn only_what_its_tags_deleted_leaves_a_tombstone() {
 
 /// The tags of the old value count as those of the new one do, also where the old one is gone.
 #[tokio::test]
-async fn a_fetch_that_began_before_it_is_not_stored() {
+async fn barrier_fences_earlier_fetches() {
     for (scope, tags) in [
         (Scope::All, &[][..]),
         (prefix("a"), &[]),
@@ -307,7 +307,7 @@ async fn a_fetch_that_began_before_it_is_not_stored() {
 }
 
 #[tokio::test]
-async fn conditions_are_judged_by_what_is_left() {
+async fn conditions_see_the_effect_of_barriers() {
     let state = empty();
     applied(&state, 1, 1_000, set("a", &[]));
     applied(&state, 1, 2_000, delete(prefix("a")));
@@ -336,7 +336,7 @@ async fn conditions_are_judged_by_what_is_left() {
 }
 
 #[tokio::test]
-async fn what_is_settled_is_due_and_what_is_deleted_is_gone_from_the_store() {
+async fn settling_schedules_refreshes_and_removes_deleted_entries() {
     let state = empty();
     applied(&state, 1, 1_000, fetched("a", &["t"], 0));
     applied(&state, 1, 1_000, set("b", &["u"]));
@@ -358,7 +358,7 @@ async fn what_is_settled_is_due_and_what_is_deleted_is_gone_from_the_store() {
 }
 
 #[tokio::test]
-async fn it_is_retired_once_it_is_older_than_any_fetch_and_only_then() {
+async fn barrier_retires_only_after_outliving_fetches() {
     let state = empty();
     applied(
         &state,
@@ -399,7 +399,7 @@ async fn it_is_retired_once_it_is_older_than_any_fetch_and_only_then() {
 }
 
 #[tokio::test]
-async fn they_are_bounded_and_one_that_is_refused_may_be_asked_for_again() {
+async fn barrier_limit_rejects_with_a_retryable_error() {
     let state = empty();
     let nth = |n: usize| Scope::prefix(format!("p{n}")).unwrap();
     let last = PREFIX_BARRIERS_MAX - 1;
@@ -699,7 +699,7 @@ fn remembered(mut steps: Vec<Step>) -> Vec<Step> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
     #[test]
-    fn they_do_to_each_entry_what_each_command_would(steps in proptest::collection::vec(step(), 1..30), cut in 1..6usize) {
+    fn barriers_match_a_per_entry_model(steps in proptest::collection::vec(step(), 1..30), cut in 1..6usize) {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let _entered = runtime.enter();
         let (state, same) = (empty(), empty());

@@ -60,7 +60,7 @@ fn told(state: &State, after: Revision) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn every_revision_is_told_once_and_why() {
+async fn each_revision_is_published_once_with_cause() {
     let state = empty();
     applied(&state, 1, 1_000, set("before"));
     applied(&state, 1, 1_000, tagged("a", "1", &["old", "both"]));
@@ -128,7 +128,7 @@ async fn the_changes_of_one_run_come_in_the_order_of_their_revisions() {
 }
 
 #[tokio::test]
-async fn the_newest_changes_are_kept_and_who_is_further_behind_is_told_so() {
+async fn lagging_reader_gets_a_compacted_error() {
     const KEPT_MIB: usize = 64;
     let state = empty();
     let value = "v".repeat(1 << 20);
@@ -143,7 +143,7 @@ async fn the_newest_changes_are_kept_and_who_is_further_behind_is_told_so() {
 }
 
 #[tokio::test]
-async fn a_repaired_state_passes_over_what_it_has_and_tells_its_followers() {
+async fn repair_skips_applied_entries_and_restarts_feed() {
     let (right, wrong) = (empty(), empty());
     for state in [&right, &wrong] {
         applied(state, 1, 1_000, set("a"));

@@ -90,7 +90,7 @@ fn sum(state: &State) -> (u64, u64) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn it_is_what_the_records_say_whatever_the_runs(commands in proptest::collection::vec((op(), 1..4u64, 1..20u64, 1..12u64), 1..60), cut in 1..9usize) {
+    fn incremental_hash_matches_records_for_any_batching(commands in proptest::collection::vec((op(), 1..4u64, 1..20u64, 1..12u64), 1..60), cut in 1..9usize) {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let _entered = runtime.enter();
         let (one, other) = (empty(), empty());
@@ -106,7 +106,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn another_state_has_another_hash_at_the_index_where_all_are_compared() {
+async fn hash_depends_only_on_current_state() {
     let log = |value: &'static str| {
         let set = |n: u64| {
             let op = peer::command::Op::Set(peer::Set {

@@ -99,7 +99,7 @@ fn key() -> Key {
 }
 
 #[tokio::test]
-async fn one_wins_and_keeps_it_until_the_value_is_there() {
+async fn lease_is_exclusive_until_completed() {
     let state = empty();
     won(11_000)(applied(&state, 1, 1_000, acquire(7)));
     let held = applied(&state, 1, 1_100, acquire(8));
@@ -123,7 +123,7 @@ async fn one_wins_and_keeps_it_until_the_value_is_there() {
 }
 
 #[tokio::test]
-async fn nobody_is_to_make_what_is_not_due() {
+async fn lease_is_granted_only_when_due() {
     let state = empty();
     applied(&state, 1, 1_000, set());
     for (stamp_ms, is_due) in [(1_000, false), (1_799, false), (1_800, true)] {
@@ -138,7 +138,7 @@ async fn nobody_is_to_make_what_is_not_due() {
 }
 
 #[tokio::test]
-async fn whatever_changes_the_key_voids_its_lease() {
+async fn any_key_change_voids_its_lease() {
     use peer::scope::Of;
     let scopes = [Of::Tag("t".into()), Of::Prefix("k".into()), Of::All(true)];
     let barriers = scopes
@@ -185,7 +185,7 @@ async fn a_reader_sees_that_a_lease_is_void() {
 }
 
 #[tokio::test]
-async fn one_that_ran_out_goes_to_the_next() {
+async fn expired_lease_passes_to_next_caller() {
     let state = empty();
     applied(&state, 1, 1_000, acquire(7));
     assert!(matches!(
@@ -219,7 +219,7 @@ async fn one_that_ran_out_goes_to_the_next() {
 }
 
 #[tokio::test]
-async fn an_abandoned_one_goes_to_the_next_and_after_a_failure_a_little_later() {
+async fn abandoned_lease_passes_on_after_any_backoff() {
     let state = empty();
     applied(&state, 1, 1_000, set());
     applied(&state, 1, 5_000, acquire(7));
@@ -248,7 +248,7 @@ async fn an_abandoned_one_goes_to_the_next_and_after_a_failure_a_little_later() 
 }
 
 #[tokio::test]
-async fn a_restart_knows_who_has_it() {
+async fn lease_survives_a_restart() {
     let stores = Stores::memory();
     let state = State::open(&stores, 0, 1 << 20).unwrap();
     applied(&state, 1, 1_000, acquire(7));
@@ -267,7 +267,7 @@ async fn a_restart_knows_who_has_it() {
 
 /// A retry is told what became of the first try, though the lease is gone by then.
 #[tokio::test]
-async fn a_value_is_taken_once() {
+async fn retried_completion_is_applied_once() {
     let state = empty();
     applied(&state, 1, 1_000, acquire(7));
     let mut outcomes = Vec::new();
@@ -330,7 +330,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     /// Beside a model that knows only who has the lease, and until when.
     #[test]
-    fn at_most_one_has_it_and_only_his_value_is_stored(steps in proptest::collection::vec((step(), 0..6_000u64), 1..60)) {
+    fn only_the_single_lease_holder_can_store(steps in proptest::collection::vec((step(), 0..6_000u64), 1..60)) {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let _entered = runtime.enter();
         let state = empty();

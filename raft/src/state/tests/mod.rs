@@ -60,7 +60,7 @@ pub(super) fn empty() -> Arc<State> {
 
 /// Its leader led in another term: somebody else may have fetched since, and known better.
 #[tokio::test]
-async fn what_was_fetched_in_another_term_is_not_stored() {
+async fn fetch_from_another_term_is_fenced() {
     let state = empty();
     let commit = |term| {
         let fetched = peer::Fetched {
@@ -100,7 +100,7 @@ async fn opened(stores: &Stores) -> Arc<State> {
 }
 
 #[tokio::test]
-async fn a_restart_goes_on_holding_a_state_that_is_not_the_majoritys() {
+async fn divergence_hold_survives_a_restart() {
     let stores = Stores::memory();
     let state = State::open(&stores, 0, 1 << 20).unwrap();
     assert!(!state.is_held());
@@ -134,7 +134,7 @@ async fn a_state_above_the_feature_levels_of_this_version_is_not_opened() {
 
 /// It took its place between the two: the mark was not meant for it.
 #[tokio::test]
-async fn a_state_that_takes_the_place_of_a_diverged_one_is_not_marked() {
+async fn replacement_state_is_not_marked_diverged() {
     let stores = Stores::memory();
     let state = State::open(&stores, 0, 1 << 20).unwrap();
     let diverged = state.generation();
@@ -147,7 +147,7 @@ async fn a_state_that_takes_the_place_of_a_diverged_one_is_not_marked() {
 
 /// What the broom saw, and no newer value of the same key.
 #[tokio::test]
-async fn a_sweep_removes_what_it_was_meant_for() {
+async fn sweep_spares_a_newer_value() {
     let state = empty();
     let set = peer::Set {
         key: "k".into(),

@@ -139,7 +139,7 @@ async fn reads_of_a_stored_entry_count_as_hits_or_misses_of_memory() {
 }
 
 #[tokio::test]
-async fn a_scan_goes_on_behind_rows_that_have_gone_since() {
+async fn scan_continues_past_removed_rows() {
     let state = empty();
     counted(&state, 1 << 20, &["a", "b", "c"]);
     let first = state.scan(b"", b"", 2, ScanContent::Values).unwrap();
@@ -198,7 +198,7 @@ fn delete_under(prefix: &'static str) -> peer::command::Op {
 }
 
 #[tokio::test]
-async fn a_scan_passes_what_a_barrier_deleted_without_reading_its_values() {
+async fn scan_skips_barrier_deleted_values_unread() {
     const GONE: usize = 5_000;
     let state = empty();
     for n in 0..GONE {
@@ -236,7 +236,7 @@ async fn a_scan_ends_though_barriers_are_retired_all_the_while() {
 
 /// An entry says more than what its key's tombstone could.
 #[tokio::test]
-async fn a_fetched_value_takes_the_place_of_an_entry_without_a_look_for_its_tombstone() {
+async fn fetch_over_an_entry_skips_tombstone_lookup() {
     let state = empty();
     let store = counted(&state, 1 << 20, &[]);
     let fetched = |started| {
@@ -261,7 +261,7 @@ async fn a_fetched_value_takes_the_place_of_an_entry_without_a_look_for_its_tomb
 
 /// Nothing fits into memory: all is on disk.
 #[tokio::test]
-async fn what_operations_go_by_is_read_without_values() {
+async fn apply_reads_records_without_values() {
     let state = empty();
     applied(&state, 1, 1_000, set("a"));
     let store = counted(&state, 1, &[]);
@@ -332,7 +332,7 @@ async fn a_miss_for_an_absent_key_reads_no_disk_after_evictions_and_a_restart() 
 }
 
 #[tokio::test]
-async fn keys_that_came_and_went_do_not_make_misses_go_to_the_disk_for_ever() {
+async fn key_churn_keeps_misses_off_the_disk() {
     let state = empty();
     let store = counted(&state, 1 << 15, &[]);
     state.load_memory();
@@ -353,7 +353,7 @@ async fn keys_that_came_and_went_do_not_make_misses_go_to_the_disk_for_ever() {
 }
 
 #[tokio::test]
-async fn many_commands_are_applied_in_batches_and_a_clients_head_is_written_once_in_each() {
+async fn apply_writes_client_head_once_per_batch() {
     const ENTRIES: u64 = 10;
     const COMMANDS: u64 = 1_000;
     let state = empty();
@@ -401,7 +401,7 @@ async fn many_commands_are_applied_in_batches_and_a_clients_head_is_written_once
 
 proptest! {
     #[test]
-    fn nothing_lies_between_a_key_and_what_comes_after(a in proptest::collection::vec(any::<u8>(), 1..8), b in proptest::collection::vec(any::<u8>(), 1..8)) {
+    fn after_returns_the_immediate_successor_key(a in proptest::collection::vec(any::<u8>(), 1..8), b in proptest::collection::vec(any::<u8>(), 1..8)) {
         prop_assert_eq!(b > a, b.as_slice() >= &after(&a)[..]);
     }
 }

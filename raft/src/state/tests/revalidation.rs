@@ -83,7 +83,7 @@ fn sweep(changed: Revision) -> Op {
 }
 
 #[tokio::test]
-async fn its_times_begin_again_and_nothing_else_changes() {
+async fn revalidation_renews_only_the_lifetime() {
     let state = empty();
     applied(&state, 1, 1_000, fetched(0, "v"));
     let failure = peer::FetchFailed {
@@ -126,7 +126,7 @@ async fn its_times_begin_again_and_nothing_else_changes() {
 }
 
 #[tokio::test]
-async fn what_changed_or_went_meanwhile_is_not_revalidated() {
+async fn changed_or_deleted_entry_is_not_revalidated() {
     let state = empty();
     let fenced = |outcome| matches!(outcome, Some(peer::outcome::Result::Fenced(_)));
     assert!(fenced(applied(
@@ -173,7 +173,7 @@ async fn what_changed_or_went_meanwhile_is_not_revalidated() {
 }
 
 #[tokio::test]
-async fn what_is_kept_after_its_end_comes_back_and_goes_once_it_is_kept_no_more() {
+async fn expired_entry_can_be_revalidated_until_swept() {
     let state = empty();
     applied(&state, 1, 1_000, fetched(0, "v"));
     // Fresh until 2,000, stale until 2,500, kept until 12,500.
@@ -223,7 +223,7 @@ async fn the_log_and_the_batch_hold_no_value() {
 }
 
 #[tokio::test]
-async fn that_there_is_none_is_no_value_for_those_who_name_conditions() {
+async fn negative_entry_counts_as_absent_for_conditions() {
     let state = empty();
     let none = || {
         let not_found = peer::NotFound {
@@ -262,7 +262,7 @@ async fn that_there_is_none_is_no_value_for_those_who_name_conditions() {
 
 /// The clocks may have been put forward, so that what fences was kept for a moment only.
 #[tokio::test]
-async fn a_fetch_that_outlives_what_fences_it_is_not_stored() {
+async fn fetch_stays_fenced_after_tombstone_sweep() {
     const HOUR: u64 = 3_600_000;
     let fenced = |outcome| matches!(outcome, Some(peer::outcome::Result::Fenced(_)));
     let swept = |changed| {

@@ -48,7 +48,7 @@ fn done(revision: Revision, existed: bool) -> Option<outcome::Result> {
 }
 
 #[tokio::test]
-async fn it_gives_new_times_and_leaves_version_age_and_tags() {
+async fn touch_changes_only_the_lifetime() {
     let state = empty();
     applied(&state, 1, 1_000, set("v"));
     let before = record(&state).unwrap();
@@ -72,7 +72,7 @@ async fn it_gives_new_times_and_leaves_version_age_and_tags() {
 }
 
 #[tokio::test]
-async fn what_is_gone_or_another_version_has_none() {
+async fn touch_skips_missing_or_mismatched_entries() {
     let state = empty();
     assert_eq!(
         applied(&state, 1, 1_000, touch(5_000, None)),

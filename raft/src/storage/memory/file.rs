@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read() {
+    fn written_tables_read_back() {
         let (_home, dir) = written();
         let tables = read(&dir).unwrap();
         assert_eq!(

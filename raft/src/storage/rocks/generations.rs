@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_pointed_to_is_removed() {
+    fn unreferenced_generations_are_removed() {
         for (pointer, kept, gone) in [("7\n", "7", "8"), ("8\n", "8", "7")] {
             let root = holding(&[7, 8]);
             fs::write(root.path().join(POINTER), pointer).unwrap();
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn an_adopted_directory_counts_once_it_is_pointed_to() {
+    fn adopted_generation_activates_with_the_pointer() {
         let root = holding(&[]);
         let (generations, current) = Generations::open(root.path().join("state")).unwrap();
         fs::create_dir(generations.path(current)).unwrap();

@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_holds_less_than_it_acknowledged_is_told_and_stays_told_until_it_is_made_good() {
+    fn lost_writes_are_reported_until_cleared() {
         let home = tempfile::tempdir().unwrap();
         let mut synced = created(home.path());
         let vote = Bytes::from_static(b"a vote");

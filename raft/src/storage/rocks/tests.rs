@@ -156,7 +156,7 @@ fn a_flipped_bit_in_the_last_records_of_the_log_is_damage() {
 }
 
 #[test]
-fn a_log_that_lost_what_it_had_acknowledged_says_so_and_has_its_vote_again() {
+fn truncated_log_reports_loss_and_restores_vote() {
     let home = tempfile::tempdir().unwrap();
     let disk_before = disk(home.path());
     let log = disk_before.open_log().unwrap();
@@ -190,7 +190,7 @@ fn a_log_that_lost_what_it_had_acknowledged_says_so_and_has_its_vote_again() {
 }
 
 #[test]
-fn what_was_never_synced_is_not_missed() {
+fn unsynced_tail_is_not_reported_lost() {
     let home = tempfile::tempdir().unwrap();
     let disk_before = disk(home.path());
     let log = disk_before.open_log().unwrap();
@@ -289,7 +289,7 @@ fn interrupted_migration_completes_and_guards_the_old_entries() {
 }
 
 #[test]
-fn a_log_whose_files_are_gone_has_lost_them() {
+fn missing_log_files_are_reported_lost() {
     let home = tempfile::tempdir().unwrap();
     let log = disk(home.path()).open_log().unwrap();
     put_log(&*log, 1, 50, 300);
@@ -305,7 +305,7 @@ fn a_log_whose_files_are_gone_has_lost_them() {
 }
 
 #[test]
-fn a_damaged_state_does_not_open_or_says_so_when_it_is_read() {
+fn damaged_state_fails_on_open_or_read() {
     let home = tempfile::tempdir().unwrap();
     let state = disk(home.path()).open_state(0).unwrap();
     put_everywhere(&*state, "value");
@@ -567,7 +567,7 @@ fn a_store_that_failed_to_write_refuses_everything() {
 }
 
 #[test]
-fn the_version_said_is_the_one_linked() {
+fn reported_version_matches_linked_rocksdb() {
     let lock = include_str!("../../../../Cargo.lock");
     let package = lock
         .split("[[package]]")

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_anywhere_is_torn() {
+    fn truncation_at_any_offset_is_torn() {
         let (good, at) = two();
         for end in at + 1..good.len() {
             let cut = &good[..end];
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_file_is_cut_back_to_what_is_whole() {
+    fn torn_file_truncates_to_last_whole_record() {
         let (good, at) = two();
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("000001.log");

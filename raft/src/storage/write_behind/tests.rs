@@ -18,7 +18,7 @@ fn put(family: Family, key: impl AsRef<[u8]>, bytes: usize) -> StateBatch {
 }
 
 #[test]
-fn a_batch_that_is_taken_at_once_leaves_the_engine_to_the_next_one_however_large_it_is() {
+fn inline_batch_defers_the_engine_write() {
     let engine = MemoryDisk::default().open_state(0).unwrap();
     let behind = WriteBehind::new(engine.clone(), budget(usize::MAX));
     let engine_has_it_after = |batch| {
