@@ -154,7 +154,7 @@ fn the_linter_finds_nothing() {
 }
 
 #[test]
-fn a_change_of_what_is_rendered_is_seen() {
+fn rendering_matches_the_golden_files() {
     let directory = at(CASES).join("golden");
     let file = |name: &str| directory.join(format!("{name}.yaml"));
     if writes() {

@@ -276,7 +276,7 @@ fn our_programs_take_the_arguments_of_their_containers() {
 
 /// holdfastd says itself what that is.
 #[test]
-fn only_what_needs_a_restart_restarts_the_nodes() {
+fn only_restart_settings_roll_the_pods() {
     let source = read("node/src/config/mod.rs");
     let (_, restarts) = source.split_once("fn needs_restart_for").unwrap();
     let (restarts, _) = restarts.split_once("\n    }\n").unwrap();

@@ -96,7 +96,7 @@ fn selectors_find_nodes_and_nothing_else() {
 
 /// Kubernetes refuses an upgrade that would change them.
 #[test]
-fn what_can_never_change_has_no_version() {
+fn immutable_labels_carry_no_version() {
     for set in RENDERED.iter().flat_map(|all| all.of("StatefulSet")) {
         for claim in list(&set["spec"]["volumeClaimTemplates"]) {
             assert_eq!(keys(&claim["metadata"]["labels"]), OF_A_RELEASE);
@@ -108,7 +108,7 @@ fn what_can_never_change_has_no_version() {
 }
 
 #[test]
-fn pods_may_do_little_and_say_which_image_they_are() {
+fn pods_are_unprivileged_and_images_pinned() {
     for rendered in RENDERED.iter() {
         for pod in pods(rendered) {
             let (name, spec, container) = (pod.name(), pod.spec, pod.container());
@@ -143,7 +143,7 @@ fn pods_may_do_little_and_say_which_image_they_are() {
 }
 
 #[test]
-fn every_port_has_a_name_and_a_use_and_every_mount_a_volume() {
+fn every_port_and_mount_is_wired_up() {
     for rendered in RENDERED.iter() {
         for pod in pods(rendered) {
             let (container, name) = (pod.container(), pod.name());

@@ -77,7 +77,7 @@ fn the_lines_that_an_install_prints_work() {
 }
 
 #[test]
-fn a_missing_secret_is_said_at_install() {
+fn install_notes_report_missing_secrets() {
     let secret =
         json!({"kind": "Secret", "metadata": {"name": "cache-tokens"}, "data": {"jobs": "eA=="}});
     let notes = notes(&ApiServer::start(vec![secret]), "secrets");

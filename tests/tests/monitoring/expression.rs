@@ -86,7 +86,7 @@ fn after_closing(text: &str, closing: char) -> &str {
 }
 
 #[test]
-fn series_are_told_from_functions_labels_and_strings() {
+fn series_names_are_extracted_from_promql() {
     for (expression, expected) in [
         ("up", &["up"][..]),
         (

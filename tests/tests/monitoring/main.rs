@@ -65,7 +65,7 @@ fn alerts_fire_when_they_should_and_not_otherwise() -> anyhow::Result<()> {
 /// Each alert has a case in which it fires and one in which it does not, and says with the labels
 /// that it then has what is wrong and what to do.
 #[test]
-fn every_alert_is_tried_and_says_what_to_do() -> anyhow::Result<()> {
+fn every_alert_has_tests_and_annotations() -> anyhow::Result<()> {
     let tests = yaml("rules.test.yaml")?;
     let mut quiet = BTreeSet::new();
     // The labels that all of an alert's cases have.
@@ -156,7 +156,7 @@ fn prometheus_understands_every_panel() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_rules_and_dashboards_name_is_in_the_metrics_of_a_cluster() -> anyhow::Result<()> {
+async fn rules_and_dashboards_use_existing_metrics() -> anyhow::Result<()> {
     let rules = rules()?;
     let mut named: Vec<(String, String)> = Vec::new();
     for rule in &rules {
