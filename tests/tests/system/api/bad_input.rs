@@ -139,7 +139,7 @@ async fn position(cluster: &Cluster, node: usize) -> anyhow::Result<(u64, Option
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mistake_is_told_by_its_field_and_changes_nothing() -> anyhow::Result<()> {
+async fn invalid_request_names_field_and_changes_nothing() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
     let (leader, follower) = (cluster.leader().await?, cluster.follower().await?);
     cluster.client(leader).set("k", "kept").await?;
@@ -402,7 +402,7 @@ async fn a_forged_token_is_not_believed() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_built_is_refused_by_its_name() -> anyhow::Result<()> {
+async fn unknown_method_is_unimplemented() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
     let cache = &mut cache(&cluster, 0);
     cache
@@ -445,7 +445,7 @@ const METHODS: [&str; 13] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clients_mistake_is_never_internal() -> anyhow::Result<()> {
+async fn malformed_request_is_never_an_internal_error() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
     cluster.client(0).set("k", "kept").await?;
     let before = position(&cluster, 0).await?;
@@ -541,7 +541,7 @@ async fn a_clients_mistake_is_never_internal() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_on_any_port_hurts_nobody() -> anyhow::Result<()> {
+async fn node_survives_garbage_on_every_port() -> anyhow::Result<()> {
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let cluster = in_process().start().await?;
     let node = cluster.leader().await?;

@@ -45,8 +45,7 @@ fn web(cluster: &Cluster) -> Web {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ac01_and_ac02_a_fresh_value_is_a_miss_and_a_token_comes_in_two_forms() -> anyhow::Result<()>
-{
+async fn ac01_and_ac02_bearer_and_basic_tokens_work() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::json("{\"MYKEY\":\"MYVALUE\"}"));
     let cluster = node(&origin, "").await?;
@@ -67,8 +66,7 @@ async fn ac01_and_ac02_a_fresh_value_is_a_miss_and_a_token_comes_in_two_forms() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ac03_a_path_beside_or_below_an_item_is_none_and_who_asks_is_looked_at_first()
--> anyhow::Result<()> {
+async fn ac03_unknown_path_needs_auth_before_404() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     for (more, without_credentials) in [("", 401), ("    public_404: true", 404)] {
         let cluster = node(&origin, more).await?;
@@ -124,7 +122,7 @@ async fn ac06_a_public_item_needs_no_credentials() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ac07_and_ac08_an_upstream_that_fails_is_503_or_what_was_stored() -> anyhow::Result<()> {
+async fn ac07_and_ac08_failure_gives_503_or_stale() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::status(500));
     let cluster = node(&origin, "").await?;

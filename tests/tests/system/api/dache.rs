@@ -20,7 +20,7 @@ async fn node() -> anyhow::Result<(Cluster, Web)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ad01_to_ad03_what_is_set_is_read_and_what_is_deleted_is_404() -> anyhow::Result<()> {
+async fn ad01_to_ad03_set_get_and_delete() -> anyhow::Result<()> {
     let (cluster, web) = node().await?;
     assert_eq!(web.get("/dache/key").await?.status(), 404);
     let set = web.post("/dache/a%2Fkey", "{\"value\": \"värde\"}").await?;
@@ -75,7 +75,7 @@ async fn ad04_an_expiry_is_unix_seconds_and_each_set_replaces_it() -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ad05_what_is_wrong_is_400_and_names_the_field() -> anyhow::Result<()> {
+async fn ad05_invalid_body_returns_400() -> anyhow::Result<()> {
     let (cluster, web) = node().await?;
     for (body, message) in [
         ("{}", "value is required."),
@@ -98,7 +98,7 @@ async fn ad05_what_is_wrong_is_400_and_names_the_field() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ad08_health_passes_and_other_paths_are_none() -> anyhow::Result<()> {
+async fn ad08_health_passes_and_unknown_paths_404() -> anyhow::Result<()> {
     let (cluster, web) = node().await?;
     assert_eq!(
         json(&web.get("/health").await?)?,

@@ -46,7 +46,7 @@ fn says_what_is_stored(error: &Error) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_if_cached_asks_nobody_and_waits_for_nothing() -> anyhow::Result<()> {
+async fn only_if_cached_never_fetches_or_waits() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(counted());
     let cluster = cluster(&origin, "ttl: 1min, stale_while_revalidate: 1min").await?;
@@ -86,7 +86,7 @@ async fn only_if_cached_asks_nobody_and_waits_for_nothing() -> anyhow::Result<()
 /// Beside readers of other keys, who have theirs refreshed: once that was done, nothing follows from
 /// the look any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_look_at_what_is_cached_is_no_read_and_has_nothing_refreshed() -> anyhow::Result<()> {
+async fn only_if_cached_triggers_no_refresh() -> anyhow::Result<()> {
     const MINUTE: Duration = Duration::from_secs(60);
     let origin = Origin::start().await?;
     origin.respond(counted());
@@ -140,7 +140,7 @@ async fn a_look_at_what_is_cached_is_no_read_and_has_nothing_refreshed() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_cache_asks_the_upstream_once_for_all_who_ask_together() -> anyhow::Result<()> {
+async fn concurrent_no_cache_reads_share_a_fetch() -> anyhow::Result<()> {
     let mut origin = Origin::start().await?;
     origin.respond(counted());
     let cluster = cluster(&origin, "ttl: 1h, hard_timeout: 60s").await?;
@@ -200,7 +200,7 @@ async fn no_cache_asks_the_upstream_once_for_all_who_ask_together() -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_value_beyond_max_age_is_fetched_anew_or_not_served() -> anyhow::Result<()> {
+async fn value_beyond_max_age_refetches_or_fails() -> anyhow::Result<()> {
     let mut origin = Origin::start().await?;
     origin.respond(counted());
     let cluster = cluster(&origin, "ttl: 1h").await?;
@@ -233,7 +233,7 @@ async fn a_value_beyond_max_age_is_fetched_anew_or_not_served() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_this_version_is_not_sent_it_again() -> anyhow::Result<()> {
+async fn matching_version_omits_the_value() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
     let client = cluster.client(0);
     let version = client.set("k", "v").await?.version;
@@ -253,8 +253,7 @@ async fn who_has_this_version_is_not_sent_it_again() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_miss_that_does_not_wait_is_given_a_placeholder_and_starts_the_fetch()
--> anyhow::Result<()> {
+async fn async_miss_returns_placeholder_and_starts_fetch() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let gate = Gate::closed();
     origin.respond(counted().after(&gate));
@@ -289,8 +288,7 @@ async fn a_miss_that_does_not_wait_is_given_a_placeholder_and_starts_the_fetch()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_that_does_not_wait_is_told_whether_a_value_comes_and_why_not()
--> anyhow::Result<()> {
+async fn async_miss_reports_the_last_failure() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::status(503));
     let policy = "fetch_on_miss: async, error_ttl: 10min, max_value_bytes: 8B";
@@ -357,8 +355,7 @@ async fn a_reader_that_does_not_wait_is_told_whether_a_value_comes_and_why_not()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_miss_waits_or_not_as_it_is_told_also_where_the_upstream_is_asked_first()
--> anyhow::Result<()> {
+async fn fetch_on_miss_applies_with_network_first() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let gate = Gate::closed();
     origin.respond(counted().after(&gate));
@@ -395,7 +392,7 @@ async fn a_miss_waits_or_not_as_it_is_told_also_where_the_upstream_is_asked_firs
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn network_first_asks_on_every_read_and_falls_back_on_what_is_stored() -> anyhow::Result<()> {
+async fn network_first_falls_back_to_stored_value() -> anyhow::Result<()> {
     let mut origin = Origin::start().await?;
     origin.respond(counted());
     let policy = "ttl: 1h, read: network_first, hard_timeout: 3s";

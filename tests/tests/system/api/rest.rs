@@ -33,8 +33,7 @@ fn is(answer: &Response<Bytes>, status: u16) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_value_comes_back_as_it_was_put_and_is_the_same_through_every_door() -> anyhow::Result<()>
-{
+async fn value_round_trips_across_rest_and_grpc() -> anyhow::Result<()> {
     let cluster = in_process().in_memory().start().await?;
     let client = cluster.client(0);
     for web in [web(&cluster, 0), web(&cluster, 1).http2()] {
@@ -120,7 +119,7 @@ async fn a_version_decides_whether_a_value_is_sent_or_replaced() -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_caller_says_of_caches_is_heeded() -> anyhow::Result<()> {
+async fn request_cache_control_is_honored() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::compute(|_, number| {
         holdfast_tests::origin::Answer::text(number.to_string())
@@ -283,7 +282,7 @@ async fn entries_have_the_shape_that_the_command_line_prints() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_is_server_sent_events_and_goes_on_from_the_last() -> anyhow::Result<()> {
+async fn sse_watch_resumes_from_last_event_id() -> anyhow::Result<()> {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let cluster = cluster("").await?;
     let (web, address) = (web(&cluster, 0), cluster.addresses(0).client);
@@ -342,7 +341,7 @@ async fn a_watch_is_server_sent_events_and_goes_on_from_the_last() -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_wrong_is_said_and_stores_nothing() -> anyhow::Result<()> {
+async fn invalid_request_is_rejected_and_stores_nothing() -> anyhow::Result<()> {
     let cluster = cluster("").await?;
     let web = web(&cluster, 0);
     for (method, path, body, status, field) in [
@@ -403,7 +402,7 @@ async fn what_is_wrong_is_said_and_stores_nothing() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_may_do_what_is_the_same_as_through_grpc() -> anyhow::Result<()> {
+async fn grants_apply_to_rest_requests() -> anyhow::Result<()> {
     let hash = |token: &str| {
         let hash = holdfast_node::access::hash_token(token.as_bytes());
         hash.iter()
@@ -454,7 +453,7 @@ async fn who_may_do_what_is_the_same_as_through_grpc() -> anyhow::Result<()> {
 /// Schemathesis makes requests of what the document says, right and wrong ones, and holds the answers
 /// against it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn its_openapi_document_is_true() -> anyhow::Result<()> {
+async fn api_conforms_to_its_openapi_document() -> anyhow::Result<()> {
     let cluster = cluster("").await?;
     let url = format!("http://{}", cluster.addresses(0).client);
     let mut tested = tool("st");

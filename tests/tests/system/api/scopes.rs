@@ -64,8 +64,7 @@ async fn barriers(cluster: &Cluster, node: usize) -> anyhow::Result<f64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_in_the_scope_is_stale_or_gone_on_every_node_when_the_call_returns()
--> anyhow::Result<()> {
+async fn bulk_change_is_visible_on_every_node() -> anyhow::Result<()> {
     let cluster = in_process().shards(3).start().await?;
     cluster.until_level(3).await?;
     let clients: Vec<Client> = (0..3).map(|node| cluster.client(node)).collect();
@@ -119,7 +118,7 @@ async fn what_is_in_the_scope_is_stale_or_gone_on_every_node_when_the_call_retur
 
 /// Through a restart of all nodes, and after the barrier is forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_outlives_its_barrier_which_goes_once_nothing_needs_it() -> anyhow::Result<()> {
+async fn bulk_change_outlives_its_barrier() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
     cluster.until_level(3).await?;
     let client = cluster.client(1);
@@ -160,7 +159,7 @@ async fn it_outlives_its_barrier_which_goes_once_nothing_needs_it() -> anyhow::R
 
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p1_it_survives_a_kill_of_every_node() -> anyhow::Result<()> {
+async fn p1_bulk_change_survives_killing_every_node() -> anyhow::Result<()> {
     let mut cluster = crate::processes().start().await?;
     cluster.until_level(3).await?;
     fill(&cluster.client(0)).await?;
@@ -180,7 +179,7 @@ async fn p1_it_survives_a_kill_of_every_node() -> anyhow::Result<()> {
 
 /// Though nobody reads them after the Invalidate; what nobody had read stays as it is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_read_is_refreshed_after_an_invalidate_of_its_tag() -> anyhow::Result<()> {
+async fn tag_invalidate_refreshes_read_keys() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::compute(|path, _| Answer::text(path.to_owned())));
     let cluster = crate::cluster(users(&origin, "", ", ttl: 1h, tags: [users]")).await?;
@@ -219,7 +218,7 @@ async fn what_was_read_is_refreshed_after_an_invalidate_of_its_tag() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_the_command_line_it_names_what_it_is_for() -> anyhow::Result<()> {
+async fn cli_targets_tags_and_prefixes() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
     cluster.until_level(3).await?;
     fill(&cluster.client(0)).await?;

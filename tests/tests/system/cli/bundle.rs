@@ -39,7 +39,7 @@ fn files(directory: &Path) -> anyhow::Result<BTreeMap<String, String>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bundle_has_what_helps_and_nothing_secret() -> anyhow::Result<()> {
+async fn bundle_has_diagnostics_but_no_secrets() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("planted-value"));
     let directory = tempfile::tempdir()?;

@@ -247,7 +247,7 @@ fn every_mistake_is_shown_at_once() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_data_directory_that_cannot_be_is_refused_before_a_port_is_taken() -> anyhow::Result<()> {
+fn unusable_data_directory_fails_before_binding_ports() -> anyhow::Result<()> {
     let fixture = Fixture::new()?;
     let ports = fixture.ports()?;
     let listen = format!(

@@ -60,7 +60,7 @@ async fn three_nodes_answer_the_command_line() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_told_to_stop_exits_with_0() -> anyhow::Result<()> {
+async fn graceful_stop_exits_with_0() -> anyhow::Result<()> {
     let mut cluster = processes().start().await?;
     let leader = cluster.leader().await?;
     assert_eq!(cluster.stop_node(leader).await?, Some(0));
@@ -408,7 +408,7 @@ async fn a_normal_start_logs_no_warning_and_no_debug_output() -> anyhow::Result<
 
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dev_keeps_its_data_where_it_is_told_to() -> anyhow::Result<()> {
+async fn dev_persists_data_in_its_data_dir() -> anyhow::Result<()> {
     let installed = Installed::new()?;
     let path = format!("{}:{PATH}", installed.bin().display());
     let port = free_port()?.to_string();
@@ -438,7 +438,7 @@ async fn dev_keeps_its_data_where_it_is_told_to() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_dev_that_is_drained_goes_and_the_others_stay() -> anyhow::Result<()> {
+async fn dev_keeps_running_after_one_node_drains() -> anyhow::Result<()> {
     let installed = Installed::new()?;
     let path = format!("{}:{PATH}", installed.bin().display());
     let first = free_port()?;
@@ -460,7 +460,7 @@ async fn a_node_of_dev_that_is_drained_goes_and_the_others_stay() -> anyhow::Res
 
 /// Whichever node's it is: nobody wants two of three nodes and then an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dev_says_what_is_in_its_way_before_anything_starts() -> anyhow::Result<()> {
+async fn dev_reports_conflicts_before_starting_nodes() -> anyhow::Result<()> {
     let installed = Installed::new()?;
     for above in [0, 11, 22] {
         // Of their own each time: what was taken may be for a moment longer.

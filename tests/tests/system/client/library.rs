@@ -247,7 +247,7 @@ async fn a_near_cache_answers_nothing_older_than_it_claims() -> anyhow::Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_examples_do_what_they_say() -> anyhow::Result<()> {
+async fn examples_run_successfully() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
     let endpoints: Vec<String> = (0..cluster.len())
         .map(|node| cluster.addresses(node).client.to_string())

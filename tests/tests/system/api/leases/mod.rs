@@ -65,7 +65,7 @@ async fn waiting(cluster: &Cluster) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_a_thousand_readers_on_three_nodes_one_makes_the_value() -> anyhow::Result<()> {
+async fn concurrent_readers_load_a_value_once() -> anyhow::Result<()> {
     let cluster = cluster("").await?;
     let clients: Vec<Client> = (0..cluster.len())
         .map(|node| cluster.client(node))
@@ -95,7 +95,7 @@ async fn of_a_thousand_readers_on_three_nodes_one_makes_the_value() -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_clients_do_meanwhile_wins_over_the_value() -> anyhow::Result<()> {
+async fn concurrent_write_voids_the_lease() -> anyhow::Result<()> {
     let cluster = cluster("").await?;
     let (maker, other) = (cluster.client(0), cluster.client(1));
 
@@ -131,7 +131,7 @@ async fn what_clients_do_meanwhile_wins_over_the_value() -> anyhow::Result<()> {
 
 /// cacheback's ab19: a worker that dies keeps nobody from trying.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_that_is_left_goes_to_the_next_reader() -> anyhow::Result<()> {
+async fn abandoned_lease_passes_to_next_reader() -> anyhow::Result<()> {
     let cluster = cluster("").await?;
     let (first, second) = (cluster.client(0), cluster.client(1));
 
@@ -171,7 +171,7 @@ async fn a_lease_that_is_left_goes_to_the_next_reader() -> anyhow::Result<()> {
 
 /// As of values from an upstream: due before they are stale, and served until the next is there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_old_value_is_served_while_one_caller_makes_the_next() -> anyhow::Result<()> {
+async fn old_value_is_served_during_a_lease() -> anyhow::Result<()> {
     let policy = "policies: [{match: \"job/*\", leases: true, ttl: 10min, ttl_jitter: 0, eager_refresh_threshold: 0.5, stale_while_revalidate: 10min}]";
     let cluster = cluster(policy).await?;
     let (first, second) = (cluster.client(0), cluster.client(1));
@@ -237,7 +237,7 @@ async fn a_lease_outlives_its_leader() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shell_makes_a_value() -> anyhow::Result<()> {
+async fn cli_acquires_completes_and_abandons_leases() -> anyhow::Result<()> {
     let cluster = cluster("").await?;
     let run = |arguments: &[&str]| {
         let output = cluster.holdfast(0, arguments)?;

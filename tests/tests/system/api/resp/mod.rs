@@ -62,7 +62,7 @@ fn cli(address: SocketAddr, options: &[&str], commands: &str) -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_redis_clients_do_with_strings_works_as_they_know_it() -> anyhow::Result<()> {
+async fn string_commands_work_with_redis_cli() -> anyhow::Result<()> {
     let cluster = node("").await?;
     let address = cluster.addresses(0).resp;
     for (command, printed) in [
@@ -210,7 +210,7 @@ async fn a_value_behind_an_upstream_is_fetched_and_refreshed_ahead() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_is_the_password_and_grants_are_the_same() -> anyhow::Result<()> {
+async fn auth_password_is_a_token_with_grants() -> anyhow::Result<()> {
     let [web, ops] = ["web-token", "ops-token"].map(hash);
     let setup = in_process().in_memory().nodes(1, 1).resp().extra(format!(
         "auth:\n  clients:\n    web: {{token_sha256: ['{web}'], read: ['user/*']}}\n    ops: {{token_sha256: ['{ops}'], read: ['*'], write: ['*'], admin: true}}\n"
@@ -253,7 +253,7 @@ async fn a_token_is_the_password_and_grants_are_the_same() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_command_ends_its_connection_and_harms_nobody() -> anyhow::Result<()> {
+async fn protocol_error_closes_only_its_connection() -> anyhow::Result<()> {
     let cluster = node("").await?;
     let address = cluster.addresses(0).resp;
     for (sent, said) in [

@@ -112,7 +112,7 @@ fn code<T>(result: Result<T, Error>) -> Code {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_client_may_do_what_it_was_granted_and_nothing_else() -> anyhow::Result<()> {
+async fn clients_are_limited_to_their_grants() -> anyhow::Result<()> {
     const NO: Code = Code::PermissionDenied;
     let files = Files::new()?;
     let cluster = files.secured(in_process()).start().await?;
@@ -177,7 +177,7 @@ async fn each_client_may_do_what_it_was_granted_and_nothing_else() -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_belong_here_is_refused_and_both_sides_say_so() -> anyhow::Result<()> {
+async fn untrusted_certificates_are_rejected_and_logged() -> anyhow::Result<()> {
     let files = Files::new()?;
     let mut cluster = files
         .secured(processes().in_memory().nodes(4, 3))
@@ -486,8 +486,7 @@ async fn a_cluster_moves_to_tls_and_back_by_rolling_restarts_without_a_failed_re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_asks_too_often_is_told_when_to_come_again_and_nobody_else_is_hindered()
--> anyhow::Result<()> {
+async fn rate_limit_is_per_client() -> anyhow::Result<()> {
     let extra = "secrets: {}
 auth:
   clients:
@@ -542,7 +541,7 @@ auth:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_is_told_of_what_it_may_read_and_as_soon_as_it_may() -> anyhow::Result<()> {
+async fn watch_follows_current_read_grants() -> anyhow::Result<()> {
     let files = Files::new()?;
     let cluster = files
         .secured(processes().in_memory().nodes(1, 1))
@@ -648,7 +647,7 @@ async fn grants_are_read_again_while_the_node_runs() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_answers_for_another_node_knows_whose_client_asked() -> anyhow::Result<()> {
+async fn forwarded_request_keeps_the_client_identity() -> anyhow::Result<()> {
     /// Has other policies than the leader, which therefore answers for it.
     const ASKED: usize = 2;
     let policies = "upstreams: {users: {http: {url: 'http://127.0.0.1:1/{1}'}}}

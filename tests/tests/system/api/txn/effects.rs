@@ -108,7 +108,7 @@ async fn transaction_voids_a_lease() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn transaction_fences_a_fetch_and_refreshes_what_it_invalidates() -> anyhow::Result<()> {
+async fn transaction_fences_fetch_and_refreshes_invalidated_key() -> anyhow::Result<()> {
     let (origin, gate) = (Origin::start().await?, Gate::closed());
     origin.respond(Behaviour::text("fetched").after(&gate));
     let policy = ", ttl: 1h, hard_timeout: 60s, stale_while_revalidate: 1h";

@@ -120,7 +120,7 @@ impl Record {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_is_told_what_concerns_it_and_why() -> anyhow::Result<()> {
+async fn watcher_gets_matching_events_with_causes() -> anyhow::Result<()> {
     let cluster = in_process().shards(3).start().await?;
     cluster.until_level(3).await?;
     let (writer, reader) = (cluster.client(0), cluster.client(1));
@@ -179,8 +179,7 @@ async fn a_watcher_is_told_what_concerns_it_and_why() -> anyhow::Result<()> {
 
 /// A watch from before what is known, and one that was there all the time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_goes_on_across_a_compaction_and_one_from_before_it_is_told_where_to_begin()
--> anyhow::Result<()> {
+async fn compaction_fails_only_watches_from_older_tokens() -> anyhow::Result<()> {
     let cluster = in_process()
         .nodes(1, 1)
         // This limit gives the watch history 64 MiB on any machine.
@@ -238,7 +237,7 @@ async fn a_watch_goes_on_across_a_compaction_and_one_from_before_it_is_told_wher
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_reads_too_slowly_is_cut_off_and_told_so() -> anyhow::Result<()> {
+async fn slow_watcher_fails_with_too_slow() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
     cluster.until_level(3).await?;
     let client = cluster.client(0);
@@ -268,7 +267,7 @@ async fn who_reads_too_slowly_is_cut_off_and_told_so() -> anyhow::Result<()> {
 
 /// What is stored, and all that changes while and after that is read, comes to what is stored then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_first_state_and_what_changes_meanwhile_come_to_what_is_stored() -> anyhow::Result<()> {
+async fn initial_state_plus_events_equals_stored_state() -> anyhow::Result<()> {
     const KEYS: usize = 1_500;
     const HOUR: Duration = Duration::from_secs(3600);
     let cluster = in_process().shards(2).start().await?;
@@ -400,7 +399,7 @@ fn shard(key: &[u8]) -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_watchers_are_told_each_its_own() -> anyhow::Result<()> {
+async fn ten_thousand_watchers_get_their_own_events() -> anyhow::Result<()> {
     const WATCHERS: usize = 10_000;
     /// Of one client, which has one connection for them.
     const TOGETHER: usize = 1_000;
@@ -476,7 +475,7 @@ async fn ten_thousand_watchers_are_told_each_its_own() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_stops_sends_its_watchers_elsewhere() -> anyhow::Result<()> {
+async fn watch_fails_over_when_its_node_stops() -> anyhow::Result<()> {
     let mut cluster = in_process().start().await?;
     cluster.until_level(3).await?;
     let alone = cluster.client(1);
@@ -510,7 +509,7 @@ async fn a_node_that_stops_sends_its_watchers_elsewhere() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_token_that_is_of_no_use_is_refused_for_what_it_is() -> anyhow::Result<()> {
+async fn unusable_tokens_are_rejected_with_a_reason() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
     cluster.until_level(3).await?;
     let client = cluster.client(0);
@@ -571,7 +570,7 @@ fn lines(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_the_command_line_it_is_a_line_for_each_change() -> anyhow::Result<()> {
+async fn cli_prints_one_line_per_change() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
     cluster.until_level(3).await?;
     let client = cluster.client(0);
@@ -613,7 +612,7 @@ async fn from_the_command_line_it_is_a_line_for_each_change() -> anyhow::Result<
 /// Resumes now here, now there, while nodes are killed and leaders change.
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_goes_on_at_any_node_is_told_each_revision_once_and_in_order() -> anyhow::Result<()> {
+async fn resumed_watch_delivers_each_revision_in_order() -> anyhow::Result<()> {
     use holdfast_tests::writes::Writes;
     use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 

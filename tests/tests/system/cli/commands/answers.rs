@@ -38,8 +38,7 @@ fn shape(value: &Value) -> String {
 const REPLICA: &str = "{node_id: uint, region: string, replica_lag_ms: uint, revision: uint, role: string, stale: bool}";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_answer_can_be_had_in_every_format_and_is_all_there_is_on_stdout()
--> anyhow::Result<()> {
+async fn every_command_supports_every_output_format() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
     cluster.until_level(3).await?;
     let leader = cluster.leader().await?;
@@ -232,8 +231,7 @@ async fn every_answer_can_be_had_in_every_format_and_is_all_there_is_on_stdout()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn inspect_tells_a_plain_key_from_a_fetched_and_an_absent_one_and_touches_none()
--> anyhow::Result<()> {
+async fn inspect_distinguishes_plain_fetched_and_absent_keys() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::json(r#"{"name":"Ada"}"#));
     let cluster = with_users(&origin).start().await?;
@@ -386,7 +384,7 @@ async fn a_scan_comes_page_by_page_or_whole() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn any_key_that_comes_out_of_a_scan_goes_in_again() -> anyhow::Result<()> {
+async fn scanned_keys_round_trip_as_arguments() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
     let (user, client) = (User::of(&cluster, 0), cluster.client(0));
     let keys: [&[u8]; 4] = [b"\0", b"a\nb", b"plain", b"\xff\x80"];

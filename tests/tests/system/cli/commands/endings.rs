@@ -15,7 +15,7 @@ use super::{Running, User, holdfast, nobody, typed, with_users};
 use crate::in_process;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_exit_code_says_what_became_of_a_command() -> anyhow::Result<()> {
+async fn exit_code_reflects_the_outcome() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::Hang);
     let mut cluster = with_users(&origin).start().await?;
@@ -179,8 +179,7 @@ async fn the_exit_code_says_what_became_of_a_command() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_not_there_is_named_and_one_that_says_nothing_is_not_waited_for()
--> anyhow::Result<()> {
+async fn unreachable_or_silent_endpoint_fails_promptly() -> anyhow::Result<()> {
     let (_held, address) = nobody()?;
     info!("--- nobody listens");
     for line in [
@@ -252,7 +251,7 @@ async fn a_node_that_is_not_there_is_named_and_one_that_says_nothing_is_not_wait
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_that_has_gone_is_no_error_and_a_full_disk_is_one() -> anyhow::Result<()> {
+async fn closed_pipe_succeeds_and_full_disk_fails() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
     let (user, client) = (User::of(&cluster, 0), cluster.client(0));
     for key in 0..300 {

@@ -100,7 +100,7 @@ async fn help_names_every_option_and_needs_no_node() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn completion_is_what_the_shell_takes() -> anyhow::Result<()> {
+async fn completion_scripts_load_in_each_shell() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let script = async |shell: &str| {
         let ran = typed(&format!("completion {shell}")).await?;

@@ -12,8 +12,7 @@ use super::{User, holdfast, nobody, run};
 use crate::{PROGRAMS, in_process};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn where_to_ask_and_how_to_print_is_said_anywhere_on_the_line_or_by_the_environment()
--> anyhow::Result<()> {
+async fn global_options_come_from_flags_or_environment() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
     let live = cluster.addresses(0).client;
     let (_held, dead) = nobody()?;
@@ -186,7 +185,7 @@ async fn a_value_is_given_back_byte_by_byte() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn times_and_tags_are_taken_as_they_are_said() -> anyhow::Result<()> {
+async fn set_applies_ttl_and_tag_flags() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
     let user = User::of(&cluster, 0);
     user.done("set k v --ttl 1h --tag a --tag b --stale-if-error 30min --content-type text/plain")
@@ -245,7 +244,7 @@ async fn times_and_tags_are_taken_as_they_are_said() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_makes_no_sense_is_refused_with_its_field_and_changes_nothing() -> anyhow::Result<()> {
+async fn invalid_argument_names_field_and_changes_nothing() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
     let user = User::of(&cluster, cluster.follower().await?);
     user.done("set k kept").await?;
