@@ -153,7 +153,7 @@ async fn browser_shows_keys_without_admin_access() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_other_site_may_frame_it_or_ask_for_its_users() -> anyhow::Result<()> {
+async fn framing_and_cross_site_requests_are_blocked() -> anyhow::Result<()> {
     let cluster = in_process().in_memory().nodes(1, 1).start().await?;
     let addresses = cluster.addresses(0);
     let page = Web::new(addresses.admin).get("/ui/").await?;

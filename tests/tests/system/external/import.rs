@@ -62,8 +62,7 @@ async fn alone() -> anyhow::Result<(Cluster, User)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn daches_table_moves_in_with_its_expiries_as_its_own_time_zone_had_them()
--> anyhow::Result<()> {
+async fn dache_import_keeps_expiries_in_source_time_zone() -> anyhow::Result<()> {
     let postgres = Postgres::start().await?;
     postgres
         .execute(&format!(
@@ -146,7 +145,7 @@ async fn daches_table_moves_in_with_its_expiries_as_its_own_time_zone_had_them()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_source_that_cannot_be_read_says_why_and_never_its_password() -> anyhow::Result<()> {
+async fn unreadable_source_error_hides_the_password() -> anyhow::Result<()> {
     let postgres = Postgres::start().await?;
     postgres.execute(TABLE).await?;
     let redis = Redis::with(&["--requirepass", Postgres::PASSWORD]).await?;
@@ -232,7 +231,7 @@ async fn a_source_that_cannot_be_read_says_why_and_never_its_password() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn redis_moves_in_byte_by_byte_and_an_import_that_was_killed_goes_on() -> anyhow::Result<()> {
+async fn redis_import_is_binary_safe_and_resumable() -> anyhow::Result<()> {
     const MANY: usize = 3000;
     let redis = Redis::with(&["--requirepass", Postgres::PASSWORD]).await?;
     let url = format!("redis://:{}@{}", Postgres::PASSWORD, redis.address());
@@ -335,7 +334,7 @@ fn as_cachish_keeps_it(directory: &Path) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cachish_kept_is_served_until_its_upstream_answers_again() -> anyhow::Result<()> {
+async fn cachish_import_serves_until_upstream_recovers() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     as_cachish_keeps_it(directory.path())?;
     let config = directory.path().join("cachish.yml");
@@ -405,7 +404,7 @@ items:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_exported_is_imported_as_the_same() -> anyhow::Result<()> {
+async fn export_and_import_round_trip() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::json(r#"{"name":"Ada"}"#));
     let url = origin.url("/{1}");
@@ -477,7 +476,7 @@ async fn what_was_exported_is_imported_as_the_same() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_line_that_is_wrong_keeps_no_other_out() -> anyhow::Result<()> {
+async fn invalid_lines_are_skipped() -> anyhow::Result<()> {
     let (cluster, user) = alone().await?;
     let lines = b"{\"key\":\"a\",\"value\":\"1\"}\nno json\n\n{\"key\":\"\",\"value\":\"1\"}\n{\"key\":\"b\",\"value\":2}\n{\"key\":\"c\",\"value\":\"\xff\"}\n{\"key\":\"d\",\"value\":\"4\",\"expires_at\":\"2001-01-01T00:00:00Z\"}\n{\"key\":\"e\",\"value\":\"5\"}";
     let ran = run(

@@ -116,8 +116,7 @@ async fn read(client: &Client, key: &str) -> anyhow::Result<Answer> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_still_the_same_there_is_asked_for_by_its_etag_and_not_sent_again()
--> anyhow::Result<()> {
+async fn unchanged_file_is_revalidated_by_etag() -> anyhow::Result<()> {
     let nginx = Nginx::start().await?;
     nginx.write("a", "first")?;
     let cluster = cluster(&nginx, ", ttl: 1min, stale_while_revalidate: 1h").await?;
@@ -158,7 +157,7 @@ async fn what_is_still_the_same_there_is_asked_for_by_its_etag_and_not_sent_agai
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn its_cache_control_its_404_and_its_gzip_mean_what_they_say() -> anyhow::Result<()> {
+async fn cache_control_404_and_gzip_are_honored() -> anyhow::Result<()> {
     let nginx = Nginx::start().await?;
     nginx.write("a", &"text ".repeat(1_000))?;
     let cluster = cluster(&nginx, ", ttl: 1min, negative_ttl: 10s").await?;

@@ -61,7 +61,7 @@ async fn failure(client: &Client, key: &str) -> anyhow::Result<(String, Option<u
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_wrong_with_one_key_of_a_batch_fails_it_alone() -> anyhow::Result<()> {
+async fn bad_key_fails_alone_in_a_batch() -> anyhow::Result<()> {
     let redis = Redis::start().await?;
     let long = vec![b'x'; 900_000];
     let mut binary = cmd("SET");
@@ -114,7 +114,7 @@ async fn what_is_wrong_with_one_key_of_a_batch_fails_it_alone() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hundred_keys_are_asked_for_in_few_reads_over_one_connection() -> anyhow::Result<()> {
+async fn batch_is_pipelined_over_one_connection() -> anyhow::Result<()> {
     const KEYS: usize = 100;
     let redis = Redis::start().await?;
     let mut all = cmd("MSET");
@@ -149,8 +149,7 @@ async fn a_hundred_keys_are_asked_for_in_few_reads_over_one_connection() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_value_is_served_no_longer_than_it_has_to_live_there_unless_that_is_ignored()
--> anyhow::Result<()> {
+async fn source_ttl_caps_lifetime_unless_ignored() -> anyhow::Result<()> {
     for (ttl, outlives) in [("", false), (", ttl: ignore", true)] {
         let mut redis = Redis::start().await?;
         let session = set("7", b"v").arg("EX").arg(100).to_owned();
@@ -229,7 +228,7 @@ async fn a_redis_that_is_down_hangs_or_comes_back_is_noticed_and_its_values_are_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_that_falls_silent_is_left_for_a_new_one() -> anyhow::Result<()> {
+async fn silent_connection_is_replaced() -> anyhow::Result<()> {
     let redis = Redis::start().await?;
     redis.execute::<redis::Value>(&set("7", b"v")).await?;
     let (listener, server) = (TcpListener::bind("127.0.0.1:0").await?, redis.address());
@@ -272,7 +271,7 @@ fn find_in(directory: &Path, text: &str) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p8_a_password_is_followed_when_it_changes_and_found_nowhere() -> anyhow::Result<()> {
+async fn p8_password_rotates_and_never_leaks() -> anyhow::Result<()> {
     const PASSWORDS: [&str; 2] = ["planted-password-one", " planted-password-two "];
     let (redis, secrets) = (Redis::start().await?, tempfile::tempdir()?);
     let secret = secrets.path().join("password");
@@ -341,7 +340,7 @@ async fn p8_a_password_is_followed_when_it_changes_and_found_nowhere() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_a_redis_cluster_is_told_from_a_server_that_has_all_keys() -> anyhow::Result<()> {
+async fn redis_cluster_redirect_is_explained() -> anyhow::Result<()> {
     let (directory, buses) = (tempfile::tempdir()?, free_ports(2)?);
     let start = async |number: usize| {
         let file = directory.path().join(number.to_string());
@@ -382,7 +381,7 @@ async fn a_node_of_a_redis_cluster_is_told_from_a_server_that_has_all_keys() -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_redis_is_known_by_its_ca_and_knows_us_by_our_certificate() -> anyhow::Result<()> {
+async fn mutual_tls_is_verified() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let authority = Authority::new("redis")?;
     let server = authority.issue(directory.path(), "server", &["localhost"])?;

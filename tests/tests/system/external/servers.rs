@@ -3,7 +3,7 @@
 use holdfast_tests::servers::{Postgres, Redis};
 
 #[tokio::test]
-async fn what_was_committed_is_there_after_a_crash() -> anyhow::Result<()> {
+async fn committed_rows_survive_a_crash() -> anyhow::Result<()> {
     let mut postgres = Postgres::start().await?;
     postgres
         .execute("CREATE TABLE t (n int); INSERT INTO t VALUES (1), (2)")

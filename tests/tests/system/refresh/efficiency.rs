@@ -159,8 +159,7 @@ fn too_soon(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p5_a_call_for_each_version_or_revalidation_and_none_too_soon_also_over_a_hand_over()
--> anyhow::Result<()> {
+async fn p5_no_redundant_fetch_across_leader_transfer() -> anyhow::Result<()> {
     for _ in 0..ROUNDS {
         match refreshed_over_a_hand_over().await? {
             (Ok(()), _) => return Ok(()),
@@ -233,7 +232,7 @@ async fn refreshed_over_a_hand_over() -> anyhow::Result<(anyhow::Result<()>, boo
 
 /// Be it that the upstream says so, or that it sends the same once more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn that_a_value_is_still_the_same_takes_a_few_bytes_of_the_log() -> anyhow::Result<()> {
+async fn revalidation_writes_a_small_log_record() -> anyhow::Result<()> {
     const KEYS: usize = 300;
     /// Of one revalidation, beside its key.
     const RECORD_BYTES: usize = 128;
@@ -336,8 +335,7 @@ async fn invalidated_by(cluster: &Cluster, tag: &str, entries: usize) -> anyhow:
 
 /// Who leads next does not begin anew.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_upstream_of_thousands_of_keys_is_left_alone_and_fills_no_log() -> anyhow::Result<()>
-{
+async fn dead_upstream_bounds_calls_and_log_growth() -> anyhow::Result<()> {
     /// Unless `HOLDFAST_KEYS` says; `make torture` says more.
     const KEYS: usize = 5_000;
     /// Of the log, for each second.
@@ -414,8 +412,7 @@ async fn a_dead_upstream_of_thousands_of_keys_is_left_alone_and_fills_no_log() -
 
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_of_all_without_the_upstream_answers_with_the_last_values_at_once()
--> anyhow::Result<()> {
+async fn restart_without_upstream_serves_stale_immediately() -> anyhow::Result<()> {
     let mut origin = Origin::start().await?;
     origin.respond(Behaviour::text("fetched"));
     let policy = ", ttl: 1min, stale_while_revalidate: 10min, stale_if_error: 1d";
@@ -450,8 +447,7 @@ async fn a_restart_of_all_without_the_upstream_answers_with_the_last_values_at_o
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_outage_is_told_once_the_windows_are_over_and_leaves_nothing_cold_behind()
--> anyhow::Result<()> {
+async fn refresh_recovers_after_outage_outlasts_stale_windows() -> anyhow::Result<()> {
     const KEYS: usize = 5;
     let mut origin = Origin::start().await?;
     let value = Answer::text("v").header("etag", "\"1\"");
@@ -534,8 +530,7 @@ async fn nodes_start_without_their_upstream_and_read_from_it_once_it_is_there() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_waits_for_an_upstream_gets_the_value_from_the_one_that_takes_its_place()
--> anyhow::Result<()> {
+async fn queued_reader_uses_the_reloaded_upstream() -> anyhow::Result<()> {
     let (old, new) = (Origin::start().await?, Origin::start().await?);
     let gate = Gate::closed();
     old.respond(Behaviour::text("old").after(&gate));

@@ -118,8 +118,7 @@ async fn watch(wire: Wire, stop: Arc<AtomicBool>) -> anyhow::Result<ReadStats> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_that_is_read_is_refreshed_ahead_once_for_the_cluster_and_nobody_waits()
--> anyhow::Result<()> {
+async fn hot_key_refreshes_ahead_once_per_cluster() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let cluster = in_process()
         .in_memory()
@@ -192,7 +191,7 @@ fn call(value: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_killed_in_mid_fetch_costs_one_more_call_and_no_waiter() -> anyhow::Result<()> {
+async fn leader_kill_mid_fetch_fails_no_reader() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let gate = Gate::closed();
     origin.respond(
@@ -236,8 +235,7 @@ async fn a_leader_killed_in_mid_fetch_costs_one_more_call_and_no_waiter() -> any
 
 /// It still holds the connections of those who asked it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_frozen_in_mid_fetch_is_left_for_the_next_and_changes_nothing_when_it_wakes()
--> anyhow::Result<()> {
+async fn new_leader_refetches_when_old_one_freezes() -> anyhow::Result<()> {
     /// The connections to it break a second later, and nobody waits for that.
     const SOON: Duration = Duration::from_secs(3);
     const ROUNDS: usize = 4;
@@ -320,7 +318,7 @@ async fn frozen_in_mid_fetch(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_invalidated_key_is_refreshed_though_nobody_reads_it() -> anyhow::Result<()> {
+async fn invalidated_key_refreshes_without_a_reader() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::compute(|_, number| {
         Answer::text(format!("call {number}"))
@@ -400,7 +398,7 @@ async fn stale_of(wire: &Wire, keys: usize) -> anyhow::Result<Vec<(usize, State)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_one_follower_reads_stays_fresh_when_the_leader_changes() -> anyhow::Result<()> {
+async fn follower_reads_stay_fresh_across_leader_changes() -> anyhow::Result<()> {
     const KEYS: usize = 200;
     let origin = Origin::start().await?;
     let cluster = in_process()
@@ -440,7 +438,7 @@ async fn what_one_follower_reads_stays_fresh_when_the_leader_changes() -> anyhow
 /// Each node is stopped, started and awaited in turn, as a deployment does it, while one of them is
 /// read all the time it is there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_restart_leaves_what_one_follower_reads_fresh() -> anyhow::Result<()> {
+async fn follower_reads_stay_fresh_across_rolling_restart() -> anyhow::Result<()> {
     const KEYS: usize = 200;
     let origin = Origin::start().await?;
     let mut cluster = in_process()

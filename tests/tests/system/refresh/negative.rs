@@ -39,8 +39,7 @@ async fn until(cluster: &Cluster, client: &Client, state: State) -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_origin_does_not_have_is_asked_for_once_a_while_and_found_once_it_is_there()
--> anyhow::Result<()> {
+async fn not_found_is_cached_for_negative_ttl() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::status(404));
     let cluster = cluster(&origin, "negative_ttl: 1min").await?;
@@ -91,8 +90,7 @@ async fn what_the_origin_does_not_have_is_asked_for_once_a_while_and_found_once_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p3_a_value_stays_where_the_origin_has_it_no_more_unless_the_policy_says_otherwise()
--> anyhow::Result<()> {
+async fn p3_not_found_keeps_value_unless_configured() -> anyhow::Result<()> {
     for on_not_found in ["keep_old", "negative"] {
         let origin = Origin::start().await?;
         origin.respond(Behaviour::text("good"));
@@ -128,7 +126,7 @@ async fn p3_a_value_stays_where_the_origin_has_it_no_more_unless_the_policy_says
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_negative_ttl_it_is_a_failure() -> anyhow::Result<()> {
+async fn zero_negative_ttl_makes_404_a_failure() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::status(404));
     let cluster = cluster(&origin, "negative_ttl: 0s").await?;

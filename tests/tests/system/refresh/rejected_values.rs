@@ -19,7 +19,7 @@ fn rules(origin: &Origin) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_value_though_the_status_is_fine_replaces_nothing() -> anyhow::Result<()> {
+async fn rejected_response_keeps_the_stored_value() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::json(r#"{"good": 1}"#));
     let cluster = in_process().extra(rules(&origin)).start().await?;

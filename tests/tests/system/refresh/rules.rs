@@ -19,7 +19,7 @@ async fn state(client: &Client, key: &str) -> anyhow::Result<State> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn always_refreshes_what_nobody_reads_and_on_access_does_not() -> anyhow::Result<()> {
+async fn only_refresh_always_renews_unread_keys() -> anyhow::Result<()> {
     for refresh in ["always", "on_access"] {
         let origin = Origin::start().await?;
         origin.respond(Behaviour::text("v"));
@@ -72,7 +72,7 @@ async fn always_refreshes_what_nobody_reads_and_on_access_does_not() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn never_refreshes_only_what_a_reader_finds_stale() -> anyhow::Result<()> {
+async fn refresh_never_waits_for_a_stale_read() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::compute(|_, call| Answer::text(call.to_string())));
     let cluster = cluster(users(&origin, "", ", ttl: 10min, refresh: never")).await?;
@@ -100,7 +100,7 @@ async fn never_refreshes_only_what_a_reader_finds_stale() -> anyhow::Result<()> 
 
 /// Without a reader, also where the upstream is not there at first; not one that a client deleted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn warm_keys_are_there_before_anybody_reads_them() -> anyhow::Result<()> {
+async fn warm_keys_load_without_a_reader() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::status(503));
     let policy = ", ttl: 1h, warm: [user/1, user/2, user/3]";
@@ -124,8 +124,7 @@ async fn warm_keys_are_there_before_anybody_reads_them() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upstream_gets_no_more_calls_at_once_than_its_limit_and_no_more_wait()
--> anyhow::Result<()> {
+async fn upstream_concurrency_and_backlog_are_bounded() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let gate = Gate::closed();
     origin.respond(Behaviour::text("v").after(&gate));

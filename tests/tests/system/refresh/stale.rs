@@ -45,8 +45,7 @@ async fn reads_waited(cluster: &Cluster) -> anyhow::Result<f64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_go_on_with_the_last_value_while_the_upstream_is_gone_and_get_its_next_one()
--> anyhow::Result<()> {
+async fn stale_value_is_served_through_upstream_outage() -> anyhow::Result<()> {
     const MINUTE: Duration = Duration::from_secs(60);
     let mut origin = Origin::start().await?;
     origin.respond(Behaviour::text("good"));
@@ -159,8 +158,7 @@ async fn readers_go_on_with_the_last_value_while_the_upstream_is_gone_and_get_it
 
 /// Past stale-while-revalidate a reader gives a better value a moment, and only a moment.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p2_a_hanging_upstream_holds_no_reader_up_for_longer_than_soft_timeout()
--> anyhow::Result<()> {
+async fn p2_soft_timeout_bounds_wait_for_hanging_upstream() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("good"));
     let policy = "ttl: 1min, stale_while_revalidate: 1min, stale_if_error: 1h, soft_timeout: 50ms, hard_timeout: 60s";
@@ -235,7 +233,7 @@ async fn p2_a_hanging_upstream_holds_no_reader_up_for_longer_than_soft_timeout()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p3_no_failed_or_partial_fetch_touches_what_is_stored() -> anyhow::Result<()> {
+async fn p3_failed_fetch_keeps_the_stored_value() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::json(r#"{"name": "good", "plan": "gold"}"#));
     let upstream = users(
@@ -403,7 +401,7 @@ async fn refused(wire: &Wire, key: &str) -> anyhow::Result<WireError> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_miss_that_failed_is_told_from_memory_until_error_ttl_is_over() -> anyhow::Result<()> {
+async fn failed_miss_is_cached_for_error_ttl() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::status(503));
     let cluster = in_process()

@@ -170,7 +170,7 @@ async fn only_whole_regular_files_are_values() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn a_file_is_read_again_only_if_it_is_another_or_may_be() -> anyhow::Result<()> {
+async fn unchanged_file_is_not_reread() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let path = directory.path().join("a");
     fs::write(&path, "first")?;
@@ -194,7 +194,7 @@ async fn a_file_is_read_again_only_if_it_is_another_or_may_be() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changed_files_are_told_by_the_keys_that_they_were_asked_for_with() -> anyhow::Result<()> {
+async fn file_changes_notify_the_requesting_keys() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let path = |name: &str| directory.path().join(name);
     mount(directory.path(), "..1", "1")?;
@@ -245,8 +245,7 @@ async fn changed_files_are_told_by_the_keys_that_they_were_asked_for_with() -> a
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mounted_volume_is_served_as_it_is_now_and_as_it_was_while_it_is_gone()
--> anyhow::Result<()> {
+async fn mounted_volume_serves_updates_and_survives_unmount() -> anyhow::Result<()> {
     let root = tempfile::tempdir()?;
     let directory = root.path().join("flags");
     let extra = format!(

@@ -62,8 +62,7 @@ fn is_about(found: Option<Duration>, wanted: Duration) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_that_a_loader_says_of_its_value_holds_and_it_is_told_what_it_needs()
--> anyhow::Result<()> {
+async fn loader_request_and_response_fields_are_honored() -> anyhow::Result<()> {
     let loader = Loader::start()?;
     let says = |body: &'static str, etag: &str, tags: &[&str]| LoadResponse {
         content_type: "text/x-order".into(),
@@ -159,8 +158,7 @@ async fn all_that_a_loader_says_of_its_value_holds_and_it_is_told_what_it_needs(
 
 /// The loader would say that it is still the same, if it were asked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tag_that_the_policy_has_no_more_leaves_a_value_that_is_still_the_same()
--> anyhow::Result<()> {
+async fn reload_drops_policy_tag_from_unchanged_value() -> anyhow::Result<()> {
     let loader = Loader::start()?;
     loader.respond(|request| {
         Ok(LoadResponse {
@@ -193,7 +191,7 @@ async fn a_tag_that_the_policy_has_no_more_leaves_a_value_that_is_still_the_same
 
 /// A value that cannot be told apart by a tag would outlive what invalidates it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_wrong_with_an_answer_never_takes_a_values_place() -> anyhow::Result<()> {
+async fn invalid_loader_response_is_never_stored() -> anyhow::Result<()> {
     let loader = Loader::start()?;
     let policy = ", ttl: 1min, error_ttl: 1ms, negative_ttl: 1min";
     let cluster = cluster(shop(&loader, "", ", max_body_bytes: 1MiB", policy)).await?;
@@ -255,8 +253,7 @@ pub(crate) async fn read_all(client: &Client, keys: &[String]) -> Vec<Result<Ans
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_that_are_wanted_together_are_one_call_and_each_has_its_own_result()
--> anyhow::Result<()> {
+async fn batched_keys_have_individual_results() -> anyhow::Result<()> {
     const KEYS: usize = 20;
     let loader = Loader::start()?;
     loader.respond(|request| match request.key.ends_with(b"7") {
@@ -375,7 +372,7 @@ async fn a_loader_that_is_down_restarts_or_hangs_harms_no_value() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_loader_is_known_by_its_certificate_and_knows_us_by_ours() -> anyhow::Result<()> {
+async fn loader_uses_mutual_tls() -> anyhow::Result<()> {
     let (directory, ca) = (tempfile::tempdir()?, Authority::new("the shop's")?);
     let at = directory.path();
     let own = ca.issue(at, "loader", &["127.0.0.1"])?;
@@ -411,7 +408,7 @@ async fn a_loader_is_known_by_its_certificate_and_knows_us_by_ours() -> anyhow::
 
 /// One that tells everybody what it was sent, in each of its failures.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p8_what_a_loader_is_sent_and_says_of_a_failure_is_found_nowhere() -> anyhow::Result<()> {
+async fn p8_loader_secrets_and_errors_never_leak() -> anyhow::Result<()> {
     const SECRET: &str = "hunter2-is-planted-for-a-loader";
     const WORDS: &str = "the-loaders-own-words";
     let (loader, secrets) = (Loader::start()?, tempfile::tempdir()?);

@@ -29,7 +29,7 @@ fn posts(url: &str, body: &str) -> HttpSpec {
 }
 
 #[tokio::test]
-async fn a_body_is_sent_with_what_the_key_holds_escaped() {
+async fn request_body_escapes_key_captures() {
     let origin = Origin::start().await.unwrap();
     origin.respond(Behaviour::by_request(|request| {
         Answer::text(request.body.clone())
@@ -102,7 +102,7 @@ async fn a_post_over_a_used_connection_that_ends_unanswered_is_sent_once_more() 
 }
 
 #[tokio::test]
-async fn a_redirect_takes_a_body_along_at_home_and_never_elsewhere() {
+async fn redirect_keeps_body_only_on_same_origin() {
     let (home, away) = (
         Origin::start().await.unwrap(),
         Origin::start().await.unwrap(),
@@ -134,7 +134,7 @@ async fn a_redirect_takes_a_body_along_at_home_and_never_elsewhere() {
 
 /// Asked with `If-None-Match`, a POST is answered 412 (RFC 9110 §13.2.2).
 #[tokio::test]
-async fn nobody_asks_by_post_whether_a_value_is_the_same() {
+async fn post_is_never_conditional() {
     let origin = Origin::start().await.unwrap();
     let answer = Answer::text("v").header("etag", "\"v1\"");
     origin.respond(Behaviour::Answer(answer));
@@ -176,7 +176,7 @@ async fn a_pointer_leads_to_the_value() {
 }
 
 #[tokio::test]
-async fn a_unix_socket_stands_for_every_host() {
+async fn unix_socket_serves_every_host() {
     let origin = Origin::start().await.unwrap();
     origin.respond(Behaviour::text("by socket"));
     let to_next = Behaviour::redirect(302, "http://other.invalid/next");

@@ -126,7 +126,7 @@ async fn class(source: &Arc<dyn Source>, captured: &str) -> FailureClass {
 }
 
 #[tokio::test]
-async fn what_a_query_gives_comes_in_postgresqls_own_form() -> anyhow::Result<()> {
+async fn results_use_postgresql_formatting() -> anyhow::Result<()> {
     let database = Database::with(
         "CREATE TABLE users (id int, name text, born date, score numeric, tags text[], picture bytea, settings jsonb);
          INSERT INTO users VALUES
@@ -195,7 +195,7 @@ async fn what_a_query_gives_comes_in_postgresqls_own_form() -> anyhow::Result<()
 }
 
 #[tokio::test]
-async fn a_key_is_a_parameter_whatever_it_holds() -> anyhow::Result<()> {
+async fn key_is_always_a_bound_parameter() -> anyhow::Result<()> {
     const HOSTILE: &str = "'; DROP TABLE users; --\n\\ $1 \"{}, NULL";
     let database = Database::with("CREATE TABLE users (name text, plan text)").await?;
     let insert = "INSERT INTO users VALUES ($1, 'free'), ('other', 'gold')";
@@ -246,7 +246,7 @@ async fn nothing_is_ever_written() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn of_a_batch_each_key_has_its_own_rows_and_its_own_mistakes() -> anyhow::Result<()> {
+async fn batch_has_per_key_rows_and_errors() -> anyhow::Result<()> {
     let database = Database::with(
         "CREATE TABLE users (id int, name text);
          INSERT INTO users SELECT id, 'n' || id FROM generate_series(1, 9) AS id;
@@ -306,7 +306,7 @@ async fn of_a_batch_each_key_has_its_own_rows_and_its_own_mistakes() -> anyhow::
 }
 
 #[tokio::test]
-async fn what_hangs_is_a_timeout_and_what_is_given_up_ends_on_the_server() -> anyhow::Result<()> {
+async fn hung_query_times_out_and_is_cancelled() -> anyhow::Result<()> {
     let database =
         Database::with("CREATE TABLE users (id int); INSERT INTO users VALUES (1)").await?;
     let query = "query: \"SELECT * FROM users WHERE id = $1\"";
@@ -343,7 +343,7 @@ async fn what_hangs_is_a_timeout_and_what_is_given_up_ends_on_the_server() -> an
 }
 
 #[tokio::test]
-async fn what_has_its_old_version_is_not_asked_for_again() -> anyhow::Result<()> {
+async fn unchanged_version_skips_the_query() -> anyhow::Result<()> {
     let database = Database::with(
         "CREATE TABLE users (id int, name text, version int);
          INSERT INTO users VALUES (1, 'one', 1), (2, 'two', 1)",
@@ -392,7 +392,7 @@ async fn what_has_its_old_version_is_not_asked_for_again() -> anyhow::Result<()>
 }
 
 #[tokio::test]
-async fn what_the_database_tells_of_are_keys_also_after_it_was_gone() -> anyhow::Result<()> {
+async fn notifications_resume_after_a_database_restart() -> anyhow::Result<()> {
     let mut database = Database::with("").await?;
     let source = database.source("query: \"SELECT 1\", listen: \"Users changed\"", "")?;
     let mut changes = source.changes().context("it tells of changes")?;
@@ -421,7 +421,7 @@ async fn what_the_database_tells_of_are_keys_also_after_it_was_gone() -> anyhow:
 }
 
 #[tokio::test]
-async fn a_server_is_known_by_its_certificate() -> anyhow::Result<()> {
+async fn server_certificate_is_verified() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let authority = Authority::new("databases")?;
     let ca = |name: &str, authority: &Authority| {

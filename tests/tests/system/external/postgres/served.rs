@@ -14,8 +14,7 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_go_on_while_the_database_is_dead_and_get_its_next_value_once_it_is_back()
--> anyhow::Result<()> {
+async fn stale_value_is_served_through_database_outage() -> anyhow::Result<()> {
     let mut database = Database::with(
         "CREATE TABLE users (id int, name text); INSERT INTO users VALUES (7, 'old')",
     )

@@ -176,7 +176,7 @@ async fn an_origins_lifetime_counts_within_the_policys_bounds() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_origin_that_is_to_be_ignored_is() -> anyhow::Result<()> {
+async fn origin_ignore_disregards_cache_headers() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let strict = Answer::text("v").header("cache-control", "no-store, must-revalidate, max-age=1");
     origin.respond(Behaviour::Answer(strict.header("age", "7")));
@@ -227,7 +227,7 @@ async fn no_store_response_is_served_without_being_stored() -> anyhow::Result<()
 
 /// From its refresh to after its end, by a 304 and by an equal value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_value_that_is_still_the_same_gets_new_times_and_no_new_version() -> anyhow::Result<()> {
+async fn unchanged_value_renews_lifetime_and_keeps_version() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond_at(
         "/named",

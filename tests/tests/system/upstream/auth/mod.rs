@@ -64,7 +64,7 @@ async fn failure(http: &Http) -> FetchFailed {
 }
 
 #[tokio::test]
-async fn one_token_is_asked_for_by_all_who_wait_and_renewed_ahead_of_its_end() {
+async fn token_is_shared_and_renewed_before_expiry() {
     let (origin, issuer) = (
         Origin::start().await.unwrap(),
         Origin::start().await.unwrap(),
@@ -131,7 +131,7 @@ async fn one_token_is_asked_for_by_all_who_wait_and_renewed_ahead_of_its_end() {
 }
 
 #[tokio::test]
-async fn a_token_that_is_refused_is_asked_for_anew_once() {
+async fn rejected_token_is_renewed_once() {
     let (origin, issuer) = (
         Origin::start().await.unwrap(),
         Origin::start().await.unwrap(),
@@ -163,7 +163,7 @@ async fn a_token_that_is_refused_is_asked_for_anew_once() {
 }
 
 #[tokio::test]
-async fn an_issuer_that_fails_is_a_failure_of_the_fetch_and_left_alone_for_a_while() {
+async fn issuer_failure_fails_fetch_and_backs_off() {
     let origin = Origin::start().await.unwrap();
     for (behaviour, class, status) in [
         // Not 404: that would say that there is no such value.
@@ -294,7 +294,7 @@ fn signing(origin: &Origin, answers: ResponseSigning) -> HttpSpec {
 }
 
 #[tokio::test]
-async fn an_answer_whose_signature_is_wrong_is_none() {
+async fn response_with_bad_signature_is_rejected() {
     let origin = Origin::start().await.unwrap();
     let good = payload("text/plain", b"value");
     let other = payload("text/plain", b"other");

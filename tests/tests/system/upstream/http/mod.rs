@@ -247,7 +247,7 @@ async fn no_proxy_and_no_netrc_is_taken_from_the_environment() {
 }
 
 #[tokio::test]
-async fn only_a_status_that_is_wanted_brings_a_value() {
+async fn only_accepted_statuses_yield_a_value() {
     for status in [
         201, 202, 204, 205, 206, 226, 300, 304, 400, 401, 404, 410, 429, 500, 503,
     ] {
@@ -297,7 +297,7 @@ async fn a_body_that_ends_with_its_connection_is_taken_only_where_that_is_allowe
 }
 
 #[tokio::test]
-async fn a_used_connection_that_ends_without_an_answer_costs_one_more_try_and_no_failure() {
+async fn closed_reused_connection_is_retried_once() {
     let (mut origin, number) = (Origin::start().await.unwrap(), Arc::new(AtomicU64::new(0)));
     let http = build(spec(&origin.url("/")));
     let value = async || fetch_by(&http).await.map(|fetched| fetched.body);
@@ -378,7 +378,7 @@ async fn an_address_that_takes_no_connection_ends_at_the_connect_timeout() {
 }
 
 #[tokio::test]
-async fn retry_after_is_heard_with_429_and_503() {
+async fn retry_after_applies_to_429_and_503() {
     let asked = async |status, value: &str| {
         outcome(Behaviour::Answer(
             Answer::status(status).header("retry-after", value),
@@ -400,7 +400,7 @@ async fn retry_after_is_heard_with_429_and_503() {
 }
 
 #[tokio::test]
-async fn no_connection_is_connect() {
+async fn unreachable_origin_is_a_connect_failure() {
     let mut origin = Origin::start().await.unwrap();
     let url = origin.url("/");
     // No TLS is spoken there.
@@ -429,7 +429,7 @@ async fn no_connection_is_connect() {
 }
 
 #[tokio::test]
-async fn the_timeout_counts_everything() {
+async fn timeout_covers_the_whole_fetch() {
     let origin = Origin::start().await.unwrap();
     let forever = Gate::closed();
     let ways = [
@@ -518,7 +518,7 @@ async fn a_body_over_the_bound_is_refused_while_it_streams() {
 }
 
 #[tokio::test]
-async fn a_body_that_says_it_is_json_must_parse() {
+async fn malformed_json_body_fails() {
     assert_eq!(
         outcome(Behaviour::json(" [1.0, {}] ")).await.unwrap().body,
         " [1.0, {}] "
@@ -573,7 +573,7 @@ async fn a_coded_body_is_decoded_whether_or_not_it_was_asked_for_and_bounded_as_
 }
 
 #[tokio::test]
-async fn selected_fields_are_all_that_leaves() {
+async fn select_returns_only_the_named_fields() {
     let origin = Origin::start().await.unwrap();
     origin.respond(Behaviour::json(
         r#"{"token": "s3cret", "plan": "gold", "id": 12345678901234567890.10, "name": {"a": [1]}}"#,
@@ -726,7 +726,7 @@ async fn no_redirect_leads_to_another_host_nor_to_this_nodes_own_listeners() {
 }
 
 #[tokio::test]
-async fn a_key_that_makes_no_request_causes_no_call() {
+async fn unsafe_key_is_rejected_without_a_request() {
     let origin = Origin::start().await.unwrap();
     let mut spec = spec(&origin.url("/users/{1:path}"));
     spec.headers = headers(&[("x-user", "{key}")]);
@@ -765,7 +765,7 @@ async fn a_key_that_makes_no_request_causes_no_call() {
 }
 
 #[tokio::test]
-async fn a_failure_says_nothing_of_the_upstream() {
+async fn failure_hides_response_body_and_secrets() {
     let origin = Origin::start().await.unwrap();
     origin.respond(Behaviour::Answer(Answer::new(
         500,
@@ -789,7 +789,7 @@ async fn a_failure_says_nothing_of_the_upstream() {
 }
 
 #[tokio::test]
-async fn an_origin_counts_what_it_is_asked() {
+async fn test_origin_counts_requests() {
     let origin = Origin::start().await.unwrap();
     let gate = Gate::closed();
     origin.respond(
@@ -837,7 +837,7 @@ async fn an_origin_counts_what_it_is_asked() {
 
 /// Also by a url, a header or a selection of another configuration: then it is another question.
 #[tokio::test]
-async fn an_origin_is_asked_whether_its_value_is_still_the_same() {
+async fn revalidation_sends_conditional_headers() {
     let origin = Origin::start().await.unwrap();
     let date = "Fri, 31 Dec 1999 23:59:59 GMT";
     let named = |answer: Answer| {
@@ -882,7 +882,7 @@ async fn an_origin_is_asked_whether_its_value_is_still_the_same() {
 }
 
 #[tokio::test]
-async fn what_an_origin_says_of_its_value_comes_with_it() {
+async fn cache_headers_become_directives() {
     let answer = Answer::text("v")
         .header("cache-control", "max-age=7, stale-if-error=9")
         .header("age", "3");
@@ -903,7 +903,7 @@ async fn what_an_origin_says_of_its_value_comes_with_it() {
 }
 
 #[tokio::test]
-async fn the_next_url_is_asked_while_the_better_one_is_down() {
+async fn fetch_fails_over_to_the_next_url() {
     let mut near = Origin::start().await.unwrap();
     let far = Origin::start().await.unwrap();
     for (origin, name) in [(&near, "near"), (&far, "far")] {

@@ -50,8 +50,7 @@ pub(crate) async fn until_breaker(cluster: &Cluster, wanted: BreakerState) -> an
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upstream_that_fails_is_left_alone_for_all_its_keys_until_it_answers_again()
--> anyhow::Result<()> {
+async fn open_breaker_blocks_all_keys_until_recovery() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("good"));
     let policy = ", ttl: 1min, stale_while_revalidate: 0s, stale_if_error: 1d, soft_timeout: 4s";
@@ -106,8 +105,7 @@ async fn an_upstream_that_fails_is_left_alone_for_all_its_keys_until_it_answers_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_breaker_closes_by_itself_and_what_came_due_meanwhile_is_refreshed() -> anyhow::Result<()>
-{
+async fn breaker_closes_and_overdue_keys_refresh() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::compute(|_, call| Answer::text(call.to_string())));
     let policy = ", ttl: 10min, refresh: always, retry_base: 1s, retry_cap: 2s";
@@ -179,7 +177,7 @@ async fn an_upstream_that_hangs_keeps_a_few_readers_waiting_and_no_more() -> any
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_paused_upstream_is_not_asked_by_anybody_until_it_is_resumed() -> anyhow::Result<()> {
+async fn paused_upstream_gets_no_calls_until_resumed() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::compute(|_, call| Answer::text(call.to_string())));
     let policy = ", ttl: 10min, refresh: always, stale_while_revalidate: 1h";
@@ -308,7 +306,7 @@ async fn a_first_value_too_large_to_store_gets_a_line_in_the_log_and_not_for_eac
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refresh_fetches_what_is_fresh_and_waits_if_it_is_told_to() -> anyhow::Result<()> {
+async fn refresh_refetches_fresh_keys_and_optionally_waits() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::compute(|_, call| Answer::text(call.to_string())));
     let policy = ", ttl: 1h, tags: [\"users\"]";
