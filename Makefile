@@ -104,7 +104,7 @@ torture: deps
 	@HOLDFAST_OUTAGE_SECONDS=$${HOLDFAST_OUTAGE_SECONDS:-60} \
 	HOLDFAST_CYCLES=$${HOLDFAST_CYCLES:-200} HOLDFAST_ENTRIES=$${HOLDFAST_ENTRIES:-1000000} \
 	HOLDFAST_KEYS=$${HOLDFAST_KEYS:-100000} $(CARGO) test $(ALL) --no-fail-fast --test system -- \
-	a_frozen_leader p9_ p1_acknowledged_write_survives a_tag_of_many_entries dead_upstream_bounds_calls region_loss::
+	frozen_leader p9_ p1_acknowledged_write_survives a_tag_of_many_entries dead_upstream_bounds_calls region_loss::
 	@HOLDFAST_CRASHES=all $(CARGO) test $(ALL) --lib -- tests::crash::
 
 sim:

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_knows_of_may_happen_late_or_never_but_not_twice() {
+    fn unknown_write_applies_at_most_once() {
         let history = [
             at(write(1), 0, 1),
             unknown(write(2), 2),
@@ -258,7 +258,7 @@ mod tests {
         /// A history made by a real register, its calls and answers spread around the instants at
         /// which they happened, is explained; with one read falsified it is not.
         #[test]
-        fn what_a_register_did_is_explained_and_a_falsified_read_is_not(
+        fn register_history_passes_and_falsified_read_fails(
             steps in prop::collection::vec((0..3_u8, 0..40_u64, 0..40_u64), 1..60),
             falsified in any::<prop::sample::Index>(),
         ) {

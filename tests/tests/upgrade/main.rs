@@ -123,7 +123,7 @@ async fn take_turns(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_are_replaced_forward_and_back_and_nobody_notices() -> anyhow::Result<()> {
+async fn rolling_upgrade_and_rollback_fail_no_request() -> anyhow::Result<()> {
     let versions = [earlier()?, TODAY];
     let [earlier, today] = versions;
     let (then, now) = (level_of(earlier).await?, level_of(today).await?);
@@ -170,8 +170,7 @@ async fn rolling_upgrade_of_sixteen_shards_fails_no_request() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lone_node_goes_on_with_what_an_earlier_one_wrote_and_back_unless_its_level_was_raised()
--> anyhow::Result<()> {
+async fn lone_node_rolls_back_unless_level_was_raised() -> anyhow::Result<()> {
     let earlier = earlier()?;
     let (origin, configuration) = upstream().await?;
     let alone = setup(earlier).nodes(1, 1).extra(configuration);

@@ -132,7 +132,7 @@ async fn five_nodes_that_expect_three_form_one_cluster_or_none_in_any_order() ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_founds_nothing_and_keeps_nobody_from_it() -> anyhow::Result<()> {
+async fn learner_neither_counts_toward_nor_blocks_bootstrap() -> anyhow::Result<()> {
     let mut cluster = in_process()
         .nodes(4, 3)
         .learners(&[0])
@@ -223,7 +223,7 @@ async fn five_nodes_partly_connected_form_one_cluster_or_none() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_nodes_that_all_see_each_other_form_none_and_say_so() -> anyhow::Result<()> {
+async fn surplus_nodes_block_bootstrap_and_report_it() -> anyhow::Result<()> {
     let links = Links::between(5).await?;
     let mut cluster = five_that_expect_three()
         .discover(links.discover())
@@ -314,7 +314,7 @@ async fn a_node_killed_while_forming_forms_with_the_others_in_the_end() -> anyho
 
 /// A node of another cluster answers where a member should be.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_of_another_cluster_is_refused_and_both_say_so() -> anyhow::Result<()> {
+async fn peer_of_another_cluster_is_rejected() -> anyhow::Result<()> {
     let mut cluster = processes().start().await?;
     cluster.client(0).set("k", "ours").await?;
     info!("--- a stranger takes the third node's place");
@@ -378,7 +378,7 @@ async fn a_peer_of_another_cluster_is_refused_and_both_say_so() -> anyhow::Resul
 /// One of the memory engine comes back by itself instead: nothing of it could be lost.
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_members_name_with_an_empty_directory_is_refused_and_both_say_so() -> anyhow::Result<()> {
+async fn wiped_node_cannot_reuse_a_member_name() -> anyhow::Result<()> {
     let mut cluster = processes().start().await?;
     cluster.client(0).set("k", "v").await?;
     let id = status(&cluster, 0).await.cluster_id;

@@ -298,7 +298,7 @@ async fn a_proposal_that_not_all_have_accepted_forms_nothing_and_is_never_change
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_not_least_proposes_nothing_and_accepts_only_what_it_sees() -> anyhow::Result<()> {
+async fn non_proposer_accepts_only_valid_proposals() -> anyhow::Result<()> {
     let stranger = MockPeer::start(LEAST).await?;
     let (cluster, mut node, me) = beside(&stranger).await?;
     stranger.is_met(&cluster, 4).await?;
@@ -378,7 +378,7 @@ async fn who_is_not_least_proposes_nothing_and_accepts_only_what_it_sees() -> an
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_proposes_to_peers_that_see_others_or_have_accepted() -> anyhow::Result<()> {
+async fn no_proposal_to_disagreeing_or_committed_peers() -> anyhow::Result<()> {
     let stranger = MockPeer::start(GREATEST).await?;
     stranger.says(|said| said.sees = vec![UNSEEN]);
     let (cluster, _, me) = beside(&stranger).await?;

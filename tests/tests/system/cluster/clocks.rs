@@ -28,7 +28,7 @@ async fn metric_shows_log_time_ahead_of_a_corrected_clock() -> anyhow::Result<()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn linearizable_reads_do_not_serve_what_the_leader_saw_expire() -> anyhow::Result<()> {
+async fn linearizable_reads_never_return_expired_values() -> anyhow::Result<()> {
     let cluster = in_process().in_memory().start().await?;
     let leader = cluster.client(cluster.leader().await?);
     for node in 0..cluster.len() {

@@ -121,7 +121,7 @@ async fn p1_acknowledged_write_survives_leader_kill() -> anyhow::Result<()> {
 
 /// A node told to stop hands over what it leads, and what it acknowledged is there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_told_to_stop_under_load_exits_with_0_and_loses_nothing() -> anyhow::Result<()> {
+async fn graceful_leader_stop_loses_no_writes() -> anyhow::Result<()> {
     let mut cluster = processes().start().await?;
     let clients = (0..8).map(|_| cluster.client_of_all()).collect();
     let writes = Writes::start(clients, "k", 100, &cluster.clock);
@@ -160,7 +160,7 @@ async fn a_leader_told_to_stop_under_load_exits_with_0_and_loses_nothing() -> an
 
 /// A follower that was frozen deposes nobody when it wakes, and catches up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_was_paused_catches_up_and_deposes_nobody() -> anyhow::Result<()> {
+async fn paused_follower_catches_up_without_an_election() -> anyhow::Result<()> {
     let cluster = processes().start().await?;
     for round in 0..PAUSES {
         keeps_its_leader(&cluster, async || a_follower_sleeps(&cluster, round).await).await?;

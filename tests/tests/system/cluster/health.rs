@@ -53,7 +53,7 @@ async fn all_is_well(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_does_not_keep_up_is_no_healthy_one() -> anyhow::Result<()> {
+async fn lagging_voter_is_unhealthy() -> anyhow::Result<()> {
     let mut cluster = processes().start().await?;
     let disk = SlowDisk::build(cluster.dir())?;
     let wrapper = disk.wrapper();

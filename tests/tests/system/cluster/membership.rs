@@ -100,8 +100,7 @@ async fn keeps_up(cluster: &Cluster, asked: usize, name: &str) -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_votes_once_it_was_level_for_a_while_and_not_while_it_is_down()
--> anyhow::Result<()> {
+async fn learner_is_promoted_only_after_staying_caught_up() -> anyhow::Result<()> {
     let mut cluster = three_of(4, in_process()).await?;
     cluster.start_node(3).await?;
     cluster.ready(3).await?;
@@ -175,8 +174,7 @@ async fn votes_after(cluster: &Cluster, asked: usize, name: &str) -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_is_dead_for_long_is_replaced_by_a_learner_where_that_is_asked_for()
--> anyhow::Result<()> {
+async fn autopilot_replaces_a_dead_voter() -> anyhow::Result<()> {
     let setup = in_process().autopilot("replace_dead_after: 15s");
     let mut cluster = three_of(4, setup).await?;
     cluster.start_node(3).await?;
@@ -211,7 +209,7 @@ async fn a_voter_that_is_dead_for_long_is_replaced_by_a_learner_where_that_is_as
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_is_promoted_where_operators_want_to_say_who_votes() -> anyhow::Result<()> {
+async fn disabled_autopilot_requires_manual_promotion() -> anyhow::Result<()> {
     let mut cluster = three_of(4, in_process().autopilot("promote: false")).await?;
     cluster.start_node(3).await?;
     cluster.ready(3).await?;
@@ -228,7 +226,7 @@ async fn nobody_is_promoted_where_operators_want_to_say_who_votes() -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_far_learner_votes_only_when_it_is_told_to() -> anyhow::Result<()> {
+async fn remote_learner_requires_manual_promotion() -> anyhow::Result<()> {
     let setup = in_process().regions(&["eu", "eu", "eu", "us"]);
     let mut cluster = three_of(4, setup).await?;
     cluster.start_node(3).await?;
@@ -248,7 +246,7 @@ async fn a_far_learner_votes_only_when_it_is_told_to() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_comes_back_to_the_region_where_it_is_wanted() -> anyhow::Result<()> {
+async fn leadership_returns_to_the_preferred_region() -> anyhow::Result<()> {
     let regions = in_process().regions(&["us", "eu", "us"]);
     let mut cluster = regions.leader_regions(&["ap", "eu"]).start().await?;
     let client = cluster.client_of_all();
@@ -440,7 +438,7 @@ async fn a_cluster_shrinks_to_one_voter_and_reads_and_writes_go_on() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_goes_where_it_is_sent() -> anyhow::Result<()> {
+async fn transfer_leader_moves_leadership_to_the_target() -> anyhow::Result<()> {
     let cluster = three_of(3, in_process()).await?;
     for _ in 0..2 {
         let (leader, to) = (cluster.leader().await?, cluster.follower().await?);
@@ -622,7 +620,7 @@ async fn another_node_takes_the_place_of_the_leader_while_writes_go_on() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_disk_was_lost_comes_back_under_its_name() -> anyhow::Result<()> {
+async fn wiped_node_is_replaced_under_its_name() -> anyhow::Result<()> {
     let mut cluster = three_of(3, in_process()).await?;
     cluster.client(0).set("k", "v").await?;
     let lost = cluster.follower().await?;

@@ -81,7 +81,7 @@ async fn asks_seldom(cluster: &Cluster, asked: usize) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_member_serves_no_data_and_says_why() -> anyhow::Result<()> {
+async fn removed_member_refuses_reads_with_a_reason() -> anyhow::Result<()> {
     let mut cluster = in_process().start().await?;
     let leader = cluster.leader().await?;
     let gone = cluster.follower().await?;
@@ -158,7 +158,7 @@ async fn a_member_of_the_memory_engine_is_not_replaced_where_that_would_cost_the
 
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_on_new_ports_are_in_again_within_ten_seconds() -> anyhow::Result<()> {
+async fn moved_members_rejoin_within_ten_seconds() -> anyhow::Result<()> {
     let mut cluster = in_process().start().await?;
     let leader = cluster.leader().await?;
     let mover = cluster.follower().await?;

@@ -65,7 +65,7 @@ async fn set_until(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_policies_of_who_leads_a_key_judge_it_while_they_differ() -> anyhow::Result<()> {
+async fn leader_policies_apply_while_configurations_differ() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("fetched"));
     let url = origin.url("/users/{1}");

@@ -99,8 +99,7 @@ async fn rolling_restarts_fail_no_read_and_no_write() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_drains_when_an_operator_says_so_and_answers_on_while_load_balancers_notice()
--> anyhow::Result<()> {
+async fn draining_node_serves_during_endpoints_lag() -> anyhow::Result<()> {
     const LAG: Duration = Duration::from_secs(8);
     let extra = format!("drain: {{endpoints_lag: {}s}}", LAG.as_secs());
     let mut cluster = processes().in_memory().extra(extra).start().await?;

@@ -32,7 +32,7 @@ const READS_AT_ONCE: usize = 3;
 const FREEZES: usize = 15;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_leader_never_reads_the_old_value_once_it_wakes() -> anyhow::Result<()> {
+async fn frozen_leader_serves_no_stale_read() -> anyhow::Result<()> {
     let cluster = processes().start().await?;
     let wires = cluster.wires()?;
     wires[0].set("k", "before", None).await?;
@@ -130,8 +130,7 @@ async fn a_session_never_reads_older_than_it_wrote_on_any_node() -> anyhow::Resu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_never_reads_older_than_it_wrote_on_a_node_that_just_woke() -> anyhow::Result<()>
-{
+async fn session_reads_its_writes_on_resumed_node() -> anyhow::Result<()> {
     let cluster = processes().start().await?;
     let wires = cluster.wires()?;
     for cycle in 0..20 {
@@ -251,8 +250,7 @@ async fn without_a_quorum_writes_and_linearizable_reads_are_unavailable_and_loca
 
 /// Peers that take connections and answer nothing are worse than peers that are gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_followers_are_frozen_says_unavailable_and_local_answers()
--> anyhow::Result<()> {
+async fn leader_with_frozen_followers_serves_local_reads() -> anyhow::Result<()> {
     let cluster = processes().start().await?;
     let leader = cluster.leader_of(&[0, 1, 2]).await?;
     let wire = cluster.wire(leader)?;
@@ -286,8 +284,7 @@ async fn a_leader_whose_followers_are_frozen_says_unavailable_and_local_answers(
 /// Peers are not heard of for seconds; who asked the frozen leader must not wait for it as long as
 /// the call may take.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_on_its_way_to_a_frozen_leader_is_told_when_another_leads_and_happens_once()
--> anyhow::Result<()> {
+async fn write_to_frozen_leader_retries_exactly_once() -> anyhow::Result<()> {
     let cluster = processes().start().await?;
     let leader = cluster.leader_of(&[0, 1, 2]).await?;
     let asked = (leader + 1) % 3;

@@ -253,7 +253,7 @@ async fn overtaken(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p4_what_a_client_does_during_a_slow_fetch_wins_over_it() -> anyhow::Result<()> {
+async fn p4_client_write_wins_over_slow_fetch() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let cluster = in_process().extra(users(&origin)).start().await?;
     cluster.until_level(3).await?;
@@ -266,7 +266,7 @@ async fn p4_what_a_client_does_during_a_slow_fetch_wins_over_it() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_client_does_during_a_slow_refresh_wins_over_it() -> anyhow::Result<()> {
+async fn client_write_wins_over_slow_refresh() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let cluster = in_process().extra(users(&origin)).start().await?;
     cluster.until_level(3).await?;
@@ -281,8 +281,7 @@ async fn what_a_client_does_during_a_slow_refresh_wins_over_it() -> anyhow::Resu
 /// No commit fences what is not stored: who leads has to see for itself that the key has changed
 /// since.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_client_does_during_a_slow_fetch_wins_over_a_value_too_large_to_store()
--> anyhow::Result<()> {
+async fn client_write_wins_over_oversized_fetch() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let cluster = in_process()
         .extra(users(&origin).replace("ttl: 1h", "ttl: 1h, max_value_bytes: 8B"))
@@ -357,7 +356,7 @@ async fn what_a_client_does_during_a_slow_fetch_wins_over_a_value_too_large_to_s
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_plain_value_is_there_and_fresh_a_year_later() -> anyhow::Result<()> {
+async fn plain_value_stays_fresh_for_a_year() -> anyhow::Result<()> {
     let cluster = in_process().start().await?;
     let wires = cluster.wires()?;
     let plain = wires[0].set("plain", "kept", None).await?;

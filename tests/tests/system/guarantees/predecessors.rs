@@ -165,8 +165,7 @@ async fn ac02_ac04_and_ac05_a_token_comes_in_two_forms_and_each_refusal_has_its_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ac03_a_key_beside_or_below_a_configured_one_is_a_miss_and_costs_no_call()
--> anyhow::Result<()> {
+async fn ac03_unmatched_key_misses_without_a_fetch() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("postgres://"));
     let cluster = node_with(format!(
@@ -239,8 +238,7 @@ async fn ac08_upstream_error_serves_stored_value() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ac09_a_selected_field_is_the_value_and_without_one_the_whole_object_is()
--> anyhow::Result<()> {
+async fn ac09_select_picks_fields_or_whole_object() -> anyhow::Result<()> {
     const WHOLE: &str = "{\"key1\":\"value1\",\"key2\":\"value2\"}";
     for (http, wanted) in [(", select: [key1]", "{\"key1\":\"value1\"}"), ("", WHOLE)] {
         let origin = Origin::start().await?;
@@ -261,8 +259,7 @@ async fn ac09_a_selected_field_is_the_value_and_without_one_the_whole_object_is(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ac10_one_or_two_config_vars_of_heroku_are_exactly_these_and_one_call() -> anyhow::Result<()>
-{
+async fn ac10_heroku_fetches_selected_vars_in_one_call() -> anyhow::Result<()> {
     const VARS: &str = "{\"key1\":\"value1\",\"key2\":\"value2\",\"key3\":\"value3\"}";
     let directory = tempfile::tempdir()?;
     let token = directory.path().join("heroku");
@@ -327,8 +324,7 @@ async fn ac11_a_request_is_signed_by_hawk_and_a_field_or_the_whole_object_is_the
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ac14_whatever_the_upstream_does_wrong_the_stored_value_is_unchanged() -> anyhow::Result<()>
-{
+async fn ac14_upstream_failure_keeps_the_stored_value() -> anyhow::Result<()> {
     const GOOD: &str = "{\"key1\":\"good\"}";
     for wrong in [
         Behaviour::status(404),
@@ -387,8 +383,7 @@ async fn policy_hash(arguments: &[&str], settings: &[(&str, &str)]) -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ac12_one_policy_starts_a_node_two_do_and_variables_say_the_same_as_a_file()
--> anyhow::Result<()> {
+async fn ac12_variables_and_file_give_same_policies() -> anyhow::Result<()> {
     const UPSTREAMS: &str = "{users: {http: {url: \"http://127.0.0.1:1/{1}\"}}}";
     const ONE: &str = "{match: \"user/*\", upstream: users, ttl: 1h}";
     let directory = tempfile::tempdir()?;
@@ -451,7 +446,7 @@ async fn ab02_a_miss_that_does_not_wait_is_empty_first_and_fetched_once() -> any
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ab03_a_stale_value_is_given_at_once_and_refreshed_behind() -> anyhow::Result<()> {
+async fn ab03_stale_value_is_served_while_refreshing() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(counted());
     let cluster = node(&origin, TEN_FIFTEEN).await?;
@@ -502,8 +497,7 @@ async fn ab05_a_reader_waits_from_the_threshold_on_and_not_before() -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ab07_an_invalidate_of_what_is_stored_fetches_once_and_of_an_absent_key_never()
--> anyhow::Result<()> {
+async fn ab07_invalidate_refetches_only_stored_keys() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(counted());
     let cluster = node(&origin, TEN_FIFTEEN).await?;
@@ -529,7 +523,7 @@ async fn ab08_and_ad03_a_delete_removes_and_repeats_without_an_error() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ab09_a_set_wins_over_what_was_fetched_and_a_look_triggers_nothing() -> anyhow::Result<()> {
+async fn ab09_set_overrides_fetch_and_inspect_is_passive() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(counted());
     let cluster = node(&origin, TEN_FIFTEEN).await?;
@@ -571,8 +565,7 @@ async fn ab10_a_refresh_of_an_absent_key_waits_for_nothing_and_fetches_once() ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ab11_and_ab12_a_fetch_that_fails_is_told_to_its_reader_and_changes_nothing()
--> anyhow::Result<()> {
+async fn ab11_and_ab12_failed_fetch_changes_nothing() -> anyhow::Result<()> {
     let mut origin = Origin::start().await?;
     origin.respond(counted());
     let cluster = node(&origin, TEN_FIFTEEN).await?;
@@ -588,7 +581,7 @@ async fn ab11_and_ab12_a_fetch_that_fails_is_told_to_its_reader_and_changes_noth
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ab14_two_kinds_of_keys_with_the_same_argument_are_two_entries() -> anyhow::Result<()> {
+async fn ab14_distinct_keys_have_distinct_entries() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::compute(|path, _| {
         Answer::text(path.to_uppercase())
@@ -601,7 +594,7 @@ async fn ab14_two_kinds_of_keys_with_the_same_argument_are_two_entries() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ab15_many_who_want_a_key_cost_one_call() -> anyhow::Result<()> {
+async fn ab15_concurrent_reads_share_one_fetch() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let gate = Gate::closed();
     origin.respond(Behaviour::text("v").after(&gate));
@@ -625,7 +618,7 @@ async fn ab15_many_who_want_a_key_cost_one_call() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ab18_two_refreshes_that_wait_for_their_turn_are_one_call() -> anyhow::Result<()> {
+async fn ab18_queued_refreshes_share_one_fetch() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(counted());
     let policy = ", ttl: 10min, hard_timeout: 30s";
@@ -658,7 +651,7 @@ async fn ab18_two_refreshes_that_wait_for_their_turn_are_one_call() -> anyhow::R
 
 /// Who led and fetched is gone: another leads and fetches.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ab19_a_refresh_whose_worker_dies_is_done_by_another() -> anyhow::Result<()> {
+async fn ab19_new_leader_resumes_an_interrupted_refresh() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("first"));
     let rules = rules(&origin, "", TEN_FIFTEEN);
@@ -726,7 +719,7 @@ async fn ab20_a_set_during_a_slow_refresh_stays_and_readers_see_the_true_age() -
 // ---- dache ----
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ad01_and_ad02_what_is_set_is_read_and_what_is_not_is_a_miss() -> anyhow::Result<()> {
+async fn ad01_and_ad02_get_hits_only_set_keys() -> anyhow::Result<()> {
     let cluster = node_with(String::new()).await?;
     let client = cluster.client(0);
     client.set("key", "value").await?;
@@ -741,7 +734,7 @@ async fn ad01_and_ad02_what_is_set_is_read_and_what_is_not_is_a_miss() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ad04_an_expiry_ends_a_value_and_without_one_it_never_ends() -> anyhow::Result<()> {
+async fn ad04_value_expires_only_with_a_ttl() -> anyhow::Result<()> {
     let cluster = node_with(String::new()).await?;
     let client = cluster.client(0);
     client.set("key", "short").ttl(2 * MINUTE).await?;
@@ -765,8 +758,7 @@ async fn ad04_an_expiry_ends_a_value_and_without_one_it_never_ends() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ad05_without_a_value_or_with_an_expiry_that_is_no_time_nothing_is_set()
--> anyhow::Result<()> {
+async fn ad05_missing_value_or_invalid_expiry_is_rejected() -> anyhow::Result<()> {
     let cluster = node_with(String::new()).await?;
     for (words, named) in [
         (&["set", "key"][..], "<VALUE>"),
@@ -818,7 +810,7 @@ async fn ad06_without_a_quorum_reads_go_on_and_writes_fail_and_change_nothing() 
 
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ad07_what_was_acknowledged_is_there_after_a_restart() -> anyhow::Result<()> {
+async fn ad07_acknowledged_write_survives_restart() -> anyhow::Result<()> {
     let mut cluster = crate::processes().nodes(1, 1).start().await?;
     cluster.client(0).set("key", "value").await?;
     cluster.kill(0)?;
@@ -867,8 +859,7 @@ async fn ad09_a_set_that_races_the_end_of_the_old_value_survives() -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ad10_what_is_set_on_one_node_is_read_on_the_others_also_without_the_leader()
--> anyhow::Result<()> {
+async fn ad10_replicated_write_survives_leader_loss() -> anyhow::Result<()> {
     let mut cluster = in_process().start().await?;
     let leader = cluster.leader().await?;
     let others: Vec<usize> = (0..3).filter(|&node| node != leader).collect();

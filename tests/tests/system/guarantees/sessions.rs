@@ -153,7 +153,7 @@ async fn session_never_reads_behind_a_change_that_it_saw() -> anyhow::Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn session_watch_starts_before_what_a_lagging_node_lacked() -> anyhow::Result<()> {
+async fn session_watch_starts_before_a_missed_change() -> anyhow::Result<()> {
     let mut cluster = in_process().start().await?;
     let writer = cluster.client_of(&[0, 1]);
     writer.set("steady", "v").await?;

@@ -108,7 +108,7 @@ async fn tls_handshakes_that_never_end_are_ended() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_thousand_idle_connections_are_fewer_and_make_room() -> anyhow::Result<()> {
+async fn idle_connections_are_capped_and_evicted() -> anyhow::Result<()> {
     let attacked = TargetNode::start(processes()).await?;
     let mut idle = Vec::new();
     for n in 0..1_000 {
@@ -126,7 +126,7 @@ async fn a_thousand_idle_connections_are_fewer_and_make_room() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_stop_half_way_take_no_place_for_long() -> anyhow::Result<()> {
+async fn partial_requests_time_out() -> anyhow::Result<()> {
     const CONNECTIONS: usize = 30;
     /// Together more than a node has places for reads.
     const REQUESTS: usize = 250;
@@ -194,7 +194,7 @@ async fn floods_of_headers_are_cut_off() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_never_reads_its_answers_is_disconnected() -> anyhow::Result<()> {
+async fn client_that_never_reads_is_disconnected() -> anyhow::Result<()> {
     const CONNECTIONS: usize = 20;
     let attacked = TargetNode::start(processes()).await?;
     attacked.client.set("large", vec![7; 1 << 20]).await?;
@@ -216,7 +216,7 @@ async fn who_never_reads_its_answers_is_disconnected() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_connection_is_asked_to_leave_and_no_request_fails() -> anyhow::Result<()> {
+async fn max_connection_age_fails_no_request() -> anyhow::Result<()> {
     let aging = "limits: {max_connection_age: 1s, max_connection_age_grace: 10s}\n";
     let setup = processes().in_memory().nodes(1, 1).extra(aging);
     let cluster = setup.start().await?;

@@ -94,7 +94,7 @@ async fn is_refused(client: &Client) -> bool {
 
 /// P10: all disks are full to the last byte.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_disks_refuse_values_in_words_and_all_else_goes_on() -> anyhow::Result<()> {
+async fn full_disks_reject_only_new_values() -> anyhow::Result<()> {
     let mut cluster = on_small_disks(processes()).await?;
     let client = cluster.client_of_all();
     set_keys(&client).await?;
@@ -159,7 +159,7 @@ async fn ends_well(cluster: &mut Cluster, node: usize) -> anyhow::Result<()> {
 
 /// P10: not a byte is left, nor of what was put aside: the engine itself finds no space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_survive_disks_without_a_byte_and_go_on() -> anyhow::Result<()> {
+async fn nodes_survive_completely_full_disks() -> anyhow::Result<()> {
     let mut cluster = on_small_disks(processes()).await?;
     let client = cluster.client_of_all();
     set_keys(&client).await?;
@@ -226,7 +226,7 @@ async fn nodes_survive_disks_without_a_byte_and_go_on() -> anyhow::Result<()> {
 
 /// One full disk is one node's trouble, also where leaders are wanted there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_is_full_hands_over_and_values_go_on() -> anyhow::Result<()> {
+async fn leader_with_full_disk_transfers_leadership() -> anyhow::Result<()> {
     /// In which leadership would come back to a voter that is fit for it.
     const COMES_BACK: Duration = Duration::from_secs(7);
     let regions = processes().regions(&["eu", "us", "us"]);
@@ -339,8 +339,7 @@ async fn a_lone_node_does_not_start_on_a_damaged_log() -> anyhow::Result<()> {
 
 /// C7: a vote of a node that forgot what it acknowledged could elect a leader without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_whose_log_lost_its_end_does_not_vote_until_it_has_it_again() -> anyhow::Result<()>
-{
+async fn voter_with_truncated_log_abstains_until_repaired() -> anyhow::Result<()> {
     let mut cluster = processes().start().await?;
     set_keys(&cluster.client_of_all()).await?;
     let leader = cluster.leader().await?;

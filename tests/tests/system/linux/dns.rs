@@ -47,7 +47,7 @@ impl Drop for TcpProxy {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_source_whose_name_leads_elsewhere_is_found_there() -> anyhow::Result<()> {
+async fn upstream_follows_a_dns_change() -> anyhow::Result<()> {
     let (origin, loader) = (Origin::start().await?, Loader::start()?);
     let (postgres, redis) = (Postgres::start().await?, Redis::start().await?);
     let says = async |text: &'static str| {

@@ -61,7 +61,7 @@ pub(crate) fn peak_bytes(cluster: &Cluster) -> anyhow::Result<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn memory_has_a_bound_while_six_hundred_large_answers_are_not_taken() -> anyhow::Result<()> {
+async fn unread_responses_use_bounded_memory() -> anyhow::Result<()> {
     let cluster = processes()
         .nodes(1, 1)
         .extra(format!(

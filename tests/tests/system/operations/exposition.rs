@@ -250,7 +250,7 @@ fn is_name(name: &str) -> bool {
 }
 
 #[test]
-fn what_a_scraper_does_not_take_is_not_taken_here() {
+fn parser_rejects_invalid_exposition() {
     let good = "# HELP a_seconds Time.\n# TYPE a_seconds histogram\n# UNIT a_seconds seconds\na_seconds_sum 1.5\na_seconds_count 2\na_seconds_bucket{le=\"1.0\"} 1\na_seconds_bucket{le=\"+Inf\"} 2\n# HELP b Count.\n# TYPE b counter\nb_total{why=\"a \\\"b\\\"\"} 3\nb_total{why=\"\"} 4\n# EOF\n";
     let parsed = Exposition::parse(good).unwrap();
     assert_eq!(

@@ -169,7 +169,7 @@ async fn until_above(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metrics_are_there_before_anything_happens_and_move_when_it_does() -> anyhow::Result<()> {
+async fn metrics_exist_at_startup_and_track_events() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     let gate = Gate::closed();
     origin.respond(Behaviour::text(FETCHED).after(&gate));

@@ -83,7 +83,7 @@ async fn watch_health(channel: &Channel) -> anyhow::Result<JoinHandle<Vec<Servin
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn health_is_serving_while_nobody_leads_and_not_while_a_node_stops() -> anyhow::Result<()> {
+async fn health_ignores_quorum_loss_but_reports_shutdown() -> anyhow::Result<()> {
     let mut cluster = in_process().start().await?;
     let survivor = cluster.follower().await?;
     let token = cluster.wire(survivor)?.set("k", "kept", None).await?.token;
@@ -149,8 +149,7 @@ async fn last_probes(admin: SocketAddr) -> anyhow::Result<Vec<(u16, String)>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_told_to_stop_is_first_not_ready_then_hands_over_then_ends_its_streams()
--> anyhow::Result<()> {
+async fn stopping_leader_turns_unready_transfers_then_closes() -> anyhow::Result<()> {
     let mut cluster = processes().start().await?;
     let leader = cluster.leader_of(&[0, 1, 2]).await?;
     let others: Vec<usize> = (0..3).filter(|&node| node != leader).collect();

@@ -57,7 +57,7 @@ async fn probed(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn probes_say_what_a_node_can_do_and_why_not() -> anyhow::Result<()> {
+async fn probes_report_readiness_with_reasons() -> anyhow::Result<()> {
     let mut cluster = in_process().configure()?;
 
     info!("--- one node, which waits for the others");
@@ -148,8 +148,7 @@ async fn probes_say_what_a_node_can_do_and_why_not() -> anyhow::Result<()> {
 
 /// Deletes go on: it is ready again by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_whose_disks_are_full_is_not_ready_to_write_and_not_healthy() -> anyhow::Result<()>
-{
+async fn full_disks_fail_write_readiness_and_health() -> anyhow::Result<()> {
     let cluster = in_process()
         .extra("storage: {max_bytes: 16MiB, log_keep_bytes: 8MiB}")
         .start()

@@ -73,7 +73,7 @@ async fn ttl(cluster: &Cluster, key: &str) -> anyhow::Result<Duration> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_signal_or_a_changed_file_brings_policies_upstreams_and_secrets() -> anyhow::Result<()> {
+async fn reload_applies_policies_upstreams_and_secrets() -> anyhow::Result<()> {
     let (origin, directory) = (Origin::start().await?, tempfile::tempdir()?);
     origin.respond(Behaviour::text("v"));
     let cluster = cluster(&origin, &directory).await?;
@@ -113,7 +113,7 @@ async fn a_signal_or_a_changed_file_brings_policies_upstreams_and_secrets() -> a
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_wrong_or_needs_a_restart_changes_nothing_and_is_said() -> anyhow::Result<()> {
+async fn invalid_or_restart_only_reload_is_rejected() -> anyhow::Result<()> {
     let (origin, directory) = (Origin::start().await?, tempfile::tempdir()?);
     origin.respond(Behaviour::text("v"));
     let cluster = cluster(&origin, &directory).await?;

@@ -96,7 +96,7 @@ async fn write_on(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_state_that_is_not_the_majoritys_is_replaced_whoever_has_it() -> anyhow::Result<()> {
+async fn diverged_state_is_replaced_on_any_node() -> anyhow::Result<()> {
     let mut cluster = processes().start().await?;
     write_on(&cluster).await?;
     for leads in [false, true] {

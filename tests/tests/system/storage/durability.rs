@@ -226,7 +226,7 @@ fn micros(seconds: &str) -> Option<u64> {
 }
 
 #[test]
-fn a_trace_is_read_whatever_the_width_of_its_thread_numbers() {
+fn trace_parser_accepts_any_thread_id_width() {
     let text = "\
 812   10.000100 fdatasync(7</data/log/000004.log>) = 0 <0.000050>
 12345 10.000200 fdatasync(7</data/log/000004.log> <unfinished ...>
@@ -338,7 +338,7 @@ fn incompressible(seed: usize) -> Vec<u8> {
 
 /// Whoever made the directory, and whatever the umask.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_node_writes_is_its_owners_alone_also_where_all_may_look() -> anyhow::Result<()> {
+async fn data_files_are_private_despite_umask() -> anyhow::Result<()> {
     let mut cluster = processes().nodes(1, 1).configure()?;
     let data_dir = cluster.data_dir(0).to_owned();
     std::fs::create_dir(&data_dir)?;

@@ -5,7 +5,7 @@ use super::source::{CRATES, Source, assert_none, has_word};
 /// A cargo-deny ban must list every allowed dependent. That is impractical for crates that most of
 /// the ecosystem uses. `holdfast-tests` is here because it has no dependents to list.
 #[test]
-fn a_crate_depends_only_on_what_it_may_know() {
+fn crates_have_no_banned_dependencies() {
     let banned = [
         ("proto", "tokio"),
         ("raft", "serde"),

@@ -58,7 +58,7 @@ fn nothing_of_openraft_is_in_the_public_api() {
 
 /// Every replica must compute the same state, so `apply` and its records are deterministic.
 #[test]
-fn apply_knows_no_clock_no_chance_and_no_files() {
+fn apply_uses_no_clock_randomness_or_files() {
     const IMPURE: [&str; 10] = [
         "Clock",
         "SystemTime",
@@ -89,7 +89,7 @@ fn apply_knows_no_clock_no_chance_and_no_files() {
 /// A record alone does not show the barriers that cover it. Raft applies them when it builds a
 /// `View`, so that all readers agree.
 #[test]
-fn the_node_judges_no_bare_record() {
+fn node_reads_entries_only_through_view() {
     let is_banned = |line: &str| {
         ["EntryRecord", "Timeline"]
             .iter()
@@ -105,7 +105,7 @@ fn the_node_judges_no_bare_record() {
 }
 
 #[test]
-fn every_file_says_what_it_is_for() {
+fn every_file_has_a_module_doc() {
     assert_none(
         "a file must start with a `//!` module doc",
         sources()
@@ -116,7 +116,7 @@ fn every_file_says_what_it_is_for() {
 }
 
 #[test]
-fn no_file_is_a_place_for_anything() {
+fn no_file_has_a_vague_name() {
     const VAGUE: [&str; 10] = [
         "util", "utils", "common", "helper", "helpers", "manager", "misc", "shared", "stuff",
         "lib2",
@@ -180,7 +180,7 @@ fn no_path_attribute_leaves_its_crate() {
 }
 
 #[test]
-fn no_file_names_a_place_on_somebodys_machine() {
+fn no_file_contains_a_machine_specific_path() {
     const PLACES: [&str; 4] = ["/home/", "/root/", "/Users/", "/work/"];
     let names_one = |line: &str| PLACES.iter().any(|place| line.contains(place));
     let texts = texts().into_iter().filter(|source| !is_tidy(source));
@@ -243,7 +243,7 @@ fn sources_outside_tidy() -> Vec<Source> {
 }
 
 #[test]
-fn the_scan_finds_what_it_looks_for() {
+fn source_scanner_finds_planted_matches() {
     let text = "//! For this.\n\nuse openraft::{\n    Vote, raft::{LogId as Id},\n};\n\n// a.unwrap()\npub fn first(\n    vote: Vote,\n) -> u8 {\n    a.unwrap()\n}\n\n#[cfg(test)]\nmod tests {\n    b.unwrap()\n}\n\nconst C: u8 = c.unwrap();\n";
     let source = Source {
         path: "raft/src/some.rs".into(),

@@ -206,7 +206,7 @@ async fn start(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_callers_trace_goes_on_over_follower_leader_and_upstream() -> anyhow::Result<()> {
+async fn trace_spans_follower_leader_and_upstream() -> anyhow::Result<()> {
     let collector = Collector::start().await?;
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text(FETCHED));
@@ -423,7 +423,7 @@ fn passed_on(origin: &Origin) -> anyhow::Result<String> {
 
 /// Whoever looks is not to be needed: reads, writes and a stop go on as if nobody did.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_collector_that_is_away_or_hangs_harms_nobody() -> anyhow::Result<()> {
+async fn unavailable_collector_does_not_affect_the_node() -> anyhow::Result<()> {
     // One takes connections and says nothing, the other's port is nobody's.
     let hangs = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let away = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;

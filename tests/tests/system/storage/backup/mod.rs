@@ -140,8 +140,7 @@ async fn start_all(cluster: &mut Cluster) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_saved_under_load_is_a_new_cluster_with_the_same_values_versions_and_times()
--> anyhow::Result<()> {
+async fn backup_under_load_restores_values_and_metadata() -> anyhow::Result<()> {
     let mut cluster = processes().shards(2).start().await?;
     write_steady(&cluster.client_of_all()).await?;
     let before = shown(&cluster.client(0), "steady/").await?;
@@ -205,8 +204,7 @@ async fn what_was_saved_under_load_is_a_new_cluster_with_the_same_values_version
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_in_a_pipe_is_the_same_and_a_flipped_bit_is_found_before_anything_is_written()
--> anyhow::Result<()> {
+async fn corrupt_snapshot_is_rejected_before_restore_writes() -> anyhow::Result<()> {
     let cluster = processes().nodes(1, 1).start().await?;
     cluster.client(0).set("k", "v").await?;
     let piped = cluster.holdfast(0, &["snapshot", "save", "-"])?;
@@ -247,7 +245,7 @@ async fn a_snapshot_in_a_pipe_is_the_same_and_a_flipped_bit_is_found_before_anyt
 /// The two that are left have not heard of the last writes: one because it was not sent to them, the
 /// other because nobody told it that they were committed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_node_of_three_is_a_cluster_again_with_all_that_it_had() -> anyhow::Result<()> {
+async fn single_survivor_recovers_all_its_data() -> anyhow::Result<()> {
     let mut cluster = processes().start().await?;
     let client = cluster.client_of_all();
     write_steady(&client).await?;
@@ -310,7 +308,7 @@ async fn one_node_of_three_is_a_cluster_again_with_all_that_it_had() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_restored_or_recovered_is_refused_by_name() -> anyhow::Result<()> {
+async fn invalid_restore_or_recovery_reports_its_reason() -> anyhow::Result<()> {
     let cluster = processes().nodes(1, 1).start().await?;
     let (snapshot, _) = save(&cluster, 0)?;
     let refused = |output: Output, word: &str| -> anyhow::Result<()> {
