@@ -32,7 +32,7 @@ const KEY: &str = "key";
 const UNRECORDED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
 
 /// One node, and a caller's connection to it.
-struct Asked {
+struct MeasuredNode {
     cluster: Cluster,
     cache: CacheServiceClient<Channel>,
     pid: u32,
@@ -57,7 +57,10 @@ fn main() -> anyhow::Result<()> {
 async fn ratio() -> anyhow::Result<f64> {
     // Nobody is there: what is recorded by mistake costs as much.
     let sends = ["env", "OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:9"];
-    let (without, with) = (Asked::start(&[]).await?, Asked::start(&sends).await?);
+    let (without, with) = (
+        MeasuredNode::start(&[]).await?,
+        MeasuredNode::start(&sends).await?,
+    );
     // Not counted: connections are made, and memory is taken.
     for asked in [&without, &with, &without, &with] {
         asked.cpu_of_slice().await?;
@@ -83,7 +86,7 @@ async fn ratio() -> anyhow::Result<f64> {
     Ok(ratios[SLICES / 2])
 }
 
-impl Asked {
+impl MeasuredNode {
     async fn start(wrapper: &[&str]) -> anyhow::Result<Self> {
         let setup = Setup::new(PROGRAMS, Place::Processes).nodes(1, 1);
         let mut cluster = setup.in_memory().configure()?;

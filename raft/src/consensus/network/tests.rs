@@ -26,12 +26,12 @@ const HEARTBEAT: Duration = Duration::from_millis(50);
 /// A follower that counts what it is asked, and answers once it may.
 #[derive(Clone)]
 struct Follower {
-    asked: Arc<Asked>,
+    asked: Arc<CallCounts>,
     answers: watch::Receiver<bool>,
 }
 
 #[derive(Default)]
-struct Asked {
+struct CallCounts {
     began: AtomicUsize,
     ended: AtomicUsize,
     streams: AtomicUsize,
@@ -160,7 +160,7 @@ impl wire::replica_service_server::ReplicaService for Follower {
 struct Pair {
     network: Network,
     member: Member,
-    asked: Arc<Asked>,
+    asked: Arc<CallCounts>,
     answers: watch::Sender<bool>,
     _home: tempfile::TempDir,
 }
@@ -170,7 +170,7 @@ impl Pair {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         let (answers, may_answer) = watch::channel(true);
-        let asked = Arc::new(Asked::default());
+        let asked = Arc::new(CallCounts::default());
         let follower = Follower {
             asked: asked.clone(),
             answers: may_answer,
