@@ -1,4 +1,4 @@
-//! Compiles the `.proto` files with protox, so that no protoc is needed on the machine.
+//! Compiles the `.proto` files with protox, so that the build needs no `protoc`.
 
 #![forbid(unsafe_code)]
 
@@ -19,23 +19,24 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let descriptors = protox::compile(files, ["."])?;
 
-    // Reflection serves the descriptors as they were compiled.
+    // Embedded in the crate, for gRPC reflection and the JSON mapping.
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
 
     tonic_prost_build::configure()
         .codec_path("crate::codec::Codec")
-        // Values and keys are slices of the buffer they arrived in, not copies.
+        // Decode keys and values as slices of the receive buffer, without copying.
         .bytes(".")
-        // Most entries in memory have none.
+        // Boxed because most entries in memory have neither validators nor directives.
         .boxed(".holdfast.peer.v1.EntryRecord.validators")
         .boxed(".holdfast.peer.v1.EntryRecord.directives")
         .boxed(".holdfast.peer.v1.Fetched.directives")
         .boxed(".holdfast.peer.v1.Revalidated.directives")
-        // Most answers have no failure, and most Gets a reply that is shared: all others are as large.
+        // Boxed to keep the common case small: most answers have no error, and most Gets use the
+        // `answer` variant.
         .boxed(".holdfast.v1.Answer.last_error")
         .boxed(".holdfast.v1.ExchangeReply.reply.get")
-        // Only the result of a read has an entry.
+        // Boxed because only the result of a read has an entry.
         .boxed(".holdfast.peer.v1.TxnOpResult.entry")
         .compile_fds(descriptors)?;
     Ok(())

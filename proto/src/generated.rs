@@ -1,4 +1,4 @@
-//! What the build script made of the `.proto` files, nested as their packages are.
+//! The code generated from the `.proto` files, in modules that mirror their packages.
 #![allow(
     unreachable_pub,
     unused_qualifications,

@@ -1,13 +1,14 @@
-//! The file that `holdfast snapshot save` makes and `holdfastd restore` takes: an image of every
-//! shard. Both ends of the format, so that whoever has a file can check it without a cluster.
+//! Reads and writes the backup image that `holdfast snapshot save` creates and `holdfastd restore`
+//! loads. An image contains every shard, and can be verified without a cluster.
 //!
 //! ```text
-//! begin    "holdfast image 1\n" · header's length u32 · `ImageHeader` · XXH3 u64 of all that    integers big-endian
-//! files    in the header's order, each in parts of 512 KiB: bytes · XXH3 u64 of them
-//! end      XXH3 u64 of everything before it
+//! header   "holdfast image 1\n" · header length (u32) · `ImageHeader` · XXH3 (u64) of these
+//! files    in header order, each in parts of 512 KiB: bytes · XXH3 (u64) of the part
+//! trailer  XXH3 (u64) of everything above
 //! ```
-//! Written and read from one end to the other, so that it goes through any pipe. Promises that no
-//! damage passes: a bit, a cut, a part in the wrong place. Must never know what is in the files.
+//! Integers are big-endian. The format is sequential, so an image can pass through a pipe. The
+//! checksums detect flipped bits, truncation and reordered parts. The files' contents are opaque to
+//! this module.
 
 use std::io::{self, Read, Write};
 
@@ -17,19 +18,19 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::peer::{ImageFile, ImageHeader, ImageShard};
 
-/// The last word is the format's number.
+/// Ends with the format version.
 const MAGIC: &[u8] = b"holdfast image 1\n";
 /// Format 2 has the same layout. It keeps older versions from restoring keys that hash tags placed.
 const HASH_TAGS_MAGIC: &[u8] = b"holdfast image 2\n";
-/// What all formats begin with.
-const MAGIC_OF_ALL: &[u8] = b"holdfast image ";
-/// Of a file's bytes between two checksums.
+/// The prefix that all format versions share.
+const MAGIC_PREFIX: &[u8] = b"holdfast image ";
+/// The number of file bytes between two checksums.
 pub const PART_BYTES: usize = 512 << 10;
 const CHECKSUM_BYTES: usize = 8;
-/// A header names a few thousand files at most: a damaged length must not ask for all memory.
+/// Bounds the allocation for a corrupt length. A header lists at most a few thousand files.
 const HEADER_BYTES_MAX: usize = 16 << 20;
 
-/// Why an image is not usable.
+/// An error from reading or unpacking an image.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     #[error("not a Holdfast snapshot")]
@@ -48,42 +49,46 @@ pub enum ImageError {
     Unwritable(io::Error),
 }
 
-/// Makes the bytes of an image, part by part.
+/// Encodes an image incrementally.
 pub struct ImageWriter {
-    all: Xxh3,
+    hasher: Xxh3,
 }
 
 impl ImageWriter {
-    /// And what the image begins with.
+    /// Creates a writer, and returns it with the image's first bytes.
     pub fn begin(header: &ImageHeader) -> (Self, Bytes) {
-        let mut writer = Self { all: Xxh3::new() };
+        let mut writer = Self {
+            hasher: Xxh3::new(),
+        };
         let length = u32::try_from(header.encoded_len()).unwrap_or(u32::MAX);
         let magic = if header.hash_tags {
             HASH_TAGS_MAGIC
         } else {
             MAGIC
         };
-        let begun = [magic, &length.to_be_bytes(), &header.encode_to_vec()].concat();
-        let begun = writer.part(begun);
-        (writer, begun)
+        let prefix = [magic, &length.to_be_bytes(), &header.encode_to_vec()].concat();
+        let prefix = writer.part(prefix);
+        (writer, prefix)
     }
 
-    /// The next bytes of a file: [`PART_BYTES`] of them, or all that are left of it.
+    /// Encodes the next part of a file. `data` must have [`PART_BYTES`] bytes, unless it is the
+    /// file's last part.
     pub fn part(&mut self, mut data: Vec<u8>) -> Bytes {
         let checksum = xxh3_64(&data);
         data.extend(checksum.to_be_bytes());
-        self.all.update(&data);
+        self.hasher.update(&data);
         data.into()
     }
 
+    /// Returns the trailer, which completes the image.
     pub fn end(self) -> Bytes {
-        Bytes::copy_from_slice(&self.all.digest().to_be_bytes())
+        Bytes::copy_from_slice(&self.hasher.digest().to_be_bytes())
     }
 }
 
-/// How many bytes an image with this header has.
+/// Returns the size of an image with this header.
 pub fn size_bytes(header: &ImageHeader) -> u64 {
-    let begin = MAGIC.len() + 4 + header.encoded_len() + CHECKSUM_BYTES;
+    let header_bytes = MAGIC.len() + 4 + header.encoded_len() + CHECKSUM_BYTES;
     let files = header.shards.iter().flat_map(|shard| &shard.files);
     // Saturates, because the header of a stream is read before the data that would bound it.
     files
@@ -91,20 +96,20 @@ pub fn size_bytes(header: &ImageHeader) -> u64 {
             let parts = file.size_bytes.div_ceil(PART_BYTES as u64);
             [file.size_bytes, parts * CHECKSUM_BYTES as u64]
         })
-        .fold((begin + CHECKSUM_BYTES) as u64, u64::saturating_add)
+        .fold((header_bytes + CHECKSUM_BYTES) as u64, u64::saturating_add)
 }
 
-/// An image whose header was read and is whole.
+/// A reader for an image whose header has been read and verified.
 pub struct ImageReader<R> {
-    input: Checked<R>,
+    input: HashingReader<R>,
     header: ImageHeader,
 }
 
 impl<R: Read> ImageReader<R> {
     pub fn open(input: R) -> Result<Self, ImageError> {
-        let mut input = Checked {
+        let mut input = HashingReader {
             input,
-            all: Xxh3::new(),
+            hasher: Xxh3::new(),
             at: 0,
         };
         let magic = match input.take(MAGIC.len()) {
@@ -112,9 +117,10 @@ impl<R: Read> ImageReader<R> {
             magic => magic?,
         };
         if magic != MAGIC && magic != HASH_TAGS_MAGIC {
-            return Err(match magic.starts_with(MAGIC_OF_ALL) {
-                true => ImageError::UnknownFormat,
-                false => ImageError::NoImage,
+            return Err(if magic.starts_with(MAGIC_PREFIX) {
+                ImageError::UnknownFormat
+            } else {
+                ImageError::NoImage
             });
         }
         let length = input.take(4)?;
@@ -137,19 +143,19 @@ impl<R: Read> ImageReader<R> {
         &self.header
     }
 
-    /// Reads the image to its end: every file goes into what `place` has for it. Only after it
-    /// returned without an error is any of them known to be what was saved.
+    /// Reads the rest of the image, and writes each file to the writer that `create` returns for
+    /// its shard and description. The files are verified only once this returns `Ok`.
     pub fn unpack<W: Write>(
         mut self,
-        mut place: impl FnMut(usize, &ImageFile) -> io::Result<W>,
+        mut create: impl FnMut(usize, &ImageFile) -> io::Result<W>,
     ) -> Result<ImageHeader, ImageError> {
         for (shard, ImageShard { files, .. }) in self.header.shards.iter().enumerate() {
             for file in files {
-                let mut out = place(shard, file).map_err(ImageError::Unwritable)?;
+                let mut out = create(shard, file).map_err(ImageError::Unwritable)?;
                 let mut left = file.size_bytes;
                 while left > 0 {
                     let size = left.min(PART_BYTES as u64);
-                    // It is at most PART_BYTES.
+                    // The cast is lossless, because `size` is at most `PART_BYTES`.
                     let part = self.input.take(size as usize)?;
                     self.input.check(xxh3_64(&part))?;
                     out.write_all(&part).map_err(ImageError::Unwritable)?;
@@ -158,46 +164,49 @@ impl<R: Read> ImageReader<R> {
                 out.flush().map_err(ImageError::Unwritable)?;
             }
         }
-        let all = self.input.all.digest();
-        self.input.check(all)?;
-        self.input.ends()?;
+        let checksum = self.input.hasher.digest();
+        self.input.check(checksum)?;
+        self.input.expect_end()?;
         Ok(self.header)
     }
 }
 
-/// Reads an image to its end, and answers what is in it.
+/// Verifies a whole image and returns its header.
 pub fn check(input: impl Read) -> Result<ImageHeader, ImageError> {
     ImageReader::open(input)?.unpack(|_, _| Ok(io::sink()))
 }
 
-/// Everything that passes counts for the checksum at the end.
-struct Checked<R> {
+/// Tracks the read offset, and hashes all bytes read for the trailer's checksum.
+struct HashingReader<R> {
     input: R,
-    all: Xxh3,
+    hasher: Xxh3,
     at: u64,
 }
 
-impl<R: Read> Checked<R> {
+impl<R: Read> HashingReader<R> {
     fn take(&mut self, bytes: usize) -> Result<Vec<u8>, ImageError> {
-        let mut taken = Vec::with_capacity(bytes);
-        let read = (&mut self.input).take(bytes as u64).read_to_end(&mut taken);
+        let mut buffer = Vec::with_capacity(bytes);
+        let read = (&mut self.input)
+            .take(bytes as u64)
+            .read_to_end(&mut buffer);
         self.at += read.map_err(ImageError::Unreadable)? as u64;
-        if taken.len() < bytes {
+        if buffer.len() < bytes {
             return Err(ImageError::CutOff { at: self.at });
         }
-        self.all.update(&taken);
-        Ok(taken)
+        self.hasher.update(&buffer);
+        Ok(buffer)
     }
 
-    /// Whether a checksum comes next, and this one.
+    /// Reads a checksum, and fails unless it equals `expected`.
     fn check(&mut self, expected: u64) -> Result<(), ImageError> {
-        match self.take(CHECKSUM_BYTES)? == expected.to_be_bytes() {
-            true => Ok(()),
-            false => Err(ImageError::Damaged { at: self.at }),
+        if self.take(CHECKSUM_BYTES)? == expected.to_be_bytes() {
+            Ok(())
+        } else {
+            Err(ImageError::Damaged { at: self.at })
         }
     }
 
-    fn ends(mut self) -> Result<(), ImageError> {
+    fn expect_end(mut self) -> Result<(), ImageError> {
         match self.take(1) {
             Err(ImageError::CutOff { .. }) => Ok(()),
             Ok(_) => Err(ImageError::TooLong { at: self.at - 1 }),
@@ -238,8 +247,8 @@ mod tests {
     }
 
     fn image(header: &ImageHeader) -> Vec<u8> {
-        let (mut writer, begun) = ImageWriter::begin(header);
-        let mut image = begun.to_vec();
+        let (mut writer, prefix) = ImageWriter::begin(header);
+        let mut image = prefix.to_vec();
         for (number, shard) in header.shards.iter().enumerate() {
             for size in shard.files.iter().map(|file| file.size_bytes) {
                 for part in file(number, size).chunks(PART_BYTES) {
@@ -252,14 +261,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_is_read_and_its_size_is_known_before() {
+    fn image_round_trips_with_predicted_size() {
         let header = header(&[&[0, 5], &[PART_BYTES as u64, PART_BYTES as u64 + 1]]);
         let image = image(&header);
         assert_eq!(image.len() as u64, size_bytes(&header));
         assert_eq!(check(image.as_slice()).unwrap(), header);
 
-        let home = tempfile::tempdir().unwrap();
-        let path = |shard: usize, name: &str| home.path().join(format!("{shard}-{name}"));
+        let dir = tempfile::tempdir().unwrap();
+        let path = |shard: usize, name: &str| dir.path().join(format!("{shard}-{name}"));
         let reader = ImageReader::open(image.as_slice()).unwrap();
         let unpacked = reader.unpack(|shard, file| std::fs::File::create(path(shard, &file.name)));
         for (number, shard) in unpacked.unwrap().shards.iter().enumerate() {
@@ -271,13 +280,13 @@ mod tests {
     }
 
     #[test]
-    fn any_damage_is_found() {
+    fn corruption_is_detected() {
         let whole = image(&header(&[&[40], &[0, 3]]));
         for at in 0..whole.len() {
             for bit in 0..8 {
-                let mut bent = whole.clone();
-                bent[at] ^= 1 << bit;
-                assert!(check(bent.as_slice()).is_err(), "bit {bit} of byte {at}");
+                let mut corrupt = whole.clone();
+                corrupt[at] ^= 1 << bit;
+                assert!(check(corrupt.as_slice()).is_err(), "bit {bit} of byte {at}");
             }
             assert!(check(&whole[..at]).is_err(), "cut at {at}");
         }
@@ -289,33 +298,33 @@ mod tests {
     }
 
     #[test]
-    fn parts_that_changed_places_are_found() {
+    fn swapped_parts_are_detected() {
         let part = PART_BYTES + CHECKSUM_BYTES;
         let header = header(&[&[2 * PART_BYTES as u64]]);
         let whole = image(&header);
         let first = whole.len() - CHECKSUM_BYTES - 2 * part;
-        let mut turned = whole.clone();
-        turned[first..first + part].copy_from_slice(&whole[first + part..first + 2 * part]);
-        turned[first + part..first + 2 * part].copy_from_slice(&whole[first..first + part]);
-        assert!(turned != whole);
+        let mut swapped = whole.clone();
+        swapped[first..first + part].copy_from_slice(&whole[first + part..first + 2 * part]);
+        swapped[first + part..first + 2 * part].copy_from_slice(&whole[first..first + part]);
+        assert!(swapped != whole);
         assert!(matches!(
-            check(turned.as_slice()),
+            check(swapped.as_slice()),
             Err(ImageError::Damaged { at }) if at == whole.len() as u64
         ));
     }
 
     #[test]
-    fn what_is_no_image_and_what_is_of_another_format_are_told_apart() {
+    fn unknown_format_differs_from_non_image() {
         for other in [&b""[..], b"holdfast", b"PK\x03\x04 and much more of it"] {
             assert!(matches!(check(other), Err(ImageError::NoImage)));
         }
-        let later = b"holdfast image 3\n and what it may be";
+        let later = b"holdfast image 3\n and its contents";
         assert!(matches!(check(&later[..]), Err(ImageError::UnknownFormat)));
     }
 
-    /// Files that exist must be read for ever.
+    /// Existing backups must stay readable.
     #[test]
-    fn an_image_of_every_version_is_read() {
+    fn reads_images_of_every_version() {
         let header = ImageHeader {
             cluster_id: "0123456789abcdef0123456789abcdef".into(),
             epoch: 3,
@@ -334,15 +343,15 @@ mod tests {
             may_be_behind: true,
             hash_tags: false,
         };
-        let kept = crate::test_support::golden("client/image.1", &image(&header));
-        assert_eq!(check(kept.as_slice()).unwrap(), header);
+        let stored = crate::test_support::golden("client/image.1", &image(&header));
+        assert_eq!(check(stored.as_slice()).unwrap(), header);
 
         let header = ImageHeader {
             hash_tags: true,
             ..header
         };
-        let kept = crate::test_support::golden("client/image.2", &image(&header));
-        assert!(kept.starts_with(b"holdfast image 2\n"));
-        assert_eq!(check(kept.as_slice()).unwrap(), header);
+        let stored = crate::test_support::golden("client/image.2", &image(&header));
+        assert!(stored.starts_with(b"holdfast image 2\n"));
+        assert_eq!(check(stored.as_slice()).unwrap(), header);
     }
 }

@@ -113,7 +113,7 @@ pub fn encode(name: &str, message: &impl Message, style: Style) -> Object {
 pub fn descriptor(name: &str) -> MessageDescriptor {
     let name = format!("holdfast.v1.{name}");
     let found = POOL.get_message_by_name(&name);
-    found.unwrap_or_else(|| panic!("the contract has no {name}"))
+    found.unwrap_or_else(|| panic!("unknown message type {name}"))
 }
 
 /// Returns the prefix of an enum's value names: `FAILURE_CLASS_` for `FailureClass`.

@@ -1,4 +1,4 @@
-//! A key: checked once at the door, trusted afterwards.
+//! A validated cache key.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::limits::KEY_BYTES_MAX;
 
-/// 1 to 1,024 bytes of any kind. Cheap to clone.
+/// A key of 1 to 1,024 arbitrary bytes. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Key(Bytes);
 
@@ -58,7 +58,7 @@ impl fmt::Debug for Key {
     }
 }
 
-/// For people: printable ASCII as it is, anything else escaped.
+/// Prints printable ASCII unchanged, and escapes other bytes.
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0.escape_ascii())
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bounds_of_a_key_are_1_and_1024_bytes() {
+    fn key_length_is_1_to_1024_bytes() {
         assert_eq!(Key::new(""), Err(InvalidKey::Empty));
         assert!(Key::new(vec![0; 1]).is_ok());
         assert!(Key::new(vec![0; 1024]).is_ok());

@@ -1,9 +1,9 @@
-//! The contract: every byte that is sent or stored, and the types, limits and time arithmetic that
-//! all crates share. Knows nothing of its users: no openraft, no storage, no network but the
-//! generated stubs.
+//! Holdfast's wire and storage formats, and the types, limits and time arithmetic that all crates
+//! share. This crate has no consensus or storage code, and no networking except the generated gRPC
+//! stubs.
 //!
-//! `v1` is what applications and operators see, `peer` what nodes say to each other and write down.
-//! The `.proto` files are the source; fields are never renumbered or reused.
+//! `v1` is the API for applications and operators. `peer` has the messages that nodes exchange and
+//! store. Both are generated from the `.proto` files, whose fields are never renumbered or reused.
 
 #![forbid(unsafe_code)]
 
@@ -44,10 +44,10 @@ pub use scope::{InvalidScope, Scope};
 pub use shard::{SLOTS, ShardId, Slot, SlotRule, SlotTable};
 pub use token::{InvalidToken, Token};
 
-/// Counts the commands of one shard that changed a key. 0 is before the first.
+/// A shard's count of the commands that changed a key. It is 0 before the first change.
 pub type Revision = u64;
 
-/// Every service and message of this crate, for gRPC reflection.
+/// The encoded descriptors of all services and messages, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 impl From<peer::outcome::Result> for peer::Outcome {
@@ -58,7 +58,7 @@ impl From<peer::outcome::Result> for peer::Outcome {
     }
 }
 
-/// XXH3 of a value: tells equal bodies without keeping or comparing them.
+/// Returns the XXH3 hash of a value, so that values can be compared without their contents.
 pub fn content_hash(value: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(value)
 }

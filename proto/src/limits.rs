@@ -1,89 +1,90 @@
-//! Every bound of the contract, one constant and one reason each.
+//! The limits and defaults of the API, the peer protocol and the state machine.
 
 use std::time::Duration;
 
-/// Longest key. Long enough for a URL, short enough that a scan page of keys alone stays small.
+/// The maximum key size. It fits a URL, and keeps a scan page without values small.
 pub const KEY_BYTES_MAX: usize = 1024;
-/// Largest value unless a policy says otherwise.
+/// The default maximum value size, which a policy can override.
 pub const VALUE_BYTES_DEFAULT: usize = 1 << 20;
-/// Largest value ever: every message limit below derives from it.
+/// The maximum value size under any policy. The message limits below derive from it.
 pub const VALUE_BYTES_MAX: usize = 8 << 20;
-/// What a message may need beside its values: keys, tags, headers.
+/// The allowance for a message's keys, tags and headers, in addition to its values.
 pub const MESSAGE_OVERHEAD_BYTES: usize = 2 << 20;
-/// Largest client message, either way.
+/// The maximum size of a client request or response.
 pub const CLIENT_MESSAGE_BYTES_MAX: usize = VALUE_BYTES_MAX + MESSAGE_OVERHEAD_BYTES;
-/// A batch of log entries is cut here, though it carries at least one entry.
+/// The size limit of a batch of log entries. A batch always has at least one entry.
 pub const APPEND_BATCH_BYTES: usize = 2 << 20;
-/// Largest peer message: one batch at its bound plus one entry of the largest value.
+/// The maximum size of a peer message: a full batch plus one entry with the largest value.
 pub const PEER_MESSAGE_BYTES_MAX: usize =
     APPEND_BATCH_BYTES + VALUE_BYTES_MAX + MESSAGE_OVERHEAD_BYTES;
 
-/// Calls in one Exchange message.
+/// The maximum number of calls in one Exchange message.
 pub const EXCHANGE_CALLS_MAX: usize = 1024;
-/// Keys of one BatchGet.
+/// The maximum number of keys in one BatchGet.
 pub const BATCH_KEYS_MAX: usize = 1000;
-/// Values of one BatchGet answer together; keys beyond it are answered RESOURCE_EXHAUSTED one by
-/// one.
+/// The maximum total size of the values in a BatchGet response. Each key beyond it fails
+/// individually with RESOURCE_EXHAUSTED.
 pub const BATCH_BYTES_MAX: usize = VALUE_BYTES_MAX;
-/// Entries of one Scan page.
+/// The maximum number of entries in one Scan page.
 pub const SCAN_LIMIT_MAX: u32 = 1000;
-/// Entries of one Scan page when the request names no limit.
+/// The default number of entries in one Scan page.
 pub const SCAN_LIMIT_DEFAULT: u32 = 100;
-/// A Scan message is cut here, though it carries at least one entry.
+/// The size limit of one Scan message. A message always has at least one entry.
 pub const SCAN_MESSAGE_BYTES: usize = 256 << 10;
 
-/// Comparisons and operations of one Txn request.
+/// The maximum number of comparisons and operations in one Txn request.
 pub const TXN_ITEMS_MAX: usize = 1024;
-/// Comparisons and operations of one Redis transaction or script. It exceeds [`TXN_ITEMS_MAX`] because
-/// Redis libraries wrap whole pipelines in MULTI.
+/// The maximum number of comparisons and operations in one Redis transaction or script. It exceeds
+/// [`TXN_ITEMS_MAX`] because Redis libraries wrap whole pipelines in MULTI.
 pub const REDIS_TXN_ITEMS_MAX: usize = 16_384;
-/// The encoded size of a transaction, and that of its results.
+/// The maximum encoded size of a transaction, and of its results.
 pub const TXN_BYTES_MAX: usize = VALUE_BYTES_MAX;
 /// The size up to which a transaction's results are retained for a retry.
 pub const TXN_RETAINED_BYTES_MAX: usize = 4 << 10;
 
-/// Tags of one entry.
+/// The maximum number of tags on one entry.
 pub const TAGS_MAX: usize = 64;
-/// Longest tag.
+/// The maximum size of a tag.
 pub const TAG_BYTES_MAX: usize = 256;
-/// Longest content type.
+/// The maximum size of a content type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 
-/// Commands of one log entry.
+/// The maximum number of commands in one log entry.
 pub const ENTRY_COMMANDS_MAX: usize = 1024;
-/// Bytes of one log entry's commands; one larger command stands alone.
+/// The size limit of one log entry's commands. A larger command gets its own entry.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 
-/// Outcomes the state remembers of one client.
+/// The maximum number of outcomes retained per client, for deduplication.
 pub const OUTCOMES_PER_CLIENT_MAX: usize = 1024;
-/// Clients whose outcomes the state remembers.
+/// The maximum number of clients whose outcomes are retained.
 pub const CLIENTS_MAX: usize = 100_000;
-/// Log time after which a silent client's outcomes are forgotten.
+/// The log time after which an idle client's outcomes are dropped.
 pub const CLIENT_IDLE: Duration = Duration::from_secs(600);
-/// Log time a Delete goes on fencing older fetches: longer than any fetch may take.
+/// How long a Delete fences older fetches, in log time. It exceeds the longest fetch.
 pub const TOMBSTONE_KEPT: Duration = Duration::from_secs(600);
-/// Tag barriers in each shard, and from feature level 9 on also prefix barriers. A barrier is kept
-/// for [`TOMBSTONE_KEPT`], unless the leader retires it early to free memory.
+/// The maximum number of tag barriers per shard, and from feature level 9 on also of prefix
+/// barriers. A barrier is kept for [`TOMBSTONE_KEPT`], unless the leader retires it early to free
+/// memory.
 pub const TAG_BARRIERS_MAX: usize = 1_000_000;
-/// Prefix barriers in each shard below feature level 9.
+/// The maximum number of prefix barriers per shard below feature level 9.
 pub const PREFIX_BARRIERS_MAX: usize = 1_024;
-/// Longest name of an upstream.
+/// The maximum size of an upstream's name.
 pub const UPSTREAM_NAME_BYTES_MAX: usize = 256;
-/// Upstreams that the state remembers something of.
+/// The maximum number of upstreams with a replicated pause or circuit breaker.
 pub const UPSTREAMS_MAX: usize = 1_000;
-/// Longest fetch or lease.
+/// The maximum duration of a fetch or lease.
 pub const FETCH_TIMEOUT_MAX: Duration = Duration::from_secs(300);
-/// A lease whose caller names no time ends after this one.
+/// The default duration of a lease.
 pub const LEASE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
-/// Leases out at a time, in each shard: all of them are in memory.
+/// The maximum number of leases per shard. All of them are kept in memory.
 pub const LEASES_MAX: usize = 100_000;
 
-/// A call without a deadline gets this one.
+/// The timeout of a request that has no deadline.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 
-/// Size of a request id's client part.
+/// The size of the client ID within a request ID.
 pub const CLIENT_ID_BYTES: usize = 16;
 
-/// The largest HTTP/2 frame that is taken from a node. A frame is a system call, and at the
-/// protocol's default of 16 KiB a message of many calls would be several.
+/// The largest HTTP/2 frame that clients and nodes accept. Each frame costs a system call, and the
+/// protocol's default of 16 KiB would split a message of many calls into several.
 pub const FRAME_BYTES_MAX: u32 = 128 << 10;

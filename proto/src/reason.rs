@@ -1,60 +1,60 @@
-//! The stable words of `google.rpc.ErrorInfo.reason`, and the names of its metadata. Clients branch
-//! on them. [`REASONS`] says what each means.
+//! The stable values of `google.rpc.ErrorInfo.reason`, and the keys of its metadata. Clients branch
+//! on them. [`REASONS`] explains each reason.
 
 use tonic::Code;
 
-/// `ErrorInfo.domain` of every error.
+/// The `ErrorInfo.domain` of every error.
 pub const DOMAIN: &str = "holdfast";
 
-/// No credentials, or none that anybody has.
+/// The credentials are missing or invalid.
 pub const UNAUTHENTICATED: &str = "UNAUTHENTICATED";
-/// The client may not do this.
+/// The client lacks permission for the operation.
 pub const PERMISSION_DENIED: &str = "PERMISSION_DENIED";
-/// The client asks more, or more often, than it may.
+/// The client exceeded its limit on request rate or bytes in flight.
 pub const RATE_LIMITED: &str = "RATE_LIMITED";
-/// The request is wrong; metadata `field` names where.
+/// A request field is invalid. The metadata `field` names it.
 pub const INVALID_FIELD: &str = "INVALID_FIELD";
-/// A field or method whose feature is not built; metadata `field` names it.
+/// A field or method is not implemented. The metadata `field` names it.
 pub const NOT_BUILT: &str = "NOT_BUILT";
-/// A value, page or batch over its bound.
+/// A value, page or batch exceeds its size limit.
 pub const TOO_LARGE: &str = "TOO_LARGE";
 /// `if_version` or `if_absent` did not hold.
 pub const VERSION_CONFLICT: &str = "VERSION_CONFLICT";
-/// Nobody leads the key's shard.
+/// The key's shard has no leader.
 pub const NO_LEADER: &str = "NO_LEADER";
 /// The leader cannot reach a quorum.
 pub const NO_QUORUM: &str = "NO_QUORUM";
-/// The key changed since the lease was given, or its time ran out.
+/// The lease expired, or the key changed after the lease was granted.
 pub const LEASE_LOST: &str = "LEASE_LOST";
-/// The answering replica cannot reach what the token has seen, or was not current within
-/// `max_staleness`.
+/// The replica has not caught up with the session token, or was not current within `max_staleness`.
 pub const BEHIND: &str = "BEHIND";
-/// The token is from before a restore, or of another cluster.
+/// The token predates a restore, or belongs to another cluster.
 pub const TOKEN_EPOCH: &str = "TOKEN_EPOCH";
-/// The token has seen what this cluster never had.
+/// The token has a revision that this cluster has not reached.
 pub const TOKEN_AHEAD: &str = "TOKEN_AHEAD";
-/// The changes after the token are not all kept any more; metadata `oldest` is the first token after
-/// which they are.
+/// Some changes after the token are no longer retained. The metadata `oldest` is the earliest token
+/// from which a watch can resume.
 pub const COMPACTED: &str = "COMPACTED";
-/// A watch was read more slowly than things changed.
+/// The client read a watch too slowly to keep up with the changes.
 pub const TOO_SLOW: &str = "TOO_SLOW";
-/// Who may do what has changed since a watch began.
+/// The access configuration changed after the watch started.
 pub const ACCESS_CHANGED: &str = "ACCESS_CHANGED";
-/// The upstream failed, and nothing is stored that would do for the read; metadata `upstream` and `class`.
+/// The upstream failed, and no stored value satisfies the read. The metadata `upstream` and `class`
+/// describe the failure.
 pub const UPSTREAM_FAILED: &str = "UPSTREAM_FAILED";
-/// Too many requests, or fetches, in flight or waiting.
+/// Too many requests or fetches are in flight or queued.
 pub const OVERLOADED: &str = "OVERLOADED";
 /// The disk or a policy's quota is full, and nothing can be evicted.
 pub const DISK_FULL: &str = "DISK_FULL";
-/// The call's time ran out.
+/// The request's deadline was exceeded.
 pub const DEADLINE: &str = "DEADLINE";
 /// The node is starting, joining or draining.
 pub const NOT_READY: &str = "NOT_READY";
 /// No such member.
 pub const NO_MEMBER: &str = "NO_MEMBER";
-/// The membership cannot change that way now.
+/// The membership change is not possible now.
 pub const MEMBERSHIP: &str = "MEMBERSHIP";
-/// A bug of ours.
+/// The node had an internal error.
 pub const INTERNAL: &str = "INTERNAL";
 /// The keys of an atomic request belong to different slots.
 pub const CROSS_SLOT: &str = "CROSS_SLOT";
@@ -70,9 +70,9 @@ pub const APPLIED: &str = "applied";
 pub const UPSTREAM: &str = "upstream";
 pub const CLASS: &str = "class";
 pub const STATUS: &str = "status";
-/// The key's version, of a precondition that did not hold.
+/// The key's current version, when a precondition fails.
 pub const VERSION: &str = "version";
-/// A token, in base64 without padding, safe in a URL.
+/// The earliest token from which a watch can resume, in URL-safe base64 without padding.
 pub const OLDEST: &str = "oldest";
 /// How many milliseconds the node has had no leader, once it has stopped waiting for one.
 pub const LEADERLESS_MS: &str = "leaderless_ms";
@@ -81,22 +81,21 @@ pub const LEADERLESS_MS: &str = "leaderless_ms";
 pub const APPLIED_NO: &str = "no";
 pub const APPLIED_UNKNOWN: &str = "unknown";
 
-/// Trailing and leading gRPC metadata that names the client address of the leader of the request's
-/// shard.
+/// The gRPC header and trailer that holds the client address of the leader of the request's shard.
 pub const LEADER_HEADER: &str = "holdfast-leader";
 
-/// What a reason means to who gets it. For the command line, the server and whatever documents them.
+/// The explanation of an error reason, for the CLI, the server and the documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reason {
     pub name: &'static str,
-    /// The gRPC code that it comes with.
+    /// The gRPC status code that accompanies the reason.
     pub code: Code,
     pub meaning: &'static str,
-    /// What to do about it.
+    /// The recommended action.
     pub advice: &'static str,
 }
 
-/// Every reason that there is, in the order of the constants.
+/// All reasons, in the order of their constants.
 pub const REASONS: [Reason; 27] = [
     Reason {
         name: UNAUTHENTICATED,
@@ -280,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_of_a_reason_is_whole_sentences() {
+    fn explanations_are_full_sentences() {
         for reason in REASONS {
             for text in [reason.meaning, reason.advice] {
                 let is_sentence =

@@ -1,4 +1,4 @@
-//! A part of the key space: checked once at the door, trusted afterwards.
+//! The validated scope of a bulk invalidation or delete.
 
 use std::fmt;
 
@@ -10,14 +10,14 @@ use crate::{
     peer,
 };
 
-/// The keys that one Invalidate or Delete is for, when it is not for one key.
+/// The keys that a bulk Invalidate or Delete applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Scope {
     /// Every key of database 0.
     All,
-    /// 1 to 1,024 bytes.
+    /// The keys with this prefix, which has 1 to 1,024 bytes.
     Prefix(Bytes),
-    /// 1 to 256 bytes.
+    /// The keys with this tag, which has 1 to 256 bytes.
     Tag(String),
 }
 
@@ -75,7 +75,7 @@ impl Scope {
     }
 }
 
-/// For people.
+/// Describes the scope in human-readable form.
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_and_a_tag_have_their_bounds() {
+    fn prefix_and_tag_lengths_are_validated() {
         assert_eq!(Scope::prefix(""), Err(InvalidScope::EmptyPrefix));
         assert!(Scope::prefix(vec![b'k'; 1024]).is_ok());
         assert_eq!(
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_into_the_log_comes_back() {
+    fn scope_round_trips_through_protobuf() {
         for scope in [
             Scope::All,
             Scope::prefix(&b"user/\xff"[..]).unwrap(),
@@ -144,9 +144,9 @@ mod tests {
                 Ok(scope)
             );
         }
-        let nothing = peer::Scope {
+        let invalid = peer::Scope {
             of: Some(peer::scope::Of::All(false)),
         };
-        assert_eq!(Scope::try_from(&nothing), Err(InvalidScope::Missing));
+        assert_eq!(Scope::try_from(&invalid), Err(InvalidScope::Missing));
     }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-/// Slots of the key space; fixed for ever, so that moving a shard never rehashes a key.
+/// The number of slots in the key space. It never changes, so moving a shard never rehashes a key.
 pub const SLOTS: u16 = 4096;
 
 pub type ShardId = u32;
@@ -16,7 +16,7 @@ impl Slot {
         Self::of_hash(xxhash_rust::xxh3::xxh3_64(key))
     }
 
-    /// Of the key with this xxh3_64.
+    /// Returns the slot of a key with this XXH3-64 hash.
     pub fn of_hash(hash: u64) -> Self {
         Self((hash % u64::from(SLOTS)) as u16)
     }
@@ -68,7 +68,7 @@ fn hash_tag(key: &[u8]) -> Option<&[u8]> {
     (!tag.is_empty()).then_some(tag)
 }
 
-/// Slot → shard. Until placement exists it is `slot mod shards`.
+/// Maps slots to shards. The mapping is currently always `slot mod shards`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotTable {
     shards: u32,
@@ -127,9 +127,9 @@ impl SlotTable {
 mod tests {
     use super::*;
 
-    /// The hash is on disk and in clients: it may never change.
+    /// Stored data and clients depend on this hash, so it must never change.
     #[test]
-    fn the_slot_of_a_key_is_frozen() {
+    fn slot_hash_is_frozen() {
         assert_eq!(Slot::of(b"greeting"), Slot(1857));
         assert_eq!(SlotTable::even(1).shard_of(b"greeting"), 0);
         assert_eq!(SlotTable::even(3).shard_of(b"greeting"), 1857 % 3);

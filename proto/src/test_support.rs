@@ -1,36 +1,36 @@
-//! Compares today's encoders with the files in `tests/golden`, one per format and version.
+//! Compares the encoders' output with the files in `tests/golden`, one per format and version.
 //!
 //! A file name ends in the feature level or format of its newest field. The files are hexadecimal
 //! (`xxd -r -p` decodes them). Each crate compares its formats in its own unit tests.
 
 use std::{fs, io, path::Path};
 
-const BYTES_A_LINE: usize = 32;
+const BYTES_PER_LINE: usize = 32;
 
 /// Returns the bytes of a golden file, and panics unless they equal `written`. `make golden` writes
 /// missing files and changes no other.
 pub fn golden(name: &str, written: &[u8]) -> Vec<u8> {
     // A binary that was built in another checkout must read the files of this one.
-    let own = std::env::var("CARGO_MANIFEST_DIR");
-    let own = own.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
-    let path = Path::new(&own).join("../tests/golden").join(name);
+    let manifest_dir = std::env::var("CARGO_MANIFEST_DIR");
+    let manifest_dir = manifest_dir.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
+    let path = Path::new(&manifest_dir).join("../tests/golden").join(name);
     let written = to_text(written);
-    let kept = match fs::read_to_string(&path) {
+    let stored = match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let writes = std::env::var("HOLDFAST_GOLDEN").is_ok_and(|what| what == "write");
+            let writes = std::env::var("HOLDFAST_GOLDEN").is_ok_and(|mode| mode == "write");
             assert!(writes, "tests/golden/{name} is missing: run `make golden`");
-            fs::create_dir_all(path.parent().expect("it is in tests/golden"))
+            fs::create_dir_all(path.parent().expect("the path is in tests/golden"))
                 .and_then(|()| fs::write(&path, &written))
                 .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
             written.clone()
         }
-        kept => kept.unwrap_or_else(|error| panic!("{}: {error}", path.display())),
+        stored => stored.unwrap_or_else(|error| panic!("{}: {error}", path.display())),
     };
     assert!(
-        kept == written,
-        "tests/golden/{name} is not what is written today, and nodes that write it are out there. Give what changed a version of its own, and a file of its own. If no node has ever written the old one, remove its file and run `make golden`.\nkept\n{kept}\ntoday\n{written}"
+        stored == written,
+        "tests/golden/{name} differs from the current encoding, and deployed nodes may still write it. Give the changed format a new version and a new file. If no node has ever written the old format, remove its file and run `make golden`.\nstored\n{stored}\ncurrent\n{written}"
     );
-    from_text(&kept)
+    from_text(&stored)
 }
 
 fn to_text(bytes: &[u8]) -> String {
@@ -38,7 +38,7 @@ fn to_text(bytes: &[u8]) -> String {
         let digits = bytes.iter().map(|byte| format!("{byte:02x}"));
         digits.chain(["\n".to_owned()]).collect()
     };
-    bytes.chunks(BYTES_A_LINE).map(line).collect()
+    bytes.chunks(BYTES_PER_LINE).map(line).collect()
 }
 
 fn from_text(text: &str) -> Vec<u8> {

@@ -1,15 +1,15 @@
-//! The time a call has left, as gRPC carries it: header `grpc-timeout`, a number and a unit.
+//! Parses the `grpc-timeout` header, which holds a request's remaining time as a number and a unit.
 
 use std::time::Duration;
 
 use tonic::metadata::MetadataMap;
 
-/// What the caller gave this call; `None` if it named no time.
+/// Returns the request's timeout, or `None` if the header is missing or invalid.
 pub fn remaining(metadata: &MetadataMap) -> Option<Duration> {
     parse(metadata.get("grpc-timeout")?.to_str().ok()?)
 }
 
-/// At most eight digits and one of `H M S m u n`, as the gRPC specification has it.
+/// Parses at most eight digits followed by one of `H M S m u n`, as gRPC specifies.
 pub fn parse(text: &str) -> Option<Duration> {
     let unit = text.chars().next_back()?;
     let digits = &text[..text.len() - unit.len_utf8()];
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_read_as_grpc_writes_them() {
+    fn parses_grpc_timeouts() {
         assert_eq!(parse("250m"), Some(Duration::from_millis(250)));
         assert_eq!(parse("5S"), Some(Duration::from_secs(5)));
         assert_eq!(

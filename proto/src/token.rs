@@ -1,4 +1,5 @@
-//! What a session has seen: `{epoch, shard → revision}`, opaque to clients, merged by maximum.
+//! Session tokens. A token holds an epoch and the highest revision that the session has seen in
+//! each shard. It is opaque to clients, and tokens merge by maximum.
 //!
 //! A token is also a watch position. That differs from the session's revision in shards that the
 //! operation did not touch, where a read returned older entries than the shard's newest, and where
@@ -12,7 +13,7 @@ use smallvec::SmallVec;
 
 use crate::{Revision, ShardId, shard::SLOTS};
 
-/// First byte of an encoded token, so that it can change.
+/// The first byte of an encoded token, which versions the format.
 const FORMAT: u8 = 1;
 
 /// Pairs from this number on are watch hints. A hint's number is its base plus the shard.
@@ -37,7 +38,7 @@ const NEAR_CACHE_MARK: [u8; 3] = [0xff, 0x1f, 0x01];
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Token {
     epoch: u64,
-    /// In the order of the shards, of which there are few.
+    /// Sorted by shard. There are usually few entries.
     seen: SmallVec<[(ShardId, Revision); 1]>,
     /// Sorted by number; only those that are in effect. With one shard, a read's token mostly has one.
     hints: SmallVec<[(u32, Revision); 1]>,
@@ -67,17 +68,17 @@ impl Token {
         self.seen.is_empty()
     }
 
-    /// 0 if the session has seen nothing of the shard.
+    /// Returns the highest revision seen in the shard, or 0 if there is none.
     pub fn revision(&self, shard: ShardId) -> Revision {
-        self.place(shard).map_or(0, |known| self.seen[known].1)
+        self.search(shard).map_or(0, |index| self.seen[index].1)
     }
 
-    /// Where a shard is, or belongs.
-    fn place(&self, shard: ShardId) -> Result<usize, usize> {
-        self.seen.binary_search_by_key(&shard, |(of, _)| *of)
+    /// Returns the shard's index in `seen`, or the index at which to insert it.
+    fn search(&self, shard: ShardId) -> Result<usize, usize> {
+        self.seen.binary_search_by_key(&shard, |(id, _)| *id)
     }
 
-    /// What it has seen of each shard.
+    /// Returns the highest revision seen in each shard.
     pub fn seen(&self) -> impl Iterator<Item = (ShardId, Revision)> + '_ {
         self.seen.iter().copied()
     }
@@ -88,9 +89,9 @@ impl Token {
     }
 
     fn raise(&mut self, shard: ShardId, revision: Revision) {
-        match self.place(shard) {
-            Ok(known) => self.seen[known].1 = revision.max(self.seen[known].1),
-            Err(place) => self.seen.insert(place, (shard, revision)),
+        match self.search(shard) {
+            Ok(index) => self.seen[index].1 = revision.max(self.seen[index].1),
+            Err(index) => self.seen.insert(index, (shard, revision)),
         }
     }
 
@@ -121,7 +122,7 @@ impl Token {
     pub fn note_lag(&mut self, shard: ShardId, furthest: Revision) {
         if self.revision(shard) < furthest
             && shard < Self::SHARDS_MAX
-            && self.place(shard).is_ok()
+            && self.search(shard).is_ok()
             && let Some(shifted) = furthest.checked_mul(1 << LAG_BITS)
         {
             let lag = furthest.saturating_sub(self.watch_start(shard));
@@ -144,7 +145,7 @@ impl Token {
         if start < seen {
             self.raise_hint(to, start);
             self.raise_hint(from, seen);
-        } else if start > seen && self.place(shard).is_ok() {
+        } else if start > seen && self.search(shard).is_ok() {
             self.raise_hint(skip, start);
         }
     }
@@ -152,12 +153,12 @@ impl Token {
     /// Lowers what the token requires of reads in a shard to at most `revision`. The watch start does
     /// not move.
     pub fn narrow(&mut self, shard: ShardId, revision: Revision) {
-        if let Ok(known) = self.place(shard)
-            && revision < self.seen[known].1
+        if let Ok(index) = self.search(shard)
+            && revision < self.seen[index].1
             && shard < Self::SHARDS_MAX
         {
             let start = self.watch_start(shard);
-            self.seen[known].1 = revision;
+            self.seen[index].1 = revision;
             self.set_watch_start(shard, start);
         }
     }
@@ -167,7 +168,7 @@ impl Token {
     pub fn with_other_shards(mut self, revisions: &[(ShardId, Revision)]) -> Self {
         self.hints.reserve(revisions.len());
         for &(shard, revision) in revisions {
-            if revision > 0 && shard < Self::SHARDS_MAX && self.place(shard).is_err() {
+            if revision > 0 && shard < Self::SHARDS_MAX && self.search(shard).is_err() {
                 self.raise_hint(UNSEEN_START + shard, revision);
             }
         }
@@ -176,8 +177,8 @@ impl Token {
 
     fn raise_hint(&mut self, number: u32, revision: Revision) {
         match self.hints.binary_search_by_key(&number, |hint| hint.0) {
-            Ok(known) => self.hints[known].1 = revision.max(self.hints[known].1),
-            Err(place) => self.hints.insert(place, (number, revision)),
+            Ok(index) => self.hints[index].1 = revision.max(self.hints[index].1),
+            Err(index) => self.hints.insert(index, (number, revision)),
         }
     }
 
@@ -187,14 +188,14 @@ impl Token {
             match number - shard {
                 LAGGING => {
                     let furthest = revision >> LAG_BITS;
-                    self.place(shard)
-                        .is_ok_and(|known| self.seen[known].1 < furthest)
+                    self.search(shard)
+                        .is_ok_and(|index| self.seen[index].1 < furthest)
                         && self.furthest_read(shard) == furthest
                 }
                 SKIP_TO => self
-                    .place(shard)
-                    .is_ok_and(|known| self.seen[known].1 < revision),
-                UNSEEN_START => self.place(shard).is_err(),
+                    .search(shard)
+                    .is_ok_and(|index| self.seen[index].1 < revision),
+                UNSEEN_START => self.search(shard).is_err(),
                 REWIND_TO | REWIND_FROM => {
                     let seen = self.revision(shard);
                     hint(&self.hints, REWIND_FROM, shard) == Some(seen)
@@ -211,14 +212,14 @@ impl Token {
     /// Returns whether this token has seen everything that the other has.
     pub fn covers(&self, other: &Token) -> bool {
         let has_seen = |(shard, revision)| {
-            self.place(shard)
-                .is_ok_and(|known| self.seen[known].1 >= revision)
+            self.search(shard)
+                .is_ok_and(|index| self.seen[index].1 >= revision)
         };
         self.epoch > other.epoch || self.epoch == other.epoch && other.seen().all(has_seen)
     }
 
-    /// Takes in what another token has seen. A later epoch replaces an earlier one: revisions of
-    /// different epochs do not compare.
+    /// Merges another token into this one. A later epoch replaces an earlier one, because revisions
+    /// of different epochs are not comparable.
     pub fn merge(&mut self, other: &Token) {
         if other.epoch > self.epoch {
             *self = other.clone();
@@ -282,14 +283,14 @@ impl Token {
             .flat_map(|&(shard, revision)| [shard.into(), revision]);
         let numbers = std::iter::once(self.epoch).chain(seen);
         let length = numbers.clone().map(encoded_len_varint).sum::<usize>();
-        // Of just that room, so that it becomes `Bytes` as it is.
+        // With the exact capacity, the conversion to `Bytes` needs no further allocation.
         let mut out = Vec::with_capacity(1 + length);
         out.push(FORMAT);
         numbers.for_each(|number| encode_varint(number, &mut out));
         out.into()
     }
 
-    /// No bytes are a token that has seen nothing.
+    /// Decodes a token. Returns `None` for empty input, which stands for a new session.
     pub fn decode(mut bytes: &[u8]) -> Result<Option<Self>, InvalidToken> {
         if bytes.is_empty() {
             return Ok(None);
@@ -302,8 +303,8 @@ impl Token {
         while !bytes.is_empty() {
             let shard = u32::try_from(varint(&mut bytes)?).map_err(|_| InvalidToken)?;
             let revision = varint(&mut bytes)?;
-            match token.place(shard) {
-                Err(place) if shard < HINTS => token.seen.insert(place, (shard, revision)),
+            match token.search(shard) {
+                Err(index) if shard < HINTS => token.seen.insert(index, (shard, revision)),
                 Err(_) if shard < u32::from(SLOTS) => token.raise_hint(shard, revision),
                 _ => return Err(InvalidToken),
             }
@@ -315,8 +316,8 @@ impl Token {
 
 fn hint(hints: &[(u32, Revision)], base: u32, shard: ShardId) -> Option<Revision> {
     let number = (shard < Token::SHARDS_MAX).then(|| base + shard)?;
-    let place = hints.binary_search_by_key(&number, |hint| hint.0).ok()?;
-    Some(hints[place].1)
+    let index = hints.binary_search_by_key(&number, |hint| hint.0).ok()?;
+    Some(hints[index].1)
 }
 
 #[cfg(test)]
@@ -342,7 +343,7 @@ mod tests {
         })
     }
 
-    /// Merges as clients do that take every pair for a shard.
+    /// Merges like an older client, which treats every pair as a shard.
     fn merged_by_older_client(tokens: [&Token; 2]) -> Bytes {
         let mut merged = Token::new(tokens[0].epoch);
         for token in tokens {
@@ -413,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn merged_token_does_not_skip_what_a_lagging_replica_lacked() {
+    fn merged_token_keeps_a_lagging_replicas_watch_start() {
         let far = 2 * LAG_MAX;
         let mut session = read_token(5, 100);
         for (position, expected) in [(90, 90), (80, 80), (95, 80), (far, far), (100, 5)] {
@@ -439,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn decoding_drops_what_only_older_near_caches_need() {
+    fn decoding_drops_legacy_near_cache_hints() {
         let mut position = Token::new(1);
         position.see(0, 8);
         let encoded = position.encode_for_near_cache();
@@ -449,19 +450,19 @@ mod tests {
     }
 
     #[test]
-    fn a_token_of_every_version_is_read() {
+    fn reads_tokens_of_every_version() {
         let token = Token {
             epoch: 3,
             seen: [(0, 300), (7, 1)].into_iter().collect(),
             hints: SmallVec::new(),
         };
-        let kept = crate::test_support::golden("client/token.1", &token.encode());
-        assert_eq!(Token::decode(&kept), Ok(Some(token)));
+        let stored = crate::test_support::golden("client/token.1", &token.encode());
+        assert_eq!(Token::decode(&stored), Ok(Some(token)));
     }
 
     proptest! {
         #[test]
-        fn a_token_round_trips(token in token()) {
+        fn token_round_trips(token in token()) {
             prop_assert_eq!(Token::decode(&token.encode()), Ok(Some(token)));
         }
 
@@ -479,7 +480,7 @@ mod tests {
         }
 
         #[test]
-        fn merging_never_forgets(a in token(), b in token()) {
+        fn merge_is_monotonic_and_idempotent(a in token(), b in token()) {
             let mut merged = a.clone();
             merged.merge(&b);
             for from in [&a, &b] {

@@ -1,8 +1,8 @@
-//! The two messages that carry many answers, written answer by answer: each value goes from the entry that
-//! holds it straight into the transport's buffer, and each answer is measured once, not once for every
-//! message around it.
+//! A fast encoder for `ExchangeResponse` and `BatchGetResponse`, which carry many answers. It
+//! copies each value directly from its entry into the transport's buffer, and computes each
+//! answer's length once instead of once per enclosing message.
 //!
-//! Promises the very bytes that prost writes. Knows only the fields that lead to a value.
+//! The output is identical to prost's. Only the fields on the path to a value are encoded by hand.
 
 use std::{any::Any, mem};
 
@@ -15,7 +15,7 @@ use tonic::codec::EncodeBuf;
 
 use crate::v1::{self, batch_get_result::Result as KeyResult, exchange_reply::Reply};
 
-// Field numbers, as `cache.proto` has them.
+// Field numbers from `cache.proto`.
 /// `ExchangeResponse.replies` and `BatchGetResponse.results`.
 const ITEMS: u32 = 1;
 const REPLY_ID: u32 = 1;
@@ -23,20 +23,20 @@ const REPLY_ANSWER: u32 = 3;
 const RESULT_ANSWER: u32 = 1;
 const VALUE: u32 = 1;
 
-/// Before a value: four keys, each with a length or an id.
+/// The longest prefix of a value: four field keys, each followed by a length or an ID.
 const HEAD_BYTES_MAX: usize = 4 * (1 + 10);
-/// What an item usually takes beside its value.
-const USUAL_BYTES: usize = 64;
+/// The typical size of an item, excluding its value.
+const ITEM_OVERHEAD_BYTES: usize = 64;
 
-/// If the message is one of the two, takes its items out of it and writes them. They are its first field,
-/// so what is left of the message follows them.
+/// Removes and encodes the items of an `ExchangeResponse` or `BatchGetResponse` that contains
+/// values. The items are the first field, so the caller can append the rest of the message.
 pub(super) fn put_leading(message: &mut dyn Any, out: &mut EncodeBuf<'_>) {
     fn put<I: Item>(items: &mut Vec<I>, out: &mut EncodeBuf<'_>) {
         let answers = items.iter_mut().filter_map(I::answer);
         let values = answers.filter_map(|(_, answer)| answer.value.as_ref());
         let bytes: usize = values.map(Bytes::len).sum();
         if bytes > 0 {
-            out.reserve(bytes + items.len() * USUAL_BYTES);
+            out.reserve(bytes + items.len() * ITEM_OVERHEAD_BYTES);
             put_items(mem::take(items), out);
         }
     }
@@ -47,11 +47,11 @@ pub(super) fn put_leading(message: &mut dyn Any, out: &mut EncodeBuf<'_>) {
     }
 }
 
-/// A message around one answer, or around something else.
+/// A list item that may contain an answer.
 trait Item: Message {
     const ANSWER: u32;
 
-    /// Its id, 0 for none, and its answer, if it has nothing else.
+    /// Returns the item's ID (0 if it has none) and its answer, unless it has other fields set.
     fn answer(&mut self) -> Option<(u64, &mut v1::Answer)>;
 }
 
@@ -59,7 +59,7 @@ impl Item for v1::ExchangeReply {
     const ANSWER: u32 = REPLY_ANSWER;
 
     fn answer(&mut self) -> Option<(u64, &mut v1::Answer)> {
-        // Without `..`, so that no new field is lost here.
+        // No `..` in the pattern, so that a new field causes a compile error instead of being lost.
         let Self { id, reply, leader } = self;
         match reply {
             Some(Reply::Answer(answer)) if leader.is_empty() => Some((*id, answer)),
@@ -99,7 +99,7 @@ fn put_items<I: Item>(mut items: Vec<I>, out: &mut impl BufMut) {
     }
 }
 
-/// All that stands before a value. `rest_len` is of the answer's other fields.
+/// Encodes everything that precedes a value. `rest_len` is the size of the answer's other fields.
 fn put_head<I: Item>(id: u64, value_len: usize, rest_len: usize, out: &mut impl BufMut) {
     let id = (id != 0).then_some(id);
     let id_len = id.map_or(0, |id| uint64::encoded_len(REPLY_ID, &id));
@@ -132,7 +132,7 @@ mod tests {
 
     use super::*;
 
-    /// Of sizes around those at which a length takes another byte.
+    /// Generates answers with sizes near the boundaries at which a varint length grows.
     fn answer() -> impl Strategy<Value = v1::Answer> {
         let len = prop_oneof![Just(0), 1..140usize, 16_300..16_400usize, Just(70_000)];
         let fields = (option::of(len), any::<Option<i64>>(), ".{0,40}");
@@ -163,7 +163,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn replies_are_the_bytes_that_prost_writes(replies in vec(reply(), 0..20)) {
+        fn reply_encoding_matches_prost(replies in vec(reply(), 0..20)) {
             let mut written = Vec::new();
             put_items(replies.clone(), &mut written);
             let message = v1::ExchangeResponse { replies, ..Default::default() };
@@ -171,7 +171,7 @@ mod tests {
         }
 
         #[test]
-        fn results_are_the_bytes_that_prost_writes(results in vec(result(), 0..20)) {
+        fn result_encoding_matches_prost(results in vec(result(), 0..20)) {
             let mut written = Vec::new();
             put_items(results.clone(), &mut written);
             let message = v1::BatchGetResponse { results, ..Default::default() };

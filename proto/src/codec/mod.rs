@@ -1,5 +1,6 @@
-//! How messages are written to the wire and read from it: as prost does it, but in plain memory. gRPC's own
-//! buffers handle a number byte by byte at ten times the cost, and answers are mostly small numbers.
+//! The gRPC codec. It produces the same bytes as prost, but works on contiguous memory. tonic's
+//! buffers handle varints byte by byte at ten times the cost, and responses consist mostly of small
+//! integers.
 
 mod answers;
 mod bounded;
@@ -15,10 +16,11 @@ use tonic::{
     codec::{self, DecodeBuf, EncodeBuf},
 };
 
-/// A longer message is mostly values, which are not to be copied twice.
-const TOGETHER_MAX: usize = 64 << 10;
+/// The largest message that is encoded through a temporary buffer. Larger ones consist mostly of
+/// values, which should not be copied twice.
+const BUFFERED_BYTES_MAX: usize = 64 << 10;
 
-/// Sends messages `T` and receives messages `U`.
+/// A codec that encodes messages of type `T` and decodes messages of type `U`.
 #[derive(Debug, Clone)]
 pub struct Codec<T, U>(PhantomData<(T, U)>);
 
@@ -47,17 +49,17 @@ where
     }
 }
 
-/// The message behind `head`, in room of just its size: a buffer that may grow takes a number byte by byte
-/// at several times the cost.
+/// Returns `head` followed by the encoded message. The buffer is allocated at its exact size,
+/// because writing varints to a growable buffer is several times slower.
 pub fn encoded(head: &[u8], message: &impl Message) -> Vec<u8> {
-    encoded_of(message.encoded_len(), head, message)
+    encoded_with_len(message.encoded_len(), head, message)
 }
 
-/// Finding out how long a message is takes half as long as writing it.
-fn encoded_of(len: usize, head: &[u8], message: &impl Message) -> Vec<u8> {
+/// Like `encoded`, with a known length. Computing the length takes half as long as encoding.
+fn encoded_with_len(len: usize, head: &[u8], message: &impl Message) -> Vec<u8> {
     let mut out = vec![0; head.len() + len];
-    let (begin, mut rest) = out.split_at_mut(head.len());
-    begin.copy_from_slice(head);
+    let (prefix, mut rest) = out.split_at_mut(head.len());
+    prefix.copy_from_slice(head);
     message.encode_raw(&mut rest);
     out
 }
@@ -65,7 +67,7 @@ fn encoded_of(len: usize, head: &[u8], message: &impl Message) -> Vec<u8> {
 /// Writes a message of `len` bytes.
 fn put(len: usize, message: &impl Message, out: &mut impl BufMut) {
     match len {
-        0..=TOGETHER_MAX => out.put_slice(&encoded_of(len, b"", message)),
+        0..=BUFFERED_BYTES_MAX => out.put_slice(&encoded_with_len(len, b"", message)),
         _ => message.encode_raw(out),
     }
 }
@@ -94,7 +96,7 @@ impl<U: Message + Default + 'static> codec::Decoder for Decoder<U> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        // Split off, not copied.
+        // This splits the buffer without copying.
         let input = buffer.copy_to_bytes(buffer.remaining());
         if bounded::has_too_many_items::<U>(&input) {
             return Err(Status::invalid_argument("the message has too many items"));

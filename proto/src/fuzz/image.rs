@@ -8,7 +8,7 @@ use crate::{
     peer::ImageHeader,
 };
 
-/// An image whose header declares more is left without its files.
+/// The limit on generated file data. If a header declares more, the files are omitted.
 const FILE_BYTES_MAX: u64 = PART_BYTES as u64 + 4096;
 
 /// Reads the input as an image. A fuzzer cannot guess checksums, so the input is also the header

@@ -24,15 +24,15 @@ pub fn expand(mut input: &[u8]) -> Vec<u8> {
         && let Some((text, rest)) = split_once(rest, b">>")
     {
         output.extend_from_slice(before);
-        let room = INPUT_BYTES_MAX.saturating_sub(output.len());
-        output.extend_from_slice(&text.repeat(count.min(room / text.len().max(1))));
+        let capacity = INPUT_BYTES_MAX.saturating_sub(output.len());
+        output.extend_from_slice(&text.repeat(count.min(capacity / text.len().max(1))));
         input = rest;
     }
     output.extend_from_slice(input);
     output
 }
 
-/// Returns the first line of the input, and what follows it.
+/// Returns the first line of the input, and the remainder.
 pub fn first_line(input: &[u8]) -> (&[u8], &[u8]) {
     split_once(input, b"\n").unwrap_or((input, &[]))
 }
@@ -41,9 +41,11 @@ pub fn first_line(input: &[u8]) -> (&[u8], &[u8]) {
 /// starts with `invalid`, and accept the others.
 pub fn replay(target: &str, entry_point: fn(&[u8]) -> bool) {
     // A binary that was built in another checkout must read the files of this one.
-    let own = std::env::var("CARGO_MANIFEST_DIR");
-    let own = own.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
-    let directory = Path::new(&own).join("../tests/fuzz/seeds").join(target);
+    let manifest_dir = std::env::var("CARGO_MANIFEST_DIR");
+    let manifest_dir = manifest_dir.unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
+    let directory = Path::new(&manifest_dir)
+        .join("../tests/fuzz/seeds")
+        .join(target);
     let (mut accepted, mut rejected) = (0, 0);
     for entry in fs::read_dir(directory).expect("the target has seed inputs") {
         let entry = entry.expect("the seed inputs can be listed");

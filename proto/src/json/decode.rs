@@ -43,26 +43,26 @@ pub fn decode<M: Message + Default>(
 }
 
 fn fill(
-    described: MessageDescriptor,
+    message_type: MessageDescriptor,
     object: Map<String, Value>,
-    within: &str,
+    path_prefix: &str,
 ) -> Result<DynamicMessage, InvalidField> {
-    let mut message = DynamicMessage::new(described);
+    let mut message = DynamicMessage::new(message_type);
     for (name, value) in object {
-        let full = format!("{within}{name}");
-        let (own, is_base64) = match name.strip_suffix(BASE64_SUFFIX) {
-            Some(own) => (own, true),
+        let path = format!("{path_prefix}{name}");
+        let (base_name, is_base64) = match name.strip_suffix(BASE64_SUFFIX) {
+            Some(base_name) => (base_name, true),
             None => (name.as_str(), false),
         };
-        let field = message.descriptor().get_field_by_name(own);
+        let field = message.descriptor().get_field_by_name(base_name);
         let field = field.filter(|field| !is_base64 || field.kind() == Kind::Bytes);
-        let field = field.ok_or_else(|| invalid_field(&full, "unknown field"))?;
+        let field = field.ok_or_else(|| invalid_field(&path, "unknown field"))?;
         if value.is_null() {
             continue;
         }
         if message.has_field(&field) {
             return Err(invalid_field(
-                &full,
+                &path,
                 "given both as text and in base64; send only one",
             ));
         }
@@ -74,7 +74,7 @@ fn fill(
                 other.name(),
                 field.name()
             );
-            return Err(invalid_field(&full, &both));
+            return Err(invalid_field(&path, &both));
         }
         let value = match (field.cardinality(), value) {
             (Cardinality::Repeated, Value::Array(values)) => Field::List(
@@ -83,17 +83,17 @@ fn fill(
                     .enumerate()
                     .map(|(index, value)| match field.kind() {
                         Kind::Message(_) => {
-                            field_value(&field, value, is_base64, &format!("{full}[{index}]"))
+                            field_value(&field, value, is_base64, &format!("{path}[{index}]"))
                         }
-                        _ => field_value(&field, value, is_base64, &full),
+                        _ => field_value(&field, value, is_base64, &path),
                     })
                     .collect::<Result<_, _>>()?,
             ),
-            (Cardinality::Repeated, _) => return Err(invalid_field(&full, "expected a list")),
-            (_, value) => field_value(&field, value, is_base64, &full)?,
+            (Cardinality::Repeated, _) => return Err(invalid_field(&path, "expected a list")),
+            (_, value) => field_value(&field, value, is_base64, &path)?,
         };
         let fits = message.try_set_field(&field, value);
-        fits.map_err(|_| invalid_field(&full, "invalid value for this field"))?;
+        fits.map_err(|_| invalid_field(&path, "invalid value for this field"))?;
     }
     Ok(message)
 }
@@ -147,32 +147,34 @@ fn field_value(
             } else {
                 "a string"
             }),
-        Kind::Enum(named) => text
+        Kind::Enum(enum_type) => text
             .and_then(|text| {
-                let name = enum_prefix(&named) + &text.to_ascii_uppercase();
-                Some(Field::EnumNumber(named.get_value_by_name(&name)?.number()))
+                let name = enum_prefix(&enum_type) + &text.to_ascii_uppercase();
+                Some(Field::EnumNumber(
+                    enum_type.get_value_by_name(&name)?.number(),
+                ))
             })
             .ok_or("a value that the holdfast.v1 API defines for this enum"),
-        Kind::Message(described) => match described.full_name() {
+        Kind::Message(message_type) => match message_type.full_name() {
             "google.protobuf.Duration" => text
                 .filter(|text| text.len() <= TIME_BYTES_MAX)
                 .map(input::parse_duration)
                 .transpose()
                 .map_err(unparsed)?
                 .and_then(|duration| prost_types::Duration::try_from(duration).ok())
-                .map(|duration| message(&duration, described))
+                .map(|duration| message(&duration, message_type))
                 .ok_or("a duration with a unit, such as 60s"),
             "google.protobuf.Timestamp" => text
                 .filter(|text| text.len() <= TIME_BYTES_MAX)
                 .map(parse_time_or_utc)
                 .transpose()
                 .map_err(unparsed)?
-                .map(|at| message(&prost_types::Timestamp::from(at), described))
+                .map(|at| message(&prost_types::Timestamp::from(at), message_type))
                 .ok_or("a time such as 2026-01-31T12:00:00Z"),
             _ => match value {
                 Value::Object(object) => {
-                    let within = format!("{name}.");
-                    return Ok(Field::Message(fill(described, object, &within)?));
+                    let path_prefix = format!("{name}.");
+                    return Ok(Field::Message(fill(message_type, object, &path_prefix)?));
                 }
                 _ => Err("an object"),
             },
@@ -180,7 +182,7 @@ fn field_value(
         // No request has a field of another kind.
         _ => Err("nothing"),
     };
-    found.map_err(|wanted| invalid_field(name, &format!("expected {wanted}")))
+    found.map_err(|expected| invalid_field(name, &format!("expected {expected}")))
 }
 
 /// Parses a time, taking one without a zone as UTC because existing REST clients may send that form.
@@ -189,8 +191,8 @@ fn parse_time_or_utc(text: &str) -> Result<SystemTime, input::ParseError> {
         .or_else(|error| input::parse_time(&format!("{text}Z")).map_err(|_| error))
 }
 
-fn message(known: &impl Message, described: MessageDescriptor) -> Field {
-    let mut message = DynamicMessage::new(described);
+fn message(known: &impl Message, message_type: MessageDescriptor) -> Field {
+    let mut message = DynamicMessage::new(message_type);
     message.transcode_from(known).ok();
     Field::Message(message)
 }

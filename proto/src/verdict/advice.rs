@@ -62,7 +62,7 @@ const ADVICE: [(&[&str], &str); 14] = [
         "Check the node's log; it may need a restart.",
     ),
 ];
-pub(super) const ADVICE_ELSE: &str = "Check the node's log and /readyz on its admin port.";
+pub(super) const DEFAULT_ADVICE: &str = "Check the node's log and /readyz on its admin port.";
 
 /// Replaces advice that changes the membership or deletes data while a shard has no leader. The
 /// change could not commit, and the data may be needed for a recovery.
@@ -81,7 +81,7 @@ pub(super) fn advice(problem: &str, node: &str, has_leaders: bool) -> String {
     let overrides = ADVICE_WITHOUT_QUORUM.iter().filter(|_| !has_leaders);
     overrides
         .chain(&ADVICE)
-        .find(|(fragments, _)| fragments.iter().any(|words| problem.contains(words)))
-        .map_or(ADVICE_ELSE, |(_, advice)| advice)
+        .find(|(fragments, _)| fragments.iter().any(|fragment| problem.contains(fragment)))
+        .map_or(DEFAULT_ADVICE, |(_, advice)| advice)
         .replace("{}", node)
 }

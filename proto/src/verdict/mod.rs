@@ -7,7 +7,7 @@ mod tests;
 
 use std::{cmp::Reverse, time::Duration};
 
-use self::advice::{ADVICE_ELSE, advice};
+use self::advice::{DEFAULT_ADVICE, advice};
 use crate::v1::{BreakerState, LastError, NodeStatus, Role, ShardStatus, StatusResponse, Upstream};
 
 /// The start of the problem that a node reports after a recovered cluster has replaced its own.
@@ -85,9 +85,9 @@ pub fn findings(status: &StatusResponse, upstreams: &[Upstream], lag_max: u64) -
     // The quorum finding already describes a node that lists only itself as superseded.
     let nodes = status.nodes.iter();
     let nodes = nodes.filter(|node| !status.per_shard.is_empty() || superseded(node).is_none());
-    findings.extend(nodes.flat_map(|node| of_node(node, lag_max, has_leaders)));
-    findings.extend(of_clocks(status));
-    findings.extend(upstreams.iter().filter_map(of_upstream));
+    findings.extend(nodes.flat_map(|node| node_findings(node, lag_max, has_leaders)));
+    findings.extend(clock_finding(status));
+    findings.extend(upstreams.iter().filter_map(upstream_finding));
     findings.sort_by_key(|finding| Reverse(finding.severity));
     findings
 }
@@ -96,9 +96,9 @@ pub fn findings(status: &StatusResponse, upstreams: &[Upstream], lag_max: u64) -
 /// has no leader, or voters are missing.
 pub fn quorum_finding(status: &StatusResponse) -> Option<Finding> {
     if status.per_shard.is_empty() {
-        return Some(of_outsider(status));
+        return Some(non_member_finding(status));
     }
-    of_leaders(status).or_else(|| of_voters(status))
+    leader_finding(status).or_else(|| voter_finding(status))
 }
 
 /// Summarizes a cluster without findings: `3 of 3 nodes are healthy, 1 shard has a leader`.
@@ -141,14 +141,14 @@ pub fn is_failing(upstream: &Upstream) -> bool {
 
 /// Describes how far a shard's log time is from the clocks, if that is far enough to matter.
 pub fn clock_skew(log_time_ahead_ms: i64) -> Option<String> {
-    let apart = Duration::from_secs(log_time_ahead_ms.unsigned_abs() / 1000);
-    let way = if log_time_ahead_ms > 0 {
+    let skew = Duration::from_secs(log_time_ahead_ms.unsigned_abs() / 1000);
+    let direction = if log_time_ahead_ms > 0 {
         "ahead of"
     } else {
         "behind"
     };
-    let shown = humantime::format_duration(apart);
-    (apart >= CLOCK_SKEW_MAX).then(|| format!("log time is {shown} {way} the clocks"))
+    let shown = humantime::format_duration(skew);
+    (skew >= CLOCK_SKEW_MAX).then(|| format!("log time is {shown} {direction} the clocks"))
 }
 
 fn leaderless(status: &StatusResponse) -> impl Iterator<Item = &ShardStatus> {
@@ -162,7 +162,7 @@ fn superseded(node: &NodeStatus) -> Option<&String> {
 }
 
 /// Explains the status of a node that has no shards to report.
-fn of_outsider(status: &StatusResponse) -> Finding {
+fn non_member_finding(status: &StatusResponse) -> Finding {
     let Some(node) = status.nodes.first() else {
         return Finding::critical(
             "the queried node has not joined a cluster yet",
@@ -181,7 +181,7 @@ fn of_outsider(status: &StatusResponse) -> Finding {
     }
 }
 
-fn of_leaders(status: &StatusResponse) -> Option<Finding> {
+fn leader_finding(status: &StatusResponse) -> Option<Finding> {
     let first = leaderless(status).next()?;
     let numbers: Vec<String> = leaderless(status)
         .map(|shard| shard.shard.to_string())
@@ -203,7 +203,7 @@ fn of_leaders(status: &StatusResponse) -> Option<Finding> {
     Some(Finding::critical(problem, advice))
 }
 
-fn of_voters(status: &StatusResponse) -> Option<Finding> {
+fn voter_finding(status: &StatusResponse) -> Option<Finding> {
     let voters = status.per_shard.iter().map(|shard| shard.voters.len());
     let problem = missing_voters(voters, status.expect)?;
     let mut nodes = status.nodes.iter();
@@ -221,7 +221,7 @@ fn of_voters(status: &StatusResponse) -> Option<Finding> {
     Some(Finding::warning(problem, advice))
 }
 
-fn of_node(node: &NodeStatus, lag_max: u64, has_leaders: bool) -> Vec<Finding> {
+fn node_findings(node: &NodeStatus, lag_max: u64, has_leaders: bool) -> Vec<Finding> {
     let name = &node.name;
     let role = match node.role() {
         Role::Leader => "leader",
@@ -235,7 +235,7 @@ fn of_node(node: &NodeStatus, lag_max: u64, has_leaders: bool) -> Vec<Finding> {
     let with_advice = |problem: &String| warning(problem, advice(problem, name, has_leaders));
     let mut findings: Vec<Finding> = node.problems.iter().map(with_advice).collect();
     if !node.healthy && findings.is_empty() {
-        findings.push(warning("it is not healthy", ADVICE_ELSE.to_owned()));
+        findings.push(warning("it is not healthy", DEFAULT_ADVICE.to_owned()));
     }
     if node.healthy && node.lag > lag_max {
         findings.push(with_advice(&format!("it is {} entries behind", node.lag)));
@@ -250,7 +250,7 @@ fn of_node(node: &NodeStatus, lag_max: u64, has_leaders: bool) -> Vec<Finding> {
 }
 
 /// Reports only the shard with the largest skew.
-fn of_clocks(status: &StatusResponse) -> Option<Finding> {
+fn clock_finding(status: &StatusResponse) -> Option<Finding> {
     let skews = status.per_shard.iter().map(|shard| shard.log_time_ahead_ms);
     Some(Finding::warning(
         clock_skew(skews.max_by_key(|ms| ms.unsigned_abs())?)?,
@@ -258,7 +258,7 @@ fn of_clocks(status: &StatusResponse) -> Option<Finding> {
     ))
 }
 
-fn of_upstream(upstream: &Upstream) -> Option<Finding> {
+fn upstream_finding(upstream: &Upstream) -> Option<Finding> {
     let name = &upstream.name;
     if upstream.paused {
         return Some(Finding::warning(
@@ -270,9 +270,9 @@ fn of_upstream(upstream: &Upstream) -> Option<Finding> {
         return None;
     }
     let failure = upstream.ongoing_failure();
-    let how = failure.map_or_else(String::new, |last| format!(" ({})", failure_class(last)));
+    let cause = failure.map_or_else(String::new, |last| format!(" ({})", failure_class(last)));
     Some(Finding::warning(
-        format!("upstream {name} is failing{how}"),
+        format!("upstream {name} is failing{cause}"),
         format!(
             "Stale values are served until their stale windows end. For the cause, run: holdfast upstream show {name}"
         ),

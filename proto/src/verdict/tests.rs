@@ -55,13 +55,13 @@ fn problems(findings: &[Finding]) -> Vec<(Severity, &str)> {
 }
 
 #[test]
-fn a_cluster_that_is_well_has_no_findings() {
+fn healthy_cluster_has_no_findings() {
     let (status, upstream) = (status(), upstream("profiles"));
     assert_eq!(findings(&status, &[upstream], 1_000), []);
 }
 
 #[test]
-fn a_lost_quorum_is_critical_and_comes_first() {
+fn lost_quorum_is_critical_and_listed_first() {
     let mut status = status();
     for name in ["b", "c"] {
         *node(&mut status, name) = NodeStatus {
@@ -109,7 +109,7 @@ fn member_replace_is_advised_only_with_a_quorum() {
 }
 
 #[test]
-fn a_node_that_lags_more_than_was_allowed_is_found() {
+fn lag_above_the_limit_is_reported() {
     let mut status = status();
     node(&mut status, "b").lag = 51;
     assert_eq!(findings(&status, &[], 51), []);
@@ -121,23 +121,23 @@ fn a_node_that_lags_more_than_was_allowed_is_found() {
 }
 
 #[test]
-fn what_only_operators_notice_is_found() {
+fn policy_mismatch_and_clock_skew_are_reported() {
     let mut status = status();
     node(&mut status, "c").policies_differ = true;
     status.per_shard[0].log_time_ahead_ms = -3_000;
     let found = findings(&status, &[], 1_000);
-    let said = [
+    let expected = [
         (
             Severity::Warning,
             "voter c: its policies differ from the leader's",
         ),
         (Severity::Warning, "log time is 3s behind the clocks"),
     ];
-    assert_eq!(problems(&found), said);
+    assert_eq!(problems(&found), expected);
 }
 
 #[test]
-fn an_upstream_fails_by_its_breaker_by_its_calls_or_by_its_last_answer() {
+fn failing_and_paused_upstreams_are_reported() {
     let at = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
     let failed = |class: FailureClass, status, seconds| {
         Some(LastError {
@@ -150,9 +150,9 @@ fn an_upstream_fails_by_its_breaker_by_its_calls_or_by_its_last_answer() {
     let found = |change: &dyn Fn(&mut Upstream)| {
         let mut upstream = upstream("p");
         change(&mut upstream);
-        of_upstream(&upstream).map(|finding| finding.problem)
+        upstream_finding(&upstream).map(|finding| finding.problem)
     };
-    let some = |words: &str| Some(words.to_owned());
+    let some = |text: &str| Some(text.to_owned());
     assert_eq!(
         found(&|p| p.breaker = BreakerState::Open.into()),
         some("upstream p is failing")
@@ -163,7 +163,7 @@ fn an_upstream_fails_by_its_breaker_by_its_calls_or_by_its_last_answer() {
         p.nodes[0].last_failure = failed(FailureClass::Status, 503, 9);
     });
     assert_eq!(half, some("upstream p is failing (STATUS 503)"));
-    let seldom = |last_failure: Option<LastError>| {
+    let without_recent_calls = |last_failure: Option<LastError>| {
         found(&|p| {
             p.nodes[0].calls = 0;
             p.nodes[0].last_success = at(8);
@@ -171,15 +171,22 @@ fn an_upstream_fails_by_its_breaker_by_its_calls_or_by_its_last_answer() {
         })
     };
     assert_eq!(
-        seldom(failed(FailureClass::Connect, 0, 9)),
+        without_recent_calls(failed(FailureClass::Connect, 0, 9)),
         some("upstream p is failing (CONNECT)")
     );
-    assert_eq!(seldom(failed(FailureClass::Connect, 0, 7)), None);
-    assert_eq!(seldom(failed(FailureClass::Status, 404, 9)), None, "a key");
+    assert_eq!(
+        without_recent_calls(failed(FailureClass::Connect, 0, 7)),
+        None
+    );
+    assert_eq!(
+        without_recent_calls(failed(FailureClass::Status, 404, 9)),
+        None,
+        "a 404 is specific to its key"
+    );
 }
 
 #[test]
-fn a_node_without_a_cluster_is_told_from_one_that_was_sent_away() {
+fn unjoined_and_removed_nodes_are_distinguished() {
     let found = findings(&StatusResponse::default(), &[], 0);
     assert!(found[0].problem.contains("has not joined a cluster"));
     let alone = StatusResponse {
