@@ -13,9 +13,7 @@ use holdfast_client::Client;
 use holdfast_tests::cluster::{free_ports, http_get, until};
 use tracing::info;
 
-use crate::PROGRAMS;
-#[cfg(feature = "rocksdb")]
-use crate::processes;
+use crate::{PROGRAMS, processes};
 
 const MISCONFIGURED: Option<i32> = Some(2);
 
@@ -547,4 +545,18 @@ async fn sighup_during_startup_does_not_stop_the_node() -> anyhow::Result<()> {
         matches!(http_get(ports[2], "/readyz").await, Ok((200, _)))
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_and_version_flag_name_the_same_build() -> anyhow::Result<()> {
+    let cluster = processes().nodes(1, 1).start().await?;
+    let status = cluster.client(0).cluster().status().await?;
+    let version = &status.nodes[0].version;
+    let printed = holdfastd(cluster.dir(), &["--version"], &[]).output()?;
+    assert_eq!(printed.stdout, format!("holdfastd {version}\n").as_bytes());
+    // Read at run time, so that a new commit does not recompile the tests.
+    let build = std::env::var("HOLDFAST_BUILD").map(|id| format!("+{id}"));
+    let expected = env!("CARGO_PKG_VERSION").to_owned() + &build.unwrap_or_default();
+    assert_eq!(*version, expected);
+    cluster.stop().await
 }

@@ -87,9 +87,11 @@ async fn help_names_every_option_and_needs_no_node() -> anyhow::Result<()> {
             }
         }
     }
+    let version = typed("--version").await?.text().to_owned();
+    let release = version.trim_end().split('+').next();
     assert_eq!(
-        typed("--version").await?.text(),
-        format!("holdfast {}\n", env!("CARGO_PKG_VERSION"))
+        release,
+        Some(concat!("holdfast ", env!("CARGO_PKG_VERSION")))
     );
     let unknown = typed("statsu").await?;
     ensure!(
