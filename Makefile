@@ -3,13 +3,16 @@
 .SUFFIXES:
 .PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
 .PHONY: test-examples test-frameworks bench-internals sim sim-replay sim-search sim-mutants fuzz
+.PHONY: shipping test-shipping test-package version release dist-python dist-chart dist-checksums image publish
 
-# One target directory for all checkouts and one profile for everything, so that RocksDB is compiled once.
+# One target directory for all checkouts. .ci/cargo makes them share what is compiled.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
-CARGO = CARGO_TARGET_DIR="$(TARGET)" cargo
+CARGO = .ci/cargo
 # The same features everywhere, or cargo would build the crates again.
 ALL = --locked --release --workspace --features holdfast-client/cli
 MEMORY = --locked --release --workspace --no-default-features --features holdfast-client/cli
+SHIPPING = --locked --profile shipping --workspace --features holdfast-client/cli
+BINARIES = --bin holdfast --bin holdfastd
 FORMAT_SIM = cargo fmt --manifest-path tests/sim/Cargo.toml --package holdfast-sim --package holdfast-fuzz
 
 # Set on the command line, as in `make sim SEED=7`.
@@ -19,12 +22,17 @@ MINUTES = 60
 MUTANTS =
 SECONDS = 300
 TARGETS =
+VERSION =
 
 help:
 	@echo "make run             Run three nodes and a demo upstream in one process"
 	@echo "make demo            The same on the memory engine, which compiles no RocksDB"
 	@echo "make install         Install holdfast and holdfastd into cargo's bin directory"
 	@echo "make dist            Build a tarball and a Debian package"
+	@echo "make release         Also build the wheel, the sdist, the chart and their checksums"
+	@echo "make image           Build the image from the tarballs of make dist; ARGS go to buildah"
+	@echo "make publish         Push the image and the chart to REGISTRY"
+	@echo "make version         Set the VERSION of the crates, the Python client and the chart"
 	@echo "make test            Run the tests; as root, install the servers that they use"
 	@echo "make lint            Check formatting and run all linters"
 	@echo "make verify          Run lint, docs and test"
@@ -32,7 +40,9 @@ help:
 	@echo "make fix             Format the code and apply clippy's fixes"
 	@echo "make golden          Rewrite the chart's golden files and add those of new formats"
 	@echo "make test-image      Build the image and test three containers; needs root or a Docker engine"
-	@echo "make test-upgrade    Upgrade from the latest release under load, and roll back"
+	@echo "make test-upgrade    Upgrade from the latest release under load, roll back, and check its clients"
+	@echo "make test-shipping   Run the system tests on the shipping profile"
+	@echo "make test-package    Install the Debian package in a sandbox and follow the runbooks; needs root"
 	@echo "make test-kubernetes Test the Helm chart on a real Kubernetes; needs root or a named cluster"
 	@echo "make test-frameworks Test Rails, Symfony, Laravel, PHP sessions and go-redis; as root, install them"
 	@echo "make test-examples   Run the Go, Java and Node examples through leader kills; as root, install their tools"
@@ -49,49 +59,84 @@ help:
 	@echo "make deps            Install what the build needs; without root, name it"
 
 run: deps
-	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
+	@$(CARGO) build $(ALL) $(BINARIES)
 	@exec "$(TARGET)/release/holdfastd" dev --nodes 3
 
 demo:
 	@sh .ci/prepare demo
-	@$(CARGO) build $(MEMORY) --bin holdfast --bin holdfastd
+	@HOLDFAST_ROCKSDB=none $(CARGO) build $(MEMORY) $(BINARIES)
 	@exec "$(TARGET)/release/holdfastd" dev --nodes 3
 
-dist: deps
-	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
-	@.ci/dist "$(TARGET)/release" "$(TARGET)/dist"
+shipping: deps
+	@$(CARGO) build $(SHIPPING) $(BINARIES)
+
+dist: shipping
+	@.ci/dist "$(TARGET)/shipping" "$(TARGET)/dist"
+
+dist-python: tools
+	@.ci/release python
+
+dist-chart: tools
+	@.ci/release chart
+
+dist-checksums:
+	@.ci/release checksums
+
+# From the tarballs of `make dist`, so that the image holds the same binaries.
+image:
+	@sh .ci/prepare buildah
+	@.ci/release image $(ARGS)
+
+publish: tools
+	@.ci/release push $(ARGS)
+
+release: dist dist-python dist-chart
+	@.ci/release checksums
+
+version:
+	@.ci/version set "$(VERSION)"
 
 test: deps
 	@sh .ci/prepare servers
 	@.ci/test $(ALL)
 
+test-shipping: deps tools
+	@sh .ci/prepare servers
+	@RUST_TEST_THREADS=$${RUST_TEST_THREADS:-4} PATH="$$PATH:/usr/sbin" $(CARGO) test $(SHIPPING) --test system -- $(ARGS)
+
+test-package: dist earlier
+	@sh .ci/prepare package
+	@HOLDFAST_EARLIER="$(TARGET)/earlier" .ci/test-package "$(TARGET)/dist"
+
 # With what is compiled already, so that Docker compiles nothing.
-test-image: deps
+test-image: shipping
 	@sh .ci/prepare image
-	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
-	@PATH="$(TARGET)/image/bin:$$PATH" sh deploy/docker-test.sh "$(TARGET)/release"
+	@PATH="$(TARGET)/image/bin:$$PATH" sh deploy/docker-test.sh "$(TARGET)/shipping"
 
-# The binaries of the latest release. cargo's report on today's build tells where its RocksDB is.
+# The binaries of the latest release.
 earlier: deps
-	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd --message-format json-render-diagnostics | sh .ci/earlier
+	@sh .ci/earlier
 
-test-upgrade: earlier
+test-upgrade: earlier tools
 	@HOLDFAST_EARLIER="$(TARGET)/earlier" $(CARGO) test $(ALL) --test upgrade
+	@$(CARGO) build $(ALL) $(BINARIES)
+	@.ci/test-clients
 
 # A named cluster runs the images that it is given, so nothing is built for it.
 test-kubernetes:
-	@[ -n "$${HOLDFAST_KUBE_CONTEXT-}" ] || { sh .ci/prepare kubernetes-node && $(MAKE) earlier; }
+	@[ -n "$${HOLDFAST_KUBE_CONTEXT-}" ] || { sh .ci/prepare kubernetes-node && $(MAKE) earlier && \
+	$(CARGO) build $(ALL) $(BINARIES); }
 	@.ci/test-kubernetes $(ARGS)
 
 test-frameworks: deps
 	@sh .ci/prepare frameworks
 	@sh .ci/prepare python-libraries
-	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
+	@$(CARGO) build $(ALL) $(BINARIES)
 	@HOLDFAST_BIN="$(TARGET)/release" "$(TARGET)/python-libraries/bin/python" -B -m pytest -q tests/libraries/frameworks $(ARGS)
 
 test-examples: deps
 	@sh .ci/prepare examples
-	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
+	@$(CARGO) build $(ALL) $(BINARIES)
 	@.ci/test-examples "$(TARGET)/release"
 
 # For races that one run in several shows.
@@ -128,10 +173,9 @@ sim-mutants:
 fuzz:
 	@.ci/fuzz $(SECONDS) $(TARGETS)
 
-install: deps
-	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
+install: shipping
 	@bin="$${CARGO_INSTALL_ROOT:-$${CARGO_HOME:-$$HOME/.cargo}}/bin"; mkdir -p "$$bin" && \
-	install -m 755 "$(TARGET)/release/holdfast" "$(TARGET)/release/holdfastd" "$$bin" && echo "holdfast and holdfastd are in $$bin."
+	install -m 755 "$(TARGET)/shipping/holdfast" "$(TARGET)/shipping/holdfastd" "$$bin" && echo "holdfast and holdfastd are in $$bin."
 
 verify: lint docs test
 
@@ -140,13 +184,13 @@ fmt:
 	@$(FORMAT_SIM) --check
 
 clippy: deps
-	@$(CARGO) clippy $(ALL) --all-targets -- -D warnings
-	@$(CARGO) clippy $(ALL) --test upgrade -- -D warnings
-	@$(CARGO) clippy $(MEMORY) --features holdfast-client/tower --all-targets -- -D warnings
-	@.ci/sim clippy
+	@.ci/phase Clippy $(CARGO) clippy $(ALL) --all-targets -- -D warnings
+	@.ci/phase "Clippy, upgrade tests" $(CARGO) clippy $(ALL) --test upgrade -- -D warnings
+	@.ci/phase "Clippy, memory engine" $(CARGO) clippy $(MEMORY) --features holdfast-client/tower --all-targets -- -D warnings
+	@.ci/phase "Clippy, simulation" .ci/sim clippy
 
 lint: fmt clippy tools linters
-	@.ci/lint
+	@.ci/phase "Other linters" .ci/lint
 
 audit: linters
 	@PATH="$(TARGET)/linters/bin:$$PATH" cargo-deny check advisories
@@ -155,7 +199,7 @@ docs: deps
 	@RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(ALL) --no-deps --document-private-items
 
 fix: deps
-	@$(CARGO) clippy --fix --allow-dirty --allow-staged --release --workspace --features holdfast-client/cli --all-targets
+	@$(CARGO) clippy --fix --allow-no-vcs --allow-dirty --release --workspace --features holdfast-client/cli --all-targets
 	@cargo fmt --all
 	@$(FORMAT_SIM)
 
@@ -165,7 +209,7 @@ golden: deps tools
 
 bench: deps
 	@sh .ci/prepare bench
-	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
+	@$(CARGO) build $(ALL) $(BINARIES)
 	@PATH="$(TARGET)/valkey/bin:$$PATH:/usr/sbin" PYTHONPATH=tests/benches exec python3 -B -m compare \
 	--build "$(TARGET)/release" --directory "$(TARGET)" --page docs/benchmarks/results.md $(ARGS)
 
@@ -176,7 +220,7 @@ bench-internals: deps
 
 bench-capacity: deps
 	@sh .ci/prepare valkey
-	@$(CARGO) build $(ALL) --bin holdfast --bin holdfastd
+	@$(CARGO) build $(ALL) $(BINARIES)
 	@PATH="$(TARGET)/valkey/bin:$$PATH" PYTHONPATH=tests/benches exec python3 -B -m capacity \
 	--holdfastd "$(TARGET)/release/holdfastd" --directory "$(TARGET)" $(ARGS)
 

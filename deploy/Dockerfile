@@ -1,11 +1,11 @@
 # The Holdfast image: holdfastd, holdfast and their shared libraries. From the repository root:
 #   docker build -f deploy/Dockerfile -t holdfast .
-# BuildKit (Docker 23 or newer, or DOCKER_BUILDKIT=1) caches the build. The first one takes about 20 minutes on two
-# cores; later ones compile only Holdfast's own crates.
+# Add `--build-arg HOLDFAST_BUILD=$(git rev-parse --short=8 HEAD)` for `holdfastd --version` to name the commit.
+# BuildKit (Docker 23 or newer, or DOCKER_BUILDKIT=1) caches the build, so later ones compile only what changed.
 
 # Both images must use the same Debian release, so that their glibc versions match.
 ARG RUST=docker.io/library/rust:1.95-bookworm
-# glibc, libstdc++, libgcc and CA certificates; no shell.
+# glibc, libgcc and CA certificates; no shell.
 ARG BASE=gcr.io/distroless/cc-debian12:nonroot
 # Set this to an image that contains /holdfast and /holdfastd to skip the build stage.
 ARG BINARIES=build
@@ -15,13 +15,12 @@ FROM ${RUST} AS build
 RUN apt-get update && apt-get install -y --no-install-recommends libclang-dev && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-# COPY keeps modification times. Without the touch, cargo could take an older checkout for the cached build.
+ARG HOLDFAST_BUILD
 RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/target,sharing=locked \
-    find . -type f -exec touch {} + && \
-    CARGO_TARGET_DIR=/target cargo build --locked --release --features holdfast-client/cli \
-        --package holdfast-node --package holdfast-client --bin holdfastd --bin holdfast && \
-    install -m 755 /target/release/holdfastd /target/release/holdfast /
+    CARGO_TARGET_DIR=/target .ci/cargo build --locked --profile shipping --workspace --features holdfast-client/cli \
+        --bin holdfast --bin holdfastd && \
+    install -s -m 755 /target/shipping/holdfastd /target/shipping/holdfast /
 
 FROM ${BINARIES} AS binaries
 

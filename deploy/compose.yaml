@@ -10,7 +10,7 @@
 #   docker compose -f deploy/compose.yaml kill node1            node2 and node3 keep serving
 #   docker compose -f deploy/compose.yaml down --volumes        removes the containers and their data
 #
-# The first start compiles Holdfast, which takes about 20 minutes on two cores. After a change, use `up --build`.
+# The first start compiles Holdfast. After a change, use `up --build`.
 #
 # For evaluation only: traffic between the containers is neither encrypted nor authenticated. Ports are published on
 # loopback only.

@@ -35,11 +35,24 @@ jobs:
       - uses: actions/setup-node@v4
         with:
           node-version: 22
-      - uses: Swatinem/rust-cache@v2
+      # With the copy of the sources, whose modification times tell cargo what is still fresh.
+      - uses: actions/cache@v4
+        with:
+          path: |
+            target/rocksdb
+            target/source
+            target/source.git
+            target/build
+            !target/build/*/incremental
+            target/earlier
+            target/semver-checks/bin
+            /usr/local/cargo/registry
+          key: build-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/rocksdb', '.ci/earlier') }}
       - run: .ci/run
       - run: make test-frameworks
       - run: make test-examples
       - run: make test-upgrade
+      - run: make test-package
       - run: make test-kubernetes
         env:
           # The container's own file system is an overlay, on which containerd cannot mount images.
