@@ -3,7 +3,7 @@
 use std::{
     ffi::OsString,
     fs::File,
-    io::{self, IsTerminal as _, Read, Write as _},
+    io::{self, Read},
     path::Path,
 };
 
@@ -136,29 +136,9 @@ pub(super) async fn delete(
         target if is_preview => preview(client, target, output).await,
         Target::Key(key) => done(&client.delete(key).await?, output),
         Target::Many(scope) => {
-            if scope == Scope::All && !arguments.yes {
-                confirm_delete_all(client)?;
-            }
             let response = client.delete_many(scope.clone()).await?;
             bulk_done("deleted", &scope, &response, output)
         }
-    }
-}
-
-/// Asks for confirmation if stdin and stderr are terminals, so scripts are never prompted.
-fn confirm_delete_all(client: &Client) -> Result<(), Failure> {
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Ok(());
-    }
-    let failed = |why| Failure::input("del --all", why);
-    let endpoints = safe(&client.endpoints().join(", "));
-    let prompt = format!("Delete every key in the cluster at {endpoints}? [y/N] ");
-    io::stderr().write_all(prompt.as_bytes()).map_err(failed)?;
-    let mut reply = String::new();
-    io::stdin().read_line(&mut reply).map_err(failed)?;
-    match reply.trim().to_ascii_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(failed(io::Error::other("cancelled; nothing was deleted"))),
     }
 }
 

@@ -76,9 +76,9 @@ pub(super) struct ChangeArguments {
 pub(super) struct DeleteArguments {
     #[command(flatten)]
     pub(super) change: ChangeArguments,
-    /// Skip the confirmation that --all asks for at a terminal
+    /// Has no effect, because `del` never prompts. Accepted for compatibility
     #[arg(short, long)]
-    pub(super) yes: bool,
+    yes: bool,
 }
 
 #[derive(Debug, Args)]

@@ -100,17 +100,12 @@ async fn bulk_changes_report_their_scope() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn delete_all_asks_at_a_terminal() -> anyhow::Result<()> {
+async fn delete_all_does_not_prompt_at_a_terminal() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
     let user = User::of(&cluster, 0);
-    for (flags, reply, asks, deletes) in [
-        ("", "n\n", true, false),
-        ("", "\n", true, false),
-        ("", "y\n", true, true),
-        ("--yes", "", false, true),
-    ] {
+    for flags in ["", "-o json", "--yes", "-y"] {
         user.done("set k v").await?;
-        // script(1) runs the command on a pseudo-terminal and forwards the reply to it.
+        // script(1) runs the command on a pseudo-terminal. A prompt would read "n" and delete nothing.
         let mut script = Command::new("script");
         script
             .arg("-qec")
@@ -119,10 +114,9 @@ async fn delete_all_asks_at_a_terminal() -> anyhow::Result<()> {
             .env("SHELL", "/bin/sh")
             .env("PROGRAM", PROGRAMS.holdfast)
             .env("HOLDFAST_ENDPOINTS", &user.endpoint);
-        let ran = run(&mut script, reply.as_bytes()).await?;
-        assert_eq!(ran.text().contains("[y/N]"), asks, "{ran:?}");
-        assert_eq!(ran.code, Some(i32::from(!deletes)), "{ran:?}");
-        assert_eq!(user.types("get k").await?.code == Some(3), deletes);
+        let ran = run(&mut script, b"n\n").await?;
+        assert_eq!(ran.code, Some(0), "{flags}: {ran:?}");
+        assert_eq!(user.types("get k").await?.code, Some(3), "{flags}");
     }
     cluster.stop().await
 }
