@@ -9,7 +9,8 @@ use serde::Serialize;
 use super::{
     Outcome,
     failure::{Failure, say},
-    health, json,
+    health::{self, Health},
+    json,
     output::{Output, OutputFormat, safe, time},
     recover::{self, RecoverArguments},
     replace::Replacement,
@@ -23,8 +24,8 @@ pub(super) enum ClusterCommand {
     Status,
     /// Check that the cluster is healthy. Exits 8 if it is degraded
     Health {
-        /// Check only that the first endpoint can serve reads. Needs no credentials; intended for
-        /// container health checks
+        /// Check only that the first endpoint can serve reads. Needs no credentials, and no CA for
+        /// a node on loopback; intended for container health checks
         #[arg(long = "self")]
         of_self: bool,
     },
@@ -88,8 +89,7 @@ pub(super) async fn cluster(
     match command {
         ClusterCommand::Status => print_status(&client.cluster().status().await?, output)?,
         ClusterCommand::Health { of_self: true } => {
-            let problem = health::problem(client).await;
-            return report_health(None, problem.as_slice(), None, output);
+            return report_node_health(health::check(client).await, output);
         }
         ClusterCommand::Health { of_self: false } => {
             let status = client.cluster().status_message().await?;
@@ -215,6 +215,10 @@ fn print_status(status: &ClusterStatus, output: &mut Output) -> io::Result<()> {
         &["SHARD", "LEADER", "TERM", "REVISION", "VOTERS", "LEARNERS"],
         status.per_shard.iter().map(shard_row),
     )
+}
+
+pub(super) fn report_node_health(health: Health, output: &mut Output) -> Result<Outcome, Failure> {
+    report_health(None, health.err().as_slice(), None, output)
 }
 
 fn report_health(

@@ -131,6 +131,12 @@ fn run(arguments: Arguments) -> Result<Outcome, Failure> {
         command => {
             let in_tls = arguments.security.asks_for_tls(&endpoints);
             let asked = endpoints.clone();
+            let checks_self = matches!(
+                command,
+                Command::Cluster {
+                    command: ClusterCommand::Health { of_self: true }
+                }
+            );
             // Who names endpoints means them.
             let builder = Client::builder().timeout(arguments.timeout).hedging(false);
             let builder = match &arguments.region {
@@ -139,9 +145,7 @@ fn run(arguments: Arguments) -> Result<Outcome, Failure> {
             };
             let builder = match &command {
                 // One node is asked once: how the others are is not the question.
-                Command::Cluster {
-                    command: ClusterCommand::Health { of_self: true },
-                } => builder.endpoints(endpoints.into_iter().take(1)).retries(0),
+                _ if checks_self => builder.endpoints(endpoints.into_iter().take(1)).retries(0),
                 // Otherwise a slow first endpoint would make the command stop another node.
                 Command::Drain { node: None } => builder
                     .endpoints(endpoints.into_iter().take(1))
@@ -166,6 +170,12 @@ fn run(arguments: Arguments) -> Result<Outcome, Failure> {
                         .enable_all()
                         .build()?;
                     runtime.block_on(async {
+                        if checks_self && !in_tls {
+                            let local = health::over_local_tls(&asked[0], arguments.timeout);
+                            if let Some(health) = local.await {
+                                return cluster::report_node_health(health, &mut output);
+                            }
+                        }
                         if arguments.region.is_some() {
                             client.find_members().await;
                         }

@@ -4,6 +4,7 @@ mod answers;
 mod destinations;
 mod endings;
 mod guesses;
+mod health;
 mod itself;
 mod txn;
 mod words;
