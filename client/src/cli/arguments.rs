@@ -165,8 +165,8 @@ pub(super) enum Command {
 }
 
 impl Arguments {
-    /// The nodes to ask. A variable that is set to nothing, as deployment tools do, is not set, and
-    /// a comma at the end names no node.
+    /// Returns the endpoints, or the default. Ignores empty items, which come from a trailing comma
+    /// or from a variable that a deployment tool set to an empty string.
     pub(super) fn endpoints(&self) -> Vec<String> {
         let named = self.endpoints.iter().map(|endpoint| endpoint.trim());
         let named: Vec<String> = named

@@ -65,7 +65,7 @@ pub(super) async fn bundle(
         let message = "cannot write a bundle to a terminal: name a file, or use a pipe";
         return Err(Failure::usage("file", message));
     }
-    // Who cannot say how the cluster is may still tell of itself; who refuses to has said why.
+    // A node that cannot report the cluster's status may still provide its own diagnostics.
     let status = client.cluster().status().await;
     let mut had = Bundle::default();
     had.ask_nodes(client, status.as_ref().ok()).await;
@@ -90,8 +90,8 @@ pub(super) async fn bundle(
 }
 
 impl Bundle {
-    /// Those that were named, then the members that are none of them: an address that only nodes can
-    /// reach is no reason to have nothing.
+    /// Collects diagnostics from the given endpoints, then from the remaining members. The
+    /// endpoints come first because advertised addresses may be unreachable from here.
     async fn ask_nodes(&mut self, client: &Client, status: Option<&crate::ClusterStatus>) {
         let mut known = BTreeSet::new();
         let named = client.endpoints();
@@ -121,7 +121,7 @@ impl Bundle {
     }
 
     fn node(&mut self, told: Diagnosis, known: &mut BTreeSet<String>) {
-        // Two addresses may be one node's.
+        // Two addresses may belong to the same node.
         if known.insert(told.node.clone()) {
             let name = as_directory(&told.node);
             let files = told.files.into_iter();
@@ -133,7 +133,7 @@ impl Bundle {
         }
     }
 
-    /// As the commands of these names print it.
+    /// Collects the output of `cluster status`, `upstream list` and `check`.
     async fn ask_cluster(&mut self, client: &Client) {
         let (mut output, printed) = Output::into_memory(OutputFormat::Json);
         let status = cluster::cluster(client, ClusterCommand::Status, &mut output).await;
@@ -165,7 +165,8 @@ impl Bundle {
         }
     }
 
-    /// For its owner only: what is no secret is not for everybody either.
+    /// Writes the bundle to a file. A new file is private, because diagnostics are sensitive even
+    /// without secrets.
     fn write_file(&mut self, path: &Path) -> io::Result<()> {
         let destination = Destination::in_place(path)?;
         self.write(&mut destination.file())?;
@@ -190,7 +191,7 @@ impl Bundle {
     }
 }
 
-/// Each by itself and all at once.
+/// Requests diagnostics from each address, concurrently.
 async fn ask(
     client: &Client,
     addresses: Vec<String>,
@@ -205,7 +206,7 @@ async fn ask(
     join_all(addresses.into_iter().map(ask)).await
 }
 
-/// Of what a node calls itself: no way out of the bundle's directory.
+/// Sanitizes a name from a node, so that it cannot escape the bundle's directory.
 fn as_directory(name: &str) -> String {
     let safe = |letter: char| match letter {
         letter if letter.is_ascii_alphanumeric() => letter,
@@ -222,7 +223,7 @@ fn as_directory(name: &str) -> String {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "the date of the bundle's files is that of the machine that makes them"
+    reason = "the bundle's files carry the local machine's time"
 )]
 fn seconds_now() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);

@@ -80,7 +80,7 @@ pub(super) async fn get(
     })
 }
 
-/// Why there is none, in a word.
+/// Describes why an answer has no value.
 fn without_value(answer: &Answer) -> &'static str {
     match answer.state {
         State::Negative => "not found upstream",
@@ -337,7 +337,7 @@ pub(super) async fn scan(
                 }
                 page = next;
             }
-            // What was read stands, complete in its form, and says where to go on.
+            // The output is still completed, with the cursor to resume from.
             Err(error) => break Err(error.into()),
         }
     };
@@ -352,7 +352,7 @@ pub(super) async fn scan(
 struct ScanPrinter<'o> {
     keys_only: bool,
     null: bool,
-    /// Entries so far.
+    /// The number of entries printed so far.
     printed: usize,
     output: &'o mut Output,
 }
@@ -382,7 +382,7 @@ impl ScanPrinter<'_> {
                     self.output.object(&json::scanned(entry, self.keys_only))?;
                 }
             }
-            // Each key as it is.
+            // Keys are printed without escaping.
             OutputFormat::Raw => {
                 for entry in &page.entries {
                     self.output.bytes(&entry.key)?;
@@ -391,11 +391,11 @@ impl ScanPrinter<'_> {
             }
         }
         self.printed += page.entries.len();
-        // What is read is shown, and a reader that has gone is noticed, before more is asked for.
+        // Flushing shows the page, and detects a closed pipe before the next request.
         self.output.flush()
     }
 
-    /// `last`: the page that was read last.
+    /// Completes the output with the cursor and token of the last page read.
     fn end(&mut self, last: &Page) -> io::Result<()> {
         let cursor = last.next_cursor.as_deref().map(json::url_safe);
         if self.output.format == OutputFormat::Json {
@@ -546,7 +546,7 @@ fn failing(error: &LastError) -> String {
     format!("{}{in_a_row}{next}", failure_class(error))
 }
 
-/// The value as written, from stdin (`-`) or from a file (`@FILE`).
+/// Returns the argument itself, or reads the value from stdin (`-`) or a file (`@FILE`).
 pub(super) fn value(written: OsString, literal: bool) -> Result<Vec<u8>, Failure> {
     let written = written.into_encoded_bytes();
     match written.as_slice() {
@@ -563,7 +563,7 @@ pub(super) fn value(written: OsString, literal: bool) -> Result<Vec<u8>, Failure
     }
 }
 
-/// One byte more than the largest value is enough for the client to refuse it.
+/// Reads at most one byte more than the largest value, which is enough for the client to reject it.
 pub(super) fn bounded(source: impl Read) -> io::Result<Vec<u8>> {
     let mut value = Vec::new();
     source
@@ -578,7 +578,7 @@ mod tests {
 
     #[test]
     fn a_value_comes_from_a_file_or_is_what_is_written() {
-        // Tests run in their package, whichever checkout they were built in.
+        // Cargo runs tests in the package's directory.
         let here = "@Cargo.toml";
         assert!(value(here.into(), false).unwrap().starts_with(b"[package]"));
         assert_eq!(value(here.into(), true).unwrap(), here.as_bytes());

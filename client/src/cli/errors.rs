@@ -14,7 +14,7 @@ use super::{
 };
 use crate::error::{CONNECT, CONNECTION, NO_ANSWER, word};
 
-/// What no node says: these are made on our side of the wire.
+/// The reasons that the client produces itself.
 const OURS: [Reason; 6] = [
     Reason {
         name: CONNECT,
@@ -85,7 +85,7 @@ fn all() -> impl Iterator<Item = &'static Reason> {
     REASONS.iter().chain(&OURS)
 }
 
-/// In any case, and with hyphens or spaces as well.
+/// Looks up a reason. Ignores case, and accepts hyphens or spaces for underscores.
 fn find(written: &str) -> Result<&'static Reason, Failure> {
     let name = written.trim().to_ascii_uppercase().replace(['-', ' '], "_");
     if let Some(reason) = all().find(|reason| reason.name == name) {
@@ -93,7 +93,7 @@ fn find(written: &str) -> Result<&'static Reason, Failure> {
     }
     let closest = all()
         .min_by_key(|reason| strsim::damerau_levenshtein(reason.name, &name))
-        .expect("there are reasons");
+        .expect("the list of reasons is not empty");
     let message = format!(
         "unknown reason `{written}`; the closest is {}",
         closest.name

@@ -43,7 +43,7 @@ pub(super) struct ExportArguments {
     local: bool,
 }
 
-/// The contract of a line. The names are those of `scan` and `inspect`.
+/// One exported line, which is a stable interface. Field names match `scan` and `inspect`.
 #[derive(Serialize)]
 struct LineJson<'a> {
     #[serde(flatten)]
@@ -55,7 +55,7 @@ struct LineJson<'a> {
     fresh_until: Option<String>,
     stale_until: Option<String>,
     expires_at: Option<String>,
-    /// Who has the value really: this is only the last good one.
+    /// The upstream that owns the value, of which this is the last good copy.
     upstream: Option<&'a str>,
 }
 
@@ -106,7 +106,7 @@ async fn write_file(entries: ScanStream, destination: Destination) -> Result<u64
     Ok(written)
 }
 
-/// How many.
+/// Writes the entries, and returns their number.
 async fn write(mut entries: ScanStream, to: &mut dyn Write) -> Result<u64, Failure> {
     let style = ProgressStyle::with_template("exporting {human_pos}");
     let bar = ProgressBar::no_length().with_style(style.expect("the template is well formed"));

@@ -15,19 +15,19 @@ use crate::{
     error::{Applied, word},
 };
 
-/// Exit codes that more than one place speaks of.
+/// Exit codes that other modules also use.
 pub(super) const UNAVAILABLE: u8 = 4;
 pub(super) const DEADLINE: u8 = 5;
 
-/// `reason` of what never went to a node.
+/// The `reason` values of failures that do not come from a node.
 pub(super) const USAGE: &str = "USAGE";
 pub(super) const LOCAL: &str = "LOCAL";
 pub(super) const SOURCE: &str = "SOURCE";
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
-    /// What was asked makes no sense. `field` is what of it, by its name in the `.proto` where it
-    /// has one.
+    /// The command line is invalid. `field` names the argument, as in the `.proto` if it appears
+    /// there.
     #[error("{message}")]
     Usage {
         field: Option<String>,
@@ -35,13 +35,13 @@ pub(super) enum Failure {
     },
     #[error(transparent)]
     Call(#[from] Error),
-    /// Members cannot change that way now, as can be seen before anything is asked for.
+    /// The CLI refused a membership change, based on the cluster's status.
     #[error("{0}")]
     Refused(String),
-    /// What takes many calls was not done in its time.
+    /// An operation of several requests did not finish in time.
     #[error("{0}")]
     Unfinished(String),
-    /// What is imported from does not do its part, or not so.
+    /// An import source failed or returned invalid data.
     #[error("{from}: {why}")]
     Source {
         from: String,
@@ -56,7 +56,7 @@ pub(super) enum Failure {
     Output(#[from] io::Error),
 }
 
-/// The contract of `-o json` for errors. Unset is null.
+/// An error in `-o json` output, which is a stable interface. Unset fields are null.
 #[derive(Debug, Default, Serialize)]
 struct ErrorJson<'a> {
     code: &'a str,
@@ -70,7 +70,7 @@ struct ErrorJson<'a> {
     status: Option<u16>,
     version: Option<u64>,
     retry_after_ms: Option<u64>,
-    /// Only of a watch that cannot go on.
+    /// Set only if a watch cannot resume.
     #[serde(skip_serializing_if = "Option::is_none")]
     oldest: Option<String>,
 }
@@ -94,7 +94,7 @@ impl Failure {
 
     pub(super) fn report(&self, format: OutputFormat) -> ExitCode {
         if matches!(self, Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe) {
-            // Whoever read us has seen enough.
+            // The reader closed the pipe, as `head` does.
             return ExitCode::SUCCESS;
         }
         say(&match format {
@@ -209,7 +209,7 @@ impl Failure {
     }
 }
 
-/// A word on stderr. That stderr is gone is no reason to fail.
+/// Prints a line on stderr, and ignores write errors.
 pub(super) fn say(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }

@@ -180,7 +180,7 @@ pub(super) struct TimesArguments {
     pub(super) stale_if_error: Option<Duration>,
 }
 
-/// A builder with those that were named.
+/// Applies the given TTL and stale windows to a request builder.
 macro_rules! timed {
     ($builder:expr, $times:expr) => {{
         let (mut builder, times) = ($builder, $times);
@@ -305,7 +305,8 @@ impl TargetArguments {
         let Named {
             key, tag, prefix, ..
         } = self.named;
-        // clap lets what needs another argument pass where a third one excludes that.
+        // clap does not enforce `requires` if the required argument conflicts with another one that
+        // is present.
         let stray = [
             ("key-base64", self.key_base64 && key.is_none()),
             ("prefix-base64", self.prefix_base64 && prefix.is_none()),
@@ -377,8 +378,8 @@ impl ReadArguments {
     }
 }
 
-/// As written, or from base64: the standard alphabet that JSON answers use, or the URL's, with or
-/// without padding.
+/// Returns the argument's bytes, decoded if `base64` is set. Accepts the standard alphabet, which
+/// JSON output uses, and the URL-safe one, with or without padding.
 pub(super) fn bytes(field: &str, written: OsString, base64: bool) -> Result<Vec<u8>, Failure> {
     let written = written.into_encoded_bytes();
     if !base64 {

@@ -76,7 +76,7 @@ pub(super) struct AbandonArguments {
     retry_after: Option<Duration>,
 }
 
-/// `lease get`: what `get` says, and the lease; null if the value is good.
+/// The output of `lease get`: the fields of `get` and the lease, which is null if none is needed.
 #[derive(Serialize)]
 struct LeasedJson {
     #[serde(flatten)]
@@ -87,7 +87,7 @@ struct LeasedJson {
 #[derive(Serialize)]
 struct LeaseJson {
     state: &'static str,
-    /// Of a lease that is the caller's.
+    /// Set only if the caller won the lease.
     id: Option<u64>,
     expires_in_ms: Option<u64>,
 }
@@ -181,7 +181,7 @@ impl LeaseJson {
             Maker::Nobody => return None,
             Maker::Caller(lease) => {
                 let expires_in = lease.expires_in();
-                // It is for another command to complete.
+                // Keeps the lease, because a later command completes it.
                 ("WON", Some(lease.keep()), Some(expires_in))
             }
             Maker::Other { expires_in } => ("HELD", None, Some(expires_in)),

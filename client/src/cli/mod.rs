@@ -48,7 +48,7 @@ use self::{
 };
 use crate::{Client, Follow};
 
-/// What the exit codes mean; `--help` ends with it.
+/// The list of exit codes at the end of `--help`.
 const EXIT_CODES: &str = "Exit codes:
   0  ok
   1  error
@@ -64,7 +64,8 @@ const EXIT_CODES: &str = "Exit codes:
      continued after a failed operation
 `check --format nagios` uses the Nagios exit codes: 0 ok, 1 warning, 2 critical, 3 unknown";
 
-/// Under a second: a node that restarts is found, and who mistyped an address does not wait.
+/// These retries take under a second: enough for a node to restart, while a mistyped address still
+/// fails quickly.
 const UNREACHABLE_RETRIES: u32 = 5;
 
 /// The outcome of a command that received its response.
@@ -77,7 +78,7 @@ enum Outcome {
     /// A comparison of a transaction did not hold.
     ComparisonFailed,
     Degraded,
-    /// Of a Nagios plugin, with its exit code.
+    /// The exit code of a Nagios plugin.
     Plugin(u8),
 }
 
@@ -93,7 +94,7 @@ pub fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(error) => return usage::report(&error, std::env::args_os()),
     };
-    // As it was asked for, also where `--raw` contradicts it.
+    // If `--raw` conflicts with `-o`, that error is reported in the `-o` format.
     let asked = arguments.output;
     let format = arguments.format().unwrap_or(asked);
     let is_plugin =
@@ -137,14 +138,14 @@ fn run(arguments: Arguments) -> Result<Outcome, Failure> {
                     command: ClusterCommand::Health { of_self: true }
                 }
             );
-            // Who names endpoints means them.
+            // No hedging: the user chose these endpoints.
             let builder = Client::builder().timeout(arguments.timeout).hedging(false);
             let builder = match &arguments.region {
                 Some(region) => builder.region(region),
                 None => builder.follow(Follow::Leader),
             };
             let builder = match &command {
-                // One node is asked once: how the others are is not the question.
+                // A retry or another endpoint would hide this node's problem.
                 _ if checks_self => builder.endpoints(endpoints.into_iter().take(1)).retries(0),
                 // Otherwise a slow first endpoint would make the command stop another node.
                 Command::Drain { node: None } => builder
@@ -157,7 +158,7 @@ fn run(arguments: Arguments) -> Result<Outcome, Failure> {
             };
             let builder = arguments.security.apply(builder)?;
             match command {
-                // As a program would, and not as one command.
+                // A benchmark hedges, as an application does.
                 Command::Bench(arguments) => {
                     bench::bench(&builder.hedging(true), arguments, &mut output)
                 }
@@ -234,7 +235,7 @@ async fn answer(
 }
 
 fn completion(shell: clap_complete::Shell, output: &mut Output) -> Result<Outcome, Failure> {
-    // Into memory first: clap_complete panics when it cannot write, as when the reader has gone.
+    // Buffered, because clap_complete panics on a write error such as a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Arguments::command(), "holdfast", &mut script);
     output.bytes(&script)?;
@@ -412,7 +413,7 @@ mod tests {
             (&"a".into(), &"v".into())
         );
 
-        // The second page fails: what came stands as a document that says where to go on.
+        // If the second page fails, the output is still a valid document with a cursor.
         node.page(vec![page(&["a", "b"], "2")]);
         let (outcome, text) = try_run(&node, &["scan", "--all", "-o", "json"]).await;
         let json: serde_json::Value = serde_json::from_str(&text).unwrap();

@@ -14,9 +14,9 @@ use serde::Serialize;
 
 use crate::Ttl;
 
-/// Characters of a value in a table's cell.
+/// The maximum number of characters of a value in a table cell.
 const CELL_CHARS: usize = 60;
-/// Bytes of a value that a person is shown; `--raw` shows all.
+/// The maximum number of bytes of a value in human-readable output. `--raw` prints all of them.
 const SHOWN_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -68,7 +68,7 @@ impl Output {
         }
     }
 
-    /// Into memory, for what somebody reads elsewhere.
+    /// Creates an output that writes to a buffer.
     pub(super) fn into_memory(format: OutputFormat) -> (Self, CapturedOutput) {
         let memory = CapturedOutput::default();
         let output = Self {
@@ -117,7 +117,7 @@ impl Output {
         }
     }
 
-    /// One object: over several lines with `-o json`, on one with `-o jsonl`.
+    /// Prints one object: indented with `-o json`, otherwise on one line.
     pub(super) fn object(&mut self, object: &impl Serialize) -> io::Result<()> {
         match self.format {
             OutputFormat::Json => serde_json::to_writer_pretty(&mut self.stdout, object)?,
@@ -126,7 +126,7 @@ impl Output {
         self.bytes(b"\n")
     }
 
-    /// One object on the current line.
+    /// Prints one object without a newline.
     pub(super) fn object_inline(&mut self, object: &impl Serialize) -> io::Result<()> {
         Ok(serde_json::to_writer(&mut self.stdout, object)?)
     }
@@ -139,7 +139,7 @@ impl Output {
         self.stdout.write_all(bytes)
     }
 
-    /// Exactly these bytes; a terminal gets a newline so that its prompt is not glued to them.
+    /// Prints the bytes unchanged. On a terminal, adds a newline before the shell's prompt.
     pub(super) fn raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.bytes(bytes)?;
         if self.terminal {
@@ -149,7 +149,7 @@ impl Output {
         }
     }
 
-    /// `name  value` lines, aligned; those without a value are left out.
+    /// Prints aligned `name  value` lines, and omits fields without a value.
     pub(super) fn fields(&mut self, fields: &[(&str, Option<String>)]) -> io::Result<()> {
         let said = fields
             .iter()
@@ -171,15 +171,15 @@ impl Output {
         self.aligned(table)
     }
 
-    /// Of a table whose header was printed before.
+    /// Prints more rows of a table whose header was already printed.
     pub(super) fn rows(&mut self, rows: impl IntoIterator<Item = Vec<String>>) -> io::Result<()> {
         let mut table = Table::new();
         table.add_rows(rows);
         self.aligned(table)
     }
 
-    /// A table whose last column is text: on a terminal it is broken to the width, else it is one line a
-    /// row, as `grep` takes it.
+    /// Prints a table whose last column is prose. Wraps it on a terminal; otherwise keeps each row
+    /// on one line, for `grep`.
     pub(super) fn prose(
         &mut self,
         header: &[&str],
@@ -216,8 +216,9 @@ impl Output {
     }
 }
 
-/// Text that cannot move the cursor, colour the screen or reorder what follows. What joins the
-/// parts of one picture or letter to it stays; without one before it, it is hidden text.
+/// Escapes characters that could move the cursor, change colours or reorder text. Joiners and
+/// variation selectors are kept only after a non-ASCII character, as in an emoji; elsewhere they
+/// would be invisible.
 pub(super) fn safe(text: &str) -> String {
     const JOINER: char = '\u{200d}';
     const VARIATIONS: std::ops::RangeInclusive<char> = '\u{fe00}'..='\u{fe0f}';
@@ -235,7 +236,7 @@ pub(super) fn safe(text: &str) -> String {
     out
 }
 
-/// Bytes for people: text as it is, other bytes escaped.
+/// Formats bytes for display: as text if they are UTF-8, otherwise with ASCII escapes.
 pub(super) fn shown(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => safe(text),
@@ -243,7 +244,7 @@ pub(super) fn shown(bytes: &[u8]) -> String {
     }
 }
 
-/// A value for people, cut where it gets long.
+/// Formats a value for display, and truncates a long one.
 pub(super) fn shown_value(value: &[u8]) -> String {
     if value.len() <= SHOWN_BYTES {
         return shown(value);
@@ -255,7 +256,7 @@ pub(super) fn shown_value(value: &[u8]) -> String {
     )
 }
 
-/// A value in a table's cell.
+/// Formats a value for a table cell.
 pub(super) fn cell(value: &[u8]) -> String {
     let text = shown(start(value, CELL_CHARS * 4));
     match text.char_indices().nth(CELL_CHARS) {
@@ -265,7 +266,7 @@ pub(super) fn cell(value: &[u8]) -> String {
 }
 
 pub(super) fn time(duration: Duration) -> String {
-    // Milliseconds matter only for what is young.
+    // Milliseconds matter only in short durations.
     let rounded = if duration < Duration::from_secs(60) {
         duration
     } else {
@@ -282,11 +283,11 @@ pub(super) fn ttl(ttl: Option<Ttl>) -> String {
     }
 }
 
-/// At most `bytes` of it, and no half character at the end if it is text.
+/// Truncates a value to at most `bytes`, at a character boundary if it is UTF-8.
 fn start(value: &[u8], bytes: usize) -> &[u8] {
     let cut = &value[..value.len().min(bytes)];
     match std::str::from_utf8(cut) {
-        // Text until the cut went through a character.
+        // The value is valid UTF-8 up to a character that the cut split.
         Err(error) if error.error_len().is_none() && cut.len() < value.len() => {
             &cut[..error.valid_up_to()]
         }

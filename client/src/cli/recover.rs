@@ -24,8 +24,7 @@ pub(super) struct RecoverArguments {
     fork: bool,
 }
 
-/// Becomes `holdfastd recover`, whose words and exit code are the answer. Comes back only if there is
-/// no such program.
+/// Replaces this process with `holdfastd recover`. Returns only if that fails.
 pub(super) fn recover(arguments: &RecoverArguments) -> Failure {
     let mut server = Command::new(server());
     server.arg("recover");
@@ -54,7 +53,7 @@ pub(super) fn recover(arguments: &RecoverArguments) -> Failure {
     Failure::input(SERVER, why)
 }
 
-/// The one that was installed with this program, else whichever the shell would find.
+/// Returns the server next to this binary, or its bare name for a search in `PATH`.
 fn server() -> PathBuf {
     let beside = std::env::current_exe().map(|own| own.with_file_name(SERVER));
     let beside = beside.ok().filter(|server| server.is_file());

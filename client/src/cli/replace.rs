@@ -15,29 +15,29 @@ use super::{
 };
 use crate::{Client, ClusterStatus, Error, NodeStatus, ShardStatus, types::answer::Role};
 
-/// Between two looks at the cluster when there is nothing to do but wait.
+/// The interval between status requests while waiting.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// A member that does not answer is lost after so many looks in a row, and a step that is refused is
-/// given up after so many tries in a row.
+/// The number of consecutive polls after which a silent member counts as lost, and of consecutive
+/// refusals after which a step fails.
 const ENOUGH: u32 = 4;
 
 pub(super) struct Replacement {
     old: String,
     new: String,
-    /// The newcomer's, for peers.
+    /// The new node's peer address.
     address: Option<String>,
     removed: Option<Removed>,
     /// The node named `new` is the replacement, not a member from before.
     is_newcomer: bool,
     has_handed_over: bool,
-    /// The id that had the name when this run began: the only one that it may remove in place.
+    /// The ID that had the name when this run began. Only that member may be replaced in place.
     original: Option<u64>,
-    /// Consecutive polls in which that member did not answer.
+    /// Consecutive polls in which that member did not respond.
     silent: u32,
     refused: u32,
-    /// What is done or waited for, in words.
+    /// A description of the current step.
     state: String,
-    /// Whether people hear of it.
+    /// Whether to print progress on stderr.
     tells: bool,
 }
 
@@ -55,7 +55,7 @@ enum Step {
     Vote,
     HandOver,
     Remove(Removal),
-    /// The newcomer's id.
+    /// Holds the new member's ID.
     Done(u64),
     Refuse(String),
 }
@@ -64,12 +64,12 @@ enum Step {
 struct Removal {
     id: u64,
     votes: bool,
-    /// Who has its place already: then nothing is left to do.
+    /// The ID of the replacement if it has already joined, which makes this the last step.
     newcomer: Option<u64>,
 }
 
 impl Replacement {
-    /// Without `new` the old member comes back under its name, with nothing.
+    /// Creates a replacement. Without `new`, the old member rejoins under its name with no data.
     pub(super) fn new(
         old: String,
         new: Option<String>,
@@ -91,9 +91,9 @@ impl Replacement {
         }
     }
 
-    /// Answers the newcomer's id.
+    /// Runs the replacement, and returns the new member's ID.
     pub(super) async fn run(mut self, client: &Client, within: Duration) -> Result<u64, Failure> {
-        // Who mistyped an endpoint, or may not ask, hears it at once.
+        // Fails at once on a wrong endpoint or a missing permission.
         client.cluster().status().await?;
         match tokio::time::timeout(within, self.go_on(client)).await {
             Ok(done) => done,
@@ -130,8 +130,8 @@ impl Replacement {
         }
     }
 
-    /// Another look may find the step taken, or possible now: there is a new leader, or a member was
-    /// only slow to answer.
+    /// Returns the error unless it is worth retrying. The next poll may find the step done or
+    /// possible, after an election or a slow member's response.
     fn bear(&mut self, error: Error) -> Result<(), Error> {
         let is_refusal = matches!(error, Error::Membership { .. } | Error::NoMember { .. });
         self.refused += u32::from(is_refusal);
@@ -142,7 +142,7 @@ impl Replacement {
         Ok(())
     }
 
-    /// Answers the newcomer's id if that was the last step.
+    /// Executes a step. Returns the new member's ID if it was the last one.
     async fn take(&mut self, step: Step, client: &Client) -> Result<Option<u64>, Error> {
         let cluster = client.cluster();
         let (old, new) = (self.old.clone(), self.new.clone());
@@ -158,7 +158,7 @@ impl Replacement {
             }
             Step::HandOver => {
                 self.tell(format!("transferring leadership from `{old}` to `{new}`"));
-                // Once: a leader can be removed too, and then the others elect.
+                // Tried only once: if the old member still leads, removing it causes an election.
                 self.has_handed_over = true;
                 cluster.transfer_leader(Some(&new)).await?;
             }
@@ -180,11 +180,11 @@ impl Replacement {
         let gone = self.removed.map(|removed| removed.id);
         let find = |name: &str| {
             let mut nodes = status.nodes.iter();
-            // The node that is asked may not have heard yet of what was removed.
+            // The responding node may not have applied the removal yet.
             nodes.find(|node| node.name == name && Some(node.id) != gone)
         };
         let (old, new) = (find(&self.old), find(&self.new));
-        // A node of an earlier version does not say who was removed.
+        // Nodes of earlier versions do not report removed members.
         let was_member = gone.is_some() || status.removed.contains(&self.old) || status.expect == 0;
         if old.is_none() && !was_member {
             return Step::Refuse(format!(
@@ -199,7 +199,7 @@ impl Replacement {
         match old {
             Some(_) if self.old == self.new => self.next_in_place(status, new),
             Some(old) => self.next_beside(status, old, new),
-            // Removed before: the cluster makes voters of those that it lacks.
+            // The old member is already removed. Promote only if a voter is missing.
             None => self.settle(new, votes(status, new) || !lacks_voters(status)),
         }
     }
@@ -214,7 +214,7 @@ impl Replacement {
         }
     }
 
-    /// Both are members.
+    /// Returns the next step when the old and the new node are both members.
     fn next_beside(&mut self, status: &ClusterStatus, old: &NodeStatus, new: &NodeStatus) -> Step {
         let (old_votes, new_votes) = (votes(status, old), votes(status, new));
         self.is_newcomer |= !new_votes;
@@ -224,7 +224,7 @@ impl Replacement {
                 self.new
             ));
         }
-        // One that came to vote in an earlier run is one voter too many.
+        // A promotion by an earlier run shows as one voter more than expected.
         let voters = voters(status);
         if old_votes && new_votes && !self.is_newcomer && voters <= status.expect as usize {
             return Step::Refuse(format!(
@@ -283,7 +283,7 @@ impl Replacement {
         })
     }
 
-    /// What a node that came still needs.
+    /// Returns the next step for a node that has joined.
     fn settle(&self, new: &NodeStatus, votes_enough: bool) -> Step {
         if !new.healthy {
             let problems = new.problems.join("; ");
@@ -304,7 +304,7 @@ impl Replacement {
     }
 }
 
-/// In any shard.
+/// Returns whether the node votes in any shard.
 fn votes(status: &ClusterStatus, node: &NodeStatus) -> bool {
     let mut others = status.per_shard.iter().filter(|shard| shard.shard != 0);
     is_voter(node) || others.any(|shard| shard.voters.contains(&node.name))
@@ -338,7 +338,7 @@ mod tests {
         Replacement::new(old.into(), new.map(Into::into), None, false)
     }
 
-    /// Three voters and `d`, which came later.
+    /// Returns three voters and a new node `d`.
     fn with_d(role: v1::Role) -> v1::StatusResponse {
         let mut status = status();
         let d = v1::NodeStatus {
@@ -376,7 +376,7 @@ mod tests {
         let voting = with_d(v1::Role::Voter);
         assert_eq!(next(&mut b_by_d, &voting), removal(2, Some(4)));
 
-        // Cut off there and run again; and once more when it is done.
+        // Run again after an interruption here, and once more after completion.
         let mut again = replacement("b", Some("d"));
         assert_eq!(next(&mut again, &voting), removal(2, Some(4)));
         let mut done = voting;
@@ -403,12 +403,12 @@ mod tests {
             assert!(matches!(next(&mut b, &lost), Step::Wait(_)));
         }
         assert_eq!(next(&mut b, &lost), removal(2, None));
-        // It was carried out, and nobody said so; the one that came back does not answer yet.
+        // The removal's response was lost, and the rejoined node does not respond yet.
         let mut new = lost.clone();
         node(&mut new, "b").id = 4;
         assert!(matches!(next(&mut b, &new), Step::Wait(why) if why.contains("not respond")));
         b.removed = Some(Removed { id: 2, voted: true });
-        // As a node says that has not heard of it.
+        // The status of a node that has not applied the removal.
         assert!(matches!(next(&mut b, &lost), Step::Wait(why) if why.contains("to join")));
         let mut back = with_d(v1::Role::Learner);
         back.nodes.remove(1);
@@ -416,11 +416,11 @@ mod tests {
         assert_eq!(next(&mut b, &back), Step::Vote);
         node(&mut back, "b").role = v1::Role::Voter.into();
         assert_eq!(next(&mut b, &back), Step::Done(4));
-        // Nothing is lost: nobody goes.
+        // A healthy member is not removed.
         assert_eq!(next(&mut replacement("b", None), &back), Step::Done(4));
     }
 
-    /// A `b` was removed, and the current one does not answer.
+    /// Returns a status in which an earlier `b` was removed and the current one does not respond.
     fn with_silent_b(id: u64, role: v1::Role) -> v1::StatusResponse {
         let mut status = status();
         status.removed = vec!["b".into()];

@@ -26,7 +26,7 @@ pub(super) struct SecurityArguments {
     cert: Option<PathBuf>,
 
     /// Private key of the client certificate (PEM)
-    // By a name of its own: `key` is what most commands are about.
+    // Needs its own ID, because most commands have an argument named `key`.
     #[arg(
         id = "private_key",
         long = "key",

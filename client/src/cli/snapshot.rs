@@ -87,7 +87,7 @@ pub(super) async fn snapshot(
     }
 }
 
-/// Needs no cluster.
+/// Verifies a snapshot file and prints its metadata, without a cluster.
 pub(super) fn status(file: &Path, output: &mut Output) -> Result<Outcome, Failure> {
     print(&check(file)?, output)?;
     Ok(Outcome::Ok)
@@ -135,7 +135,7 @@ fn refuse_terminal(is_terminal: bool) -> Result<(), Failure> {
 
 async fn save_to_stdout(client: &Client, output: &mut Output) -> Result<Outcome, Failure> {
     refuse_terminal(output.is_terminal())?;
-    // Half a snapshot is none: that its reader went away is an error here.
+    // A partial snapshot is useless, so a closed pipe is an error here.
     let unwritten = |why| Failure::input("stdout", why);
     let saved = client.cluster().save_snapshot().await?;
     take(saved, |data| output.bytes(data).map_err(unwritten)).await?;
@@ -180,7 +180,7 @@ async fn take_checked(
     verified.map_err(|why| Failure::file(file, why))
 }
 
-/// Reads all of it.
+/// Reads and verifies a whole snapshot file, or stdin for `-`.
 fn check(file: &Path) -> Result<(ImageHeader, u64), Failure> {
     if file == Path::new("-") {
         refuse_terminal(io::stdin().is_terminal())?;
@@ -205,7 +205,7 @@ fn verify(input: impl Read) -> io::Result<(ImageHeader, u64)> {
     Ok((header, u64::MAX - input.limit()))
 }
 
-/// On stderr, and only at a terminal.
+/// Creates a progress bar, which is drawn on stderr if that is a terminal.
 fn bar(size_bytes: u64, what: &'static str) -> ProgressBar {
     const TEMPLATE: &str = "{msg} {wide_bar} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
     let style = ProgressStyle::with_template(TEMPLATE).expect("the template is well formed");
@@ -270,7 +270,7 @@ fn shard((number, shard): (usize, &ImageShard)) -> ShardJson {
 }
 
 fn instant(ms: u64) -> String {
-    // One that no calendar has is of a damaged clock.
+    // A time that is out of range comes from a faulty clock.
     let at = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms));
     json::instant(at.unwrap_or(SystemTime::UNIX_EPOCH))
 }

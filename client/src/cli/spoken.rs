@@ -11,16 +11,16 @@ use tokio::{
 use super::failure::Failure;
 use crate::error::{CONNECT, CONNECTION};
 
-/// How every HTTP/2 connection begins (RFC 9113 §3.4).
+/// The client connection preface of HTTP/2 (RFC 9113 §3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// How an answer in TLS begins to what is none (RFC 8446 §5.1).
+/// The first byte of a TLS alert, which a TLS server sends in response to plain text (RFC 8446
+/// §5.1).
 const ALERT: u8 = 21;
-/// And one in plain HTTP/2: settings, whose length has three bytes.
+/// The first byte from a plain HTTP/2 server: the high byte of its SETTINGS frame's length.
 const SETTINGS: u8 = 0;
 
-/// The same failure, with what to do if a node could be reached and was not understood.
-/// `in_tls`: how it was tried.
+/// Adds advice to a connection failure if the client and a node disagree about TLS.
 pub(super) async fn explained(failure: Failure, endpoints: &[String], in_tls: bool) -> Failure {
     let error = match failure {
         Failure::Call(error) => error,
@@ -46,7 +46,7 @@ pub(super) async fn explained(failure: Failure, endpoints: &[String], in_tls: bo
     error.into()
 }
 
-/// Of what a node answers to plain HTTP/2.
+/// Returns the first byte of a node's response to plain HTTP/2.
 async fn first_byte(address: &str) -> Option<u8> {
     let asked = async {
         let mut stream = TcpStream::connect(address).await.ok()?;
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
     use crate::Error;
 
-    /// What is said of a node that answers so.
+    /// Returns the error message for a node that sends `response`.
     async fn said(answer: &'static [u8], in_tls: bool) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("https://{}", listener.local_addr().unwrap());

@@ -195,7 +195,7 @@ fn show(upstream: &Upstream, output: &mut Output) -> io::Result<()> {
     }
 }
 
-/// In a word.
+/// Returns the upstream's state in lower case.
 fn standing(upstream: &Upstream) -> String {
     upstream.state.as_str().to_ascii_lowercase()
 }

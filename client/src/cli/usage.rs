@@ -6,7 +6,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use super::{check, failure::Failure, hints, output::OutputFormat};
 
-/// A command line that cannot be parsed, or a plea for help.
+/// Reports a parsing error, or prints the requested help.
 pub(super) fn report(error: &clap::Error, arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let words = lowered(arguments);
     let hint = hints::hint(error, &words);
@@ -17,7 +17,7 @@ pub(super) fn report(error: &clap::Error, arguments: impl Iterator<Item = OsStri
             None => message(error),
         },
     };
-    // clap's 2 would be critical to Nagios.
+    // Nagios would read clap's exit code 2 as CRITICAL.
     if error.use_stderr() && wants_nagios(&words) {
         return check::report_to_nagios(&failure());
     }
@@ -28,12 +28,12 @@ pub(super) fn report(error: &clap::Error, arguments: impl Iterator<Item = OsStri
     if hint.is_some() {
         return failure().report(OutputFormat::Table);
     }
-    // Help into a closed pipe is not an error either.
+    // A closed pipe is not an error.
     let _ = error.print();
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
 }
 
-/// What clap says before its tips and its usage, on one line.
+/// Returns clap's message on one line, without its tips and usage.
 fn message(error: &clap::Error) -> String {
     let rendered = error.render().to_string();
     let said = rendered.split("\n\n").next().unwrap_or_default();
@@ -44,14 +44,14 @@ fn message(error: &clap::Error) -> String {
         .join(" ")
 }
 
-/// The argument that is wrong, named as in the `.proto`: `--expires-at <TIME>` is `expires_at`.
+/// Returns the invalid argument's name as in the `.proto`: `--expires-at <TIME>` is `expires_at`.
 fn field(error: &clap::Error) -> Option<String> {
     let argument = match error.get(ContextKind::InvalidArg)? {
         ContextValue::String(argument) => argument,
         ContextValue::Strings(arguments) => arguments.first()?,
         _ => return None,
     };
-    // That there is no such argument says nothing of those there are.
+    // An unknown argument corresponds to no field.
     let is_known = error.kind() != ErrorKind::UnknownArgument;
     let name = argument
         .trim_start_matches(['-', '<', '['])
@@ -68,7 +68,7 @@ fn lowered(arguments: impl Iterator<Item = OsString>) -> Vec<String> {
         .collect()
 }
 
-/// The command line could not be parsed, but `-o json` on it can be seen.
+/// Returns whether a command line that failed to parse contains `-o json` or `-o jsonl`.
 fn wants_json(words: &[String]) -> bool {
     let is_json = |word: &str| matches!(word, "json" | "jsonl");
     let joined = words.iter().any(|word| {
@@ -85,7 +85,7 @@ fn wants_json(words: &[String]) -> bool {
             .any(|pair| matches!(pair[0].as_str(), "-o" | "--output") && is_json(&pair[1]))
 }
 
-/// As `wants_json`, of `check --format nagios`.
+/// Like `wants_json`, for `check --format nagios`.
 fn wants_nagios(words: &[String]) -> bool {
     let joined = words.iter().any(|word| word == "--format=nagios");
     let apart = words

@@ -51,7 +51,7 @@ pub(super) async fn watch(
 struct WatchPrinter<'o> {
     keys_only: bool,
     progress: bool,
-    /// Where it goes on.
+    /// The latest token to resume from.
     last: Option<Token>,
     output: &'o mut Output,
 }
@@ -66,14 +66,15 @@ impl WatchPrinter<'_> {
                     self.output.object(&json::watched(watched))?;
                 }
                 for (index, event) in watched.events.iter().enumerate() {
-                    // What is read again from there on begins behind this one.
+                    // Resuming from the token skips the whole response, so only the last event
+                    // carries it.
                     let is_last = index + 1 == watched.events.len();
                     let token = watched.token.as_ref().filter(|_| is_last);
                     self.output
                         .object(&json::event(event, token, self.keys_only))?;
                 }
             }
-            // Each key as it is.
+            // Keys are printed without escaping.
             OutputFormat::Raw => {
                 for event in &watched.events {
                     match &event.subject {
@@ -103,7 +104,7 @@ impl WatchPrinter<'_> {
         self.output.flush()
     }
 
-    /// It failed.
+    /// Prints how to resume after a failure.
     fn end(&self) {
         if let Some(token) = self.last.as_ref().filter(|_| !self.output.is_json()) {
             say(&format!("to resume: --from {}", json::token(token)));

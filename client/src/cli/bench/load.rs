@@ -14,45 +14,45 @@ use tokio::{task::JoinSet, time::Instant};
 
 use crate::transport::deadline::now;
 
-/// Longer times are counted as this.
+/// Higher latencies are recorded as this value.
 const LONGEST: Duration = Duration::from_secs(60);
-/// Two digits: a percent, and little memory for each caller.
+/// Two significant digits give 1% precision and a small histogram for each caller.
 const DIGITS: u8 = 2;
-/// In which Linux counts a process's time, on every architecture.
+/// The unit of CPU time in `/proc`, on every Linux architecture.
 const TICK: Duration = Duration::from_millis(10);
 
 /// The target and size of the load.
 #[derive(Debug, Clone)]
 pub struct Load {
     pub callers: usize,
-    /// Calls a second of all callers together, whether they are answered in time or not; as fast as
-    /// they are answered if not said.
+    /// The total calls per second, scheduled regardless of latency. With `None`, each caller sends
+    /// its next call as soon as it has a response.
     pub rate: Option<f64>,
-    /// Not counted, before what is.
+    /// The unmeasured period before the measurement.
     pub warm_up: Duration,
     pub duration: Duration,
-    /// Processes whose time is counted.
+    /// The IDs of the processes whose CPU time is measured.
     pub processes: Vec<u32>,
 }
 
 /// The results that the callers measured.
 #[derive(Debug)]
 pub struct Measured {
-    /// How long calls took, in ns. With a rate from when each was due, so that calls that had to wait
-    /// for a slow one are not left out (Gil Tene's "coordinated omission").
+    /// Latencies in nanoseconds. With a rate, they count from each call's scheduled time, which
+    /// avoids coordinated omission.
     pub times: Histogram<u64>,
     pub failed: u64,
-    /// Of one that failed.
+    /// The error of one failed call.
     pub error: Option<String>,
-    /// Until the last call was answered: longer than the load's duration where callers fell behind.
+    /// The time until the last response. Exceeds the load's duration if callers fell behind.
     pub elapsed: Duration,
-    /// What the processes took.
+    /// The CPU time that the processes used.
     pub cpu: Option<Duration>,
 }
 
 /// One of the concurrent callers.
 pub trait Caller: Send + 'static {
-    /// Asks once; the error is in words.
+    /// Sends one request. The error is a human-readable message.
     fn call(&mut self) -> impl Future<Output = Result<(), String>> + Send;
 }
 
@@ -60,7 +60,7 @@ pub trait Caller: Send + 'static {
 pub type Done = Arc<AtomicU64>;
 
 impl Load {
-    /// Loads until the time is over.
+    /// Generates load for the warm-up and the duration.
     pub async fn run<C: Caller>(
         &self,
         caller: impl Fn(usize) -> C,
@@ -83,7 +83,7 @@ impl Load {
         while let Some(seen) = callers.join_next().await {
             all_seen.push(seen.map_err(std::io::Error::other)?);
         }
-        // Callers that fell behind their rate go on until all that was due is answered: that time counts.
+        // Callers that fell behind finish their scheduled calls, and that time counts.
         let elapsed = now() - from;
         let cpu = cpu_of(&self.processes)?.saturating_sub(before);
         let mut all = Measured {
@@ -111,7 +111,7 @@ impl Measured {
         Duration::from_nanos(self.times.value_at_quantile(quantile))
     }
 
-    /// What one call took of the processes.
+    /// Returns the processes' CPU time per call.
     pub fn cpu_per_call(&self) -> Option<Duration> {
         let calls = self.times.len() + self.failed;
         let cpu = self.cpu.filter(|_| calls > 0)?;
@@ -179,18 +179,18 @@ async fn call<C: Caller>(
 }
 
 fn times() -> Histogram<u64> {
-    let longest = u64::try_from(LONGEST.as_nanos()).expect("a minute in ns");
-    Histogram::new_with_bounds(1_000, longest, DIGITS).expect("the bounds are good")
+    let longest = u64::try_from(LONGEST.as_nanos()).expect("a minute of nanoseconds fits in u64");
+    Histogram::new_with_bounds(1_000, longest, DIGITS).expect("the bounds are valid")
 }
 
-/// What processes have taken so far, in user and in system time.
+/// Returns the total user and system CPU time of the processes.
 fn cpu_of(processes: &[u32]) -> std::io::Result<Duration> {
     let mut ticks = 0;
     for process in processes {
         let path = format!("/proc/{process}/stat");
         let stat = std::fs::read_to_string(&path)
             .map_err(|error| std::io::Error::new(error.kind(), format!("{path}: {error}")))?;
-        // A name can have anything in it, also a bracket.
+        // The process name may contain parentheses.
         let rest = stat.rsplit(')').next().unwrap_or_default();
         let fields = rest.split_whitespace().skip(11).take(2);
         ticks += fields
@@ -204,7 +204,7 @@ fn cpu_of(processes: &[u32]) -> std::io::Result<Duration> {
 mod tests {
     use super::*;
 
-    /// Is answered a hundred times a second at most.
+    /// A caller that completes at most 100 calls per second.
     struct Slow;
 
     impl Caller for Slow {

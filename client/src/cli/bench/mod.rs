@@ -32,11 +32,11 @@ use super::{
 };
 use crate::{Builder, Client, Consistency, FOREVER, Role};
 
-/// Keys that are written together before reads begin.
+/// The number of concurrent writes that load the keys before a read workload.
 const FILL_AT_ONCE: usize = 256;
 /// Values are cut from this many random bytes, so that storage cannot compress them.
 const RANDOM_BYTES: usize = 16 << 20;
-/// Of keys that are read stale.
+/// The TTL of the keys in the `stale` workload.
 const STALE_TTL: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -93,7 +93,7 @@ pub(super) struct BenchArguments {
     hdr: Option<PathBuf>,
 }
 
-/// The contract of `-o json`.
+/// The `-o json` output, which is a stable interface.
 #[derive(Serialize)]
 struct MeasuredJson {
     calls: u64,
@@ -106,7 +106,7 @@ struct MeasuredJson {
     p99_us: f64,
     p999_us: f64,
     max_us: f64,
-    /// Of the processes named, for each call.
+    /// The CPU time per call of the `--pid` processes.
     cpu_us: Option<f64>,
     /// The Sets that a node forwarded to their leader, including those of the warm-up.
     forwarded: u64,
@@ -134,7 +134,7 @@ struct Keys {
     skewed: Option<Zipf<f64>>,
 }
 
-/// With clients that `builder` makes, on all cores.
+/// Builds the clients, and runs the benchmark on all cores.
 pub(super) fn bench(
     builder: &Builder,
     arguments: BenchArguments,
@@ -148,7 +148,7 @@ pub(super) fn bench(
     runtime.block_on(run(&clients, arguments, output))
 }
 
-/// With clients that are there.
+/// Runs the benchmark with existing clients.
 pub(super) async fn run(
     clients: &[Client],
     arguments: BenchArguments,
@@ -210,7 +210,7 @@ impl Keys {
 
     fn any(&self, random: &mut SmallRng) -> String {
         self.name(match &self.skewed {
-            // Ranks begin with 1.
+            // Zipf ranks start at 1.
             Some(skewed) => skewed.sample(random) as u64 - 1,
             None => random.random_range(0..self.count),
         })
@@ -282,7 +282,7 @@ async fn fill(client: &Client, keys: &Keys, values: &Values, work: Work) -> Resu
     Ok(())
 }
 
-/// At a terminal only.
+/// Shows a progress bar if stderr is a terminal.
 async fn show(done: Done, duration: Duration) {
     const EVERY: Duration = Duration::from_millis(200);
     let steps = duration.as_millis() / EVERY.as_millis();
@@ -340,7 +340,7 @@ fn print(measured: &Measured, forwarded: u64, output: &mut Output) -> io::Result
     }
 }
 
-/// As HdrHistogram's own tools write and plot it: in ms.
+/// Writes the latencies in HdrHistogram's percentile format, in milliseconds.
 fn write_hdr(measured: &Measured, path: &Path) -> io::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
     writeln!(

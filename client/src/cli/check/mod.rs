@@ -74,7 +74,8 @@ pub(super) async fn check(
             output.line(&nagios::line(&report))?;
             Ok(Outcome::Plugin(report.severity() as u8))
         }
-        // A page that is not written is an old page: that nobody answers stands on it too.
+        // The page is written even if no node responds, or the collector would keep serving the old
+        // one.
         CheckFormat::Prometheus => {
             if let Err(error) = &report {
                 say(&safe(&format!("error: {error}")));
@@ -146,7 +147,7 @@ mod tests {
     use super::*;
     use crate::test_support::operators::{node, status, upstream};
 
-    /// A voter does not answer, and an upstream is paused.
+    /// Returns a report with an unresponsive voter and a paused upstream.
     pub(super) fn troubled() -> Report {
         let mut status = status();
         let lost = node(&mut status, "c");

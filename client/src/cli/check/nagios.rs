@@ -14,7 +14,7 @@ use crate::cli::{
     output::safe,
 };
 
-/// What a plugin exits with that cannot say how things are.
+/// The exit code of a plugin that cannot determine the status.
 const UNKNOWN: u8 = 3;
 
 pub(super) fn line(report: &Report) -> String {
@@ -36,16 +36,16 @@ pub(super) fn line(report: &Report) -> String {
     )
 }
 
-/// A check that was not made, which Nagios reads on stdout as well.
+/// Reports a check that could not run. Nagios reads this from stdout too.
 pub(in crate::cli) fn report(failure: &Failure) -> ExitCode {
     let (line, exit) = failed(failure);
-    // If nobody reads it, the exit code has to do.
+    // If stdout is closed, the exit code still reports the status.
     let _ = writeln!(io::stdout(), "{line}");
     ExitCode::from(exit)
 }
 
-/// That nobody answers is what a check is for. Else the check itself is not as it should be: its
-/// arguments, its credentials.
+/// Returns the line and exit code for a failure. An unreachable cluster is CRITICAL. Any other
+/// failure, such as wrong arguments or credentials, is UNKNOWN.
 fn failed(failure: &Failure) -> (String, u8) {
     let (status, exit) = match failure.exit_code() {
         UNAVAILABLE | DEADLINE => ("CRITICAL", Severity::Critical as u8),
@@ -55,7 +55,7 @@ fn failed(failure: &Failure) -> (String, u8) {
     (format!("HOLDFAST {status} - {words}"), exit)
 }
 
-/// What follows a bar would be taken for numbers.
+/// Escapes text and replaces `|`, after which Nagios expects performance data.
 fn spoken(words: &str) -> String {
     safe(words).replace('|', "/")
 }
@@ -72,7 +72,7 @@ fn measured(report: &Report) -> String {
         .iter()
         .filter(|shard| !shard.leader.is_empty())
         .count();
-    // Of the shard where it is worst.
+    // Reports the shard that is closest to losing its quorum.
     let worst = shards
         .iter()
         .map(|shard| (healthy_voters(status, shard), shard.voters.len()))

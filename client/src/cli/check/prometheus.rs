@@ -13,7 +13,7 @@ use super::Report;
 #[derive(Default)]
 struct Page(String);
 
-/// `None` if nobody answered.
+/// Renders the metrics. `report` is `None` if no node responded.
 pub(super) fn page(report: Option<&Report>) -> String {
     let mut page = Page::default();
     page.number("up", "1 if a node responded", report.is_some().into());
@@ -115,7 +115,7 @@ impl Page {
         self.line(format_args!("holdfast_check_{name} {value}"));
     }
 
-    /// Nothing of one without samples.
+    /// Writes a metric family, unless it has no samples.
     fn family(
         &mut self,
         name: &str,
@@ -141,7 +141,7 @@ impl Page {
     }
 
     fn line(&mut self, line: std::fmt::Arguments<'_>) {
-        writeln!(self.0, "{line}").expect("a string takes all");
+        writeln!(self.0, "{line}").expect("writing to a String cannot fail");
     }
 }
 

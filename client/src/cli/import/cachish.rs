@@ -20,7 +20,7 @@ use serde::{Deserialize, de::IgnoredAny};
 use super::{Entry, Failure, ImportArguments, Row, SkipReason, Source, entry::Lifetimes};
 use crate::cli::{data::bounded, paths};
 
-/// Where cachish itself keeps them.
+/// cachish's default cache directory.
 const DIRECTORY: &str = "/var/cache/cachish";
 
 #[derive(Debug, Args)]
@@ -69,7 +69,8 @@ pub(super) fn open(arguments: &CachishArguments) -> Result<Source, Failure> {
     })
 }
 
-/// A mistake in it is told by its line: what stands there may be a credential.
+/// Reads the configuration. An error gives only the line number, because the line may hold a
+/// credential.
 fn read_config(file: &Path) -> Result<Config, Failure> {
     let text = fs::read_to_string(file).map_err(|why| Failure::file(file, why))?;
     let text = text.trim_start_matches('\u{feff}');
@@ -89,7 +90,7 @@ fn read_config(file: &Path) -> Result<Config, Failure> {
     })
 }
 
-/// By their names. Others are being written, or none of its.
+/// Returns the value files by name. Ignores temporary and unrelated files.
 fn value_files(directory: &Path) -> io::Result<BTreeMap<String, PathBuf>> {
     let is_hash = |name: &String| {
         let is_digit = |digit: u8| matches!(digit, b'0'..=b'9' | b'a'..=b'f');

@@ -24,7 +24,7 @@ use super::{
 use crate::Code;
 
 const PASSWORD: &str = "PGPASSWORD";
-/// Later than the last instant that Holdfast knows is never.
+/// An expiry at or after this instant, the limit of Holdfast's timestamps, means never.
 const YEAR_10000_MS: f64 = 253_402_300_800_000.0;
 
 #[derive(Debug, Args)]
@@ -54,7 +54,7 @@ pub(super) async fn open(arguments: &DacheArguments) -> Result<Source, Failure> 
         .await
         .and_then(|row| row.try_get(0))
         .map_err(|error| failed(&error))?;
-    // What is too large does not even come.
+    // The server omits oversized values.
     let query = format!(
         "SELECT key::text, octet_length(value), CASE WHEN octet_length(value) <= {VALUE_BYTES_MAX} THEN value END, \
          (extract(epoch FROM expiry AT TIME ZONE $1::text) * 1000)::float8 FROM {table}"
@@ -63,7 +63,7 @@ pub(super) async fn open(arguments: &DacheArguments) -> Result<Source, Failure> 
         .query_typed_raw(&query, [(&time_zone, Type::TEXT)])
         .await;
     let rows = rows.map_err(|error| failed(&error))?;
-    // The connection lasts as long as its client.
+    // The stream owns the client, which keeps the connection open.
     let rows = stream::unfold((client, Box::pin(rows)), |(client, mut rows)| async {
         let row = match tokio::time::timeout(SILENCE_MAX, rows.next()).await {
             Ok(row) => row?
@@ -105,7 +105,8 @@ fn entry(row: &tokio_postgres::Row) -> Result<Row, Error> {
     })
 }
 
-/// `infinity` is never. What ended before 1970 has ended, whenever that was.
+/// Converts Unix milliseconds to an expiry. `infinity` means never, and a time before 1970 becomes
+/// the epoch.
 fn instant(ms: f64) -> Option<SystemTime> {
     let since = Duration::from_millis(ms.round().max(0.0) as u64);
     (ms < YEAR_10000_MS).then(|| SystemTime::UNIX_EPOCH + since)
@@ -119,7 +120,7 @@ async fn connect(url: &Url) -> Result<Client, Failure> {
         .map_err(|error| Failure::usage("postgres", error.to_string()))?;
     let connected = connector.connect().await;
     let (client, connection) = connected.map_err(|error| unconnected(&connector, &error))?;
-    // Ends with its client; what went wrong is told to who waits for an answer.
+    // The task ends when the client is dropped. Its errors reach the pending query.
     tokio::spawn(connection);
     // One transaction and unnamed statements leave no state on a pooler's server connections.
     let begun = client.batch_execute("BEGIN READ ONLY; SET LOCAL statement_timeout = 0; SET LOCAL idle_in_transaction_session_timeout = 0").await;
@@ -134,8 +135,8 @@ fn system_roots() -> Arc<RootCertStore> {
     Arc::new(roots)
 }
 
-/// As PostgreSQL spells it. What it would take for an offset is none of its zones: to it `UTC+2` is west
-/// of Greenwich.
+/// Returns PostgreSQL's spelling of a time zone. Rejects offsets, because PostgreSQL reads `UTC+2`
+/// as west of Greenwich.
 async fn time_zone(client: &Client, named: &str) -> Result<String, Failure> {
     let known = "SELECT name FROM pg_timezone_names WHERE lower(name) = lower($1)";
     let found = client.query_typed_opt(known, &[(&named, Type::TEXT)]).await;
@@ -150,7 +151,7 @@ async fn time_zone(client: &Client, named: &str) -> Result<String, Failure> {
     }
 }
 
-/// An identifier, whatever is in it.
+/// Quotes each part of a table name as an SQL identifier.
 fn quoted(table: &str) -> String {
     let parts = table.split('.');
     let parts = parts.map(|part| format!("\"{}\"", part.replace('"', "\"\"")));
@@ -197,7 +198,7 @@ fn failure(why: impl Into<String>, code: Code) -> Failure {
     }
 }
 
-/// With its causes: by itself it says little.
+/// Formats an error with its causes, because its own message is generic.
 fn told(error: &Error) -> String {
     if let Some(error) = error.as_db_error() {
         return error.message().to_owned();

@@ -9,7 +9,7 @@ use holdfast_proto::content_hash;
 use super::now;
 use crate::{Client, FOREVER, Inspection, Set, State, StoredEntry};
 
-/// Sources that say how long a value has left are as exact as their answers are fast.
+/// The allowed difference between instants, because a relative TTL is off by the source's latency.
 const TOLERANCE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub(super) struct Entry {
     pub(super) content_type: String,
     pub(super) tags: Vec<String>,
     pub(super) life: Lifetimes,
-    /// When its source had it last, if it only keeps what others have newer.
+    /// When the source saved the value, if the source only holds fallback copies.
     pub(super) made_at: Option<SystemTime>,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct Lifetimes {
 }
 
 impl Lifetimes {
-    /// Nothing outlasts what follows it.
+    /// Creates lifetimes, and caps each instant at the following one.
     pub(super) fn new(
         fresh_until: Option<SystemTime>,
         stale_until: Option<SystemTime>,
@@ -81,7 +81,7 @@ impl Lifetimes {
         (self.is_relative && !left.is_zero()).then_some(left)
     }
 
-    /// Fresh until then, and no longer.
+    /// Creates lifetimes that are fresh until `at`, without stale windows.
     pub(super) fn until(at: Option<SystemTime>) -> Self {
         Self::new(None, None, at)
     }
@@ -105,8 +105,8 @@ impl Lifetimes {
 }
 
 impl Entry {
-    /// Both windows count from the end of freshness, and are said also where they are nothing: else the
-    /// key's policy would have others.
+    /// Builds the Set. Both stale windows count from the end of freshness. They are set even if
+    /// zero, because the key's policy would otherwise supply its own.
     pub(super) fn set(&self, client: &Client, found: &Inspection) -> Set {
         let life = self.life.in_cluster_time(found);
         let mut set = client
@@ -124,7 +124,8 @@ impl Entry {
         self.tags.iter().fold(set, Set::tag)
     }
 
-    /// The same value is stored. What an upstream refreshes lives as its policy says.
+    /// Returns whether the cluster already has this entry. Lifetimes are ignored for a value that
+    /// an upstream refreshes, because its policy sets them.
     pub(super) fn is_in(&self, found: &Inspection) -> bool {
         let Some(stored) = found.entry.as_ref().filter(|_| is_there(found)) else {
             return false;
@@ -136,7 +137,7 @@ impl Entry {
     }
 }
 
-/// What is stored was made after what the source has.
+/// Returns whether the stored value is newer than the source's.
 pub(super) fn is_newer(found: &Inspection, entry: &Entry) -> bool {
     let stored = found.entry.as_ref().filter(|_| is_there(found));
     let stored_at = stored.and_then(|stored| stored.fetched_at);
@@ -145,7 +146,7 @@ pub(super) fn is_newer(found: &Inspection, entry: &Entry) -> bool {
         .is_some_and(|made_at| stored_at > Some(made_at))
 }
 
-/// There is a value that would be served.
+/// Returns whether the key has a value that would be served.
 pub(super) fn is_there(found: &Inspection) -> bool {
     !matches!(found.answer.state, State::Miss | State::Negative)
 }

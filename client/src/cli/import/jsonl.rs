@@ -19,10 +19,10 @@ use tokio::sync::mpsc;
 use super::{Entry, Failure, ImportArguments, Row, SkipReason, Source, entry::Lifetimes, now};
 use crate::cli::{paths, times::instant};
 
-/// Of the largest value, each byte of which may take six letters.
+/// Fits the largest value, each byte of which may take six characters in JSON.
 const LINE_BYTES_MAX: usize = 7 * VALUE_BYTES_MAX;
 const LINES_AHEAD: usize = 8;
-/// What a scan tells beside the entry itself.
+/// Fields of `scan` output that describe the read rather than the entry.
 const OF_THE_MOMENT: [&str; 8] = [
     "age_ms",
     "last_error",
@@ -58,7 +58,7 @@ struct Line {
     stale_until: Option<SystemTime>,
     #[serde(default, deserialize_with = "at")]
     expires_at: Option<SystemTime>,
-    /// These two as a scan tells them, from now on.
+    /// The lifetimes in `scan` output, which count from the time of the import.
     ttl_ms: Option<i64>,
     expires_in_ms: Option<u64>,
     #[serde(flatten)]
@@ -92,7 +92,7 @@ pub(super) fn open(arguments: &JsonlArguments) -> Result<Source, Failure> {
     })
 }
 
-/// Read by a thread that nobody waits for: what comes from stdin may take for ever.
+/// Reads lines on a detached thread, because stdin may block indefinitely.
 fn lines(input: Box<dyn io::Read + Send>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
     let (send, lines) = mpsc::channel(LINES_AHEAD);
     std::thread::spawn(move || {
@@ -111,7 +111,8 @@ fn lines(input: Box<dyn io::Read + Send>) -> mpsc::Receiver<io::Result<Vec<u8>>>
     lines
 }
 
-/// With its end; nothing after the last one. Of one that is too long only so much as shows that.
+/// Returns the next line with its newline, or nothing at the end of the input. An oversized line is
+/// truncated to one byte over the limit.
 fn next_line(input: &mut impl BufRead) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
     let most = LINE_BYTES_MAX as u64 + 1;

@@ -46,13 +46,13 @@ use super::{
 };
 use crate::{Client, Error, transport::deadline};
 
-/// Enough for a cluster to sync many at once, and few beside all that it has to do.
+/// Enough for the cluster to batch its syncs, but few enough not to crowd out other clients.
 const WRITES_IN_FLIGHT: usize = 128;
-/// Far more than writes, so that these hardly ever wait.
+/// Far more locks than writes in flight, so that different keys rarely collide.
 const TURNS: usize = 4 * 1_024;
-/// Of values that were read and are not written yet.
+/// The maximum total size of values that were read but not yet written.
 const BYTES_IN_FLIGHT: usize = 64 << 20;
-/// A source that has said nothing for so long is taken to be gone.
+/// The timeout for each response from a source.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Subcommand)]
@@ -96,9 +96,9 @@ struct Url(String);
 /// A source of entries.
 struct Source {
     rows: BoxStream<'static, Result<Row, Failure>>,
-    /// How many there are, if that is known.
+    /// The number of rows, if known.
     rows_total: Option<u64>,
-    /// Its times have none of their own.
+    /// The time zone assumed for a source whose timestamps have none.
     time_zone: Option<String>,
 }
 
@@ -115,13 +115,13 @@ struct Skipped {
 
 enum SkipReason {
     Expired,
-    /// It has a value, which is to be left alone.
+    /// The key already has a value that must be kept.
     Present,
     /// cachish never had a value for the item.
     Absent,
-    /// cachish has a value for which there is no item any more.
+    /// cachish has a file that belongs to no configured item.
     Orphaned,
-    /// Redis has more than strings: its word for what it is.
+    /// A Redis key that is not a string. Holds the name of its type.
     OfType(String),
     Refused(String),
 }
@@ -143,7 +143,7 @@ struct Import<'a> {
     client: &'a Client,
     how: ImportArguments,
     pace: RateLimiter,
-    /// Of keys, by their hash.
+    /// Locks that serialize the writes to a key, selected by its hash.
     turns: Vec<Mutex<()>>,
 }
 
@@ -195,11 +195,11 @@ impl Import<'_> {
         bar: &ProgressBar,
     ) -> Result<(), Failure> {
         let room = Arc::new(Semaphore::new(BYTES_IN_FLIGHT));
-        // Before the next one is read.
+        // Reserves buffer space for each row before the next one is read.
         let admitted = rows.and_then(|row| {
             let size = row.value_bytes().min(BYTES_IN_FLIGHT) as u32;
             let room = room.clone().acquire_many_owned(size);
-            async move { Ok((row, room.await.expect("it is never closed"))) }
+            async move { Ok((row, room.await.expect("the semaphore is never closed"))) }
         });
         let fates = admitted.map(|row| async {
             let (row, _room) = row?;
@@ -252,7 +252,7 @@ impl Import<'_> {
             Ok(Stored::Written) => Ok(RowOutcome::Written(entry)),
             Ok(Stored::Unchanged) => Ok(RowOutcome::Unchanged(entry)),
             Ok(Stored::Present) => skipped(SkipReason::Present),
-            // The entry's own fault: the next one may do better.
+            // The error is specific to this entry, so the import continues.
             Err(error @ (Error::InvalidArgument { .. } | Error::TooLarge { .. })) => {
                 skipped(SkipReason::Refused(error.to_string()))
             }
@@ -260,7 +260,8 @@ impl Import<'_> {
         }
     }
 
-    /// An earlier import may have brought it, when it had no end yet or another one.
+    /// Deletes the copy of an expired entry that an earlier import stored with a later expiry or
+    /// none.
     async fn end(&self, entry: &Entry) -> Result<(), Error> {
         let found = self.client.inspect(&entry.key).await?;
         let stored = found.entry.as_ref().filter(|_| is_there(&found));
@@ -272,7 +273,7 @@ impl Import<'_> {
     }
 
     async fn store(&self, entry: &Entry) -> Result<Stored, Error> {
-        // A key may come twice: the later one is to stay. No two keys wait for each other but by chance.
+        // If a key appears twice, the later entry must win.
         let turn = content_hash(&entry.key) % self.turns.len() as u64;
         let _turn = self.turns[turn as usize].lock().await;
         let found = self.client.inspect(&entry.key).await?;
@@ -299,7 +300,7 @@ impl Import<'_> {
         Ok(Stored::Written)
     }
 
-    /// Names it, if somebody should look.
+    /// Reports a skipped entry if it needs attention. With `--strict`, a lost entry is an error.
     fn skip(&self, skipped: &Skipped, bar: &ProgressBar) -> Result<(), Failure> {
         let Skipped { name, why } = skipped;
         if self.how.strict && why.is_loss() {
@@ -331,7 +332,7 @@ impl Row {
 }
 
 impl SkipReason {
-    /// By which it is counted.
+    /// Returns the name under which the report counts this reason.
     fn name(&self) -> &str {
         match self {
             Self::Expired => "expired",
@@ -392,7 +393,7 @@ impl fmt::Debug for Url {
     }
 }
 
-/// As a node would. Only keys with a policy may have larger values than most.
+/// Checks the value's size as a node would. Only keys with a policy may exceed the default limit.
 fn check_size(entry: &Entry, has_policy: bool) -> Result<(), Error> {
     let most = if has_policy {
         VALUE_BYTES_MAX
@@ -413,7 +414,7 @@ fn rate(text: &str) -> Result<u32, String> {
         .ok_or_else(|| "expected a rate such as 500/s".to_owned())
 }
 
-/// On stderr, and only at a terminal.
+/// Creates a progress bar, which is drawn on stderr if that is a terminal.
 fn bar(what: &'static str, total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
         Some(total) => (
@@ -428,7 +429,7 @@ fn bar(what: &'static str, total: Option<u64>) -> ProgressBar {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "how long values of other systems have left is told by the clock of the machine that moves them"
+    reason = "a source's remaining TTLs are measured on the importing machine's clock"
 )]
 fn now() -> SystemTime {
     SystemTime::now()

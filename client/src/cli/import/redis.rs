@@ -18,7 +18,7 @@ use super::{
 use crate::{Code, cli::failure::say};
 
 const PASSWORD: &str = "REDISCLI_AUTH";
-/// Keys that a SCAN is asked for at a time: Redis answers nobody else meanwhile.
+/// The COUNT of each SCAN, which blocks other Redis clients while it runs.
 const SCAN_KEYS: usize = 500;
 const READS_IN_FLIGHT: usize = 32;
 
@@ -107,11 +107,11 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
         .map_err(failed)?;
     match kind.as_str() {
         "string" => {}
-        // It ended since it was scanned.
+        // The key expired after the scan.
         "none" => return Ok(Row::skipped(shown(&key), SkipReason::Expired)),
         _ => return Ok(Row::skipped(shown(&key), SkipReason::OfType(kind))),
     }
-    // At one moment, and of a value that is too large not more than shows that.
+    // Reads the TTL and the value atomically, and at most one byte more than the largest value.
     let (ttl_ms, value): (i64, Vec<u8>) = pipe()
         .atomic()
         .cmd("PTTL")
@@ -125,7 +125,7 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
         .map_err(failed)?;
     let ends_at = match ttl_ms {
         -2 => return Ok(Row::skipped(shown(&key), SkipReason::Expired)),
-        // However long it takes to be written.
+        // An instant keeps the expiry correct if the write is delayed.
         0.. => now().checked_add(Duration::from_millis(ttl_ms.unsigned_abs())),
         _ => None,
     };

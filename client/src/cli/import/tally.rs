@@ -11,17 +11,17 @@ use crate::cli::output::{Output, OutputFormat, safe};
 #[derive(Debug, Default, Serialize)]
 pub(super) struct ImportReport {
     pub(super) read: u64,
-    /// With `dry_run`: what would be.
+    /// With `dry_run`, the entries that would be written.
     pub(super) written: u64,
-    /// There already, as the source has it.
+    /// Entries that the cluster already had.
     pub(super) unchanged: u64,
     skipped: BTreeMap<String, u64>,
-    /// Looked for afterwards, and not found.
+    /// Imported keys that verification did not find.
     pub(super) missing: u64,
     dry_run: bool,
-    /// As which the source's times without one were read.
+    /// The time zone assumed for timestamps without one.
     time_zone: Option<String>,
-    /// Something that the source has is not in the cluster.
+    /// Whether an entry of the source could not be imported.
     #[serde(skip)]
     has_lost: bool,
 }

@@ -11,9 +11,9 @@ use crate::{Client, Consistency, Error};
 
 #[derive(Debug, Default)]
 pub(super) struct ExpectedKeys {
-    /// By the hash of a key, when it ends: milliseconds since 1970.
+    /// Maps each key's hash to its expiry, in Unix milliseconds.
     keys: HashMap<u64, u64>,
-    /// What all of them begin with.
+    /// The longest common prefix of the keys.
     prefix: Option<Vec<u8>>,
 }
 
@@ -31,7 +31,7 @@ impl ExpectedKeys {
         }
     }
 
-    /// How many are not, though they should.
+    /// Returns the number of expected keys that the cluster lacks.
     pub(super) async fn missing(
         mut self,
         client: &Client,
@@ -39,7 +39,7 @@ impl ExpectedKeys {
         bar: &ProgressBar,
     ) -> Result<u64, Error> {
         let scan = client.scan().prefix(self.prefix.unwrap_or_default());
-        // A replica that is cut off would confirm what it remembers.
+        // A partitioned replica could return outdated keys.
         let scan = scan.consistency(Consistency::Linearizable);
         let mut found = scan.keys_only().limit(SCAN_LIMIT_MAX).stream();
         while !self.keys.is_empty() {
@@ -50,7 +50,7 @@ impl ExpectedKeys {
                 bar.inc(1);
             }
         }
-        // Those that ended meanwhile are rightly gone.
+        // Keys that have expired since the import are not missing.
         let now = millis(now());
         Ok(self.keys.values().filter(|&&end| end > now).count() as u64)
     }

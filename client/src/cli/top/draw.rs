@@ -15,11 +15,11 @@ use super::screen::{Cell, Column, Screen, Table};
 use crate::cli::output::time;
 
 const KEYS: &str = "q quit  ? help  tab table  \u{2190}\u{2192} column  \u{2191}\u{2193} order";
-/// `check` says them all.
+/// The number of lines for problems. `holdfast check` lists all of them.
 const PROBLEMS_MAX: usize = 5;
-/// A header, two rows, one line that counts the others, and an empty one.
+/// The minimum height of a table: a header, two rows, the "more" line and an empty line.
 const LEAST: usize = 5;
-/// A name cut shorter says nothing.
+/// The minimum width at which a name is still recognizable.
 const NAME_WIDTH: u16 = 10;
 const HELP: &str = "\
 q, esc, ctrl-c   quit
@@ -121,12 +121,12 @@ fn draw_table(table: &Table, has_focus: bool, area: Rect, frame: &mut Frame<'_>)
     let table = widgets::Table::new(rows, widths)
         .header(Row::new(header).bold())
         .column_spacing(1);
-    // Not over the line that counts the others.
+    // Leaves out the "more" line.
     let area = Rows(area).top(1 + shown_rows);
     frame.render_widget(table, area);
 }
 
-/// As many of the first columns as the width has space for.
+/// Returns the leading columns that fit in `width`.
 fn fitting(columns: &[Column], width: u16) -> &[Column] {
     let mut used = 0;
     let fits = columns.iter().take_while(|column| {
@@ -155,7 +155,7 @@ fn alignment(column: &Column) -> Alignment {
     }
 }
 
-/// What is wrong; `check` says what to do.
+/// Returns one line per problem, without the advice that `holdfast check` gives.
 fn problems(screen: &Screen) -> Vec<Line<'_>> {
     let findings = screen.findings.iter().map(|finding| {
         let line = Line::from(crate::cli::output::safe(&finding.problem));
@@ -168,8 +168,8 @@ fn problems(screen: &Screen) -> Vec<Line<'_>> {
     findings.chain(unread).collect()
 }
 
-/// The part that has the focus comes first, with a third of the space if it wants so much; then a little
-/// for each of the others, as long as there is any, and the rest for all. 0: left out.
+/// Divides the height among the sections. The focused one gets up to a third first, then each other
+/// one gets its minimum while space remains, and the rest is shared. A height of 0 hides a section.
 fn heights(space: usize, wanted: &[usize], focus: usize) -> Vec<usize> {
     let mut heights = vec![0; wanted.len()];
     let mut left = space;
@@ -192,7 +192,8 @@ fn heights(space: usize, wanted: &[usize], focus: usize) -> Vec<usize> {
     heights
 }
 
-/// Who wants little gets it; the others have the same of what is left.
+/// Divides `space` by max-min fairness: small demands are met, and the others share the rest
+/// equally.
 fn shares(space: usize, wanted: &[usize]) -> Vec<usize> {
     let mut by_want: Vec<usize> = (0..wanted.len()).collect();
     by_want.sort_by_key(|&index| wanted[index]);
@@ -254,7 +255,7 @@ mod tests {
             .collect()
     }
 
-    /// A voter of three does not answer, and one of two upstreams is paused.
+    /// Returns a screen with one of three voters unresponsive and one of two upstreams paused.
     fn troubled(at: Instant) -> Screen {
         let mut screen = Screen::new();
         for second in 0..2 {

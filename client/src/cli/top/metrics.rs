@@ -14,9 +14,9 @@ use hyper_util::{
 use crate::error::last_cause;
 
 const PATH: &str = "/metrics";
-/// A node that takes longer has no numbers this time.
+/// A slower node has no metrics in this sample.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// With thousands of upstreams a page has a few MiB.
+/// With thousands of upstreams, a metrics page has a few MiB.
 const PAGE_BYTES_MAX: usize = 32 << 20;
 
 /// The metrics endpoints of a set of nodes.
@@ -28,22 +28,22 @@ pub(super) struct Metrics {
 /// A node's counters since it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct NodeCounters {
-    /// Requests of clients, all of them.
+    /// All client requests.
     pub(super) requests: f64,
-    /// Those without an answer.
+    /// Requests that failed.
     pub(super) failed: f64,
-    /// Answers by their state.
+    /// Reads by the state of their answer.
     pub(super) fresh: f64,
     pub(super) stale: f64,
     pub(super) stale_on_error: f64,
     pub(super) miss: f64,
-    /// Keys that are overdue for a refresh now, of the shards it leads.
+    /// Keys that are currently overdue for a refresh, in the shards that the node leads.
     pub(super) overdue: f64,
     /// Entries that the node evicted as a leader.
     pub(super) evicted: f64,
 }
 
-/// `host:port`, or a URL; without a path it is the one that nodes have.
+/// Parses `host:port` or a URL. The path defaults to `/metrics`.
 pub(in crate::cli) fn page(written: &str) -> Result<Uri, String> {
     let invalid = || "expected host:port or http://host:port".to_owned();
     if written.starts_with("https://") {
@@ -72,7 +72,7 @@ impl Metrics {
         }
     }
 
-    /// By the nodes' addresses, in the order they were given.
+    /// Returns each node's address and counters, in the given order.
     pub(super) async fn read(&self) -> Vec<(String, Result<NodeCounters, String>)> {
         let read = self.pages.iter().map(|page| async move {
             let address = page.authority().map(ToString::to_string);
@@ -96,7 +96,7 @@ impl Metrics {
 }
 
 impl NodeCounters {
-    /// Of a page in Prometheus' text format.
+    /// Parses a page in the Prometheus text format.
     fn on(page: &str) -> Self {
         let mut counted = Self::default();
         for line in page.lines() {
@@ -113,7 +113,7 @@ impl NodeCounters {
 
     fn count(&mut self, labels: &str, value: f64) {
         let is = |label: &str| labels.split(',').any(|pair| pair == label);
-        // Probes are no clients.
+        // Probes do not count as client requests.
         if is(r#"method="health""#) || is(r#"method="reflection""#) {
             return;
         }
@@ -132,7 +132,7 @@ impl NodeCounters {
     }
 }
 
-/// Returns the labels and the value of a line, if it is of that series. The labels end at the last
+/// Returns a line's labels and value if it belongs to the metric `name`. The labels end at the last
 /// brace, because a policy's pattern may contain one.
 fn sample<'l>(line: &'l str, name: &str) -> Option<(&'l str, f64)> {
     let (labels, value) = line

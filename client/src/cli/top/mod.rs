@@ -66,7 +66,7 @@ pub(super) async fn top(client: &Client, arguments: TopArguments) -> Result<Outc
         client,
         metrics: Metrics::new(arguments.metrics),
     };
-    // On a panic, too, the terminal is given back: `try_init` sees to that.
+    // `try_init` installs a panic hook that restores the terminal.
     let ended = match ratatui::try_init() {
         Ok(mut terminal) => watch(&sources, &mut terminal).await,
         Err(error) => Err(error),
@@ -81,7 +81,7 @@ async fn watch(sources: &Sources<'_>, terminal: &mut DefaultTerminal) -> io::Res
     let mut events = EventStream::new();
     let mut stopped = pin!(stopped());
     let mut sampling = pin!(sources.sample(now()));
-    // So that the age of what is shown goes on while nobody answers.
+    // Redraws the age of the data while no node responds.
     let mut ticks = tokio::time::interval(EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -89,10 +89,10 @@ async fn watch(sources: &Sources<'_>, terminal: &mut DefaultTerminal) -> io::Res
         tokio::select! {
             event = events.next() => match event {
                 Some(Ok(Event::Key(key))) if screen.press(key) == KeyAction::Quit => return Ok(()),
-                // A new size, too, is only drawn.
+                // Other events, such as a resize, only cause a redraw.
                 Some(Ok(_)) => {}
                 Some(Err(error)) => return Err(error),
-                // Nobody can press a key any more.
+                // The terminal's input is closed.
                 None => return Ok(()),
             },
             sample = &mut sampling => {
@@ -106,7 +106,7 @@ async fn watch(sources: &Sources<'_>, terminal: &mut DefaultTerminal) -> io::Res
 }
 
 impl Sources<'_> {
-    /// Not before `at`.
+    /// Waits until `at`, then polls all sources.
     async fn sample(&self, at: Instant) -> Sample {
         tokio::time::sleep_until(at).await;
         let began = now();
@@ -120,7 +120,8 @@ impl Sources<'_> {
     }
 }
 
-/// By a signal. Ctrl-C is a key while `top` has the terminal, and a signal if somebody else sends it.
+/// Waits for a termination signal. In raw mode Ctrl-C is a key event, so SIGINT comes only from
+/// another process.
 #[cfg(unix)]
 async fn stopped() -> io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};

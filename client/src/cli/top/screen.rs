@@ -15,23 +15,23 @@ use crate::{
     cli::output::safe,
 };
 
-/// In which nodes count the calls that they tell of.
+/// The window over which nodes count upstream calls.
 const CALLS_SECONDS: f64 = 10.0;
 
 pub(super) struct Screen {
-    /// Nodes, shards, upstreams, answers: always in this order.
+    /// The tables of nodes, shards, upstreams and requests, in this order.
     pub(super) tables: [Table; 4],
-    /// Which of them the keys order.
+    /// The index of the table that the arrow keys sort.
     pub(super) focus: usize,
     pub(super) shows_help: bool,
-    /// Of the whole cluster.
+    /// A one-line summary of the cluster.
     pub(super) headline: String,
     pub(super) findings: Vec<Finding>,
     /// Nodes whose metrics cannot be read, and why.
     pub(super) unread: Vec<String>,
-    /// Why the last sample has nothing of the cluster.
+    /// The error of the last status request, if it failed.
     pub(super) trouble: Option<String>,
-    /// When what is shown was asked for.
+    /// When the displayed status was requested.
     pub(super) seen_at: Option<Instant>,
     revisions: Rates,
     counted: HashMap<String, (Instant, NodeCounters)>,
@@ -40,13 +40,13 @@ pub(super) struct Screen {
 pub(super) struct Table {
     pub(super) columns: &'static [Column],
     pub(super) rows: Vec<Vec<Cell>>,
-    /// A column, and whether its greatest come first.
+    /// The sort column, and whether the order is descending.
     pub(super) order: (usize, bool),
 }
 
 pub(super) struct Column {
     pub(super) name: &'static str,
-    /// 0: what the others leave.
+    /// 0 fills the remaining width.
     pub(super) width: u16,
     pub(super) is_number: bool,
 }
@@ -54,7 +54,7 @@ pub(super) struct Column {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Cell {
     pub(super) text: String,
-    /// What numbers are ordered by.
+    /// The sort key of a numeric cell.
     number: Option<f64>,
     pub(super) is_bad: bool,
 }
@@ -89,7 +89,7 @@ const fn number(name: &'static str, width: u16) -> Column {
     }
 }
 
-// All fit into 80 columns with 12 left for the first.
+// Each table fits in 80 columns, with 12 left for the name.
 const NODES: &[Column] = &[
     text("NODE", 0),
     text("ROLE", 7),
@@ -152,7 +152,7 @@ impl Screen {
         }
     }
 
-    /// What was not answered stays as it was.
+    /// Applies a sample. If the status request failed, the cluster's tables keep their rows.
     pub(super) fn take(&mut self, sample: Sample) {
         let Sample {
             began,
@@ -200,7 +200,7 @@ impl Screen {
         KeyAction::Draw
     }
 
-    /// To the next table that has something in it.
+    /// Moves the focus to the next table that has rows.
     fn turn_focus(&mut self, by: usize) {
         for _ in 0..self.tables.len() {
             self.focus = (self.focus + by) % self.tables.len();
@@ -302,7 +302,7 @@ impl Table {
         self.sort();
     }
 
-    /// Numbers begin with the greatest.
+    /// Sorts by another column, descending if it is numeric.
     fn turn_order(&mut self, by: usize) {
         let column = (self.order.0 + by) % self.columns.len();
         self.order.0 = column;
@@ -314,7 +314,7 @@ impl Table {
         self.sort();
     }
 
-    /// What is equal stays in the order of the first column.
+    /// Sorts the rows, and breaks ties by the first column.
     fn sort(&mut self) {
         let (column, greatest_first) = self.order;
         self.rows.sort_by(|a, b| {
@@ -342,7 +342,7 @@ impl Cell {
         Self::of(number.to_string(), number as f64)
     }
 
-    /// As it is shown, and as it is ordered.
+    /// Creates a cell that shows `text` and sorts by `number`.
     fn of(text: String, number: f64) -> Self {
         Self {
             text,
@@ -363,7 +363,7 @@ impl Cell {
         Self { is_bad, ..self }
     }
 
-    /// What is unknown is less than every number.
+    /// Compares cells. An unknown value sorts before every number.
     fn compare(&self, other: &Self) -> Ordering {
         match (self.number, other.number) {
             (Some(one), Some(other)) => one.total_cmp(&other),
@@ -380,7 +380,7 @@ impl Rates {
     }
 }
 
-/// `None` of what fell: it began anew.
+/// Returns the rate, or `None` if the counter was reset.
 fn per_second(grown: f64, within: Duration) -> Option<f64> {
     (grown >= 0.0 && !within.is_zero()).then(|| grown / within.as_secs_f64())
 }
@@ -445,7 +445,7 @@ fn upstream_row(upstream: &Upstream) -> Vec<Cell> {
     ]
 }
 
-/// In a word, and whether that is a bad one.
+/// Returns the state's label, and whether it indicates a problem.
 fn state(upstream: &Upstream) -> (&'static str, bool) {
     match upstream.state {
         UpstreamState::Paused => ("paused", true),
@@ -518,7 +518,7 @@ mod tests {
         };
         assert_eq!(take(0, fresh(100.0)), ["-"]);
         assert_eq!(take(1, fresh(350.0)), ["250"]);
-        assert_eq!(take(2, fresh(10.0)), ["-"], "it was started again");
+        assert_eq!(take(2, fresh(10.0)), ["-"], "the node restarted");
         assert_eq!(take(3, fresh(15.0)), ["5.0"]);
         assert_eq!(take(4, Err("refused".to_owned())), ["-"]);
         assert_eq!(take(5, fresh(20.0)), ["-"]);
@@ -535,18 +535,18 @@ mod tests {
         assert_eq!(names(&screen), "abc");
         press(&mut screen, KeyCode::Left);
         press(&mut screen, KeyCode::Left);
-        assert_eq!(names(&screen), "cba", "by lag, the greatest first");
+        assert_eq!(names(&screen), "cba", "descending by lag");
         press(&mut screen, KeyCode::Up);
         assert_eq!(names(&screen), "abc");
         press(&mut screen, KeyCode::Down);
         screen.take(sample(now(), status()));
-        assert_eq!(names(&screen), "abc", "what is equal is ordered by name");
+        assert_eq!(names(&screen), "abc", "ties are ordered by name");
 
         press(&mut screen, KeyCode::Tab);
         press(&mut screen, KeyCode::Tab);
         assert_eq!(screen.focus, 2);
         press(&mut screen, KeyCode::Tab);
-        assert_eq!(screen.focus, 0, "there are no answers to look at");
+        assert_eq!(screen.focus, 0, "the empty request table is skipped");
         press(&mut screen, KeyCode::BackTab);
         assert_eq!(screen.focus, 2);
     }
