@@ -168,21 +168,21 @@ impl Arguments {
     /// Returns the endpoints, or the default. Ignores empty items, which come from a trailing comma
     /// or from a variable that a deployment tool set to an empty string.
     pub(super) fn endpoints(&self) -> Vec<String> {
-        let named = self.endpoints.iter().map(|endpoint| endpoint.trim());
-        let named: Vec<String> = named
+        let endpoints = self.endpoints.iter().map(|endpoint| endpoint.trim());
+        let endpoints: Vec<String> = endpoints
             .filter(|endpoint| !endpoint.is_empty())
             .map(with_default_port)
             .collect();
-        if named.is_empty() {
+        if endpoints.is_empty() {
             vec![ENDPOINT_DEFAULT.to_owned()]
         } else {
-            named
+            endpoints
         }
     }
 
     /// `--raw`, `--null` and `-o` must not contradict each other.
     pub(super) fn format(&self) -> Result<OutputFormat, Failure> {
-        let contradicted = |name| {
+        let conflict = |name| {
             let message = format!("--{name} cannot be used with -o json or -o jsonl");
             Err(Failure::usage(name, message))
         };
@@ -190,17 +190,17 @@ impl Arguments {
             (Command::Check(check), OutputFormat::Json | OutputFormat::Jsonl)
                 if check.format != CheckFormat::Text =>
             {
-                contradicted("format")
+                conflict("format")
             }
             (Command::Top(_), OutputFormat::Json | OutputFormat::Jsonl | OutputFormat::Raw) => {
                 let message = "`top` does not support -o; use `cluster status` or `upstream list`";
                 Err(Failure::usage("output", message))
             }
             (Command::Get(get), OutputFormat::Json | OutputFormat::Jsonl) if get.raw => {
-                contradicted("raw")
+                conflict("raw")
             }
             (Command::Scan(scan), OutputFormat::Json | OutputFormat::Jsonl) if scan.null => {
-                contradicted("null")
+                conflict("null")
             }
             (Command::Get(get), _) if get.raw => Ok(OutputFormat::Raw),
             (Command::Scan(scan), _) if scan.null => Ok(OutputFormat::Raw),
@@ -243,12 +243,12 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         Arguments::command().debug_assert();
     }
 
     #[test]
-    fn globals_stand_before_or_after_the_command_and_ignore_case() {
+    fn global_options_work_in_any_position_and_case() {
         for line in [
             ["-e", "a:1,b:2", "-o", "JSON", "--timeout", "2s", "get", "k"],
             ["get", "k", "-o", "json", "--timeout", "2s", "-e", "a:1,b:2"],
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_list_of_endpoints_is_the_default_and_a_last_comma_names_none() {
+    fn empty_endpoints_are_ignored() {
         let endpoints = |list: &str| parse(&["-e", list, "get", "k"]).unwrap().endpoints();
         assert_eq!(endpoints(""), [ENDPOINT_DEFAULT]);
         assert_eq!(endpoints(","), [ENDPOINT_DEFAULT]);
@@ -296,9 +296,9 @@ mod tests {
     }
 
     #[test]
-    fn any_key_can_be_written_in_base64() {
-        let key = |written: &str| {
-            let Command::Inspect(inspect) = parse(&["inspect", "--key-base64", "--", written])
+    fn key_accepts_base64() {
+        let key = |text: &str| {
+            let Command::Inspect(inspect) = parse(&["inspect", "--key-base64", "--", text])
                 .unwrap()
                 .command
             else {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_many_names_them_and_one_thing_only() {
+    fn bulk_change_needs_exactly_one_target() {
         let target = |line: &[&str]| {
             let command = parse(&[&["invalidate"], line].concat()).unwrap().command;
             let Command::Invalidate(arguments) = command else {
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_number_is_no_time() {
+    fn duration_needs_a_unit() {
         for bad in ["5", "0", "1.5", "0s", "-5s", "soon"] {
             assert!(
                 is_refused(&["get", "k", &format!("--timeout={bad}")]),
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn what_excludes_each_other_is_refused() {
+    fn conflicting_options_are_refused() {
         assert!(is_refused(&[
             "set",
             "k",
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn values_and_keys_may_look_odd() {
+    fn keys_and_values_may_start_with_a_hyphen() {
         let Command::Set(set) = parse(&["set", "k", "-"]).unwrap().command else {
             panic!()
         };

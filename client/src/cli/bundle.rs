@@ -24,7 +24,7 @@ use super::{
     check::{self, CheckArguments, CheckFormat},
     cluster::{self, ClusterCommand},
     destination::{Destination, is_stdout},
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     output::{CapturedOutput, Output, OutputFormat, safe},
     paths,
     upstream::{self, UpstreamCommand},
@@ -67,47 +67,48 @@ pub(super) async fn bundle(
     }
     // A node that cannot report the cluster's status may still provide its own diagnostics.
     let status = client.cluster().status().await;
-    let mut had = Bundle::default();
-    had.ask_nodes(client, status.as_ref().ok()).await;
+    let mut bundle = Bundle::default();
+    bundle.collect_nodes(client, status.as_ref().ok()).await;
     match status {
-        Ok(_) => had.ask_cluster(client).await,
-        Err(error) if had.files.is_empty() => return Err(error.into()),
-        Err(error) => had.errors.push(format!("the cluster's status: {error}")),
+        Ok(_) => bundle.collect_cluster(client).await,
+        Err(error) if bundle.files.is_empty() => return Err(error.into()),
+        Err(error) => bundle.errors.push(format!("the cluster's status: {error}")),
     }
-    for error in &had.errors {
-        say(&safe(&format!("not in the bundle: {error}")));
+    for error in &bundle.errors {
+        print_stderr(&safe(&format!("not in the bundle: {error}")));
     }
-    let is_whole = had.errors.is_empty();
+    let is_complete = bundle.errors.is_empty();
     if to_stdout {
-        had.write(output.writer())?;
+        bundle.write(output.writer())?;
     } else {
-        had.write_file(&file)
+        bundle
+            .write_file(&file)
             .map_err(|why| Failure::file(&file, why))?;
-        let files = had.files.len();
+        let files = bundle.files.len();
         output.line(&format!("{}  {files} files", file.display()))?;
     }
-    Ok(Outcome::degraded_unless(is_whole))
+    Ok(Outcome::degraded_unless(is_complete))
 }
 
 impl Bundle {
     /// Collects diagnostics from the given endpoints, then from the remaining members. The
     /// endpoints come first because advertised addresses may be unreachable from here.
-    async fn ask_nodes(&mut self, client: &Client, status: Option<&crate::ClusterStatus>) {
+    async fn collect_nodes(&mut self, client: &Client, status: Option<&crate::ClusterStatus>) {
         let mut known = BTreeSet::new();
-        let named = client.endpoints();
+        let endpoints = client.endpoints();
         let mut failed = Vec::new();
-        for (address, told) in ask(client, named).await {
-            match told {
-                Ok(told) => self.node(told, &mut known),
+        for (address, diagnosis) in diagnose_all(client, endpoints).await {
+            match diagnosis {
+                Ok(diagnosis) => self.add_node(diagnosis, &mut known),
                 Err(why) => failed.push((address, why)),
             }
         }
         let members = status.map_or(&[][..], |status| &status.nodes[..]);
         let others = members.iter().filter(|node| !known.contains(&node.name));
         let others: Vec<String> = others.map(|node| node.client_address.clone()).collect();
-        for (address, told) in ask(client, others).await {
-            match told {
-                Ok(told) => self.node(told, &mut known),
+        for (address, diagnosis) in diagnose_all(client, others).await {
+            match diagnosis {
+                Ok(diagnosis) => self.add_node(diagnosis, &mut known),
                 Err(why) if failed.iter().any(|(tried, _)| *tried == address) => drop(why),
                 Err(why) => failed.push((address, why)),
             }
@@ -120,13 +121,13 @@ impl Bundle {
         self.errors.extend(errors);
     }
 
-    fn node(&mut self, told: Diagnosis, known: &mut BTreeSet<String>) {
+    fn add_node(&mut self, diagnosis: Diagnosis, known: &mut BTreeSet<String>) {
         // Two addresses may belong to the same node.
-        if known.insert(told.node.clone()) {
-            let name = as_directory(&told.node);
-            let files = told.files.into_iter();
+        if known.insert(diagnosis.node.clone()) {
+            let name = path_component(&diagnosis.node);
+            let files = diagnosis.files.into_iter();
             let files = files.map(|(file, text)| {
-                let file = as_directory(&file);
+                let file = path_component(&file);
                 (format!("nodes/{name}/{file}"), text)
             });
             self.files.extend(files);
@@ -134,23 +135,23 @@ impl Bundle {
     }
 
     /// Collects the output of `cluster status`, `upstream list` and `check`.
-    async fn ask_cluster(&mut self, client: &Client) {
+    async fn collect_cluster(&mut self, client: &Client) {
         let (mut output, printed) = Output::into_memory(OutputFormat::Json);
         let status = cluster::cluster(client, ClusterCommand::Status, &mut output).await;
-        self.printed("status.json", status, output, &printed);
+        self.add_output("status.json", status, output, &printed);
         let (mut output, printed) = Output::into_memory(OutputFormat::Json);
         let upstreams = upstream::upstream(client, UpstreamCommand::List, &mut output).await;
-        self.printed("upstreams.json", upstreams, output, &printed);
+        self.add_output("upstreams.json", upstreams, output, &printed);
         let (mut output, printed) = Output::into_memory(OutputFormat::Table);
         let arguments = CheckArguments {
             format: CheckFormat::Text,
             lag: 1_000,
         };
-        let judged = check::check(client, arguments, &mut output).await;
-        self.printed("check.txt", judged, output, &printed);
+        let checked = check::check(client, arguments, &mut output).await;
+        self.add_output("check.txt", checked, output, &printed);
     }
 
-    fn printed(
+    fn add_output(
         &mut self,
         file: &str,
         outcome: Result<Outcome, Failure>,
@@ -192,25 +193,25 @@ impl Bundle {
 }
 
 /// Requests diagnostics from each address, concurrently.
-async fn ask(
+async fn diagnose_all(
     client: &Client,
     addresses: Vec<String>,
 ) -> Vec<(String, Result<Diagnosis, crate::Error>)> {
-    let ask = |address: String| async move {
-        let told = match client.only(&address) {
+    let request = |address: String| async move {
+        let diagnosis = match client.only(&address) {
             Ok(node) => node.cluster().diagnose().await,
             Err(why) => Err(crate::Error::connect(&address, &why.to_string(), false)),
         };
-        (address, told)
+        (address, diagnosis)
     };
-    join_all(addresses.into_iter().map(ask)).await
+    join_all(addresses.into_iter().map(request)).await
 }
 
 /// Sanitizes a name from a node, so that it cannot escape the bundle's directory.
-fn as_directory(name: &str) -> String {
-    let safe = |letter: char| match letter {
-        letter if letter.is_ascii_alphanumeric() => letter,
-        '-' | '_' | '.' => letter,
+fn path_component(name: &str) -> String {
+    let safe = |character: char| match character {
+        character if character.is_ascii_alphanumeric() => character,
+        '-' | '_' | '.' => character,
         _ => '_',
     };
     let name: String = name.chars().map(safe).collect();
@@ -235,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_nodes_name_leads_nowhere_else() {
+    fn node_name_cannot_escape_the_directory() {
         for (name, directory) in [
             ("holdfast-0", "holdfast-0"),
             ("../../etc", ".._.._etc"),
@@ -243,7 +244,7 @@ mod tests {
             ("", "_"),
             ("a/b c", "a_b_c"),
         ] {
-            assert_eq!(as_directory(name), directory);
+            assert_eq!(path_component(name), directory);
         }
     }
 }

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::{
     Outcome,
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     health::{self, Health},
     json,
     output::{Output, OutputFormat, safe, time},
@@ -118,8 +118,8 @@ pub(super) async fn drain(
 ) -> Result<Outcome, Failure> {
     let name = node.unwrap_or_default();
     client.cluster().drain(&name).await?;
-    let shown = if name.is_empty() { "the node" } else { &name };
-    print_done("draining", shown, output)?;
+    let label = if name.is_empty() { "the node" } else { &name };
+    print_done("draining", label, output)?;
     Ok(Outcome::Ok)
 }
 
@@ -148,8 +148,8 @@ pub(super) async fn member(
             address,
             within,
         } => {
-            let tells = output.format == OutputFormat::Table;
-            let replacement = Replacement::new(old, new, address, tells);
+            let prints_progress = output.format == OutputFormat::Table;
+            let replacement = Replacement::new(old, new, address, prints_progress);
             print_id(replacement.run(client, within).await?, output)?;
         }
     }
@@ -278,12 +278,12 @@ fn print_members(nodes: &[NodeStatus], output: &mut Output) -> io::Result<()> {
     }
 }
 
-fn print_done(what: &str, name: &str, output: &mut Output) -> io::Result<()> {
+fn print_done(action: &str, name: &str, output: &mut Output) -> io::Result<()> {
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => output.object(&serde_json::json!({})),
         OutputFormat::Raw => Ok(()),
         OutputFormat::Table => {
-            say(&format!("{what} {}", safe(name)));
+            print_stderr(&format!("{action} {}", safe(name)));
             Ok(())
         }
     }

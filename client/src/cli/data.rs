@@ -11,13 +11,13 @@ use holdfast_proto::{input::expand_home, limits::VALUE_BYTES_MAX};
 
 use super::{
     Outcome,
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     json,
     keys::{
         ChangeArguments, DeleteArguments, GetArguments, InspectArguments, RefreshArguments,
-        ScanArguments, SetArguments, Target, TouchArguments, timed,
+        ScanArguments, SetArguments, Target, TouchArguments, with_lifetimes,
     },
-    output::{self, Output, OutputFormat, safe, shown},
+    output::{self, Output, OutputFormat, display_bytes, safe},
 };
 use crate::{
     Answer, Client, Done, Inspection, LastError, Page, Preview, Previewed, Replica, Scan, Scope,
@@ -62,16 +62,16 @@ pub(super) async fn get(
         (OutputFormat::Json | OutputFormat::Jsonl, _) => output.object(&json::found(&found))?,
         (OutputFormat::Raw, Some(value)) => output.raw(value)?,
         (OutputFormat::Table, Some(value)) => {
-            let mut fields = vec![("value", Some(output::shown_value(value)))];
+            let mut fields = vec![("value", Some(output::display_value(value)))];
             fields.extend(answer_fields(answer, &found.replica));
             output.fields(&fields)?;
         }
-        (_, None) if is_unchanged => say(&format!(
+        (_, None) if is_unchanged => print_stderr(&format!(
             "unchanged at version {}: {}",
             answer.version,
-            shown(&key)
+            display_bytes(&key)
         )),
-        (_, None) => say(&format!("{}: {}", without_value(answer), shown(&key))),
+        (_, None) => print_stderr(&format!("{}: {}", miss_reason(answer), display_bytes(&key))),
     }
     Ok(if answer.is_hit() || is_unchanged {
         Outcome::Ok
@@ -81,7 +81,7 @@ pub(super) async fn get(
 }
 
 /// Describes why an answer has no value.
-fn without_value(answer: &Answer) -> &'static str {
+fn miss_reason(answer: &Answer) -> &'static str {
     match answer.state {
         State::Negative => "not found upstream",
         State::Placeholder => "not fetched yet",
@@ -95,7 +95,7 @@ pub(super) async fn set(
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
     let value = value(arguments.value, arguments.literal)?;
-    let mut set = timed!(client.set(arguments.key.bytes()?, value), arguments.times);
+    let mut set = with_lifetimes!(client.set(arguments.key.bytes()?, value), arguments.times);
     if let Some(content_type) = arguments.content_type {
         set = set.content_type(content_type);
     }
@@ -119,7 +119,7 @@ pub(super) async fn touch(
     arguments: TouchArguments,
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
-    let mut touch = timed!(client.touch(arguments.key.bytes()?), arguments.times);
+    let mut touch = with_lifetimes!(client.touch(arguments.key.bytes()?), arguments.times);
     if let Some(version) = arguments.if_version {
         touch = touch.if_version(version);
     }
@@ -168,8 +168,8 @@ fn bulk_done(
 ) -> Result<Outcome, Failure> {
     let keys = match scope {
         Scope::All => "all keys".to_owned(),
-        Scope::Tag(tag) => format!("all keys with tag {}", shown(tag.as_bytes())),
-        Scope::Prefix(prefix) => format!("all keys with prefix {}", shown(prefix)),
+        Scope::Tag(tag) => format!("all keys with tag {}", display_bytes(tag.as_bytes())),
+        Scope::Prefix(prefix) => format!("all keys with prefix {}", display_bytes(prefix)),
     };
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => return done(response, output),
@@ -185,7 +185,7 @@ fn bulk_done(
 /// Points out that a prefix which looks like a glob was matched literally.
 fn note_if_pattern(prefix: &[u8], output: &Output) {
     if !output.is_json() && prefix.contains(&b'*') {
-        say(
+        print_stderr(
             "note: a prefix is not a pattern, so `*` matches only itself; omit it to match any ending",
         );
     }
@@ -212,7 +212,7 @@ pub(super) fn print_preview(preview: &Preview, output: &mut Output) -> io::Resul
                 ("size", Some(format!("{} bytes", preview.size_bytes))),
             ];
             let examples = preview.examples.iter();
-            fields.extend(examples.map(|key| ("for example", Some(shown(key)))));
+            fields.extend(examples.map(|key| ("for example", Some(display_bytes(key)))));
             output.fields(&fields)
         }
     }
@@ -231,18 +231,18 @@ pub(super) async fn refresh(
     if waits {
         refresh = refresh.wait();
     }
-    let came = refresh.await?;
+    let response = refresh.await?;
     match output.format {
-        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::refreshed(&came))?,
-        OutputFormat::Raw => output.line(&came.keys.to_string())?,
+        OutputFormat::Json | OutputFormat::Jsonl => output.object(&json::refreshed(&response))?,
+        OutputFormat::Raw => output.line(&response.keys.to_string())?,
         OutputFormat::Table => output.fields(&[
-            ("keys", Some(came.keys.to_string())),
-            ("refreshed", waits.then(|| came.refreshed.to_string())),
-            ("failed", waits.then(|| came.failed.to_string())),
-            ("failing", came.last_error.as_ref().map(failing)),
+            ("keys", Some(response.keys.to_string())),
+            ("refreshed", waits.then(|| response.refreshed.to_string())),
+            ("failed", waits.then(|| response.failed.to_string())),
+            ("failing", response.last_error.as_ref().map(failing)),
         ])?,
     }
-    Ok(match came.failed {
+    Ok(match response.failed {
         0 => Outcome::Ok,
         _ => Outcome::Unavailable,
     })
@@ -273,8 +273,8 @@ pub(super) async fn inspect(
             output.object(&json::inspection(&inspection))?
         }
         _ if miss => {
-            say(&format!("miss: {}", shown(&key)));
-            why.for_each(|why| say(&why));
+            print_stderr(&format!("miss: {}", display_bytes(&key)));
+            why.for_each(|why| print_stderr(&why));
         }
         OutputFormat::Raw => {
             for why in why {
@@ -320,7 +320,7 @@ pub(super) async fn scan(
         output,
     };
     listing.begin()?;
-    let ended = loop {
+    let result = loop {
         listing.page(&page)?;
         let Some(cursor) = page.next_cursor.clone().filter(|_| arguments.all) else {
             break Ok(Outcome::Ok);
@@ -345,7 +345,7 @@ pub(super) async fn scan(
     if listing.printed == 0 {
         note_if_pattern(&prefix, listing.output);
     }
-    ended
+    result
 }
 
 /// Prints the entries of a scan, page by page.
@@ -409,7 +409,7 @@ impl ScanPrinter<'_> {
         }
         self.output.flush()?;
         if let Some(cursor) = cursor.filter(|_| self.output.format != OutputFormat::Json) {
-            say(&format!("more: --cursor {cursor}"));
+            print_stderr(&format!("more: --cursor {cursor}"));
         }
         Ok(())
     }
@@ -419,7 +419,7 @@ impl ScanPrinter<'_> {
         let row = |entry: &crate::Scanned| {
             let answer = &entry.answer;
             let mut row = vec![
-                shown(&entry.key),
+                display_bytes(&entry.key),
                 answer.state.as_str().to_owned(),
                 answer.version.to_string(),
                 output::time(answer.age),
@@ -476,7 +476,7 @@ fn inspection_fields(inspection: &Inspection) -> Vec<(&'static str, Option<Strin
         ("now", inspection.now.map(json::instant)),
     ];
     if let Some(entry) = &inspection.entry {
-        let place = if entry.in_memory {
+        let location = if entry.in_memory {
             "in memory"
         } else {
             "on disk"
@@ -485,7 +485,10 @@ fn inspection_fields(inspection: &Inspection) -> Vec<(&'static str, Option<Strin
         let fetched_by = entry.fetched_by.map(|node| format!("node {node}"));
         fields.extend([
             ("origin", Some(entry.origin.clone())),
-            ("size", Some(format!("{} bytes, {place}", entry.size_bytes))),
+            (
+                "size",
+                Some(format!("{} bytes, {location}", entry.size_bytes)),
+            ),
             ("changed", Some(entry.changed.to_string())),
             ("hash", Some(format!("{:016x}", entry.content_hash))),
             ("tags", tags),
@@ -539,27 +542,27 @@ fn failing(error: &LastError) -> String {
     let next = error.next_attempt.map_or_else(String::new, |at| {
         format!(", next attempt {}", json::instant(at))
     });
-    let in_a_row = match error.count {
+    let consecutive = match error.count {
         0 => String::new(),
         count => format!(", {count} in a row"),
     };
-    format!("{}{in_a_row}{next}", failure_class(error))
+    format!("{}{consecutive}{next}", failure_class(error))
 }
 
 /// Returns the argument itself, or reads the value from stdin (`-`) or a file (`@FILE`).
-pub(super) fn value(written: OsString, literal: bool) -> Result<Vec<u8>, Failure> {
-    let written = written.into_encoded_bytes();
-    match written.as_slice() {
-        _ if literal => Ok(written),
+pub(super) fn value(argument: OsString, literal: bool) -> Result<Vec<u8>, Failure> {
+    let argument = argument.into_encoded_bytes();
+    match argument.as_slice() {
+        _ if literal => Ok(argument),
         b"-" => bounded(io::stdin().lock()).map_err(|why| Failure::input("stdin", why)),
         [b'@', ..] => {
-            let path = String::from_utf8(written[1..].to_vec())
+            let path = String::from_utf8(argument[1..].to_vec())
                 .map_err(|_| Failure::usage("value", "the file name is not valid UTF-8"))?;
             File::open(expand_home(Path::new(&path)))
                 .and_then(bounded)
                 .map_err(|why| Failure::input(path, why))
         }
-        _ => Ok(written),
+        _ => Ok(argument),
     }
 }
 
@@ -577,11 +580,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_comes_from_a_file_or_is_what_is_written() {
+    fn value_is_literal_or_read_from_a_file() {
         // Cargo runs tests in the package's directory.
-        let here = "@Cargo.toml";
-        assert!(value(here.into(), false).unwrap().starts_with(b"[package]"));
-        assert_eq!(value(here.into(), true).unwrap(), here.as_bytes());
+        let manifest = "@Cargo.toml";
+        assert!(
+            value(manifest.into(), false)
+                .unwrap()
+                .starts_with(b"[package]")
+        );
+        assert_eq!(value(manifest.into(), true).unwrap(), manifest.as_bytes());
         assert_eq!(value("-".into(), true).unwrap(), b"-");
         assert_eq!(value("plain".into(), false).unwrap(), b"plain");
         assert!(matches!(

@@ -15,7 +15,7 @@ use super::{
 use crate::error::{CONNECT, CONNECTION, NO_ANSWER, word};
 
 /// The reasons that the client produces itself.
-const OURS: [Reason; 6] = [
+const CLIENT_REASONS: [Reason; 6] = [
     Reason {
         name: CONNECT,
         code: Code::Unavailable,
@@ -73,31 +73,28 @@ impl From<&Reason> for ReasonJson {
     }
 }
 
-pub(super) fn errors(named: Option<&str>, output: &mut Output) -> Result<Outcome, Failure> {
-    match named {
-        Some(name) => one(find(name)?, output)?,
+pub(super) fn errors(name: Option<&str>, output: &mut Output) -> Result<Outcome, Failure> {
+    match name {
+        Some(name) => print_reason(find(name)?, output)?,
         None => list(output)?,
     }
     Ok(Outcome::Ok)
 }
 
 fn all() -> impl Iterator<Item = &'static Reason> {
-    REASONS.iter().chain(&OURS)
+    REASONS.iter().chain(&CLIENT_REASONS)
 }
 
 /// Looks up a reason. Ignores case, and accepts hyphens or spaces for underscores.
-fn find(written: &str) -> Result<&'static Reason, Failure> {
-    let name = written.trim().to_ascii_uppercase().replace(['-', ' '], "_");
+fn find(input: &str) -> Result<&'static Reason, Failure> {
+    let name = input.trim().to_ascii_uppercase().replace(['-', ' '], "_");
     if let Some(reason) = all().find(|reason| reason.name == name) {
         return Ok(reason);
     }
     let closest = all()
         .min_by_key(|reason| strsim::damerau_levenshtein(reason.name, &name))
         .expect("the list of reasons is not empty");
-    let message = format!(
-        "unknown reason `{written}`; the closest is {}",
-        closest.name
-    );
+    let message = format!("unknown reason `{input}`; the closest is {}", closest.name);
     Err(Failure::usage("reason", message))
 }
 
@@ -117,7 +114,7 @@ fn list(output: &mut Output) -> io::Result<()> {
     }
 }
 
-fn one(reason: &Reason, output: &mut Output) -> io::Result<()> {
+fn print_reason(reason: &Reason, output: &mut Output) -> io::Result<()> {
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => output.object(&ReasonJson::from(reason)),
         OutputFormat::Raw => output.line(reason.name),
@@ -134,9 +131,9 @@ fn one(reason: &Reason, output: &mut Output) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn printed(format: OutputFormat, named: Option<&str>) -> String {
+    fn printed(format: OutputFormat, name: Option<&str>) -> String {
         let (mut output, written) = Output::into_memory(format);
-        errors(named, &mut output).unwrap();
+        errors(name, &mut output).unwrap();
         output.finish().unwrap();
         String::from_utf8(written.take()).unwrap()
     }
@@ -144,7 +141,10 @@ mod tests {
     #[test]
     fn every_reason_has_a_line() {
         let text = printed(OutputFormat::Table, None);
-        assert_eq!(text.lines().count(), 1 + REASONS.len() + OURS.len());
+        assert_eq!(
+            text.lines().count(),
+            1 + REASONS.len() + CLIENT_REASONS.len()
+        );
         for reason in REASONS {
             let line = text.lines().find(|line| line.starts_with(reason.name));
             assert!(line.is_some_and(|line| line.ends_with(reason.advice)));
@@ -156,11 +156,11 @@ mod tests {
     }
 
     #[test]
-    fn one_is_found_however_it_is_written_and_a_wrong_one_names_the_closest() {
-        for written in ["NO_LEADER", "no-leader", "No Leader"] {
+    fn lookup_is_lenient_and_suggests_the_closest_reason() {
+        for input in ["NO_LEADER", "no-leader", "No Leader"] {
             assert!(
-                printed(OutputFormat::Table, Some(written)).starts_with("reason  NO_LEADER\n"),
-                "{written}"
+                printed(OutputFormat::Table, Some(input)).starts_with("reason  NO_LEADER\n"),
+                "{input}"
             );
         }
         let json: serde_json::Value =

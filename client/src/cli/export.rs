@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::{
     Outcome,
     destination::{Destination, is_stdout},
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     json::{Object, instant},
     output::{Output, OutputFormat},
     paths,
@@ -79,7 +79,7 @@ pub(super) async fn export(
     if is_stdout(file) {
         let entries = write(scan.stream(), output.writer()).await?;
         output.flush()?;
-        say(&format!("{} entries", HumanCount(entries)));
+        print_stderr(&format!("{} entries", HumanCount(entries)));
         return Ok(Outcome::Ok);
     }
     let destination = Destination::atomic(file).map_err(|why| Failure::file(file, why))?;

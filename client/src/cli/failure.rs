@@ -49,8 +49,8 @@ pub(super) enum Failure {
         code: Code,
     },
     /// A file or stdin cannot be read.
-    #[error("{what}: {why}")]
-    Input { what: String, why: io::Error },
+    #[error("{name}: {why}")]
+    Input { name: String, why: io::Error },
     /// stdout cannot be written.
     #[error(transparent)]
     Output(#[from] io::Error),
@@ -83,9 +83,9 @@ impl Failure {
         }
     }
 
-    pub(super) fn input(what: impl Into<String>, why: io::Error) -> Self {
-        let what = what.into();
-        Self::Input { what, why }
+    pub(super) fn input(name: impl Into<String>, why: io::Error) -> Self {
+        let name = name.into();
+        Self::Input { name, why }
     }
 
     pub(super) fn file(path: &Path, why: io::Error) -> Self {
@@ -97,7 +97,7 @@ impl Failure {
             // The reader closed the pipe, as `head` does.
             return ExitCode::SUCCESS;
         }
-        say(&match format {
+        print_stderr(&match format {
             OutputFormat::Json | OutputFormat::Jsonl => json_text(&self.json()),
             OutputFormat::Table | OutputFormat::Raw => self.line(),
         });
@@ -151,7 +151,7 @@ impl Failure {
             Self::Input { .. } | Self::Output(_) => ("UNKNOWN", LOCAL),
             Self::Call(error) => (word(error.code()), error.reason()),
         };
-        let bare = ErrorJson {
+        let base = ErrorJson {
             code,
             reason,
             message: self.to_string(),
@@ -160,7 +160,7 @@ impl Failure {
         match self {
             Self::Usage { field, .. } => ErrorJson {
                 field: field.as_deref(),
-                ..bare
+                ..base
             },
             Self::Call(error) => {
                 let (upstream, class, status) = upstream(error);
@@ -174,10 +174,10 @@ impl Failure {
                     version: error.version(),
                     retry_after_ms: error.retry_after().map(json::millis),
                     oldest: error.oldest().map(json::token),
-                    ..bare
+                    ..base
                 }
             }
-            _ => bare,
+            _ => base,
         }
     }
 
@@ -187,13 +187,13 @@ impl Failure {
             return format!("error: {}", safe(&self.to_string()));
         };
         let (code, reason) = (word(error.code()), error.reason());
-        let mut words = vec![if code == reason {
+        let mut details = vec![if code == reason {
             code.to_owned()
         } else {
             format!("{code} {reason}")
         }];
         let mut note = |name: &str, value: Option<&str>| {
-            words.extend(value.map(|value| format!("{name}: {value}")))
+            details.extend(value.map(|value| format!("{name}: {value}")))
         };
         note("field", error.field());
         note("applied", error.applied_if_mutation().map(Applied::as_str));
@@ -205,12 +205,12 @@ impl Failure {
         let retry_after = error.retry_after().map(time);
         note("retry after", retry_after.as_deref());
         note("oldest", error.oldest().map(json::token).as_deref());
-        safe(&format!("error: {error} ({})", words.join(", ")))
+        safe(&format!("error: {error} ({})", details.join(", ")))
     }
 }
 
 /// Prints a line on stderr, and ignores write errors.
-pub(super) fn say(text: &str) {
+pub(super) fn print_stderr(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_one_json_object_of_the_contracts_fields() {
+    fn error_json_has_stable_fields() {
         let failure = failure(
             Code::Unavailable,
             reason::NO_LEADER,
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_line_names_all_that_is_known() {
+    fn error_line_includes_all_details() {
         let metadata = [
             ("upstream", "profiles"),
             ("class", "STATUS"),

@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_get_is_one_flat_object() {
+    fn get_is_one_flat_object() {
         let expected = serde_json::json!({
             "value": "hello", "state": "STALE_ON_ERROR", "version": u64::MAX, "age_ms": 7, "ttl_ms": -3, "expires_in_ms": null,
             "refresh_due": false, "refreshing": false, "stored": true, "upstream": "profiles",
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_text_or_base64_or_null() {
+    fn value_is_text_base64_or_null() {
         let binary = get(&answer(Some(b"\xff\xfe")));
         assert_eq!(
             (binary.get("value"), &binary["value_base64"]),
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_has_the_contracts_names_in_their_order() {
+    fn status_keeps_field_names_and_order() {
         let node = v1::NodeStatus {
             name: "a".into(),
             id: 1,

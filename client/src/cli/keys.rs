@@ -31,7 +31,7 @@ pub(super) struct KeyArgument {
 #[derive(Debug, Args)]
 pub(super) struct TargetArguments {
     #[command(flatten)]
-    named: Named,
+    selector: Selector,
     /// Decode the key from base64, like `key_base64` in JSON output. Use this for binary keys
     #[arg(long, requires = "key")]
     key_base64: bool,
@@ -42,7 +42,7 @@ pub(super) struct TargetArguments {
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-struct Named {
+struct Selector {
     /// A single key, 1 to 1,024 bytes
     key: Option<OsString>,
     /// All keys with this tag
@@ -181,7 +181,7 @@ pub(super) struct TimesArguments {
 }
 
 /// Applies the given TTL and stale windows to a request builder.
-macro_rules! timed {
+macro_rules! with_lifetimes {
     ($builder:expr, $times:expr) => {{
         let (mut builder, times) = ($builder, $times);
         if let Some(ttl) = times.ttl {
@@ -200,7 +200,7 @@ macro_rules! timed {
     }};
 }
 
-pub(super) use timed;
+pub(super) use with_lifetimes;
 
 #[derive(Debug, Args)]
 pub(super) struct InspectArguments {
@@ -302,9 +302,9 @@ impl KeyArgument {
 
 impl TargetArguments {
     pub(super) fn target(self) -> Result<Target, Failure> {
-        let Named {
+        let Selector {
             key, tag, prefix, ..
-        } = self.named;
+        } = self.selector;
         // clap does not enforce `requires` if the required argument conflicts with another one that
         // is present.
         let stray = [
@@ -346,13 +346,13 @@ impl ScanArguments {
 
 impl ReadArguments {
     pub(super) fn consistency(&self) -> Result<Consistency, Failure> {
-        let wrong = |message| Err(Failure::usage("max_staleness", message));
+        let invalid = |message| Err(Failure::usage("max_staleness", message));
         match (self.consistency, self.max_staleness) {
-            (ReadConsistency::Bounded, Some(most)) => Ok(Consistency::Bounded(most)),
+            (ReadConsistency::Bounded, Some(bound)) => Ok(Consistency::Bounded(bound)),
             (ReadConsistency::Bounded, None) => {
-                wrong("--consistency bounded needs --max-staleness, such as 5s")
+                invalid("--consistency bounded needs --max-staleness, such as 5s")
             }
-            (_, Some(_)) => wrong("--max-staleness needs --consistency bounded"),
+            (_, Some(_)) => invalid("--max-staleness needs --consistency bounded"),
             (ReadConsistency::Session, None) => Ok(Consistency::Session),
             (ReadConsistency::Local, None) => Ok(Consistency::Local),
             (ReadConsistency::Linearizable, None) => Ok(Consistency::Linearizable),
@@ -380,14 +380,14 @@ impl ReadArguments {
 
 /// Returns the argument's bytes, decoded if `base64` is set. Accepts the standard alphabet, which
 /// JSON output uses, and the URL-safe one, with or without padding.
-pub(super) fn bytes(field: &str, written: OsString, base64: bool) -> Result<Vec<u8>, Failure> {
-    let written = written.into_encoded_bytes();
+pub(super) fn bytes(field: &str, argument: OsString, base64: bool) -> Result<Vec<u8>, Failure> {
+    let argument = argument.into_encoded_bytes();
     if !base64 {
-        return Ok(written);
+        return Ok(argument);
     }
-    let plain = written.trim_ascii_end();
-    let unpadded = plain.strip_suffix(b"==").or(plain.strip_suffix(b"="));
-    let unpadded = unpadded.unwrap_or(plain);
+    let trimmed = argument.trim_ascii_end();
+    let unpadded = trimmed.strip_suffix(b"==").or(trimmed.strip_suffix(b"="));
+    let unpadded = unpadded.unwrap_or(trimmed);
     let decoded = STANDARD_NO_PAD.decode(unpadded);
     decoded
         .or_else(|_| URL_SAFE_NO_PAD.decode(unpadded))
@@ -414,10 +414,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_survives_the_command_line_and_nonsense_does_not() {
-        let mut seen = Token::new(3);
-        seen.see(0, 12);
-        assert_eq!(token(&URL_SAFE_NO_PAD.encode(seen.encode())), Ok(seen));
+    fn session_token_round_trips_and_rejects_garbage() {
+        let mut session = Token::new(3);
+        session.see(0, 12);
+        assert_eq!(
+            token(&URL_SAFE_NO_PAD.encode(session.encode())),
+            Ok(session)
+        );
         assert!(token("").is_err());
         assert!(token("%%%").is_err());
         assert!(token("AAAA").is_err());

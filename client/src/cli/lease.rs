@@ -8,10 +8,10 @@ use serde::Serialize;
 use super::{
     Outcome,
     data::{answer_fields, done, stored, value},
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     json,
-    keys::{KeyArgument, TimesArguments, timed},
-    output::{self, Output, OutputFormat, shown},
+    keys::{KeyArgument, TimesArguments, with_lifetimes},
+    output::{self, Output, OutputFormat, display_bytes},
     times::{duration, timeout},
 };
 use crate::{Client, FetchOnMiss, Leased, Maker};
@@ -128,7 +128,7 @@ async fn get(
     }
     let Leased { found, maker } = get.await?;
     let answer = &found.answer;
-    let lease = LeaseJson::of(maker);
+    let lease = LeaseJson::from_maker(maker);
     let id = lease.as_ref().and_then(|lease| lease.id);
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => output.object(&LeasedJson {
@@ -141,7 +141,7 @@ async fn get(
             }
         }
         OutputFormat::Table => {
-            let value = answer.value.as_deref().map(output::shown_value);
+            let value = answer.value.as_deref().map(output::display_value);
             let mut fields = vec![("value", value)];
             fields.extend(answer_fields(answer, &found.replica));
             fields.push(("lease", lease.map(|lease| lease.state.to_lowercase())));
@@ -152,7 +152,7 @@ async fn get(
     Ok(if answer.is_hit() || id.is_some() {
         Outcome::Ok
     } else {
-        say(&format!("miss: {}", shown(&key)));
+        print_stderr(&format!("miss: {}", display_bytes(&key)));
         Outcome::Miss
     })
 }
@@ -164,7 +164,7 @@ async fn complete(
 ) -> Result<Outcome, Failure> {
     let value = value(arguments.value, arguments.literal)?;
     let complete = client.complete_lease(arguments.key.bytes()?, arguments.id, value);
-    let mut complete = timed!(complete, arguments.times);
+    let mut complete = with_lifetimes!(complete, arguments.times);
     if let Some(content_type) = arguments.content_type {
         complete = complete.content_type(content_type);
     }
@@ -176,7 +176,7 @@ async fn complete(
 }
 
 impl LeaseJson {
-    fn of(maker: Maker) -> Option<Self> {
+    fn from_maker(maker: Maker) -> Option<Self> {
         let (state, id, expires_in) = match maker {
             Maker::Nobody => return None,
             Maker::Caller(lease) => {

@@ -25,8 +25,8 @@ mod retention;
 mod scale_down;
 mod security;
 mod snapshot;
-mod spoken;
 mod times;
+mod tls_mismatch;
 mod top;
 mod txn;
 mod upstream;
@@ -95,8 +95,8 @@ pub fn main() -> ExitCode {
         Err(error) => return usage::report(&error, std::env::args_os()),
     };
     // If `--raw` conflicts with `-o`, that error is reported in the `-o` format.
-    let asked = arguments.output;
-    let format = arguments.format().unwrap_or(asked);
+    let requested = arguments.output;
+    let format = arguments.format().unwrap_or(requested);
     let is_plugin =
         matches!(&arguments.command, Command::Check(check) if check.format == CheckFormat::Nagios);
     let is_best_effort =
@@ -130,8 +130,8 @@ fn run(arguments: Arguments) -> Result<Outcome, Failure> {
             command: ClusterCommand::Recover(arguments),
         } => Err(recover::recover(&arguments)),
         command => {
-            let in_tls = arguments.security.asks_for_tls(&endpoints);
-            let asked = endpoints.clone();
+            let uses_tls = arguments.security.uses_tls(&endpoints);
+            let addresses = endpoints.clone();
             let checks_self = matches!(
                 command,
                 Command::Cluster {
@@ -171,8 +171,8 @@ fn run(arguments: Arguments) -> Result<Outcome, Failure> {
                         .enable_all()
                         .build()?;
                     runtime.block_on(async {
-                        if checks_self && !in_tls {
-                            let local = health::over_local_tls(&asked[0], arguments.timeout);
+                        if checks_self && !uses_tls {
+                            let local = health::over_local_tls(&addresses[0], arguments.timeout);
                             if let Some(health) = local.await {
                                 return cluster::report_node_health(health, &mut output);
                             }
@@ -180,9 +180,11 @@ fn run(arguments: Arguments) -> Result<Outcome, Failure> {
                         if arguments.region.is_some() {
                             client.find_members().await;
                         }
-                        match answer(command, &client, &mut output).await {
-                            Err(failure) => Err(spoken::explained(failure, &asked, in_tls).await),
-                            answered => answered,
+                        match dispatch(command, &client, &mut output).await {
+                            Err(failure) => {
+                                Err(tls_mismatch::explain(failure, &addresses, uses_tls).await)
+                            }
+                            result => result,
                         }
                     })
                 }
@@ -193,7 +195,7 @@ fn run(arguments: Arguments) -> Result<Outcome, Failure> {
     Ok(outcome)
 }
 
-async fn answer(
+async fn dispatch(
     command: Command,
     client: &Client,
     output: &mut Output,
@@ -257,7 +259,7 @@ mod tests {
     async fn try_run(node: &Node, line: &[&str]) -> (Result<Outcome, Failure>, String) {
         let arguments = Arguments::try_parse_from([&["holdfast"], line].concat()).unwrap();
         let (mut output, written) = Output::into_memory(arguments.format().unwrap());
-        let outcome = answer(arguments.command, &client(&[node]), &mut output).await;
+        let outcome = dispatch(arguments.command, &client(&[node]), &mut output).await;
         output.finish().unwrap();
         (outcome, String::from_utf8(written.take()).unwrap())
     }
@@ -285,7 +287,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_miss_prints_nothing_but_in_json_is_an_object() {
+    async fn miss_prints_only_in_json() {
         let node = Node::start([]).await;
         assert_eq!(
             run(&node, &["get", "k"]).await,
@@ -304,7 +306,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_hit_is_shown_to_people_safely_and_raw_is_its_bytes() {
+    async fn hit_is_escaped_unless_raw() {
         let node = Node::start([]).await;
         let hit = v1::Answer {
             value: Some("a\x1b\n".into()),
@@ -331,7 +333,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_set_says_its_version_and_token() {
+    async fn set_prints_version_and_token() {
         let node = Node::start([]).await;
         let (outcome, text) = run(&node, &["set", "k", "v", "-o", "jsonl"]).await;
         assert_eq!((outcome, text.lines().count()), (Outcome::Ok, 1));
@@ -344,29 +346,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_check_exits_as_its_reader_wants_it() {
+    async fn check_exit_code_depends_on_format() {
         use crate::test_support::operators::{node, status, upstream};
 
-        let asked = Node::start([]).await;
+        let server = Node::start([]).await;
         let check = |format| ["check", "--format", format];
-        asked.status(status(), vec![upstream("profiles")]);
-        assert_eq!(run(&asked, &["check"]).await.0, Outcome::Ok);
-        assert_eq!(run(&asked, &check("nagios")).await.0, Outcome::Plugin(0));
+        server.status(status(), vec![upstream("profiles")]);
+        assert_eq!(run(&server, &["check"]).await.0, Outcome::Ok);
+        assert_eq!(run(&server, &check("nagios")).await.0, Outcome::Plugin(0));
 
-        let mut troubled = status();
-        node(&mut troubled, "b").healthy = false;
-        asked.status(troubled, Vec::new());
-        assert_eq!(run(&asked, &["check"]).await.0, Outcome::Degraded);
-        let (outcome, text) = run(&asked, &check("nagios")).await;
+        let mut degraded = status();
+        node(&mut degraded, "b").healthy = false;
+        server.status(degraded, Vec::new());
+        assert_eq!(run(&server, &["check"]).await.0, Outcome::Degraded);
+        let (outcome, text) = run(&server, &check("nagios")).await;
         assert_eq!(outcome, Outcome::Plugin(1));
         assert!(text.starts_with("HOLDFAST WARNING - voter b: "), "{text}");
-        let (outcome, text) = run(&asked, &check("prometheus")).await;
+        let (outcome, text) = run(&server, &check("prometheus")).await;
         assert_eq!(outcome, Outcome::Ok);
         assert!(text.contains("\nholdfast_check_up 1\n"), "{text}");
     }
 
     #[tokio::test]
-    async fn a_node_says_itself_whether_it_is_well() {
+    async fn self_health_reports_serving_status() {
         let node = Node::start([]).await;
         let health = ["cluster", "health", "--self"];
         let (outcome, text) = run(&node, &health).await;
@@ -378,7 +380,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_node_cannot_tell_of_an_entry_is_not_exported_as_nothing() {
+    async fn export_fails_without_entry_metadata() {
         let node = Node::start([]).await;
         node.page(vec![page(&["a"], "")]);
         let (outcome, text) = try_run(&node, &["export", "jsonl"]).await;
@@ -390,7 +392,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_scan_of_all_pages_is_one_json_document() {
+    async fn scan_of_all_pages_is_one_json_document() {
         let node = Node::start([]).await;
         for messages in [
             vec![page(&[], "1")],

@@ -17,7 +17,7 @@ use crate::Ttl;
 /// The maximum number of characters of a value in a table cell.
 const CELL_CHARS: usize = 60;
 /// The maximum number of bytes of a value in human-readable output. `--raw` prints all of them.
-const SHOWN_BYTES: usize = 16 << 10;
+const DISPLAY_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum OutputFormat {
@@ -151,11 +151,15 @@ impl Output {
 
     /// Prints aligned `name  value` lines, and omits fields without a value.
     pub(super) fn fields(&mut self, fields: &[(&str, Option<String>)]) -> io::Result<()> {
-        let said = fields
+        let present = fields
             .iter()
             .filter_map(|(name, value)| Some((name, value.as_ref()?)));
-        let width = said.clone().map(|(name, _)| name.len()).max().unwrap_or(0);
-        for (name, value) in said {
+        let width = present
+            .clone()
+            .map(|(name, _)| name.len())
+            .max()
+            .unwrap_or(0);
+        for (name, value) in present {
             writeln!(self.stdout, "{name:width$}  {value}")?;
         }
         Ok(())
@@ -223,21 +227,21 @@ pub(super) fn safe(text: &str) -> String {
     const JOINER: char = '\u{200d}';
     const VARIATIONS: std::ops::RangeInclusive<char> = '\u{fe00}'..='\u{fe0f}';
     let mut out = String::with_capacity(text.len());
-    let mut before = ' ';
+    let mut previous = ' ';
     for c in text.chars() {
         let joins = c == JOINER || VARIATIONS.contains(&c);
         match c {
             '"' | '\'' | '\\' => out.push(c),
-            c if joins && !before.is_ascii() && before != JOINER => out.push(c),
+            c if joins && !previous.is_ascii() && previous != JOINER => out.push(c),
             c => out.extend(c.escape_debug()),
         }
-        before = c;
+        previous = c;
     }
     out
 }
 
 /// Formats bytes for display: as text if they are UTF-8, otherwise with ASCII escapes.
-pub(super) fn shown(bytes: &[u8]) -> String {
+pub(super) fn display_bytes(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => safe(text),
         Err(_) => bytes.escape_ascii().to_string(),
@@ -245,20 +249,20 @@ pub(super) fn shown(bytes: &[u8]) -> String {
 }
 
 /// Formats a value for display, and truncates a long one.
-pub(super) fn shown_value(value: &[u8]) -> String {
-    if value.len() <= SHOWN_BYTES {
-        return shown(value);
+pub(super) fn display_value(value: &[u8]) -> String {
+    if value.len() <= DISPLAY_BYTES {
+        return display_bytes(value);
     }
     format!(
         "{}… ({} bytes; --raw prints all)",
-        shown(start(value, SHOWN_BYTES)),
+        display_bytes(truncate(value, DISPLAY_BYTES)),
         value.len()
     )
 }
 
 /// Formats a value for a table cell.
 pub(super) fn cell(value: &[u8]) -> String {
-    let text = shown(start(value, CELL_CHARS * 4));
+    let text = display_bytes(truncate(value, CELL_CHARS * 4));
     match text.char_indices().nth(CELL_CHARS) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
@@ -284,7 +288,7 @@ pub(super) fn ttl(ttl: Option<Ttl>) -> String {
 }
 
 /// Truncates a value to at most `bytes`, at a character boundary if it is UTF-8.
-fn start(value: &[u8], bytes: usize) -> &[u8] {
+fn truncate(value: &[u8], bytes: usize) -> &[u8] {
     let cut = &value[..value.len().min(bytes)];
     match std::str::from_utf8(cut) {
         // The value is valid UTF-8 up to a character that the cut split.
@@ -300,21 +304,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_stored_cannot_command_the_terminal() {
-        let shown = shown("red\x1b[31m\r\n\u{202e}\u{9b}é日\"".as_bytes());
-        assert_eq!(shown, "red\\u{1b}[31m\\r\\n\\u{202e}\\u{9b}é日\"");
-        assert_eq!(super::shown(b"\xff\x00\x1bA"), "\\xff\\x00\\x1bA");
+    fn control_characters_are_escaped() {
+        let text = display_bytes("red\x1b[31m\r\n\u{202e}\u{9b}é日\"".as_bytes());
+        assert_eq!(text, "red\\u{1b}[31m\\r\\n\\u{202e}\\u{9b}é日\"");
+        assert_eq!(display_bytes(b"\xff\x00\x1bA"), "\\xff\\x00\\x1bA");
     }
 
     #[test]
-    fn a_picture_of_several_parts_stays_whole() {
+    fn emoji_sequences_are_kept() {
         let family = "\u{1f469}\u{200d}\u{1f467} \u{2764}\u{fe0f}";
         assert_eq!(safe(family), family);
         assert_eq!(safe("a\u{200d}b"), "a\\u{200d}b", "hidden in plain text");
     }
 
     #[test]
-    fn raw_is_exactly_the_bytes_and_a_newline_only_on_a_terminal() {
+    fn raw_adds_a_newline_only_on_a_terminal() {
         let raw = |terminal| {
             let (mut output, written) = Output::into_memory(OutputFormat::Raw);
             output.terminal = terminal;
@@ -327,15 +331,15 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_aligned_and_its_cells_are_safe() {
+    fn table_is_aligned_and_escaped() {
         let (mut output, written) = Output::into_memory(OutputFormat::Table);
         output.terminal = true;
         output
             .table(
                 &["KEY", "VALUE"],
                 [
-                    vec![shown(b"a\n"), cell(b"1")],
-                    vec![shown(b"b"), cell(b"22")],
+                    vec![display_bytes(b"a\n"), cell(b"1")],
+                    vec![display_bytes(b"b"), cell(b"22")],
                 ],
             )
             .unwrap();
@@ -345,9 +349,9 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_is_cut_between_characters() {
+    fn long_value_is_truncated_at_a_character_boundary() {
         let long = "é".repeat(10_000);
-        let text = shown_value(long.as_bytes());
+        let text = display_value(long.as_bytes());
         assert!(
             text.ends_with("é… (20000 bytes; --raw prints all)"),
             "{}",
@@ -359,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_short_and_keep_their_sign() {
+    fn durations_are_rounded_and_signed() {
         assert_eq!(time(Duration::from_millis(3_200)), "3s 200ms");
         assert_eq!(time(Duration::from_millis(3_600_500)), "1h");
         assert_eq!(ttl(Some(Ttl::Past(Duration::from_secs(3)))), "-3s");

@@ -10,16 +10,16 @@
 use std::time::Duration;
 
 use super::{
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     output::safe,
 };
 use crate::{Client, ClusterStatus, Error, NodeStatus, ShardStatus, types::answer::Role};
 
 /// The interval between status requests while waiting.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of consecutive polls after which a silent member counts as lost, and of consecutive
 /// refusals after which a step fails.
-const ENOUGH: u32 = 4;
+const ATTEMPTS_MAX: u32 = 4;
 
 pub(super) struct Replacement {
     old: String,
@@ -28,17 +28,17 @@ pub(super) struct Replacement {
     address: Option<String>,
     removed: Option<Removed>,
     /// The node named `new` is the replacement, not a member from before.
-    is_newcomer: bool,
-    has_handed_over: bool,
+    is_replacement: bool,
+    has_transferred_leadership: bool,
     /// The ID that had the name when this run began. Only that member may be replaced in place.
     original: Option<u64>,
     /// Consecutive polls in which that member did not respond.
-    silent: u32,
+    silent_polls: u32,
     refused: u32,
     /// A description of the current step.
     state: String,
     /// Whether to print progress on stderr.
-    tells: bool,
+    prints_progress: bool,
 }
 
 /// A member that this run removed.
@@ -52,8 +52,8 @@ struct Removed {
 enum Step {
     Join,
     Wait(String),
-    Vote,
-    HandOver,
+    Promote,
+    TransferLeadership,
     Remove(Removal),
     /// Holds the new member's ID.
     Done(u64),
@@ -65,7 +65,7 @@ struct Removal {
     id: u64,
     votes: bool,
     /// The ID of the replacement if it has already joined, which makes this the last step.
-    newcomer: Option<u64>,
+    replacement_id: Option<u64>,
 }
 
 impl Replacement {
@@ -74,28 +74,28 @@ impl Replacement {
         old: String,
         new: Option<String>,
         address: Option<String>,
-        tells: bool,
+        prints_progress: bool,
     ) -> Self {
         Self {
             new: new.unwrap_or_else(|| old.clone()),
             old,
             address,
             removed: None,
-            is_newcomer: false,
-            has_handed_over: false,
+            is_replacement: false,
+            has_transferred_leadership: false,
             original: None,
-            silent: 0,
+            silent_polls: 0,
             refused: 0,
             state: String::new(),
-            tells,
+            prints_progress,
         }
     }
 
     /// Runs the replacement, and returns the new member's ID.
-    pub(super) async fn run(mut self, client: &Client, within: Duration) -> Result<u64, Failure> {
+    pub(super) async fn run(mut self, client: &Client, timeout: Duration) -> Result<u64, Failure> {
         // Fails at once on a wrong endpoint or a missing permission.
         client.cluster().status().await?;
-        match tokio::time::timeout(within, self.go_on(client)).await {
+        match tokio::time::timeout(timeout, self.run_steps(client)).await {
             Ok(done) => done,
             Err(_) => Err(Failure::Unfinished(format!(
                 "{}; timed out: run the same command again to resume",
@@ -104,27 +104,27 @@ impl Replacement {
         }
     }
 
-    async fn go_on(&mut self, client: &Client) -> Result<u64, Failure> {
+    async fn run_steps(&mut self, client: &Client) -> Result<u64, Failure> {
         loop {
-            let taken = match client.cluster().status().await {
+            let result = match client.cluster().status().await {
                 Ok(status) => match self.next(&status) {
                     Step::Done(id) => return Ok(id),
                     Step::Refuse(why) => return Err(Failure::Refused(why)),
                     Step::Wait(why) => {
-                        self.tell(why);
-                        tokio::time::sleep(LOOK_EVERY).await;
+                        self.report(why);
+                        tokio::time::sleep(POLL_INTERVAL).await;
                         continue;
                     }
-                    step => self.take(step, client).await,
+                    step => self.execute(step, client).await,
                 },
                 Err(error) => Err(error),
             };
-            match taken {
+            match result {
                 Ok(Some(id)) => return Ok(id),
                 Ok(None) => self.refused = 0,
                 Err(error) => {
-                    self.bear(error)?;
-                    tokio::time::sleep(LOOK_EVERY).await;
+                    self.retry_or_fail(error)?;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             }
         }
@@ -132,44 +132,44 @@ impl Replacement {
 
     /// Returns the error unless it is worth retrying. The next poll may find the step done or
     /// possible, after an election or a slow member's response.
-    fn bear(&mut self, error: Error) -> Result<(), Error> {
+    fn retry_or_fail(&mut self, error: Error) -> Result<(), Error> {
         let is_refusal = matches!(error, Error::Membership { .. } | Error::NoMember { .. });
         self.refused += u32::from(is_refusal);
-        if self.refused >= ENOUGH || !is_refusal && !error.is_retryable() {
+        if self.refused >= ATTEMPTS_MAX || !is_refusal && !error.is_retryable() {
             return Err(error);
         }
-        self.tell(error.to_string());
+        self.report(error.to_string());
         Ok(())
     }
 
     /// Executes a step. Returns the new member's ID if it was the last one.
-    async fn take(&mut self, step: Step, client: &Client) -> Result<Option<u64>, Error> {
+    async fn execute(&mut self, step: Step, client: &Client) -> Result<Option<u64>, Error> {
         let cluster = client.cluster();
         let (old, new) = (self.old.clone(), self.new.clone());
         match step {
             Step::Join => {
-                self.tell(format!("adding `{new}` as a learner"));
+                self.report(format!("adding `{new}` as a learner"));
                 let address = self.address.as_deref().unwrap_or_default();
                 cluster.add_member(&new, address).await?;
             }
-            Step::Vote => {
-                self.tell(format!("promoting `{new}` to voter"));
+            Step::Promote => {
+                self.report(format!("promoting `{new}` to voter"));
                 cluster.promote(&new).await?;
             }
-            Step::HandOver => {
-                self.tell(format!("transferring leadership from `{old}` to `{new}`"));
+            Step::TransferLeadership => {
+                self.report(format!("transferring leadership from `{old}` to `{new}`"));
                 // Tried only once: if the old member still leads, removing it causes an election.
-                self.has_handed_over = true;
+                self.has_transferred_leadership = true;
                 cluster.transfer_leader(Some(&new)).await?;
             }
             Step::Remove(removal) => {
-                self.tell(format!("removing `{old}`"));
+                self.report(format!("removing `{old}`"));
                 cluster.remove_id(&old, removal.id).await?;
                 self.removed = Some(Removed {
                     id: removal.id,
                     voted: removal.votes,
                 });
-                return Ok(removal.newcomer);
+                return Ok(removal.replacement_id);
             }
             Step::Wait(_) | Step::Done(_) | Step::Refuse(_) => {}
         }
@@ -177,15 +177,16 @@ impl Replacement {
     }
 
     fn next(&mut self, status: &ClusterStatus) -> Step {
-        let gone = self.removed.map(|removed| removed.id);
+        let removed_id = self.removed.map(|removed| removed.id);
         let find = |name: &str| {
             let mut nodes = status.nodes.iter();
             // The responding node may not have applied the removal yet.
-            nodes.find(|node| node.name == name && Some(node.id) != gone)
+            nodes.find(|node| node.name == name && Some(node.id) != removed_id)
         };
         let (old, new) = (find(&self.old), find(&self.new));
         // Nodes of earlier versions do not report removed members.
-        let was_member = gone.is_some() || status.removed.contains(&self.old) || status.expect == 0;
+        let was_member =
+            removed_id.is_some() || status.removed.contains(&self.old) || status.expect == 0;
         if old.is_none() && !was_member {
             return Step::Refuse(format!(
                 "`{}` is not a member and was not removed recently; see `holdfast member list`",
@@ -193,14 +194,14 @@ impl Replacement {
             ));
         }
         let Some(new) = new else {
-            self.is_newcomer = true;
+            self.is_replacement = true;
             return self.join();
         };
         match old {
             Some(_) if self.old == self.new => self.next_in_place(status, new),
-            Some(old) => self.next_beside(status, old, new),
+            Some(old) => self.next_with_other_node(status, old, new),
             // The old member is already removed. Promote only if a voter is missing.
-            None => self.settle(new, votes(status, new) || !lacks_voters(status)),
+            None => self.next_after_join(new, votes(status, new) || !lacks_voters(status)),
         }
     }
 
@@ -215,9 +216,14 @@ impl Replacement {
     }
 
     /// Returns the next step when the old and the new node are both members.
-    fn next_beside(&mut self, status: &ClusterStatus, old: &NodeStatus, new: &NodeStatus) -> Step {
+    fn next_with_other_node(
+        &mut self,
+        status: &ClusterStatus,
+        old: &NodeStatus,
+        new: &NodeStatus,
+    ) -> Step {
         let (old_votes, new_votes) = (votes(status, old), votes(status, new));
-        self.is_newcomer |= !new_votes;
+        self.is_replacement |= !new_votes;
         if old_votes && new.learner_only {
             return Step::Refuse(format!(
                 "`{}` has `node.role: learner`: it cannot replace a voter",
@@ -226,7 +232,7 @@ impl Replacement {
         }
         // A promotion by an earlier run shows as one voter more than expected.
         let voters = voters(status);
-        if old_votes && new_votes && !self.is_newcomer && voters <= status.expect as usize {
+        if old_votes && new_votes && !self.is_replacement && voters <= status.expect as usize {
             return Step::Refuse(format!(
                 "`{new}` is already a voter, so without `{old}` there would be {} voters: name a new node, or run `holdfast member remove {old}` to shrink the cluster",
                 voters - 1,
@@ -235,14 +241,16 @@ impl Replacement {
             ));
         }
         let leads = |shard: &ShardStatus| shard.leader.as_deref() == Some(&*self.old);
-        match self.settle(new, new_votes || !old_votes) {
-            Step::Done(_) if !self.has_handed_over && status.per_shard.iter().any(leads) => {
-                Step::HandOver
+        match self.next_after_join(new, new_votes || !old_votes) {
+            Step::Done(_)
+                if !self.has_transferred_leadership && status.per_shard.iter().any(leads) =>
+            {
+                Step::TransferLeadership
             }
             Step::Done(id) => Step::Remove(Removal {
                 id: old.id,
                 votes: old_votes,
-                newcomer: Some(id),
+                replacement_id: Some(id),
             }),
             step => step,
         }
@@ -251,54 +259,54 @@ impl Replacement {
     /// Removes the member if it stays silent, and waits for its replacement however long that takes.
     fn next_in_place(&mut self, status: &ClusterStatus, node: &NodeStatus) -> Step {
         // The version is known only from the node's own response.
-        let answers = !node.version.is_empty();
+        let responds = !node.version.is_empty();
         // An earlier run may have removed the lost member already.
         let is_name_reused = status.removed.contains(&self.old);
         let original = *self.original.get_or_insert(node.id);
-        self.is_newcomer |=
-            node.id != original || is_name_reused && (answers || is_joining(status, node));
-        if answers {
-            self.silent = 0;
-            let is_to_vote = match self.removed {
+        self.is_replacement |=
+            node.id != original || is_name_reused && (responds || is_joining(status, node));
+        if responds {
+            self.silent_polls = 0;
+            let should_vote = match self.removed {
                 Some(lost) => lost.voted,
                 None => lacks_voters(status),
             };
-            return self.settle(node, votes(status, node) || !is_to_vote);
+            return self.next_after_join(node, votes(status, node) || !should_vote);
         }
-        if self.is_newcomer {
+        if self.is_replacement {
             return Step::Wait(format!(
                 "the new `{name}` has joined but does not respond at {}; if it is lost too, run `holdfast member remove {name}`",
                 node.peer_address,
                 name = self.new,
             ));
         }
-        self.silent += 1;
-        if self.silent < ENOUGH {
+        self.silent_polls += 1;
+        if self.silent_polls < ATTEMPTS_MAX {
             return Step::Wait(format!("`{}` does not respond", self.old));
         }
         Step::Remove(Removal {
             id: node.id,
             votes: votes(status, node),
-            newcomer: None,
+            replacement_id: None,
         })
     }
 
     /// Returns the next step for a node that has joined.
-    fn settle(&self, new: &NodeStatus, votes_enough: bool) -> Step {
+    fn next_after_join(&self, new: &NodeStatus, needs_no_promotion: bool) -> Step {
         if !new.healthy {
             let problems = new.problems.join("; ");
             return Step::Wait(format!("`{}` has not caught up yet: {problems}", self.new));
         }
-        if votes_enough || new.learner_only {
+        if needs_no_promotion || new.learner_only {
             Step::Done(new.id)
         } else {
-            Step::Vote
+            Step::Promote
         }
     }
 
-    fn tell(&mut self, state: String) {
-        if self.tells && self.state != state {
-            say(&safe(&state));
+    fn report(&mut self, state: String) {
+        if self.prints_progress && self.state != state {
+            print_stderr(&safe(&state));
         }
         self.state = state;
     }
@@ -355,16 +363,16 @@ mod tests {
         replacement.next(&status.clone().into())
     }
 
-    fn removal(id: u64, newcomer: Option<u64>) -> Step {
+    fn removal(id: u64, replacement_id: Option<u64>) -> Step {
         Step::Remove(Removal {
             id,
             votes: true,
-            newcomer,
+            replacement_id,
         })
     }
 
     #[test]
-    fn another_node_votes_before_the_old_one_goes() {
+    fn new_node_is_promoted_before_removal() {
         let mut b_by_d = replacement("b", Some("d"));
         assert!(matches!(next(&mut b_by_d, &status()), Step::Wait(why) if why.contains("to join")));
         let mut joined = with_d(v1::Role::Learner);
@@ -372,7 +380,7 @@ mod tests {
         assert!(
             matches!(next(&mut b_by_d, &joined), Step::Wait(why) if why.contains("not caught up"))
         );
-        assert_eq!(next(&mut b_by_d, &with_d(v1::Role::Learner)), Step::Vote);
+        assert_eq!(next(&mut b_by_d, &with_d(v1::Role::Learner)), Step::Promote);
         let voting = with_d(v1::Role::Voter);
         assert_eq!(next(&mut b_by_d, &voting), removal(2, Some(4)));
 
@@ -385,8 +393,11 @@ mod tests {
         assert_eq!(next(&mut again, &done), Step::Done(4));
 
         let mut a_by_d = replacement("a", Some("d"));
-        assert_eq!(next(&mut a_by_d, &with_d(v1::Role::Voter)), Step::HandOver);
-        a_by_d.has_handed_over = true;
+        assert_eq!(
+            next(&mut a_by_d, &with_d(v1::Role::Voter)),
+            Step::TransferLeadership
+        );
+        a_by_d.has_transferred_leadership = true;
         assert_eq!(
             next(&mut a_by_d, &with_d(v1::Role::Voter)),
             removal(1, Some(4))
@@ -394,12 +405,12 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_member_goes_before_it_comes_back() {
+    fn lost_member_is_removed_before_it_rejoins() {
         let mut b = replacement("b", None);
         let mut lost = status();
         let silent = node(&mut lost, "b");
         (silent.version, silent.healthy) = (String::new(), false);
-        for _ in 1..ENOUGH {
+        for _ in 1..ATTEMPTS_MAX {
             assert!(matches!(next(&mut b, &lost), Step::Wait(_)));
         }
         assert_eq!(next(&mut b, &lost), removal(2, None));
@@ -413,7 +424,7 @@ mod tests {
         let mut back = with_d(v1::Role::Learner);
         back.nodes.remove(1);
         node(&mut back, "d").name = "b".into();
-        assert_eq!(next(&mut b, &back), Step::Vote);
+        assert_eq!(next(&mut b, &back), Step::Promote);
         node(&mut back, "b").role = v1::Role::Voter.into();
         assert_eq!(next(&mut b, &back), Step::Done(4));
         // A healthy member is not removed.
@@ -430,7 +441,7 @@ mod tests {
     }
 
     fn first_action(run: &mut Replacement, status: &v1::StatusResponse) -> Option<Step> {
-        let mut steps = (0..3 * ENOUGH).map(|_| next(run, status));
+        let mut steps = (0..3 * ATTEMPTS_MAX).map(|_| next(run, status));
         steps.find(|step| !matches!(step, Step::Wait(_)))
     }
 
@@ -461,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_cost_a_voter_is_refused() {
+    fn replacement_that_loses_a_voter_is_refused() {
         let refused = |old, new, status: &v1::StatusResponse| match next(
             &mut replacement(old, new),
             status,

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     output::safe,
 };
 
@@ -50,11 +50,13 @@ impl SnapshotDirectory {
     /// Links `latest.snap` to `saved`, and deletes the oldest snapshots. `saved` always stays, even
     /// if a wrong clock makes it look old.
     pub(super) fn rotate(&self, saved: &Path) -> io::Result<()> {
-        let report = |what: &str, path: &Path| say(&safe(&format!("{what} {}", path.display())));
+        let report = |action: &str, path: &Path| {
+            print_stderr(&safe(&format!("{action} {}", path.display())))
+        };
         report("saved", saved);
         if let Err(error) = self.link_latest(saved) {
             // Some network file systems have no symbolic links.
-            say(&format!("warning: {LATEST} was not updated: {error}"));
+            print_stderr(&format!("warning: {LATEST} was not updated: {error}"));
         }
         let mut others = Vec::new();
         for entry in fs::read_dir(&self.path)? {

@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::{
     Outcome,
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     output::Output,
 };
 use crate::{Client, ClusterStatus};
@@ -36,7 +36,7 @@ pub(super) fn tolerate(failure: Failure) -> Result<Outcome, Failure> {
     if matches!(failure, Failure::Refused(_)) {
         return Err(failure);
     }
-    say(&format!(
+    print_stderr(&format!(
         "warning: the membership was not checked: {failure}"
     ));
     Ok(Outcome::Ok)

@@ -48,7 +48,7 @@ pub(super) struct SecurityArguments {
 }
 
 impl SecurityArguments {
-    pub(super) fn asks_for_tls(&self, endpoints: &[String]) -> bool {
+    pub(super) fn uses_tls(&self, endpoints: &[String]) -> bool {
         self.ca.is_some()
             || self.cert.is_some()
             || self.server_name.is_some()
@@ -84,7 +84,8 @@ impl SecurityArguments {
         let token = match token_file {
             Some(file) => {
                 let bytes = read("token_file", &file)?;
-                let text = secret_text(&bytes).map_err(|why| unusable("token_file", &file, why))?;
+                let text =
+                    secret_text(&bytes).map_err(|why| invalid_file("token_file", &file, why))?;
                 Some(text.to_owned())
             }
             // The variable is often set with `$(cat FILE)`, so it is cleaned like a file.
@@ -104,15 +105,15 @@ fn read_pem(field: &str, file: &Path) -> Result<Vec<u8>, Failure> {
     let bytes = read(field, file)?;
     // Text before a PEM block may be in any encoding, so only a file without a block is checked.
     if !bytes.windows(BEGIN.len()).any(|window| window == BEGIN) {
-        secret_text(&bytes).map_err(|why| unusable(field, file, why))?;
+        secret_text(&bytes).map_err(|why| invalid_file(field, file, why))?;
     }
     Ok(strip_bom(&bytes).to_vec())
 }
 
 fn read(field: &str, file: &Path) -> Result<Vec<u8>, Failure> {
-    std::fs::read(file).map_err(|why| unusable(field, file, why))
+    std::fs::read(file).map_err(|why| invalid_file(field, file, why))
 }
 
-fn unusable(field: &str, file: &Path, why: impl Display) -> Failure {
+fn invalid_file(field: &str, file: &Path, why: impl Display) -> Failure {
     Failure::usage(field, format!("`{}`: {why}", file.display()))
 }

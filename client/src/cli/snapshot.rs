@@ -19,7 +19,7 @@ use serde::Serialize;
 use super::{
     Outcome,
     destination::{Destination, is_stdout},
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     json,
     output::{Output, OutputFormat, safe},
     paths,
@@ -99,27 +99,27 @@ async fn save(
     directory: Option<&SnapshotDirectory>,
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
-    let unwritten = |why| Failure::file(&file, why);
+    let write_error = |why| Failure::file(&file, why);
     // Opened first: a named pipe blocks until it has a reader, which must not count as a timeout.
-    let mut destination = Destination::atomic(&file).map_err(unwritten)?;
+    let mut destination = Destination::atomic(&file).map_err(write_error)?;
     let mut out = destination.file();
     refuse_terminal(out.is_terminal())?;
     let saved = client.cluster().save_snapshot().await?;
-    let write = |data: &[u8]| out.write_all(data).map_err(unwritten);
+    let write = |data: &[u8]| out.write_all(data).map_err(write_error);
     let checked = if let Some(staged) = destination.staged_path() {
-        take(saved, write).await?;
+        download(saved, write).await?;
         check(staged)?
     } else {
-        take_checked(saved, &file, write).await?
+        download_verified(saved, &file, write).await?
     };
     if let Some(directory) = directory {
         let path = directory.path_for(&instant(checked.0.saved_at_ms));
-        destination.rename(&path).map_err(unwritten)?;
-        destination.finish().map_err(unwritten)?;
+        destination.rename(&path).map_err(write_error)?;
+        destination.finish().map_err(write_error)?;
         let rotated = directory.rotate(&path);
         rotated.map_err(|why| Failure::input("cannot delete old snapshots", why))?;
     } else {
-        destination.finish().map_err(unwritten)?;
+        destination.finish().map_err(write_error)?;
     }
     print(&checked, output)?;
     Ok(Outcome::Ok)
@@ -136,37 +136,37 @@ fn refuse_terminal(is_terminal: bool) -> Result<(), Failure> {
 async fn save_to_stdout(client: &Client, output: &mut Output) -> Result<Outcome, Failure> {
     refuse_terminal(output.is_terminal())?;
     // A partial snapshot is useless, so a closed pipe is an error here.
-    let unwritten = |why| Failure::input("stdout", why);
+    let write_error = |why| Failure::input("stdout", why);
     let saved = client.cluster().save_snapshot().await?;
-    take(saved, |data| output.bytes(data).map_err(unwritten)).await?;
-    output.flush().map_err(unwritten)?;
-    say("the snapshot is complete; verify it with `holdfast snapshot status`");
+    download(saved, |data| output.bytes(data).map_err(write_error)).await?;
+    output.flush().map_err(write_error)?;
+    print_stderr("the snapshot is complete; verify it with `holdfast snapshot status`");
     Ok(Outcome::Ok)
 }
 
-async fn take(
+async fn download(
     mut saved: SavedSnapshot,
-    mut each: impl FnMut(&[u8]) -> Result<(), Failure>,
+    mut on_chunk: impl FnMut(&[u8]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let bar = bar(0, "saving");
     while let Some(part) = saved.next().await? {
         bar.set_length(part.size_bytes);
         bar.inc(part.data.len() as u64);
-        each(&part.data)?;
+        on_chunk(&part.data)?;
     }
     bar.finish_and_clear();
     Ok(())
 }
 
 /// Verifies the snapshot while it is written, for a destination that cannot be read back.
-async fn take_checked(
+async fn download_verified(
     saved: SavedSnapshot,
     file: &Path,
     mut write: impl FnMut(&[u8]) -> Result<(), Failure>,
 ) -> Result<(ImageHeader, u64), Failure> {
     let (reader, mut writer) = io::pipe()?;
     let verifier = std::thread::Builder::new().spawn(|| verify(reader))?;
-    let taken = take(saved, |data| {
+    let downloaded = download(saved, |data| {
         // This fails only after the verifier has stopped, and its error is reported below.
         let _ = writer.write_all(data);
         write(data)
@@ -176,7 +176,7 @@ async fn take_checked(
     let verified = verifier
         .join()
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    taken?;
+    downloaded?;
     verified.map_err(|why| Failure::file(file, why))
 }
 
@@ -206,17 +206,19 @@ fn verify(input: impl Read) -> io::Result<(ImageHeader, u64)> {
 }
 
 /// Creates a progress bar, which is drawn on stderr if that is a terminal.
-fn bar(size_bytes: u64, what: &'static str) -> ProgressBar {
+fn bar(size_bytes: u64, label: &'static str) -> ProgressBar {
     const TEMPLATE: &str = "{msg} {wide_bar} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
     let style = ProgressStyle::with_template(TEMPLATE).expect("the template is well formed");
     ProgressBar::new(size_bytes)
         .with_style(style)
-        .with_message(what)
+        .with_message(label)
 }
 
 fn print((header, size_bytes): &(ImageHeader, u64), output: &mut Output) -> io::Result<()> {
     if header.may_be_behind {
-        say("warning: the snapshot was saved without a quorum and may lack the latest writes");
+        print_stderr(
+            "warning: the snapshot was saved without a quorum and may lack the latest writes",
+        );
     }
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => {

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instants_are_rfc_3339_with_any_offset_or_unix_seconds() {
+    fn instant_accepts_rfc_3339_and_unix_seconds() {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         assert_eq!(instant("@1700000000"), Ok(at(1_700_000_000)));
         assert_eq!(instant("2023-11-14T22:13:20Z"), Ok(at(1_700_000_000)));

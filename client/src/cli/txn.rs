@@ -18,10 +18,10 @@ use holdfast_proto::{
 
 use super::{
     Outcome,
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     json,
     keys::{self, KeyArgument, ReadArguments},
-    output::{Output, OutputFormat, cell, safe, shown},
+    output::{Output, OutputFormat, cell, display_bytes, safe},
     times::duration,
 };
 use crate::{Answer, Client, Incr, Txn};
@@ -117,7 +117,9 @@ pub(super) async fn txn(
         }
     }
     if response.results_dropped && !output.is_json() {
-        say("note: the transaction ran once, but its results were too large to retain for a retry");
+        print_stderr(
+            "note: the transaction ran once, but its results were too large to retain for a retry",
+        );
     }
     let has_error = response.results.iter().any(|result| result.error.is_some());
     Ok(if has_error && response.succeeded {
@@ -161,7 +163,7 @@ pub(super) async fn atomic_get(
         OutputFormat::Table => {
             let rows = keys.iter().zip(&read.answers).map(|(key, answer)| {
                 vec![
-                    shown(key),
+                    display_bytes(key),
                     answer.state.as_str().to_owned(),
                     answer.version.to_string(),
                     answer.value.as_deref().map_or_else(String::new, cell),
@@ -183,7 +185,9 @@ fn read_input(file: &Path) -> Result<Vec<u8>, Failure> {
         return input.map_err(|why| Failure::file(file, why));
     }
     if io::stdin().is_terminal() {
-        say("Enter the transaction as JSON, then press Ctrl-D. See `holdfast txn --help`.");
+        print_stderr(
+            "Enter the transaction as JSON, then press Ctrl-D. See `holdfast txn --help`.",
+        );
     }
     bounded(io::stdin().lock()).map_err(|why| Failure::input("stdin", why))
 }
@@ -234,7 +238,7 @@ fn row(op: &Op, result: &v1::TxnResult) -> Vec<String> {
         (None, _) if result.existed => "existed".to_owned(),
         (None, _) => "absent".to_owned(),
     };
-    vec![name.to_owned(), shown(key), text]
+    vec![name.to_owned(), display_bytes(key), text]
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::{
     Outcome, data,
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     json,
     output::{self, Output, OutputFormat, safe},
 };
@@ -133,12 +133,13 @@ fn list(upstreams: &[Upstream], output: &mut Output) -> io::Result<()> {
             .try_for_each(|upstream| output.line(&safe(&upstream.name))),
         OutputFormat::Table => {
             let rows = upstreams.iter().map(|upstream| {
-                let sum =
-                    |of: fn(&UpstreamAtNode) -> u64| -> u64 { upstream.nodes.iter().map(of).sum() };
+                let sum = |field: fn(&UpstreamAtNode) -> u64| -> u64 {
+                    upstream.nodes.iter().map(field).sum()
+                };
                 vec![
                     safe(&upstream.name),
                     safe(&upstream.kind),
-                    standing(upstream),
+                    state_label(upstream),
                     sum(|at| at.calls_in_flight).to_string(),
                     sum(|at| at.fetches_waiting).to_string(),
                     sum(|at| at.calls).to_string(),
@@ -162,12 +163,12 @@ fn list(upstreams: &[Upstream], output: &mut Output) -> io::Result<()> {
 fn show(upstream: &Upstream, output: &mut Output) -> io::Result<()> {
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => output.object(&UpstreamJson::from(upstream)),
-        OutputFormat::Raw => output.line(&standing(upstream)),
+        OutputFormat::Raw => output.line(&state_label(upstream)),
         OutputFormat::Table => {
             let mut fields = vec![
                 ("name", Some(safe(&upstream.name))),
                 ("kind", Some(safe(&upstream.kind))),
-                ("state", Some(standing(upstream))),
+                ("state", Some(state_label(upstream))),
                 ("next probe", upstream.probe_at.map(json::instant)),
             ];
             for at in &upstream.nodes {
@@ -196,15 +197,15 @@ fn show(upstream: &Upstream, output: &mut Output) -> io::Result<()> {
 }
 
 /// Returns the upstream's state in lower case.
-fn standing(upstream: &Upstream) -> String {
+fn state_label(upstream: &Upstream) -> String {
     upstream.state.as_str().to_ascii_lowercase()
 }
 
-fn done(what: &str, name: &str, output: &mut Output) -> io::Result<()> {
+fn done(action: &str, name: &str, output: &mut Output) -> io::Result<()> {
     match output.format {
         OutputFormat::Json | OutputFormat::Jsonl => output.object(&serde_json::json!({})),
         OutputFormat::Raw | OutputFormat::Table => {
-            say(&format!("{what} {}", safe(name)));
+            print_stderr(&format!("{action} {}", safe(name)));
             Ok(())
         }
     }

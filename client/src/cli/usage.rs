@@ -8,7 +8,7 @@ use super::{check, failure::Failure, hints, output::OutputFormat};
 
 /// Reports a parsing error, or prints the requested help.
 pub(super) fn report(error: &clap::Error, arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let words = lowered(arguments);
+    let words = lowercase(arguments);
     let hint = hints::hint(error, &words);
     let failure = || Failure::Usage {
         field: field(error),
@@ -36,9 +36,9 @@ pub(super) fn report(error: &clap::Error, arguments: impl Iterator<Item = OsStri
 /// Returns clap's message on one line, without its tips and usage.
 fn message(error: &clap::Error) -> String {
     let rendered = error.render().to_string();
-    let said = rendered.split("\n\n").next().unwrap_or_default();
-    said.strip_prefix("error: ")
-        .unwrap_or(said)
+    let text = rendered.split("\n\n").next().unwrap_or_default();
+    text.strip_prefix("error: ")
+        .unwrap_or(text)
         .split_whitespace()
         .collect::<Vec<_>>()
         .join(" ")
@@ -62,7 +62,7 @@ fn field(error: &clap::Error) -> Option<String> {
     is_known.then(|| name.to_ascii_lowercase().replace('-', "_"))
 }
 
-fn lowered(arguments: impl Iterator<Item = OsString>) -> Vec<String> {
+fn lowercase(arguments: impl Iterator<Item = OsString>) -> Vec<String> {
     arguments
         .map(|word| word.to_string_lossy().to_ascii_lowercase())
         .collect()
@@ -88,10 +88,10 @@ fn wants_json(words: &[String]) -> bool {
 /// Like `wants_json`, for `check --format nagios`.
 fn wants_nagios(words: &[String]) -> bool {
     let joined = words.iter().any(|word| word == "--format=nagios");
-    let apart = words
+    let separate = words
         .windows(2)
         .any(|pair| pair[0] == "--format" && pair[1] == "nagios");
-    joined || apart
+    joined || separate
 }
 
 #[cfg(test)]
@@ -102,35 +102,35 @@ mod tests {
     use crate::cli::arguments::Arguments;
 
     #[test]
-    fn a_line_that_cannot_be_parsed_is_told_by_its_field_in_one_line() {
-        let told = |line: &str| {
+    fn parse_error_has_a_field_and_one_line() {
+        let parse = |line: &str| {
             let error = Arguments::try_parse_from(line.split(' ')).unwrap_err();
             (field(&error), message(&error))
         };
-        let (named, said) = told("holdfast set k v --expires-at=soon");
-        assert_eq!(named.as_deref(), Some("expires_at"));
+        let (name, text) = parse("holdfast set k v --expires-at=soon");
+        assert_eq!(name.as_deref(), Some("expires_at"));
         assert!(
-            said.starts_with(
+            text.starts_with(
                 "invalid value 'soon' for '--expires-at <TIME>': `soon` is not a time"
             ),
-            "{said}"
+            "{text}"
         );
         assert_eq!(
-            told("holdfast set k"),
+            parse("holdfast set k"),
             (
                 Some("value".into()),
                 "the following required arguments were not provided: <VALUE>".into()
             )
         );
         assert_eq!(
-            told("holdfast get k --frob"),
+            parse("holdfast get k --frob"),
             (None, "unexpected argument '--frob' found".into())
         );
     }
 
     #[test]
-    fn json_is_recognised_on_a_line_that_cannot_be_parsed() {
-        let words = |line: &str| lowered(line.split(' ').map(OsString::from));
+    fn format_is_detected_without_parsing() {
+        let words = |line: &str| lowercase(line.split(' ').map(OsString::from));
         let wants = |line: &str| wants_json(&words(line));
         assert!(wants("get -o json"));
         assert!(wants("get --output=JSONL"));

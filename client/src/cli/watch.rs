@@ -6,10 +6,10 @@ use futures::StreamExt as _;
 
 use super::{
     Outcome,
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     json,
     keys::{Target, WatchArguments},
-    output::{self, Output, OutputFormat, shown},
+    output::{self, Output, OutputFormat, display_bytes},
 };
 use crate::{Client, Event, Scope, Subject, Token, Watched};
 
@@ -29,7 +29,7 @@ pub(super) async fn watch(
     if !arguments.keys_only {
         watch = watch.with_values();
     }
-    let mut printed = WatchPrinter {
+    let mut printer = WatchPrinter {
         keys_only: arguments.keys_only,
         progress: arguments.progress,
         last: None,
@@ -38,9 +38,9 @@ pub(super) async fn watch(
     let mut messages = watch.stream();
     while let Some(watched) = messages.next().await {
         match watched {
-            Ok(watched) => printed.message(&watched)?,
+            Ok(watched) => printer.message(&watched)?,
             Err(error) => {
-                printed.end();
+                printer.print_resume_hint();
                 return Err(error.into());
             }
         }
@@ -82,7 +82,7 @@ impl WatchPrinter<'_> {
                             self.output.bytes(key)?;
                             self.output.bytes(b"\n")?;
                         }
-                        _ => say(&line(event, true)),
+                        _ => print_stderr(&line(event, true)),
                     }
                 }
             }
@@ -94,7 +94,7 @@ impl WatchPrinter<'_> {
                     && is_progress
                     && let Some(token) = &watched.token
                 {
-                    say(&format!("nothing changed: --from {}", json::token(token)));
+                    print_stderr(&format!("nothing changed: --from {}", json::token(token)));
                 }
             }
         }
@@ -105,24 +105,24 @@ impl WatchPrinter<'_> {
     }
 
     /// Prints how to resume after a failure.
-    fn end(&self) {
+    fn print_resume_hint(&self) {
         if let Some(token) = self.last.as_ref().filter(|_| !self.output.is_json()) {
-            say(&format!("to resume: --from {}", json::token(token)));
+            print_stderr(&format!("to resume: --from {}", json::token(token)));
         }
     }
 }
 
 /// `2030-01-31T12:00:00.000Z  SET         user/7  version 12  ada`
 fn line(event: &Event, keys_only: bool) -> String {
-    let what = match &event.subject {
-        Subject::Key(key) => shown(key),
+    let subject = match &event.subject {
+        Subject::Key(key) => display_bytes(key),
         Subject::Many(Scope::All) => "--all".to_owned(),
-        Subject::Many(Scope::Tag(tag)) => format!("--tag {}", shown(tag.as_bytes())),
-        Subject::Many(Scope::Prefix(prefix)) => format!("--prefix {}", shown(prefix)),
+        Subject::Many(Scope::Tag(tag)) => format!("--tag {}", display_bytes(tag.as_bytes())),
+        Subject::Many(Scope::Prefix(prefix)) => format!("--prefix {}", display_bytes(prefix)),
         Subject::Unnamed => "some keys".to_owned(),
     };
     let at = event.at.map_or_else(|| "-".to_owned(), json::instant);
-    let mut line = format!("{at:24}  {:10}  {what}", event.cause.as_str());
+    let mut line = format!("{at:24}  {:10}  {subject}", event.cause.as_str());
     if event.removed {
         line.push_str("  removed");
     }

@@ -15,7 +15,7 @@ use tokio::{task::JoinSet, time::Instant};
 use crate::transport::deadline::now;
 
 /// Higher latencies are recorded as this value.
-const LONGEST: Duration = Duration::from_secs(60);
+const LATENCY_MAX: Duration = Duration::from_secs(60);
 /// Two significant digits give 1% precision and a small histogram for each caller.
 const DIGITS: u8 = 2;
 /// The unit of CPU time in `/proc`, on every Linux architecture.
@@ -70,22 +70,22 @@ impl Load {
         let until = from + self.duration;
         let mut callers = JoinSet::new();
         for n in 0..self.callers {
-            let pace = self.rate.map(|rate| CallSchedule {
+            let schedule = self.rate.map(|rate| CallSchedule {
                 next: now() + Duration::from_secs_f64(n as f64 / rate),
                 step: Duration::from_secs_f64(self.callers as f64 / rate),
             });
-            callers.spawn(call(caller(n), pace, (from, until), done.clone()));
+            callers.spawn(call(caller(n), schedule, (from, until), done.clone()));
         }
         tokio::time::sleep_until(from).await;
-        let before = cpu_of(&self.processes)?;
+        let before = cpu_time(&self.processes)?;
         tokio::time::sleep_until(until).await;
-        let mut all_seen = Vec::with_capacity(self.callers);
-        while let Some(seen) = callers.join_next().await {
-            all_seen.push(seen.map_err(std::io::Error::other)?);
+        let mut all_stats = Vec::with_capacity(self.callers);
+        while let Some(stats) = callers.join_next().await {
+            all_stats.push(stats.map_err(std::io::Error::other)?);
         }
         // Callers that fell behind finish their scheduled calls, and that time counts.
         let elapsed = now() - from;
-        let cpu = cpu_of(&self.processes)?.saturating_sub(before);
+        let cpu = cpu_time(&self.processes)?.saturating_sub(before);
         let mut all = Measured {
             times: times(),
             failed: 0,
@@ -93,10 +93,10 @@ impl Load {
             elapsed,
             cpu: (!self.processes.is_empty()).then_some(cpu),
         };
-        for seen in all_seen {
-            all.times.add(seen.times).map_err(std::io::Error::other)?;
-            all.failed += seen.failed;
-            all.error = all.error.or(seen.error);
+        for stats in all_stats {
+            all.times.add(stats.times).map_err(std::io::Error::other)?;
+            all.failed += stats.failed;
+            all.error = all.error.or(stats.error);
         }
         Ok(all)
     }
@@ -133,58 +133,59 @@ struct CallerStats {
 
 async fn call<C: Caller>(
     mut caller: C,
-    mut pace: Option<CallSchedule>,
+    mut schedule: Option<CallSchedule>,
     (from, until): (Instant, Instant),
     done: Done,
 ) -> CallerStats {
-    let mut seen = CallerStats {
+    let mut stats = CallerStats {
         times: times(),
         failed: 0,
         error: None,
     };
     let mut ended = now();
     loop {
-        let began = match &mut pace {
+        let started = match &mut schedule {
             None => ended,
-            Some(pace) => {
-                let due = pace.next;
-                pace.next += pace.step;
+            Some(schedule) => {
+                let due = schedule.next;
+                schedule.next += schedule.step;
                 if ended < due && due < until {
                     tokio::time::sleep_until(due).await;
                 }
                 due
             }
         };
-        if began >= until {
-            return seen;
+        if started >= until {
+            return stats;
         }
-        let called = caller.call().await;
+        let result = caller.call().await;
         ended = now();
-        if began < from || ended > until + LONGEST {
+        if started < from || ended > until + LATENCY_MAX {
             continue;
         }
         done.fetch_add(1, Ordering::Relaxed);
-        match called {
+        match result {
             Ok(()) => {
-                let took = ended.saturating_duration_since(began);
-                let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-                seen.times.saturating_record(took);
+                let latency = ended.saturating_duration_since(started);
+                let latency = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
+                stats.times.saturating_record(latency);
             }
             Err(error) => {
-                seen.failed += 1;
-                seen.error.get_or_insert(error);
+                stats.failed += 1;
+                stats.error.get_or_insert(error);
             }
         }
     }
 }
 
 fn times() -> Histogram<u64> {
-    let longest = u64::try_from(LONGEST.as_nanos()).expect("a minute of nanoseconds fits in u64");
+    let longest =
+        u64::try_from(LATENCY_MAX.as_nanos()).expect("a minute of nanoseconds fits in u64");
     Histogram::new_with_bounds(1_000, longest, DIGITS).expect("the bounds are valid")
 }
 
 /// Returns the total user and system CPU time of the processes.
-fn cpu_of(processes: &[u32]) -> std::io::Result<Duration> {
+fn cpu_time(processes: &[u32]) -> std::io::Result<Duration> {
     let mut ticks = 0;
     for process in processes {
         let path = format!("/proc/{process}/stat");
@@ -215,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_rate_that_was_not_kept_up_with_is_not_reported() {
+    async fn reports_achieved_rate_not_target() {
         let load = Load {
             callers: 1,
             rate: Some(200.0),

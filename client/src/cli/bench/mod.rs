@@ -25,7 +25,7 @@ use serde::Serialize;
 use self::load::{Caller, Done, Load, Measured};
 use super::{
     Outcome,
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     output::{Output, OutputFormat},
     paths,
     times::timeout,
@@ -33,14 +33,14 @@ use super::{
 use crate::{Builder, Client, Consistency, FOREVER, Role};
 
 /// The number of concurrent writes that load the keys before a read workload.
-const FILL_AT_ONCE: usize = 256;
+const FILL_BATCH: usize = 256;
 /// Values are cut from this many random bytes, so that storage cannot compress them.
 const RANDOM_BYTES: usize = 16 << 20;
 /// The TTL of the keys in the `stale` workload.
 const STALE_TTL: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Work {
+enum Workload {
     /// Reads from memory
     Get,
     /// Linearizable reads
@@ -57,7 +57,7 @@ enum Work {
 pub(super) struct BenchArguments {
     /// Workload to run
     #[arg(value_enum)]
-    work: Work,
+    work: Workload,
     /// Number of concurrent callers
     #[arg(long, short = 'c', default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     callers: u32,
@@ -114,7 +114,7 @@ struct MeasuredJson {
 
 struct Bench {
     client: Client,
-    work: Work,
+    work: Workload,
     reads: u8,
     keys: Arc<Keys>,
     values: Values,
@@ -161,7 +161,7 @@ pub(super) async fn run(
         skewed: skewed.and_then(Result::ok),
     });
     let values = Values::new(arguments.value_bytes);
-    if arguments.work != Work::Set {
+    if arguments.work != Workload::Set {
         fill(&clients[0], &keys, &values, arguments.work).await?;
     }
     let load = Load {
@@ -182,9 +182,9 @@ pub(super) async fn run(
         random: SmallRng::seed_from_u64(n as u64),
         forwarded: forwarded.clone(),
     };
-    let shown = tokio::spawn(show(done.clone(), arguments.duration));
+    let progress = tokio::spawn(show_progress(done.clone(), arguments.duration));
     let measured = load.run(caller, &done).await;
-    shown.abort();
+    progress.abort();
     let measured = measured?;
     if let Some(path) = &arguments.hdr {
         write_hdr(&measured, path).map_err(|why| Failure::file(path, why))?;
@@ -193,7 +193,7 @@ pub(super) async fn run(
     match (measured.times.is_empty(), &measured.error) {
         (true, Some(error)) => Err(Failure::Unfinished(error.clone())),
         (false, Some(error)) => {
-            say(&format!(
+            print_stderr(&format!(
                 "{} calls failed, such as: {error}",
                 measured.failed
             ));
@@ -208,7 +208,7 @@ impl Keys {
         format!("{}{n:08}", self.prefix)
     }
 
-    fn any(&self, random: &mut SmallRng) -> String {
+    fn pick(&self, random: &mut SmallRng) -> String {
         self.name(match &self.skewed {
             // Zipf ranks start at 1.
             Some(skewed) => skewed.sample(random) as u64 - 1,
@@ -231,7 +231,7 @@ impl Values {
         }
     }
 
-    fn any(&self, random: &mut SmallRng) -> Bytes {
+    fn pick(&self, random: &mut SmallRng) -> Bytes {
         let start: usize = random.random_range(0..RANDOM_BYTES);
         self.random_bytes.slice(start..start + self.len)
     }
@@ -239,14 +239,14 @@ impl Values {
 
 impl Caller for Bench {
     async fn call(&mut self) -> Result<(), String> {
-        let key = self.keys.any(&mut self.random);
+        let key = self.keys.pick(&mut self.random);
         let writes = match self.work {
-            Work::Set => true,
-            Work::Mixed => self.random.random_range(0..100) >= self.reads,
+            Workload::Set => true,
+            Workload::Mixed => self.random.random_range(0..100) >= self.reads,
             _ => false,
         };
         if writes {
-            let value = self.values.any(&mut self.random);
+            let value = self.values.pick(&mut self.random);
             let set = self.client.set(key, value).await;
             let stored = set.map_err(|error| error.to_string())?;
             if stored.replica.role != Role::Leader {
@@ -255,7 +255,7 @@ impl Caller for Bench {
             return Ok(());
         }
         let get = self.client.get(&key).consistency(match self.work {
-            Work::Linearizable => Consistency::Linearizable,
+            Workload::Linearizable => Consistency::Linearizable,
             _ => Consistency::Session,
         });
         let found = get.await.map_err(|error| error.to_string())?;
@@ -266,14 +266,19 @@ impl Caller for Bench {
     }
 }
 
-async fn fill(client: &Client, keys: &Keys, values: &Values, work: Work) -> Result<(), Failure> {
+async fn fill(
+    client: &Client,
+    keys: &Keys,
+    values: &Values,
+    work: Workload,
+) -> Result<(), Failure> {
     let mut random = SmallRng::seed_from_u64(0);
     let names: Vec<String> = (0..keys.count).map(|n| keys.name(n)).collect();
-    for some in names.chunks(FILL_AT_ONCE) {
-        let sets = some.iter().map(|key| {
-            let set = client.set(key, values.any(&mut random));
+    for batch in names.chunks(FILL_BATCH) {
+        let sets = batch.iter().map(|key| {
+            let set = client.set(key, values.pick(&mut random));
             match work {
-                Work::Stale => set.ttl(STALE_TTL).stale_while_revalidate(FOREVER),
+                Workload::Stale => set.ttl(STALE_TTL).stale_while_revalidate(FOREVER),
                 _ => set,
             }
         });
@@ -283,14 +288,14 @@ async fn fill(client: &Client, keys: &Keys, values: &Values, work: Work) -> Resu
 }
 
 /// Shows a progress bar if stderr is a terminal.
-async fn show(done: Done, duration: Duration) {
-    const EVERY: Duration = Duration::from_millis(200);
-    let steps = duration.as_millis() / EVERY.as_millis();
+async fn show_progress(done: Done, duration: Duration) {
+    const INTERVAL: Duration = Duration::from_millis(200);
+    let steps = duration.as_millis() / INTERVAL.as_millis();
     let bar = ProgressBar::new(u64::try_from(steps).unwrap_or(u64::MAX));
     let style = ProgressStyle::with_template("{bar:40} {msg}");
     bar.set_style(style.expect("the template is well formed"));
     loop {
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(INTERVAL).await;
         let calls = done.load(Ordering::Relaxed);
         if calls > 0 {
             bar.inc(1);
@@ -367,10 +372,10 @@ fn write_hdr(measured: &Measured, path: &Path) -> io::Result<()> {
         file,
         "#[Mean    = {mean:12.3}, StdDeviation   = {deviation:12.3}]"
     )?;
-    let most = measured.times.max() as f64 / 1e6;
+    let max = measured.times.max() as f64 / 1e6;
     writeln!(
         file,
-        "#[Max     = {most:12.3}, Total count    = {:12}]",
+        "#[Max     = {max:12.3}, Total count    = {:12}]",
         measured.times.len()
     )?;
     file.flush()

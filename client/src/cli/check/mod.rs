@@ -16,7 +16,7 @@ use serde::Serialize;
 pub(super) use self::nagios::report as report_to_nagios;
 use super::{
     Outcome,
-    failure::{Failure, say},
+    failure::{Failure, print_stderr},
     output::{Output, OutputFormat, safe},
 };
 use crate::{Client, Error};
@@ -62,7 +62,7 @@ pub(super) async fn check(
     arguments: CheckArguments,
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
-    let report = Report::ask(client, arguments.lag).await;
+    let report = Report::fetch(client, arguments.lag).await;
     match arguments.format {
         CheckFormat::Text => {
             let report = report?;
@@ -78,7 +78,7 @@ pub(super) async fn check(
         // one.
         CheckFormat::Prometheus => {
             if let Err(error) = &report {
-                say(&safe(&format!("error: {error}")));
+                print_stderr(&safe(&format!("error: {error}")));
             }
             output.bytes(prometheus::page(report.as_ref().ok()).as_bytes())?;
             Ok(Outcome::Ok)
@@ -99,7 +99,7 @@ pub(super) async fn observe(client: &Client) -> Result<(StatusResponse, Vec<Upst
 }
 
 impl Report {
-    async fn ask(client: &Client, lag_max: u64) -> Result<Self, Error> {
+    async fn fetch(client: &Client, lag_max: u64) -> Result<Self, Error> {
         let (status, upstreams) = observe(client).await?;
         Ok(Self::new(status, upstreams, lag_max))
     }
@@ -118,7 +118,7 @@ impl Report {
         Severity::of(&self.findings)
     }
 
-    fn all_is_well(&self) -> String {
+    fn healthy_summary(&self) -> String {
         verdict::healthy_summary(&self.status, &self.upstreams)
     }
 }
@@ -132,7 +132,7 @@ fn print(report: &Report, output: &mut Output) -> io::Result<()> {
         }),
         OutputFormat::Raw => output.line(severity),
         OutputFormat::Table if report.findings.is_empty() => {
-            output.line(&format!("OK        {}", report.all_is_well()))
+            output.line(&format!("OK        {}", report.healthy_summary()))
         }
         OutputFormat::Table => report.findings.iter().try_for_each(|finding| {
             let severity = finding.severity.as_str();
@@ -148,7 +148,7 @@ mod tests {
     use crate::test_support::operators::{node, status, upstream};
 
     /// Returns a report with an unresponsive voter and a paused upstream.
-    pub(super) fn troubled() -> Report {
+    pub(super) fn degraded() -> Report {
         let mut status = status();
         let lost = node(&mut status, "c");
         lost.healthy = false;
@@ -160,7 +160,7 @@ mod tests {
         Report::new(status, upstreams, 1_000)
     }
 
-    pub(super) fn well() -> Report {
+    pub(super) fn healthy() -> Report {
         Report::new(status(), vec![upstream("profiles")], 1_000)
     }
 
@@ -172,12 +172,12 @@ mod tests {
     }
 
     #[test]
-    fn people_read_what_is_wrong_and_what_to_do() {
+    fn text_lists_problems_and_advice() {
         assert_eq!(
-            printed(&well(), OutputFormat::Table),
+            printed(&healthy(), OutputFormat::Table),
             "OK        3 of 3 nodes are healthy, 1 shard has a leader, 1 upstream is ok\n"
         );
-        let text = printed(&troubled(), OutputFormat::Table);
+        let text = printed(&degraded(), OutputFormat::Table);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len(), 4, "{text}");
         assert_eq!(lines[0], "WARNING   voter c: it does | not answer");
@@ -185,17 +185,17 @@ mod tests {
     }
 
     #[test]
-    fn scripts_read_the_same_as_json() {
+    fn json_lists_the_same_findings() {
         let json = |report: &Report| {
             serde_json::from_str::<serde_json::Value>(&printed(report, OutputFormat::Json)).unwrap()
         };
-        let troubled = json(&troubled());
-        assert_eq!(troubled["status"], "WARNING");
+        let degraded = json(&degraded());
+        assert_eq!(degraded["status"], "WARNING");
         assert_eq!(
-            troubled["findings"][1]["problem"],
+            degraded["findings"][1]["problem"],
             "upstream a \"quoted\" one is paused"
         );
-        let well = json(&well());
-        assert_eq!(well, serde_json::json!({"status": "OK", "findings": []}));
+        let healthy = json(&healthy());
+        assert_eq!(healthy, serde_json::json!({"status": "OK", "findings": []}));
     }
 }

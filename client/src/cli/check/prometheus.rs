@@ -127,10 +127,10 @@ impl Page {
         if samples.peek().is_some() {
             self.head(name, help);
         }
-        for (of, value) in samples {
-            let of = escaped(&of);
+        for (label_value, value) in samples {
+            let label_value = escaped(&label_value);
             self.line(format_args!(
-                "holdfast_check_{name}{{{label}=\"{of}\"}} {value}"
+                "holdfast_check_{name}{{{label}=\"{label_value}\"}} {value}"
             ));
         }
     }
@@ -154,11 +154,11 @@ fn escaped(label: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::tests::troubled, *};
+    use super::{super::tests::degraded, *};
 
     #[test]
-    fn a_collector_reads_every_series_under_its_help_and_type() {
-        let page = page(Some(&troubled()));
+    fn every_series_follows_its_type_line() {
+        let page = page(Some(&degraded()));
         for line in [
             "holdfast_check_up 1",
             r#"holdfast_check_findings{severity="warning"} 2"#,
@@ -170,7 +170,7 @@ mod tests {
             r#"holdfast_check_upstream_failing{upstream="profiles"} 0"#,
         ] {
             assert!(
-                page.lines().any(|is| is == line),
+                page.lines().any(|actual| actual == line),
                 "{line} is not in\n{page}"
             );
         }
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn that_nobody_answers_is_a_page_too() {
+    fn unreachable_cluster_reports_up_zero() {
         assert_eq!(
             page(None),
             "# HELP holdfast_check_up 1 if a node responded\n# TYPE holdfast_check_up gauge\nholdfast_check_up 0\n"

@@ -32,7 +32,7 @@ pub(in crate::cli) struct CachishArguments {
     #[arg(long, value_parser = paths::parser())]
     dir: Option<PathBuf>,
     #[command(flatten)]
-    pub(super) how: ImportArguments,
+    pub(super) options: ImportArguments,
 }
 
 /// The parts of cachish's configuration that the import needs.
@@ -51,17 +51,17 @@ pub(super) fn open(arguments: &CachishArguments) -> Result<Source, Failure> {
     let directory = directory.unwrap_or_else(|| DIRECTORY.into());
     let items = config.items.unwrap_or_default();
     let mut files = value_files(&directory).map_err(|why| Failure::file(&directory, why))?;
-    let named = items.into_keys().map(|path| {
+    let item_files = items.into_keys().map(|path| {
         let file = files.remove(&file_name(&path));
         (path, file)
     });
-    let named: Vec<(String, Option<PathBuf>)> = named.collect();
+    let item_files: Vec<(String, Option<PathBuf>)> = item_files.collect();
     let orphans = files.into_keys();
     let orphans = orphans.map(|name| Ok(Row::skipped(name, SkipReason::Orphaned)));
     let orphans: Vec<Result<Row, Failure>> = orphans.collect();
     Ok(Source {
-        rows_total: Some((named.len() + orphans.len()) as u64),
-        rows: stream::iter(named)
+        rows_total: Some((item_files.len() + orphans.len()) as u64),
+        rows: stream::iter(item_files)
             .map(|(path, file)| item(&path, file))
             .chain(stream::iter(orphans))
             .boxed(),
@@ -129,8 +129,8 @@ fn item(path: &str, file: Option<PathBuf>) -> Result<Row, Failure> {
         key: path.strip_prefix('/').unwrap_or(path).into(),
         value: value.into(),
         content_type: "application/json".to_owned(),
-        life: Lifetimes::new(Some(written_at), Some(written_at), None),
-        made_at: Some(written_at),
+        lifetimes: Lifetimes::new(Some(written_at), Some(written_at), None),
+        saved_at: Some(written_at),
         ..Entry::default()
     }))
 }
@@ -140,13 +140,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_named_by_the_hash_of_its_path() {
+    fn file_name_is_the_hash_of_the_path() {
         let known = "8a5edab282632443219e051e4ade2d1d5bbc671c781051bf1437897cbdfea0f1";
         assert_eq!(file_name("/"), known);
     }
 
     #[test]
-    fn a_mistake_in_a_configuration_shows_nothing_of_it() {
+    fn config_error_does_not_quote_the_file() {
         let dir = std::env::temp_dir().join(format!("holdfast-cachish-{}", std::process::id()));
         fs::write(&dir, "auth: {web: {token: secret\nitems: [}").unwrap();
         let failure = read_config(&dir).map(|_| ()).unwrap_err().to_string();

@@ -18,8 +18,8 @@ use rustls::RootCertStore;
 use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
 use super::{
-    Entry, Failure, ImportArguments, Row, SILENCE_MAX, SkipReason, Source, Url, entry::Lifetimes,
-    shown,
+    Entry, Failure, ImportArguments, Row, SOURCE_TIMEOUT, SkipReason, Source, Url, display_bytes,
+    entry::Lifetimes,
 };
 use crate::Code;
 
@@ -41,7 +41,7 @@ pub(in crate::cli) struct DacheArguments {
     #[arg(long, value_name = "ZONE", default_value = "UTC")]
     time_zone: String,
     #[command(flatten)]
-    pub(super) how: ImportArguments,
+    pub(super) options: ImportArguments,
 }
 
 pub(super) async fn open(arguments: &DacheArguments) -> Result<Source, Failure> {
@@ -53,7 +53,7 @@ pub(super) async fn open(arguments: &DacheArguments) -> Result<Source, Failure> 
         .query_typed_one(&count, &[])
         .await
         .and_then(|row| row.try_get(0))
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| query_failure(&error))?;
     // The server omits oversized values.
     let query = format!(
         "SELECT key::text, octet_length(value), CASE WHEN octet_length(value) <= {VALUE_BYTES_MAX} THEN value END, \
@@ -62,13 +62,13 @@ pub(super) async fn open(arguments: &DacheArguments) -> Result<Source, Failure> 
     let rows = client
         .query_typed_raw(&query, [(&time_zone, Type::TEXT)])
         .await;
-    let rows = rows.map_err(|error| failed(&error))?;
+    let rows = rows.map_err(|error| query_failure(&error))?;
     // The stream owns the client, which keeps the connection open.
     let rows = stream::unfold((client, Box::pin(rows)), |(client, mut rows)| async {
-        let row = match tokio::time::timeout(SILENCE_MAX, rows.next()).await {
+        let row = match tokio::time::timeout(SOURCE_TIMEOUT, rows.next()).await {
             Ok(row) => row?
                 .and_then(|row| entry(&row))
-                .map_err(|error| failed(&error)),
+                .map_err(|error| query_failure(&error)),
             Err(_) => Err(failure(
                 "the server stopped responding",
                 Code::DeadlineExceeded,
@@ -92,7 +92,7 @@ fn entry(row: &tokio_postgres::Row) -> Result<Row, Error> {
         (Some(value), _) => Row::Entry(Entry {
             key: key.into(),
             value: value.to_owned().into(),
-            life: Lifetimes::until(expiry.and_then(instant)),
+            lifetimes: Lifetimes::until(expiry.and_then(instant)),
             ..Entry::default()
         }),
         (None, size) => {
@@ -100,7 +100,7 @@ fn entry(row: &tokio_postgres::Row) -> Result<Row, Error> {
                 Some(size) => format!("its value has {size} bytes, more than {VALUE_BYTES_MAX}"),
                 None => "its value is null".to_owned(),
             };
-            Row::skipped(shown(key.as_bytes()), SkipReason::Refused(why))
+            Row::skipped(display_bytes(key.as_bytes()), SkipReason::Refused(why))
         }
     })
 }
@@ -115,16 +115,16 @@ fn instant(ms: f64) -> Option<SystemTime> {
 async fn connect(url: &Url) -> Result<Client, Failure> {
     let options = ConnectOptions::parse_with_environment(&url.0, |name| std::env::var(name).ok());
     let mut options = options.map_err(|error| Failure::usage("postgres", error.to_string()))?;
-    options.host_timeout.get_or_insert(SILENCE_MAX);
+    options.host_timeout.get_or_insert(SOURCE_TIMEOUT);
     let connector = Connector::new(options, system_roots)
         .map_err(|error| Failure::usage("postgres", error.to_string()))?;
     let connected = connector.connect().await;
-    let (client, connection) = connected.map_err(|error| unconnected(&connector, &error))?;
+    let (client, connection) = connected.map_err(|error| connect_failure(&connector, &error))?;
     // The task ends when the client is dropped. Its errors reach the pending query.
     tokio::spawn(connection);
     // One transaction and unnamed statements leave no state on a pooler's server connections.
     let begun = client.batch_execute("BEGIN READ ONLY; SET LOCAL statement_timeout = 0; SET LOCAL idle_in_transaction_session_timeout = 0").await;
-    begun.map_err(|error| failed(&error))?;
+    begun.map_err(|error| query_failure(&error))?;
     Ok(client)
 }
 
@@ -137,14 +137,14 @@ fn system_roots() -> Arc<RootCertStore> {
 
 /// Returns PostgreSQL's spelling of a time zone. Rejects offsets, because PostgreSQL reads `UTC+2`
 /// as west of Greenwich.
-async fn time_zone(client: &Client, named: &str) -> Result<String, Failure> {
+async fn time_zone(client: &Client, name: &str) -> Result<String, Failure> {
     let known = "SELECT name FROM pg_timezone_names WHERE lower(name) = lower($1)";
-    let found = client.query_typed_opt(known, &[(&named, Type::TEXT)]).await;
-    match found.map_err(|error| failed(&error))? {
-        Some(row) => row.try_get(0).map_err(|error| failed(&error)),
+    let found = client.query_typed_opt(known, &[(&name, Type::TEXT)]).await;
+    match found.map_err(|error| query_failure(&error))? {
+        Some(row) => row.try_get(0).map_err(|error| query_failure(&error)),
         None => {
             let message = format!(
-                "unknown time zone `{named}`: use a name that PostgreSQL knows, such as Europe/Berlin or UTC"
+                "unknown time zone `{name}`: use a name that PostgreSQL knows, such as Europe/Berlin or UTC"
             );
             Err(Failure::usage("time_zone", message))
         }
@@ -158,10 +158,12 @@ fn quoted(table: &str) -> String {
     parts.collect::<Vec<_>>().join(".")
 }
 
-fn unconnected(connector: &Connector, error: &ConnectError) -> Failure {
+fn connect_failure(connector: &Connector, error: &ConnectError) -> Failure {
     let why = match error {
-        ConnectError::Postgres(error) if error.as_db_error().is_some() => return failed(error),
-        ConnectError::Postgres(error) => told(error),
+        ConnectError::Postgres(error) if error.as_db_error().is_some() => {
+            return query_failure(error);
+        }
+        ConnectError::Postgres(error) => describe(error),
         other => other.to_string(),
     };
     if why.ends_with("password missing") {
@@ -171,7 +173,7 @@ fn unconnected(connector: &Connector, error: &ConnectError) -> Failure {
     failure(format!("{}: {why}", connector.hosts()), Code::Unavailable)
 }
 
-fn failed(error: &Error) -> Failure {
+fn query_failure(error: &Error) -> Failure {
     let code = match error.code() {
         None => Code::Unavailable,
         Some(
@@ -187,7 +189,7 @@ fn failed(error: &Error) -> Failure {
         ) => Code::InvalidArgument,
         Some(_) => Code::Unknown,
     };
-    failure(told(error), code)
+    failure(describe(error), code)
 }
 
 fn failure(why: impl Into<String>, code: Code) -> Failure {
@@ -199,17 +201,17 @@ fn failure(why: impl Into<String>, code: Code) -> Failure {
 }
 
 /// Formats an error with its causes, because its own message is generic.
-fn told(error: &Error) -> String {
+fn describe(error: &Error) -> String {
     if let Some(error) = error.as_db_error() {
         return error.message().to_owned();
     }
-    let mut told = error.to_string();
+    let mut message = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        told += &format!(": {error}");
+        message += &format!(": {error}");
         cause = error.source();
     }
-    told
+    message
 }
 
 #[cfg(test)]
@@ -217,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tables_name_is_nothing_but_a_name() {
+    fn table_name_is_quoted() {
         assert_eq!(quoted("dache"), r#""dache""#);
         assert_eq!(quoted("old.Dache"), r#""old"."Dache""#);
         assert_eq!(
@@ -227,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn what_never_ends_has_no_instant() {
+    fn infinite_expiry_has_no_instant() {
         let at = |ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms);
         assert_eq!(
             instant(1_700_000_000_123.000_2),

@@ -18,9 +18,9 @@ pub(super) struct Entry {
     pub(super) value: Bytes,
     pub(super) content_type: String,
     pub(super) tags: Vec<String>,
-    pub(super) life: Lifetimes,
+    pub(super) lifetimes: Lifetimes,
     /// When the source saved the value, if the source only holds fallback copies.
-    pub(super) made_at: Option<SystemTime>,
+    pub(super) saved_at: Option<SystemTime>,
 }
 
 /// The three instants that `inspect` reports. `None` means never.
@@ -40,10 +40,10 @@ impl Lifetimes {
         stale_until: Option<SystemTime>,
         expires_at: Option<SystemTime>,
     ) -> Self {
-        let first = |one: Option<SystemTime>, other| one.into_iter().chain(other).min();
-        let stale_until = first(stale_until, expires_at);
+        let earliest = |one: Option<SystemTime>, other| one.into_iter().chain(other).min();
+        let stale_until = earliest(stale_until, expires_at);
         Self {
-            fresh_until: first(fresh_until, stale_until),
+            fresh_until: earliest(fresh_until, stale_until),
             stale_until,
             expires_at,
             is_relative: false,
@@ -86,18 +86,19 @@ impl Lifetimes {
         Self::new(None, None, at)
     }
 
-    pub(super) fn end(&self) -> Option<SystemTime> {
+    pub(super) fn expiry(&self) -> Option<SystemTime> {
         self.expires_at
     }
 
-    fn is_of(&self, stored: &StoredEntry) -> bool {
-        let is_close = |said: Option<SystemTime>, found: Option<SystemTime>| match (said, found) {
-            (Some(said), Some(found)) => {
-                let apart = said.duration_since(found);
-                apart.unwrap_or_else(|earlier| earlier.duration()) <= TOLERANCE
-            }
-            (said, found) => said == found,
-        };
+    fn matches(&self, stored: &StoredEntry) -> bool {
+        let is_close =
+            |expected: Option<SystemTime>, found: Option<SystemTime>| match (expected, found) {
+                (Some(expected), Some(found)) => {
+                    let difference = expected.duration_since(found);
+                    difference.unwrap_or_else(|earlier| earlier.duration()) <= TOLERANCE
+                }
+                (expected, found) => expected == found,
+            };
         is_close(self.fresh_until, stored.fresh_until)
             && is_close(self.stale_until, stored.stale_until)
             && is_close(self.expires_at, stored.expires_at)
@@ -108,46 +109,46 @@ impl Entry {
     /// Builds the Set. Both stale windows count from the end of freshness. They are set even if
     /// zero, because the key's policy would otherwise supply its own.
     pub(super) fn set(&self, client: &Client, found: &Inspection) -> Set {
-        let life = self.life.in_cluster_time(found);
+        let lifetimes = self.lifetimes.in_cluster_time(found);
         let mut set = client
             .set(&self.key, self.value.clone())
             .content_type(&self.content_type);
-        if let Some(from) = life.fresh_until {
-            set = match self.life.ttl() {
+        if let Some(from) = lifetimes.fresh_until {
+            set = match self.lifetimes.ttl() {
                 Some(ttl) => set.ttl(ttl),
                 None => set.expires_at(from),
             };
             set = set
-                .stale_while_revalidate(window(from, life.stale_until))
-                .stale_if_error(window(from, life.expires_at));
+                .stale_while_revalidate(window(from, lifetimes.stale_until))
+                .stale_if_error(window(from, lifetimes.expires_at));
         }
         self.tags.iter().fold(set, Set::tag)
     }
 
     /// Returns whether the cluster already has this entry. Lifetimes are ignored for a value that
     /// an upstream refreshes, because its policy sets them.
-    pub(super) fn is_in(&self, found: &Inspection) -> bool {
-        let Some(stored) = found.entry.as_ref().filter(|_| is_there(found)) else {
+    pub(super) fn is_stored(&self, found: &Inspection) -> bool {
+        let Some(stored) = found.entry.as_ref().filter(|_| has_value(found)) else {
             return false;
         };
         stored.content_hash == content_hash(&self.value)
             && found.answer.content_type.as_deref().unwrap_or_default() == self.content_type
             && stored.tags == self.tags
-            && (stored.origin != "PLAIN" || self.life.in_cluster_time(found).is_of(stored))
+            && (stored.origin != "PLAIN" || self.lifetimes.in_cluster_time(found).matches(stored))
     }
 }
 
 /// Returns whether the stored value is newer than the source's.
 pub(super) fn is_newer(found: &Inspection, entry: &Entry) -> bool {
-    let stored = found.entry.as_ref().filter(|_| is_there(found));
+    let stored = found.entry.as_ref().filter(|_| has_value(found));
     let stored_at = stored.and_then(|stored| stored.fetched_at);
     entry
-        .made_at
-        .is_some_and(|made_at| stored_at > Some(made_at))
+        .saved_at
+        .is_some_and(|saved_at| stored_at > Some(saved_at))
 }
 
 /// Returns whether the key has a value that would be served.
-pub(super) fn is_there(found: &Inspection) -> bool {
+pub(super) fn has_value(found: &Inspection) -> bool {
     !matches!(found.answer.state, State::Miss | State::Negative)
 }
 
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_fresh_beyond_its_end() {
+    fn freshness_is_capped_at_expiry() {
         assert_eq!(Lifetimes::until(at(5)), Lifetimes::new(at(9), at(7), at(5)));
         assert_eq!(Lifetimes::until(None), Lifetimes::default());
         let kept = Lifetimes::new(at(5), at(5), None);

@@ -23,7 +23,7 @@ use crate::cli::{paths, times::instant};
 const LINE_BYTES_MAX: usize = 7 * VALUE_BYTES_MAX;
 const LINES_AHEAD: usize = 8;
 /// Fields of `scan` output that describe the read rather than the entry.
-const OF_THE_MOMENT: [&str; 8] = [
+const IGNORED_FIELDS: [&str; 8] = [
     "age_ms",
     "last_error",
     "refresh_due",
@@ -40,7 +40,7 @@ pub(in crate::cli) struct JsonlArguments {
     #[arg(default_value = "-", value_parser = paths::parser())]
     file: PathBuf,
     #[command(flatten)]
-    pub(super) how: ImportArguments,
+    pub(super) options: ImportArguments,
 }
 
 #[derive(Deserialize)]
@@ -52,11 +52,11 @@ struct Line {
     content_type: Option<String>,
     #[serde(default)]
     tags: Vec<String>,
-    #[serde(default, deserialize_with = "at")]
+    #[serde(default, deserialize_with = "optional_instant")]
     fresh_until: Option<SystemTime>,
-    #[serde(default, deserialize_with = "at")]
+    #[serde(default, deserialize_with = "optional_instant")]
     stale_until: Option<SystemTime>,
-    #[serde(default, deserialize_with = "at")]
+    #[serde(default, deserialize_with = "optional_instant")]
     expires_at: Option<SystemTime>,
     /// The lifetimes in `scan` output, which count from the time of the import.
     ttl_ms: Option<i64>,
@@ -115,8 +115,8 @@ fn lines(input: Box<dyn io::Read + Send>) -> mpsc::Receiver<io::Result<Vec<u8>>>
 /// truncated to one byte over the limit.
 fn next_line(input: &mut impl BufRead) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
-    let most = LINE_BYTES_MAX as u64 + 1;
-    io::Read::take(&mut *input, most).read_until(b'\n', &mut line)?;
+    let limit = LINE_BYTES_MAX as u64 + 1;
+    io::Read::take(&mut *input, limit).read_until(b'\n', &mut line)?;
     if line.len() > LINE_BYTES_MAX && !line.ends_with(b"\n") {
         input.skip_until(b'\n')?;
     }
@@ -135,11 +135,11 @@ fn entry(line: &[u8]) -> Result<Entry, String> {
         return Err(format!("the line is longer than {LINE_BYTES_MAX} bytes"));
     }
     let line: Line = serde_json::from_slice(strip_bom(line)).map_err(|error| {
-        let said = error.to_string();
-        let (what, _) = said.rsplit_once(" at line ").unwrap_or((&said, ""));
-        format!("{what}, at column {}", error.column())
+        let message = error.to_string();
+        let (cause, _) = message.rsplit_once(" at line ").unwrap_or((&message, ""));
+        format!("{cause}, at column {}", error.column())
     })?;
-    let is_unknown = |name: &&String| !OF_THE_MOMENT.contains(&name.as_str());
+    let is_unknown = |name: &&String| !IGNORED_FIELDS.contains(&name.as_str());
     if let Some(name) = line.others.keys().find(is_unknown) {
         return Err(format!("unknown field `{name}`"));
     }
@@ -160,18 +160,22 @@ fn entry(line: &[u8]) -> Result<Entry, String> {
             .or(line.stale_until)
             .or(line.expires_at)
             .is_none();
-    let life = Lifetimes::new(
+    let lifetimes = Lifetimes::new(
         line.fresh_until.or(fresh_until),
         line.stale_until,
         line.expires_at.or(expires_at),
     );
     Ok(Entry {
-        made_at: None,
+        saved_at: None,
         key: bytes("key", line.key, line.key_base64)?,
         value: bytes("value", line.value, line.value_base64)?.into(),
         content_type: line.content_type.unwrap_or_default(),
         tags: line.tags,
-        life: if is_relative { life.relative() } else { life },
+        lifetimes: if is_relative {
+            lifetimes.relative()
+        } else {
+            lifetimes
+        },
     })
 }
 
@@ -186,7 +190,7 @@ fn bytes(name: &str, text: Option<String>, base64: Option<String>) -> Result<Vec
     }
 }
 
-fn at<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SystemTime>, D::Error> {
+fn optional_instant<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SystemTime>, D::Error> {
     let text = Option::<String>::deserialize(from)?;
     let at = text.map(|text| instant(&text)).transpose();
     at.map_err(serde::de::Error::custom)
@@ -201,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_wrong_says_what_of_it() {
+    fn invalid_line_names_the_problem() {
         for (line, why) in [
             ("[]", "invalid type: sequence"),
             (r#"{"key":"k""#, "EOF while parsing"),
@@ -225,26 +229,31 @@ mod tests {
                 "2030-01-31",
             ),
         ] {
-            let said = refused(line);
-            assert!(said.contains(why), "{line}: {said}");
-            assert!(!said.contains("at line"), "{said}");
+            let message = refused(line);
+            assert!(message.contains(why), "{line}: {message}");
+            assert!(!message.contains("at line"), "{message}");
         }
     }
 
     #[test]
-    fn what_a_scan_prints_is_taken_with_its_times_from_now_on() {
+    fn scan_output_has_relative_lifetimes() {
         let line = r#"{"key":"k","value_base64":"/w==","state":"STALE","version":7,"age_ms":9,"ttl_ms":-1000,"expires_in_ms":60000,"refresh_due":false,"refreshing":false,"stored":true,"upstream":null,"last_error":null,"content_type":null}"#;
         let entry = entry(line.as_bytes()).unwrap();
         assert_eq!(
             (&entry.key[..], &entry.value[..]),
             (&b"k"[..], &b"\xff"[..])
         );
-        let left = entry.life.end().unwrap().duration_since(now()).unwrap();
+        let left = entry
+            .lifetimes
+            .expiry()
+            .unwrap()
+            .duration_since(now())
+            .unwrap();
         assert!((50..=60).contains(&left.as_secs()), "{left:?}");
     }
 
     #[test]
-    fn a_line_without_end_is_cut_and_the_next_one_is_whole() {
+    fn oversized_line_does_not_affect_the_next() {
         let long = vec![b'x'; LINE_BYTES_MAX + 9];
         let text = [&long[..], b"\nnext"].concat();
         let mut input = &text[..];

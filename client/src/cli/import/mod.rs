@@ -10,8 +10,8 @@ mod dache;
 mod entry;
 mod jsonl;
 mod redis;
-mod tally;
-mod there;
+mod report;
+mod verify;
 
 use std::{
     cell::Cell,
@@ -35,25 +35,25 @@ use tokio::{
 };
 
 use self::{
-    entry::{Entry, is_newer, is_there},
-    tally::ImportReport,
-    there::ExpectedKeys,
+    entry::{Entry, has_value, is_newer},
+    report::ImportReport,
+    verify::ExpectedKeys,
 };
 use super::{
     Outcome,
-    failure::{Failure, say},
-    output::{Output, safe, shown},
+    failure::{Failure, print_stderr},
+    output::{Output, display_bytes, safe},
 };
 use crate::{Client, Error, transport::deadline};
 
 /// Enough for the cluster to batch its syncs, but few enough not to crowd out other clients.
 const WRITES_IN_FLIGHT: usize = 128;
 /// Far more locks than writes in flight, so that different keys rarely collide.
-const TURNS: usize = 4 * 1_024;
+const KEY_LOCKS: usize = 4 * 1_024;
 /// The maximum total size of values that were read but not yet written.
 const BYTES_IN_FLIGHT: usize = 64 << 20;
 /// The timeout for each response from a source.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ImportCommand {
@@ -122,7 +122,7 @@ enum SkipReason {
     /// cachish has a file that belongs to no configured item.
     Orphaned,
     /// A Redis key that is not a string. Holds the name of its type.
-    OfType(String),
+    UnsupportedType(String),
     Refused(String),
 }
 
@@ -141,15 +141,15 @@ enum Stored {
 
 struct Import<'a> {
     client: &'a Client,
-    how: ImportArguments,
-    pace: RateLimiter,
+    options: ImportArguments,
+    limiter: RateLimiter,
     /// Locks that serialize the writes to a key, selected by its hash.
-    turns: Vec<Mutex<()>>,
+    key_locks: Vec<Mutex<()>>,
 }
 
 /// Spaces entries evenly at a given rate.
 struct RateLimiter {
-    gap: Duration,
+    interval: Duration,
     next: Cell<Instant>,
 }
 
@@ -158,94 +158,98 @@ pub(super) async fn import(
     command: ImportCommand,
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
-    let (source, how) = match command {
-        ImportCommand::Dache(from) => (dache::open(&from).await?, from.how),
-        ImportCommand::Cachish(from) => (cachish::open(&from)?, from.how),
-        ImportCommand::Redis(from) => (redis::open(&from).await?, from.how),
-        ImportCommand::Jsonl(from) => (jsonl::open(&from)?, from.how),
+    let (source, options) = match command {
+        ImportCommand::Dache(from) => (dache::open(&from).await?, from.options),
+        ImportCommand::Cachish(from) => (cachish::open(&from)?, from.options),
+        ImportCommand::Redis(from) => (redis::open(&from).await?, from.options),
+        ImportCommand::Jsonl(from) => (jsonl::open(&from)?, from.options),
     };
     let import = Import {
         client,
-        pace: RateLimiter::new(how.rate),
-        turns: (0..TURNS).map(|_| Mutex::default()).collect(),
-        how,
+        limiter: RateLimiter::new(options.rate),
+        key_locks: (0..KEY_LOCKS).map(|_| Mutex::default()).collect(),
+        options,
     };
-    let mut tally = ImportReport::new(import.how.dry_run, source.time_zone);
+    let mut report = ImportReport::new(import.options.dry_run, source.time_zone);
     let bar = bar("importing", source.rows_total);
-    let imported = import.all(source.rows, &mut tally, &bar).await;
+    let imported = import.import_rows(source.rows, &mut report, &bar).await;
     bar.finish_and_clear();
     if let Err(failure) = imported {
         if !output.is_json() {
-            say(&format!(
+            print_stderr(&format!(
                 "{}; run the import again to resume",
-                tally.sentence()
+                report.summary()
             ));
         }
         return Err(failure);
     }
-    tally.print(output)?;
-    Ok(Outcome::degraded_unless(tally.is_whole()))
+    report.print(output)?;
+    Ok(Outcome::degraded_unless(report.is_complete()))
 }
 
 impl Import<'_> {
-    async fn all(
+    async fn import_rows(
         &self,
         rows: BoxStream<'static, Result<Row, Failure>>,
-        tally: &mut ImportReport,
+        report: &mut ImportReport,
         bar: &ProgressBar,
     ) -> Result<(), Failure> {
-        let room = Arc::new(Semaphore::new(BYTES_IN_FLIGHT));
+        let capacity = Arc::new(Semaphore::new(BYTES_IN_FLIGHT));
         // Reserves buffer space for each row before the next one is read.
         let admitted = rows.and_then(|row| {
             let size = row.value_bytes().min(BYTES_IN_FLIGHT) as u32;
-            let room = room.clone().acquire_many_owned(size);
-            async move { Ok((row, room.await.expect("the semaphore is never closed"))) }
+            let capacity = capacity.clone().acquire_many_owned(size);
+            async move { Ok((row, capacity.await.expect("the semaphore is never closed"))) }
         });
-        let fates = admitted.map(|row| async {
-            let (row, _room) = row?;
-            self.one(row).await
+        let outcomes = admitted.map(|row| async {
+            let (row, _permit) = row?;
+            self.import_row(row).await
         });
-        let mut fates = pin!(fates.buffer_unordered(WRITES_IN_FLIGHT));
+        let mut outcomes = pin!(outcomes.buffer_unordered(WRITES_IN_FLIGHT));
         let mut expected = ExpectedKeys::default();
-        while let Some(fate) = fates.try_next().await? {
-            tally.read += 1;
+        while let Some(outcome) = outcomes.try_next().await? {
+            report.read += 1;
             bar.inc(1);
-            match fate {
+            match outcome {
                 RowOutcome::Written(entry) => {
-                    tally.written += 1;
+                    report.written += 1;
                     expected.add(&entry);
                 }
                 RowOutcome::Unchanged(entry) => {
-                    tally.unchanged += 1;
+                    report.unchanged += 1;
                     expected.add(&entry);
                 }
                 RowOutcome::Skipped(skipped) => {
                     self.skip(&skipped, bar)?;
-                    tally.skip(&skipped.why);
+                    report.skip(&skipped.why);
                 }
             }
         }
-        if !self.how.dry_run {
-            let bar = self::bar("checking", Some(tally.written + tally.unchanged));
-            tally.missing = expected.missing(self.client, now, &bar).await?;
+        if !self.options.dry_run {
+            let bar = self::bar("checking", Some(report.written + report.unchanged));
+            report.missing = expected.missing(self.client, now, &bar).await?;
             bar.finish_and_clear();
         }
         Ok(())
     }
 
-    async fn one(&self, row: Row) -> Result<RowOutcome, Failure> {
+    async fn import_row(&self, row: Row) -> Result<RowOutcome, Failure> {
         let mut entry = match row {
             Row::Entry(entry) => entry,
             Row::Skipped(skipped) => return Ok(RowOutcome::Skipped(skipped)),
         };
-        let prefix = self.how.prefix.as_encoded_bytes();
+        let prefix = self.options.prefix.as_encoded_bytes();
         entry.key.splice(..0, prefix.iter().copied());
         let skipped = |why| {
-            let name = shown(&entry.key);
+            let name = display_bytes(&entry.key);
             Ok(RowOutcome::Skipped(Skipped { name, why }))
         };
-        if entry.life.end().is_some_and(|end| end <= now()) {
-            self.end(&entry).await?;
+        if entry
+            .lifetimes
+            .expiry()
+            .is_some_and(|expiry| expiry <= now())
+        {
+            self.delete_expired(&entry).await?;
             return skipped(SkipReason::Expired);
         }
         match self.store(&entry).await {
@@ -262,11 +266,12 @@ impl Import<'_> {
 
     /// Deletes the copy of an expired entry that an earlier import stored with a later expiry or
     /// none.
-    async fn end(&self, entry: &Entry) -> Result<(), Error> {
+    async fn delete_expired(&self, entry: &Entry) -> Result<(), Error> {
         let found = self.client.inspect(&entry.key).await?;
-        let stored = found.entry.as_ref().filter(|_| is_there(&found));
-        let is_the_same = stored.is_some_and(|own| own.content_hash == content_hash(&entry.value));
-        if is_the_same && !self.how.dry_run && !self.how.if_absent {
+        let stored = found.entry.as_ref().filter(|_| has_value(&found));
+        let has_same_value =
+            stored.is_some_and(|stored| stored.content_hash == content_hash(&entry.value));
+        if has_same_value && !self.options.dry_run && !self.options.if_absent {
             self.client.delete(&entry.key).await?;
         }
         Ok(())
@@ -274,22 +279,22 @@ impl Import<'_> {
 
     async fn store(&self, entry: &Entry) -> Result<Stored, Error> {
         // If a key appears twice, the later entry must win.
-        let turn = content_hash(&entry.key) % self.turns.len() as u64;
-        let _turn = self.turns[turn as usize].lock().await;
+        let index = content_hash(&entry.key) % self.key_locks.len() as u64;
+        let _guard = self.key_locks[index as usize].lock().await;
         let found = self.client.inspect(&entry.key).await?;
-        if entry.is_in(&found) {
+        if entry.is_stored(&found) {
             return Ok(Stored::Unchanged);
         }
-        if is_newer(&found, entry) || self.how.if_absent && is_there(&found) {
+        if is_newer(&found, entry) || self.options.if_absent && has_value(&found) {
             return Ok(Stored::Present);
         }
-        if self.how.dry_run {
+        if self.options.dry_run {
             check_size(entry, found.policy.is_some())?;
             return Ok(Stored::Written);
         }
-        self.pace.turn().await;
+        self.limiter.acquire().await;
         let set = entry.set(self.client, &found);
-        if self.how.if_absent {
+        if self.options.if_absent {
             match set.if_absent().await {
                 Err(Error::Conflict { .. }) => return Ok(Stored::Present),
                 stored => stored?,
@@ -303,15 +308,15 @@ impl Import<'_> {
     /// Reports a skipped entry if it needs attention. With `--strict`, a lost entry is an error.
     fn skip(&self, skipped: &Skipped, bar: &ProgressBar) -> Result<(), Failure> {
         let Skipped { name, why } = skipped;
-        if self.how.strict && why.is_loss() {
+        if self.options.strict && why.is_loss() {
             return Err(Failure::Source {
                 from: name.clone(),
                 why: why.to_string(),
                 code: crate::Code::InvalidArgument,
             });
         }
-        if self.how.verbose || why.is_to_be_seen() {
-            bar.suspend(|| say(&safe(&format!("skipped {name}: {why}"))));
+        if self.options.verbose || why.needs_attention() {
+            bar.suspend(|| print_stderr(&safe(&format!("skipped {name}: {why}"))));
         }
         Ok(())
     }
@@ -339,16 +344,16 @@ impl SkipReason {
             Self::Present => "present",
             Self::Absent => "absent",
             Self::Orphaned => "orphaned",
-            Self::OfType(name) => name,
+            Self::UnsupportedType(name) => name,
             Self::Refused(_) => "refused",
         }
     }
 
     fn is_loss(&self) -> bool {
-        matches!(self, Self::OfType(_) | Self::Refused(_))
+        matches!(self, Self::UnsupportedType(_) | Self::Refused(_))
     }
 
-    fn is_to_be_seen(&self) -> bool {
+    fn needs_attention(&self) -> bool {
         matches!(self, Self::Orphaned | Self::Refused(_))
     }
 }
@@ -360,7 +365,9 @@ impl fmt::Display for SkipReason {
             Self::Present => f.write_str("the key already has a value"),
             Self::Absent => f.write_str("cachish has no value for this item"),
             Self::Orphaned => f.write_str("the file belongs to no configured item"),
-            Self::OfType(name) => write!(f, "its type is {name}; only strings are imported"),
+            Self::UnsupportedType(name) => {
+                write!(f, "its type is {name}; only strings are imported")
+            }
             Self::Refused(why) => f.write_str(why),
         }
     }
@@ -369,15 +376,15 @@ impl fmt::Display for SkipReason {
 impl RateLimiter {
     fn new(per_second: Option<u32>) -> Self {
         Self {
-            gap: per_second.map_or(Duration::ZERO, |rate| Duration::from_secs(1) / rate),
+            interval: per_second.map_or(Duration::ZERO, |rate| Duration::from_secs(1) / rate),
             next: Cell::new(deadline::now()),
         }
     }
 
-    async fn turn(&self) {
-        let turn = self.next.get().max(deadline::now());
-        self.next.set(turn + self.gap);
-        tokio::time::sleep_until(turn).await;
+    async fn acquire(&self) {
+        let due = self.next.get().max(deadline::now());
+        self.next.set(due + self.interval);
+        tokio::time::sleep_until(due).await;
     }
 }
 
@@ -395,16 +402,16 @@ impl fmt::Debug for Url {
 
 /// Checks the value's size as a node would. Only keys with a policy may exceed the default limit.
 fn check_size(entry: &Entry, has_policy: bool) -> Result<(), Error> {
-    let most = if has_policy {
+    let limit = if has_policy {
         VALUE_BYTES_MAX
     } else {
         VALUE_BYTES_DEFAULT
     };
     let size = entry.value.len();
-    if size <= most {
+    if size <= limit {
         return Ok(());
     }
-    let message = format!("value: it has {size} bytes, more than {most}");
+    let message = format!("value: it has {size} bytes, more than {limit}");
     Err(Error::too_large(Some("value"), &message, true))
 }
 
@@ -415,7 +422,7 @@ fn rate(text: &str) -> Result<u32, String> {
 }
 
 /// Creates a progress bar, which is drawn on stderr if that is a terminal.
-fn bar(what: &'static str, total: Option<u64>) -> ProgressBar {
+fn bar(label: &'static str, total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
         Some(total) => (
             ProgressBar::new(total),
@@ -424,7 +431,7 @@ fn bar(what: &'static str, total: Option<u64>) -> ProgressBar {
         None => (ProgressBar::no_length(), "{msg} {human_pos}"),
     };
     let style = ProgressStyle::with_template(template).expect("the template is well formed");
-    bar.with_style(style).with_message(what)
+    bar.with_style(style).with_message(label)
 }
 
 #[expect(
@@ -440,7 +447,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_so_many_a_second() {
+    fn rate_is_a_count_per_second() {
         assert_eq!(rate("500/s"), Ok(500));
         for bad in ["", "500", "0/s", "-1/s", "1/min", "fast"] {
             assert!(rate(bad).is_err(), "{bad}");
@@ -448,18 +455,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn writes_are_spread_over_the_second() {
+    async fn rate_limiter_spaces_writes() {
         let began = deadline::now();
-        let pace = RateLimiter::new(Some(1_000));
+        let limiter = RateLimiter::new(Some(1_000));
         for _ in 0..51 {
-            pace.turn().await;
+            limiter.acquire().await;
         }
         let took = began.elapsed();
         assert!(took >= Duration::from_millis(50), "{took:?}");
     }
 
     #[test]
-    fn what_may_hold_a_password_is_not_shown() {
+    fn url_is_redacted_in_debug_output() {
         let url = Url::from("postgres://u:secret@h/d");
         assert_eq!(format!("{url:?}"), "Url");
     }

@@ -12,10 +12,10 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_proto::limits::VALUE_BYTES_MAX;
 
 use super::{
-    Entry, Failure, ImportArguments, Row, SILENCE_MAX, SkipReason, Source, Url, entry::Lifetimes,
-    now, shown,
+    Entry, Failure, ImportArguments, Row, SOURCE_TIMEOUT, SkipReason, Source, Url, display_bytes,
+    entry::Lifetimes, now,
 };
-use crate::{Code, cli::failure::say};
+use crate::{Code, cli::failure::print_stderr};
 
 const PASSWORD: &str = "REDISCLI_AUTH";
 /// The COUNT of each SCAN, which blocks other Redis clients while it runs.
@@ -31,7 +31,7 @@ pub(in crate::cli) struct RedisArguments {
     #[arg(long, value_name = "PATTERN")]
     r#match: Option<OsString>,
     #[command(flatten)]
-    pub(super) how: ImportArguments,
+    pub(super) options: ImportArguments,
 }
 
 pub(super) async fn open(arguments: &RedisArguments) -> Result<Source, Failure> {
@@ -43,7 +43,7 @@ pub(super) async fn open(arguments: &RedisArguments) -> Result<Source, Failure> 
             cmd("DBSIZE")
                 .query_async(&mut redis)
                 .await
-                .map_err(failed)?,
+                .map_err(redis_failure)?,
         ),
         Some(_) => None,
     };
@@ -60,7 +60,7 @@ pub(super) async fn open(arguments: &RedisArguments) -> Result<Source, Failure> 
                 scan.arg("MATCH").arg(pattern);
             }
             let (next, keys): (u64, Vec<Vec<u8>>) =
-                scan.query_async(&mut redis).await.map_err(failed)?;
+                scan.query_async(&mut redis).await.map_err(redis_failure)?;
             let keys = stream::iter(keys.into_iter().map(Ok::<_, Failure>));
             Ok::<_, Failure>(Some((keys, Some(next).filter(|&next| next != 0))))
         }
@@ -90,7 +90,7 @@ async fn check_mode(redis: &mut MultiplexedConnection) -> Result<(), Failure> {
             let message = "this is a Redis Sentinel, which holds no keys; import from the master that `SENTINEL MASTERS` lists";
             return Err(Failure::usage("url", message));
         }
-        Some("cluster") => say(
+        Some("cluster") => print_stderr(
             "warning: this is one node of a Redis Cluster, and only its own keys are imported; \
              repeat the import for every master that `CLUSTER NODES` lists",
         ),
@@ -104,12 +104,17 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
         .arg(&key)
         .query_async(&mut redis)
         .await
-        .map_err(failed)?;
+        .map_err(redis_failure)?;
     match kind.as_str() {
         "string" => {}
         // The key expired after the scan.
-        "none" => return Ok(Row::skipped(shown(&key), SkipReason::Expired)),
-        _ => return Ok(Row::skipped(shown(&key), SkipReason::OfType(kind))),
+        "none" => return Ok(Row::skipped(display_bytes(&key), SkipReason::Expired)),
+        _ => {
+            return Ok(Row::skipped(
+                display_bytes(&key),
+                SkipReason::UnsupportedType(kind),
+            ));
+        }
     }
     // Reads the TTL and the value atomically, and at most one byte more than the largest value.
     let (ttl_ms, value): (i64, Vec<u8>) = pipe()
@@ -122,9 +127,9 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
         .arg(VALUE_BYTES_MAX)
         .query_async(&mut redis)
         .await
-        .map_err(failed)?;
-    let ends_at = match ttl_ms {
-        -2 => return Ok(Row::skipped(shown(&key), SkipReason::Expired)),
+        .map_err(redis_failure)?;
+    let expires_at = match ttl_ms {
+        -2 => return Ok(Row::skipped(display_bytes(&key), SkipReason::Expired)),
         // An instant keeps the expiry correct if the write is delayed.
         0.. => now().checked_add(Duration::from_millis(ttl_ms.unsigned_abs())),
         _ => None,
@@ -132,7 +137,7 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
     Ok(Row::Entry(Entry {
         key,
         value: value.into(),
-        life: Lifetimes::until(ends_at).relative(),
+        lifetimes: Lifetimes::until(expires_at).relative(),
         ..Entry::default()
     }))
 }
@@ -149,15 +154,15 @@ async fn connect(url: &Url) -> Result<MultiplexedConnection, Failure> {
     {
         info = info.set_redis_settings(settings.set_password(password));
     }
-    let patience = AsyncConnectionConfig::new()
-        .set_connection_timeout(Some(SILENCE_MAX))
-        .set_response_timeout(Some(SILENCE_MAX));
+    let timeouts = AsyncConnectionConfig::new()
+        .set_connection_timeout(Some(SOURCE_TIMEOUT))
+        .set_response_timeout(Some(SOURCE_TIMEOUT));
     let client = ::redis::Client::open(info).map_err(invalid)?;
-    let connected = client.get_multiplexed_async_connection_with_config(&patience);
-    connected.await.map_err(failed)
+    let connected = client.get_multiplexed_async_connection_with_config(&timeouts);
+    connected.await.map_err(redis_failure)
 }
 
-fn failed(error: RedisError) -> Failure {
+fn redis_failure(error: RedisError) -> Failure {
     let code = match (error.kind(), error.code()) {
         (ErrorKind::AuthenticationFailed, _) | (_, Some("NOAUTH" | "WRONGPASS" | "NOPERM")) => {
             Code::Unauthenticated

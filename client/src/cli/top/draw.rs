@@ -18,7 +18,7 @@ const KEYS: &str = "q quit  ? help  tab table  \u{2190}\u{2192} column  \u{2191}
 /// The number of lines for problems. `holdfast check` lists all of them.
 const PROBLEMS_MAX: usize = 5;
 /// The minimum height of a table: a header, two rows, the "more" line and an empty line.
-const LEAST: usize = 5;
+const HEIGHT_MIN: usize = 5;
 /// The minimum width at which a name is still recognizable.
 const NAME_WIDTH: u16 = 10;
 const HELP: &str = "\
@@ -54,9 +54,9 @@ pub(super) fn draw(screen: &Screen, now: Instant, frame: &mut Frame<'_>) {
 
 fn headline(screen: &Screen, now: Instant) -> Line<'_> {
     let age = screen
-        .seen_at
+        .updated_at
         .map(|at| now.saturating_duration_since(at).as_secs());
-    match (&screen.trouble, age) {
+    match (&screen.status_error, age) {
         (None, None) => Line::from("connecting ..."),
         (None, Some(_)) => Line::from(screen.headline.as_str()).bold(),
         (Some(why), None) => Line::from(why.as_str()).red(),
@@ -72,9 +72,9 @@ fn draw_tables(screen: &Screen, mut rows: Rows, frame: &mut Frame<'_>) {
     let tables = screen.tables.iter().enumerate();
     let tables: Vec<(usize, &Table)> = tables.filter(|(_, table)| !table.rows.is_empty()).collect();
     // A table has its header above, and an empty line below.
-    let of_tables = tables.iter().map(|(_, table)| table.rows.len() + 2);
+    let table_heights = tables.iter().map(|(_, table)| table.rows.len() + 2);
     let wanted: Vec<usize> = std::iter::once(problems.len().min(PROBLEMS_MAX))
-        .chain(of_tables)
+        .chain(table_heights)
         .collect();
     let focus = tables.iter().position(|&(index, _)| index == screen.focus);
     let heights = heights(rows.0.height.into(), &wanted, focus.map_or(0, |at| at + 1));
@@ -104,7 +104,7 @@ fn draw_table(table: &Table, has_focus: bool, area: Rect, frame: &mut Frame<'_>)
     let columns = fitting(table.columns, area.width);
     let rows = table.rows.iter().take(shown_rows).map(|row| {
         let cells = row.iter().zip(columns);
-        Row::new(cells.map(|(cell, column)| shown(cell, column)))
+        Row::new(cells.map(|(cell, column)| cell_text(cell, column)))
     });
     let header = columns.iter().enumerate().map(|(index, column)| {
         let name = Line::from(column.name).alignment(alignment(column));
@@ -142,7 +142,7 @@ fn fitting(columns: &[Column], width: u16) -> &[Column] {
     &columns[..fits.count().max(1)]
 }
 
-fn shown<'c>(cell: &'c Cell, column: &Column) -> Text<'c> {
+fn cell_text<'c>(cell: &'c Cell, column: &Column) -> Text<'c> {
     let text = Text::from(cell.text.as_str()).alignment(alignment(column));
     if cell.is_bad { text.red() } else { text }
 }
@@ -164,8 +164,11 @@ fn problems(screen: &Screen) -> Vec<Line<'_>> {
             Severity::Ok | Severity::Warning => line.yellow(),
         }
     });
-    let unread = screen.unread.iter().map(|why| Line::from(why.as_str()));
-    findings.chain(unread).collect()
+    let metrics_errors = screen
+        .metrics_errors
+        .iter()
+        .map(|why| Line::from(why.as_str()));
+    findings.chain(metrics_errors).collect()
 }
 
 /// Divides the height among the sections. The focused one gets up to a third first, then each other
@@ -173,13 +176,13 @@ fn problems(screen: &Screen) -> Vec<Line<'_>> {
 fn heights(space: usize, wanted: &[usize], focus: usize) -> Vec<usize> {
     let mut heights = vec![0; wanted.len()];
     let mut left = space;
-    heights[focus] = wanted[focus].min(left).min(LEAST.max(space / 3));
+    heights[focus] = wanted[focus].min(left).min(HEIGHT_MIN.max(space / 3));
     left -= heights[focus];
     for (height, &wanted) in heights.iter_mut().zip(wanted) {
-        let least = wanted.min(LEAST);
-        if *height == 0 && least <= left {
-            *height = least;
-            left -= least;
+        let minimum = wanted.min(HEIGHT_MIN);
+        if *height == 0 && minimum <= left {
+            *height = minimum;
+            left -= minimum;
         }
     }
     let missing = heights.iter().zip(wanted);
@@ -195,11 +198,11 @@ fn heights(space: usize, wanted: &[usize], focus: usize) -> Vec<usize> {
 /// Divides `space` by max-min fairness: small demands are met, and the others share the rest
 /// equally.
 fn shares(space: usize, wanted: &[usize]) -> Vec<usize> {
-    let mut by_want: Vec<usize> = (0..wanted.len()).collect();
-    by_want.sort_by_key(|&index| wanted[index]);
+    let mut by_demand: Vec<usize> = (0..wanted.len()).collect();
+    by_demand.sort_by_key(|&index| wanted[index]);
     let mut shares = vec![0; wanted.len()];
     let mut left = space;
-    for (given, &index) in by_want.iter().enumerate() {
+    for (given, &index) in by_demand.iter().enumerate() {
         shares[index] = wanted[index].min(left / (wanted.len() - given));
         left -= shares[index];
     }
@@ -256,7 +259,7 @@ mod tests {
     }
 
     /// Returns a screen with one of three voters unresponsive and one of two upstreams paused.
-    fn troubled(at: Instant) -> Screen {
+    fn degraded(at: Instant) -> Screen {
         let mut screen = Screen::new();
         for second in 0..2 {
             let mut status = status();
@@ -267,10 +270,10 @@ mod tests {
             lost.problems = vec!["it does not answer".to_owned()];
             let mut paused = upstream("orders");
             paused.paused = true;
-            screen.take(Sample {
+            screen.update(Sample {
                 began: at + Duration::from_secs(second),
                 cluster: Ok((status, vec![upstream("profiles"), paused])),
-                answers: vec![(
+                counters: vec![(
                     "127.0.0.1:7402".to_owned(),
                     Ok(NodeCounters {
                         requests: 1_200.0 * second as f64,
@@ -286,9 +289,9 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_fits_on_80_by_24() {
+    fn cluster_fits_in_80_by_24() {
         let at = now();
-        let lines = drawn(&troubled(at), at, 80, 24);
+        let lines = drawn(&degraded(at), at, 80, 24);
         let expected = [
             "cluster 22072abb  leader a  2 of 3 nodes healthy",
             "",
@@ -319,9 +322,9 @@ mod tests {
     }
 
     #[test]
-    fn no_size_is_too_small_and_what_does_not_fit_is_counted() {
+    fn small_terminal_shows_the_sections_that_fit() {
         let at = now();
-        let mut screen = troubled(at);
+        let mut screen = degraded(at);
         for (width, height) in [(1, 1), (10, 2), (20, 3), (79, 9), (200, 60)] {
             drawn(&screen, at, width, height);
         }
@@ -354,23 +357,23 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_answer_is_said_with_the_age_of_what_is_shown() {
+    fn headline_shows_error_and_data_age() {
         let at = now();
         let refused = || crate::Error::connect("a:1", "refused", false);
         let failed = || Sample {
             began: at,
             cluster: Err(refused()),
-            answers: Vec::new(),
+            counters: Vec::new(),
         };
         let mut screen = Screen::new();
         assert_eq!(drawn(&screen, at, 80, 24)[0], "connecting ...");
-        screen.take(failed());
+        screen.update(failed());
         assert_eq!(
             drawn(&screen, at, 80, 24)[0],
             "cannot connect to a:1: refused"
         );
-        let mut screen = troubled(at);
-        screen.take(failed());
+        let mut screen = degraded(at);
+        screen.update(failed());
         let later = at + Duration::from_secs(8);
         assert_eq!(
             drawn(&screen, later, 80, 24)[0],
@@ -379,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn space_goes_to_who_needs_it() {
+    fn height_is_shared_fairly() {
         assert_eq!(shares(20, &[5, 3, 4]), [5, 3, 4]);
         assert_eq!(shares(20, &[100, 3, 100]), [8, 3, 9]);
         assert_eq!(shares(0, &[1, 2]), [0, 0]);

@@ -44,12 +44,12 @@ pub(super) struct NodeCounters {
 }
 
 /// Parses `host:port` or a URL. The path defaults to `/metrics`.
-pub(in crate::cli) fn page(written: &str) -> Result<Uri, String> {
+pub(in crate::cli) fn page(text: &str) -> Result<Uri, String> {
     let invalid = || "expected host:port or http://host:port".to_owned();
-    if written.starts_with("https://") {
+    if text.starts_with("https://") {
         return Err("metrics can be read only over plain HTTP".to_owned());
     }
-    let url = written.strip_prefix("http://").unwrap_or(written);
+    let url = text.strip_prefix("http://").unwrap_or(text);
     let (authority, path) = match url.split_once('/') {
         Some((authority, path)) if !path.is_empty() => (authority, format!("/{path}")),
         Some((authority, _)) => (authority, PATH.to_owned()),
@@ -76,45 +76,47 @@ impl Metrics {
     pub(super) async fn read(&self) -> Vec<(String, Result<NodeCounters, String>)> {
         let read = self.pages.iter().map(|page| async move {
             let address = page.authority().map(ToString::to_string);
-            let counted = tokio::time::timeout(TIMEOUT, self.read_page(page)).await;
-            let counted = counted.unwrap_or_else(|_| Err("timed out".to_owned()));
-            (address.unwrap_or_default(), counted)
+            let counters = tokio::time::timeout(TIMEOUT, self.read_page(page)).await;
+            let counters = counters.unwrap_or_else(|_| Err("timed out".to_owned()));
+            (address.unwrap_or_default(), counters)
         });
         join_all(read).await
     }
 
     async fn read_page(&self, page: &Uri) -> Result<NodeCounters, String> {
-        let answer = self.client.get(page.clone()).await;
-        let answer = answer.map_err(|error| last_cause(&error))?;
-        if !answer.status().is_success() {
-            return Err(format!("status {}", answer.status().as_u16()));
+        let response = self.client.get(page.clone()).await;
+        let response = response.map_err(|error| last_cause(&error))?;
+        if !response.status().is_success() {
+            return Err(format!("status {}", response.status().as_u16()));
         }
-        let body = Limited::new(answer.into_body(), PAGE_BYTES_MAX);
+        let body = Limited::new(response.into_body(), PAGE_BYTES_MAX);
         let body = body.collect().await.map_err(|error| error.to_string())?;
-        Ok(NodeCounters::on(&String::from_utf8_lossy(&body.to_bytes())))
+        Ok(NodeCounters::from_page(&String::from_utf8_lossy(
+            &body.to_bytes(),
+        )))
     }
 }
 
 impl NodeCounters {
     /// Parses a page in the Prometheus text format.
-    fn on(page: &str) -> Self {
-        let mut counted = Self::default();
+    fn from_page(page: &str) -> Self {
+        let mut counters = Self::default();
         for line in page.lines() {
             if let Some((labels, value)) = sample(line, "holdfast_requests_total") {
-                counted.count(labels, value);
+                counters.count(labels, value);
             } else if let Some((_, value)) = sample(line, "holdfast_refresh_overdue") {
-                counted.overdue += value;
+                counters.overdue += value;
             } else if let Some((_, value)) = sample(line, "holdfast_evicted_entries_total") {
-                counted.evicted += value;
+                counters.evicted += value;
             }
         }
-        counted
+        counters
     }
 
     fn count(&mut self, labels: &str, value: f64) {
-        let is = |label: &str| labels.split(',').any(|pair| pair == label);
+        let has_label = |label: &str| labels.split(',').any(|pair| pair == label);
         // Probes do not count as client requests.
-        if is(r#"method="health""#) || is(r#"method="reflection""#) {
+        if has_label(r#"method="health""#) || has_label(r#"method="reflection""#) {
             return;
         }
         self.requests += value;
@@ -125,7 +127,7 @@ impl NodeCounters {
             (r#"state="STALE_ON_ERROR""#, &mut self.stale_on_error),
             (r#"state="MISS""#, &mut self.miss),
         ] {
-            if is(label) {
+            if has_label(label) {
                 *count += value;
             }
         }
@@ -165,8 +167,8 @@ holdfast_evicted_entries_total{policy="{a} 1/*",reason="policy"} 7
 "#;
 
     #[test]
-    fn a_page_says_how_a_node_answers() {
-        let counted = NodeCounters {
+    fn counters_are_parsed_from_a_page() {
+        let counters = NodeCounters {
             requests: 112.0,
             failed: 2.0,
             fresh: 90.0,
@@ -176,18 +178,18 @@ holdfast_evicted_entries_total{policy="{a} 1/*",reason="policy"} 7
             overdue: 9.0,
             evicted: 27.0,
         };
-        assert_eq!(NodeCounters::on(PAGE), counted);
-        assert_eq!(NodeCounters::on("<html>"), NodeCounters::default());
+        assert_eq!(NodeCounters::from_page(PAGE), counters);
+        assert_eq!(NodeCounters::from_page("<html>"), NodeCounters::default());
     }
 
     #[test]
-    fn an_admin_address_is_enough_of_a_url() {
-        for (written, url) in [
+    fn address_gets_default_scheme_and_path() {
+        for (text, url) in [
             ("a:7402", "http://a:7402/metrics"),
             ("http://a:7402/", "http://a:7402/metrics"),
             ("http://a:80/nodes/a", "http://a:80/nodes/a"),
         ] {
-            assert_eq!(page(written).map(|page| page.to_string()), Ok(url.into()));
+            assert_eq!(page(text).map(|page| page.to_string()), Ok(url.into()));
         }
         for bad in ["", "a", "https://a:7402", "http://", "a b:1"] {
             assert!(page(bad).is_err(), "{bad}");
@@ -195,7 +197,7 @@ holdfast_evicted_entries_total{policy="{a} 1/*",reason="policy"} 7
     }
 
     #[tokio::test]
-    async fn a_node_that_has_no_page_does_not_keep_the_others_from_theirs() {
+    async fn unreachable_node_does_not_affect_the_others() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
@@ -209,7 +211,7 @@ holdfast_evicted_entries_total{policy="{a} 1/*",reason="policy"} 7
         });
         let pages = [&address, "127.0.0.1:1"].map(|address| page(address).unwrap());
         let read = Metrics::new(pages.to_vec()).read().await;
-        assert_eq!(read[0], (address, Ok(NodeCounters::on(PAGE))));
+        assert_eq!(read[0], (address, Ok(NodeCounters::from_page(PAGE))));
         assert!(read[1].1.is_err(), "{read:?}");
     }
 }

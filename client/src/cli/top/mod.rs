@@ -31,7 +31,7 @@ use self::{
 use super::{Outcome, check, failure::Failure};
 use crate::{Client, Error, transport::deadline::now};
 
-const EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(super) struct TopArguments {
@@ -51,7 +51,7 @@ struct Sources<'c> {
 struct Sample {
     began: Instant,
     cluster: Result<(v1::StatusResponse, Vec<v1::Upstream>), Error>,
-    answers: Vec<(String, Result<NodeCounters, String>)>,
+    counters: Vec<(String, Result<NodeCounters, String>)>,
 }
 
 pub(super) async fn top(client: &Client, arguments: TopArguments) -> Result<Outcome, Failure> {
@@ -67,22 +67,22 @@ pub(super) async fn top(client: &Client, arguments: TopArguments) -> Result<Outc
         metrics: Metrics::new(arguments.metrics),
     };
     // `try_init` installs a panic hook that restores the terminal.
-    let ended = match ratatui::try_init() {
+    let result = match ratatui::try_init() {
         Ok(mut terminal) => watch(&sources, &mut terminal).await,
         Err(error) => Err(error),
     };
     let restored = ratatui::try_restore();
-    ended.and(restored)?;
+    result.and(restored)?;
     Ok(Outcome::Ok)
 }
 
 async fn watch(sources: &Sources<'_>, terminal: &mut DefaultTerminal) -> io::Result<()> {
     let mut screen = Screen::new();
     let mut events = EventStream::new();
-    let mut stopped = pin!(stopped());
+    let mut shutdown = pin!(shutdown_signal());
     let mut sampling = pin!(sources.sample(now()));
     // Redraws the age of the data while no node responds.
-    let mut ticks = tokio::time::interval(EVERY);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         terminal.draw(|frame| draw::draw(&screen, now(), frame))?;
@@ -96,11 +96,11 @@ async fn watch(sources: &Sources<'_>, terminal: &mut DefaultTerminal) -> io::Res
                 None => return Ok(()),
             },
             sample = &mut sampling => {
-                sampling.set(sources.sample(sample.began + EVERY));
-                screen.take(sample);
+                sampling.set(sources.sample(sample.began + POLL_INTERVAL));
+                screen.update(sample);
             }
             _ = ticks.tick() => {}
-            told = &mut stopped => return told,
+            result = &mut shutdown => return result,
         }
     }
 }
@@ -111,11 +111,11 @@ impl Sources<'_> {
         tokio::time::sleep_until(at).await;
         let began = now();
         let cluster = check::observe(self.client);
-        let (cluster, answers) = tokio::join!(cluster, self.metrics.read());
+        let (cluster, counters) = tokio::join!(cluster, self.metrics.read());
         Sample {
             began,
             cluster,
-            answers,
+            counters,
         }
     }
 }
@@ -123,19 +123,19 @@ impl Sources<'_> {
 /// Waits for a termination signal. In raw mode Ctrl-C is a key event, so SIGINT comes only from
 /// another process.
 #[cfg(unix)]
-async fn stopped() -> io::Result<()> {
+async fn shutdown_signal() -> io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
 
     let mut terminated = signal(SignalKind::terminate())?;
     let mut hung_up = signal(SignalKind::hangup())?;
     tokio::select! {
-        told = tokio::signal::ctrl_c() => told,
+        result = tokio::signal::ctrl_c() => result,
         _ = terminated.recv() => Ok(()),
         _ = hung_up.recv() => Ok(()),
     }
 }
 
 #[cfg(not(unix))]
-async fn stopped() -> io::Result<()> {
+async fn shutdown_signal() -> io::Result<()> {
     tokio::signal::ctrl_c().await
 }

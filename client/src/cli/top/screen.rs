@@ -28,13 +28,13 @@ pub(super) struct Screen {
     pub(super) headline: String,
     pub(super) findings: Vec<Finding>,
     /// Nodes whose metrics cannot be read, and why.
-    pub(super) unread: Vec<String>,
+    pub(super) metrics_errors: Vec<String>,
     /// The error of the last status request, if it failed.
-    pub(super) trouble: Option<String>,
+    pub(super) status_error: Option<String>,
     /// When the displayed status was requested.
-    pub(super) seen_at: Option<Instant>,
+    pub(super) updated_at: Option<Instant>,
     revisions: Rates,
-    counted: HashMap<String, (Instant, NodeCounters)>,
+    last_counters: HashMap<String, (Instant, NodeCounters)>,
 }
 
 pub(super) struct Table {
@@ -119,7 +119,7 @@ const UPSTREAMS: &[Column] = &[
     number("FAILED", 7),
     text("LAST FAILURE", 12),
 ];
-const ANSWERS: &[Column] = &[
+const REQUESTS: &[Column] = &[
     text("REQUESTS TO", 0),
     number("REQ/S", 7),
     number("FRESH", 6),
@@ -133,7 +133,7 @@ const ANSWERS: &[Column] = &[
 
 impl Screen {
     pub(super) fn new() -> Self {
-        let tables = [NODES, SHARDS, UPSTREAMS, ANSWERS].map(|columns| Table {
+        let tables = [NODES, SHARDS, UPSTREAMS, REQUESTS].map(|columns| Table {
             columns,
             rows: Vec::new(),
             order: (0, false),
@@ -144,34 +144,34 @@ impl Screen {
             shows_help: false,
             headline: String::new(),
             findings: Vec::new(),
-            unread: Vec::new(),
-            trouble: None,
-            seen_at: None,
+            metrics_errors: Vec::new(),
+            status_error: None,
+            updated_at: None,
             revisions: Rates::default(),
-            counted: HashMap::new(),
+            last_counters: HashMap::new(),
         }
     }
 
     /// Applies a sample. If the status request failed, the cluster's tables keep their rows.
-    pub(super) fn take(&mut self, sample: Sample) {
+    pub(super) fn update(&mut self, sample: Sample) {
         let Sample {
             began,
             cluster,
-            answers,
+            counters,
         } = sample;
-        self.unread.clear();
-        let answers = answers
+        self.metrics_errors.clear();
+        let rows = counters
             .into_iter()
-            .map(|(address, counted)| self.answers(address, counted, began))
+            .map(|(address, node_counters)| self.request_row(address, node_counters, began))
             .collect();
-        self.tables[3].fill(answers);
+        self.tables[3].fill(rows);
         match cluster {
             Ok((status, upstreams)) => {
-                self.take_cluster(status, upstreams, began);
-                self.seen_at = Some(began);
-                self.trouble = None;
+                self.update_cluster(status, upstreams, began);
+                self.updated_at = Some(began);
+                self.status_error = None;
             }
-            Err(error) => self.trouble = Some(safe(&error.to_string())),
+            Err(error) => self.status_error = Some(safe(&error.to_string())),
         }
     }
 
@@ -186,12 +186,12 @@ impl Screen {
             KeyCode::Esc if !self.shows_help => return KeyAction::Quit,
             KeyCode::Char('?' | 'h') => self.shows_help = !self.shows_help,
             _ if self.shows_help => self.shows_help = false,
-            KeyCode::Tab => self.turn_focus(1),
-            KeyCode::BackTab => self.turn_focus(self.tables.len() - 1),
-            KeyCode::Right => self.tables[self.focus].turn_order(1),
+            KeyCode::Tab => self.move_focus(1),
+            KeyCode::BackTab => self.move_focus(self.tables.len() - 1),
+            KeyCode::Right => self.tables[self.focus].move_sort_column(1),
             KeyCode::Left => {
                 let table = &mut self.tables[self.focus];
-                table.turn_order(table.columns.len() - 1);
+                table.move_sort_column(table.columns.len() - 1);
             }
             KeyCode::Up => self.tables[self.focus].order_by(false),
             KeyCode::Down => self.tables[self.focus].order_by(true),
@@ -201,7 +201,7 @@ impl Screen {
     }
 
     /// Moves the focus to the next table that has rows.
-    fn turn_focus(&mut self, by: usize) {
+    fn move_focus(&mut self, by: usize) {
         for _ in 0..self.tables.len() {
             self.focus = (self.focus + by) % self.tables.len();
             if !self.tables[self.focus].rows.is_empty() {
@@ -210,7 +210,7 @@ impl Screen {
         }
     }
 
-    fn take_cluster(
+    fn update_cluster(
         &mut self,
         status: v1::StatusResponse,
         upstreams: Vec<v1::Upstream>,
@@ -222,22 +222,22 @@ impl Screen {
         let status = ClusterStatus::from(status);
         let upstreams: Vec<Upstream> = upstreams.into_iter().map(Upstream::from).collect();
 
-        let well = status.nodes.iter().filter(|node| node.healthy).count();
+        let healthy = status.nodes.iter().filter(|node| node.healthy).count();
         let leader = status.leader.as_deref().map_or("none".to_owned(), safe);
         let cluster = status.cluster_id.get(..8).unwrap_or(&status.cluster_id);
         self.headline = format!(
-            "cluster {}  leader {leader}  {well} of {} nodes healthy",
+            "cluster {}  leader {leader}  {healthy} of {} nodes healthy",
             safe(cluster),
             status.nodes.len()
         );
 
-        let of_node = |node: &NodeStatus| format!("node {}", node.name);
-        let of_shard = |shard: &ShardStatus| format!("shard {}", shard.shard);
+        let node_key = |node: &NodeStatus| format!("node {}", node.name);
+        let shard_key = |shard: &ShardStatus| format!("shard {}", shard.shard);
         let nodes = status.nodes.iter();
         let shards = status.per_shard.iter();
         let revisions = nodes
-            .map(|node| (of_node(node), node.revision))
-            .chain(shards.map(|shard| (of_shard(shard), shard.revision)))
+            .map(|node| (node_key(node), node.revision))
+            .chain(shards.map(|shard| (shard_key(shard), shard.revision)))
             .collect();
         let before = std::mem::replace(
             &mut self.revisions,
@@ -246,52 +246,52 @@ impl Screen {
                 revisions,
             },
         );
-        let rate = |of: &str, revision| before.rate(of, revision, at);
+        let rate = |key: &str, revision| before.rate(key, revision, at);
         let nodes = status.nodes.iter();
-        let nodes = nodes.map(|node| node_row(node, rate(&of_node(node), node.revision)));
+        let nodes = nodes.map(|node| node_row(node, rate(&node_key(node), node.revision)));
         self.tables[0].fill(nodes.collect());
         let shards = status.per_shard.iter();
         let shards = shards.zip(healthy_voters).map(|(shard, healthy)| {
-            let per_second = rate(&of_shard(shard), shard.revision);
+            let per_second = rate(&shard_key(shard), shard.revision);
             shard_row(shard, healthy, per_second)
         });
         self.tables[1].fill(shards.collect());
         self.tables[2].fill(upstreams.iter().map(upstream_row).collect());
     }
 
-    fn answers(
+    fn request_row(
         &mut self,
         address: String,
-        counted: Result<NodeCounters, String>,
+        node_counters: Result<NodeCounters, String>,
         at: Instant,
     ) -> Vec<Cell> {
-        let now = match counted {
+        let now = match node_counters {
             Ok(now) => now,
             Err(why) => {
-                self.counted.remove(&address);
-                self.unread
+                self.last_counters.remove(&address);
+                self.metrics_errors
                     .push(safe(&format!("metrics of {address}: {why}")));
                 let mut row = vec![Cell::text(&address).bad_if(true)];
-                row.resize(ANSWERS.len(), Cell::rate(None));
+                row.resize(REQUESTS.len(), Cell::rate(None));
                 return row;
             }
         };
-        let before = self.counted.insert(address.clone(), (at, now));
-        let rate = |of: fn(&NodeCounters) -> f64| {
+        let before = self.last_counters.insert(address.clone(), (at, now));
+        let rate = |field: fn(&NodeCounters) -> f64| {
             let (then, before) = before.as_ref()?;
-            per_second(of(&now) - of(before), at.duration_since(*then))
+            per_second(field(&now) - field(before), at.duration_since(*then))
         };
-        let failed = rate(|counted| counted.failed);
+        let failed = rate(|node_counters| node_counters.failed);
         vec![
             Cell::text(&address),
-            Cell::rate(rate(|counted| counted.requests)),
-            Cell::rate(rate(|counted| counted.fresh)),
-            Cell::rate(rate(|counted| counted.stale)),
-            Cell::rate(rate(|counted| counted.stale_on_error)),
-            Cell::rate(rate(|counted| counted.miss)),
+            Cell::rate(rate(|node_counters| node_counters.requests)),
+            Cell::rate(rate(|node_counters| node_counters.fresh)),
+            Cell::rate(rate(|node_counters| node_counters.stale)),
+            Cell::rate(rate(|node_counters| node_counters.stale_on_error)),
+            Cell::rate(rate(|node_counters| node_counters.miss)),
             Cell::rate(failed).bad_if(failed.is_some_and(|failed| failed > 0.0)),
             Cell::count(now.overdue as u64),
-            Cell::rate(rate(|counted| counted.evicted)),
+            Cell::rate(rate(|node_counters| node_counters.evicted)),
         ]
     }
 }
@@ -303,27 +303,23 @@ impl Table {
     }
 
     /// Sorts by another column, descending if it is numeric.
-    fn turn_order(&mut self, by: usize) {
+    fn move_sort_column(&mut self, by: usize) {
         let column = (self.order.0 + by) % self.columns.len();
         self.order.0 = column;
         self.order_by(self.columns[column].is_number);
     }
 
-    fn order_by(&mut self, greatest_first: bool) {
-        self.order.1 = greatest_first;
+    fn order_by(&mut self, descending: bool) {
+        self.order.1 = descending;
         self.sort();
     }
 
     /// Sorts the rows, and breaks ties by the first column.
     fn sort(&mut self) {
-        let (column, greatest_first) = self.order;
+        let (column, descending) = self.order;
         self.rows.sort_by(|a, b| {
             let order = a[column].compare(&b[column]);
-            let order = if greatest_first {
-                order.reverse()
-            } else {
-                order
-            };
+            let order = if descending { order.reverse() } else { order };
             order.then_with(|| a[0].compare(&b[0]))
         });
     }
@@ -339,11 +335,11 @@ impl Cell {
     }
 
     fn count(number: u64) -> Self {
-        Self::of(number.to_string(), number as f64)
+        Self::numeric(number.to_string(), number as f64)
     }
 
     /// Creates a cell that shows `text` and sorts by `number`.
-    fn of(text: String, number: f64) -> Self {
+    fn numeric(text: String, number: f64) -> Self {
         Self {
             text,
             number: Some(number),
@@ -354,8 +350,8 @@ impl Cell {
     fn rate(per_second: Option<f64>) -> Self {
         match per_second {
             None => Self::text("-"),
-            Some(rate) if rate == 0.0 || rate >= 10.0 => Self::of(format!("{rate:.0}"), rate),
-            Some(rate) => Self::of(format!("{rate:.1}"), rate),
+            Some(rate) if rate == 0.0 || rate >= 10.0 => Self::numeric(format!("{rate:.0}"), rate),
+            Some(rate) => Self::numeric(format!("{rate:.1}"), rate),
         }
     }
 
@@ -374,15 +370,15 @@ impl Cell {
 }
 
 impl Rates {
-    fn rate(&self, of: &str, revision: u64, at: Instant) -> Option<f64> {
-        let grown = revision as f64 - *self.revisions.get(of)? as f64;
-        per_second(grown, at.duration_since(self.at?))
+    fn rate(&self, key: &str, revision: u64, at: Instant) -> Option<f64> {
+        let increase = revision as f64 - *self.revisions.get(key)? as f64;
+        per_second(increase, at.duration_since(self.at?))
     }
 }
 
 /// Returns the rate, or `None` if the counter was reset.
-fn per_second(grown: f64, within: Duration) -> Option<f64> {
-    (grown >= 0.0 && !within.is_zero()).then(|| grown / within.as_secs_f64())
+fn per_second(increase: f64, elapsed: Duration) -> Option<f64> {
+    (increase >= 0.0 && !elapsed.is_zero()).then(|| increase / elapsed.as_secs_f64())
 }
 
 fn node_row(node: &NodeStatus, per_second: Option<f64>) -> Vec<Cell> {
@@ -399,7 +395,7 @@ fn node_row(node: &NodeStatus, per_second: Option<f64>) -> Vec<Cell> {
     ]
 }
 
-fn shard_row(shard: &ShardStatus, well: usize, per_second: Option<f64>) -> Vec<Cell> {
+fn shard_row(shard: &ShardStatus, healthy: usize, per_second: Option<f64>) -> Vec<Cell> {
     let voters = shard.voters.len();
     let leader = shard.leader.as_deref().unwrap_or("none");
     vec![
@@ -408,13 +404,13 @@ fn shard_row(shard: &ShardStatus, well: usize, per_second: Option<f64>) -> Vec<C
         Cell::count(shard.term),
         Cell::count(shard.revision),
         Cell::rate(per_second),
-        Cell::of(format!("{well}/{voters}"), well as f64).bad_if(well < voters),
+        Cell::numeric(format!("{healthy}/{voters}"), healthy as f64).bad_if(healthy < voters),
         Cell::count(shard.learners.len() as u64),
     ]
 }
 
 fn upstream_row(upstream: &Upstream) -> Vec<Cell> {
-    let sum = |of: fn(&UpstreamAtNode) -> u64| upstream.nodes.iter().map(of).sum::<u64>();
+    let sum = |field: fn(&UpstreamAtNode) -> u64| upstream.nodes.iter().map(field).sum::<u64>();
     let (running, slots) = (sum(|at| at.calls_in_flight), sum(|at| at.max_concurrent));
     let (calls, failed) = (sum(|at| at.calls), sum(|at| at.calls_failed));
     let share = if calls == 0 {
@@ -436,11 +432,11 @@ fn upstream_row(upstream: &Upstream) -> Vec<Cell> {
     vec![
         Cell::text(&upstream.name),
         Cell::text(state).bad_if(is_bad),
-        Cell::of(format!("{running}/{slots}"), running as f64),
+        Cell::numeric(format!("{running}/{slots}"), running as f64),
         Cell::count(sum(|at| at.fetches_waiting)),
         Cell::count(sum(|at| at.requests_waiting)),
         Cell::rate(Some(calls as f64 / CALLS_SECONDS)),
-        Cell::of(format!("{share:.0}%"), share).bad_if(share >= 50.0),
+        Cell::numeric(format!("{share:.0}%"), share).bad_if(share >= 50.0),
         Cell::text(&last.unwrap_or_default()),
     ]
 }
@@ -470,7 +466,7 @@ mod tests {
         Sample {
             began,
             cluster: Ok((status, vec![upstream("profiles")])),
-            answers: Vec::new(),
+            counters: Vec::new(),
         }
     }
 
@@ -488,24 +484,24 @@ mod tests {
     }
 
     #[test]
-    fn rates_come_with_the_second_sample_and_not_of_what_began_anew() {
+    fn rate_needs_two_samples_without_a_reset() {
         let (mut screen, at) = (Screen::new(), now());
-        screen.take(sample(at, status()));
+        screen.update(sample(at, status()));
         assert_eq!(column(&screen.tables[0], "REV/S"), ["-", "-", "-"]);
         let mut later = status();
         node(&mut later, "a").revision = 100;
         node(&mut later, "b").revision = 43;
         node(&mut later, "c").revision = 0;
-        screen.take(sample(at + Duration::from_secs(2), later));
+        screen.update(sample(at + Duration::from_secs(2), later));
         assert_eq!(column(&screen.tables[0], "REV/S"), ["30", "1.5", "-"]);
     }
 
     #[test]
-    fn requests_are_counted_between_two_pages_of_a_node() {
+    fn request_rates_use_consecutive_samples() {
         let (mut screen, at) = (Screen::new(), now());
-        let mut take = |seconds, counted: Result<NodeCounters, String>| {
-            screen.take(Sample {
-                answers: vec![("a:7402".to_owned(), counted)],
+        let mut update = |seconds, node_counters: Result<NodeCounters, String>| {
+            screen.update(Sample {
+                counters: vec![("a:7402".to_owned(), node_counters)],
                 ..sample(at + Duration::from_secs(seconds), status())
             });
             column(&screen.tables[3], "FRESH")
@@ -516,21 +512,21 @@ mod tests {
                 ..NodeCounters::default()
             })
         };
-        assert_eq!(take(0, fresh(100.0)), ["-"]);
-        assert_eq!(take(1, fresh(350.0)), ["250"]);
-        assert_eq!(take(2, fresh(10.0)), ["-"], "the node restarted");
-        assert_eq!(take(3, fresh(15.0)), ["5.0"]);
-        assert_eq!(take(4, Err("refused".to_owned())), ["-"]);
-        assert_eq!(take(5, fresh(20.0)), ["-"]);
+        assert_eq!(update(0, fresh(100.0)), ["-"]);
+        assert_eq!(update(1, fresh(350.0)), ["250"]);
+        assert_eq!(update(2, fresh(10.0)), ["-"], "the node restarted");
+        assert_eq!(update(3, fresh(15.0)), ["5.0"]);
+        assert_eq!(update(4, Err("refused".to_owned())), ["-"]);
+        assert_eq!(update(5, fresh(20.0)), ["-"]);
     }
 
     #[test]
-    fn keys_choose_a_table_and_the_order_of_its_rows() {
+    fn keys_select_and_sort_tables() {
         let mut screen = Screen::new();
         let mut lagging = status();
         node(&mut lagging, "b").lag = 9;
         node(&mut lagging, "c").lag = 10;
-        screen.take(sample(now(), lagging));
+        screen.update(sample(now(), lagging));
         let names = |screen: &Screen| column(&screen.tables[0], "NODE").concat();
         assert_eq!(names(&screen), "abc");
         press(&mut screen, KeyCode::Left);
@@ -539,7 +535,7 @@ mod tests {
         press(&mut screen, KeyCode::Up);
         assert_eq!(names(&screen), "abc");
         press(&mut screen, KeyCode::Down);
-        screen.take(sample(now(), status()));
+        screen.update(sample(now(), status()));
         assert_eq!(names(&screen), "abc", "ties are ordered by name");
 
         press(&mut screen, KeyCode::Tab);
@@ -552,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn help_takes_one_key_to_go_and_ctrl_c_quits_from_everywhere() {
+    fn escape_closes_help_and_ctrl_c_quits() {
         let mut screen = Screen::new();
         press(&mut screen, KeyCode::Char('?'));
         assert!(screen.shows_help);
@@ -566,16 +562,16 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_stays_while_nobody_answers() {
+    fn failed_sample_keeps_the_last_tables() {
         let (mut screen, at) = (Screen::new(), now());
-        screen.take(sample(at, status()));
-        screen.take(Sample {
+        screen.update(sample(at, status()));
+        screen.update(Sample {
             began: at + Duration::from_secs(1),
             cluster: Err(crate::Error::connect("a:1", "refused", false)),
-            answers: Vec::new(),
+            counters: Vec::new(),
         });
-        assert_eq!(screen.seen_at, Some(at));
+        assert_eq!(screen.updated_at, Some(at));
         assert_eq!(screen.tables[0].rows.len(), 3);
-        assert!(screen.trouble.as_ref().unwrap().contains("refused"));
+        assert!(screen.status_error.as_ref().unwrap().contains("refused"));
     }
 }

@@ -19,14 +19,14 @@ pub(super) struct ExpectedKeys {
 
 impl ExpectedKeys {
     pub(super) fn add(&mut self, entry: &Entry) {
-        let end = entry.life.end().map_or(u64::MAX, millis);
-        self.keys.insert(content_hash(&entry.key), end);
+        let expiry = entry.lifetimes.expiry().map_or(u64::MAX, millis);
+        self.keys.insert(content_hash(&entry.key), expiry);
         match &mut self.prefix {
             None => self.prefix = Some(entry.key.clone()),
             Some(prefix) => {
-                let alike = prefix.iter().zip(&entry.key);
-                let alike = alike.take_while(|(one, other)| one == other).count();
-                prefix.truncate(alike);
+                let common = prefix.iter().zip(&entry.key);
+                let common = common.take_while(|(one, other)| one == other).count();
+                prefix.truncate(common);
             }
         }
     }
@@ -52,7 +52,7 @@ impl ExpectedKeys {
         }
         // Keys that have expired since the import are not missing.
         let now = millis(now());
-        Ok(self.keys.values().filter(|&&end| end > now).count() as u64)
+        Ok(self.keys.values().filter(|&&expiry| expiry > now).count() as u64)
     }
 }
 
@@ -69,7 +69,7 @@ mod tests {
     use crate::test_support::{Node, client, token};
 
     #[tokio::test]
-    async fn what_the_cluster_does_not_show_is_missing_unless_it_has_ended() {
+    async fn absent_key_is_missing_unless_expired() {
         let node = Node::start([]).await;
         let entry = v1::ScanEntry {
             key: "a".into(),
@@ -84,10 +84,10 @@ mod tests {
         }]);
         let now = SystemTime::UNIX_EPOCH;
         let mut expected = ExpectedKeys::default();
-        for (key, end) in [("a", None), ("b", None), ("c", Some(now))] {
+        for (key, expiry) in [("a", None), ("b", None), ("c", Some(now))] {
             expected.add(&Entry {
                 key: key.into(),
-                life: Lifetimes::until(end),
+                lifetimes: Lifetimes::until(expiry),
                 ..Entry::default()
             });
         }
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_all_keys_begin_with_is_looked_through() {
+    fn scan_is_limited_to_the_common_prefix() {
         let mut expected = ExpectedKeys::default();
         for (key, prefix) in [("user/17", "user/17"), ("user/18", "user/1"), ("v", "")] {
             expected.add(&Entry {

@@ -23,7 +23,7 @@ pub(super) struct ImportReport {
     time_zone: Option<String>,
     /// Whether an entry of the source could not be imported.
     #[serde(skip)]
-    has_lost: bool,
+    has_losses: bool,
 }
 
 impl ImportReport {
@@ -37,44 +37,44 @@ impl ImportReport {
 
     pub(super) fn skip(&mut self, why: &SkipReason) {
         *self.skipped.entry(why.name().to_owned()).or_default() += 1;
-        self.has_lost |= why.is_loss();
+        self.has_losses |= why.is_loss();
     }
 
-    pub(super) fn is_whole(&self) -> bool {
-        !self.has_lost && self.missing == 0
+    pub(super) fn is_complete(&self) -> bool {
+        !self.has_losses && self.missing == 0
     }
 
     /// `1,234 read, 1,230 written, 4 skipped (3 expired, 1 list)`
-    pub(super) fn sentence(&self) -> String {
+    pub(super) fn summary(&self) -> String {
         let written = if self.dry_run {
             "to be written"
         } else {
             "written"
         };
-        let mut said = format!(
+        let mut text = format!(
             "{} read, {} {written}",
             HumanCount(self.read),
             HumanCount(self.written)
         );
         if self.unchanged > 0 {
-            said += &format!(", {} unchanged", HumanCount(self.unchanged));
+            text += &format!(", {} unchanged", HumanCount(self.unchanged));
         }
         let skipped: u64 = self.skipped.values().sum();
         if skipped > 0 {
-            let each = self.skipped.iter();
-            let each: Vec<String> = each
+            let reasons = self.skipped.iter();
+            let reasons: Vec<String> = reasons
                 .map(|(name, count)| format!("{} {}", HumanCount(*count), safe(name)))
                 .collect();
-            said += &format!(", {} skipped ({})", HumanCount(skipped), each.join(", "));
+            text += &format!(", {} skipped ({})", HumanCount(skipped), reasons.join(", "));
         }
-        said
+        text
     }
 
     pub(super) fn print(&self, output: &mut Output) -> io::Result<()> {
         match output.format {
             OutputFormat::Json | OutputFormat::Jsonl => return output.object(self),
             OutputFormat::Raw => return output.line(&self.written.to_string()),
-            OutputFormat::Table => output.line(&self.sentence())?,
+            OutputFormat::Table => output.line(&self.summary())?,
         }
         if let Some(zone) = &self.time_zone {
             output.line(&format!("times without a zone were read as {}", safe(zone)))?;

@@ -21,7 +21,7 @@ const ALERT: u8 = 21;
 const SETTINGS: u8 = 0;
 
 /// Adds advice to a connection failure if the client and a node disagree about TLS.
-pub(super) async fn explained(failure: Failure, endpoints: &[String], in_tls: bool) -> Failure {
+pub(super) async fn explain(failure: Failure, endpoints: &[String], uses_tls: bool) -> Failure {
     let error = match failure {
         Failure::Call(error) => error,
         other => return other,
@@ -32,7 +32,7 @@ pub(super) async fn explained(failure: Failure, endpoints: &[String], in_tls: bo
     for endpoint in endpoints {
         let address = endpoint.trim_start_matches("https://");
         let address = address.trim_start_matches("http://").trim_end_matches('/');
-        let advice = match (first_byte(address).await, in_tls) {
+        let advice = match (first_byte(address).await, uses_tls) {
             (Some(ALERT), false) => {
                 "uses TLS: pass its CA with --ca or HOLDFAST_CA, or use an https:// endpoint if the system trusts the CA"
             }
@@ -48,12 +48,12 @@ pub(super) async fn explained(failure: Failure, endpoints: &[String], in_tls: bo
 
 /// Returns the first byte of a node's response to plain HTTP/2.
 async fn first_byte(address: &str) -> Option<u8> {
-    let asked = async {
+    let exchange = async {
         let mut stream = TcpStream::connect(address).await.ok()?;
         stream.write_all(PREFACE).await.ok()?;
         stream.read_u8().await.ok()
     };
-    tokio::time::timeout(TIMEOUT, asked).await.ok().flatten()
+    tokio::time::timeout(TIMEOUT, exchange).await.ok().flatten()
 }
 
 #[cfg(test)]
@@ -64,27 +64,35 @@ mod tests {
     use crate::Error;
 
     /// Returns the error message for a node that sends `response`.
-    async fn said(answer: &'static [u8], in_tls: bool) -> String {
+    async fn message_for(response: &'static [u8], uses_tls: bool) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("https://{}", listener.local_addr().unwrap());
         tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
-            stream.write_all(answer).await.unwrap();
+            stream.write_all(response).await.unwrap();
             let _ = stream.read_to_end(&mut Vec::new()).await;
         });
         let failure = Error::connect("a:1", "it ended", false).into();
-        explained(failure, &[endpoint], in_tls).await.to_string()
+        explain(failure, &[endpoint], uses_tls).await.to_string()
     }
 
     #[tokio::test]
-    async fn who_speaks_otherwise_than_the_node_is_told_so() {
+    async fn tls_mismatch_adds_advice() {
         let alert: &[u8] = &[ALERT, 3, 3, 0, 2, 2, 10];
         let settings: &[u8] = &[SETTINGS, 0, 0, 4, 0, 0, 0, 0, 0];
-        assert!(said(alert, false).await.contains("uses TLS: pass its CA"));
-        assert!(said(settings, true).await.contains("does not use TLS"));
-        for (answer, in_tls) in [(alert, true), (settings, false), (b"SSH-2.0", false)] {
-            let said = said(answer, in_tls).await;
-            assert_eq!(said, "cannot connect to a:1: it ended");
+        assert!(
+            message_for(alert, false)
+                .await
+                .contains("uses TLS: pass its CA")
+        );
+        assert!(
+            message_for(settings, true)
+                .await
+                .contains("does not use TLS")
+        );
+        for (response, uses_tls) in [(alert, true), (settings, false), (b"SSH-2.0", false)] {
+            let message = message_for(response, uses_tls).await;
+            assert_eq!(message, "cannot connect to a:1: it ended");
         }
     }
 }
