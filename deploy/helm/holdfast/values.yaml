@@ -166,9 +166,10 @@ networkPolicy:
   enabled: true
   # Sources allowed to reach the ports that serve data, as in `from` of a NetworkPolicy. Default: all.
   clients: []
-  # Additional sources for the admin port, such as Prometheus, in the same form. The admin port is open to all pods only while
-  # both lists are empty.
-  monitoring: []
+  # Additional sources for the admin port, such as Prometheus, in the same form. While this is unset and other values ask
+  # for scraping, the admin port stays open to all; [] restricts it to `clients`. See docs/kubernetes.md.
+  #   monitoring: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
+
   # Sources outside this release that may reach the peer port, in the same form. Also applies with `externalAccess`.
   peers: []
 

@@ -248,6 +248,37 @@ fn restricting_clients_restricts_every_port() {
 }
 
 #[test]
+fn admin_port_stays_open_for_an_unlisted_scraper() {
+    let open_ports = |arguments: &[&str]| -> Vec<String> {
+        let clients = "--set=networkPolicy.clients[0].podSelector.matchLabels.app=web";
+        let rendered = Rendered::new("default", &[&[clients][..], arguments].concat());
+        let policy = rendered.of("NetworkPolicy").next().unwrap();
+        let rules = list(&policy["spec"]["ingress"]).iter();
+        rules
+            .filter(|rule| list(&rule["from"]).is_empty())
+            .map(|rule| text(&rule["ports"][0]["port"]).to_owned())
+            .collect()
+    };
+    assert!(open_ports(&[]).is_empty());
+    assert!(open_ports(&[r"--set-string=podAnnotations.prometheus\.io/scrape=false"]).is_empty());
+    for scraper in [
+        "--set=metrics.serviceMonitor.enabled=true",
+        "--set=extraObjects[0].kind=PodMonitor",
+        r"--set-string=podAnnotations.prometheus\.io/scrape=true",
+        r"--set-string=service.annotations.prometheus\.io/scrape=true",
+    ] {
+        assert_eq!(open_ports(&[scraper]), ["admin"], "{scraper}");
+        for monitoring in [
+            "--set=networkPolicy.monitoring[0].podSelector.matchLabels.app=prometheus",
+            "--set-json=networkPolicy.monitoring=[]",
+        ] {
+            let open = open_ports(&[scraper, monitoring]);
+            assert!(open.is_empty(), "{scraper} {monitoring}: {open:?}");
+        }
+    }
+}
+
+#[test]
 fn platform_values_reach_the_pods() {
     let rendered = Rendered::new("platform", &["--set=podSecurityContext.fsGroup=1000680000"]);
     let pods = pods(&rendered);

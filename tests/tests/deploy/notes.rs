@@ -89,3 +89,13 @@ fn install_notes_report_missing_secrets() {
         assert!(notes.contains(said), "{said}\n{notes}");
     }
 }
+
+#[test]
+fn restricting_clients_without_monitoring_warns() {
+    let server = ApiServer::start(Vec::new());
+    let clients = "--set=networkPolicy.clients[0].podSelector.matchLabels.app=web";
+    for (case, warning) in [("production", "!! ADMIN PORT"), ("default", "!! METRICS")] {
+        let printed = server.dry_run("install", &[&values(case), clients]);
+        assert!(printed.unwrap().contains(warning), "{case}");
+    }
+}

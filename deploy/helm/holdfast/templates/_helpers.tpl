@@ -62,6 +62,21 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- end }}
 
 {{- /*
+Non-empty if the values restrict clients and ask for scraping, but do not say where Prometheus runs. An empty
+`networkPolicy.monitoring` does say so: Prometheus is one of the clients, or another policy admits it.
+*/ -}}
+{{- define "holdfast.hasUnlistedScraper" -}}
+{{- $isScraped := .Values.metrics.serviceMonitor.enabled -}}
+{{- range .Values.extraObjects -}}
+{{-   if has .kind (list "ServiceMonitor" "PodMonitor" "ScrapeConfig") }}{{ $isScraped = true }}{{ end -}}
+{{- end -}}
+{{- range list .Values.podAnnotations .Values.service.annotations .Values.commonAnnotations -}}
+{{-   if eq "true" (get (. | default dict) "prometheus.io/scrape") }}{{ $isScraped = true }}{{ end -}}
+{{- end -}}
+{{- if and $isScraped .Values.networkPolicy.clients (not (kindIs "slice" .Values.networkPolicy.monitoring)) }}true{{ end -}}
+{{- end }}
+
+{{- /*
 The voters, then the learners of each region: a list of {name, component, role, region, zone, replicaCount} and the
 scheduling values, which a region inherits from the voters. Each becomes a StatefulSet, a Service and a budget.
 */ -}}

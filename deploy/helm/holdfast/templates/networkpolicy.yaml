@@ -38,9 +38,12 @@ spec:
       {{- end }}
     # Authenticated callers reach data here too, so restricting clients restricts this port. Kubelet probes need no rule.
     - ports: [{port: admin}]
-      {{- with concat (.Values.networkPolicy.clients | default list) (.Values.networkPolicy.monitoring | default list) }}
+      {{- $sources := concat (.Values.networkPolicy.clients | default list) (.Values.networkPolicy.monitoring | default list) }}
+      {{- if include "holdfast.hasUnlistedScraper" . }}
+      # Left open for Prometheus until networkPolicy.monitoring is set.
+      {{- else if $sources }}
       from:
-        {{- toYaml . | nindent 8 }}
+        {{- toYaml $sources | nindent 8 }}
         - podSelector:
             matchLabels:
               {{- include "holdfast.selector" $ | nindent 14 }}
