@@ -22,8 +22,9 @@ region: ""
 learners: []
 
 # Contents of holdfastd.yaml, such as upstreams, policies, auth and limits; see `holdfastd default-config`. Templates
-# such as "{{ .Release.Namespace }}" are expanded. The chart sets and rejects `listen`, `advertise`, `storage.engine`,
-# all of `node` except `zone`, and `cluster.expect` unless there are `peers`.
+# such as "{{ .Release.Namespace }}" are expanded, and a request body's escapes, such as {{key}, are kept.
+# The chart sets and rejects `listen`, `advertise`, `storage.engine`, all of `node` except `zone`, and `cluster.expect`
+# unless there are `peers`.
 # Changes to upstreams, policy_defaults, policies, secrets, tls, auth, limits, logging, drain, doors and failover are
 # reloaded about a minute after an upgrade. Any other change causes a rolling restart.
 config: {}

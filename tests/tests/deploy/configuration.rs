@@ -207,6 +207,23 @@ fn holdfastd_accepts_every_configuration() {
     }
 }
 
+#[test]
+fn body_escapes_survive_template_expansion() {
+    let escapes = "{{key} {{1} ${{secret:a} {{{key} {{key}} {key}";
+    for (body, expected) in [
+        (escapes, escapes),
+        ("{{key} {{ .Release.Namespace }} {{2}", "{{key} cache {{2}"),
+        (r#"{{ "{{" }}key} {{`{{key}`}}"#, "{{key} {{key}"),
+        (r#"{{ "}} {{key}" | upper }} {{1}}"#, "}} {{KEY} 1"),
+    ] {
+        let set = format!("--set-literal=config.upstreams.a.http.body={body}");
+        let rendered = Rendered::new("default", &[&set]);
+        let map = rendered.of("ConfigMap").next().unwrap();
+        let config: Value = serde_saphyr::from_str(text(&map["data"]["holdfastd.yaml"])).unwrap();
+        assert_eq!(config["upstreams"]["a"]["http"]["body"], expected);
+    }
+}
+
 /// Runs the configuration hook as its pod would, with the files in `missing` deleted.
 fn run_hook(arguments: &[&str], missing: &[&str]) -> Result<String, String> {
     let rendered = Rendered::new("production", arguments);

@@ -5,9 +5,21 @@ listens are variables of the pod (_pods.tpl), so that one file is right for all.
 
 {{- define "holdfast.config" -}}
 {{- $own := include "holdfast.ownConfig" . | fromYaml -}}
-{{- $given := tpl (toYaml .Values.config) . | fromYaml -}}
+{{- $given := tpl (include "holdfast.quoteBodyEscapes" (toYaml .Values.config)) . | fromYaml -}}
 {{- with $given.Error }}{{ fail (printf "config is not valid YAML after template expansion: %s" .) }}{{ end -}}
 {{- toYaml (mergeOverwrite $own $given) -}}
+{{- end }}
+
+{{- /*
+Quotes the escapes of request bodies, such as {{key} and ${{secret:name}, which `tpl` would take for actions. Actions are
+matched whole, so that an escape inside one of their strings is left alone. {{1}} is a valid action, and stays one.
+*/ -}}
+{{- define "holdfast.quoteBodyEscapes" -}}
+{{- $escape := `\{{2,}(key|[0-9]+|secret)(:[^{}\s]*)?\}` -}}
+{{- $action := `\{\{("(\\.|[^"\\])*"|\x60[^\x60]*\x60|.)*?\}\}` -}}
+{{- range regexFindAll (printf `(?s)\{\{[0-9]+\}\}|%s|%s|[^{]+|\{` $escape $action) . -1 -}}
+{{-   if regexMatch (printf "^%s$" $escape) . }}{{ printf "{{ %q }}" . }}{{ else }}{{ . }}{{ end -}}
+{{- end -}}
 {{- end }}
 
 {{- /*
