@@ -8,6 +8,8 @@ image:
 service:
   type: LoadBalancer
   redis: true
+  nodePort: 30400
+  redisNodePort: 30379
   annotations: {networking.gke.io/load-balancer-type: Internal}
 tolerations: [{key: dedicated, operator: Equal, value: cache, effect: NoSchedule}]
 affinity:

@@ -1,4 +1,4 @@
-# Five voters, with certificates and tokens from existing Secrets.
+# Five voters, with certificates and tokens from existing Secrets, an Ingress and a central Prometheus.
 replicaCount: 5
 tls:
   source: secrets
@@ -22,3 +22,17 @@ config:
         headers: {x-api-key: "${secret:orders_token}"}
   policies:
     - {match: "order/*", upstream: orders}
+ingress:
+  enabled: true
+  className: nginx
+  annotations: {nginx.ingress.kubernetes.io/backend-protocol: HTTPS}
+  hosts: [{host: cache.example.com}]
+  tls: [{secretName: cache-ingress, hosts: [cache.example.com]}]
+metrics:
+  serviceMonitor:
+    enabled: true
+    namespace: monitoring
+    scrapeTimeout: 5s
+    relabelings: [{sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: machine}]
+    metricRelabelings: [{sourceLabels: [__name__], regex: process_.*, action: drop}]
+    tlsConfig: {ca: {configMap: {name: cache-ca, key: ca.crt}}}

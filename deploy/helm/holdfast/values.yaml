@@ -68,9 +68,10 @@ persistence:
   enabled: true
   # To change it later, see "Grow the volumes" in docs/kubernetes.md.
   size: 10Gi
-  # Annotations of the claims. They cannot change after the install.
+  # Annotations and labels of the claims. They cannot change after the install.
   annotations: {}
-  # "" selects the default storage class.
+  labels: {}
+  # "" selects the default storage class. "-" selects none, to bind volumes that you created.
   storageClass: ""
   # What happens to the volumes when the release is deleted or scaled down: Retain or Delete.
   retentionPolicy:
@@ -134,6 +135,10 @@ service:
   annotations: {}
   # Also serve the Redis protocol, on port 6379.
   redis: false
+  # Fixed node ports for the client port and for Redis, with the type NodePort or LoadBalancer. They apply to the voters'
+  # Service, or to the first region's if there are no voters. Default: Kubernetes assigns them.
+  nodePort: ""
+  redisNodePort: ""
   labels: {}
   externalTrafficPolicy: ""
   trafficDistribution: ""
@@ -142,6 +147,20 @@ service:
   # These two apply to all Services. An IPv6-only cluster needs `ipFamilies: [IPv6]`.
   ipFamilies: []
   ipFamilyPolicy: ""
+
+# An Ingress for REST and gRPC on the client port. It never routes to the admin port. See docs/kubernetes.md.
+ingress:
+  enabled: false
+  className: ""
+  annotations: {}
+  labels: {}
+  # `paths` defaults to the one shown.
+  #   hosts: [{host: cache.example.com, paths: [{path: /, pathType: Prefix}]}]
+  hosts: []
+  #   tls: [{secretName: cache-ingress, hosts: [cache.example.com]}]
+  tls: []
+  # Allows an Ingress without authentication (`config.auth`). Anyone who gets through it can read and write all data.
+  allowUnauthenticated: false
 
 # The IP address that nodes listen on. Default: "::" if `service` asks for IPv6 or dual-stack, otherwise 0.0.0.0.
 listenAddress: ""
@@ -193,11 +212,22 @@ probes:
 metrics:
   serviceMonitor:
     enabled: false
+    # Default: the release's namespace. In another one, with TLS, `tlsConfig.ca` must name a copy of the CA there.
+    namespace: ""
     interval: 15s
+    # At most `interval`. Default: that of Prometheus.
+    scrapeTimeout: ""
     labels: {}
+    # Applied after the chart's own rule, which sets `job`. The alerts need a job whose name contains `holdfast`.
+    relabelings: []
+    metricRelabelings: []
+    # With TLS, each key replaces one of the chart's (`ca` and `serverName`), and "" removes one.
+    tlsConfig: {}
   prometheusRule:
     enabled: false
     labels: {}
+    # Labels of every alert, for routing in Alertmanager. They replace an alert's own labels of the same name.
+    additionalRuleLabels: {}
   dashboards:
     enabled: false
     labels: {grafana_dashboard: "1"}
@@ -244,6 +274,7 @@ backup:
   # A claim that no other release saves to. Default: the chart creates one, which outlives the release.
   existingClaim: ""
   size: 30Gi
+  # As in `persistence`.
   storageClass: ""
 
 # Stops all nodes and keeps their volumes.

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::chart::{NAMESPACE, helm};
 
 /// Group and version, kind, and its name in paths.
-pub(super) const KINDS: [(&str, &str, &str); 15] = [
+pub(super) const KINDS: [(&str, &str, &str); 16] = [
     ("v1", "ConfigMap", "configmaps"),
     ("v1", "PersistentVolumeClaim", "persistentvolumeclaims"),
     ("v1", "Pod", "pods"),
@@ -35,6 +35,7 @@ pub(super) const KINDS: [(&str, &str, &str); 15] = [
         "ServiceMonitor",
         "servicemonitors",
     ),
+    ("networking.k8s.io/v1", "Ingress", "ingresses"),
     ("networking.k8s.io/v1", "NetworkPolicy", "networkpolicies"),
     ("policy/v1", "PodDisruptionBudget", "poddisruptionbudgets"),
 ];

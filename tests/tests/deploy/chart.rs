@@ -239,6 +239,28 @@ fn wrong_values_are_refused_with_a_reason() {
         ("recovery.pod=holdfast-0,restore.snapshot=a", "are both set"),
         ("suspend=true,persistence.enabled=false", "data on volumes"),
         ("backup.keep=0", "backup.keep"),
+        ("service.nodePort=30400", "set service.type to NodePort"),
+        (
+            "service.type=NodePort,service.redisNodePort=30379",
+            "needs service.redis",
+        ),
+        (
+            r"persistence.labels.app\.kubernetes\.io/name=a",
+            "is a selector label",
+        ),
+        ("ingress.enabled=true", "ingress.hosts is empty"),
+        (
+            "ingress.enabled=true,ingress.hosts[0].host=a",
+            "set config.auth",
+        ),
+        (
+            "metrics.serviceMonitor.enabled=true,metrics.serviceMonitor.scrapeTimeout=1m",
+            "must not exceed the interval (15s)",
+        ),
+        (
+            "metrics.serviceMonitor.enabled=true,metrics.serviceMonitor.namespace=a,tls.source=certManager",
+            "cannot read the release's CA",
+        ),
         ("secrets.token.name=a", "secrets.token: key is required"),
         (
             "learners[0].region=a,learners[0].replicaCount=1,learners[1].region=a,learners[1].replicaCount=1",

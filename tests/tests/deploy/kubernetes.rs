@@ -28,7 +28,10 @@ const FOREIGN: [(&str, &[&str]); 4] = [
     ),
     ("Issuer", &["ca", "selfSigned"]),
     ("PrometheusRule", &["groups"]),
-    ("ServiceMonitor", &["endpoints", "selector"]),
+    (
+        "ServiceMonitor",
+        &["endpoints", "namespaceSelector", "selector"],
+    ),
 ];
 
 #[test]

@@ -10,6 +10,7 @@ mod configuration;
 mod kubernetes;
 mod manifests;
 mod notes;
+mod options;
 mod upgrades;
 
 use std::path::PathBuf;

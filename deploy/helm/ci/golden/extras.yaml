@@ -158,8 +158,8 @@ spec:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: voters
   ports:
-    - {name: client, port: 7400, targetPort: client, appProtocol: grpc}
-    - {name: redis, port: 6379, targetPort: redis, appProtocol: redis}
+    - {name: client, port: 7400, targetPort: client, appProtocol: grpc, nodePort: 30400}
+    - {name: redis, port: 6379, targetPort: redis, appProtocol: redis, nodePort: 30379}
 ---
 # Source: holdfast/templates/statefulset.yaml
 apiVersion: apps/v1

@@ -894,11 +894,15 @@ spec:
     - port: admin
       interval: 15s
       # The alerts identify a cluster by its job, whose name must contain `holdfast`.
-      relabelings: [{targetLabel: job, replacement: holdfast/holdfast}]
+      relabelings:
+        - {targetLabel: job, replacement: holdfast/holdfast}
       scheme: https
       tlsConfig:
+        ca:
+          secret:
+            key: ca.crt
+            name: holdfast-client-tls
         serverName: holdfast.cache.svc
-        ca: {secret: {name: holdfast-client-tls, key: ca.crt}}
 ---
 # Source: holdfast/templates/checks/config.yaml
 apiVersion: v1

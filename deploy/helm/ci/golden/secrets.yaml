@@ -326,6 +326,77 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 10Gi}}
 ---
+# Source: holdfast/templates/ingress.yaml
+# Routes only to the client port. The admin port serves metrics without credentials.
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  name: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+  annotations:
+    nginx.ingress.kubernetes.io/backend-protocol: HTTPS
+spec:
+  ingressClassName: nginx
+  tls:
+  - hosts:
+    - cache.example.com
+    secretName: cache-ingress
+  rules:
+    - host: "cache.example.com"
+      http:
+        paths:
+          - path: "/"
+            pathType: Prefix
+            backend: {service: {name: holdfast, port: {name: client}}}
+---
+# Source: holdfast/templates/monitoring.yaml
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  # Releases of the same name may share that namespace.
+  name: holdfast-cache
+  namespace: "monitoring"
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+spec:
+  namespaceSelector: {matchNames: ["cache"]}
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: holdfast
+      app.kubernetes.io/instance: holdfast
+      app.kubernetes.io/component: headless
+  endpoints:
+    - port: admin
+      interval: 15s
+      # The alerts identify a cluster by its job, whose name must contain `holdfast`.
+      relabelings:
+        - {targetLabel: job, replacement: holdfast/holdfast}
+        - sourceLabels:
+          - __meta_kubernetes_pod_node_name
+          targetLabel: machine
+      metricRelabelings:
+      - action: drop
+        regex: process_.*
+        sourceLabels:
+        - __name__
+      scrapeTimeout: 5s
+      scheme: https
+      tlsConfig:
+        ca:
+          configMap:
+            key: ca.crt
+            name: cache-ca
+        serverName: holdfast.cache.svc
+---
 # Source: holdfast/templates/checks/config.yaml
 apiVersion: v1
 kind: ConfigMap

@@ -126,10 +126,15 @@ scheduling values, which a region inherits from the voters. Each becomes a State
 {{ (.Values.backup).existingClaim | default (printf "%s-backup" (include "holdfast.name" .)) }}
 {{- end }}
 
+{{- /* A claim's `storageClassName` field, on a new line. "-" is the empty class: (list INDENT CLASS). */ -}}
+{{- define "holdfast.storageClass" -}}
+{{- with last . }}{{ toYaml (dict "storageClassName" (ternary "" . (eq . "-"))) | nindent (first $) }}{{ end -}}
+{{- end }}
+
 {{- /* The spec of a node's data claim. A StatefulSet cannot change it. */ -}}
 {{- define "holdfast.dataClaimSpec" -}}
 accessModes: [ReadWriteOnce]
-{{- include "holdfast.fields" (list 0 (dict "storageClassName" .Values.persistence.storageClass)) }}
+{{- include "holdfast.storageClass" (list 0 .Values.persistence.storageClass) }}
 resources: {requests: {storage: {{ .Values.persistence.size }}}}
 {{- end }}
 

@@ -49,7 +49,7 @@ metadata:
   {{- include "holdfast.annotations" (list . (dict "helm.sh/resource-policy" "keep")) }}
 spec:
   accessModes: [ReadWriteOnce]
-  {{- include "holdfast.fields" (list 2 (dict "storageClassName" $backup.storageClass)) }}
+  {{- include "holdfast.storageClass" (list 2 $backup.storageClass) }}
   resources: {requests: {storage: {{ $backup.size | default "30Gi" }}}}
 {{- $metadata := include "holdfast.jobPodMetadata" (list . "backup" dict) }}
 {{- $spec := include "holdfast.clientPod" (merge (dict "args" (list "--version")) $pod) }}

@@ -14,6 +14,9 @@ metadata:
   labels:
     {{- include "holdfast.selector" $ | nindent 4 }}
     app.kubernetes.io/component: voters
+    {{- with $.Values.persistence.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
   {{- include "holdfast.annotations" (list $ $.Values.persistence.annotations (dict "helm.sh/resource-policy" "keep" "argocd.argoproj.io/sync-options" "Prune=false")) }}
 spec:
   {{- include "holdfast.dataClaimSpec" $ | nindent 2 }}

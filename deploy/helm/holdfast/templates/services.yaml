@@ -21,7 +21,9 @@ spec:
     - {name: client, port: 7400, targetPort: client, appProtocol: {{ $grpc }}}
     - {name: peer, port: 7401, targetPort: peer, appProtocol: {{ $grpc }}}
     - {name: admin, port: 7402, targetPort: admin, appProtocol: {{ $http }}}
-{{- range include "holdfast.groups" . | fromYamlArray }}
+{{- range $position, $group := include "holdfast.groups" . | fromYamlArray }}
+{{- /* A node port belongs to one Service in the whole cluster. */}}
+{{- $nodePorts := ternary $.Values.service dict (eq $position 0) }}
 ---
 # For applications: the ready nodes of one region.
 apiVersion: v1
@@ -43,12 +45,11 @@ spec:
     {{- include "holdfast.selector" $ | nindent 4 }}
     app.kubernetes.io/component: {{ .component }}
   ports:
-    - {name: client, port: 7400, targetPort: client, appProtocol: {{ $grpc }}}
+    - {name: client, port: 7400, targetPort: client, appProtocol: {{ $grpc }}{{ with int $nodePorts.nodePort }}, nodePort: {{ . }}{{ end }}}
     {{- if $.Values.service.redis }}
-    - {name: redis, port: 6379, targetPort: redis, appProtocol: {{ ternary "redis" "tls" (eq $.Values.tls.source "none") }}}
+    - {name: redis, port: 6379, targetPort: redis, appProtocol: {{ ternary "redis" "tls" (eq $.Values.tls.source "none") }}{{ with int $nodePorts.redisNodePort }}, nodePort: {{ . }}{{ end }}}
     {{- end }}
 {{- if $.Values.externalAccess.enabled }}
-{{- $group := . }}
 {{- range $index := until (int .replicaCount) }}
 {{- $pod := printf "%s-%d" $group.name $index }}
 ---

@@ -137,6 +137,9 @@ spec:
         # These labels are immutable, so they include neither the version nor `commonLabels`.
         labels:
           {{- include "holdfast.selector" $ | nindent 10 }}
+          {{- with .labels }}
+          {{- toYaml . | nindent 10 }}
+          {{- end }}
         {{- include "holdfast.fields" (list 8 (pick . "annotations")) }}
       spec:
         {{- include "holdfast.dataClaimSpec" $ | nindent 8 }}

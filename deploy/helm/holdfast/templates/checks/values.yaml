@@ -22,6 +22,15 @@
 
 {{- range list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" }}
 {{-   if hasKey ($.Values.podLabels | default dict) . }}{{ fail (printf "podLabels: `%s` is a selector label; use another key" .) }}{{ end }}
+{{-   if hasKey ($.Values.persistence.labels | default dict) . }}{{ fail (printf "persistence.labels: `%s` is a selector label; use another key" .) }}{{ end }}
+{{- end }}
+
+{{- with .Values.service }}
+{{-   if and (or (int .nodePort) (int .redisNodePort)) (eq .type "ClusterIP") }}
+{{-     fail "a ClusterIP Service has no node ports: set service.type to NodePort or LoadBalancer" }}
+{{-   else if and (int .redisNodePort) (not .redis) }}
+{{-     fail "service.redisNodePort needs service.redis=true" }}
+{{-   end }}
 {{- end }}
 
 {{- if not .Values.persistence.enabled }}

@@ -1,0 +1,32 @@
+{{- if (.Values.ingress).enabled }}
+{{- $ingress := .Values.ingress }}
+{{- if not $ingress.hosts }}{{ fail "ingress.hosts is empty: list a host, such as [{host: cache.example.com}]" }}{{ end }}
+{{- if not (or (include "holdfast.config" . | fromYaml).auth $ingress.allowUnauthenticated) }}
+{{-   fail "the ingress would let anyone read and write all data: set config.auth, or set ingress.allowUnauthenticated=true if something else restricts access" }}
+{{- end }}
+{{- $service := (include "holdfast.mainGroup" . | fromYaml).name }}
+# Routes only to the client port. The admin port serves metrics without credentials.
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  name: {{ include "holdfast.name" . }}
+  labels:
+    {{- include "holdfast.labels" . | nindent 4 }}
+    {{- with $ingress.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+  {{- include "holdfast.annotations" (list . $ingress.annotations) }}
+spec:
+  {{- include "holdfast.fields" (list 2 (dict "ingressClassName" $ingress.className "tls" $ingress.tls)) }}
+  rules:
+    {{- range $ingress.hosts }}
+    - host: {{ quote .host }}
+      http:
+        paths:
+          {{- range .paths | default (list dict) }}
+          - path: {{ .path | default "/" | quote }}
+            pathType: {{ .pathType | default "Prefix" }}
+            backend: {service: {name: {{ $service }}, port: {name: client}}}
+          {{- end }}
+    {{- end }}
+{{- end }}

@@ -1,0 +1,96 @@
+//! Optional values whose effect the golden files do not show.
+
+use serde_json::{Value, json};
+
+use crate::{
+    chart::Rendered,
+    manifests::{list, text},
+};
+
+/// Returns the claim template, and the claims for a restore and for backups.
+fn claims(set: &str) -> [Value; 3] {
+    let rendered = Rendered::new("restore", &["--set=backup.enabled=true", "--set", set]);
+    let claim = |name: &str| {
+        let mut claims = rendered.of("PersistentVolumeClaim");
+        let found = claims.find(|claim| claim["metadata"]["name"] == name);
+        found.unwrap().clone()
+    };
+    let nodes = rendered.of("StatefulSet").next().unwrap();
+    let template = nodes["spec"]["volumeClaimTemplates"][0].clone();
+    [template, claim("data-holdfast-0"), claim("holdfast-backup")]
+}
+
+#[test]
+fn dash_selects_the_empty_storage_class() {
+    for (class, expected) in [("", None), ("-", Some("")), ("fast", Some("fast"))] {
+        let set = format!("persistence.storageClass={class},backup.storageClass={class}");
+        for claim in claims(&set) {
+            let name = claim["spec"]["storageClassName"].as_str();
+            assert_eq!(name, expected, "{claim}");
+        }
+    }
+}
+
+#[test]
+fn persistence_labels_reach_the_data_claims() {
+    let labelled = claims("persistence.labels.tier=gold")
+        .map(|claim| claim["metadata"]["labels"]["tier"] == "gold");
+    assert_eq!(labelled, [true, true, false]);
+}
+
+#[test]
+fn only_one_service_gets_the_node_port() {
+    let rendered = Rendered::new(
+        "production",
+        &["--set=service.type=NodePort,service.nodePort=30400"],
+    );
+    let owners: Vec<&str> = rendered
+        .of("Service")
+        .filter(|service| service["spec"]["ports"][0]["nodePort"] == 30400)
+        .map(|service| text(&service["metadata"]["name"]))
+        .collect();
+    assert_eq!(owners, ["holdfast"]);
+}
+
+#[test]
+fn ingress_routes_only_to_the_client_port() {
+    let ingress =
+        "--set=ingress.enabled=true,ingress.hosts[0].host=a,ingress.hosts[0].paths[0].path=/v1";
+    for access in [
+        "--set=tls.source=certManager",
+        "--set=config.auth.public.read={a}",
+        "--set=ingress.allowUnauthenticated=true",
+    ] {
+        let rendered = Rendered::new("default", &[ingress, access]);
+        let rules = &rendered.of("Ingress").next().unwrap()["spec"]["rules"];
+        let backend = json!({"service": {"name": "holdfast", "port": {"name": "client"}}});
+        let path = json!({"path": "/v1", "pathType": "Prefix", "backend": backend});
+        assert_eq!(*rules, json!([{"host": "a", "http": {"paths": [path]}}]));
+    }
+}
+
+#[test]
+fn rule_labels_are_added_to_alerts_only() {
+    let rules = |arguments: &[&str]| -> Vec<Value> {
+        let rendered = Rendered::new("production", arguments);
+        let groups = list(&rendered.of("PrometheusRule").next().unwrap()["spec"]["groups"]);
+        groups
+            .iter()
+            .flat_map(|group| list(&group["rules"]))
+            .cloned()
+            .collect()
+    };
+    let mut expected = rules(&[]);
+    for rule in &mut expected {
+        if rule.get("alert").is_some() {
+            rule["labels"]["team"] = "cache".into();
+        }
+    }
+    let labelled = rules(&["--set=metrics.prometheusRule.additionalRuleLabels.team=cache"]);
+    assert!(
+        labelled
+            .iter()
+            .any(|rule| rule["labels"]["team"] == "cache")
+    );
+    assert_eq!(labelled, expected);
+}
