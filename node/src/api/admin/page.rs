@@ -1,5 +1,7 @@
 //! Serves the web UI under `/ui` from embedded files, with a content security policy that allows no
 //! other code. The UI calls the REST API on the same port, with its user's credentials.
+//!
+//! Every URL and redirect is relative, so that a proxy can serve the port under a path prefix.
 
 use axum::{
     Router,
@@ -63,8 +65,8 @@ const HEADERS: [(HeaderName, &str); 4] = [
 
 pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
     Router::new()
-        .route("/", get(|| async { Redirect::temporary("/ui/") }))
-        .route("/ui", get(|| async { Redirect::permanent("/ui/") }))
+        .route("/", get(|| async { Redirect::temporary("ui/") }))
+        .route("/ui", get(|| async { Redirect::permanent("ui/") }))
         .route("/ui/", get(|| async { file("index.html") }))
         .route(
             "/ui/{*name}",
@@ -95,6 +97,6 @@ mod tests {
         let request = Request::get("/").body(Body::empty()).unwrap();
         let response = routes::<()>().call(request).await.unwrap();
         assert_eq!(response.status(), StatusCode::TEMPORARY_REDIRECT);
-        assert_eq!(response.headers()[LOCATION], "/ui/");
+        assert_eq!(response.headers()[LOCATION], "ui/");
     }
 }

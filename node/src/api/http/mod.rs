@@ -51,6 +51,7 @@ use crate::{
 
 /// The client's timeout, such as `800ms`.
 const TIMEOUT: HeaderName = HeaderName::from_static("holdfast-timeout");
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const SANDBOX_POLICY: HeaderValue = HeaderValue::from_static("sandbox; default-src 'none'");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 /// The headers of a GET's response, which has the most.
@@ -295,6 +296,12 @@ fn is_cross_origin<B>(request: &Request<B>) -> bool {
     let Some(origin) = request.headers().get(ORIGIN) else {
         return false;
     };
+    // A proxy may have replaced `Host`. Scripts cannot set this header, and browsers send it only
+    // over HTTPS or to localhost, so a page that rebinds its DNS name to the proxy lacks it.
+    let site = request.headers().get(SEC_FETCH_SITE);
+    if site.is_some_and(|site| site == "same-origin") {
+        return false;
+    }
     let host = match request.uri().authority() {
         Some(authority) => authority.as_str().as_bytes(),
         None => request

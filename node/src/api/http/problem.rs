@@ -74,7 +74,7 @@ pub(super) fn no_such_path() -> Response<Body> {
 }
 
 pub(super) fn cross_origin() -> Response<Body> {
-    let detail = "Browser requests from another origin are not allowed. Send the request from your own server.";
+    let detail = "Browser requests from another origin are not allowed. Send the request from your own server. If this page is behind a proxy, make the proxy forward the `Host` header (nginx: `proxy_set_header Host $http_host`).";
     let title = "Cross-origin request refused.";
     problem(StatusCode::FORBIDDEN, title, detail, Map::new())
 }

@@ -1,13 +1,13 @@
 //! The page under /ui, opened in Chromium. `admin_page.py` clicks through every view, and the scripts
-//! in `admin_page/` cover incidents, keys and access. They save screenshots in the directory that
-//! `HOLDFAST_SCREENSHOTS` names, if it is set.
+//! in `admin_page/` cover incidents, keys, access and proxies. They save screenshots in the directory
+//! that `HOLDFAST_SCREENSHOTS` names, if it is set.
 
 use std::process::Stdio;
 
 use anyhow::{Context as _, bail, ensure};
 use holdfast_raft::task::blocking;
 use holdfast_tests::{
-    cluster::{Cluster, Setup, http_get},
+    cluster::{Cluster, Setup, free_ports, http_get},
     origin::{Behaviour, Origin},
     tools::{outcome, tool},
     web::{Web, header},
@@ -18,7 +18,11 @@ use tokio::{
     process::Command,
 };
 
-use crate::{in_process, processes, stored, users};
+use crate::{
+    in_process, processes, stored,
+    upstream::http::daemons::{Daemon, self_signed},
+    users,
+};
 
 const SCRIPT: &str =
     "<img src=x onerror=document.title='owned'><script>document.title='owned'</script>";
@@ -153,6 +157,31 @@ async fn browser_shows_keys_without_admin_access() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn browser_works_behind_an_nginx_path_prefix() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let extra = users(&origin, "", ", ttl: 1h");
+    let cluster = in_process()
+        .in_memory()
+        .nodes(1, 1)
+        .extra(extra)
+        .start()
+        .await?;
+    let (admin, plain) = (cluster.addresses(0).admin, free_ports(1)?[0]);
+    let server = format!(
+        "listen {plain};
+         location /holdfast/ {{ proxy_pass http://{admin}/; }}
+         location /with/host/ {{ proxy_pass http://{admin}/; proxy_set_header Host $http_host; }}
+         location /blank {{ default_type text/html; return 200 blank; }}"
+    );
+    let directory = tempfile::tempdir()?;
+    let nginx = Daemon::nginx(&self_signed(directory.path(), "cache.test"), &server).await;
+    let mut script = script("proxy.py", &cluster, 0);
+    script.args([plain, nginx.address].map(|address| address.port().to_string()));
+    run(script).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn framing_and_cross_site_requests_are_blocked() -> anyhow::Result<()> {
     let cluster = in_process().in_memory().nodes(1, 1).start().await?;
     let addresses = cluster.addresses(0);
@@ -174,6 +203,18 @@ async fn framing_and_cross_site_requests_are_blocked() -> anyhow::Result<()> {
                 .status(),
             200
         );
+        for (site, status) in [
+            ("same-origin", 200),
+            ("same-site", 403),
+            ("cross-site", 403),
+            ("none", 403),
+        ] {
+            let proxied = Web::new(address)
+                .with("origin", "https://proxy.example.com")
+                .with("sec-fetch-site", site);
+            let response = proxied.post("/v1/invalidate", "{\"key\": \"a\"}").await?;
+            assert_eq!(response.status(), status, "{site}");
+        }
         for site in ["https://example.com", "null", "http://127.0.0.1:1"] {
             let other = Web::new(address).with("origin", site);
             for (method, path) in [(Method::POST, "/v1/invalidate"), (Method::GET, "/v1/kv/a")] {

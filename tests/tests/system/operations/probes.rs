@@ -94,7 +94,7 @@ async fn probes_report_readiness_with_reasons() -> anyhow::Result<()> {
     let admin = cluster.addresses(0).admin;
     let (status, head, _) = asked(admin, "GET", "/").await?;
     ensure!(
-        status == 307 && head.lines().any(|line| line == "location: /ui/"),
+        status == 307 && head.lines().any(|line| line == "location: ui/"),
         "{head}"
     );
 

@@ -26,7 +26,8 @@ export async function ask(path, { method = "GET", body } = {}) {
 export async function send(path, options = {}) {
   const headers = new Headers(options.headers);
   if (token) headers.set("authorization", `Bearer ${token}`);
-  const response = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options, headers, cache: "no-store" }).catch(() => {
+  // Relative to /ui/, so that a proxy's path prefix is kept.
+  const response = await fetch(`..${path}`, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options, headers, cache: "no-store" }).catch(() => {
     const outcome = (options.method ?? "GET") === "GET" ? "" : " The request may still take effect.";
     throw new Error(`The node at ${location.host} does not respond.${outcome} Open this page on another node.`);
   });

@@ -11,16 +11,17 @@ from playwright.sync_api import Page, expect, sync_playwright
 
 SCREENSHOTS = os.environ.get("HOLDFAST_SCREENSHOTS")
 TIMEOUT_MS = 60_000
+OFFLINE_FLAGS = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"]
 
 
 @contextmanager
-def open_page(url: str) -> Iterator[Page]:
+def open_page(url: str, *flags: str) -> Iterator[Page]:
     chromium = shutil.which("chromium") or sys.exit("chromium is missing: apt-get install chromium")
     expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(
             executable_path=chromium,
-            args=["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"],
+            args=[*OFFLINE_FLAGS, *flags],
         )
         page = browser.new_page(viewport={"width": 1280, "height": 800})
         page.set_default_timeout(TIMEOUT_MS)

@@ -71,7 +71,7 @@ export async function peek(key, token) {
  * @returns {Promise<string | null>}
  */
 export async function inspect(key, token) {
-  if (!fitsInPath(key)) return null;
+  if (!fitsInPath(key) || await isAlteredByProxy(key)) return null;
   return (await send(`/v1/inspect/${toPath(key)}?${new URLSearchParams({ token })}`)).text();
 }
 
@@ -85,6 +85,9 @@ export async function inspect(key, token) {
 export async function set(key, value, options) {
   if (!fitsInPath(key)) {
     throw new Error(`Cannot set "${display(key)}": REST does not accept a key with a NUL byte or a "." or ".." segment. Use holdfast set.`);
+  }
+  if (await isAlteredByProxy(key)) {
+    throw new Error(`Cannot set "${display(key)}": the proxy merges slashes and would change the key. Turn that off (nginx: merge_slashes off), or use holdfast set.`);
   }
   // A string body would add a content type.
   const body = new TextEncoder().encode(value);
@@ -123,6 +126,23 @@ export async function refresh(key) {
     throw new Error(`Failed to refresh "${display(key)}": ${cause}. See the upstream's last error on the Overview tab.`);
   }
   return result.token;
+}
+
+/**
+ * Returns whether a proxy would turn the key's path into that of another key. Under a path prefix, nginx decodes
+ * slashes and merges adjacent ones. The probe's path exists only after such a rewrite.
+ * @param {string} key
+ * @returns {Promise<boolean>}
+ */
+async function isAlteredByProxy(key) {
+  if (!`/${key}`.includes("//")) return false;
+  try {
+    await send("/v1/%2fopenapi.json");
+    return true;
+  } catch (error) {
+    if (/** @type {{status?: number}} */ (error).status !== 404) throw error;
+    return false;
+  }
 }
 
 /**
