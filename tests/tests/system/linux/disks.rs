@@ -390,15 +390,16 @@ async fn another_clusters_log_or_state_is_refused() -> anyhow::Result<()> {
         cluster.stop_node(0).await?;
     }
     let (mine, theirs) = (here.data_dir(0).to_owned(), there.data_dir(0).to_owned());
-    for part in ["log", "state"] {
+    for (part, cause) in [
+        ("log", "the log in the data directory belongs to node"),
+        ("state", "the state belongs to cluster"),
+    ] {
         let aside = here.dir().join("aside");
         fs::rename(mine.join(part), &aside)?;
         fs::rename(theirs.join(part), mine.join(part))?;
-        here.start_node(0).await?;
-        ensure!(here.ended(0).await?.is_some_and(|code| code != 0));
-        let said = here.log_of(0);
+        let said = log_of_failed_start(&mut here).await?;
         ensure!(
-            said.contains("check `node.data_dir`"),
+            said.contains(cause) && said.contains("check `node.data_dir`"),
             "with another's {part} it said {said}"
         );
         fs::rename(mine.join(part), theirs.join(part))?;
@@ -407,9 +408,17 @@ async fn another_clusters_log_or_state_is_refused() -> anyhow::Result<()> {
 
     info!("--- the log is gone");
     fs::remove_dir_all(mine.join("log"))?;
-    here.start_node(0).await?;
-    ensure!(here.ended(0).await?.is_some_and(|code| code != 0));
-    let said = here.log_of(0);
+    let said = log_of_failed_start(&mut here).await?;
     ensure!(said.contains("a state but an empty log"), "{said}");
     Ok(())
+}
+
+/// Starts node 0, checks that it exits with an error, and returns the log of that start alone.
+async fn log_of_failed_start(cluster: &mut Cluster) -> anyhow::Result<String> {
+    let earlier = cluster.log_of(0).len();
+    cluster.start_node(0).await?;
+    let code = cluster.ended(0).await?;
+    let log = cluster.log_of(0).split_off(earlier);
+    ensure!(code.is_some_and(|code| code != 0), "exit {code:?}: {log}");
+    Ok(log)
 }
