@@ -20,12 +20,21 @@ use crate::cluster::Cluster;
 const SLEEP: Duration = Duration::from_millis(10);
 /// From here on a node may have stood still for a lease, which is 300 ms at least.
 const LEASE_AT_RISK: Duration = Duration::from_millis(100);
-/// On a machine that is never calm nothing can be said of elections.
+/// A shorter stall does not excuse a missed time limit.
+const TIMING_AT_RISK: Duration = Duration::from_millis(50);
+/// A check fails if the machine disturbs this many rounds in a row.
 const ROUNDS: usize = 4;
 
 /// Measures scheduling stalls until it is dropped.
 pub struct Stalls {
     longest_ms: Arc<AtomicU64>,
+}
+
+/// A measured duration, and the machine's longest stall during the measurement.
+#[derive(Debug)]
+pub struct Timing {
+    pub took: Duration,
+    pub stall: Duration,
 }
 
 impl Stalls {
@@ -70,4 +79,26 @@ pub async fn keeps_its_leader(
         warn!("once more: the machine stood still for {stall:?}");
     }
     bail!("a leader was elected in each of {ROUNDS} rounds, though none was gone")
+}
+
+/// Checks a measurement against a fixed limit. One that misses it during a machine stall is
+/// discarded and repeated, a few times at most.
+pub async fn takes_at_most(
+    limit: Duration,
+    mut measure: impl AsyncFnMut() -> anyhow::Result<Timing>,
+) -> anyhow::Result<()> {
+    let mut discarded = Vec::new();
+    for _ in 0..ROUNDS {
+        let timing = measure().await?;
+        if timing.took <= limit {
+            return Ok(());
+        }
+        ensure!(
+            timing.stall >= TIMING_AT_RISK,
+            "exceeded {limit:?} on a calm machine: {timing:?}"
+        );
+        warn!(?timing, "discarding a measurement: the machine stalled");
+        discarded.push(timing);
+    }
+    bail!("exceeded {limit:?} in each of {ROUNDS} rounds: {discarded:?}")
 }

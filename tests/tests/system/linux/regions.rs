@@ -10,7 +10,7 @@ use holdfast_raft::Clock;
 use holdfast_tests::{
     cluster::{Cluster, Setup},
     distance::Distance,
-    stalls::Stalls,
+    stalls::{Stalls, Timing, takes_at_most},
 };
 
 use crate::processes;
@@ -45,27 +45,29 @@ async fn a_far_linearizable_read_takes_one_round_trip() -> anyhow::Result<()> {
     let follower = cluster.follower().await?;
     let client = cluster.client(follower);
     client.set("k", "v").await?;
-    let stalls = Stalls::watch();
-    let readers = (0..READERS).map(async |reader| {
-        // At any time of another one's round.
-        tokio::time::sleep(FAR * reader as u32 / READERS as u32).await;
-        let mut took = Vec::new();
-        for _ in 0..READS {
-            let began = cluster.clock.monotonic();
-            let read = client.get("k").consistency(Read::Linearizable).await?;
-            ensure!(read.answer.value == Some(Bytes::from("v")));
-            took.push(cluster.clock.monotonic() - began);
-        }
-        anyhow::Ok(took)
-    });
-    let mut took = try_join_all(readers).await?.concat();
-    took.sort_unstable();
-    let (least, median) = (took[0], took[took.len() / 2]);
-    println!("{FAR:?} away: {least:?} at least, {median:?} in the middle");
-    ensure!(least >= FAR, "nobody can know sooner who leads");
-    ensure!(
-        median < FAR * 3 / 2 + stalls.longest(),
-        "{median:?} is more than one way there and back"
-    );
-    Ok(())
+    let median_latency = async || {
+        let stalls = Stalls::watch();
+        let readers = (0..READERS).map(async |reader| {
+            // At any time of another one's round.
+            tokio::time::sleep(FAR * reader as u32 / READERS as u32).await;
+            let mut took = Vec::new();
+            for _ in 0..READS {
+                let began = cluster.clock.monotonic();
+                let read = client.get("k").consistency(Read::Linearizable).await?;
+                ensure!(read.answer.value == Some(Bytes::from("v")));
+                took.push(cluster.clock.monotonic() - began);
+            }
+            anyhow::Ok(took)
+        });
+        let mut took = try_join_all(readers).await?.concat();
+        took.sort_unstable();
+        let (least, median) = (took[0], took[took.len() / 2]);
+        println!("{FAR:?} away: {least:?} at least, {median:?} in the middle");
+        ensure!(least >= FAR, "nobody can know sooner who leads");
+        anyhow::Ok(Timing {
+            took: median,
+            stall: stalls.longest(),
+        })
+    };
+    takes_at_most(FAR * 3 / 2, median_latency).await
 }
