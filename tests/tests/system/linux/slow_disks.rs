@@ -5,69 +5,94 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use holdfast_tests::{
+    cluster::Cluster,
     slow_disk::SlowDisk,
-    stalls::{Stalls, keeps_its_leader},
+    stalls::{Stalls, Timing, keeps_its_leader, takes_at_most},
     writes::Writes,
 };
 use tracing::info;
 
 use crate::processes;
 
-/// For a busy machine.
-const SLACK: Duration = Duration::from_secs(2);
+const SYNC: Duration = Duration::from_millis(150);
+const GAP_MAX: Duration = Duration::from_secs(3);
 const KILLS: usize = 2;
+const WRITERS: u64 = 4;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn syncs_of_150_ms_fail_over_within_3_s() -> anyhow::Result<()> {
-    let (sync, gap_max) = (Duration::from_millis(150), Duration::from_secs(3));
-    let mut cluster = processes().configure()?;
-    let disk = SlowDisk::build(cluster.dir())?;
-    let wrapper = disk.wrapper();
-    let wrapper: Vec<&str> = wrapper.iter().map(String::as_str).collect();
+    // A real disk would add its own latency to each sync, and the timeouts would grow with it.
+    let mut cluster = processes().in_memory().configure()?;
+    // The cluster's directory may be mounted `noexec`.
+    let library_dir = tempfile::tempdir()?;
+    let disk = SlowDisk::build(library_dir.path())?;
     for node in 0..cluster.len() {
-        cluster.start_with(node, &wrapper).await?;
+        start_on(&disk, &mut cluster, node).await?;
     }
     for node in 0..cluster.len() {
         cluster.ready(node).await?;
     }
     let leader = cluster.leader().await?;
 
-    disk.wait(sync)?;
+    disk.wait(SYNC)?;
     info!("--- the tool delays: a write waits for a sync");
     let client = cluster.client(leader);
     let began = cluster.clock.monotonic();
     client.set("first", "written").await?;
-    ensure!(cluster.clock.monotonic() - began >= sync, "no delay");
+    ensure!(cluster.clock.monotonic() - began >= SYNC, "no delay");
 
-    for kill in 0..KILLS {
-        info!(kill, "--- write for a while: nobody else is elected");
-        let clients = (0..4).map(|_| cluster.client_of_all()).collect();
-        let writes = Writes::start(clients, format!("{kill}/"), 10, &cluster.clock);
-        writes.more(4).await?;
-        keeps_its_leader(&cluster, async || writes.more(20).await).await?;
-
-        info!(kill, "--- kill the leader");
-        let leader = cluster.leader().await?;
-        let (stalls, killed_at) = (Stalls::watch(), writes.now());
-        cluster.kill(leader)?;
-        writes.more(4).await?;
-        let gap = writes.longest_gap_since(killed_at);
-        println!("a sync takes {sync:?}: gap {gap:?}");
-        ensure!(
-            gap <= gap_max + SLACK + stalls.longest(),
-            "no write was acknowledged for {gap:?}"
-        );
-        // Opening a store takes many syncs.
-        disk.wait(Duration::ZERO)?;
-        cluster.start_with(leader, &wrapper).await?;
-        cluster.ready(leader).await?;
-        disk.wait(sync)?;
-        let logs = || (0..3).map(|node| cluster.log_of(node)).collect::<String>();
-        writes.more(4).await.with_context(logs)?;
-        disk.wait(Duration::ZERO)?;
-        let written = writes.stop().await;
-        written.check(&cluster.client((leader + 1) % 3)).await?;
-        disk.wait(sync)?;
+    // An earlier round's stall counts too: like a slow sync, it lengthens the timeouts for 30 s.
+    let stalls = Stalls::watch();
+    let mut round = 0;
+    for _ in 0..KILLS {
+        takes_at_most(GAP_MAX, async || {
+            round += 1;
+            let took = fail_over(&mut cluster, &disk, round).await?;
+            let stall = stalls.longest();
+            Ok(Timing { took, stall })
+        })
+        .await?;
     }
     Ok(())
+}
+
+async fn start_on(disk: &SlowDisk, cluster: &mut Cluster, node: usize) -> anyhow::Result<()> {
+    let wrapper = disk.wrapper();
+    let wrapper: Vec<&str> = wrapper.iter().map(String::as_str).collect();
+    cluster.start_with(node, &wrapper).await
+}
+
+/// Kills and restarts the leader under load. Returns the longest gap between acknowledged writes.
+async fn fail_over(
+    cluster: &mut Cluster,
+    disk: &SlowDisk,
+    round: usize,
+) -> anyhow::Result<Duration> {
+    info!(round, "--- write for a while: nobody else is elected");
+    let clients = (0..WRITERS).map(|_| cluster.client_of_all()).collect();
+    let writes = Writes::start(clients, format!("{round}/"), 10, &cluster.clock);
+    writes.more(4).await?;
+    keeps_its_leader(cluster, async || writes.more(20).await).await?;
+
+    info!(round, "--- kill the leader");
+    let leader = cluster.leader().await?;
+    let killed_at = writes.now();
+    cluster.kill(leader)?;
+    // The old leader may have answered one write of each writer.
+    writes.more(WRITERS + 1).await?;
+    let gap = writes.longest_gap_since(killed_at);
+    println!("a sync takes {SYNC:?}: gap {gap:?}");
+
+    // Opening a store takes many syncs.
+    disk.wait(Duration::ZERO)?;
+    start_on(disk, cluster, leader).await?;
+    cluster.ready(leader).await?;
+    disk.wait(SYNC)?;
+    let logs = || (0..3).map(|node| cluster.log_of(node)).collect::<String>();
+    writes.more(4).await.with_context(logs)?;
+    disk.wait(Duration::ZERO)?;
+    let written = writes.stop().await;
+    written.check(&cluster.client((leader + 1) % 3)).await?;
+    disk.wait(SYNC)?;
+    Ok(gap)
 }
