@@ -179,7 +179,7 @@ impl Postgres {
         }
         command.stdin(Stdio::null());
         which(&command)
-            .context("PostgreSQL is missing: apt-get install postgresql, or `make deps` as root")?;
+            .context("PostgreSQL is missing: apt-get install postgresql, or `sh .ci/prepare servers` as root")?;
         Ok(command)
     }
 
@@ -222,7 +222,7 @@ impl PgBouncer {
             .stdin(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .context("PgBouncer is missing: apt-get install pgbouncer, or `make deps` as root")?;
+            .context("PgBouncer is missing: apt-get install pgbouncer, or `sh .ci/prepare servers` as root")?;
         let started = Self {
             address,
             process,
@@ -310,7 +310,7 @@ impl Redis {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .spawn()
-            .context("Redis is missing: apt-get install redis-server, or `make deps` as root")?;
+            .context("Redis is missing: apt-get install redis-server, or `sh .ci/prepare servers` as root")?;
         self.process = Some(process);
         until("Redis listens", async || {
             tokio::net::TcpStream::connect(address).await.is_ok()

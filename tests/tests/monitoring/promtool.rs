@@ -16,7 +16,9 @@ pub(crate) fn promtool(arguments: &[&str], input: &str) -> anyhow::Result<()> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .context("promtool is missing: apt-get install prometheus, or `make deps` as root")?;
+        .context(
+            "promtool is missing: apt-get install prometheus, or `sh .ci/prepare servers` as root",
+        )?;
     // It reads all before it answers, or nothing at all.
     let _ = process
         .stdin
