@@ -242,18 +242,32 @@ impl ReplicaService for ReplicaServer {
     ) -> Result<Response<wire::TransferLeaderResponse>, Status> {
         let message = request.into_inner();
         let replica = self.raft_replica(message.header.as_ref())?;
+        let vote = vote_from(message.from_leader).map_err(missing)?;
+        let is_target = message.to_node == replica.node_id();
+        if !is_target {
+            replica.campaign().yield_to_transfer(vote.leader_id.term);
+        }
         if replica.is_diverged() {
             return Err(Status::unavailable(
                 "this replica has diverged from the majority and cannot lead",
             ));
         }
         Self::may_vote(&replica)?;
-        let vote = vote_from(message.from_leader).map_err(missing)?;
-        let rpc = TransferLeaderRequest::<Types>::new(
-            vote,
-            message.to_node,
-            message.last_log_id.map(log_id_from),
-        );
+        let last = message.last_log_id.map(log_id_from);
+        if is_target && last == replica.campaign().last_log_id() {
+            // After a restart, openraft counts its log as flushed only from the next append on, and
+            // waits for that before it campaigns. An idle leader sends only Beats, so the transfer
+            // request stands in for a heartbeat.
+            let heartbeat = AppendEntriesRequest::<Types> {
+                vote,
+                prev_log_id: last,
+                entries: Vec::new(),
+                leader_commit: None,
+            };
+            let appended = replica.raft().append_entries(heartbeat).await;
+            appended.map_err(fatal)?;
+        }
+        let rpc = TransferLeaderRequest::<Types>::new(vote, message.to_node, last);
         let accepted = replica
             .raft()
             .handle_transfer_leader(rpc)

@@ -7,7 +7,7 @@ use holdfast_proto::peer::{Header, ShardBeat};
 use super::group::{
     Node, formed, formed_of, leader_of, nodes, patience, set, stop, value, write_on,
 };
-use crate::{Replica, storage::Stores};
+use crate::{Replica, consensus::leadership::TRANSFER_HEAD_START, storage::Stores};
 
 /// Longer than a lease, so only Beats can have kept a leader for this long.
 const QUIET_FOR: Duration = Duration::from_millis(500);
@@ -159,11 +159,14 @@ async fn transfer_to_a_dead_voter_ends_in_an_election() {
     let (old, dead) = (nodes[leader].replica(), (leader + 1) % 3);
     let (term, id) = (old.term(), nodes[dead].replica().node_id());
     nodes[dead].stop().await;
+    let began = old.monotonic();
     old.raft().trigger().transfer_leader(id).await.unwrap();
     until("a leader of a later term", || {
         old.leader().is_some_and(|leader| leader.term > term)
     })
     .await;
+    let took = old.monotonic() - began;
+    assert!(took >= TRANSFER_HEAD_START, "elected after only {took:?}");
     write_on(&old, set("k", "v")).await;
     stop(nodes).await;
 }

@@ -483,12 +483,7 @@ async fn leadership_transfers_to_a_restarted_voter() {
         nodes[heir].stop().await;
         nodes[heir].start().await;
         nodes[heir].member().await;
-        let mut successor = nodes[leader].replica().hand_over(Some(id)).await;
-        // Of a busy machine the third one may be elected before the heir stands: it hands over in its turn.
-        if successor.is_some_and(|other| other != id) {
-            let leader = leader_of(&nodes).await;
-            successor = nodes[leader].replica().hand_over(Some(id)).await;
-        }
+        let successor = nodes[leader].replica().hand_over(Some(id)).await;
         assert_eq!(successor, Some(id));
         write_on(&nodes[heir].replica(), set("k", "by the new leader")).await;
     }

@@ -125,6 +125,11 @@ impl Campaign {
         *self.held_until.lock() = until;
     }
 
+    /// Gives the target of the leadership transfer in `term` time to win its election.
+    pub(crate) fn yield_to_transfer(&self, term: u64) {
+        self.leader_clock.yield_to_transfer(term);
+    }
+
     /// Advances the election timer, and wakes its task if it expires before the next check.
     /// `was_paused` says that the process has not run for a while.
     pub(crate) fn check_timer(&self, now: Duration, was_paused: bool) {
@@ -198,7 +203,8 @@ impl Campaign {
         ]
         .iter()
         .any(|membership| membership.voter_ids().any(|voter| voter == me));
-        let is_held = matches!(role, ElectionRole::Leaderless) && now < *self.held_until.lock();
+        let is_held = matches!(role, ElectionRole::Leaderless) && now < *self.held_until.lock()
+            || self.leader_clock.is_yielding(now);
         if !votes || is_held || self.is_quiet() || self.diverged.load(Ordering::Relaxed) {
             return ElectionRole::Bystander;
         }

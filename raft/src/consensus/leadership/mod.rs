@@ -43,6 +43,9 @@ use crate::{
 
 /// A voter's clock counts as unknown after this long without a response.
 const CLOCK_SAMPLE_TTL: Duration = Duration::from_secs(10);
+/// How long the other voters leave the election to the target of a leadership transfer. The target
+/// syncs its vote twice, and the election timeout allows only for the sync latency measured so far.
+pub(crate) const TRANSFER_HEAD_START: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leader {
@@ -84,6 +87,8 @@ pub(crate) struct LeaderClock {
     lease: Lease,
     /// The latest term whose leadership this replica has offered to another voter, or 0.
     transferred_term: AtomicU64,
+    /// The latest term with a transfer to another voter, and when that voter's head start ends.
+    head_start: Mutex<(u64, Duration)>,
     heard: Mutex<Option<LeaderContact>>,
     time: SeqCell<ReplicaTime, 8>,
     /// The leader's latest time in a ReadIndex round.
@@ -111,6 +116,7 @@ impl LeaderClock {
             pace,
             lease: Lease::default(),
             transferred_term: AtomicU64::new(0),
+            head_start: Mutex::default(),
             heard: Mutex::default(),
             time: SeqCell::new(time),
             read_index_time: AtomicU64::new(0),
@@ -239,6 +245,22 @@ impl LeaderClock {
     /// Records that this leader is transferring the leadership of `term`. That cannot be undone.
     pub(crate) fn begin_transfer(&self, term: u64) {
         self.transferred_term.fetch_max(term, Ordering::Relaxed);
+        self.yield_to_transfer(term);
+    }
+
+    /// Records that the leadership of `term` is being transferred to another voter. Only a term's
+    /// first transfer counts, so that repeated attempts cannot prevent an election.
+    pub(crate) fn yield_to_transfer(&self, term: u64) {
+        let mut head_start = self.head_start.lock();
+        if term > head_start.0 {
+            *head_start = (term, self.clock.monotonic() + TRANSFER_HEAD_START);
+        }
+    }
+
+    /// Returns true while the target of a transfer has its head start and no new leader was heard.
+    pub(crate) fn is_yielding(&self, now: Duration) -> bool {
+        let (term, until) = *self.head_start.lock();
+        now < until && self.leader_until(term.saturating_add(1)).is_none()
     }
 
     pub(crate) fn is_transferring(&self, term: u64) -> bool {
