@@ -13,7 +13,9 @@ use super::{
     fields::{Fields, SectionKeys},
 };
 use crate::{
-    net::tls::{self, ClientAuth, ListenerTls, NamePattern, read_identity, read_roots},
+    net::tls::{
+        self, ClientAuth, IdentityFile, ListenerTls, NamePattern, read_identity_files, read_roots,
+    },
     upstream,
 };
 
@@ -155,7 +157,7 @@ pub(super) fn files(fields: &mut Fields<'_>) -> upstream::tls::Tls {
         .filter_map(|key| fields.peek_text(key).map(expand))
         .collect();
     let ca = fields.parsed("ca", |path| read_roots(&expand(path)));
-    let cert_place = fields.place_of("cert");
+    let (cert_place, key_place) = (fields.place_of("cert"), fields.place_of("key"));
     let (had_cert, had_key) = (fields.has("cert"), fields.has("key"));
     let (cert, key) = (fields.text("cert"), fields.text("key"));
     if had_cert != had_key {
@@ -167,10 +169,13 @@ pub(super) fn files(fields: &mut Fields<'_>) -> upstream::tls::Tls {
         fields.report(&fields.place, here, &format!("also needs `{missing}`"));
     }
     let identity = cert.zip(key).and_then(|(cert, key)| {
-        let read = read_identity(&expand(&cert.value), &expand(&key.value));
-        fields
-            .problems
-            .check(&cert_place, &fields.full("cert"), read)
+        let read = read_identity_files(&expand(&cert.value), &expand(&key.value));
+        let (place, setting) = match read {
+            Err((IdentityFile::Key, _)) => (&key_place, "key"),
+            _ => (&cert_place, "cert"),
+        };
+        let read = read.map_err(|(_, reason)| reason);
+        fields.problems.check(place, &fields.full(setting), read)
     });
     upstream::tls::Tls {
         roots: ca.map(|set| set.value),

@@ -67,6 +67,10 @@ fn invalid_security_settings_are_reported() {
             "holdfastd.yaml:1: `tls.client.cert`: `none.crt`: No such file",
         ),
         (
+            "tls:\n  client:\n    cert: AT/tls.crt\n    key: AT/none.key".to_owned(),
+            "holdfastd.yaml:4: `tls.client.key`: `none.key`: No such file",
+        ),
+        (
             "tls: {client: {cert: AT/tls.crt, key: AT/other.key}}".to_owned(),
             "`other.key`",
         ),
@@ -76,7 +80,7 @@ fn invalid_security_settings_are_reported() {
         ),
         (
             "tls: {client: {cert: AT/tls.crt, key: AT/empty}}".to_owned(),
-            "`empty`: the file contains no valid PEM private key",
+            "`tls.client.key`: `empty`: the file contains no valid PEM private key",
         ),
         (
             "tls: {client: {cert: AT/tls.crt}}".to_owned(),

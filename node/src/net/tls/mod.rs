@@ -22,10 +22,13 @@ use rustls::{
 };
 
 use self::deferred::DeferredVerifier;
-pub(crate) use self::peers::between_peers;
 pub use self::{
     certificate::{Certificate, NamePattern},
     pem::{Identity, read_identity, read_roots},
+};
+pub(crate) use self::{
+    peers::between_peers,
+    pem::{IdentityFile, read_identity_files},
 };
 
 /// The TLS configuration of one listener.

@@ -59,27 +59,44 @@ pub fn read_roots(path: &Path) -> Result<Arc<RootCertStore>, String> {
 
 /// Reads a certificate chain and its key from two PEM files. Errors never show their contents.
 pub fn read_identity(certificate: &Path, key: &Path) -> Result<Arc<Identity>, String> {
-    let chain = certificates(certificate)?;
-    let in_key = |error: PemError| format!("`{}`: {error}", key.display());
-    let key_der = pem_private_key(&read(key)?).map_err(in_key)?;
+    read_identity_files(certificate, key).map_err(|(_, reason)| reason)
+}
+
+/// The file of an identity that an error is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IdentityFile {
+    Certificate,
+    Key,
+}
+
+/// Like [`read_identity`], but an error also says which file is at fault.
+pub(crate) fn read_identity_files(
+    certificate: &Path,
+    key: &Path,
+) -> Result<Arc<Identity>, (IdentityFile, String)> {
+    let in_certificate = |reason: String| (IdentityFile::Certificate, reason);
+    let in_key = |reason: String| (IdentityFile::Key, reason);
+    let invalid_key = |error: PemError| in_key(format!("`{}`: {error}", key.display()));
+    let chain = certificates(certificate).map_err(in_certificate)?;
+    let key_der = pem_private_key(&read(key).map_err(in_key)?).map_err(invalid_key)?;
     let signer = signing_key(&chain, &key_der).map_err(|error| match error {
-        PemError::ChainOrder => format!("`{}`: {error}", certificate.display()),
-        _ => in_key(error),
+        PemError::ChainOrder => in_certificate(format!("`{}`: {error}", certificate.display())),
+        _ => invalid_key(error),
     })?;
     match rustls::sign::CertifiedKey::new(chain.clone(), signer).keys_match() {
         Ok(()) | Err(rustls::Error::InconsistentKeys(InconsistentKeys::Unknown)) => {
             let key = key_der;
             Ok(Arc::new(Identity { chain, key }))
         }
-        Err(rustls::Error::InconsistentKeys(_)) => Err(format!(
+        Err(rustls::Error::InconsistentKeys(_)) => Err(in_key(format!(
             "`{}` is not the private key of the certificate in `{}`",
             key.display(),
             certificate.display()
-        )),
-        Err(error) => Err(format!(
+        ))),
+        Err(error) => Err(in_certificate(format!(
             "`{}`: expected an X.509 v3 certificate: {error}",
             certificate.display()
-        )),
+        ))),
     }
 }
 
