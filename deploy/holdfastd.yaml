@@ -21,7 +21,8 @@ node:
   ## voter: takes part in elections and commits. learner: replicates all data but never votes.
   role: voter
   ## Created if missing. The directory and its files are private to their owner. It belongs to one node permanently.
-  data_dir: ./holdfast-data
+  ## Default: ./holdfast-data. The systemd unit can write only to /var/lib/holdfast, and uses it instead of a relative path.
+  data_dir: /var/lib/holdfast
 
 ## IP addresses and ports. A listener that is not on loopback needs `tls`, and a client listener also needs `auth`,
 ## unless `security.insecure` is true. Port 0 picks a free port.

@@ -21,8 +21,10 @@ mod limits;
 mod memory;
 mod policies;
 mod quantity;
+mod reference;
 mod secrets;
 mod sections;
+mod service;
 mod shown;
 mod tls;
 mod tree;
@@ -48,6 +50,7 @@ pub use self::{
     doors::Cachish,
     error::{ConfigError, Place, Problem},
     layers::Overrides,
+    reference::DEFAULT_YAML,
 };
 use crate::{
     net::{self, tls::ListenerTls},
@@ -56,9 +59,6 @@ use crate::{
     upstream::{Limits, Spec, secret::Secrets},
 };
 use holdfast_raft::{Autopilot, Encrypted};
-
-/// Every option with its default, as `holdfastd default-config` prints it.
-pub const DEFAULT_YAML: &str = include_str!("../../holdfastd.yaml");
 
 /// A checked configuration.
 #[derive(Debug, Clone)]

@@ -19,7 +19,7 @@ use super::{
     failover,
     fields::{Fields, Located, SectionKeys, WAIT_MAX, check_name},
     layers::Environment,
-    limits, memory, policies, secrets, shown, tls,
+    limits, memory, policies, secrets, service, shown, tls,
     tree::{Tree, Value},
     upstreams,
 };
@@ -91,6 +91,7 @@ pub(super) fn read(tree: Tree, environment: &Environment) -> Result<Config, Conf
     let node_fields = top.section("node", &NODE);
     let has_name = node_fields.has("name");
     let (mut node, name_place, data_dir_place, role_place) = node(node_fields);
+    service::check_data_dir(&mut node, &data_dir_place, environment, &problems);
     let security = security(top.section("security", &SECURITY));
     let secrets = secrets::secrets(top.take("secrets"), environment, &problems);
     // An invalid section still counts as present, so that it causes only one error.

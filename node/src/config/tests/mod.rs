@@ -488,21 +488,37 @@ fn systemd_unit_has_the_documented_settings() {
         "TimeoutStopSec=15",
         "Restart=on-failure",
         "RestartPreventExitStatus=2",
+        "User=holdfast",
         "StateDirectory=holdfast",
     ] {
         assert!(unit.lines().any(|own| own == line), "{line}");
     }
-    let variable = unit
-        .lines()
-        .find_map(|line| line.strip_prefix("Environment="))
-        .unwrap();
-    let (name, value) = variable.split_once('=').unwrap();
+    assert!(!unit.contains("DynamicUser"));
+    let service = Fixture::new(include_str!("../../../holdfastd.yaml"));
     assert_eq!(
-        Fixture::new("")
-            .variable(name, value)
-            .loaded()
-            .node
-            .data_dir,
+        service.loaded().node.data_dir,
         PathBuf::from("/var/lib/holdfast")
     );
+}
+
+#[test]
+fn the_unit_replaces_only_a_relative_data_directory() {
+    let unit = include_str!("../../../../deploy/holdfastd.service");
+    let variables = unit
+        .lines()
+        .filter_map(|line| line.strip_prefix("Environment=")?.split_once('='));
+    let state = tempfile::tempdir().unwrap();
+    let state = state.path().to_str().unwrap();
+    for (yaml, expected) in [
+        ("", state),
+        (DEFAULT_YAML, state),
+        ("node: {data_dir: /srv/cache}", "/srv/cache"),
+    ] {
+        let fixture = variables
+            .clone()
+            .fold(Fixture::new(yaml), |fixture, (name, value)| {
+                fixture.variable(name, &value.replace("/var/lib/holdfast", state))
+            });
+        assert_eq!(fixture.loaded().node.data_dir, PathBuf::from(expected));
+    }
 }

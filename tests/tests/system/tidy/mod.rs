@@ -214,9 +214,12 @@ fn every_promise_is_the_name_of_a_test() {
 #[test]
 fn the_default_configuration_is_the_one_that_is_deployed() {
     let deployed = Source::read("deploy/holdfastd.yaml");
+    let with_default_directory = deployed
+        .text
+        .replace("data_dir: /var/lib/holdfast", "data_dir: ./holdfast-data");
     assert!(
-        deployed.text == holdfast_node::config::DEFAULT_YAML,
-        "`holdfastd default-config` prints another file than deploy/holdfastd.yaml"
+        with_default_directory == holdfast_node::config::DEFAULT_YAML,
+        "`holdfastd default-config` differs from deploy/holdfastd.yaml in more than the data directory"
     );
     let loaded = holdfast_node::config::Config::load(
         Some(&source::root().join(&deployed.path)),
