@@ -43,7 +43,7 @@ mod transport;
 
 pub use backup::{
     FoundError, Founded, FoundedShard, ImagePart, Lineage, Recovered, Recovery, RecoveryReport,
-    SaveError, recover, recover_as, request_rejoin, restore, restore_stream,
+    SaveError, recover, recover_as, request_rejoin, restore, restore_file, restore_stream,
 };
 pub use cluster::{
     identity::{IdentityError, stored_node_name},

@@ -47,7 +47,7 @@ pub(crate) struct DataDir {
     pub(crate) config: Option<PathBuf>,
     /// This node's data directory (node.data_dir)
     #[arg(long, value_name = "DIR")]
-    data_dir: Option<String>,
+    pub(crate) data_dir: Option<String>,
 }
 
 /// SIGTERM and SIGINT, which end the process.

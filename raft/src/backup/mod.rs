@@ -27,7 +27,7 @@ use holdfast_proto::{Revision, image::ImageError, peer::LogId, timeline::Millis}
 pub use self::{
     recover::{Lineage, Recovered, Recovery, RecoveryReport, recover, recover_as},
     rejoin::request_rejoin,
-    restore::{restore, restore_stream},
+    restore::{restore, restore_file, restore_stream},
     save::{ImagePart, SaveError},
 };
 pub(crate) use self::{save::SnapshotExport, staging::finish};

@@ -39,8 +39,20 @@ pub fn restore(
     clock: &Clock,
     progress: impl ProgressFn,
 ) -> Result<Founded, FoundError> {
-    let unreadable = |error| FoundError::Refused(format!("snapshot {}: {error}", image.display()));
-    let mut file = File::open(image).map_err(unreadable)?;
+    let file = File::open(image).map_err(|error| unreadable(image, &error))?;
+    restore_file(file, image, data_dir, name, clock, progress)
+}
+
+/// Like [`restore`], for a caller that has already opened `image` as `file`.
+pub fn restore_file(
+    mut file: File,
+    image: &Path,
+    data_dir: &Path,
+    name: &str,
+    clock: &Clock,
+    progress: impl ProgressFn,
+) -> Result<Founded, FoundError> {
+    let unreadable = |error: io::Error| unreadable(image, &error);
     let metadata = file.metadata().map_err(unreadable)?;
     if metadata.is_dir() {
         let message = format!(
@@ -93,6 +105,10 @@ pub fn restore_stream(
         }
     }
     built
+}
+
+fn unreadable(image: &Path, error: &io::Error) -> FoundError {
+    FoundError::Refused(format!("snapshot {}: {error}", image.display()))
 }
 
 /// Validates the image's storage engine and file names.

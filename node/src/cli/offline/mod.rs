@@ -1,9 +1,15 @@
 //! `restore` and `recover`, which create a new cluster in the data directory of a stopped node, and
 //! `rejoin`. All print the result and the operator's next steps to stdout.
 
+mod owner;
+mod service;
+
 use std::{
+    env,
+    ffi::OsString,
+    fs::File,
     io::{self, IsTerminal as _},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -11,7 +17,11 @@ use clap::Args;
 use holdfast_raft::{Clock, FoundError, Founded, Lineage, Recovered, Recovery};
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::process::{CliError, DataDir, load, path_parser};
+use self::{
+    owner::switch_to_owner,
+    service::{Service, UNIT},
+};
+use super::process::{CliError, DataDir, path_parser};
 use crate::config::{Config, ConfigError, Engine, Overrides};
 
 #[derive(Debug, Args)]
@@ -48,13 +58,21 @@ pub(crate) fn restore(arguments: &Restore) -> Result<(), CliError> {
     let bar = bar("{wide_bar} {bytes} of {total_bytes}, {eta} left");
     let clock = Clock::system();
     let progress = progress_callback(&bar);
-    let founded = if arguments.from.as_os_str() != "-" {
-        holdfast_raft::restore(&arguments.from, data_dir, name, &clock, progress)
+    let from = &arguments.from;
+    let founded = if from.as_os_str() != "-" {
+        // The owner of the data directory may not be allowed to open the snapshot.
+        let file = File::open(from)
+            .map_err(|error| CliError::Ended(format!("snapshot {}: {error}", from.display())))?;
+        as_owner(data_dir, |dir| {
+            holdfast_raft::restore_file(file, from, dir, name, &clock, progress)
+        })
     } else if io::stdin().is_terminal() {
         let message = "stdin is a terminal: pipe a snapshot into `--from -`, or name a file";
-        Err(FoundError::Refused(message.to_owned()))
+        Err(CliError::Ended(message.to_owned()))
     } else {
-        holdfast_raft::restore_stream(io::stdin(), data_dir, name, &clock, progress)
+        as_owner(data_dir, |dir| {
+            holdfast_raft::restore_stream(io::stdin(), dir, name, &clock, progress)
+        })
     };
     bar.finish_and_clear();
     let founded = founded?;
@@ -79,13 +97,11 @@ pub(crate) fn recover(arguments: &Recover) -> Result<(), CliError> {
         Lineage::Successor
     };
     let bar = bar("{wide_bar} log entry {pos} of {len}");
-    let report = holdfast_raft::recover_as(
-        &config.node.data_dir,
-        lineage,
-        recovery,
-        &Clock::system(),
-        progress_callback(&bar),
-    );
+    let data_dir = &config.node.data_dir;
+    let report = as_owner(data_dir, |dir| {
+        let progress = progress_callback(&bar);
+        holdfast_raft::recover_as(dir, lineage, recovery, &Clock::system(), progress)
+    });
     bar.finish_and_clear();
     let report = report?;
     let Recovered {
@@ -129,14 +145,16 @@ pub(crate) fn recover(arguments: &Recover) -> Result<(), CliError> {
     println!(
         "`{}` is the only voter; start it. Nodes in its region with `node.role: voter` become voters as they join, up to `cluster.expect`. The cluster tolerates a failure once it has three, so change the role of learners or add nodes with empty data directories. The previous data is kept in {}; delete it once the cluster is healthy.",
         founded.name,
-        replaced.display()
+        data_dir
+            .join(replaced.file_name().unwrap_or_default())
+            .display()
     );
     Ok(())
 }
 
 pub(crate) fn rejoin(data_dir: &DataDir) -> Result<(), CliError> {
     let config = load_durable_config(data_dir, &data_dir.overrides())?;
-    let successor = holdfast_raft::request_rejoin(&config.node.data_dir)?;
+    let successor = as_owner(&config.node.data_dir, holdfast_raft::request_rejoin)?;
     println!(
         "the node joins cluster {successor}: now if it is running, or else when it starts. Its previous data is kept in a directory named `epoch-N` in {}.",
         config.node.data_dir.display()
@@ -150,9 +168,52 @@ fn print_nodes(heading: &str, names: &[String]) {
     }
 }
 
+/// Runs `work` on the data directory, as its owner if this process is root.
+fn as_owner<T>(
+    data_dir: &Path,
+    work: impl FnOnce(&Path) -> Result<T, FoundError>,
+) -> Result<T, CliError> {
+    let shown = data_dir.display();
+    let reachable = switch_to_owner(data_dir)
+        .map_err(|error| CliError::Ended(format!("data directory {shown}: {error}")))?;
+    work(&reachable).map_err(|error| {
+        if reachable.ends_with(data_dir.strip_prefix(".").unwrap_or(data_dir)) {
+            CliError::Ended(error.to_string())
+        } else {
+            CliError::Ended(format!("{shown}: {error}"))
+        }
+    })
+}
+
+/// Loads the configuration as the systemd service sees it, if the service uses the same file. The
+/// variables of this process override the service's.
+fn load_as_service(data_dir: &DataDir, overrides: &Overrides) -> Result<Config, CliError> {
+    let file = data_dir.config.as_deref();
+    let service = file.and_then(Service::using);
+    let has_flag = data_dir.data_dir.is_some();
+    let unknown = |why: &str| {
+        CliError::Ended(format!(
+            "cannot tell which data directory {UNIT} uses: {why}; name it with --data-dir"
+        ))
+    };
+    let variables = match service.as_ref().map(Service::environment) {
+        Some(Ok(variables)) => variables,
+        Some(Err(why)) if !has_flag => return Err(unknown(&why)),
+        _ => Vec::new(),
+    };
+    let variables = variables
+        .into_iter()
+        .map(|(name, value)| (OsString::from(name), OsString::from(value)));
+    let config = Config::load(file, variables.chain(env::vars_os()), overrides)?;
+    if !has_flag && service.is_some_and(|service| !service.agrees_on(&config.node.data_dir)) {
+        return Err(unknown("it has a relative path or its own --data-dir"));
+    }
+    Ok(config)
+}
+
 /// Loads the configuration and rejects the memory engine, which has no data directory.
 fn load_durable_config(data_dir: &DataDir, overrides: &Overrides) -> Result<Config, CliError> {
-    let config = load(data_dir.config.as_deref(), overrides)?;
+    let config = load_as_service(data_dir, overrides)?;
     match config.storage.engine {
         Engine::Rocksdb => Ok(config),
         Engine::Memory => {
@@ -190,11 +251,5 @@ fn progress_callback(bar: &ProgressBar) -> impl Fn(u64, u64) {
     |done, all| {
         bar.set_length(all);
         bar.set_position(done);
-    }
-}
-
-impl From<FoundError> for CliError {
-    fn from(error: FoundError) -> Self {
-        Self::Ended(error.to_string())
     }
 }

@@ -1,6 +1,8 @@
 //! Backup under load, restore into a new cluster, and recovery from a single surviving node.
 //! Corrupt or mismatched input is rejected before anything changes.
 
+#[cfg(target_os = "linux")]
+mod owner;
 mod promotion;
 mod retention;
 mod streams;
