@@ -1,0 +1,66 @@
+"""The files in the tarball and in the Debian package."""
+
+import os
+import subprocess
+from urllib.parse import unquote
+
+import pytest
+from installation import ROOT, VERSION, unpack
+from test_docs import anchors, relative_links
+
+
+@pytest.fixture(params=["deb", "tarball"])
+def unpacked(request, tmp_path):
+    """The directories of the programs and of the manual."""
+    archive = request.getfixturevalue(request.param)
+    if request.param == "deb":
+        subprocess.run(["dpkg-deb", "--extract", archive, tmp_path], check=True)
+        return tmp_path / "usr/bin", tmp_path / "usr/share/doc/holdfast"
+    subprocess.run(["tar", "-xf", archive, "-C", tmp_path, "--strip-components=1"], check=True)
+    return tmp_path, tmp_path
+
+
+def test_links_in_the_manual_resolve(unpacked):
+    _, manual = unpacked
+    links = [(page, link) for page in manual.rglob("*.md") for link in relative_links(page)]
+    broken = []
+    for page, link in links:
+        path, _, anchor = unquote(link).partition("#")
+        target = (page.parent / path).resolve() if path else page
+        exists = target.exists() and target.is_relative_to(manual)
+        if not exists or (anchor and target.suffix == ".md" and anchor not in anchors(target)):
+            broken.append(f"{page.relative_to(manual)}: {link}")
+    assert len(links) >= 200
+    assert not broken, "\n".join(broken)
+
+
+def test_links_to_source_name_the_repository_only_if_it_is_known(tmp_path):
+    plain = {name: value for name, value in os.environ.items() if not name.startswith("GITHUB_")}
+    known = plain | {"GITHUB_SERVER_URL": "https://git.test", "GITHUB_REPOSITORY": "a/b", "GITHUB_SHA": "c"}
+    for name, environment, expected in [
+        ("plain", plain, "`tests/sim`"),
+        ("known", known, "](https://git.test/a/b/blob/c/tests/sim)"),
+    ]:
+        subprocess.run([ROOT / ".ci/manual", tmp_path / name], env=environment, check=True)
+        assert any(expected in page.read_text() for page in (tmp_path / name).rglob("*.md"))
+
+
+@pytest.mark.parametrize("name", ["holdfast", "holdfastd"])
+def test_programs_have_the_version_of_the_package(unpacked, name):
+    printed = subprocess.check_output([unpacked[0] / name, "--version"], text=True)
+    assert printed.split()[1].partition("+")[0] == VERSION
+
+
+@pytest.mark.parametrize("name", ["holdfast", "holdfastd"])
+def test_programs_need_no_libstdcxx(unpacked, name):
+    needed = subprocess.check_output(["readelf", "--dynamic", unpacked[0] / name], text=True)
+    assert "libc.so" in needed
+    assert "libstdc++" not in needed
+
+
+def test_tarball_configuration_runs_in_place(machine, tarball):
+    directory = f"/srv/{unpack(machine, tarball)}"
+    machine.run(f"chown -R nobody {directory}")
+    machine.run(f"cd {directory} && systemd-run --uid=nobody --same-dir $PWD/holdfastd --config holdfastd.yaml")
+    machine.until(f"{directory}/holdfast set kept yes")
+    machine.run(f"test -f {directory}/holdfast-data/identity")
