@@ -197,6 +197,11 @@ impl IdentityFile {
 
 /// Returns the name of the node that owns a data directory, if its identity file can be read.
 pub fn stored_node_name(dir: &Path) -> Option<String> {
+    // Root may call this on a directory that the node's user controls, so follow no link.
+    let metadata = dir.join(IDENTITY).symlink_metadata().ok()?;
+    if !metadata.is_file() {
+        return None;
+    }
     Some(read_identity(dir).ok()??.name)
 }
 
