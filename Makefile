@@ -214,7 +214,7 @@ bench: deps
 	--build "$(TARGET)/release" --directory "$(TARGET)" --page docs/benchmarks/results.md $(ARGS)
 
 bench-internals: deps
-	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench load --bench refresh --bench regions --bench traces
+	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench refresh --bench regions --bench traces
 	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench hot -- instructions
 	@$(CARGO) run $(ALL) --package holdfast-raft --example memory
 

@@ -5,11 +5,10 @@
 //! ```text
 //! cargo bench … --bench refresh -- stale            fresh and stale reads in turn, while the upstream hangs
 //! cargo bench … --bench refresh -- revalidations    a million keys that are always refreshed, ttl 60 s
-//! cargo bench … --bench refresh -- http             the same through HTTP/1.1, a connection for each call at once
 //! cargo bench … --bench refresh -- most             more are due than can be revalidated: how many are
 //! ```
-//! The upstream of `revalidations` and `most` is called without a network, so that it is the engine that is
-//! measured: on two cores HTTP on both sides takes more than all the rest.
+//! The upstream of `revalidations` and `most` is called without a network, which isolates the
+//! engine. The `refresh` part of `make bench` measures revalidations over HTTP.
 //! `HOLDFAST_BENCH_KEYS` and `HOLDFAST_BENCH_NODES` change how many there are.
 
 #![forbid(unsafe_code)]
@@ -66,10 +65,7 @@ fn main() -> anyhow::Result<()> {
             stale().await?;
         }
         if is_wanted("revalidations") {
-            revalidations(By::Call).await?;
-        }
-        if is_wanted("http") {
-            revalidations(By::Http).await?;
+            revalidations().await?;
         }
         if is_wanted("most") {
             most().await?;
@@ -83,7 +79,7 @@ fn variable<T: FromStr>(name: &str, default: T) -> T {
     text.and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// An upstream that has one value for every key, knows its ETag, and may hang.
+/// An upstream that has one value for every key, and may hang.
 struct Upstream {
     url: String,
     hangs: Arc<AtomicBool>,
@@ -127,12 +123,7 @@ async fn serve(mut stream: TcpStream, hangs: Arc<AtomicBool>) -> std::io::Result
         if hangs.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
-        let is_asked_whether = request.windows(13).any(|name| name == b"if-none-match");
-        let answer: &[u8] = match is_asked_whether {
-            true => b"HTTP/1.1 304 Not Modified\r\netag: \"1\"\r\n\r\n",
-            false => &whole,
-        };
-        stream.write_all(answer).await?;
+        stream.write_all(&whole).await?;
     }
 }
 
@@ -279,13 +270,6 @@ const TTL: Duration = Duration::from_secs(60);
 const MEASURED: Duration = Duration::from_secs(60);
 const WRITERS: u64 = 256;
 
-/// How the upstream is reached.
-#[derive(Debug, Clone, Copy, PartialEq)]
-enum By {
-    Call,
-    Http,
-}
-
 /// An upstream whose values stay the same.
 #[derive(Debug)]
 struct Unchanging;
@@ -314,27 +298,29 @@ impl Source for Unchanging {
     }
 }
 
-async fn revalidations(by: By) -> anyhow::Result<()> {
+/// Starts a cluster whose keys are always refreshed from [`Unchanging`]. `lifetime` returns the
+/// policy's time settings for the number of keys.
+async fn filled_cluster(lifetime: impl FnOnce(u64) -> String) -> anyhow::Result<Cluster> {
     let keys: u64 = variable("HOLDFAST_BENCH_KEYS", 1_000_000);
     let nodes: usize = variable("HOLDFAST_BENCH_NODES", 1);
-    let upstream = Upstream::start().await?;
     let config = format!(
-        "upstreams: {{u: {{http: {{url: \"{}\"}}, max_concurrent: 256, max_backlog: 100000}}}}\npolicies: [{{match: \"key/*\", upstream: u, ttl: {}s, refresh: always}}]",
-        upstream.url,
-        TTL.as_secs()
+        "upstreams: {{u: {{http: {{url: \"http://unused.invalid/{{1}}\"}}, max_concurrent: 256, max_backlog: 100000}}}}\npolicies: [{{match: \"key/*\", upstream: u, {}, refresh: always}}]",
+        lifetime(keys)
     );
-    let setup = match by {
-        By::Call => Setup::new(PROGRAMS, Place::InProcess).source(Arc::new(Unchanging)),
-        By::Http => Setup::new(PROGRAMS, Place::Processes),
-    };
+    let setup = Setup::new(PROGRAMS, Place::InProcess).source(Arc::new(Unchanging));
     let cluster = setup.nodes(nodes, nodes).extra(config).start().await?;
     cluster.until_level(3).await?;
     let loading = cluster.clock.monotonic();
     load(&cluster, keys).await?;
     println!(
-        "\n{keys} keys set in {:.0?}, {nodes} node(s), by {by:?}",
+        "\n{keys} keys set in {:.0?}, {nodes} node(s)",
         cluster.clock.monotonic() - loading
     );
+    Ok(cluster)
+}
+
+async fn revalidations() -> anyhow::Result<()> {
+    let cluster = filled_cluster(|_| format!("ttl: {}s", TTL.as_secs())).await?;
     // Until what came due while they were set is made up for, and each is due again in its own time.
     tokio::time::sleep(2 * TTL).await;
     let leader = cluster.leader().await?;
@@ -384,18 +370,13 @@ async fn revalidations(by: By) -> anyhow::Result<()> {
 /// With as many keys as `revalidations`, and a lifetime that no machine keeps up with.
 async fn most() -> anyhow::Result<()> {
     const DUE_A_SECOND: u64 = 200_000;
-    let keys: u64 = variable("HOLDFAST_BENCH_KEYS", 1_000_000);
-    let nodes: usize = variable("HOLDFAST_BENCH_NODES", 1);
-    let config = format!(
-        "upstreams: {{u: {{http: {{url: \"http://unused.invalid/{{1}}\"}}, max_concurrent: 256, max_backlog: 100000}}}}\npolicies: [{{match: \"key/*\", upstream: u, ttl: {}s, stale_while_revalidate: 1d, refresh: always}}]",
-        keys.div_ceil(DUE_A_SECOND)
-    );
-    let setup = Setup::new(PROGRAMS, Place::InProcess).source(Arc::new(Unchanging));
-    let cluster = setup.nodes(nodes, nodes).extra(config).start().await?;
-    cluster.until_level(3).await?;
-    load(&cluster, keys).await?;
+    let cluster = filled_cluster(|keys| {
+        let ttl = keys.div_ceil(DUE_A_SECOND);
+        format!("ttl: {ttl}s, stale_while_revalidate: 1d")
+    })
+    .await?;
     let leader = cluster.leader().await?;
-    println!("\n{keys} keys, {nodes} node(s), more due than is revalidated");
+    println!("More keys are due than can be revalidated.");
     let before = Counts::read(&cluster, leader).await?;
     tokio::time::sleep(MEASURED).await;
     let found = Counts::read(&cluster, leader).await?.since(&before);
