@@ -5,7 +5,6 @@ With HOLDFAST_CONTROL=redis-server they use a new Redis instead, which shows tha
 The tests share that server, so each uses keys of its own.
 """
 
-import argparse
 import os
 import re
 import subprocess
@@ -13,8 +12,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from capacity.cluster import Server, cluster, free_ports, spawn
-from capacity.resp import Connection
+from harness import valkey
+from harness.holdfast import cluster
 
 CONTROL = os.environ.get("HOLDFAST_CONTROL")
 SUITE_TIMEOUT_SECONDS = 240
@@ -57,16 +56,10 @@ def run_suite(port: int) -> Callable[..., None]:
 def _follower(directory: Path) -> Iterator[int]:
     binaries = os.environ.get("HOLDFAST_BIN")
     assert binaries, "set HOLDFAST_BIN to the directory that holds holdfastd"
-    options = argparse.Namespace(holdfastd=str(Path(binaries, "holdfastd")), directory=directory)
-    with cluster(options, {}, nodes=3) as nodes:
+    with cluster(str(Path(binaries, "holdfastd")), directory, {}, nodes=3) as nodes:
         yield next(node for node in nodes if not node.metric("is_leader")).resp_port
 
 
 def _redis(program: str, directory: Path) -> Iterator[int]:
-    [port] = free_ports(1)
-    log = directory / "redis.log"
-    command = [program, "--bind", "127.0.0.1", "--port", str(port), "--dir", str(directory), "--save", ""]
-    with spawn(command, log) as process:
-        with Connection(port) as connection:
-            Server(process, log).wait_until_ready(lambda: connection.call(b"PING") == b"PONG")
-        yield port
+    with valkey.running(program, directory) as redis:
+        yield redis.port

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from .cluster import Node
-from .report import BenchmarkError, describe_errors
-from .resp import Connection, Failure
-from .units import MIB, decimal
+from harness.holdfast import Node
+from harness.report import BenchmarkError, describe_errors
+from harness.resp import Connection, Failure
+from harness.units import MIB, decimal
 
 KEY_PREFIX = "key/"
 # The pause after an error, which keeps refused clients from taking the server's CPU.

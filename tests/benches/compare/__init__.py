@@ -1,5 +1,1 @@
-"""Compares Holdfast with Valkey, etcd, nginx and Varnish.
-
-`make bench` runs it, and docs/benchmarks.md gives its method. It needs Linux for /proc, and only Python's standard
-library. Every server listens on loopback.
-"""
+"""Compares Holdfast with Valkey, etcd, nginx and Varnish for `make bench`. docs/benchmarks.md gives its method."""

@@ -2,18 +2,21 @@
 
 import argparse
 import os
-import signal
 import sys
-import time
+from functools import partial
 from pathlib import Path
 
-from capacity.report import BenchmarkError, progress
-from capacity.units import count
+from harness import launcher
+from harness.holdfast import Build
+from harness.process import program
+from harness.report import BenchmarkError, progress
+from harness.units import count
+from harness.valkey import resp_program
 
 from . import page
+from .comparison import Comparison
 from .parts import PARTS, QUICK_PARTS
-from .report import Report
-from .settings import BASELINE, HOLDFAST, RELEASE, Build, Settings, program, resp_program
+from .settings import BASELINE, HOLDFAST, RELEASE, Settings
 
 # Keys, rounds and seconds per run.
 DEFAULT_SIZES = (400_000, 3, 2)
@@ -22,20 +25,9 @@ QUICK_SIZES = (50_000, 3, 1)
 
 def main() -> int:
     settings, parts, output = parse_options()
-    # SystemExit unwinds the context managers, which stop the servers and remove their data.
-    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda received, _: sys.exit(128 + received))
-
-    head, report = page.head(settings), Report()
+    head, report = page.head(settings), Comparison()
     print(head, flush=True)
-    for name in parts:
-        started = time.monotonic()
-        try:
-            PARTS[name].run(settings, report)
-        except (BenchmarkError, OSError) as error:
-            report.abandon(f"{name}: {error}")
-        progress(f"{name} took {time.monotonic() - started:.0f} s")
-    print(report.markdown())
+    launcher.run({name: partial(PARTS[name].run, settings, report) for name in parts}, report)
     if output and report.errors:
         progress(f"{output} was not written, because of the errors above")
     elif output:
@@ -54,7 +46,7 @@ def parse_options() -> tuple[Settings, list[str], Path | None]:
     add("--parts", nargs="+", choices=PARTS, metavar="PART", help=f"what to run: {', '.join(PARTS)}")
     for index, (flag, meaning) in enumerate([("--keys", "keys"), ("--rounds", "rounds"), ("--seconds", "run length")]):
         add(flag, type=count, metavar="N", help=f"{meaning} ({DEFAULT_SIZES[index]}; quick: {QUICK_SIZES[index]})")
-    add("--directory", type=Path, default="/var/tmp", metavar="DIR", help="where to keep data; must be on a disk")
+    launcher.add_options(parser)
     add("--page", type=Path, metavar="FILE", help="where to write the results, unless --parts or --quick is given")
     options = parser.parse_args()
 
@@ -65,9 +57,8 @@ def parse_options() -> tuple[Settings, list[str], Path | None]:
             parser.error(f"{build.directory} must hold the executables holdfast and holdfastd")
     if options.quick and not options.baseline:
         parser.error("--quick compares two builds; name the other one with --baseline")
-    for directory in [options.directory, *([options.page.parent] if options.page else [])]:
-        if not directory.is_dir():
-            parser.error(f"{directory} is not a directory")
+    if options.page and not options.page.parent.is_dir():
+        parser.error(f"{options.page.parent} is not a directory")
 
     keys, rounds, seconds = QUICK_SIZES if options.quick else DEFAULT_SIZES
     release = builds.pop(RELEASE, None)

@@ -9,13 +9,14 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from capacity.report import BenchmarkError
-from capacity.resp import Connection
+from harness.holdfast import Holdfast
+from harness.process import Service, program
+from harness.report import BenchmarkError
+from harness.resp import Connection
+from harness.valkey import has_valkey, resp_program
 
 from .rounds import Sample
-from .servers.holdfast import Holdfast
-from .servers.process import Service
-from .settings import TTL_SECONDS, VALUE_BYTES, has_valkey, program, resp_program
+from .settings import TTL_SECONDS, VALUE_BYTES
 
 CONNECTIONS = 50
 CALLERS = 256

@@ -8,8 +8,10 @@ import subprocess
 import time
 from pathlib import Path
 
-from .report import table
-from .settings import VALUE_BYTES, Settings, has_valkey, resp_program
+from harness.report import table
+from harness.valkey import has_valkey, resp_program
+
+from .settings import VALUE_BYTES, Settings
 
 VERSION_SECONDS_MAX = 10
 

@@ -5,9 +5,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
-from capacity.report import BenchmarkError, progress
-
-from .servers.process import Service
+from harness.process import Service
+from harness.report import BenchmarkError, progress
 
 QUIET_CORES = 0.25
 QUIET_STEP_SECONDS = 0.1

@@ -4,8 +4,9 @@ import argparse
 from collections.abc import Iterator
 from typing import Protocol
 
-from ..report import Result
-from ..units import AddOption
+from harness.report import Result
+from harness.units import AddOption
+
 from . import delete, fairness, get_cost, peak_rss, write_cost, zipf
 
 

@@ -4,10 +4,12 @@ import argparse
 import time
 from collections.abc import Iterator
 
-from ..cluster import cluster, request
+from harness.holdfast import cluster
+from harness.process import request
+from harness.report import BenchmarkError, Result
+from harness.units import AddOption, decimal, positive, size, value_size
+
 from ..load import fill
-from ..report import BenchmarkError, Result
-from ..units import AddOption, decimal, positive, size, value_size
 
 SHARE_MAX = 0.10
 
@@ -23,7 +25,8 @@ def run(options: argparse.Namespace) -> Iterator[Result]:
     keys = max(1, options.delete_data // options.delete_value)
     stored = keys * options.delete_value
     target = SHARE_MAX * stored
-    with cluster(options, {"memory": {"limit": f"{options.delete_memory}B"}}) as [node]:
+    config = {"memory": {"limit": f"{options.delete_memory}B"}}
+    with cluster(options.holdfastd, options.directory, config) as [node]:
         loaded = fill(node, range(keys), options.delete_value)
         node.settle()
         state_before, log_before = node.disk_bytes("state"), node.disk_bytes("log")

@@ -6,11 +6,12 @@ import time
 from collections.abc import Iterator
 from statistics import median
 
-from ..cluster import Node, cluster
+from harness.holdfast import Node, cluster
+from harness.report import BenchmarkError, Result, describe_errors
+from harness.resp import Connection, Failure
+from harness.units import AddOption, count, decimal, positive, size, value_size
+
 from ..load import BACKOFF_SECONDS, Tally, key, value, workers
-from ..report import BenchmarkError, Result, describe_errors
-from ..resp import Connection, Failure
-from ..units import AddOption, count, decimal, positive, size, value_size
 
 SMALL_BYTES = 100
 PAUSE_SECONDS = 0.01
@@ -28,7 +29,8 @@ def add_options(add: AddOption) -> None:
 def run(options: argparse.Namespace) -> Iterator[Result]:
     seconds = options.fairness_seconds
     small, large = Tally(), Tally()
-    with cluster(options, {"memory": {"limit": f"{options.fairness_memory}B"}}) as [node]:
+    config = {"memory": {"limit": f"{options.fairness_memory}B"}}
+    with cluster(options.holdfastd, options.directory, config) as [node]:
 
         def write(index: int, stop: threading.Event) -> None:
             with Connection(node.resp_port) as connection:

@@ -5,11 +5,12 @@ import random
 import time
 from collections.abc import Iterator
 
-from ..cluster import Node, cluster
+from harness.holdfast import Node, cluster
+from harness.report import BenchmarkError, Result, describe_errors
+from harness.resp import Connection, read_error
+from harness.units import AddOption, count, decimal, size, value_size
+
 from ..load import Tally, fill, key
-from ..report import BenchmarkError, Result, describe_errors
-from ..resp import Connection, read_error
-from ..units import AddOption, count, decimal, size, value_size
 
 PIPELINE = 50
 BYTES_MAX = 16_000
@@ -24,7 +25,8 @@ def add_options(add: AddOption) -> None:
 
 def run(options: argparse.Namespace) -> Iterator[Result]:
     rng = random.Random(0)
-    with cluster(options, {"memory": {"max_bytes": f"{options.get_memory}B"}}) as [node]:
+    config = {"memory": {"max_bytes": f"{options.get_memory}B"}}
+    with cluster(options.holdfastd, options.directory, config) as [node]:
         stored = 0
         for keys in sorted(set(options.get_keys)):
             loaded = fill(node, range(stored, keys), options.get_value)

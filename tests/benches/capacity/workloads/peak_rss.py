@@ -8,12 +8,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
+from harness.holdfast import Node, cluster
+from harness.report import BenchmarkError, Result, describe_errors
+from harness.resp import Connection, read_error
+from harness.units import MIB, AddOption, count, decimal, mib, positive, size, value_size
+
 from .. import cgroup
-from ..cluster import Node, cluster
 from ..load import BACKOFF_SECONDS, Tally, fill, key, workers
-from ..report import BenchmarkError, Result, describe_errors
-from ..resp import Connection, read_error
-from ..units import MIB, AddOption, count, decimal, mib, positive, size, value_size
 
 # The server's limits for one batch read.
 BATCH_BYTES_MAX = 8 * MIB
@@ -47,7 +48,8 @@ def measure(options: argparse.Namespace, name: str, limit: int, shards: int) -> 
     with ExitStack() as stack:
         launcher = stack.enter_context(cgroup.limited(options.cgroup, limit)) if options.cgroup else []
         config = {"memory": {"limit": f"{limit}B"}}
-        [node] = stack.enter_context(cluster(options, config, shards=shards, launcher=launcher))
+        running = cluster(options.holdfastd, options.directory, config, shards=shards, launcher=launcher)
+        [node] = stack.enter_context(running)
         tier = node.metric("memory_budget_bytes", 'budget="values"')
         keys = max(1, int(options.rss_data_factor * tier / options.rss_value))
         loaded = fill(node, range(keys), options.rss_value)

@@ -3,10 +3,11 @@
 import argparse
 from collections.abc import Iterator
 
-from ..cluster import cluster
+from harness.holdfast import cluster
+from harness.report import Result
+from harness.units import AddOption, decimal, size, value_size
+
 from ..load import fill
-from ..report import Result
-from ..units import AddOption, decimal, size, value_size
 
 RATIO_MAX = 3.5
 
@@ -20,7 +21,8 @@ def add_options(add: AddOption) -> None:
 def run(options: argparse.Namespace) -> Iterator[Result]:
     keys = max(1, options.write_data // options.write_value)
     stored = keys * options.write_value
-    with cluster(options, {"memory": {"limit": f"{options.write_memory}B"}}) as [node]:
+    config = {"memory": {"limit": f"{options.write_memory}B"}}
+    with cluster(options.holdfastd, options.directory, config) as [node]:
         before = {field: node.io_bytes(field) for field in ("wchar", "write_bytes")}
         loaded = fill(node, range(keys), options.write_value)
         node.settle()

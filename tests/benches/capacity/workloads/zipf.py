@@ -10,13 +10,14 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from statistics import fmean
 
-from .. import valkey
-from ..cluster import Node, cluster
-from ..load import BACKOFF_SECONDS, KEY_PREFIX, Tally, key, workers
-from ..origin import origin
-from ..report import BenchmarkError, Result, describe_errors, progress
-from ..resp import Connection, read_error
-from ..units import AddOption, count, decimal, mib, positive, size, value_size
+from harness import valkey
+from harness.holdfast import Node, cluster
+from harness.origin import Origin, serving
+from harness.report import BenchmarkError, Result, describe_errors, progress
+from harness.resp import Connection, read_error
+from harness.units import AddOption, count, decimal, mib, positive, size, value_size
+
+from ..load import BACKOFF_SECONDS, KEY_PREFIX, Tally, key, value, workers
 
 NODES = 3
 READERS_PER_NODE = 2
@@ -31,12 +32,16 @@ PROGRESS_SECONDS = 60
 COMMIT_WAIT_SECONDS = 10
 GROWTH_MAX = 0.10
 HIT_RATIO_GAP_MAX = 0.03
+# Only Valkey's number of entries matters. This is large enough that changes in its client buffers displace few of them.
+VALKEY_VALUE = bytes(900)
+# An estimate of an entry's memory. Repeated calls of `resize` correct its error.
+VALKEY_ENTRY_BYTES = 1100
 
 
 @dataclass
 class Counters:
+    origin: Origin
     reads: Tally = field(default_factory=Tally)
-    origin_calls: Tally = field(default_factory=Tally)
     valkey_misses: Tally = field(default_factory=Tally)
 
 
@@ -69,14 +74,14 @@ def run(options: argparse.Namespace) -> Iterator[Result]:
     cumulative_weights = list(itertools.accumulate(rank**-EXPONENT for rank in range(1, keys + 1)))
     readers = NODES * READERS_PER_NODE
     period = readers * PIPELINE / options.zipf_rate if options.zipf_rate else 0
-    counters = Counters()
 
     with ExitStack() as stack:
-        origin_port = stack.enter_context(origin(options.zipf_value, counters.origin_calls))
-        valkey_port = stack.enter_context(valkey.running(options))
-        control = stack.enter_context(Connection(valkey_port))
-        version = valkey.version(control)
-        nodes = stack.enter_context(cluster(options, config(options, origin_port), nodes=NODES))
+        counters = Counters(stack.enter_context(serving(lambda: value(options.zipf_value))))
+        valkey_port = stack.enter_context(valkey.running(options.valkey, options.directory)).port
+        if not (version := valkey.info(valkey_port, "valkey_version")):
+            raise BenchmarkError("the server reports no valkey_version; set --valkey to a valkey-server")
+        sections = config(options, counters.origin.port)
+        nodes = stack.enter_context(cluster(options.holdfastd, options.directory, sections, nodes=NODES))
 
         def read(index: int, stop: threading.Event) -> None:
             rng = random.Random(index)
@@ -88,11 +93,11 @@ def run(options: argparse.Namespace) -> Iterator[Result]:
                     errors = [read_error(reply, options.zipf_value) for reply in replies]
                     for error in errors:
                         counters.reads.record(error)
-                    counters.valkey_misses.add(valkey.read_through(reference, batch))
+                    counters.valkey_misses.add(read_through(reference, batch))
                     stop.wait(BACKOFF_SECONDS if any(errors) else due - time.monotonic())
 
         with workers(readers, read) as stop:
-            samples = list(observe(options, nodes, control, counters, stop))
+            samples = list(observe(options, nodes, valkey_port, counters, stop))
 
         steady = [sample for sample in samples if sample.seconds >= options.zipf_seconds / 5]
         yield refusals(options, keys, nodes, counters)
@@ -114,7 +119,7 @@ def config(options: argparse.Namespace, origin_port: int) -> dict[str, object]:
 
 
 def observe(
-    options: argparse.Namespace, nodes: Sequence[Node], control: Connection, counters: Counters, stop: threading.Event
+    options: argparse.Namespace, nodes: Sequence[Node], valkey_port: int, counters: Counters, stop: threading.Event
 ) -> Iterator[Sample]:
     """Samples until the run ends, and keeps Valkey at Holdfast's number of entries."""
     entry_bytes = len(key(0)) + options.zipf_value + ENTRY_OVERHEAD_BYTES
@@ -125,10 +130,10 @@ def observe(
         sample = Sample(
             seconds=seconds,
             reads=counters.reads.successes + counters.reads.failures(),
-            origin_calls=counters.origin_calls.successes,
+            origin_calls=counters.origin.calls,
             valkey_misses=counters.valkey_misses.successes,
             entries=entries,
-            valkey_entries=valkey.resize(control, entries),
+            valkey_entries=resize(valkey_port, entries),
             disk=[node.disk_bytes() for node in nodes],
             rss=[node.memory_bytes("VmRSS") for node in nodes],
         )
@@ -142,11 +147,34 @@ def observe(
         yield sample
 
 
+def read_through(connection: Connection, keys: Sequence[bytes]) -> int:
+    """Reads the keys from Valkey and stores the missing ones. Returns the number of origin calls that this takes."""
+    found = connection.call(b"MGET", *keys)
+    if not isinstance(found, list):
+        raise BenchmarkError(f"Valkey responded to MGET with {found!r}")
+    missing = {name for name, reply in zip(keys, found, strict=True) if reply is None}
+    if missing:
+        connection.execute(b"MSET", *(word for name in missing for word in (name, VALKEY_VALUE)))
+    return len(missing)
+
+
+def resize(port: int, entries: float) -> int:
+    """Sets Valkey's `maxmemory` so that about this many entries fit. Returns its number of entries until now."""
+    with Connection(port) as connection:
+        held, used = connection.call(b"DBSIZE"), valkey.info(port, "used_memory")
+        if not isinstance(held, int) or not used:
+            raise BenchmarkError(f"Valkey reported {held!r} entries in {used!r} bytes")
+        # The floor leaves room for client buffers while Holdfast is still empty.
+        limit = int(used) + (max(entries, 200) - held) * VALKEY_ENTRY_BYTES
+        connection.execute(b"CONFIG", b"SET", b"maxmemory", b"%d" % limit)
+    return held
+
+
 def refusals(options: argparse.Namespace, keys: int, nodes: Sequence[Node], counters: Counters) -> Result:
     def commits(outcome: str) -> int:
         return int(sum(node.metric("commits_total", f'outcome="{outcome}"') for node in nodes))
 
-    calls = counters.origin_calls.successes
+    calls = counters.origin.calls
     deadline = time.monotonic() + COMMIT_WAIT_SECONDS
     while (unstored := calls - commits("stored")) > 0 and time.monotonic() < deadline:
         time.sleep(0.5)

@@ -3,14 +3,14 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ..report import Report
+from ..comparison import Comparison
 from ..settings import Settings
 from . import atomic, idle, origin, refresh, shards, startup, throughput
 
 
 @dataclass(frozen=True)
 class Part:
-    run: Callable[[Settings, Report], None]
+    run: Callable[[Settings, Comparison], None]
     # The programs that it needs beside Valkey or Redis: always, and only to measure other servers.
     programs: tuple[str, ...] = ()
     peers: tuple[str, ...] = ()

@@ -5,13 +5,13 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from capacity.report import BenchmarkError
-from capacity.resp import Connection
+from harness import holdfast
+from harness.report import BenchmarkError
+from harness.resp import Connection
 
+from ..comparison import Comparison, Target
 from ..loads import CONNECTIONS, resp_benchmark
-from ..report import Report, Target
 from ..rounds import Sample, alternate, charged
-from ..servers import holdfast
 from ..settings import HOLDFAST, Settings
 
 REQUESTS_PER_SECOND = 5_000
@@ -23,10 +23,10 @@ return count <= tonumber(ARGV[1])
 """
 
 
-def run(settings: Settings, report: Report) -> None:
+def run(settings: Settings, report: Comparison) -> None:
     # Runs have a fixed number of requests, so that the count can be checked.
     requests = REQUESTS_PER_SECOND * settings.seconds
-    with holdfast.running(settings, settings.builds[0], {}) as cluster:
+    with holdfast.running(settings.directory, settings.builds[0], {}) as cluster:
         followers = [node.resp_port for node in cluster.servers if node is not cluster.leader]
         places = {"the leader": [cluster.port], "a follower": followers[:1], "three nodes": [cluster.port, *followers]}
         for place, ports in places.items():

@@ -5,10 +5,12 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from statistics import median
 
-from ..report import Report, Target
+from harness import holdfast
+from harness.process import Service
+
+from .. import peers
+from ..comparison import Comparison, Target
 from ..rounds import ratios
-from ..servers import holdfast, stores
-from ..servers.process import Service
 from ..settings import BASELINE, HOLDFAST, Settings
 
 SETTLE_SECONDS = 3
@@ -16,13 +18,13 @@ SETTLE_SECONDS = 3
 ROUND_FACTOR = 2
 
 
-def run(settings: Settings, report: Report) -> None:
+def run(settings: Settings, report: Comparison) -> None:
     with ExitStack() as stack:
         services: list[Service] = [
-            stack.enter_context(holdfast.running(settings, build, {})) for build in settings.builds
+            stack.enter_context(holdfast.running(settings.directory, build, {})) for build in settings.builds
         ]
         if settings.has_peers:
-            services += [stack.enter_context(start(settings)) for start in (stores.etcd, stores.valkey)]
+            services += [stack.enter_context(start(settings)) for start in (peers.etcd, peers.replicated_valkey)]
         one = percentages(settings, services)
     ours, baseline = one[HOLDFAST], one.get(BASELINE, [])
     if "etcd" in one:
@@ -34,7 +36,7 @@ def run(settings: Settings, report: Report) -> None:
     # Only the build under test: an earlier one can take a minute to start this many shards, or fail to.
     many = {}
     for shards in (64, 256):
-        with holdfast.running(settings, settings.builds[0], {}, shards=shards) as cluster:
+        with holdfast.running(settings.directory, settings.builds[0], {}, shards=shards) as cluster:
             many[shards] = percentages(settings, [cluster])[HOLDFAST]
         rows.append([HOLDFAST, str(shards), _cell(many[shards])])
         if shards == 64:

@@ -7,20 +7,21 @@ import asyncio
 import itertools
 import random
 import re
-import socket
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import partial
 
-from capacity.cluster import Node, Server
-from capacity.report import BenchmarkError, progress
+from harness import holdfast
+from harness.holdfast import Node
+from harness.origin import Origin, serving
+from harness.process import Server, restart
+from harness.report import BenchmarkError, progress
 
-from ..report import Report
-from ..servers import holdfast, proxies
-from ..servers.process import restart
+from .. import peers
+from ..comparison import Comparison
 from ..settings import Settings
 
 INSTANCES = 3
@@ -52,17 +53,16 @@ PHASES = [
 
 @dataclass
 class Cache:
-    """The instances of one cache, its origin's socket, and what happened in each phase."""
+    """The instances of one cache, its origin, and what happened in each phase."""
 
     name: str
-    origin: socket.socket
+    origin: Origin
     servers: Sequence[Server]
     ports: Sequence[int]
-    phase: Phase = PHASES[0]
     counts: defaultdict[Phase, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
 
 
-def run(settings: Settings, report: Report) -> None:
+def run(settings: Settings, report: Comparison) -> None:
     with ExitStack() as stack:
         caches = start(settings, stack)
         late = asyncio.run(drive(caches, stack))
@@ -88,22 +88,22 @@ def run(settings: Settings, report: Report) -> None:
 
 
 def start(settings: Settings, stack: ExitStack) -> list[Cache]:
-    def listen() -> tuple[socket.socket, int]:
-        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        return listener, listener.getsockname()[1]
+    def new_origin() -> Origin:
+        # A value is the time at which the origin responded.
+        return stack.enter_context(serving(lambda: b"%.3f" % time.monotonic(), ORIGIN_SECONDS))
 
     caches = []
     for build in settings.builds:
-        origin, port = listen()
+        origin = new_origin()
         config = {
-            "upstreams": {"origin": {"http": {"url": f"http://127.0.0.1:{port}/{{1}}"}}},
+            "upstreams": {"origin": {"http": {"url": f"http://127.0.0.1:{origin.port}/{{1}}"}}},
             "policies": [{"match": "key/*", "upstream": "origin", "ttl": f"{TTL_SECONDS}s"}],
         }
-        nodes = stack.enter_context(holdfast.running(settings, build, config, nodes=INSTANCES)).servers
+        nodes = stack.enter_context(holdfast.running(settings.directory, build, config, nodes=INSTANCES)).servers
         caches.append(Cache(build.name, origin, nodes, [node.client_port for node in nodes]))
-    for proxy in (proxies.nginx_cache, proxies.varnish) if settings.has_peers else ():
-        origin, port = listen()
-        started = [stack.enter_context(proxy(settings, port, TTL_SECONDS)) for _ in range(INSTANCES)]
+    for proxy in (peers.nginx_cache, peers.varnish) if settings.has_peers else ():
+        origin = new_origin()
+        started = [stack.enter_context(proxy(settings, origin.port, TTL_SECONDS)) for _ in range(INSTANCES)]
         servers = [server for service in started for server in service.servers]
         caches.append(Cache(started[0].name, origin, servers, [service.port for service in started]))
     return caches
@@ -111,15 +111,15 @@ def start(settings: Settings, stack: ExitStack) -> list[Cache]:
 
 async def drive(caches: Sequence[Cache], stack: ExitStack) -> float:
     """Sends each read when it is due, even if earlier ones have not completed. Returns the share sent late."""
-    origins = [await asyncio.start_server(partial(serve, cache), sock=cache.origin, backlog=1024) for cache in caches]
     rng, is_late = random.Random(0), []
     weights = list(itertools.accumulate(1 / rank for rank in range(1, KEYS + 1)))
     for phase in PHASES:
+        before = [cache.origin.calls for cache in caches]
         if phase.starts_with_restart:
-            await asyncio.to_thread(restart_all, caches, stack)
+            restart_all(caches, stack)
         progress(f"In front of an origin: {phase.name}")
         for cache in caches:
-            cache.phase = phase
+            cache.origin.is_up = phase.is_origin_up
         started, reads = time.monotonic(), []
         for number in range(phase.seconds * READS_PER_SECOND):
             early = started + number / READS_PER_SECOND - time.monotonic()
@@ -129,8 +129,8 @@ async def drive(caches: Sequence[Cache], stack: ExitStack) -> float:
             [key], instance = rng.choices(range(KEYS), cum_weights=weights), rng.randrange(INSTANCES)
             reads += [asyncio.create_task(read(cache.ports[instance], key, cache.counts[phase])) for cache in caches]
         await asyncio.gather(*reads)
-    for origin in origins:
-        origin.close()
+        for cache, calls in zip(caches, before, strict=True):
+            cache.counts[phase]["calls"] = cache.origin.calls - calls
     return sum(is_late) / len(is_late)
 
 
@@ -140,24 +140,8 @@ def restart_all(caches: Sequence[Cache], stack: ExitStack) -> None:
     for cache in caches:
         cache.servers = list(itertools.islice(restarted, INSTANCES))
         for server, port in zip(cache.servers, cache.ports, strict=True):
-            is_ready: Callable[[], bool] = partial(proxies.is_ready, port)
+            is_ready: Callable[[], bool] = partial(peers.is_ready, port)
             server.wait_until_ready(server.is_writable if isinstance(server, Node) else is_ready)
-
-
-async def serve(cache: Cache, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Acts as the origin. Its value is the time at which it responded."""
-    # Connections are still open when the event loop ends and cancels their tasks.
-    with closing(writer), suppress(OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
-        while True:
-            head = await reader.readuntil(b"\r\n\r\n")
-            cache.counts[cache.phase]["calls"] += 1
-            await asyncio.sleep(ORIGIN_SECONDS)
-            status = b"200 OK" if cache.phase.is_origin_up else b"503 Service Unavailable"
-            body = b"%.3f" % time.monotonic()
-            writer.write(b"HTTP/1.1 %s\r\ncontent-length: %d\r\n\r\n%s" % (status, len(body), body))
-            await writer.drain()
-            if b"HTTP/1.0\r\n" in head:
-                return
 
 
 async def read(port: int, key: int, counts: Counter[str]) -> None:

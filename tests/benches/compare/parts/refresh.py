@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from capacity.report import BenchmarkError
+from harness import holdfast
+from harness.holdfast import Holdfast
+from harness.report import BenchmarkError
 
-from .. import loads
-from ..report import Report, Target
+from .. import loads, peers
+from ..comparison import Comparison, Target
 from ..rounds import Load, Sample, alternate
-from ..servers import holdfast, proxies
-from ..servers.holdfast import Holdfast
 from ..settings import RELEASE, Settings
 
 KEYS = 20_000
@@ -22,12 +22,12 @@ RESUME_SECONDS = 0.5
 TARGET = Target(2.0)
 
 
-def run(settings: Settings, report: Report) -> None:
+def run(settings: Settings, report: Comparison) -> None:
     sides: dict[str, Load] = {}
     with ExitStack() as stack:
-        origin = stack.enter_context(proxies.nginx_origin(settings))
+        origin = stack.enter_context(peers.nginx_origin(settings))
         for build in [*settings.builds, *([settings.release] if settings.release else [])]:
-            cluster = stack.enter_context(holdfast.running(settings, build, config(origin.port), nodes=1))
+            cluster = stack.enter_context(holdfast.running(settings.directory, build, config(origin.port), nodes=1))
             with turn(cluster):
                 warm_up(cluster)
             sides[build.name] = partial(revalidations, cluster, settings.seconds)

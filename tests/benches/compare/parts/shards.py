@@ -3,22 +3,23 @@
 from contextlib import ExitStack
 from functools import partial
 
+from harness import holdfast
+
 from .. import loads
-from ..report import Report, Target
+from ..comparison import Comparison, Target
 from ..rounds import Load, alternate, ratios
-from ..servers import holdfast
 from ..settings import BASELINE, HOLDFAST, Settings
 
 SHARDS = 16
 KEYS = 10_000
 
 
-def run(settings: Settings, report: Report) -> None:
+def run(settings: Settings, report: Comparison) -> None:
     sides: dict[str, Load] = {}
     with ExitStack() as stack:
         for build in settings.builds:
             for shards in (1, SHARDS):
-                cluster = stack.enter_context(holdfast.running(settings, build, {}, shards=shards))
+                cluster = stack.enter_context(holdfast.running(settings.directory, build, {}, shards=shards))
                 load = partial(loads.library, cluster, "set", prefix="key/", keys=KEYS, seconds=settings.seconds)
                 sides[f"{build.name} at {shards}"] = load
         results = alternate("Library Set by shard count", sides, settings.rounds)

@@ -4,23 +4,23 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 
-from capacity.cluster import START_SECONDS, Node
-from capacity.report import BenchmarkError
-from capacity.resp import Connection
+from harness import holdfast
+from harness.holdfast import Node
+from harness.process import START_SECONDS, restart
+from harness.report import BenchmarkError
+from harness.resp import Connection
 
 from .. import loads
-from ..report import Report
-from ..servers import holdfast
-from ..servers.process import restart
+from ..comparison import Comparison
 from ..settings import Settings
 
 POLL_SECONDS = 0.02
 
 
-def run(settings: Settings, report: Report) -> None:
+def run(settings: Settings, report: Comparison) -> None:
     rows = []
     for build in settings.builds:
-        with holdfast.running(settings, build, {}, nodes=1) as cluster, ExitStack() as stack:
+        with holdfast.running(settings.directory, build, {}, nodes=1) as cluster, ExitStack() as stack:
             loads.fill(cluster, settings.keys)
             [node] = restart(cluster.servers, stack)
             rows.append([build.name, *(f"{seconds:.2f} s" for seconds in measure(node, settings.keys))])

@@ -5,18 +5,18 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 
-from capacity.cluster import request
-from capacity.report import BenchmarkError
-from capacity.units import MIB, mib
+from harness import holdfast
+from harness.holdfast import Holdfast
+from harness.process import Service, request
+from harness.report import BenchmarkError
+from harness.units import MIB, mib
+from harness.valkey import has_valkey, info
 
-from .. import loads
+from .. import loads, peers
+from ..comparison import Comparison, Target
 from ..loads import CALLERS, LIBRARY_PREFIX, RANDOM_KEY
-from ..report import Report, Target
 from ..rounds import Load, Sample, Series, alternate, charged, ratios, wait_until_quiet
-from ..servers import holdfast, proxies, stores
-from ..servers.holdfast import Holdfast
-from ..servers.process import Service
-from ..settings import BASELINE, HOLDFAST, TTL_SECONDS, VALUE_BYTES, Settings, has_valkey
+from ..settings import BASELINE, HOLDFAST, TTL_SECONDS, VALUE_BYTES, Settings
 
 # Gives a memory limit of 1 GiB, whose write buffers the default key set exceeds.
 MEMORY_BYTES = 512 * MIB
@@ -35,14 +35,16 @@ class Contest:
     """The Holdfast builds and Valkey, filled with the same keys."""
 
     def __init__(
-        self, settings: Settings, report: Report, stack: ExitStack, keys: int, max_bytes: int, *, evicts: bool
+        self, settings: Settings, report: Comparison, stack: ExitStack, keys: int, max_bytes: int, *, evicts: bool
     ) -> None:
         self.settings, self.report, self.keys = settings, report, keys
         config = {"memory": {"max_bytes": f"{max_bytes}B"}}
-        self.clusters = [stack.enter_context(holdfast.running(settings, build, config)) for build in settings.builds]
+        self.clusters = [
+            stack.enter_context(holdfast.running(settings.directory, build, config)) for build in settings.builds
+        ]
         self.valkey = None
         if settings.has_peers:
-            self.valkey = stack.enter_context(stores.valkey(settings, max_bytes if evicts else 0))
+            self.valkey = stack.enter_context(peers.replicated_valkey(settings, max_bytes if evicts else 0))
         for service in [*self.clusters, *([self.valkey] if self.valkey else [])]:
             loads.fill(service, keys)
             wait_until_quiet(service)
@@ -69,7 +71,7 @@ class Contest:
         return partial(loads.sets, pipeline=pipeline, keys=self.keys, seconds=self.settings.seconds)
 
 
-def in_memory(settings: Settings, report: Report) -> None:
+def in_memory(settings: Settings, report: Comparison) -> None:
     with ExitStack() as stack:
         contest = Contest(settings, report, stack, settings.keys, MEMORY_BYTES, evicts=False)
         # Writes come last, so that their compactions do not slow the reads.
@@ -88,7 +90,7 @@ def in_memory(settings: Settings, report: Report) -> None:
     )
 
 
-def with_eviction(settings: Settings, report: Report) -> None:
+def with_eviction(settings: Settings, report: Comparison) -> None:
     keys = max(1, settings.keys // 2)
     max_bytes = max(EVICTION_MEMORY_BYTES_MIN, keys * VALUE_BYTES // 2)
     with ExitStack() as stack:
@@ -126,8 +128,8 @@ def _rest_reads(contest: Contest) -> None:
         nginx = None
         if settings.has_peers:
             # The origin stops once the value is cached, so a miss fails the run.
-            with proxies.nginx_origin(settings) as origin:
-                cache = proxies.nginx_cache(settings, origin.port, TTL_SECONDS, keep_files_open=True)
+            with peers.nginx_origin(settings) as origin:
+                cache = peers.nginx_cache(settings, origin.port, TTL_SECONDS, keep_files_open=True)
                 nginx = stack.enter_context(cache)
                 request(nginx.port, "GET", path)
         contest.measure(
@@ -197,9 +199,9 @@ def _library_writes(contest: Contest) -> None:
 
 
 def _without_misses(load: Callable[[Service], Sample], service: Service) -> Sample:
-    before = stores.keyspace_misses(service.port)
+    before = int(info(service.port, "keyspace_misses") or 0)
     sample = load(service)
-    if misses := stores.keyspace_misses(service.port) - before:
+    if misses := int(info(service.port, "keyspace_misses") or 0) - before:
         raise BenchmarkError(f"{misses:,} reads found no value")
     return sample
 

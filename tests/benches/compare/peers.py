@@ -1,13 +1,17 @@
-"""nginx and Varnish as caches, configured to serve stale values, and nginx as a cheap origin."""
+"""Configures the servers that Holdfast is compared with, and nginx as a cheap origin."""
 
 import os
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 
-from capacity.cluster import free_ports, request
+from harness import valkey
+from harness.process import Service, free_ports, program, request, scratch, spawn
+from harness.units import MIB
 
-from ..settings import VALUE_BYTES, Settings, program
-from .process import Service, daemon, scratch
+from .settings import VALUE_BYTES, Settings
+
+# `maxmemory` also counts the 10 MiB replication backlog and the empty server.
+VALKEY_OVERHEAD_BYTES = 12 * MIB
 
 NGINX = """
 daemon off;
@@ -60,6 +64,30 @@ sub vcl_backend_response {{
 """
 
 
+def replicated_valkey(settings: Settings, max_bytes: int = 0) -> AbstractContextManager[Service]:
+    """A primary and two replicas that sync every write, and that evict beyond `max_bytes` of entries."""
+    options: list[object] = ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", 0]
+    options += ["--shutdown-timeout", 0, "--maxmemory", max_bytes and max_bytes + VALKEY_OVERHEAD_BYTES]
+    return valkey.running(valkey.resp_program("server"), settings.directory, options, replicas=2)
+
+
+@contextmanager
+def etcd(settings: Settings) -> Iterator[Service]:
+    with ExitStack() as stack:
+        root, ports = stack.enter_context(scratch(settings.directory)), free_ports(6)
+        urls = [f"http://127.0.0.1:{port}" for port in ports]
+        members = ",".join(f"etcd{number}={peer}" for number, peer in enumerate(urls[3:]))
+        servers = []
+        for number, (client, peer) in enumerate(zip(urls[:3], urls[3:], strict=True)):
+            name = f"etcd{number}"
+            command = [program("etcd"), "--name", name, "--data-dir", root / name, "--initial-cluster", members]
+            command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
+            command += ["--listen-client-urls", client, "--advertise-client-urls", client]
+            servers.append(stack.enter_context(spawn(command, root / f"{name}.log")))
+        servers[0].wait_until_ready(lambda: request(ports[0], "GET", "/health")[0] == 200)
+        yield Service("etcd", servers, ports[0])
+
+
 def nginx_cache(
     settings: Settings, origin_port: int, ttl_seconds: int, *, keep_files_open: bool = False
 ) -> AbstractContextManager[Service]:
@@ -76,13 +104,13 @@ def nginx_origin(settings: Settings) -> AbstractContextManager[Service]:
 
 @contextmanager
 def varnish(settings: Settings, origin_port: int, ttl_seconds: int) -> Iterator[Service]:
-    with scratch(settings) as root:
+    with scratch(settings.directory) as root:
         [port] = free_ports(1)
         (root / "cache.vcl").write_text(VCL.format(origin=origin_port, ttl=ttl_seconds))
         # Without `-j none`, root's varnishd changes to a user who cannot enter the scratch directory.
         command = [program("varnishd"), "-j", "none", "-F", "-T", "none", "-a", f"127.0.0.1:{port}"]
         command += ["-n", str(root / "work"), "-f", str(root / "cache.vcl"), "-s", "malloc,64m", "-l", "4m"]
-        with daemon(command, root / "varnish.log") as server:
+        with spawn(command, root / "varnish.log") as server:
             server.wait_until_ready(lambda: is_ready(port))
             yield Service("Varnish", [server], port)
 
@@ -94,12 +122,12 @@ def is_ready(port: int) -> bool:
 
 @contextmanager
 def _nginx(settings: Settings, workers: str, http: str, location: str) -> Iterator[Service]:
-    with scratch(settings) as root:
+    with scratch(settings.directory) as root:
         [port] = free_ports(1)
         # Root's workers would run as `nobody`, who cannot enter the scratch directory.
         user = "user root;" if os.geteuid() == 0 else ""
         config = root / "nginx.conf"
         config.write_text(NGINX.format(user=user, workers=workers, http=http, port=port, location=location))
-        with daemon([program("nginx"), "-p", root, "-e", "stderr", "-c", config], root / "nginx.log") as server:
+        with spawn([program("nginx"), "-p", root, "-e", "stderr", "-c", config], root / "nginx.log") as server:
             server.wait_until_ready(lambda: is_ready(port))
             yield Service("nginx", [server], port)

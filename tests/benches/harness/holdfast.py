@@ -1,22 +1,19 @@
-"""Starts servers on loopback, and measures what their processes use."""
+"""Starts Holdfast clusters, and measures what their nodes use."""
 
-import argparse
-import http.client
 import json
 import os
 import re
-import socket
-import subprocess
-import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from .process import START_SECONDS, Server, Service, free_ports, request, scratch, spawn
 from .report import BenchmarkError, progress
 
-START_SECONDS = 60
+# Longer than a node must be caught up before it is given leadership.
+BALANCED_SECONDS = 7
 METRIC_SECONDS = 10
 # A node has settled once it writes less than SETTLED_BYTES in SETTLED_SECONDS. Idle ticks stay far below that.
 SETTLED_BYTES = 1_000_000
@@ -25,30 +22,19 @@ SETTLE_SECONDS_MAX = 180
 
 
 @dataclass(frozen=True)
-class Server:
-    """A running process whose output goes to `log`."""
+class Build:
+    """A directory that holds `holdfast` and `holdfastd`."""
 
-    process: subprocess.Popen[bytes]
-    log: Path
+    name: str
+    directory: Path
 
-    def check_running(self) -> None:
-        code = self.process.poll()
-        if code is not None:
-            cause = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
-            raise BenchmarkError(f"{self.log.stem} {cause}: {self._log_tail()}")
+    @property
+    def cli(self) -> str:
+        return str(self.directory / "holdfast")
 
-    def wait_until_ready(self, is_ready: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + START_SECONDS
-        while time.monotonic() < deadline:
-            self.check_running()
-            with suppress(OSError):
-                if is_ready():
-                    return
-            time.sleep(0.1)
-        raise BenchmarkError(f"{self.log.stem} was not ready after {START_SECONDS} s: {self._log_tail()}")
-
-    def _log_tail(self) -> str:
-        return self.log.read_text(errors="replace")[-300:]
+    @property
+    def server(self) -> str:
+        return str(self.directory / "holdfastd")
 
 
 @dataclass(frozen=True)
@@ -110,9 +96,19 @@ class Node(Server):
         return int(match[1])
 
 
+@dataclass(frozen=True)
+class Holdfast(Service):
+    """`leader` is the node that led the most shards at the start, and `port` is its Redis port."""
+
+    servers: Sequence[Node]
+    leader: Node
+    build: Build
+
+
 @contextmanager
 def cluster(
-    options: argparse.Namespace,
+    holdfastd: str,
+    directory: Path,
     config: Mapping[str, object],
     *,
     nodes: int = 1,
@@ -121,7 +117,7 @@ def cluster(
 ) -> Iterator[list[Node]]:
     """Yields the nodes of a new cluster once they accept writes. `launcher` precedes each node's command."""
     with ExitStack() as stack:
-        root = stack.enter_context(scratch_directory(options))
+        root = stack.enter_context(scratch(directory))
         ports = iter(free_ports(4 * nodes))
         peers = [f"127.0.0.1:{next(ports)}" for _ in range(nodes)]
         started = []
@@ -138,8 +134,8 @@ def cluster(
             # JSON is valid YAML.
             path, log = root / f"{name}.yaml", root / f"{name}.log"
             path.write_text(json.dumps(sections, indent=2))
-            process = stack.enter_context(spawn([*launcher, options.holdfastd, "--config", str(path)], log))
-            started.append(Node(process, log, root / name, own["client"], own["admin"], own["resp"]))
+            server = stack.enter_context(spawn([*launcher, holdfastd, "--config", path], log, is_graceful=False))
+            started.append(Node(server.process, log, root / name, own["client"], own["admin"], own["resp"]))
         for node in started:
             node.wait_until_ready(node.is_writable)
         progress(f"started {nodes} node(s) with {shards} shard(s) in {root}")
@@ -147,38 +143,27 @@ def cluster(
 
 
 @contextmanager
-def scratch_directory(options: argparse.Namespace) -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="holdfast-capacity-", dir=options.directory) as path:
-        yield Path(path).resolve()
+def running(
+    directory: Path, build: Build, config: Mapping[str, object], *, nodes: int = 3, shards: int = 1
+) -> Iterator[Holdfast]:
+    """Yields a new cluster once every shard has a leader. Options that `config` omits have their defaults."""
+    with cluster(build.server, directory, {"logging": {}, **config}, nodes=nodes, shards=shards) as started:
+        led = _wait_for_leaders(started, shards)
+        leader = started[led.index(max(led))]
+        yield Holdfast(build.name, started, leader.resp_port, leader, build)
 
 
-@contextmanager
-def spawn(command: Sequence[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
-    # These variables would override the configuration file, or send traces off the machine.
-    environment = {name: text for name, text in os.environ.items() if not name.startswith(("HOLDFAST__", "OTEL_"))}
-    with log.open("wb") as output:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment)
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
-
-
-def free_ports(count: int) -> list[int]:
-    with ExitStack() as stack:
-        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [listener.getsockname()[1] for listener in listeners]
-
-
-def request(port: int, method: str, path: str) -> tuple[int, str]:
-    """Returns the status and body of an HTTP response."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
-    try:
-        connection.request(method, path)
-        response = connection.getresponse()
-        return response.status, response.read().decode()
-    except http.client.HTTPException as error:
-        raise ConnectionError(f"{method} {path} failed: {error!r}") from error
-    finally:
-        connection.close()
+def _wait_for_leaders(nodes: Sequence[Node], shards: int) -> list[float]:
+    """Returns how many shards each node leads, once elections and balancing have ended."""
+    deadline = time.monotonic() + START_SECONDS
+    led: list[float] = []
+    since = 0.0
+    while (now := time.monotonic()) < deadline:
+        previous, led = led, [node.metric("is_leader") for node in nodes]
+        if led != previous:
+            since = now
+        is_balanced = max(led) - min(led) <= 1
+        if sum(led) == shards and (is_balanced or now - since >= BALANCED_SECONDS):
+            return led
+        time.sleep(0.5)
+    raise BenchmarkError(f"the leaders of {shards} shard(s) had not settled after {START_SECONDS} s: {led}")

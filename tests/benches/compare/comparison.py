@@ -1,8 +1,10 @@
-"""Collects targets and tables, and formats them as Markdown."""
+"""Adds the medians and ratios of alternating rounds to the report."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
+
+from harness.report import Report, Result, section
 
 from .rounds import Series, ratios
 from .settings import BASELINE, HOLDFAST
@@ -22,23 +24,22 @@ class Target:
 
 
 @dataclass
-class Report:
-    """The summary, followed by the sections of the parts."""
-
-    errors: list[str] = field(default_factory=list)
-    _summary: list[list[str]] = field(default_factory=list)
+class Comparison(Report):
+    introduction: str = (
+        "A result is the median of the rounds, followed by their range. A load's result is the ratio of\n"
+        "Holdfast's rate to the other server's."
+    )
     _changes: list[list[str]] = field(default_factory=list)
-    _sections: list[str] = field(default_factory=list)
     _loads: list[list[str]] = field(default_factory=list)
 
     def target(
         self, title: str, rounds: Sequence[float], target: Target | None, baseline: Sequence[float] = ()
     ) -> None:
         """Adds a row to the summary. A row without rounds was not measured."""
-        verdict = "" if not target or not rounds else "yes" if target.is_met(median(rounds)) else "**no**"
+        is_met = target.is_met(median(rounds)) if target and rounds else None
         unit = target.unit if target else ""
         measured = _spread(rounds, unit) or "not measured"
-        self._summary.append([title, measured, str(target or ""), verdict, _spread(baseline, unit)])
+        self.results.append(Result(title, measured, str(target or ""), is_met, baseline=_spread(baseline, unit)))
 
     def change(self, title: str, ours: Sequence[float], baseline: Sequence[float]) -> None:
         """Compares a cost of the two builds, if both were measured."""
@@ -69,39 +70,18 @@ class Report:
         self.section(title, introduction, header, self._loads)
         self._loads = []
 
-    def section(self, title: str, introduction: str, header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-        self._sections.append(_section(title, introduction, header, rows))
-
     def abandon(self, error: str) -> None:
-        """Records why a part ended early, and keeps the loads that it had measured."""
-        self.errors.append(error)
+        """Also keeps the loads that the part had measured."""
+        super().abandon(error)
         if self._loads:
             self.loads_section("Unfinished part", "An error ended this part.")
 
     def markdown(self) -> str:
-        sections = []
-        if self._summary:
-            header = ["Measurement", "Result", "Target", "Met", BASELINE]
-            width = len(header) if any(row[-1] for row in self._summary) else -1
-            introduction = "A result is the median of the rounds, followed by their range. A load's result is the "
-            introduction += "ratio of\nHoldfast's rate to the other server's."
-            sections.append(_section("Summary", introduction, header[:width], (row[:width] for row in self._summary)))
-        if self._changes:
-            introduction = "Holdfast's figure divided by the baseline's. A range that includes 1 is within the noise."
-            sections.append(_section("Against the baseline", introduction, ["Load", "Rate", "CPU"], self._changes))
-        sections += self._sections
-        if self.errors:
-            sections.append("## Errors\n\n" + "".join(f"- {' '.join(error.split())}\n" for error in self.errors))
-        return "\n".join(sections)
-
-
-def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = ["| " + " | ".join(" ".join(cell.split()).replace("|", "\\|") for cell in row) + " |" for row in rows]
-    return "\n".join(["| " + " | ".join(header) + " |", "|--" * len(header) + "|", *lines, ""])
-
-
-def _section(title: str, introduction: str, header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    return f"## {title}\n\n{introduction}\n\n{table(header, rows)}"
+        if not self._changes:
+            return super().markdown()
+        introduction = "Holdfast's figure divided by the baseline's. A range that includes 1 is within the noise."
+        changes = section("Against the baseline", introduction, ["Load", "Rate", "CPU"], self._changes)
+        return f"{super().markdown()}\n{changes}"
 
 
 def _spread(rounds: Sequence[float], unit: str = "") -> str:

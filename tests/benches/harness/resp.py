@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from .report import BenchmarkError
+
 TIMEOUT_SECONDS = 60
 
 
@@ -35,6 +37,11 @@ class Connection:
 
     def call(self, *words: bytes | memoryview) -> Reply:
         return self.pipeline([words])[0]
+
+    def execute(self, *words: bytes) -> None:
+        """Sends a command whose reply must be OK."""
+        if (reply := self.call(*words)) != b"OK":
+            raise BenchmarkError(f"{words[0].decode()} gave {reply!r:.200}")
 
     def pipeline(self, commands: Sequence[Command]) -> list[Reply]:
         parts: list[bytes | memoryview] = []

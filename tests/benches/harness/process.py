@@ -1,0 +1,144 @@
+"""Starts and restarts server processes on loopback, and measures their CPU time."""
+
+import http.client
+import os
+import shutil
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TypeVar, cast
+
+from .report import BenchmarkError
+
+START_SECONDS = 60
+STOP_SECONDS = 30
+
+S = TypeVar("S", bound="Server")
+
+
+@dataclass(frozen=True)
+class Server:
+    """A running process whose output goes to `log`."""
+
+    process: subprocess.Popen[bytes]
+    log: Path
+
+    def check_running(self) -> None:
+        code = self.process.poll()
+        if code is not None:
+            cause = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+            raise BenchmarkError(f"{self.log.stem} {cause}: {self._log_tail()}")
+
+    def wait_until_ready(self, is_ready: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + START_SECONDS
+        while time.monotonic() < deadline:
+            self.check_running()
+            with suppress(OSError):
+                if is_ready():
+                    return
+            time.sleep(0.1)
+        raise BenchmarkError(f"{self.log.stem} was not ready after {START_SECONDS} s: {self._log_tail()}")
+
+    def _log_tail(self) -> str:
+        return self.log.read_text(errors="replace")[-300:]
+
+
+@dataclass(frozen=True)
+class Service:
+    """The processes of one system, and the port that takes its load."""
+
+    name: str
+    servers: Sequence[Server]
+    port: int
+
+    @property
+    def pids(self) -> list[int]:
+        return [server.process.pid for server in self.servers]
+
+    def cpu_seconds(self) -> float:
+        """Returns the user and system time of the processes and of their children, ended or not."""
+        for server in self.servers:
+            server.check_running()
+        pids, seconds = self.pids, 0.0
+        for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
+            with suppress(OSError):
+                fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
+                if pid in pids or int(fields[1]) in pids:
+                    # The ID of clock_getcpuclockid(3). The 10 ms ticks of /proc are too coarse for an idle server.
+                    seconds += time.clock_gettime(~pid << 3 | 2)
+                    seconds += (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
+        return seconds
+
+
+def program(name: str) -> str:
+    """Returns the path of a program that must be installed."""
+    if path := shutil.which(name):
+        return path
+    raise BenchmarkError(f"{name} is not on the PATH; run `make bench`, which installs it")
+
+
+@contextmanager
+def scratch(directory: Path) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="holdfast-bench-", dir=directory) as path:
+        yield Path(path).resolve()
+
+
+@contextmanager
+def spawn(command: Sequence[object], log: Path, *, is_graceful: bool = True) -> Iterator[Server]:
+    """Runs a server until the context ends. Only a graceful stop also ends the server's children."""
+    # These variables would override the configuration file, or send traces off the machine.
+    environment = {name: text for name, text in os.environ.items() if not name.startswith(("HOLDFAST__", "OTEL_"))}
+    words = [str(word) for word in command]
+    with log.open("wb") as output:
+        process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment)
+    try:
+        yield Server(process, log)
+    finally:
+        if not is_graceful:
+            process.kill()
+        _terminate([process])
+
+
+def restart(servers: Sequence[S], stack: ExitStack) -> list[S]:
+    """Stops all servers gracefully, then runs their commands again until `stack` closes."""
+    _terminate([server.process for server in servers])
+    restarted = []
+    for server in servers:
+        new = stack.enter_context(spawn(cast(list[str], server.process.args), server.log))
+        restarted.append(replace(server, process=new.process))
+    return restarted
+
+
+def free_ports(count: int) -> list[int]:
+    with ExitStack() as stack:
+        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [listener.getsockname()[1] for listener in listeners]
+
+
+def request(port: int, method: str, path: str) -> tuple[int, str]:
+    """Returns the status and body of an HTTP response."""
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
+    try:
+        connection.request(method, path)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+    except http.client.HTTPException as error:
+        raise ConnectionError(f"{method} {path} failed: {error!r}") from error
+    finally:
+        connection.close()
+
+
+def _terminate(processes: Sequence[subprocess.Popen[bytes]]) -> None:
+    for process in processes:
+        process.terminate()
+    for process in processes:
+        try:
+            process.wait(STOP_SECONDS)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            process.wait()
