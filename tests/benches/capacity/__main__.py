@@ -14,13 +14,14 @@ from .workloads import WORKLOADS
 
 def main() -> int:
     options, report = parse_options(), Report()
+    launcher.refuse_busy_machine(options)
 
     def run(name: str) -> None:
         for result in WORKLOADS[name].run(options):
             progress(f"{result.title}: {result.measured}")
             report.results.append(result)
 
-    launcher.run({name: partial(run, name) for name in options.workloads}, report)
+    launcher.run({name: partial(run, name) for name in options.workloads}, report, options)
     return 1 if report.errors or not all(result.is_met for result in report.results) else 0
 
 

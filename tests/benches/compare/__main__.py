@@ -3,6 +3,7 @@
 import argparse
 import os
 import sys
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
@@ -24,19 +25,30 @@ QUICK_SIZES = (50_000, 3, 1)
 
 
 def main() -> int:
-    settings, parts, output = parse_options()
+    options, settings = parse_options(sys.argv[1:])
+    launcher.refuse_busy_machine(options)
+    parts = {name: PARTS[name] for name in options.parts or (QUICK_PARTS if options.quick else PARTS)}
+    # Fail now rather than after the first parts.
+    try:
+        for suffix in ("server", "benchmark"):
+            resp_program(suffix)
+        for part in parts.values():
+            for name in part.programs + (part.peers if settings.has_peers else ()):
+                program(name)
+    except BenchmarkError as error:
+        sys.exit(str(error))
+
     head, report = page.head(settings), Comparison()
     print(head, flush=True)
-    launcher.run({name: partial(PARTS[name].run, settings, report) for name in parts}, report)
-    if output and report.errors:
-        progress(f"{output} was not written, because of the errors above")
-    elif output:
-        output.write_text(f"{head}\n{report.markdown()}")
+    launcher.run({name: partial(part.run, settings, report) for name, part in parts.items()}, report, options)
+    if options.page and report.errors:
+        progress(f"{options.page} was not written, because of the errors above")
+    elif options.page:
+        options.page.write_text(f"{head}\n{report.markdown()}")
     return 1 if report.errors else 0
 
 
-def parse_options() -> tuple[Settings, list[str], Path | None]:
-    """Returns the settings, the parts to run, and the page to write."""
+def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Settings]:
     parser = argparse.ArgumentParser(prog="compare", description=__doc__)
     add = parser.add_argument
     add("--build", type=Path, required=True, metavar="DIR", help="the directory of the holdfast and holdfastd to test")
@@ -47,8 +59,8 @@ def parse_options() -> tuple[Settings, list[str], Path | None]:
     for index, (flag, meaning) in enumerate([("--keys", "keys"), ("--rounds", "rounds"), ("--seconds", "run length")]):
         add(flag, type=count, metavar="N", help=f"{meaning} ({DEFAULT_SIZES[index]}; quick: {QUICK_SIZES[index]})")
     launcher.add_options(parser)
-    add("--page", type=Path, metavar="FILE", help="where to write the results, unless --parts or --quick is given")
-    options = parser.parse_args()
+    add("--page", type=Path, metavar="FILE", help="where to write the results of a full run on an idle machine")
+    options = parser.parse_args(arguments)
 
     named = {HOLDFAST: options.build, BASELINE: options.baseline, RELEASE: options.release}
     builds = {name: Build(name, path.resolve()) for name, path in named.items() if path}
@@ -71,17 +83,9 @@ def parse_options() -> tuple[Settings, list[str], Path | None]:
         seconds=options.seconds or seconds,
         keys=options.keys or keys,
     )
-    parts = options.parts or (QUICK_PARTS if options.quick else list(PARTS))
-    # Fail now rather than after the first parts.
-    try:
-        for suffix in ("server", "benchmark"):
-            resp_program(suffix)
-        for part in (PARTS[name] for name in parts):
-            for name in part.programs + (part.peers if settings.has_peers else ()):
-                program(name)
-    except BenchmarkError as error:
-        parser.error(str(error))
-    return settings, parts, None if options.parts or options.quick else options.page
+    if options.parts or options.quick or options.allow_busy:
+        options.page = None
+    return options, settings
 
 
 if __name__ == "__main__":
