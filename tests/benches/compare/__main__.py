@@ -44,7 +44,7 @@ def main() -> int:
     if options.page and report.errors:
         progress(f"{options.page} was not written, because of the errors above")
     elif options.page:
-        options.page.write_text(f"{head}\n{report.markdown()}")
+        options.page.write_text(f"{head}\n{report.markdown(with_targets=False)}")
     return 1 if report.errors else 0
 
 
@@ -53,7 +53,7 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
     add = parser.add_argument
     add("--build", type=Path, required=True, metavar="DIR", help="the directory of the holdfast and holdfastd to test")
     add("--baseline", type=Path, metavar="DIR", help="another build, measured in the same rounds")
-    add("--release", type=Path, metavar="DIR", help=f"a release build of {RELEASE}, the reference for revalidations")
+    add("--release", type=Path, metavar="DIR", help="a release build of d655ef6, the reference for revalidations")
     add("--quick", action="store_true", help="compare only the two builds, in short runs; needs --baseline")
     add("--parts", nargs="+", choices=PARTS, metavar="PART", help=f"what to run: {', '.join(PARTS)}")
     for index, (flag, meaning) in enumerate([("--keys", "keys"), ("--rounds", "rounds"), ("--seconds", "run length")]):

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
-from harness.report import Report, Result, section
+from harness.report import NOT_MEASURED, Report, Result, section
 
 from .rounds import Series, ratios
 from .settings import BASELINE, HOLDFAST
@@ -38,7 +38,7 @@ class Comparison(Report):
         """Adds a row to the summary. A row without rounds was not measured."""
         is_met = target.is_met(median(rounds)) if target and rounds else None
         unit = target.unit if target else ""
-        measured = _spread(rounds, unit) or "not measured"
+        measured = _spread(rounds, unit) or NOT_MEASURED
         self.results.append(Result(title, measured, str(target or ""), is_met, baseline=_spread(baseline, unit)))
 
     def change(self, title: str, ours: Sequence[float], baseline: Sequence[float]) -> None:
@@ -76,12 +76,13 @@ class Comparison(Report):
         if self._loads:
             self.loads_section("Unfinished part", "An error ended this part.")
 
-    def markdown(self) -> str:
+    def markdown(self, *, with_targets: bool = True) -> str:
+        text = super().markdown(with_targets=with_targets)
         if not self._changes:
-            return super().markdown()
+            return text
         introduction = "Holdfast's figure divided by the baseline's. A range that includes 1 is within the noise."
         changes = section("Against the baseline", introduction, ["Load", "Rate", "CPU"], self._changes)
-        return f"{super().markdown()}\n{changes}"
+        return f"{text}\n{changes}"
 
 
 def _spread(rounds: Sequence[float], unit: str = "") -> str:

@@ -7,7 +7,7 @@ from harness.holdfast import Build
 
 HOLDFAST = "Holdfast"
 BASELINE = "Baseline"
-RELEASE = "d655ef6"
+RELEASE = "Earlier release"
 VALUE_BYTES = 256
 TTL_SECONDS = 3600
 

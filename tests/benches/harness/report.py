@@ -5,6 +5,8 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
+NOT_MEASURED = "not measured"
+
 
 class BenchmarkError(Exception):
     """A measurement could not finish."""
@@ -49,10 +51,10 @@ class Report:
         progress(error)
         self.errors.append(error)
 
-    def markdown(self) -> str:
-        sections = list(self.sections)
-        if rows := [result.cells() for result in self.results]:
-            header = [name for name in rows[0] if any(row[name] for row in rows)]
+    def markdown(self, *, with_targets: bool = True) -> str:
+        sections, hidden = list(self.sections), () if with_targets else ("Target", "Met")
+        if rows := [result.cells() for result in self.results if with_targets or result.measured != NOT_MEASURED]:
+            header = [name for name in rows[0] if name not in hidden and any(row[name] for row in rows)]
             summary = ([row[name] for name in header] for row in rows)
             sections.insert(0, section("Summary", self.introduction, header, summary))
         if self.errors:

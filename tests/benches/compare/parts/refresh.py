@@ -34,7 +34,7 @@ def run(settings: Settings, report: Comparison) -> None:
         results = alternate("Revalidations", sides, settings.rounds)
     report.compare("Revalidations", results, RELEASE, TARGET)
     if not settings.release and settings.has_peers:
-        report.target(f"Revalidations, against {RELEASE} (needs `--release`)", [], TARGET)
+        report.target("Revalidations, against an earlier release (needs `--release`)", [], TARGET)
     report.loads_section(
         "Revalidations",
         f"One node always refreshes {KEYS:,} keys with a TTL of {TTL_MS} ms. The origin is nginx, which responds with "
