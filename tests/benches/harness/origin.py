@@ -1,56 +1,51 @@
 """An HTTP origin that counts its calls, and can be slow or down."""
 
-import socketserver
+import asyncio
+import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 
 
-class Origin(socketserver.ThreadingTCPServer):
+class Origin:
     """Responds to every request with `body()` after the delay, with status 200 if `is_up` and otherwise 503."""
 
-    daemon_threads = True
-    request_queue_size = 1024
-
-    def __init__(self, body: Callable[[], bytes | memoryview], delay_seconds: float) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
-        self.port: int = self.server_address[1]
+    def __init__(self, body: Callable[[], bytes | memoryview], delay_seconds: float = 0) -> None:
+        self._body, self._delay_seconds = body, delay_seconds
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.port: int = self._listener.getsockname()[1]
         self.calls = 0
         self.is_up = True
-        self._body, self._delay_seconds, self._lock = body, delay_seconds, threading.Lock()
 
-    def respond(self) -> bytes:
-        with self._lock:
-            self.calls += 1
-        if self._delay_seconds:
-            time.sleep(self._delay_seconds)
-        status, body = b"200 OK" if self.is_up else b"503 Service Unavailable", self._body()
-        head = b"HTTP/1.1 %s\r\ncontent-type: application/octet-stream\r\ncontent-length: %d\r\n\r\n"
-        return head % (status, len(body)) + body
+    async def start(self) -> asyncio.Server:
+        """Serves on the running event loop, until the result is closed."""
+        return await asyncio.start_server(self._serve, sock=self._listener, backlog=1024)
 
+    @contextmanager
+    def in_thread(self) -> Iterator["Origin"]:
+        stop = threading.Event()
 
-@contextmanager
-def serving(body: Callable[[], bytes | memoryview], delay_seconds: float = 0) -> Iterator[Origin]:
-    with Origin(body, delay_seconds) as origin:
-        threading.Thread(target=origin.serve_forever, daemon=True).start()
+        async def run() -> None:
+            with closing(await self.start()):
+                await asyncio.to_thread(stop.wait)
+
+        threading.Thread(target=lambda: asyncio.run(run())).start()
         try:
-            yield origin
+            yield self
         finally:
-            origin.shutdown()
+            stop.set()
 
-
-# `http.server` would spend more CPU on parsing headers than a node spends on the fetch.
-class _Handler(socketserver.StreamRequestHandler):
-    disable_nagle_algorithm = True
-    server: Origin
-
-    def handle(self) -> None:
-        is_last = False
-        with suppress(ConnectionError):
-            for line in self.rfile:
-                is_last |= line.endswith(b" HTTP/1.0\r\n")
-                if line == b"\r\n":
-                    self.wfile.write(self.server.respond())
-                    if is_last:
-                        return
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # Connections are still open when the event loop ends and cancels their tasks.
+        with closing(writer), suppress(OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
+            # asyncio sets this only if the socket was created with an explicit protocol.
+            writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while True:
+                head = await reader.readuntil(b"\r\n\r\n")
+                self.calls += 1
+                await asyncio.sleep(self._delay_seconds)
+                status, body = b"200 OK" if self.is_up else b"503 Service Unavailable", self._body()
+                writer.write(b"HTTP/1.1 %s\r\ncontent-length: %d\r\n\r\n%s" % (status, len(body), body))
+                await writer.drain()
+                if b"HTTP/1.0\r\n" in head:
+                    return

@@ -12,7 +12,7 @@ from statistics import fmean
 
 from harness import valkey
 from harness.holdfast import Node, cluster
-from harness.origin import Origin, serving
+from harness.origin import Origin
 from harness.report import BenchmarkError, Result, describe_errors, progress
 from harness.resp import Connection, read_error
 from harness.units import AddOption, count, decimal, mib, positive, size, value_size
@@ -76,7 +76,7 @@ def run(options: argparse.Namespace) -> Iterator[Result]:
     period = readers * PIPELINE / options.zipf_rate if options.zipf_rate else 0
 
     with ExitStack() as stack:
-        counters = Counters(stack.enter_context(serving(lambda: value(options.zipf_value))))
+        counters = Counters(stack.enter_context(Origin(lambda: value(options.zipf_value)).in_thread()))
         valkey_port = stack.enter_context(valkey.running(options.valkey, options.directory)).port
         if not (version := valkey.info(valkey_port, "valkey_version")):
             raise BenchmarkError("the server reports no valkey_version; set --valkey to a valkey-server")

@@ -16,7 +16,7 @@ from functools import partial
 
 from harness import holdfast
 from harness.holdfast import Node
-from harness.origin import Origin, serving
+from harness.origin import Origin
 from harness.process import Server, restart
 from harness.report import BenchmarkError, progress
 
@@ -39,14 +39,14 @@ class Phase:
     name: str
     seconds: int
     is_origin_up: bool = True
-    starts_with_restart: bool = False
+    ends_with_restart: bool = False
 
 
 PHASES = [
     Phase("Cold", 15),
     Phase("Steady", 30),
-    Phase("Outage", 15, is_origin_up=False),
-    Phase("Restarted in the outage", 15, is_origin_up=False, starts_with_restart=True),
+    Phase("Outage", 15, is_origin_up=False, ends_with_restart=True),
+    Phase("Restarted in the outage", 15, is_origin_up=False),
     Phase("Recovery", 15),
 ]
 
@@ -90,7 +90,7 @@ def run(settings: Settings, report: Comparison) -> None:
 def start(settings: Settings, stack: ExitStack) -> list[Cache]:
     def new_origin() -> Origin:
         # A value is the time at which the origin responded.
-        return stack.enter_context(serving(lambda: b"%.3f" % time.monotonic(), ORIGIN_SECONDS))
+        return Origin(lambda: b"%.3f" % time.monotonic(), ORIGIN_SECONDS)
 
     caches = []
     for build in settings.builds:
@@ -111,12 +111,10 @@ def start(settings: Settings, stack: ExitStack) -> list[Cache]:
 
 async def drive(caches: Sequence[Cache], stack: ExitStack) -> float:
     """Sends each read when it is due, even if earlier ones have not completed. Returns the share sent late."""
+    origins = [await cache.origin.start() for cache in caches]
     rng, is_late = random.Random(0), []
     weights = list(itertools.accumulate(1 / rank for rank in range(1, KEYS + 1)))
     for phase in PHASES:
-        before = [cache.origin.calls for cache in caches]
-        if phase.starts_with_restart:
-            restart_all(caches, stack)
         progress(f"In front of an origin: {phase.name}")
         for cache in caches:
             cache.origin.is_up = phase.is_origin_up
@@ -129,8 +127,12 @@ async def drive(caches: Sequence[Cache], stack: ExitStack) -> float:
             [key], instance = rng.choices(range(KEYS), cum_weights=weights), rng.randrange(INSTANCES)
             reads += [asyncio.create_task(read(cache.ports[instance], key, cache.counts[phase])) for cache in caches]
         await asyncio.gather(*reads)
-        for cache, calls in zip(caches, before, strict=True):
-            cache.counts[phase]["calls"] = cache.origin.calls - calls
+        if phase.ends_with_restart:
+            await asyncio.to_thread(restart_all, caches, stack)
+        for cache in caches:
+            cache.counts[phase]["calls"], cache.origin.calls = cache.origin.calls, 0
+    for origin in origins:
+        origin.close()
     return sum(is_late) / len(is_late)
 
 
