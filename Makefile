@@ -207,22 +207,20 @@ golden: deps tools
 	@HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --test deploy
 	@HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --lib -- golden:: of_every_version
 
-bench: deps
+bench: shipping
 	@sh .ci/prepare bench
-	@$(CARGO) build $(ALL) $(BINARIES)
 	@PATH="$(TARGET)/valkey/bin:$$PATH:/usr/sbin" PYTHONPATH=tests/benches exec python3 -B -m compare \
-	--build "$(TARGET)/release" --directory "$(TARGET)" --page docs/benchmarks/results.md $(ARGS)
+	--build "$(TARGET)/shipping" --directory "$(TARGET)" --page docs/benchmarks/results.md $(ARGS)
 
 bench-internals: deps
 	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench refresh --bench regions --bench traces
 	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench hot -- instructions
 	@$(CARGO) run $(ALL) --package holdfast-raft --example memory
 
-bench-capacity: deps
+bench-capacity: shipping
 	@sh .ci/prepare valkey
-	@$(CARGO) build $(ALL) $(BINARIES)
 	@PATH="$(TARGET)/valkey/bin:$$PATH" PYTHONPATH=tests/benches exec python3 -B -m capacity \
-	--holdfastd "$(TARGET)/release/holdfastd" --directory "$(TARGET)" $(ARGS)
+	--holdfastd "$(TARGET)/shipping/holdfastd" --directory "$(TARGET)" $(ARGS)
 
 deps:
 	@sh .ci/prepare
