@@ -1,6 +1,7 @@
 """The files in the tarball and in the Debian package."""
 
 import os
+import re
 import subprocess
 from urllib.parse import unquote
 
@@ -56,6 +57,11 @@ def test_programs_need_no_libstdcxx(unpacked, name):
     needed = subprocess.check_output(["readelf", "--dynamic", unpacked[0] / name], text=True)
     assert "libc.so" in needed
     assert "libstdc++" not in needed
+
+
+def test_server_needs_no_newer_glibc_than_documented(unpacked):
+    symbols = subprocess.check_output(["readelf", "--version-info", unpacked[0] / "holdfastd"], text=True)
+    assert max(map(int, re.findall(r"GLIBC_2\.(\d+)", symbols))) <= 34
 
 
 def test_tarball_configuration_runs_in_place(machine, tarball):
