@@ -25,12 +25,19 @@ mod tests {
     #[test]
     fn seeds() {
         replay("cache_control", cache_control);
-        replay("config", config);
         replay("glob", glob);
         replay("lua", lua);
         replay("resp", resp);
         replay("rest", rest);
         replay("template", template);
         replay("token", token);
+    }
+
+    #[test]
+    fn config_seeds() {
+        // Unoptimized, the YAML parser needs 45 KiB of stack for each level of nesting.
+        let thread = std::thread::Builder::new().stack_size(8 << 20);
+        let replaying = thread.spawn(|| replay("config", config)).unwrap();
+        replaying.join().unwrap();
     }
 }
