@@ -190,23 +190,30 @@ fn as_owner<T>(
 fn load_as_service(data_dir: &DataDir, overrides: &Overrides) -> Result<Config, CliError> {
     let file = data_dir.config.as_deref();
     let service = file.and_then(Service::using);
-    let has_flag = data_dir.data_dir.is_some();
-    let unknown = |why: &str| {
-        CliError::Ended(format!(
-            "cannot tell which data directory {UNIT} uses: {why}; name it with --data-dir"
-        ))
-    };
-    let variables = match service.as_ref().map(Service::environment) {
-        Some(Ok(variables)) => variables,
-        Some(Err(why)) if !has_flag => return Err(unknown(&why)),
-        _ => Vec::new(),
+    let (variables, unreadable) = match service.as_ref().map(Service::environment) {
+        Some(Err(why)) => (Vec::new(), Some(why)),
+        variables => (variables.into_iter().flatten().flatten().collect(), None),
     };
     let variables = variables
         .into_iter()
         .map(|(name, value)| (OsString::from(name), OsString::from(value)));
     let config = Config::load(file, variables.chain(env::vars_os()), overrides)?;
-    if !has_flag && service.is_some_and(|service| !service.agrees_on(&config.node.data_dir)) {
-        return Err(unknown("it has a relative path or its own --data-dir"));
+    if data_dir.data_dir.is_some() || env::var_os("HOLDFAST__NODE__DATA_DIR").is_some() {
+        return Ok(config);
+    }
+    let unknown = |why: &str| {
+        CliError::Ended(format!(
+            "cannot tell which data directory {UNIT} uses: {why}; name it with --data-dir"
+        ))
+    };
+    // A directory that holds a node's data is evidence enough.
+    if let Some(why) = unreadable
+        && holdfast_raft::stored_node_name(&config.node.data_dir).is_none()
+    {
+        return Err(unknown(&why));
+    }
+    if service.is_some_and(|service| !service.agrees_on(&config.node.data_dir)) {
+        return Err(unknown("it has a relative path or another --data-dir"));
     }
     Ok(config)
 }

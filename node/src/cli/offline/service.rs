@@ -60,7 +60,8 @@ impl Service {
     /// `data_dir`, when this process resolves that path.
     pub(super) fn agrees_on(&self, data_dir: &Path) -> bool {
         let here = Path::new(".").canonicalize().ok();
-        !self.words.iter().any(|word| word == "--data-dir")
+        let mut flag = self.words.iter().skip_while(|word| *word != "--data-dir");
+        flag.nth(1).is_none_or(|own| Path::new(own) == data_dir)
             && (data_dir.is_absolute() || here == self.working_directory.canonicalize().ok())
     }
 
@@ -190,6 +191,7 @@ mod tests {
         assert!(service.agrees_on(Path::new("/data")));
         assert!(!service.agrees_on(Path::new("data")));
         let with_flag = Service::parse("ExecStart={ argv[]=/bin/d --data-dir=/other }");
+        assert!(with_flag.agrees_on(Path::new("/other")));
         assert!(!with_flag.agrees_on(Path::new("/data")));
     }
 }
