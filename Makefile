@@ -118,7 +118,7 @@ earlier: deps
 	@sh .ci/earlier
 
 test-upgrade: earlier tools
-	@HOLDFAST_EARLIER="$(TARGET)/earlier" $(CARGO) test $(ALL) --test upgrade
+	@HOLDFAST_EARLIER="$$(cd "$(TARGET)/earlier" && pwd)" $(CARGO) test $(ALL) --test upgrade
 	@$(CARGO) build $(ALL) $(BINARIES)
 	@.ci/test-clients
 
@@ -199,13 +199,13 @@ docs: deps
 	@RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(ALL) --no-deps --document-private-items
 
 fix: deps
-	@$(CARGO) clippy --fix --allow-no-vcs --allow-dirty --release --workspace --features holdfast-client/cli --all-targets
+	@HOLDFAST_WRITES=1 $(CARGO) clippy --fix --allow-no-vcs --allow-dirty --release --workspace --features holdfast-client/cli --all-targets
 	@cargo fmt --all
 	@$(FORMAT_SIM)
 
 golden: deps tools
-	@HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --test deploy
-	@HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --lib -- golden:: of_every_version
+	@HOLDFAST_WRITES=1 HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --test deploy
+	@HOLDFAST_WRITES=1 HOLDFAST_GOLDEN=write $(CARGO) test $(ALL) --lib -- golden:: of_every_version
 
 bench: shipping
 	@sh .ci/prepare bench
@@ -214,7 +214,7 @@ bench: shipping
 
 bench-internals: deps
 	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench refresh --bench regions --bench traces
-	@$(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench hot -- instructions
+	@HOLDFAST_WRITES=1 $(CARGO) bench --profile release --locked --workspace --features holdfast-client/cli --bench hot -- instructions
 	@$(CARGO) run $(ALL) --package holdfast-raft --example memory
 
 bench-capacity: shipping

@@ -32,9 +32,9 @@ def checkout(tmp_path):
     return checkout
 
 
-def cargo(checkout, *arguments, target="../target"):
+def cargo(checkout, *arguments, target="../target", **variables):
     environment = {name: value for name, value in os.environ.items() if name != "HOLDFAST_BUILD"}
-    environment |= {"CARGO_TARGET_DIR": target, "HOLDFAST_ROCKSDB": "none"}
+    environment |= {"CARGO_TARGET_DIR": target, "HOLDFAST_ROCKSDB": "none", **variables}
     return subprocess.run([checkout / ".ci/cargo", *arguments], env=environment, capture_output=True, text=True)
 
 
@@ -68,8 +68,16 @@ def test_nested_repository_is_left_out(checkout):
     assert ran.stdout == f"old {git(checkout, 'rev-parse', '--short=8', 'HEAD')}\n", ran.stderr
 
 
-def test_changed_files_are_copied_back(checkout):
+def test_tracked_file_may_become_a_directory(checkout):
+    (checkout / ".gitignore").unlink()
+    (checkout / ".gitignore").mkdir()
+    assert cargo(checkout, "run").stdout.startswith("old ")
+
+
+def test_changed_files_are_copied_back_only_on_request(checkout):
     assert cargo(checkout, "fmt").returncode == 0
+    assert git(checkout, "status", "--porcelain") == ""
+    assert cargo(checkout, "fmt", HOLDFAST_WRITES="1").returncode == 0
     assert (checkout / "src/main.rs").read_text().startswith("fn main() {\n")
 
 
