@@ -43,7 +43,6 @@ jobs:
             target/source
             target/source.git
             target/build
-            !target/build/*/incremental
             target/earlier
             target/semver-checks/bin
             /usr/local/cargo/registry
@@ -57,6 +56,8 @@ jobs:
         env:
           # The container's own file system is an overlay, on which containerd cannot mount images.
           TMPDIR: /scratch
+      - name: Keep the cache small
+        run: rm -rf target/build/*/incremental
 
   audit:
     runs-on: ubuntu-24.04
