@@ -3,7 +3,7 @@
 .SUFFIXES:
 .PHONY: help run demo dist test test-image test-upgrade test-kubernetes earlier soak torture install verify fmt clippy lint audit docs fix golden bench bench-capacity deps tools linters
 .PHONY: test-examples test-frameworks bench-internals sim sim-replay sim-search sim-mutants fuzz
-.PHONY: shipping test-shipping test-package version release dist-python dist-chart dist-checksums image publish
+.PHONY: lint-quick shipping test-shipping test-package version release dist-python dist-chart dist-checksums image publish
 
 # One target directory for all checkouts. .ci/cargo makes them share what is compiled.
 TARGET = $${CARGO_TARGET_DIR:-$$HOME/.cache/holdfast-target}
@@ -184,12 +184,14 @@ fmt:
 	@$(FORMAT_SIM) --check
 
 clippy: deps
-	@.ci/phase Clippy $(CARGO) clippy $(ALL) --all-targets -- -D warnings
+	@.ci/phase Clippy $(CARGO) clippy $(ALL) --all-targets --keep-going -- -D warnings
 	@.ci/phase "Clippy, upgrade tests" $(CARGO) clippy $(ALL) --test upgrade -- -D warnings
 	@.ci/phase "Clippy, memory engine" $(CARGO) clippy $(MEMORY) --features holdfast-client/tower --all-targets -- -D warnings
 	@.ci/phase "Clippy, simulation" .ci/sim clippy
 
-lint: fmt clippy tools linters
+lint: lint-quick clippy
+
+lint-quick: fmt tools linters
 	@.ci/phase "Other linters" .ci/lint
 
 audit: linters
