@@ -8,16 +8,14 @@ use std::{
 
 use holdfast_proto::{
     input::expand_home,
-    tls::{PemError, ServerVerifier, pem_certificates, pem_private_key, signing_key},
+    tls::{
+        AnyCertificate, PemError, ServerVerifier, pem_certificates, pem_private_key, signing_key,
+    },
 };
 use rustls::{
-    ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    crypto::{
-        WebPkiSupportedAlgorithms, ring::default_provider, verify_tls12_signature,
-        verify_tls13_signature,
-    },
-    pki_types::{CertificateDer, ServerName, UnixTime},
+    ClientConfig, RootCertStore,
+    client::danger::ServerCertVerifier,
+    crypto::ring::default_provider,
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
 };
@@ -55,10 +53,6 @@ pub struct TlsOptions {
     /// The range of allowed versions, as the `x` of TLS 1.x.
     versions: (u8, u8),
 }
-
-/// Accepts any certificate. Still checks that the server holds its key, as channel binding needs.
-#[derive(Debug)]
-struct AnyCertificate(WebPkiSupportedAlgorithms);
 
 impl TlsOptions {
     pub(crate) fn take_from(parameters: &mut Parameters) -> Result<Self, UrlError> {
@@ -126,7 +120,7 @@ impl TlsOptions {
             (Some(SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull), None) => {
                 Arc::new(ServerVerifier::new(system_roots()))
             }
-            (_, None) => Arc::new(AnyCertificate(provider.signature_verification_algorithms)),
+            (_, None) => Arc::new(AnyCertificate::default()),
         };
         let versions = match self.versions {
             (3, _) => vec![&TLS13],
@@ -199,39 +193,4 @@ fn load<T>(
 fn file_error(name: &'static str, reason: impl fmt::Display) -> UrlError {
     let reason = reason.to_string();
     UrlError::File { name, reason }
-}
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.0)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.0)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
-    }
 }

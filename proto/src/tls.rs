@@ -1,6 +1,12 @@
 //! PEM parsing and server certificate verification, shared by the node, the client and imports.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::IpAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use rustls::{
     CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
@@ -207,6 +213,68 @@ impl ServerCertVerifier for ServerVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
+    }
+}
+
+/// Accepts every server certificate, so the server is not authenticated. It still checks that the
+/// server holds the certificate's key, as channel binding needs.
+#[derive(Debug)]
+pub struct AnyCertificate {
+    signatures: ServerVerifier,
+    saw_certificate: AtomicBool,
+}
+
+impl Default for AnyCertificate {
+    fn default() -> Self {
+        Self {
+            signatures: ServerVerifier::new(Arc::new(RootCertStore::empty())),
+            saw_certificate: AtomicBool::new(false),
+        }
+    }
+}
+
+impl AnyCertificate {
+    /// Returns whether a server presented a certificate, which shows that it uses TLS.
+    pub fn saw_certificate(&self) -> bool {
+        self.saw_certificate.load(Ordering::Relaxed)
+    }
+}
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _end_entity: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.saw_certificate.store(true, Ordering::Relaxed);
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.signatures
+            .verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.signatures
+            .verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.signatures.supported_verify_schemes()
     }
 }
 

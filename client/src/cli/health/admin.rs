@@ -6,10 +6,11 @@ use std::{
     sync::Arc,
 };
 
+use holdfast_proto::tls::AnyCertificate;
 use rustls::{ClientConfig, ClientConnection, StreamOwned, crypto::ring::default_provider};
 use tokio::sync::oneshot;
 
-use super::{Health, NOT_READY, verifier::AnyCertificate};
+use super::{Health, NOT_READY};
 
 const CLIENT: (&str, u16) = ("HOLDFAST__LISTEN__CLIENT", 7400);
 const ADMIN: (&str, u16) = ("HOLDFAST__LISTEN__ADMIN", 7402);
@@ -50,7 +51,7 @@ fn over_tls(address: SocketAddr) -> Option<Health> {
         .with_safe_default_protocol_versions()
         .ok()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyCertificate::new()))
+        .with_custom_certificate_verifier(Arc::new(AnyCertificate::default()))
         .with_no_client_auth();
     let connection = ClientConnection::new(Arc::new(config), address.ip().into()).ok()?;
     let socket = TcpStream::connect(address).ok()?;

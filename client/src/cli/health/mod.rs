@@ -5,7 +5,6 @@
 //! connections of its own that never carry credentials.
 
 mod admin;
-mod verifier;
 
 use std::{
     error::Error as _,
@@ -14,13 +13,13 @@ use std::{
     time::Duration,
 };
 
+use holdfast_proto::tls::AnyCertificate;
 use tonic::transport::{ClientTlsConfig, Endpoint};
 use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
     health_client::HealthClient,
 };
 
-use self::verifier::AnyCertificate;
 use super::output::time;
 use crate::{
     Client,
@@ -57,7 +56,7 @@ pub(super) async fn over_local_tls(endpoint: &str, timeout: Duration) -> Option<
 
 async fn check_unverified(address: SocketAddr) -> Option<Health> {
     // TLS comes first, because a node that requires it logs a warning about plain text.
-    let verifier = Arc::new(AnyCertificate::new());
+    let verifier = Arc::new(AnyCertificate::default());
     let tls = Endpoint::from_shared(format!("https://{address}")).ok()?;
     let tls = tls.tls_config_with_verifier(ClientTlsConfig::new(), verifier.clone());
     if let Some(health) = request(tls.ok()?).await {
