@@ -40,6 +40,22 @@ def test_chart_names_the_image_of_the_repository_owner(tmp_path):
     assert values == expected
 
 
+@pytest.mark.parametrize(
+    ("repository", "guide"),
+    [
+        ("", "The Kubernetes guide (docs/kubernetes.md in the source)"),
+        ("Owner/fork", f"[Kubernetes guide](https://github.com/Owner/fork/blob/v{VERSION}/docs/kubernetes.md)"),
+    ],
+)
+def test_packaged_chart_has_no_link_outside_itself(tmp_path, repository, guide):
+    packed = release(tmp_path, "chart", GITHUB_SERVER_URL="https://github.com", GITHUB_REPOSITORY=repository)
+    assert packed.returncode == 0, packed.stderr
+    with tarfile.open(tmp_path / f"dist/holdfast-{VERSION}.tgz") as chart:
+        readme = chart.extractfile("holdfast/README.md").read().decode()
+    assert "](../" not in readme
+    assert guide in readme
+
+
 def test_checksums_cover_only_this_version(tmp_path):
     assert release(tmp_path, "checksums").returncode == 2
     current = [f"holdfast-{VERSION}.tgz", f"holdfast_{VERSION}_amd64.deb", f"holdfast_client-{VERSION}.tar.gz"]
