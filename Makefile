@@ -41,7 +41,7 @@ help:
 	@echo "make golden          Rewrite the chart's golden files and add those of new formats"
 	@echo "make test-image      Build the image and test three containers; needs root or a Docker engine"
 	@echo "make test-upgrade    Upgrade from the latest release under load, roll back, and check its clients"
-	@echo "make test-shipping   Run the system tests on the shipping profile"
+	@echo "make test-shipping   Run the system tests against the shipping profile's binaries"
 	@echo "make test-package    Install the Debian package in a sandbox and follow the runbooks; needs root"
 	@echo "make test-kubernetes Test the Helm chart on a real Kubernetes; needs root or a named cluster"
 	@echo "make test-frameworks Test Rails, Symfony, Laravel, PHP sessions and go-redis; as root, install them"
@@ -100,9 +100,11 @@ test: deps
 	@sh .ci/prepare servers
 	@.ci/test $(ALL)
 
-test-shipping: deps tools
+# The tests start the very files that `make dist` packs. They themselves keep the cheaper profile.
+test-shipping: shipping tools
 	@sh .ci/prepare servers
-	@RUST_TEST_THREADS=$${RUST_TEST_THREADS:-4} PATH="$$PATH:/usr/sbin" $(CARGO) test $(SHIPPING) --test system -- $(ARGS)
+	@shipping=$$(cd "$(TARGET)/shipping" && pwd) && HOLDFASTD_UNDER_TEST="$$shipping/holdfastd" HOLDFAST_UNDER_TEST="$$shipping/holdfast" \
+	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-4} PATH="$$PATH:/usr/sbin" $(CARGO) test $(ALL) --test system -- $(ARGS)
 
 test-package: dist earlier
 	@sh .ci/prepare package

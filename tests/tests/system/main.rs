@@ -28,10 +28,16 @@ use holdfast_tests::{
 #[cfg(feature = "rocksdb")]
 use rand::{SeedableRng, rngs::StdRng};
 
-/// The binaries built with the tests, so they are never stale.
+/// The binaries built with the tests, so they are never stale. `make test-shipping` names others.
 const PROGRAMS: Programs = Programs {
-    holdfastd: env!("CARGO_BIN_EXE_holdfastd-under-test"),
-    holdfast: env!("CARGO_BIN_EXE_holdfast-under-test"),
+    holdfastd: match option_env!("HOLDFASTD_UNDER_TEST") {
+        Some(path) => path,
+        None => env!("CARGO_BIN_EXE_holdfastd-under-test"),
+    },
+    holdfast: match option_env!("HOLDFAST_UNDER_TEST") {
+        Some(path) => path,
+        None => env!("CARGO_BIN_EXE_holdfast-under-test"),
+    },
 };
 
 /// Three in-process nodes.
