@@ -109,7 +109,11 @@ def test_restore_uses_the_variables_of_the_service(machine, deb):
     back_up_and_restore(machine)
     assert "cache-1" in machine.run("holdfast cluster status")
 
-    code, output = machine.attempt(f"runuser -u holdfast -- holdfastd rejoin --config {CONFIG}")
+    as_service_user = f"runuser -u holdfast -- holdfastd rejoin --config {CONFIG}"
+    code, output = machine.attempt(as_service_user)
+    assert code == 2 and ENVIRONMENT in output and "`TOKEN` is not set" in output, output
+    machine.run(f"systemctl stop holdfastd && find {DATA} -mindepth 1 -delete")
+    code, output = machine.attempt(f"TOKEN=secret {as_service_user}")
     assert code == 1 and ENVIRONMENT in output and "--data-dir" in output, output
 
 

@@ -197,7 +197,11 @@ fn load_as_service(data_dir: &DataDir, overrides: &Overrides) -> Result<Config, 
     let variables = variables
         .into_iter()
         .map(|(name, value)| (OsString::from(name), OsString::from(value)));
-    let config = Config::load(file, variables.chain(env::vars_os()), overrides)?;
+    let config = Config::load(file, variables.chain(env::vars_os()), overrides);
+    if let (Err(_), Some(why)) = (&config, &unreadable) {
+        eprintln!("cannot read the variables of {UNIT}: {why}; run this command as root");
+    }
+    let config = config?;
     if data_dir.data_dir.is_some() || env::var_os("HOLDFAST__NODE__DATA_DIR").is_some() {
         return Ok(config);
     }
