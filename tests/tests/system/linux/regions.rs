@@ -48,7 +48,7 @@ async fn a_far_linearizable_read_takes_one_round_trip() -> anyhow::Result<()> {
     let median_latency = async || {
         let stalls = Stalls::watch();
         let readers = (0..READERS).map(async |reader| {
-            // At any time of another one's round.
+            // Stagger the readers, so that reads begin during another reader's round trip.
             tokio::time::sleep(FAR * reader as u32 / READERS as u32).await;
             let mut took = Vec::new();
             for _ in 0..READS {

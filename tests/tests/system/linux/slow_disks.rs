@@ -68,7 +68,7 @@ async fn fail_over(
     disk: &SlowDisk,
     round: usize,
 ) -> anyhow::Result<Duration> {
-    info!(round, "--- write for a while: nobody else is elected");
+    info!(round, "--- write for a while: the leader must not change");
     let clients = (0..WRITERS).map(|_| cluster.client_of_all()).collect();
     let writes = Writes::start(clients, format!("{round}/"), 10, &cluster.clock);
     writes.more(4).await?;
