@@ -306,7 +306,7 @@ impl Replica {
     }
 
     /// Returns the monotonic time at which this replica last had every acknowledged write, if that
-    /// was ever confirmed.
+    /// was confirmed since the wall clock last jumped ahead.
     fn current_at(&self) -> Option<Duration> {
         let leads = self.leads().filter(|_| self.noted_role() == Role::Leader);
         self.leader_clock.current_at(leads)

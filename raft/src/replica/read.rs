@@ -131,6 +131,10 @@ impl Replica {
                 Ok(None) => return Err(ReadError::Overloaded),
                 Ok(Some(Ok(index))) => {
                     let _ = self.wait_for_index(index, &deadline).await;
+                    // The wall clock jumped during the round, and voided its proof.
+                    if self.lag().is_none() && self.state.applied().index >= index {
+                        continue;
+                    }
                     // Another round would take as long as this one.
                     return if self.is_current_within(most) {
                         Ok(())

@@ -1,31 +1,54 @@
 //! The node's clock: wall time for timestamps and monotonic time for leases and deadlines. It is
 //! created at startup and passed down, so that tests can move it. A lint bans all other clocks, so
 //! that no two components disagree about the time.
+//!
+//! Monotonic time counts a system suspend (`CLOCK_BOOTTIME` on Linux). It can still miss the pause of
+//! a virtual machine, which shows only as a jump of the wall clock: see [`Clock::unpaused`].
 
 use std::{
+    ops::RangeInclusive,
     sync::{
         Arc,
-        atomic::{AtomicI64, Ordering},
+        atomic::{AtomicI64, AtomicU64, Ordering},
     },
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use boot_time::Instant;
 use holdfast_proto::timeline::Millis;
+use parking_lot::Mutex;
+
+use super::seq_cell::nanos;
+
+/// A smaller change between wall time and monotonic time is not a jump. Time synchronization slews
+/// both clocks alike, so only steps add up to this.
+const JUMP_MIN_MS: i64 = 10;
 
 /// Cheap to clone; clones share one time.
 #[derive(Debug, Clone)]
 pub struct Clock {
     inner: Arc<Inner>,
-    /// The simulated skew of this machine's wall clock.
-    skew_ms: Arc<AtomicI64>,
+    wall: Arc<WallClock>,
 }
 
 #[derive(Debug)]
 struct Inner {
     started: Instant,
-    /// Added to the wall clock, and by `advance` to monotonic time as well.
-    wall_offset_ms: AtomicI64,
-    monotonic_offset_ms: AtomicI64,
+    /// Added to wall time and monotonic time.
+    advanced_ms: AtomicU64,
+}
+
+/// The state of one machine's wall clock.
+#[derive(Debug, Default)]
+struct WallClock {
+    /// The simulated skew.
+    skew_ms: AtomicI64,
+    /// Wall time minus monotonic time, as of the last step.
+    ahead_ms: AtomicI64,
+    /// The monotonic time at which the last forward jump was noticed.
+    jumped_at_ns: AtomicU64,
+    /// Held while a step is recorded.
+    stepping: Mutex<()>,
 }
 
 /// A point on one node's monotonic clock by which an operation must finish. It is passed down from
@@ -44,13 +67,9 @@ impl Clock {
     pub fn system() -> Self {
         let inner = Inner {
             started: Instant::now(),
-            wall_offset_ms: AtomicI64::new(0),
-            monotonic_offset_ms: AtomicI64::new(0),
+            advanced_ms: AtomicU64::new(0),
         };
-        Self {
-            inner: Arc::new(inner),
-            skew_ms: Arc::default(),
-        }
+        Self::with_skew(Arc::new(inner), 0)
     }
 
     /// Returns a clock whose monotonic time moves only with [`advance`](Self::advance).
@@ -65,42 +84,36 @@ impl Clock {
 
     /// Returns a clock with the same time whose wall clock can be skewed separately. For tests.
     pub fn of_another_machine(&self) -> Self {
-        Self {
-            inner: self.inner.clone(),
-            skew_ms: Arc::new(AtomicI64::new(self.skew_ms.load(Ordering::Relaxed))),
-        }
+        let skew_ms = self.wall.skew_ms.load(Ordering::Relaxed);
+        Self::with_skew(self.inner.clone(), skew_ms)
     }
 
     /// Returns the wall time in milliseconds since the Unix epoch. It may go backwards, so never
     /// use it for ordering.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the one place that reads the system's clocks"
-    )]
     pub fn wall_ms(&self) -> Millis {
-        let since_epoch = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        let wall = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
-        wall.saturating_add(self.inner.wall_offset_ms.load(Ordering::Relaxed))
-            .saturating_add(self.skew_ms.load(Ordering::Relaxed))
-            .try_into()
-            .unwrap_or(0)
+        let advanced_ms = self.inner.advanced_ms.load(Ordering::Relaxed);
+        let wall = self.system_wall_ms().saturating_add_unsigned(advanced_ms);
+        wall.try_into().unwrap_or(0)
     }
 
-    /// Returns the time since the clock was created. It never goes backwards.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the one place that reads the system's clocks"
-    )]
+    /// Returns the time since the clock was created, including any time for which the system was
+    /// suspended. It never goes backwards.
     pub fn monotonic(&self) -> Duration {
-        let offset = self
-            .inner
-            .monotonic_offset_ms
-            .load(Ordering::Relaxed)
-            .max(0)
-            .unsigned_abs();
-        Instant::now().duration_since(self.inner.started) + Duration::from_millis(offset)
+        self.system_monotonic() + self.advanced()
+    }
+
+    /// Returns the monotonic instants, up to the present, between which no time can be missing. They
+    /// begin when the wall clock last jumped ahead of monotonic time. Such a jump is either a pause
+    /// of the machine or a mere step, so the age of any earlier instant is unknown.
+    pub(crate) fn unpaused(&self) -> RangeInclusive<Duration> {
+        let now = self.system_monotonic();
+        let ahead_ms = self.system_wall_ms().saturating_sub_unsigned(millis(now));
+        let known_ms = self.wall.ahead_ms.load(Ordering::Acquire);
+        if ahead_ms.abs_diff(known_ms) > JUMP_MIN_MS.unsigned_abs() {
+            self.record_step();
+        }
+        let since = Duration::from_nanos(self.wall.jumped_at_ns.load(Ordering::Relaxed));
+        since..=since.max(now + self.advanced())
     }
 
     pub fn monotonic_ms(&self) -> Millis {
@@ -117,16 +130,73 @@ impl Clock {
 
     /// Moves time forward, for tests.
     pub fn advance(&self, by: Duration) {
-        let by = i64::try_from(by.as_millis()).unwrap_or(i64::MAX);
-        self.inner.wall_offset_ms.fetch_add(by, Ordering::Relaxed);
         self.inner
-            .monotonic_offset_ms
-            .fetch_add(by, Ordering::Relaxed);
+            .advanced_ms
+            .fetch_add(millis(by), Ordering::Relaxed);
     }
 
     /// Skews the wall clock by `by` milliseconds. For tests.
     pub fn skew_wall_ms(&self, by: i64) {
-        self.skew_ms.fetch_add(by, Ordering::Relaxed);
+        self.wall.skew_ms.fetch_add(by, Ordering::Relaxed);
+    }
+
+    fn with_skew(inner: Arc<Inner>, skew_ms: i64) -> Self {
+        let clock = Self {
+            inner,
+            wall: Arc::default(),
+        };
+        clock.skew_wall_ms(skew_ms);
+        let ahead_ms = *clock.measure_ahead_ms().start();
+        clock.wall.ahead_ms.store(ahead_ms, Ordering::Relaxed);
+        clock
+    }
+
+    #[cold]
+    fn record_step(&self) {
+        let _stepping = self.wall.stepping.lock();
+        let known_ms = self.wall.ahead_ms.load(Ordering::Relaxed);
+        let (least, most) = self.measure_ahead_ms().into_inner();
+        if least > known_ms.saturating_add(JUMP_MIN_MS) {
+            let now = nanos(self.monotonic());
+            self.wall.jumped_at_ns.store(now, Ordering::Relaxed);
+        } else if most >= known_ms.saturating_sub(JUMP_MIN_MS) {
+            return;
+        }
+        // A reader that sees no step any more must see the jump.
+        self.wall.ahead_ms.store(least, Ordering::Release);
+    }
+
+    /// Returns bounds on wall time minus monotonic time. They hold even if this thread is descheduled
+    /// between two readings.
+    fn measure_ahead_ms(&self) -> RangeInclusive<i64> {
+        let before = millis(self.system_monotonic());
+        let wall = self.system_wall_ms();
+        let after = millis(self.system_monotonic());
+        wall.saturating_sub_unsigned(after)..=wall.saturating_sub_unsigned(before)
+    }
+
+    fn advanced(&self) -> Duration {
+        Duration::from_millis(self.inner.advanced_ms.load(Ordering::Relaxed))
+    }
+
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the one place that reads the system's clocks"
+    )]
+    fn system_wall_ms(&self) -> i64 {
+        let since_epoch = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
+        let skew_ms = self.wall.skew_ms.load(Ordering::Relaxed);
+        skew_ms.saturating_add_unsigned(millis(since_epoch))
+    }
+
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the one place that reads the system's clocks"
+    )]
+    fn system_monotonic(&self) -> Duration {
+        Instant::now().saturating_duration_since(self.inner.started)
     }
 }
 
@@ -172,6 +242,12 @@ pub(crate) fn millis(duration: Duration) -> Millis {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Returns `one` minus `other`, saturating.
+pub(crate) fn difference_ms(one: Millis, other: Millis) -> i64 {
+    let saturated = if one > other { i64::MAX } else { i64::MIN };
+    i64::try_from(i128::from(one) - i128::from(other)).unwrap_or(saturated)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -208,5 +284,35 @@ mod tests {
         let never = std::future::pending::<()>();
         assert_eq!(deadline.limit(never).await, Err(DeadlinePassed));
         assert_eq!(clock.deadline(SECOND).limit(async { 7 }).await, Ok(7));
+    }
+
+    #[test]
+    fn only_a_forward_jump_of_the_wall_clock_counts_as_a_pause() {
+        let clock = Clock::system();
+        let other = clock.of_another_machine();
+        let before = clock.monotonic();
+        clock.advance(60 * SECOND);
+        clock.skew_wall_ms(-5_000);
+        assert!(clock.unpaused().contains(&before));
+
+        clock.skew_wall_ms(1_000);
+        assert!(!clock.unpaused().contains(&before));
+        assert!(other.unpaused().contains(&before));
+
+        let after = clock.monotonic();
+        clock.advance(SECOND);
+        assert!(clock.unpaused().contains(&after), "a jump counts once");
+    }
+
+    #[test]
+    fn small_jumps_add_up_to_a_pause() {
+        let clock = Clock::system();
+        let before = clock.monotonic();
+        clock.advance(SECOND);
+        for _ in 0..20 {
+            clock.skew_wall_ms(JUMP_MIN_MS / 2);
+            clock.unpaused();
+        }
+        assert!(!clock.unpaused().contains(&before));
     }
 }

@@ -61,6 +61,11 @@ impl Lease {
         }
     }
 
+    /// Returns the latest term that was acknowledged or heard.
+    pub(crate) fn term(&self) -> u64 {
+        self.summary.read().term
+    }
+
     /// Returns the latest send time that a quorum has acknowledged in `term`. A sole voter is its
     /// own quorum, so it gets `now`.
     pub(crate) fn by_quorum(&self, me: u64, term: u64, now: Duration) -> Option<Duration> {

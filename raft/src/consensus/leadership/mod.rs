@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{
     runtime::{
-        clock::{Clock, Deadline, millis},
+        clock::{Clock, Deadline, difference_ms, millis},
         seq_cell::SeqCell,
     },
     state::State,
@@ -43,6 +43,8 @@ use crate::{
 
 /// A voter's clock counts as unknown after this long without a response.
 const CLOCK_SAMPLE_TTL: Duration = Duration::from_secs(10);
+/// How often a leader that may have been paused checks for new responses.
+const FRESH_CLOCKS_POLL: Duration = Duration::from_millis(5);
 /// How long the other voters leave the election to the target of a leadership transfer. The target
 /// syncs its vote twice, and the election timeout allows only for the sync latency measured so far.
 pub(crate) const TRANSFER_HEAD_START: Duration = Duration::from_secs(1);
@@ -277,14 +279,16 @@ impl LeaderClock {
 
     // ---- lag ----
 
-    /// Returns when this replica last had every acknowledged write, or `None` if never. `leads` is
-    /// the term that it leads, provided that it has applied all earlier terms.
+    /// Returns when this replica last had every acknowledged write, or `None` if that was not proven
+    /// since the machine may have been paused. `leads` is the term that it leads, provided that it has
+    /// applied all earlier terms.
     pub(crate) fn current_at(&self, leads: Option<u64>) -> Option<Duration> {
-        let now = self.clock.monotonic();
+        let (since, now) = self.clock.unpaused().into_inner();
         let ago = leads.and_then(|term| self.quorum_acknowledged_ago(term, now));
         // Read the lease before the applied index, so that the index covers writes up to `led`.
         let led = ago.map(|ago| now.saturating_sub(ago));
-        self.lag.current_at(self.state.applied().index, led)
+        let current_at = self.lag.current_at(self.state.applied().index, led);
+        current_at.filter(|&at| at >= since)
     }
 
     /// Records that a ReadIndex round found no write after `index` acknowledged before `at`.
@@ -300,7 +304,8 @@ impl LeaderClock {
 
     /// Returns the mark to include in a response to the leader.
     pub(crate) fn mark(&self) -> u64 {
-        self.lag.mark(self.clock.monotonic())
+        // Notice a jump of the wall clock now, so that the next read does not void this proof.
+        self.lag.mark(*self.clock.unpaused().end())
     }
 
     /// Builds the proof of leadership for a message to `to` in `term`.
@@ -315,7 +320,7 @@ impl LeaderClock {
     /// Confirms the followers' marks, and records that this replica is current in case it is cut
     /// off next. It must lead `term` and have applied all earlier terms.
     pub(crate) fn confirm(&self, term: u64, members: impl Iterator<Item = u64>) {
-        let now = self.clock.monotonic();
+        let now = *self.clock.unpaused().end();
         let Some(ago) = self.quorum_acknowledged_ago(term, now) else {
             return;
         };
@@ -389,6 +394,24 @@ impl LeaderClock {
         self.knows_time()
     }
 
+    /// Waits until a quorum has responded since the machine may have been paused. Until then, log time
+    /// and the known clocks lack the pause. Returns false if there is no lease to wait under.
+    pub(crate) async fn wait_for_fresh_clocks(&self) -> bool {
+        let (since, mut now) = self.clock.unpaused().into_inner();
+        if since.is_zero() {
+            return true;
+        }
+        loop {
+            match self.quorum_acknowledged_ago(self.lease.term(), now) {
+                Some(ago) if now.saturating_sub(ago) >= since => return true,
+                Some(ago) if ago < self.pace().lease() => {}
+                _ => return false,
+            }
+            tokio::time::sleep(FRESH_CLOCKS_POLL).await;
+            now = self.clock.monotonic();
+        }
+    }
+
     /// Returns the timestamp for a new log entry. Stamps never decrease.
     pub(crate) fn stamp(&self) -> Millis {
         self.time.update(|time| {
@@ -433,8 +456,4 @@ impl LeaderClock {
         };
         self.quorum.lock().latest(clock_of).map(millis)
     }
-}
-
-fn difference_ms(one: Millis, other: Millis) -> i64 {
-    i64::try_from(i128::from(one) - i128::from(other)).unwrap_or(i64::MAX)
 }

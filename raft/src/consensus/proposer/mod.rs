@@ -188,6 +188,8 @@ async fn propose(
     (in_flight, wave): (OwnedSemaphorePermit, Option<WavePermit>),
     answering: &Tasks,
 ) {
+    // A stamp that lacks a pause would shorten every TTL. If this fails, the lease has ended.
+    leader_clock.wait_for_fresh_clocks().await;
     if !may_propose(raft, leader_clock, &commands) {
         fail_all(callers, &WriteError::NoQuorum);
         return;

@@ -174,8 +174,8 @@ impl LeaderProof {
             .await
             .map_err(|_| ReadIndexError::NoQuorum)?;
 
-        // After a restart, log time is the last stamp until the voters' clocks account for the downtime.
-        if !self.leader_clock.synchronize() {
+        // Log time lacks a downtime or a pause until the voters' clocks account for it.
+        if !self.leader_clock.wait_for_fresh_clocks().await || !self.leader_clock.synchronize() {
             return Err(ReadIndexError::NoQuorum);
         }
 
