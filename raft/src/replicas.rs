@@ -171,6 +171,7 @@ impl Replicas {
         self.duty("measure the disk", node, NodeMaintenance::measure_disk);
         self.duty("keep space", node, NodeMaintenance::keep_space);
         self.duty("maintain membership", node, NodeMaintenance::maintain);
+        self.duty("compare the clock", node, NodeMaintenance::compare_clock);
         self.duty("watch groups", node, NodeMaintenance::watch_groups);
         self.duty("await the leader", node, NodeMaintenance::await_leader);
         self.duty(
@@ -465,6 +466,7 @@ impl Replicas {
         }
         if let Some(dir) = self.local.durable_dir() {
             peers.acknowledged().read(dir)?;
+            peers.time_estimate().load(dir);
         }
         let pace = Arc::new(SharedTimeouts::default());
         let throttles = Arc::new(Throttles::default());

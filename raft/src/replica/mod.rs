@@ -269,6 +269,11 @@ impl Replica {
         self.leader_clock.now()
     }
 
+    /// Returns true once a leader or the voters' clocks have supplied the time.
+    pub(crate) fn knows_time(&self) -> bool {
+        self.leader_clock.knows_time()
+    }
+
     /// Returns the time against which a linearizable read evaluates expiry: the leader's time during
     /// the read's ReadIndex round, or a later one.
     pub fn read_index_time(&self) -> Millis {

@@ -1056,6 +1056,8 @@ fn header() -> peer::Header {
 fn reply_header() -> peer::ReplyHeader {
     peer::ReplyHeader {
         now_ms: 1_800_000_000_000,
+        estimated_time_ms: None,
+        keeps_time: false,
         disk_used_permille: 500,
         feature_level: 4,
         applied_index: 7,

@@ -14,6 +14,7 @@ pub(crate) mod packed;
 pub(crate) mod proposals;
 mod roster;
 mod round_trips;
+pub(crate) mod time_estimate;
 
 use std::{
     sync::{
@@ -32,6 +33,7 @@ use holdfast_proto::{
 use parking_lot::Mutex;
 use tonic::{Status, metadata::AsciiMetadataValue};
 
+use self::time_estimate::{ClockReading, TimeEstimate};
 pub use self::{
     call::CallError,
     dial::{Encrypted, PeerLinks},
@@ -54,6 +56,8 @@ use crate::{
 pub(crate) const PROTOCOL: u32 = 1;
 /// The minimum interval between logs of the same rejection. A rejected peer retries forever.
 const LOG_EVERY: Duration = Duration::from_secs(10);
+/// A peer's clock counts as unknown after this long without a response.
+const CLOCK_SAMPLE_TTL: Duration = Duration::from_secs(10);
 /// The limit on remembered rejections.
 const LOGGED_MAX: usize = 64;
 /// The message prefix by which the sender recognizes a rejection.
@@ -104,12 +108,14 @@ pub struct PeerView {
 /// A peer's latest response header. Callers can build a [`PeerView`], so it cannot gain fields.
 struct PeerReport {
     view: PeerView,
+    clock: ClockReading,
     capacity: DiskCapacity,
 }
 
 /// A node's connections to its peers, and what it knows about them.
 pub struct Peers {
     clock: Clock,
+    time_estimate: TimeEstimate,
     identity: Identity,
     events: Arc<dyn Events>,
     channels: Channels,
@@ -146,6 +152,7 @@ impl Peers {
         Self {
             channels: Channels::new(links, clock.clone()),
             clock,
+            time_estimate: TimeEstimate::default(),
             identity,
             events,
             views: Mutex::default(),
@@ -196,8 +203,11 @@ impl Peers {
     pub fn reply(&self, state: Option<&State>) -> ReplyHeader {
         let applied = state.map(State::applied).unwrap_or_default();
         let capacity = self.disk_capacity();
+        let clock = self.own_clock();
         ReplyHeader {
-            now_ms: self.clock.wall_ms(),
+            now_ms: clock.wall,
+            estimated_time_ms: Some(clock.estimate),
+            keeps_time: clock.is_kept,
             disk_used_permille: self.disk_used_permille.load(Ordering::Relaxed),
             file_system_full: self.file_system_is_full(),
             quota_capacity_bytes: capacity.quota_bytes,
@@ -346,7 +356,11 @@ impl Peers {
             quota_bytes: reply.quota_capacity_bytes,
             file_system_bytes: reply.file_system_capacity_bytes,
         };
-        let report = PeerReport { view, capacity };
+        let report = PeerReport {
+            view,
+            clock: ClockReading::of(reply),
+            capacity,
+        };
         self.views.lock().insert((shard, from), report);
     }
 
@@ -385,6 +399,25 @@ impl Peers {
     pub(crate) fn reported_capacity(&self, shard: ShardId, peer: u64) -> Option<DiskCapacity> {
         let views = self.views.lock();
         views.get(&(shard, peer)).map(|report| report.capacity)
+    }
+
+    pub(crate) fn time_estimate(&self) -> &TimeEstimate {
+        &self.time_estimate
+    }
+
+    pub(crate) fn own_clock(&self) -> ClockReading {
+        self.time_estimate.read(&self.clock)
+    }
+
+    /// Returns a member's clock at the monotonic time `now`, unless it has long been silent.
+    pub(crate) fn clock_of(&self, shard: ShardId, id: u64, now: Duration) -> Option<ClockReading> {
+        if id == self.identity.node_id {
+            return Some(self.own_clock());
+        }
+        let views = self.views.lock();
+        let report = views.get(&(shard, id))?;
+        let age = now.saturating_sub(report.view.heard_at);
+        (age < CLOCK_SAMPLE_TTL).then(|| report.clock.after(age))
     }
 
     /// Returns a peer's wall clock minus ours.

@@ -1,6 +1,7 @@
 //! Node-wide background tasks for startup, membership, disk space and stalled disks. Each runs as a
 //! separate task, because the stall detector must not wait for anything that needs the disk.
 
+mod clock;
 mod former_members;
 mod measure;
 mod reclaim;

@@ -2,18 +2,18 @@
 //! whatever the wall clocks do, and never goes backwards.
 //!
 //! ```text
-//! behind the voters' clock    ─► jumps to it: a quorum's clocks have passed that time
-//! ahead of the voters' clock  ─► follows monotonic time, 10% slower, until they match
-//! voters' clock unknown       ─► follows monotonic time
+//! behind the clocks of a quorum    ─► jumps to them
+//! ahead of the clocks of a quorum  ─► follows monotonic time, 10% slower, until they match
+//! neither, or too few are known    ─► follows monotonic time
 //! ```
-//! The voters' clock is the latest instant that the clocks of a quorum have reached: the lower
-//! median. One wrong clock has no effect, in whatever order nodes start, and a leader that knows
-//! too few clocks trusts none.
+//! Either correction takes a majority of all voters, so one wrong clock has no effect, whichever
+//! voters are absent.
 
 use std::time::Duration;
 
 use holdfast_proto::timeline::Millis;
 
+use super::voter_clocks::TimeBounds;
 use crate::runtime::clock::millis;
 use crate::runtime::seq_cell::{Words, nanos};
 
@@ -47,27 +47,21 @@ impl LogTime {
         millis(self.continued(now))
     }
 
-    /// Advances the leader's log time. `voters` is the voters' clock, if known, and `applied` is
-    /// the newest stamp.
-    pub(crate) fn advance(&mut self, now: Duration, voters: Option<Millis>, applied: Millis) {
+    /// Advances the leader's log time. `voters` is what the voters' clocks allow, if enough are
+    /// known, and `applied` is the newest stamp.
+    pub(super) fn advance(&mut self, now: Duration, voters: Option<TimeBounds>, applied: Millis) {
         // Concurrent callers may arrive out of order. Do not count any time twice.
         let now = now.max(self.at);
-        let (going_on, voters) = (self.continued(now), voters.map(Duration::from_millis));
+        let going_on = self.continued(now);
+        let floor = voters.map_or(0, |voters| voters.earliest).max(applied);
+        let ceiling = voters.map(|voters| Duration::from_millis(voters.ceiling()));
         // The time without slewing. A clock within the slewed amount counts as matching.
         let full = self.since_epoch + now.saturating_sub(self.at);
         // Clocks are read in whole milliseconds, so ignore smaller differences.
-        let behind = voters.filter(|&voters| voters + CLOCK_STEP <= full);
-        self.excess = behind.map_or(Duration::ZERO, |voters| full - voters);
-        self.since_epoch = going_on
-            .max(voters.unwrap_or_default())
-            .max(Duration::from_millis(applied));
+        let behind = ceiling.filter(|&ceiling| ceiling + CLOCK_STEP <= full);
+        self.excess = behind.map_or(Duration::ZERO, |ceiling| full - ceiling);
+        self.since_epoch = going_on.max(Duration::from_millis(floor));
         self.at = now;
-    }
-
-    /// Returns how far log time is ahead of the voters' clock; negative if it is behind.
-    pub(crate) fn ahead_ms(&self, now: Duration, voters: Millis) -> i64 {
-        let ahead = i128::from(self.at(now)) - i128::from(voters);
-        i64::try_from(ahead).unwrap_or(i64::MAX)
     }
 
     fn continued(&self, now: Duration) -> Duration {
@@ -113,10 +107,10 @@ mod tests {
     #[test]
     fn log_time_follows_the_quorum_clock() {
         let mut time = LogTime::new(NOW, at(0));
-        time.advance(at(100), Some(NOW + 100), NOW);
+        time.advance(at(100), TimeBounds::exactly(NOW + 100), NOW);
         assert_eq!(time.at(at(100)), NOW + 100);
         assert_eq!(time.at(at(600)), NOW + 600, "and goes on between its steps");
-        time.advance(at(600), Some(NOW + YEAR), NOW);
+        time.advance(at(600), TimeBounds::exactly(NOW + YEAR), NOW);
         assert_eq!(time.at(at(600)), NOW + YEAR);
     }
 
@@ -135,8 +129,8 @@ mod tests {
         let mut level_at = None;
         // In steps so short that a tenth of each is less than a millisecond.
         for ms in 1..=120_000 {
-            time.advance(at(ms), Some(NOW + ms), 0);
-            if level_at.is_none() && time.ahead_ms(at(ms), NOW + ms) == 0 {
+            time.advance(at(ms), TimeBounds::exactly(NOW + ms), 0);
+            if level_at.is_none() && time.at(at(ms)) == NOW + ms {
                 level_at = Some(ms);
             }
         }
@@ -148,16 +142,15 @@ mod tests {
     #[test]
     fn slewing_ends_without_another_advance() {
         let mut time = LogTime::new(NOW + 2, at(0));
-        time.advance(at(0), Some(NOW), 0);
+        time.advance(at(0), TimeBounds::exactly(NOW), 0);
         assert_eq!(time.at(at(3_600_000)), NOW + 3_600_000);
     }
 
     #[test]
     fn log_time_never_precedes_applied_stamps() {
         let mut time = LogTime::new(NOW, at(0));
-        time.advance(at(10), Some(NOW + 10), NOW + 5000);
+        time.advance(at(10), TimeBounds::exactly(NOW + 10), NOW + 5000);
         assert_eq!(time.at(at(10)), NOW + 5000);
-        assert_eq!(time.ahead_ms(at(10), NOW + 10), 4990);
     }
 
     proptest! {
@@ -173,7 +166,7 @@ mod tests {
                 now += passed;
                 let clock = clock.map(|off| (NOW + now).saturating_add_signed(off));
                 let between = time.at(at(now));
-                time.advance(at(now), clock, last);
+                time.advance(at(now), clock.and_then(TimeBounds::exactly), last);
                 let stamp = time.at(at(now));
                 prop_assert!(stamp >= between, "a read between two stamps saw {between}, then {stamp}");
                 prop_assert!(stamp - last + 1 >= passed * 9 / 10, "{passed} ms were {}", stamp - last);

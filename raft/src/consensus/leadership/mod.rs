@@ -10,6 +10,7 @@ mod lease;
 mod log_time;
 mod replica_time;
 pub(crate) mod replication_monitor;
+mod voter_clocks;
 
 use std::{
     sync::{
@@ -27,6 +28,7 @@ use self::{
     lag::{LagConfirmations, LagTracker},
     lease::Lease,
     replica_time::ReplicaTime,
+    voter_clocks::VoterClocks,
 };
 use super::{
     election::timeouts::{RaftTimeouts, SharedTimeouts},
@@ -41,8 +43,6 @@ use crate::{
     transport::Peers,
 };
 
-/// A voter's clock counts as unknown after this long without a response.
-const CLOCK_SAMPLE_TTL: Duration = Duration::from_secs(10);
 /// How often a leader that may have been paused checks for new responses.
 const FRESH_CLOCKS_POLL: Duration = Duration::from_millis(5);
 /// How long the other voters leave the election to the target of a leadership transfer. The target
@@ -341,12 +341,12 @@ impl LeaderClock {
     // ---- log time ----
 
     /// Returns the time for reads: the leader's log time, extrapolated. Before any contact, this is
-    /// the node's wall clock.
+    /// the node's own estimate.
     pub(crate) fn now(&self) -> Millis {
         let applied = self.state.applied().log_time;
         let (at, time) = (self.clock.monotonic(), self.time.read());
         time.for_reads(at)
-            .unwrap_or_else(|| self.clock.wall_ms())
+            .unwrap_or_else(|| self.peers.own_clock().alone(applied))
             .max(applied)
     }
 
@@ -416,19 +416,29 @@ impl LeaderClock {
     pub(crate) fn stamp(&self) -> Millis {
         self.time.update(|time| {
             let now = self.clock.monotonic();
-            let voters = self.voters_clock(now);
-            time.advance(now, voters, self.state.applied().log_time)
+            let (clocks, applied) = (self.voter_clocks(now), self.state.applied().log_time);
+            let reached = match &clocks {
+                Some(clocks) if !time.is_known() => clocks.resume_at(applied).max(applied),
+                _ => applied,
+            };
+            time.advance(now, clocks.map(|clocks| clocks.bounds), reached)
         })
     }
 
-    /// Keeps a leader's log time at the voters' clock, and updates the clock alarms.
+    /// Keeps a leader's log time within the voters' clocks, and updates the clock alarms.
     pub(crate) fn keep_time(&self) {
-        self.stamp();
+        if !self.synchronize() {
+            return;
+        }
         let now = self.clock.monotonic();
-        if let Some(voters) = self.voters_clock(now) {
-            let ahead_ms = self.time.read().ahead_ms(now, voters);
-            self.alarms
-                .note(difference_ms(self.clock.wall_ms(), voters), ahead_ms);
+        if let Some(clocks) = self.voter_clocks(now) {
+            // Where the clocks disagree, log time says which of them is right.
+            let log_time = self.time.read().for_followers(now);
+            let voters = clocks.bounds.nearest(log_time);
+            self.alarms.note(
+                difference_ms(self.clock.wall_ms(), voters),
+                difference_ms(log_time, voters),
+            );
         }
     }
 
@@ -442,18 +452,8 @@ impl LeaderClock {
         self.alarms.is_skewed()
     }
 
-    /// Returns the latest instant that a quorum's clocks have reached; `None` if too few are known.
-    fn voters_clock(&self, now: Duration) -> Option<Millis> {
-        let me = self.peers.identity().node_id;
-        let clock_of = |voter| {
-            if voter == me {
-                return Some(Duration::from_millis(self.clock.wall_ms()));
-            }
-            let view = self.peers.view(self.shard, voter)?;
-            let is_there = now.saturating_sub(view.heard_at) < CLOCK_SAMPLE_TTL;
-            let wall = millis(now).saturating_add_signed(view.wall_ahead_of_monotonic_ms);
-            is_there.then(|| Duration::from_millis(wall))
-        };
-        self.quorum.lock().latest(clock_of).map(millis)
+    fn voter_clocks(&self, now: Duration) -> Option<VoterClocks> {
+        let clock_of = |voter| self.peers.clock_of(self.shard, voter, now);
+        VoterClocks::read(&self.quorum.lock(), clock_of)
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use holdfast_proto::timeline::Millis;
 
-use super::log_time::LogTime;
+use super::{log_time::LogTime, voter_clocks::TimeBounds};
 use crate::runtime::seq_cell::{Words, instant_from_word, instant_to_word, nanos};
 
 /// Sent by a leader that does not know the time yet.
@@ -86,17 +86,13 @@ impl ReplicaTime {
     pub(super) fn advance(
         &mut self,
         now: Duration,
-        voters: Option<Millis>,
+        voters: Option<TimeBounds>,
         applied: Millis,
     ) -> Millis {
         let reached = self.hold.take().map_or(0, |hold| hold.at(now));
         self.log.advance(now, voters, applied.max(reached));
         self.is_known |= voters.is_some();
         self.log.at(now)
-    }
-
-    pub(super) fn ahead_ms(&self, now: Duration, voters: Millis) -> i64 {
-        self.log.ahead_ms(now, voters)
     }
 
     /// Holds reads at `reached` until log time catches up, or has failed to for [`HOLD_MAX`].
@@ -156,7 +152,7 @@ mod tests {
         assert_eq!(leader.for_reads(at(0)), None);
         assert_eq!(follower.for_reads(at(0)), None);
 
-        leader.advance(at(5), Some(NOW), NOW - HOUR);
+        leader.advance(at(5), TimeBounds::exactly(NOW), NOW - HOUR);
         follower.follow(leader.for_followers(at(5)), at(5));
         assert_eq!(follower.for_reads(at(5)), Some(NOW));
     }
@@ -188,9 +184,12 @@ mod tests {
         let mut time = ReplicaTime::new(0, at(0));
         time.follow(NOW, at(0));
         // The voters' clocks are behind, so they cannot restore the time.
-        let before = time.advance(at(1_000), Some(NOW - HOUR), 0);
+        let before = time.advance(at(1_000), TimeBounds::exactly(NOW - HOUR), 0);
         time.follow(NOW + 50, at(1_000));
-        assert_eq!(time.advance(at(1_000), Some(NOW - HOUR), 0), before);
+        assert_eq!(
+            time.advance(at(1_000), TimeBounds::exactly(NOW - HOUR), 0),
+            before
+        );
         assert_eq!(time.for_followers(at(1_000)), before);
     }
 
@@ -198,7 +197,7 @@ mod tests {
     fn conversion_to_words_keeps_the_time_and_the_hold() {
         let mut time = ReplicaTime::new(0, at(0));
         time.follow(NOW, at(0));
-        time.advance(Duration::from_nanos(7), Some(NOW - 5), 0);
+        time.advance(Duration::from_nanos(7), TimeBounds::exactly(NOW - 5), 0);
         time.follow(NOW + 50, at(HOUR) + Duration::from_nanos(7));
         assert!(time.hold.is_some());
         let copy = ReplicaTime::from_words(time.to_words());

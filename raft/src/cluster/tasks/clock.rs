@@ -1,0 +1,41 @@
+//! Keeps the node's estimate of the cluster's time current, and saves the error of its wall clock for
+//! the next start.
+
+use std::{sync::Arc, time::Duration};
+
+use super::NodeMaintenance;
+use crate::runtime::task::{self, every};
+
+const COMPARE_EVERY: Duration = Duration::from_millis(500);
+
+impl NodeMaintenance {
+    pub(crate) async fn compare_clock(self: Arc<Self>) {
+        let opened = self.local.until_opened().await;
+        // All shards follow the same clocks, and every node has shard 0.
+        let Some(first) = opened.replica(0) else {
+            return;
+        };
+        let (clock, estimate) = (self.local.clock(), opened.peers.time_estimate());
+        let (mut every, mut has_failed) = (every(COMPARE_EVERY), false);
+        loop {
+            every.tick().await;
+            if !first.knows_time() {
+                continue;
+            }
+            // The lag bounds the delay of the leader's time, and is unknown after a pause.
+            let lag = first.lag();
+            estimate.keep(clock, first.now());
+            let unsaved = lag.and_then(|lag| estimate.unsaved(clock, lag));
+            let Some((correction_ms, dir)) = unsaved.zip(self.local.durable_dir()) else {
+                continue;
+            };
+            let (peers, dir) = (opened.peers.clone(), dir.to_owned());
+            let saved = task::blocking_io(move || peers.time_estimate().save(&dir, correction_ms));
+            let saved = saved.await;
+            if !has_failed && let Err(error) = &saved {
+                tracing::warn!(%error, "cannot save the error of this node's clock");
+            }
+            has_failed = saved.is_err();
+        }
+    }
+}
