@@ -16,8 +16,8 @@ use std::{
 
 use bytes::Bytes;
 use holdfast_proto::{Revision, Scope, ShardId, Token};
-use tokio::time::Instant;
 
+use super::instant::Instant;
 use crate::{Answer, Event, Found, State, Subject, Ttl};
 
 /// The memory overhead of an entry, in addition to its key and value.
@@ -124,7 +124,7 @@ impl EntryStore {
         let entry = self.entries.get_mut(&key)?;
         entry.use_number = self.uses;
 
-        let held_for = now.saturating_duration_since(entry.asked_at);
+        let held_for = now.since(entry.asked_at);
         let mut answer = entry.answer.clone();
         if answer.expires_in.is_some_and(|left| left <= held_for) {
             self.remove(&key);
@@ -148,12 +148,14 @@ impl EntryStore {
         }
         let position = self.watch.position.as_ref();
         let current_at = self.watch.verified_at.max(entry.current_at);
+        // After a possible pause the entry's age is unknown too, so a probe cannot verify it.
+        let has_known_age = now.proven_since(entry.asked_at).is_some();
         let is_due = is_due && !std::mem::replace(&mut entry.is_renewing, is_due);
         Some(CachedLookup {
             answer,
             within: current_at
-                .filter(|_| !entry.is_doubtful && position.is_some())
-                .map(|at| now.saturating_duration_since(at)),
+                .filter(|_| !entry.is_doubtful && position.is_some() && has_known_age)
+                .and_then(|at| now.proven_since(at)),
             shard: entry.shard,
             seen: position
                 .map_or(0, |position| position.revision(entry.shard))
@@ -350,7 +352,7 @@ mod tests {
     use holdfast_proto::v1;
 
     use super::*;
-    use crate::{ops::watch::Cause, transport::deadline::now};
+    use crate::{near::instant::now, ops::watch::Cause};
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -451,6 +453,21 @@ mod tests {
         restored.see(0, 1);
         store.probed(began + 9 * SECOND, restored);
         assert_eq!(within(&mut store, 10 * SECOND), Some(2 * SECOND));
+    }
+
+    #[test]
+    fn wall_clock_jump_unverifies_an_entry_until_it_is_read_again() {
+        let mut store = store(5);
+        fill(&mut store, "k", "v", 5);
+        let woke_at = (now() + SECOND).with_wall_jump(3_600 * SECOND);
+        store.probed(woke_at, token(5));
+        let known = store.look_up(b"k", woke_at).expect("kept for an outage");
+        assert_eq!(known.within, None);
+
+        let (fill, _) = store.begin(&"k".into()).unwrap();
+        store.finish(fill, &found("v", 5), woke_at);
+        let known = store.look_up(b"k", woke_at + SECOND).unwrap();
+        assert_eq!(known.within, Some(SECOND));
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! ```
 
 mod entries;
+mod instant;
 
 use std::{
     sync::{
@@ -21,10 +22,13 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use holdfast_proto::{Scope, Token, database};
 use parking_lot::Mutex;
-use tokio::{task::AbortHandle, time::Instant};
+use tokio::task::AbortHandle;
 
-use self::entries::EntryStore;
-use crate::{Answer, Client, Consistency, Error, Found, Lookup, transport::deadline::now};
+use self::{
+    entries::EntryStore,
+    instant::{Instant, now},
+};
+use crate::{Answer, Client, Consistency, Error, Found, Lookup};
 
 const BYTES_MAX_DEFAULT: usize = 64 << 20;
 const STALENESS_MAX_DEFAULT: Duration = Duration::from_secs(2);
@@ -40,8 +44,8 @@ const NO_KEY: &[u8] = b"\xff\xff\xff\xff";
 ///
 /// The cache watches every change under its prefix and verifies its position several times a
 /// second. A result is therefore never staler than it reports, even if a node, the network or this
-/// process stalls. If the watch is lost, no entry counts as verified until the watch catches up or
-/// the key is read from the cluster again.
+/// process stalls, or the machine is suspended. If the watch is lost, no entry counts as verified
+/// until the watch catches up or the key is read from the cluster again.
 ///
 /// Reads see the session's writes, but do not advance the session token. Invalidating or deleting a
 /// tag makes the cache read all its entries again, because it does not track tags.
@@ -267,9 +271,10 @@ impl NearCache {
         if let Some(fill) = fill {
             fill.finish(&found, asked_at);
         }
+        // Measured from before the request, so that it includes network latency.
+        let took = now().proven_since(asked_at);
         Ok(NearAnswer {
-            // Measured from before the request, so that it includes network latency.
-            verified_within: found.replica.lag.map(|lag| asked_at.elapsed() + lag),
+            verified_within: found.replica.lag.zip(took).map(|(lag, took)| lag + took),
             answer: found.answer,
             is_near: false,
         })
@@ -388,6 +393,6 @@ async fn probe_loop(shared: Weak<NearCacheInner>, client: Client) {
                 near.store.lock().probed(current_at, page.token);
             }
         }
-        tokio::time::sleep(every.saturating_sub(asked_at.elapsed())).await;
+        tokio::time::sleep(every.saturating_sub(now().since(asked_at))).await;
     }
 }
