@@ -70,11 +70,15 @@ pub(super) fn patience() -> Deadline {
 
 impl Node {
     pub(super) async fn start(&mut self) {
+        self.start_with(Clock::system()).await;
+    }
+
+    pub(super) async fn start_with(&mut self, clock: Clock) {
         let listener = bind(self.address).await;
         let replicas = Replicas::open(
             self.options.clone(),
             self.stores.clone(),
-            Clock::system(),
+            clock,
             Arc::new(()),
         )
         .await

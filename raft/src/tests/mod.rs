@@ -18,3 +18,4 @@ mod slow_links;
 mod suite;
 mod ticks;
 mod unreachable;
+mod wall_clocks;
