@@ -8,7 +8,7 @@
 use std::{
     ops::RangeInclusive,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicI64, AtomicU64, Ordering},
     },
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -16,7 +16,6 @@ use std::{
 
 use boot_time::Instant;
 use holdfast_proto::timeline::Millis;
-use parking_lot::Mutex;
 
 use super::seq_cell::nanos;
 
@@ -47,7 +46,8 @@ struct WallClock {
     ahead_ms: AtomicI64,
     /// The monotonic time at which the last forward jump was noticed.
     jumped_at_ns: AtomicU64,
-    /// Held while a step is recorded.
+    /// Held while a step is recorded, poisoned or not. With `parking_lot`, the public [`Clock`] would
+    /// not be unwind safe.
     stepping: Mutex<()>,
 }
 
@@ -264,6 +264,14 @@ mod tests {
         clock.advance(6 * SECOND);
         assert!(deadline.has_passed());
         assert_eq!(deadline.left(), Duration::ZERO);
+    }
+
+    #[test]
+    fn clock_and_deadline_cross_catch_unwind() {
+        let clock = Clock::system();
+        let deadline = clock.deadline(Duration::ZERO);
+        let caught = std::panic::catch_unwind(|| clock.wall_ms() > 0 && deadline.has_passed());
+        assert!(caught.unwrap());
     }
 
     #[test]
