@@ -311,7 +311,7 @@ impl Replica {
     }
 
     /// Returns the monotonic time at which this replica last had every acknowledged write, if that
-    /// was confirmed since the wall clock last jumped ahead.
+    /// was ever confirmed.
     fn current_at(&self) -> Option<Duration> {
         let leads = self.leads().filter(|_| self.noted_role() == Role::Leader);
         self.leader_clock.current_at(leads)
@@ -322,9 +322,10 @@ impl Replica {
         self.current_at().map(|at| self.lag_since(at))
     }
 
-    /// Returns the present staleness of data that was current at `current_at`.
+    /// Returns the present staleness of data that was current at `current_at`. It includes later
+    /// forward jumps of the wall clock, which may be pauses of the machine.
     pub fn lag_since(&self, current_at: Duration) -> Duration {
-        self.clock.monotonic().saturating_sub(current_at)
+        self.clock.age_at_most(current_at)
     }
 
     /// Returns the current heartbeat and election timeouts.

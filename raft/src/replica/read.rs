@@ -127,12 +127,13 @@ impl Replica {
             if deadline.has_passed() || self.leader().is_none() {
                 return Err(self.too_old(most));
             }
+            let began = *self.clock.unpaused().end();
             match deadline.limit(self.read_rounds.join()).await {
                 Ok(None) => return Err(ReadError::Overloaded),
                 Ok(Some(Ok(index))) => {
                     let _ = self.wait_for_index(index, &deadline).await;
-                    // The wall clock jumped during the round, and voided its proof.
-                    if self.lag().is_none() && self.state.applied().index >= index {
+                    // The wall clock jumped during the round, which aged its proof.
+                    if !self.clock.unpaused().contains(&began) {
                         continue;
                     }
                     // Another round would take as long as this one.

@@ -17,7 +17,7 @@ use std::{
 use boot_time::Instant;
 use holdfast_proto::timeline::Millis;
 
-use super::seq_cell::nanos;
+use super::clock_jumps::ClockJumps;
 
 /// A smaller change between wall time and monotonic time is not a jump. Time synchronization slews
 /// both clocks alike, so only steps add up to this.
@@ -44,8 +44,7 @@ struct WallClock {
     skew_ms: AtomicI64,
     /// Wall time minus monotonic time, as of the last step.
     ahead_ms: AtomicI64,
-    /// The monotonic time at which the last forward jump was noticed.
-    jumped_at_ns: AtomicU64,
+    jumps: ClockJumps,
     /// Held while a step is recorded, poisoned or not. With `parking_lot`, the public [`Clock`] would
     /// not be unwind safe.
     stepping: Mutex<()>,
@@ -104,7 +103,8 @@ impl Clock {
 
     /// Returns the monotonic instants, up to the present, between which no time can be missing. They
     /// begin when the wall clock last jumped ahead of monotonic time. Such a jump is either a pause
-    /// of the machine or a mere step, so the age of any earlier instant is unknown.
+    /// of the machine or a mere step, so an earlier instant has only a [bound](Self::age_at_most) on
+    /// its age.
     pub(crate) fn unpaused(&self) -> RangeInclusive<Duration> {
         let now = self.system_monotonic();
         let ahead_ms = self.system_wall_ms().saturating_sub_unsigned(millis(now));
@@ -112,8 +112,15 @@ impl Clock {
         if ahead_ms.abs_diff(known_ms) > JUMP_MIN_MS.unsigned_abs() {
             self.record_step();
         }
-        let since = Duration::from_nanos(self.wall.jumped_at_ns.load(Ordering::Relaxed));
+        let since = self.wall.jumps.last_at();
         since..=since.max(now + self.advanced())
+    }
+
+    /// Returns the time since the monotonic instant `at`, counting as a pause every later jump that
+    /// [`unpaused`](Self::unpaused) has noticed.
+    pub(crate) fn age_at_most(&self, at: Duration) -> Duration {
+        let passed = self.monotonic().saturating_sub(at);
+        passed.saturating_add(self.wall.jumps.total_after(at))
     }
 
     pub fn monotonic_ms(&self) -> Millis {
@@ -157,8 +164,8 @@ impl Clock {
         let known_ms = self.wall.ahead_ms.load(Ordering::Relaxed);
         let (least, most) = self.measure_ahead_ms().into_inner();
         if least > known_ms.saturating_add(JUMP_MIN_MS) {
-            let now = nanos(self.monotonic());
-            self.wall.jumped_at_ns.store(now, Ordering::Relaxed);
+            let length = Duration::from_millis(most.abs_diff(known_ms));
+            self.wall.jumps.record(self.monotonic(), length);
         } else if most >= known_ms.saturating_sub(JUMP_MIN_MS) {
             return;
         }

@@ -2,6 +2,7 @@
 //! modules use.
 
 pub(crate) mod clock;
+mod clock_jumps;
 pub(crate) mod disk_reads;
 pub(crate) mod events;
 pub(crate) mod failpoint;

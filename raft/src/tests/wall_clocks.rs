@@ -130,9 +130,9 @@ async fn restart_without_a_voter_ignores_a_clock_that_was_reset() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wall_clock_jump_voids_the_lag_until_the_next_proof() {
+async fn wall_clock_jump_adds_to_the_lag_until_the_next_proof() {
     let mut machines = Machines::start(2).await;
-    let bounded = ReadRequirement::Within(MINUTE);
+    let bounded = ReadRequirement::Within(MINUTE / 2);
     for (node, clock) in machines.nodes.iter().zip(&machines.clocks) {
         clock.skew_wall_ms(MINUTE_MS);
         node.replica()
@@ -145,8 +145,12 @@ async fn wall_clock_jump_voids_the_lag_until_the_next_proof() {
     machines.nodes[1].stop().await;
     let replica = machines.nodes[0].replica();
     assert!(replica.has_seen(&bounded));
+    machines.clocks[0].skew_wall_ms(50);
+    assert!(replica.has_seen(&bounded), "a small step keeps the bound");
     machines.clocks[0].skew_wall_ms(2 * MINUTE_MS);
-    assert_eq!(replica.lag(), None);
+    let lag = replica.lag().expect("a bound");
+    assert!((2 * MINUTE..3 * MINUTE).contains(&lag), "{lag:?}");
+    assert!(!replica.has_seen(&bounded));
     machines.assert_near(replica.now(), "after the jump");
     drop(replica);
     stop(machines.nodes).await;

@@ -10,8 +10,8 @@
 //! nothing newer.
 //!
 //! A ReadIndex round proves the same for the instant at which it began, and the leader knows it for
-//! q directly. A proof stays valid across leader changes, but not across a jump of the wall clock,
-//! which may be a pause that the monotonic clock missed.
+//! q directly. A proof stays valid across leader changes. A forward jump of the wall clock adds to
+//! its age, because it may be a pause that the monotonic clock missed.
 
 use std::{collections::BTreeMap, time::Duration};
 

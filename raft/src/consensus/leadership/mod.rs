@@ -279,16 +279,15 @@ impl LeaderClock {
 
     // ---- lag ----
 
-    /// Returns when this replica last had every acknowledged write, or `None` if that was not proven
-    /// since the machine may have been paused. `leads` is the term that it leads, provided that it has
-    /// applied all earlier terms.
+    /// Returns when this replica last had every acknowledged write, or `None` if never. `leads` is
+    /// the term that it leads, provided that it has applied all earlier terms.
     pub(crate) fn current_at(&self, leads: Option<u64>) -> Option<Duration> {
-        let (since, now) = self.clock.unpaused().into_inner();
+        // Notice a jump of the wall clock now, so that the result's age includes it.
+        let now = *self.clock.unpaused().end();
         let ago = leads.and_then(|term| self.quorum_acknowledged_ago(term, now));
         // Read the lease before the applied index, so that the index covers writes up to `led`.
         let led = ago.map(|ago| now.saturating_sub(ago));
-        let current_at = self.lag.current_at(self.state.applied().index, led);
-        current_at.filter(|&at| at >= since)
+        self.lag.current_at(self.state.applied().index, led)
     }
 
     /// Records that a ReadIndex round found no write after `index` acknowledged before `at`.
@@ -304,7 +303,7 @@ impl LeaderClock {
 
     /// Returns the mark to include in a response to the leader.
     pub(crate) fn mark(&self) -> u64 {
-        // Notice a jump of the wall clock now, so that the next read does not void this proof.
+        // Notice a jump of the wall clock now, so that it does not count towards this proof's age.
         self.lag.mark(*self.clock.unpaused().end())
     }
 
