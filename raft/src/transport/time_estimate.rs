@@ -70,16 +70,15 @@ impl ClockReading {
         }
     }
 
-    /// Returns the time for the reads of a replica that has no other clock to compare with. If the
-    /// log rules out neither the wall clock nor its correction, the earlier one ends no TTL early.
+    /// Returns the time for the reads of a replica that has no other clock to compare with. The wall
+    /// clock may have been set right, so the saved correction applies only if the log rules it out.
     pub(crate) fn alone(self, last_stamp: Millis) -> Millis {
-        let (earlier, later) = (self.wall.min(self.estimate), self.wall.max(self.estimate));
         if self.is_kept {
             self.estimate
-        } else if is_plausible(earlier, last_stamp) {
-            earlier
+        } else if is_plausible(self.wall, last_stamp) {
+            self.wall
         } else {
-            later
+            self.wall.max(self.estimate)
         }
     }
 }
@@ -184,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn restarted_node_knows_the_time_whether_or_not_its_clock_was_set_right() {
+    fn saved_correction_never_misleads_a_clock_that_was_set_right() {
         for error in [-HOUR, HOUR] {
             let (dir, right) = (tempfile::tempdir().unwrap(), Clock::system());
             let (own, last_stamp) = (right.of_another_machine(), right.wall_ms());
@@ -198,7 +197,14 @@ mod tests {
             right.advance(Duration::from_secs(600));
             let restarted = TimeEstimate::default();
             restarted.load(dir.path());
-            assert_near(restarted.read(&own).alone(last_stamp), &right);
+            assert_near(restarted.read(&own).estimate, &right);
+            // The log rules out only the clock that is behind.
+            let expected = if error < 0 { &right } else { &own };
+            assert_near(restarted.read(&own).alone(last_stamp), expected);
+            assert_near(restarted.read(&right).alone(last_stamp), &right);
+
+            // After a downtime longer than the error, the log rules out nothing.
+            right.advance(Duration::from_secs(7_200));
             assert_near(restarted.read(&right).alone(last_stamp), &right);
         }
     }
