@@ -269,9 +269,9 @@ impl Replica {
         self.leader_clock.now()
     }
 
-    /// Returns true once a leader or the voters' clocks have supplied the time.
-    pub(crate) fn knows_time(&self) -> bool {
-        self.leader_clock.knows_time()
+    /// Returns the time for reads, unless it is unknown or waits for a leader that is well behind.
+    pub(crate) fn running_time(&self) -> Option<Millis> {
+        self.leader_clock.running_time()
     }
 
     /// Returns the time against which a linearizable read evaluates expiry: the leader's time during

@@ -14,14 +14,19 @@ const TOLERANCE_MS: u64 = 2_000;
 struct Machines {
     nodes: Vec<Node>,
     clocks: Vec<Clock>,
-    /// Advancing it advances all clocks.
+    /// Advancing it advances all clocks that were derived from it.
     right: Clock,
 }
 
 impl Machines {
     async fn start(voters: u32) -> Self {
+        Self::start_with(voters, Clock::of_another_machine).await
+    }
+
+    /// `clock_of` makes a machine's clock from the right one.
+    async fn start_with(voters: u32, clock_of: fn(&Clock) -> Clock) -> Self {
         let (nodes, right) = (nodes(voters as usize, voters, 1), Clock::system());
-        let clocks = nodes.iter().map(|_| right.of_another_machine()).collect();
+        let clocks = nodes.iter().map(|_| clock_of(&right)).collect();
         let mut machines = Self {
             nodes,
             clocks,
@@ -172,5 +177,29 @@ async fn first_stamp_after_a_pause_of_all_machines_includes_it() {
         "{stamp} is before {woke_at}"
     );
     drop(replica);
+    stop(machines.nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_whose_clocks_missed_a_pause_takes_the_followers_time() {
+    let machines = Machines::start_with(2, |_| Clock::system()).await;
+    let leader = leader_of(&machines.nodes).await;
+    let follower = 1 - leader;
+    let peers = machines.nodes[follower].replicas().peers();
+    let peers = peers.expect("a member");
+    until("the follower keeps the time", || peers.own_clock().is_kept).await;
+    drop(peers);
+
+    machines.right.advance(MINUTE);
+    machines.clocks[follower].advance(MINUTE);
+    let replica = machines.nodes[leader].replica();
+    let has_caught_up = || replica.now() + TOLERANCE_MS > machines.right.wall_ms();
+    until("the leader catches up", has_caught_up).await;
+    drop(replica);
+
+    machines.clocks[leader].skew_wall_ms(MINUTE_MS);
+    for node in [leader, follower] {
+        machines.assert_time(node, "once the clocks agree").await;
+    }
     stop(machines.nodes).await;
 }

@@ -1,5 +1,5 @@
 //! A node's own estimate of the cluster's time, which it reports beside its wall clock. It tells a
-//! restarted leader which of two differing clocks is the wrong one.
+//! restarted or paused leader which of two differing clocks is the wrong one.
 //!
 //! A node that has learned the time keeps it on its monotonic clock. Before that, it corrects its wall
 //! clock by the error that it saved in its last run. The clock may have been set right since, so an

@@ -19,15 +19,16 @@ impl NodeMaintenance {
         let (mut every, mut has_failed) = (every(COMPARE_EVERY), false);
         loop {
             every.tick().await;
-            if !first.knows_time() {
+            // While reads wait for a leader that was paused, the estimate runs on and corrects it.
+            let Some(time) = first.running_time() else {
                 continue;
-            }
+            };
+            estimate.keep(clock, time);
             // The lag bounds the delay of the leader's time. A proof from before a jump of the wall clock
             // does not say whether that clock or the kept time is wrong.
             let current_at = first.standing().current_at;
             let current_at = current_at.filter(|at| clock.unpaused().contains(at));
             let lag = current_at.map(|at| first.lag_since(at));
-            estimate.keep(clock, first.now());
             let unsaved = lag.and_then(|lag| estimate.unsaved(clock, lag));
             let Some((correction_ms, dir)) = unsaved.zip(self.local.durable_dir()) else {
                 continue;

@@ -349,6 +349,12 @@ impl LeaderClock {
             .max(applied)
     }
 
+    /// Returns the time for reads, unless it is unknown or waits for a leader that is well behind.
+    pub(crate) fn running_time(&self) -> Option<Millis> {
+        let at = self.clock.monotonic();
+        self.time.read().running(at)
+    }
+
     /// Returns the log time to send to followers, or 0 if unknown. It never exceeds the next stamp.
     pub(crate) fn log_time(&self) -> Millis {
         // Read the instant first: log time may be slowed down right after it is read.
@@ -418,7 +424,12 @@ impl LeaderClock {
             let (clocks, applied) = (self.voter_clocks(now), self.state.applied().log_time);
             let reached = match &clocks {
                 Some(clocks) if !time.is_known() => clocks.resume_at(applied).max(applied),
-                _ => applied,
+                Some(clocks) => {
+                    // Read the instant again, so that no kept time is from a later one.
+                    let log_time = time.for_followers(self.clock.monotonic());
+                    clocks.kept_ahead_of(log_time).unwrap_or(0).max(applied)
+                }
+                None => applied,
             };
             time.advance(now, clocks.map(|clocks| clocks.bounds), reached)
         })

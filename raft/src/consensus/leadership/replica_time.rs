@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use holdfast_proto::timeline::Millis;
 
-use super::{log_time::LogTime, voter_clocks::TimeBounds};
+use super::{
+    log_time::LogTime,
+    voter_clocks::{MISSED_MS_MIN, TimeBounds},
+};
 use crate::runtime::seq_cell::{Words, instant_from_word, instant_to_word, nanos};
 
 /// Sent by a leader that does not know the time yet.
@@ -60,6 +63,12 @@ impl ReplicaTime {
     pub(super) fn for_reads(&self, now: Duration) -> Option<Millis> {
         let held = self.hold.map_or(0, |hold| hold.at(now));
         self.is_known.then(|| self.log.at(now).max(held))
+    }
+
+    /// Returns the time for reads, unless it is held for a leader that is well behind.
+    pub(super) fn running(&self, now: Duration) -> Option<Millis> {
+        let most = self.log.at(now).saturating_add(MISSED_MS_MIN);
+        self.for_reads(now).filter(|&time| time <= most)
     }
 
     pub(super) fn for_followers(&self, now: Duration) -> Millis {
@@ -164,8 +173,10 @@ mod tests {
         for sent in [50, 100] {
             time.follow(NOW + sent, at(HOUR));
             assert_eq!(time.for_reads(at(HOUR)), Some(NOW + HOUR));
+            assert_eq!(time.running(at(HOUR)), None);
         }
         time.follow(NOW + HOUR + 5, at(HOUR + 5));
+        assert_eq!(time.running(at(HOUR + 9)), Some(NOW + HOUR + 9));
         assert_eq!(time.for_reads(at(HOUR + 9)), Some(NOW + HOUR + 9));
     }
 

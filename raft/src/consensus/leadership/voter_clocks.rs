@@ -22,6 +22,8 @@ use crate::{
 
 /// The most by which a late response is assumed to understate a clock.
 const LATE_MS_MAX: Millis = 1000;
+/// A voter's kept time that is ahead of the leader's by more than this shows a pause of the leader.
+pub(super) const MISSED_MS_MIN: Millis = 250;
 
 /// The known clocks of a group's voters, at one instant.
 pub(super) struct VoterClocks {
@@ -75,6 +77,15 @@ impl VoterClocks {
         let kept = readings().filter(|reading| reading.is_kept);
         let time = kept.map(|reading| reading.estimate).chain(median.copied());
         self.bounds.nearest(time.max().unwrap_or(0))
+    }
+
+    /// Returns the time within the bounds that a voter has kept, if it is well ahead of `log_time`.
+    /// All clocks of a paused leader can miss the pause, and then hold the earliest bound back too.
+    pub(super) fn kept_ahead_of(&self, log_time: Millis) -> Option<Millis> {
+        let kept = self.known.iter().filter(|(_, reading)| reading.is_kept);
+        let latest = kept.map(|(_, reading)| reading.estimate).max()?;
+        let time = self.bounds.nearest(latest);
+        (time > log_time.saturating_add(MISSED_MS_MIN)).then_some(time)
     }
 }
 
@@ -210,6 +221,24 @@ mod tests {
             assert_eq!(resume_at(3, &set_right, NOW - HOUR), NOW);
             assert_eq!(resume_at(1, &[corrected(NOW, wrong)], NOW - HOUR), NOW);
         }
+    }
+
+    #[test]
+    fn running_leader_catches_up_only_to_a_kept_time_that_the_clocks_allow() {
+        let kept = |wall: Millis, estimate: Millis| ClockReading {
+            wall,
+            estimate,
+            is_kept: true,
+        };
+        let ahead = |other: ClockReading| {
+            let known = [kept(NOW, NOW), other];
+            clocks(3, &known).unwrap().kept_ahead_of(NOW)
+        };
+        let later = NOW + MINUTE;
+        assert_eq!(ahead(kept(later, later)), Some(later));
+        assert_eq!(ahead(kept(later, NOW + 5)), None, "a wrong wall clock");
+        assert_eq!(ahead(plain(later)), None, "a voter that has just started");
+        assert_eq!(ahead(kept(NOW, later)), None, "a wrong monotonic clock");
     }
 
     #[test]
