@@ -169,6 +169,9 @@ impl BeatSender {
             return;
         };
         self.unsettled.extend(response.declined);
+        // A follower that is known to be slow may be needed before the cluster's timeouts allow for it.
+        let sync_time = Duration::from_millis(of_node.sync_ms.into());
+        let patience = pace.allowing_for(sync_time).lease() + pace.heartbeat();
         for ack in response.acks {
             let Some(replica) = opened.replica(ack.shard) else {
                 continue;
@@ -189,7 +192,7 @@ impl BeatSender {
             }
             // A follower whose disk hangs still answers Beats, but not heartbeats. Once those have
             // had time to take over, only they renew the lease.
-            if stuck_for < pace.lease() + pace.heartbeat() {
+            if stuck_for < patience {
                 replica.renew_lease(peer, ack.term, answered.sent_at);
             }
         }

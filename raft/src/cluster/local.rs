@@ -26,7 +26,7 @@ use super::{
     progress::StallTracker,
 };
 use crate::{
-    consensus::log::LogKept,
+    consensus::{election::timeouts::is_slower, log::LogKept},
     replica::Replica,
     runtime::clock::Clock,
     transport::{PeerLinks, Peers},
@@ -247,6 +247,11 @@ impl LocalNode {
     pub(crate) fn why_declining_leadership(&self, replica: &Replica) -> Option<&'static str> {
         if self.is_stopping() {
             return Some("this node is stopping");
+        }
+        // The sync time that peers know does not show a stall that is under way.
+        let peers = &self.opened()?.peers;
+        if is_slower(peers.sync_time(), peers.completed_sync_time()) {
+            return Some("this node's disk is not responding");
         }
         // Placement would otherwise return leadership to this node, and stop the shard's writes.
         let has_placement = self.shards() > 1 || !self.options.leader_regions.is_empty();

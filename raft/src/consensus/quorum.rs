@@ -86,6 +86,13 @@ impl Quorum {
         };
         self.configs.iter().map(of_config).min().flatten()
     }
+
+    /// Returns the time that the fastest quorum takes, given each voter's own. Returns `None` if too
+    /// few are known.
+    pub(crate) fn fastest(&self, takes: impl Fn(u64) -> Option<Duration>) -> Option<Duration> {
+        let mirror = |time: Duration| Duration::MAX - time;
+        self.latest(|voter| takes(voter).map(mirror)).map(mirror)
+    }
 }
 
 #[cfg(test)]
@@ -120,6 +127,17 @@ mod tests {
         assert!(!reached(&[&[1, 2, 3], &[3, 4, 5]], [1, 2, 3]));
         assert!(!reached(&[&[1, 2, 3], &[3, 4, 5]], [3, 4, 5]));
         assert!(reached(&[&[1, 2, 3], &[3, 4, 5]], [2, 3, 5]));
+    }
+
+    #[test]
+    fn slow_voter_counts_only_if_the_quorum_needs_it() {
+        let ms = Duration::from_millis;
+        let takes = |voter: u64| (voter != 9).then(|| ms(voter * 100));
+        assert_eq!(quorum(&[&[1, 2, 3]]).fastest(takes), Some(ms(200)));
+        assert_eq!(quorum(&[&[1, 9, 3]]).fastest(takes), Some(ms(300)));
+        assert_eq!(quorum(&[&[1, 9]]).fastest(takes), None);
+        let joint = quorum(&[&[1, 2, 3], &[1, 4, 5]]);
+        assert_eq!(joint.fastest(takes), Some(ms(400)));
     }
 
     #[test]

@@ -22,8 +22,8 @@ async fn start(mut nodes: Vec<Node>) -> (Vec<Node>, Vec<Uplink>, usize) {
     }
     let (nodes, leader) = formed_of(nodes).await;
     let pace = SetPace {
-        sync_ms: 200,
-        round_trip_ms: 0,
+        sync_ms: 0,
+        round_trip_ms: 270,
     };
     write(&nodes[leader].replica(), Op::SetPace(pace)).await;
     let leader = leader_of(&nodes).await;

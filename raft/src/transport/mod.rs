@@ -126,7 +126,10 @@ pub struct Peers {
     round_trips: RoundTrips,
     /// Until when each peer counts as unreachable, in monotonic time.
     unreachable_until: Mutex<HashMap<u64, Duration>>,
+    /// The tail latency of completed log syncs.
     sync_ms: AtomicU32,
+    /// The age of the log write in flight.
+    writing_ms: AtomicU32,
     /// While set, this node neither sends to peers nor accepts their requests.
     closed: AtomicBool,
     /// Like `closed`, but permanent.
@@ -161,6 +164,7 @@ impl Peers {
             round_trips: RoundTrips::default(),
             unreachable_until: Mutex::default(),
             sync_ms: AtomicU32::new(0),
+            writing_ms: AtomicU32::new(0),
             closed: AtomicBool::new(false),
             retired: AtomicBool::new(false),
             disk_used_bytes: AtomicU64::new(0),
@@ -479,14 +483,21 @@ impl Peers {
         }
     }
 
-    /// Returns the tail latency of this node's log syncs.
-    pub(crate) fn sync_time(&self) -> Duration {
+    /// Returns the tail latency of this node's completed log syncs, which it reports to peers.
+    pub(crate) fn completed_sync_time(&self) -> Duration {
         Duration::from_millis(self.sync_ms.load(Ordering::Relaxed).into())
     }
 
-    pub(crate) fn set_sync_time(&self, sync_time: Duration) {
-        let ms = u32::try_from(sync_time.as_millis()).unwrap_or(u32::MAX);
-        self.sync_ms.store(ms, Ordering::Relaxed);
+    /// Like `completed_sync_time`, or the age of the write in flight if that is more.
+    pub(crate) fn sync_time(&self) -> Duration {
+        let in_flight = Duration::from_millis(self.writing_ms.load(Ordering::Relaxed).into());
+        self.completed_sync_time().max(in_flight)
+    }
+
+    pub(crate) fn set_sync_times(&self, completed: Duration, in_flight: Duration) {
+        let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        self.sync_ms.store(ms(completed), Ordering::Relaxed);
+        self.writing_ms.store(ms(in_flight), Ordering::Relaxed);
     }
 
     pub(crate) fn set_disk(&self, fill: DiskUsage) {

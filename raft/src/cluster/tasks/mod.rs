@@ -91,7 +91,8 @@ impl NodeMaintenance {
         loop {
             every.tick().await;
             if let Some(opened) = self.local.opened() {
-                opened.peers.set_sync_time(self.log.sync_time());
+                let (completed, in_flight) = (self.log.sync_time(), self.log.stalled_for());
+                opened.peers.set_sync_times(completed, in_flight);
                 self.guard_stalled_disk(opened).await;
             }
         }

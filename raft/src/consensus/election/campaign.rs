@@ -46,7 +46,7 @@ pub(crate) struct Campaign {
     peers: Arc<Peers>,
     leader_clock: Arc<LeaderClock>,
     /// Until this time, a replica that restarted with a stored vote neither votes nor campaigns: it
-    /// may have acknowledged a lease that it has forgotten.
+    /// may have acknowledged a lease that it has forgotten. A sole voter campaigns all the same.
     quiet_until: Duration,
     /// The log lost acknowledged entries, so the replica must not vote until it has caught up.
     log_is_short: Arc<AtomicBool>,
@@ -57,6 +57,15 @@ pub(crate) struct Campaign {
     election: Mutex<ElectionTimer>,
     election_due: Notify,
     heartbeat_due: Notify,
+}
+
+/// The result of a pre-vote.
+struct PreVoteTally {
+    is_granted: bool,
+    /// The longest sync time of the voters that granted it. The election waits for their disks.
+    slowest_sync: Duration,
+    /// The newest vote that a refusing voter has cast in the requested term or later.
+    newer: Option<Vote>,
 }
 
 impl Campaign {
@@ -162,6 +171,9 @@ impl Campaign {
         }
         let pace = self.own_pace();
         let mut election = self.election.lock();
+        if situation != ElectionRole::Alone {
+            election.set_handicap(pace.handicap(self.leader_clock.pace()));
+        }
         if was_paused {
             election.on_pause(now, situation, pace, rand::random());
         }
@@ -197,16 +209,22 @@ impl Campaign {
         if role.has_leader(now) {
             return role;
         }
-        let votes = [
+        let memberships = [
             &metrics.membership_config,
             &metrics.committed_membership_config,
-        ]
-        .iter()
-        .any(|membership| membership.voter_ids().any(|voter| voter == me));
+        ];
+        let voters = || memberships.iter().flat_map(|group| group.voter_ids());
+        let votes = voters().any(|voter| voter == me);
+        let is_alone = voters().all(|voter| voter == me);
+        let is_quiet = self.log_is_short.load(Ordering::Relaxed) || !is_alone && self.is_quiet();
         let is_held = matches!(role, ElectionRole::Leaderless) && now < *self.held_until.lock()
             || self.leader_clock.is_yielding(now);
-        if !votes || is_held || self.is_quiet() || self.diverged.load(Ordering::Relaxed) {
+        if !votes || is_held || is_quiet || self.diverged.load(Ordering::Relaxed) {
             return ElectionRole::Bystander;
+        }
+        // A candidate's election may be under way without this timer, as the first of a new group is.
+        if is_alone && metrics.state != ServerState::Candidate {
+            return ElectionRole::Alone;
         }
         role
     }
@@ -221,18 +239,13 @@ impl Campaign {
         self.election
             .lock()
             .start_pre_vote(self.leader_clock.monotonic(), me, pace);
-        let alone = voters.quorum.is_only(me.id);
-        let (elected, newer) = if alone {
-            (true, None)
-        } else {
-            self.pre_vote(me, &voters, pace).await
-        };
+        let tally = self.pre_vote(me, &voters, pace).await;
         let (now, jitter) = (self.leader_clock.monotonic(), rand::random());
         let stands = {
             let mut election = self.election.lock();
-            let stands = elected && election.may_campaign();
+            let stands = tally.is_granted && election.may_campaign();
             if stands {
-                election.start_election(now, me, pace, jitter);
+                election.start_election(now, me, pace.allowing_for(tally.slowest_sync), jitter);
             } else {
                 election.on_refused(now, pace, jitter);
             }
@@ -241,20 +254,14 @@ impl Campaign {
         if stands {
             return self.raft.trigger().elect(false).await.map_err(|_| ());
         }
-        match newer {
+        match tally.newer {
             Some(vote) => self.adopt(vote).await,
             None => Ok(()),
         }
     }
 
-    /// Returns whether a quorum grants the pre-vote, and the newest vote that a refusing voter has
-    /// cast in the requested term or later.
-    async fn pre_vote(
-        &self,
-        me: Candidate,
-        voters: &Voters,
-        pace: RaftTimeouts,
-    ) -> (bool, Option<Vote>) {
+    /// Asks the other voters until a quorum grants the pre-vote. A sole voter asks nobody.
+    async fn pre_vote(&self, me: Candidate, voters: &Voters, pace: RaftTimeouts) -> PreVoteTally {
         let term = self.raft.metrics().borrow_watched().current_term + 1;
         let vote = Vote {
             leader_id: LeaderId {
@@ -275,13 +282,15 @@ impl Campaign {
             })
             .collect();
         let (mut agree, mut newer) = (BTreeSet::from([me.id]), None);
-        let mut timeout = pace.pre_vote_timeout();
+        let (mut timeout, mut slowest_sync_ms) = (pace.pre_vote_timeout(), 0);
         while !voters.quorum.is_reached(&agree)
             && let Ok(Some(answer)) = tokio::time::timeout(timeout, answers.next()).await
         {
             let Some((id, answer)) = answer else { continue };
             if answer.granted {
                 agree.insert(id);
+                let sync_ms = answer.header.map_or(0, |header| header.sync_ms);
+                slowest_sync_ms = sync_ms.max(slowest_sync_ms);
                 continue;
             }
             // After a refusal, wait only briefly for voters that may be down: this pre-vote holds
@@ -297,7 +306,11 @@ impl Campaign {
             leader_id: LeaderId { term, voted_for },
             committed: false,
         });
-        (voters.quorum.is_reached(&agree), newer)
+        PreVoteTally {
+            is_granted: voters.quorum.is_reached(&agree),
+            slowest_sync: Duration::from_millis(slowest_sync_ms.into()),
+            newer,
+        }
     }
 
     async fn request_pre_vote(

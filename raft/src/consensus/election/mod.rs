@@ -35,6 +35,8 @@ pub(crate) enum ElectionRole {
         until: Duration,
     },
     Leaderless,
+    /// The only voter, which has no other leader or candidate to wait for.
+    Alone,
 }
 
 impl ElectionRole {
@@ -43,7 +45,7 @@ impl ElectionRole {
         match self {
             Self::Leads => true,
             Self::Follows { until } => until > now,
-            Self::Bystander | Self::Leaderless => false,
+            Self::Bystander | Self::Leaderless | Self::Alone => false,
         }
     }
 }
@@ -67,6 +69,8 @@ struct VotePromise {
 pub(crate) struct ElectionTimer {
     /// When the next pre-vote is due. `None` while a leader holds a lease.
     next: Option<Duration>,
+    /// Postpones `next` while this voter's disk is slower than the quorum's.
+    handicap: Duration,
     /// Elections started since there was last a leader.
     lost: u32,
     promised: Option<VotePromise>,
@@ -98,9 +102,17 @@ impl ElectionTimer {
             }
             ElectionRole::Follows { until } => until,
             ElectionRole::Leaderless => now,
+            ElectionRole::Alone => {
+                self.next.get_or_insert(now);
+                now
+            }
         };
         let next = *self.next.get_or_insert(from + pace.election(jitter));
-        now >= next && self.promised(now).is_none()
+        now >= next + self.handicap && self.promised(now).is_none()
+    }
+
+    pub(crate) fn set_handicap(&mut self, handicap: Duration) {
+        self.handicap = handicap;
     }
 
     /// Returns when the next pre-vote is due, as of the last [`is_due`](Self::is_due).
@@ -108,7 +120,7 @@ impl ElectionTimer {
         let promised_until = self
             .promised
             .map_or(Duration::ZERO, |promise| promise.until);
-        Some(self.next?.max(promised_until))
+        Some((self.next? + self.handicap).max(promised_until))
     }
 
     /// Extends the timer once after a process pause. The leader may not have been silent: its
@@ -244,6 +256,25 @@ mod tests {
         }
         assert!(!election.is_due(at(100_000), ElectionRole::Leaderless, pace, 0.0));
         assert!(election.is_due(at(100_200), ElectionRole::Leaderless, pace, 0.0));
+    }
+
+    #[test]
+    fn slow_voter_campaigns_after_the_fast_ones() {
+        let (mut election, fast) = (ElectionTimer::default(), RaftTimeouts::default());
+        assert_eq!(slow().handicap(slow()), Duration::ZERO);
+        election.set_handicap(slow().handicap(fast));
+        assert!(!election.is_due(at(0), ElectionRole::Leaderless, slow(), 0.0));
+        assert!(!election.is_due(fast.election(1.0), ElectionRole::Leaderless, slow(), 0.0));
+        assert_eq!(election.due_at(), Some(at(580)));
+        assert!(election.is_due(at(580), ElectionRole::Leaderless, slow(), 0.0));
+    }
+
+    #[test]
+    fn sole_voter_campaigns_at_once_and_awaits_the_result() {
+        let mut election = ElectionTimer::default();
+        assert!(election.is_due(at(7), ElectionRole::Alone, slow(), 0.5));
+        election.start_election(at(7), ME, slow(), 0.5);
+        assert!(!election.is_due(at(8), ElectionRole::Alone, slow(), 0.5));
     }
 
     #[test]

@@ -1,7 +1,13 @@
 //! Adaptive Raft timeouts: the heartbeat interval, the leader lease and the election timeout.
 //!
-//! They derive from two measurements, the voters' sync latency and their round-trip time. All
-//! members use the same values: shard 0 stores them, and its leader proposes updates.
+//! They derive from two measurements: the sync latency of the fastest quorum, and the voters'
+//! round-trip time. All members use the same values: shard 0 stores them, and its leader proposes
+//! updates.
+//!
+//! Nodes apply an update at different times, so a leader may briefly count on a longer lease than its
+//! voters grant. That is safe, because no commit or read rests on the lease's length: commits and
+//! linearizable reads ask a quorum, and lag counts from the last acknowledgement. The writes that such
+//! a leader accepts end with an unknown outcome, instead of being refused.
 //!
 //! ```text
 //! heartbeat      lease expires                pre-vote                 votes synced
@@ -27,8 +33,13 @@ const SYNC_MAX: Duration = Duration::from_secs(2);
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 /// Shorter syncs are treated as noise.
 const SYNC_NOISE: Duration = Duration::from_millis(20);
-/// How long measurements must stay low before the timeouts shrink.
-const SHRINK_AFTER: Duration = Duration::from_secs(30);
+/// A voter whose syncs take this long should leave leadership to a faster one.
+const SYNC_SLOW: Duration = Duration::from_millis(500);
+/// How long syncs must stay fast before the timeouts shrink. This can be short, because Beats keep
+/// the leader if the disks turn slow again.
+const SYNC_SHRINK_AFTER: Duration = Duration::from_secs(5);
+/// How long round trips must stay short before the timeouts shrink.
+const ROUND_TRIP_SHRINK_AFTER: Duration = Duration::from_secs(30);
 
 /// The measurements from which all Raft timeouts derive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -58,6 +69,25 @@ impl RaftTimeouts {
             sync: self.sync.max(other.sync),
             round_trip: self.round_trip.max(other.round_trip),
         }
+    }
+
+    /// Returns the smaller of each measurement.
+    pub(crate) fn min(self, other: Self) -> Self {
+        Self {
+            sync: self.sync.min(other.sync),
+            round_trip: self.round_trip.min(other.round_trip),
+        }
+    }
+
+    /// Returns the timeouts for waiting on a node whose syncs take `sync`.
+    pub(crate) fn allowing_for(self, sync: Duration) -> Self {
+        self.max(Self::new(sync, Duration::ZERO))
+    }
+
+    /// Returns how much later than the others a voter with these timeouts campaigns, so that one with
+    /// a faster disk wins.
+    pub(crate) fn handicap(self, cluster: Self) -> Duration {
+        self.sync.saturating_sub(cluster.sync + SYNC_NOISE)
     }
 
     /// Returns the heartbeat interval.
@@ -153,7 +183,7 @@ impl SharedTimeouts {
     }
 }
 
-/// Decides when measurements call for new timeouts. They grow at once and shrink only after a long
+/// Decides when measurements call for new timeouts. They grow at once and shrink only after a
 /// period of low measurements, so they do not oscillate.
 #[derive(Debug, Default)]
 pub(crate) struct TimeoutTuner {
@@ -180,16 +210,28 @@ impl TimeoutTuner {
             measured.round_trip
         };
         let next = RaftTimeouts::new(
-            adjusted(now, pace.sync, sync, &mut self.sync_less_since),
+            adjusted(
+                now,
+                pace.sync,
+                sync,
+                &mut self.sync_less_since,
+                SYNC_SHRINK_AFTER,
+            ),
             adjusted(
                 now,
                 pace.round_trip,
                 round_trip,
                 &mut self.round_trip_less_since,
+                ROUND_TRIP_SHRINK_AFTER,
             ),
         );
         (next != pace).then_some(next)
     }
+}
+
+/// Returns true if syncs that take `sync` are slow, and clearly slower than those that take `other`.
+pub(crate) fn is_slower(sync: Duration, other: Duration) -> bool {
+    sync >= SYNC_SLOW.max(other * 2)
 }
 
 /// Adds 20% and rounds up to a multiple of 10 ms.
@@ -203,6 +245,7 @@ fn adjusted(
     current: Duration,
     measured: Duration,
     less_since: &mut Option<Duration>,
+    shrink_after: Duration,
 ) -> Duration {
     if measured > current {
         *less_since = None;
@@ -213,7 +256,7 @@ fn adjusted(
         return current;
     }
     let since = *less_since.get_or_insert(now);
-    if now.saturating_sub(since) < SHRINK_AFTER {
+    if now.saturating_sub(since) < shrink_after {
         return current;
     }
     *less_since = None;
@@ -292,11 +335,14 @@ mod tests {
         }
         // Fast for a moment, and slow again: it stays.
         assert_eq!(governor.adjust(at(10), slower, pace(1, 80)), None);
-        assert_eq!(governor.adjust(at(39), slower, pace(1, 80)), None);
-        assert_eq!(governor.adjust(at(40), slower, pace(100, 80)), None);
-        assert_eq!(governor.adjust(at(41), slower, pace(1, 80)), None);
-        assert_eq!(governor.adjust(at(70), slower, pace(1, 80)), None);
-        let faster = governor.adjust(at(71), slower, pace(1, 80));
+        assert_eq!(governor.adjust(at(14), slower, pace(1, 80)), None);
+        assert_eq!(governor.adjust(at(15), slower, pace(100, 80)), None);
+        assert_eq!(governor.adjust(at(16), slower, pace(1, 80)), None);
+        assert_eq!(governor.adjust(at(20), slower, pace(1, 80)), None);
+        let faster = governor.adjust(at(21), slower, pace(1, 80));
         assert_eq!(faster, Some(pace(0, 100)));
+        for (second, next) in [(22, None), (51, None), (52, Some(pace(0, 0)))] {
+            assert_eq!(governor.adjust(at(second), pace(0, 100), pace(1, 1)), next);
+        }
     }
 }

@@ -199,9 +199,9 @@ impl SharedLog {
         }
     }
 
-    /// Returns the recent tail latency of syncs, or the age of the write in flight if that is more.
+    /// Returns the recent tail latency of completed syncs. A single stall does not affect it.
     pub(crate) fn sync_time(&self) -> Duration {
-        self.inner.sync_times.slow().max(self.stalled_for())
+        self.inner.sync_times.slow()
     }
 
     /// Syncs twice to measure the disk, so that a cluster without a leader can size its election

@@ -4,8 +4,9 @@ use std::{collections::VecDeque, time::Duration};
 
 use parking_lot::Mutex;
 
-/// The number of samples. An idle node adds one or two a second.
-const SAMPLES: usize = 64;
+/// The number of samples. An idle node adds one or two a second, so it notices within seconds that
+/// its disk has recovered.
+const SAMPLES: usize = 16;
 /// How many of the slowest samples are ignored as outliers.
 const OUTLIERS: usize = 1;
 

@@ -46,6 +46,7 @@ use tonic::{Code, Status};
 
 use self::piggyback::piggyback;
 use super::{
+    election::timeouts::RaftTimeouts,
     leadership::{LeaderClock, replication_monitor::ReplicationMonitor},
     log::pins::LogPins,
     majority_hash::MajorityHash,
@@ -223,11 +224,15 @@ impl PeerClient {
         failed(&error)
     }
 
+    /// Returns the timeouts for this peer, whose disk may be slower than the quorum's.
+    fn pace(&self) -> RaftTimeouts {
+        let view = self.network.peers.view(self.network.shard, self.target);
+        let sync_time = view.map_or(Duration::ZERO, |view| view.sync_time);
+        self.network.leader_clock.pace().allowing_for(sync_time)
+    }
+
     fn call_timeout(&self) -> Duration {
-        self.network
-            .leader_clock
-            .pace()
-            .response_timeout(CALL_TIMEOUT)
+        self.pace().response_timeout(CALL_TIMEOUT)
     }
 
     /// Sends one append as a unary call. It runs in its own task, because openraft drops the call
@@ -369,7 +374,7 @@ impl RaftNetworkV2<Types> for PeerClient {
             // openraft's heartbeat worker sends one request per stream and waits for it, so return
             // by the time the next heartbeat is due.
             if self.purpose == ChannelPurpose::Control {
-                let pace = self.network.leader_clock.pace();
+                let pace = self.pace();
                 let answer = self.append(&first, pace.response_timeout(HEARTBEAT_TIMEOUT));
                 let late = |_| network_error("the response is late");
                 let answer = tokio::time::timeout(pace.heartbeat(), answer)
@@ -593,8 +598,7 @@ impl PeerClient {
             } else {
                 silent_for += CHECK_EVERY;
             }
-            let pace = self.network.leader_clock.pace();
-            if silent_for >= pace.response_timeout(STREAM_STALLED) {
+            if silent_for >= self.pace().response_timeout(STREAM_STALLED) {
                 return Err(network_error("the peer does not respond to appends"));
             }
         }

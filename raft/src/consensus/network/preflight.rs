@@ -39,7 +39,7 @@ impl PeerClient {
             }
         }
         let vote = rpc.vote;
-        let pace = self.network.leader_clock.pace();
+        let pace = self.pace();
         let checks = prefixes.into_iter().map(|(length, last)| async move {
             let empty = AppendEntriesRequest {
                 vote,

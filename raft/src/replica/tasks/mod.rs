@@ -4,6 +4,7 @@
 mod barriers;
 mod disk;
 mod divergence;
+mod pace;
 mod purge;
 mod scheduler;
 mod sweep;
@@ -21,18 +22,12 @@ pub(super) use self::scheduler::{TaskScheduler, Wakeups};
 use super::Replica;
 use crate::{
     consensus::{
-        election::timeouts::{RaftTimeouts, TimeoutTuner},
         leadership::{Leader, replication_monitor::ReplicationSample},
         quorum::Quorum,
     },
     error::WriteError,
-    runtime::task::{DUTY, every},
+    runtime::task::DUTY,
 };
-
-/// How often the leader re-evaluates the Raft timeouts.
-const PACE_EVERY: Duration = Duration::from_millis(500);
-/// The measurements of a voter that has been silent for longer than this are ignored.
-const MEASURE_COUNTS_FOR: Duration = Duration::from_secs(10);
 
 impl Replica {
     pub(super) fn start_tasks(self: &Arc<Self>) {
@@ -250,40 +245,5 @@ impl Replica {
         } else if was_stalled && !is_stalled {
             tracing::info!(shard, term, "log entries reach a quorum again");
         }
-    }
-
-    /// On shard 0's leader, measures disk and network latency and proposes new Raft timeouts when
-    /// they change.
-    async fn keep_pace(self: Arc<Self>) {
-        let mut every = every(PACE_EVERY);
-        let mut governor = TimeoutTuner::default();
-        loop {
-            every.tick().await;
-            if !self.raft.is_leader() {
-                governor = TimeoutTuner::default();
-                continue;
-            }
-            let (now, pace) = (self.clock.monotonic(), self.leader_clock.pace());
-            if let Some(next) = governor.adjust(now, pace, self.measured_pace(now)) {
-                tracing::info!(%pace, %next, "adjusting Raft timeouts to the measured disk and network latency");
-                let timeout = pace.max(next).response_timeout(PACE_EVERY);
-                let _ = self.propose_own(Op::SetPace(next.into()), timeout).await;
-            }
-        }
-    }
-
-    /// Returns the timeouts for the slowest disk and longest round trip among the live voters.
-    fn measured_pace(&self, now: Duration) -> RaftTimeouts {
-        let own = RaftTimeouts::new(self.peers.sync_time(), Duration::ZERO);
-        let me = self.peers.identity().node_id;
-        self.voters()
-            .into_iter()
-            .filter(|&voter| voter != me)
-            .filter_map(|voter| {
-                let view = self.peers.view(self.shard, voter)?;
-                let is_there = now.saturating_sub(view.heard_at) < MEASURE_COUNTS_FOR;
-                is_there.then(|| RaftTimeouts::new(view.sync_time, self.peers.round_trip(voter)))
-            })
-            .fold(own, RaftTimeouts::max)
     }
 }

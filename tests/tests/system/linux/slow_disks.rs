@@ -1,5 +1,5 @@
-//! A cluster with slow syncs keeps a running leader and replaces a failed one. The simulation's
-//! scenarios cover slower disks.
+//! A cluster with slow syncs keeps a running leader and replaces a failed one, and disks that it does not
+//! wait for do not delay that. The simulation's scenarios cover slower disks.
 
 use std::time::Duration;
 
@@ -16,6 +16,9 @@ use crate::processes;
 
 const SYNC: Duration = Duration::from_millis(150);
 const GAP_MAX: Duration = Duration::from_secs(3);
+/// Long timeouts would at least double this.
+const FAST_GAP_MAX: Duration = Duration::from_millis(1200);
+const SECOND: Duration = Duration::from_secs(1);
 const KILLS: usize = 2;
 const WRITERS: u64 = 4;
 
@@ -41,7 +44,7 @@ async fn syncs_of_150_ms_fail_over_within_3_s() -> anyhow::Result<()> {
     client.set("first", "written").await?;
     ensure!(cluster.clock.monotonic() - began >= SYNC, "no delay");
 
-    // An earlier round's stall counts too: like a slow sync, it lengthens the timeouts for 30 s.
+    // An earlier round's stall counts too: like a slow sync, it can lengthen the timeouts.
     let stalls = Stalls::watch();
     let mut round = 0;
     for _ in 0..KILLS {
@@ -54,6 +57,51 @@ async fn syncs_of_150_ms_fail_over_within_3_s() -> anyhow::Result<()> {
         .await?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn past_stall_of_all_disks_does_not_delay_failover() -> anyhow::Result<()> {
+    takes_at_most(FAST_GAP_MAX, async || {
+        let mut cluster = processes().in_memory().configure()?;
+        let library_dir = tempfile::tempdir()?;
+        let disk = SlowDisk::build(library_dir.path())?;
+        for node in 0..cluster.len() {
+            start_on(&disk, &mut cluster, node).await?;
+        }
+        let writes = writes_to(&cluster).await?;
+        let began = writes.now();
+        // Each node begins one sync within this second.
+        disk.wait(SECOND * 3 / 2)?;
+        tokio::time::sleep(SECOND).await;
+        disk.wait(Duration::ZERO)?;
+        writes.more(20).await?;
+        ensure!(writes.longest_gap_since(began) >= SECOND, "no stall");
+        kill_leader(&mut cluster, &writes).await
+    })
+    .await
+}
+
+/// Starts one writer, and waits until it makes progress.
+async fn writes_to(cluster: &Cluster) -> anyhow::Result<Writes> {
+    for node in 0..cluster.len() {
+        cluster.ready(node).await?;
+    }
+    let writes = Writes::start(vec![cluster.client_of_all()], "", 10, &cluster.clock);
+    writes.more(20).await?;
+    Ok(writes)
+}
+
+/// Kills the leader, and measures the longest gap between acknowledged writes.
+async fn kill_leader(cluster: &mut Cluster, writes: &Writes) -> anyhow::Result<Timing> {
+    let leader = cluster.leader().await?;
+    let (stalls, killed_at) = (Stalls::watch(), writes.now());
+    cluster.kill(leader)?;
+    // The old leader may have answered one write.
+    writes.more(2).await?;
+    Ok(Timing {
+        took: writes.longest_gap_since(killed_at),
+        stall: stalls.longest(),
+    })
 }
 
 async fn start_on(disk: &SlowDisk, cluster: &mut Cluster, node: usize) -> anyhow::Result<()> {
