@@ -1,5 +1,6 @@
 //! The node's heartbeat loop. It checks the election timers of all shards, and sends each peer one
-//! *Beat* per heartbeat interval, which lists the shards that this node leads.
+//! *Beat* per heartbeat interval, which lists the shards that this node leads. A node that leads none
+//! sends fewer Beats, which only test the links between the voters and all members.
 //!
 //! A Beat does not reach openraft. A shard therefore also sends its own heartbeats while a follower
 //! declines its part of the Beat, is behind and not advancing, or runs an older version. Those
@@ -31,6 +32,8 @@ use crate::{
 
 /// A gap this long between two checks means that the process was paused.
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(200);
+/// How often the members to probe are read from the roster.
+const LIST_MEMBERS_EVERY: Duration = Duration::from_millis(250);
 
 /// Runs the loop until the node closes.
 pub(crate) async fn run(local: Arc<LocalNode>) {
@@ -93,7 +96,19 @@ pub(super) fn answer(local: &LocalNode, request: &BeatRequest) -> Result<BeatRes
         }),
         acks,
         declined,
+        reachability: Some(opened.peers.reachability()),
     })
+}
+
+/// Returns the peers whose links to this node matter to a leader: all but those between two learners.
+fn members_to_probe(opened: &OpenReplicas) -> Vec<u64> {
+    let me = opened.peers.identity().node_id;
+    let voters = opened.replica(0).map(|first| first.voters());
+    let voters = voters.unwrap_or_default();
+    let members = opened.peers.members().into_iter().map(|member| member.id);
+    members
+        .filter(|id| *id != me && (voters.contains(&me) || voters.contains(id)))
+        .collect()
 }
 
 #[derive(Default)]
@@ -101,9 +116,12 @@ struct BeatSender {
     followers: BTreeMap<u64, Follower>,
     /// The shards that send their own heartbeats along with the next Beat.
     unsettled: BTreeSet<ShardId>,
+    /// The peers that get Beats even if this node leads no shard, and when to list them again.
+    probed: Vec<u64>,
+    list_at: Duration,
 }
 
-/// A peer that follows this node in at least one shard.
+/// A peer that gets this node's Beats.
 struct Follower {
     link: BeatLink,
     /// For each shard in which it is behind, its applied index and since when it has reported that.
@@ -119,7 +137,11 @@ struct AnsweredBeat {
 impl BeatSender {
     fn send(&mut self, opened: &OpenReplicas, now: Duration, pace: RaftTimeouts) {
         let mut beats = BTreeMap::<u64, Vec<ShardBeat>>::new();
+        if now >= self.list_at {
+            (self.probed, self.list_at) = (members_to_probe(opened), now + LIST_MEMBERS_EVERY);
+        }
         if !opened.peers.is_closed() {
+            beats.extend(self.probed.iter().map(|&peer| (peer, Vec::new())));
             for replica in opened.replicas().filter(|replica| !replica.is_resting(now)) {
                 replica.collect_beats(|peer, beat| beats.entry(peer).or_default().push(beat));
             }
@@ -131,7 +153,9 @@ impl BeatSender {
                 link: BeatLink::new(opened.peers.clone(), peer),
                 behind: BTreeMap::new(),
             });
-            if follower.link.needs_heartbeats() {
+            if shards.is_empty() {
+                follower.behind.clear();
+            } else if follower.link.needs_heartbeats() {
                 self.unsettled.extend(shards.iter().map(|beat| beat.shard));
             }
             follower.link.send(shards, now, timeout);

@@ -134,6 +134,12 @@ async fn forward_all(route: LeaderRoute, mut waiting: mpsc::Receiver<PendingProp
             fail_all(taken.callers, &WriteError::NotLeader { leader: None });
             continue;
         };
+        // A message that is lost on the way has an unknown outcome, while one that is held back can
+        // wait for a leader that this node reaches.
+        if route.peers.link_is_down(leader.id) {
+            fail_all(taken.callers, &WriteError::Unreachable);
+            continue;
+        }
         // All callers have cancelled.
         if taken.commands.is_empty() {
             continue;

@@ -1,6 +1,6 @@
 //! Reports the shard's leader, waits for leader changes and transfers leadership.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{cmp::Reverse, sync::atomic::Ordering, time::Duration};
 
 use holdfast_proto::v1::Role;
 use openraft::{ServerState, type_config::async_runtime::watch::WatchReceiver};
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::Replica;
 use crate::{
-    consensus::{leadership::Leader, types::LogId},
+    consensus::{election::timeouts::is_slower, leadership::Leader, types::LogId},
     runtime::clock::Deadline,
 };
 
@@ -130,7 +130,7 @@ impl Replica {
         let _ = deadline.at_most(RETRY_PAUSE).limit(news).await;
     }
 
-    /// Transfers leadership to `to`, or else to the most up-to-date voter, and waits briefly for it
+    /// Transfers leadership to `to`, or else to the best placed voter, and waits briefly for it
     /// to take over. Returns the new leader.
     pub async fn hand_over(&self, to: Option<u64>) -> Option<u64> {
         let to = tokio::time::timeout(HAND_OVER, self.successor(to))
@@ -151,7 +151,7 @@ impl Replica {
     async fn successor(&self, to: Option<u64>) -> u64 {
         let last = self.campaign.last_log_id();
         loop {
-            let candidates = to.map_or_else(|| self.furthest_voters(), |to| vec![to]);
+            let candidates = to.map_or_else(|| self.best_voters(), |to| vec![to]);
             for voter in candidates {
                 if self.has_log_until(voter, last) && self.campaign.could_lead(voter).await {
                     return voter;
@@ -169,15 +169,20 @@ impl Replica {
         heard.is_some_and(|matched| *matched >= last)
     }
 
-    fn furthest_voters(&self) -> Vec<u64> {
-        let me = self.peers.identity().node_id;
-        let others = self.voters().into_iter().filter(|&voter| voter != me);
-        let mut seen: Vec<_> = others
-            .filter_map(|voter| Some((self.peers.view(self.shard, voter)?, voter)))
-            .filter(|(view, _)| !view.diverged)
-            .map(|(view, voter)| (view.applied_index, view.heard_at, voter))
-            .collect();
-        seen.sort_unstable_by(|a, b| b.cmp(a));
-        seen.into_iter().map(|(.., voter)| voter).collect()
+    /// Returns the other voters: first those that reach the most members, then those without a slow
+    /// disk, and then the most up to date.
+    fn best_voters(&self) -> Vec<u64> {
+        let (me, quorum_sync) = (self.node_id(), self.pace().sync);
+        let mut ranked = Vec::new();
+        for (voter, cut_off) in self.peers.cut_off(&self.voters()) {
+            let view = self.peers.view(self.shard, voter);
+            if let Some(view) = view.filter(|view| voter != me && !view.diverged) {
+                let is_slow = is_slower(view.sync_time, quorum_sync);
+                let progress = Reverse((view.applied_index, view.heard_at));
+                ranked.push((cut_off.at_least, is_slow, progress, voter));
+            }
+        }
+        ranked.sort_unstable();
+        ranked.into_iter().map(|(.., voter)| voter).collect()
     }
 }

@@ -176,6 +176,9 @@ impl Replica {
         if self.takes_many() && task::request_span().is_none() {
             return self.forwarder.forward(commands, deadline.left()).await;
         }
+        if self.peers.link_is_down(leader.id) {
+            return vec![Err(WriteError::Unreachable); commands.len()];
+        }
         let mut outcomes: Outcomes = Vec::with_capacity(commands.len());
         for command in commands {
             // No command may overtake a deferred one.

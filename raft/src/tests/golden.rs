@@ -338,6 +338,17 @@ fn peer_messages() {
                 diverged: true,
             }],
             declined: vec![2],
+            reachability: None,
+        },
+    );
+    sent(
+        "peer/beat-response.12",
+        &peer::BeatResponse {
+            reachability: Some(peer::Reachability {
+                reached: vec![1, 4],
+                lost: vec![3],
+            }),
+            ..Default::default()
         },
     );
     sent(

@@ -28,7 +28,16 @@ pub(super) struct LinkState {
     pub(super) carried_bytes: usize,
     /// Closes the connections that are open when it is notified.
     pub(super) reset: Arc<Notify>,
+    /// The peers that the node cannot reach.
+    pub(super) cuts: HashMap<SocketAddr, Cut>,
     free_at: Duration,
+}
+
+/// What happens to a connection that carries data over a cut link.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cut {
+    Hangs,
+    Closes,
 }
 
 /// Selects the data to lose. As in TCP, nothing behind it on the same connection is delivered either.
@@ -104,7 +113,11 @@ async fn relay(
             if !transit.is_zero() {
                 tokio::time::sleep(transit).await;
             }
-            is_stuck = is_stuck || state.lock().loses(&buffer[..bytes]);
+            let cut = state.lock().cuts.get(&peer).copied();
+            if cut == Some(Cut::Closes) {
+                break;
+            }
+            is_stuck = is_stuck || cut.is_some() || state.lock().loses(&buffer[..bytes]);
             if !is_stuck {
                 to_far.write_all(&buffer[..bytes]).await?;
             }

@@ -2,6 +2,7 @@
 
 mod backup;
 mod beats;
+mod broken_links;
 #[cfg(all(feature = "rocksdb", target_os = "linux"))]
 mod crash;
 mod divergence;

@@ -1,22 +1,25 @@
-//! The stream of Beats to one peer, which is also the only probe of a peer that is down.
+//! The stream of Beats to one peer, which also shows whether the link to it works.
 //!
 //! Responses arrive in the order of the requests, so each is matched with its request's send time.
 //! A stream that fails or stalls is replaced at the next Beat. Nothing is resent.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
-use holdfast_proto::peer::{BeatRequest, BeatResponse, Header, ShardBeat};
+use holdfast_proto::peer::{BeatRequest, BeatResponse, Header, Reachability, ShardBeat};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use super::{CallError, ChannelPurpose, Peers};
+use super::{
+    CallError, ChannelPurpose, Peers,
+    reachability::{CutOffBounds, LinkStatus},
+};
 
 /// The limit on unanswered Beats: enough for the most distant learner.
 const IN_FLIGHT_MAX: usize = 64;
@@ -24,6 +27,10 @@ const IN_FLIGHT_MAX: usize = 64;
 const UNIMPLEMENTED_RETRY: Duration = Duration::from_secs(5);
 /// How long a failed connection marks a peer as unreachable. It outlasts the next dial.
 const UNREACHABLE_FOR: Duration = Duration::from_secs(1);
+/// How often a peer that follows this node in no shard gets an empty Beat.
+const PROBE_EVERY: Duration = Duration::from_millis(250);
+/// A link is down once a response is overdue by this much, plus two round trips.
+const SILENT_AFTER: Duration = Duration::from_millis(500);
 
 /// Sends Beats to one peer. Instants are monotonic.
 pub(crate) struct BeatLink {
@@ -33,6 +40,11 @@ pub(crate) struct BeatLink {
     needs_heartbeats: bool,
     /// No stream is opened before this.
     retry_at: Duration,
+    /// No empty Beat is sent before this.
+    probe_at: Duration,
+    /// Whether the latest Beat was empty.
+    is_probing: bool,
+    answered_at: Duration,
 }
 
 struct OpenStream {
@@ -53,6 +65,9 @@ impl BeatLink {
             stream: None,
             needs_heartbeats: true,
             retry_at: Duration::ZERO,
+            probe_at: Duration::ZERO,
+            is_probing: false,
+            answered_at: Duration::ZERO,
         }
     }
 
@@ -62,12 +77,16 @@ impl BeatLink {
         self.needs_heartbeats
     }
 
-    /// Sends `shards`, which are in shard order. Replaces a stream that is silent for `timeout`.
+    /// Sends `shards`, which are in shard order. Without any, only probes the link when that is due.
+    /// Replaces a stream that is silent for `timeout`.
     pub(crate) fn send(&mut self, shards: Vec<ShardBeat>, now: Duration, timeout: Duration) {
-        let oldest = self.stream.as_ref().and_then(|open| open.in_flight.front());
-        if oldest.is_some_and(|&sent_at| now > sent_at + timeout) {
-            self.stream = None;
-            self.needs_heartbeats = false;
+        self.check_silence(now, timeout);
+        self.is_probing = shards.is_empty();
+        if self.is_probing {
+            if now < self.probe_at || self.oldest_in_flight().is_some() {
+                return;
+            }
+            self.probe_at = now + PROBE_EVERY;
         }
         if self.stream.is_none() && now >= self.retry_at {
             self.stream = OpenStream::new(&self.peers, self.peer);
@@ -97,6 +116,24 @@ impl BeatLink {
         }
     }
 
+    fn oldest_in_flight(&self) -> Option<Duration> {
+        self.stream.as_ref()?.in_flight.front().copied()
+    }
+
+    fn check_silence(&mut self, now: Duration, timeout: Duration) {
+        let Some(sent_at) = self.oldest_in_flight() else {
+            return;
+        };
+        let patience = SILENT_AFTER + self.peers.round_trip(self.peer) * 2;
+        if now > sent_at.max(self.answered_at) + patience {
+            self.peers.links.lock().set(self.peer, LinkStatus::Down);
+        }
+        if now > sent_at + timeout {
+            self.stream = None;
+            self.needs_heartbeats = false;
+        }
+    }
+
     /// Polls for the next response and the send time of its request.
     pub(crate) fn poll_response(
         &mut self,
@@ -107,8 +144,11 @@ impl BeatLink {
         };
         let response = ready!(stream.responses.poll_next_unpin(context));
         match (response, stream.in_flight.pop_front()) {
-            (Some(Ok(response)), Some(sent_at)) => {
-                let took = self.peers.clock.monotonic().saturating_sub(sent_at);
+            (Some(Ok(mut response)), Some(sent_at)) => {
+                let now = self.peers.clock.monotonic();
+                let (took, report) = (now.saturating_sub(sent_at), response.reachability.take());
+                self.answered_at = now;
+                self.peers.links.lock().answered(self.peer, report, now);
                 self.peers
                     .measured(self.peer, took, response.header.as_ref());
                 self.peers.unreachable_until.lock().remove(&self.peer);
@@ -129,17 +169,33 @@ impl BeatLink {
     fn note_failure(&mut self, address: &str, status: Status) {
         let now = self.peers.clock.monotonic();
         self.needs_heartbeats = status.code() == Code::Unimplemented;
-        if self.needs_heartbeats {
-            self.retry_at = now + UNIMPLEMENTED_RETRY;
-        }
         if let CallError::Refused(status) = CallError::from(status) {
             self.peers.unreachable_until.lock().remove(&self.peer);
-            self.peers.note_refusal(self.peer, address, &status);
+            self.peers.links.lock().set(self.peer, LinkStatus::Refused);
+            // Probes go both ways. If they restarted the handshake, two distant nodes could keep
+            // undoing each other's.
+            if !self.is_probing {
+                self.peers.note_refusal(self.peer, address, &status);
+            }
         } else {
+            if self.peers.links.lock().set(self.peer, LinkStatus::Down) {
+                // Forwarded writes wait for this link, and perhaps only the connection was reset.
+                self.probe_at = now;
+            }
             let mut unreachable = self.peers.unreachable_until.lock();
             unreachable.retain(|_, until| *until > now);
             unreachable.insert(self.peer, now + UNREACHABLE_FOR);
         }
+        if self.needs_heartbeats {
+            self.retry_at = now + UNIMPLEMENTED_RETRY;
+            self.peers.links.lock().forget(self.peer);
+        }
+    }
+}
+
+impl Drop for BeatLink {
+    fn drop(&mut self) {
+        self.peers.links.lock().forget(self.peer);
     }
 }
 
@@ -168,5 +224,21 @@ impl Peers {
     pub(crate) fn is_unreachable(&self, peer: u64) -> bool {
         let until = self.unreachable_until.lock().get(&peer).copied();
         until.is_some_and(|until| self.clock.monotonic() < until)
+    }
+
+    /// Returns true if Beats to `peer` fail or get no response.
+    pub(crate) fn link_is_down(&self, peer: u64) -> bool {
+        self.links.lock().is_down(peer)
+    }
+
+    /// Returns the members that this node's Beats reach, and those that they do not.
+    pub(crate) fn reachability(&self) -> Reachability {
+        self.links.lock().report(self.clock.monotonic())
+    }
+
+    /// Returns how many members each voter could not serve as their leader.
+    pub(crate) fn cut_off(&self, voters: &[u64]) -> BTreeMap<u64, CutOffBounds> {
+        let (me, now) = (self.identity.node_id, self.clock.monotonic());
+        self.links.lock().cut_off(me, voters, now)
     }
 }

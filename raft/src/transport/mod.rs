@@ -12,6 +12,7 @@ mod dial;
 pub(crate) mod pacing;
 pub(crate) mod packed;
 pub(crate) mod proposals;
+pub(crate) mod reachability;
 mod roster;
 mod round_trips;
 pub(crate) mod time_estimate;
@@ -45,7 +46,7 @@ pub(crate) use self::{
     acknowledged::{ACKNOWLEDGED, Acknowledged},
     roster::Roster,
 };
-use self::{roster::PeerRejection, round_trips::RoundTrips};
+use self::{reachability::LinkTable, roster::PeerRejection, round_trips::RoundTrips};
 use crate::{
     runtime::{HashMap, clock::Clock, events::Events},
     state::{State, record::FEATURE_LEVEL},
@@ -126,6 +127,7 @@ pub struct Peers {
     round_trips: RoundTrips,
     /// Until when each peer counts as unreachable, in monotonic time.
     unreachable_until: Mutex<HashMap<u64, Duration>>,
+    links: Mutex<LinkTable>,
     /// The tail latency of completed log syncs.
     sync_ms: AtomicU32,
     /// The age of the log write in flight.
@@ -163,6 +165,7 @@ impl Peers {
             acknowledged: Acknowledged::default(),
             round_trips: RoundTrips::default(),
             unreachable_until: Mutex::default(),
+            links: Mutex::default(),
             sync_ms: AtomicU32::new(0),
             writing_ms: AtomicU32::new(0),
             closed: AtomicBool::new(false),

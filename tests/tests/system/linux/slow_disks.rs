@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use holdfast_tests::{
-    cluster::Cluster,
+    cluster::{Cluster, Setup},
     slow_disk::SlowDisk,
     stalls::{Stalls, Timing, keeps_its_leader, takes_at_most},
     writes::Writes,
@@ -77,6 +77,38 @@ async fn past_stall_of_all_disks_does_not_delay_failover() -> anyhow::Result<()>
         writes.more(20).await?;
         ensure!(writes.longest_gap_since(began) >= SECOND, "no stall");
         kill_leader(&mut cluster, &writes).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_disk_outside_the_quorum_neither_leads_nor_delays_failover() -> anyhow::Result<()> {
+    takes_at_most(FAST_GAP_MAX, async || {
+        let setup = Setup {
+            nodes: 5,
+            expect: 5,
+            ..processes().in_memory()
+        };
+        let mut cluster = setup.configure()?;
+        let library_dirs = (0..cluster.len()).map(|_| tempfile::tempdir());
+        let library_dirs = library_dirs.collect::<Result<Vec<_>, _>>()?;
+        let mut disks = Vec::new();
+        for (node, dir) in library_dirs.iter().enumerate() {
+            disks.push(SlowDisk::build(dir.path())?);
+            start_on(&disks[node], &mut cluster, node).await?;
+        }
+        let writes = writes_to(&cluster).await?;
+        let slow = cluster.leader().await?;
+        disks[slow].wait(SECOND)?;
+        let has_moved = async || cluster.leader().await.is_ok_and(|leader| leader != slow);
+        cluster.until("a fast voter leads", has_moved).await?;
+        writes.more(20).await?;
+        let timing = kill_leader(&mut cluster, &writes).await?;
+        ensure!(
+            cluster.leader().await? != slow,
+            "the slow voter was elected"
+        );
+        Ok(timing)
     })
     .await
 }

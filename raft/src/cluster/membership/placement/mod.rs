@@ -1,15 +1,18 @@
-//! Keeps leadership in the preferred regions, and spreads the shards' leaders evenly over the voters
-//! there. Each leader decides for its own shards, from an order that all nodes compute alike.
+//! Keeps leadership with voters that reach all members and have no slow disk. Among those, it prefers
+//! the leader regions and spreads the shards evenly. Each leader decides for its own shards, from an
+//! order that all nodes compute alike.
 
+mod merit;
 mod order;
 mod timers;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use holdfast_proto::peer::{Member, RosterRecord};
 use parking_lot::Mutex;
 
 use self::{
+    merit::{Merit, Motive},
     order::LeaderOrder,
     timers::{Transfer, TransferTimers},
 };
@@ -19,12 +22,13 @@ use crate::{
         concurrent::concurrently,
         local::{LocalNode, OpenReplicas},
     },
+    consensus::election::timeouts::is_slower,
     replica::Replica,
     runtime::{clock::Deadline, task::every},
-    transport::Peers,
+    transport::{Peers, reachability::CutOffBounds},
 };
 
-const CHECK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// How long an operator's transfer suspends balancing.
 const SUSPEND_FOR: Duration = Duration::from_secs(600);
 /// How long the other founders leave a shard's first election to its preferred voter. It covers the
@@ -74,15 +78,14 @@ impl LeaderPlacement {
     /// Transfers the shards that another voter should lead, for as long as the node runs.
     pub(crate) async fn keep(self: Arc<Self>) {
         let opened = self.local.until_opened().await;
-        if self.local.shards() == 1 && self.regions().is_empty() {
-            return;
-        }
         let mut timers = TransferTimers::default();
         let mut every = every(CHECK_EVERY);
         loop {
             every.tick().await;
             let fit = self.fit_transfers(opened);
-            let due = timers.take_due(self.local.clock().monotonic(), &fit);
+            let pace = opened.replica(0).map(|first| first.pace());
+            let round_trip = pace.unwrap_or_default().round_trip;
+            let due = timers.take_due(self.local.clock().monotonic(), round_trip, &fit);
             concurrently(due.into_iter().map(|due| attempt(opened, due))).await;
         }
     }
@@ -101,15 +104,19 @@ impl LeaderPlacement {
         let Some(opened) = self.local.opened() else {
             return;
         };
-        let order = LeaderOrder::of_roster(&self.roster(), self.regions());
+        let (peers, roster) = (&opened.peers, self.roster());
+        let order = LeaderOrder::of_roster(&roster, self.regions());
+        let cut_off = peers.cut_off(&roster.voters);
         let mut transfers = Vec::new();
         for group in opened.replicas() {
             let leads = group.leader().is_some_and(|leader| leader.is_self);
             if !leads || group.voters().len() < 2 {
                 continue;
             }
-            let mut voters = order.of_shard(group.shard()).into_iter();
-            let preferred = voters.find(|&voter| is_fit(group, &opened.peers, voter));
+            let mut voters = ranked(group, peers, &order, &cut_off)
+                .into_iter()
+                .map(|(voter, _)| voter);
+            let preferred = voters.find(|&voter| is_fit(group, peers, voter, Motive::Preference));
             let preferred = preferred.filter(|_| self.local.shards() > 1);
             transfers.push(hand_over(group, preferred));
         }
@@ -124,14 +131,30 @@ impl LeaderPlacement {
         let (peers, roster) = (&opened.peers, self.roster());
         let order = LeaderOrder::of_roster(&roster, self.regions());
         let balances = self.local.shards() > 1 && !self.is_suspended(&roster);
+        let cut_off = peers.cut_off(&roster.voters);
+        let Some(&own_cut_off) = cut_off.get(&peers.identity().node_id) else {
+            return Vec::new();
+        };
+        let own = Merit {
+            cut_off: own_cut_off,
+            sync_time: peers.completed_sync_time(),
+        };
         let mut transfers = Vec::new();
         for group in opened.replicas().filter(|group| group.leads().is_some()) {
-            for voter in order.before(group.shard(), group.node_id(), balances) {
-                if is_fit(group, peers, voter) && !group.changes_voters() {
+            let earlier = order.before(group.shard(), group.node_id(), balances);
+            for (voter, merit) in ranked(group, peers, &order, &cut_off) {
+                let has_quorum = merit.cut_off.at_least.voters * 2 < cut_off.len();
+                if let Some(motive) =
+                    own.yields_to(merit, earlier.contains(&voter), group.pace().sync)
+                    && has_quorum
+                    && is_fit(group, peers, voter, motive)
+                    && !group.changes_voters()
+                {
                     transfers.push(Transfer {
                         shard: group.shard(),
                         voter,
                         session: peers.roster().session(voter),
+                        motive,
                     });
                 }
             }
@@ -159,28 +182,70 @@ impl LeaderPlacement {
     }
 }
 
-/// Returns true if another voter is alive and caught up, and neither its disk nor its state would
+/// Returns the other voters that have responded, best first.
+fn ranked(
+    group: &Replica,
+    peers: &Peers,
+    order: &LeaderOrder,
+    cut_off: &BTreeMap<u64, CutOffBounds>,
+) -> Vec<(u64, Merit)> {
+    let with_merit = |voter: u64| {
+        let merit = Merit {
+            cut_off: *cut_off.get(&voter)?,
+            sync_time: peers.view(group.shard(), voter)?.sync_time,
+        };
+        (voter != group.node_id()).then_some((voter, merit))
+    };
+    let voters = order.of_shard(group.shard()).into_iter();
+    let mut ranked: Vec<(u64, Merit)> = voters.filter_map(with_merit).collect();
+    let quorum_sync = group.pace().sync;
+    ranked.sort_by_key(|(_, merit)| {
+        (
+            merit.cut_off.at_least,
+            is_slower(merit.sync_time, quorum_sync),
+        )
+    });
+    ranked
+}
+
+/// Returns true if another voter is alive and caught up, and neither its space nor its state would
 /// make it a worse leader than this node.
-fn is_fit(group: &Replica, peers: &Peers, voter: u64) -> bool {
-    let slow_sync = health::SLOW_SYNC.max(peers.sync_time() * 2);
-    let view = peers.view(group.shard(), voter);
-    voter != group.node_id()
+fn is_fit(group: &Replica, peers: &Peers, voter: u64, motive: Motive) -> bool {
+    let Some(view) = peers.view(group.shard(), voter) else {
+        return false;
+    };
+    let is_sound = match motive {
+        // A voter at its quota refuses values under any leader, and deletes still have to get through.
+        Motive::Links => !view.diverged && !view.file_system_is_full,
+        Motive::Preference => group.is_fit_to_lead(voter),
+    };
+    is_sound
+        && !view.log_is_short
         && entries_behind(group, peers, voter).is_some_and(|lag| !health::is_behind(lag))
-        && view.is_some_and(|view| !view.log_is_short && view.sync_time < slow_sync)
-        && group.is_fit_to_lead(voter)
         && group.voters().contains(&voter)
 }
 
 async fn attempt(opened: &OpenReplicas, transfer: Transfer) {
-    let Transfer { shard, voter, .. } = transfer;
+    let Transfer {
+        shard,
+        voter,
+        motive,
+        ..
+    } = transfer;
     let Some(group) = opened.replica(shard) else {
         return;
     };
     let leader = group.hand_over(Some(voter)).await;
-    if leader == Some(voter) {
-        tracing::info!(shard, leader, "transferred leadership to a preferred voter");
-    } else {
+    if leader != Some(voter) {
         tracing::warn!(shard, voter, leader, "leadership transfer failed");
+    } else if motive == Motive::Links {
+        tracing::warn!(
+            shard,
+            leader,
+            "transferred leadership to a voter that reaches more members; check this node's network"
+        );
+    } else {
+        tracing::info!(shard, leader, "transferred leadership to a preferred voter");
     }
 }
 

@@ -1,8 +1,8 @@
 //! Ranks the voters for the leadership of each shard.
 //!
 //! The order depends only on the shard, the voters and `leader_regions`, not on which voters are
-//! alive. Leadership moves only towards the front, so nodes that disagree about a voter's health
-//! cannot pass a shard back and forth.
+//! alive. Among voters of equal merit, leadership moves only towards the front, so nodes that disagree
+//! about a voter's health cannot pass a shard back and forth.
 
 use std::collections::BTreeMap;
 

@@ -5,12 +5,19 @@ use std::{collections::HashMap, time::Duration};
 
 use holdfast_proto::ShardId;
 
+use super::merit::Motive;
 use crate::cluster::{concurrent::SHARDS_AT_ONCE, membership::caught_up::STABLE_FOR};
 
 /// The pause after a transfer starts at `STABLE_FOR` and doubles this often, to 320 s.
 const DOUBLINGS_MAX: u32 = 6;
 /// The backoff resets after this long without a transfer.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
+/// How long a voter must have better links than the leader, plus four round trips. Two nodes notice
+/// within less than that of each other that a third has failed.
+const LINKS_STABLE_FOR: Duration = Duration::from_millis(700);
+/// The pause after a transfer for better links. It does not grow, because requests fail meanwhile. It
+/// outlasts a declined transfer, so that the next voter gets its turn.
+const LINKS_PAUSE: Duration = Duration::from_secs(3);
 
 /// A shard, and the voter that should take it over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -19,6 +26,7 @@ pub(super) struct Transfer {
     pub(super) voter: u64,
     /// The voter's process. A restart clears its timers.
     pub(super) session: Option<u64>,
+    pub(super) motive: Motive,
 }
 
 /// Instants are monotonic.
@@ -36,7 +44,12 @@ struct Backoff {
 impl TransferTimers {
     /// Takes a sample of the transfers whose targets are fit, grouped by shard and best first.
     /// Returns those to attempt now: at most one per shard, and `SHARDS_AT_ONCE` in all.
-    pub(super) fn take_due(&mut self, now: Duration, fit: &[Transfer]) -> Vec<Transfer> {
+    pub(super) fn take_due(
+        &mut self,
+        now: Duration,
+        round_trip: Duration,
+        fit: &[Transfer],
+    ) -> Vec<Transfer> {
         let earlier = std::mem::take(&mut self.fit_since);
         self.backoffs
             .retain(|_, backoff| now < backoff.attempted_at + FORGET_AFTER);
@@ -46,7 +59,11 @@ impl TransferTimers {
             self.fit_since.insert(transfer, since);
             let has_room = due.len() < SHARDS_AT_ONCE
                 && due.last().is_none_or(|last| last.shard != transfer.shard);
-            if has_room && now >= since + STABLE_FOR && self.attempt(now, transfer) {
+            let stable_for = match transfer.motive {
+                Motive::Links => LINKS_STABLE_FOR + round_trip * 4,
+                Motive::Preference => STABLE_FOR,
+            };
+            if has_room && now >= since + stable_for && self.attempt(now, transfer) {
                 due.push(transfer);
             }
         }
@@ -55,10 +72,12 @@ impl TransferTimers {
 
     /// Records an attempt. Returns false if the previous one is too recent.
     fn attempt(&mut self, now: Duration, transfer: Transfer) -> bool {
+        let pause = |doublings: u32| match transfer.motive {
+            Motive::Links => LINKS_PAUSE,
+            Motive::Preference => STABLE_FOR * 2u32.pow(doublings),
+        };
         let doublings = match self.backoffs.get(&transfer) {
-            Some(last) if now < last.attempted_at + STABLE_FOR * 2u32.pow(last.doublings) => {
-                return false;
-            }
+            Some(last) if now < last.attempted_at + pause(last.doublings) => return false,
             Some(last) => (last.doublings + 1).min(DOUBLINGS_MAX),
             None => 0,
         };
@@ -80,6 +99,7 @@ mod tests {
             shard,
             voter,
             session: Some(session),
+            motive: Motive::Preference,
         }
     }
 
@@ -87,7 +107,11 @@ mod tests {
     fn attempts(end: u64, fit_at: impl Fn(u64) -> Option<Transfer>) -> Vec<u64> {
         let mut timers = TransferTimers::default();
         let seconds = (0..end).filter(|&second| {
-            let due = timers.take_due(Duration::from_secs(second), fit_at(second).as_slice());
+            let due = timers.take_due(
+                Duration::from_secs(second),
+                Duration::ZERO,
+                fit_at(second).as_slice(),
+            );
             !due.is_empty()
         });
         seconds.collect()
@@ -109,11 +133,24 @@ mod tests {
     }
 
     #[test]
+    fn transfer_for_better_links_is_prompt_and_does_not_back_off() {
+        let urgent = Transfer {
+            motive: Motive::Links,
+            ..transfer(0, 2, 1)
+        };
+        assert_eq!(attempts(12, |_| Some(urgent)), [1, 4, 7, 10]);
+    }
+
+    #[test]
     fn a_round_moves_a_bounded_number_of_shards_to_their_best_voters() {
         let fit = (0..20).flat_map(|shard| [transfer(shard, 3, 1), transfer(shard, 2, 1)]);
         let (fit, mut timers) = (fit.collect::<Vec<_>>(), TransferTimers::default());
-        assert!(timers.take_due(Duration::ZERO, &fit).is_empty());
+        assert!(
+            timers
+                .take_due(Duration::ZERO, Duration::ZERO, &fit)
+                .is_empty()
+        );
         let best: Vec<_> = (0..16).map(|shard| transfer(shard, 3, 1)).collect();
-        assert_eq!(timers.take_due(STABLE_FOR, &fit), best);
+        assert_eq!(timers.take_due(STABLE_FOR, Duration::ZERO, &fit), best);
     }
 }
