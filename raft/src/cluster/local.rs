@@ -254,8 +254,8 @@ impl LocalNode {
             return Some("this node's disk is not responding");
         }
         // Placement would otherwise return leadership to this node, and stop the shard's writes.
-        let has_placement = self.shards() > 1 || !self.options.leader_regions.is_empty();
-        (has_placement && replica.stalled_recently())
+        replica
+            .stalled_recently()
             .then_some("this node recently failed to replicate as leader")
     }
 

@@ -173,11 +173,7 @@ async fn block_replication(leader: &Replica, uplink: &Uplink) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_that_cannot_replicate_is_replaced_and_not_placed_back() {
-    let mut nodes = nodes(3, 3, 1);
-    for node in &mut nodes {
-        node.options.leader_regions = vec!["home".into()];
-    }
-    let (nodes, uplinks, leader) = start(nodes).await;
+    let (nodes, uplinks, leader) = start(nodes(3, 3, 1)).await;
     let old = nodes[leader].replica();
     block_replication(&old, &uplinks[leader]).await;
     until("another voter leads", || {
