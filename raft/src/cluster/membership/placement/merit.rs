@@ -15,8 +15,10 @@ pub(super) struct Merit {
 /// Why another voter should lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Motive {
-    /// It reaches members whose requests fail under this leader.
-    Links,
+    /// It reaches voters whose requests fail under this leader.
+    VoterLinks,
+    /// It reaches as many voters, and more learners.
+    LearnerLinks,
     /// Its disk is much faster, or it ranks earlier.
     Preference,
 }
@@ -31,7 +33,10 @@ impl Merit {
         quorum_sync: Duration,
     ) -> Option<Motive> {
         if other.cut_off.at_most < self.cut_off.at_least {
-            return Some(Motive::Links);
+            if other.cut_off.at_most.voters < self.cut_off.at_least.voters {
+                return Some(Motive::VoterLinks);
+            }
+            return Some(Motive::LearnerLinks);
         }
         let is_worse = other.cut_off.at_least > self.cut_off.at_least
             || is_slower(other.sync_time, self.sync_time);
@@ -64,8 +69,24 @@ mod tests {
     #[test]
     fn links_outrank_disks_and_the_order() {
         let (apart, slow) = (merit(1, 0), merit(0, 1000));
-        assert_eq!(apart.yields_to(slow, false, FAST), Some(Motive::Links));
+        assert_eq!(apart.yields_to(slow, false, FAST), Some(Motive::VoterLinks));
         assert_eq!(slow.yields_to(apart, true, FAST), None);
+    }
+
+    #[test]
+    fn lost_learner_is_a_motive_of_its_own() {
+        let (mut apart, whole) = (merit(0, 0), merit(0, 0));
+        apart.cut_off.at_least.learners = 1;
+        apart.cut_off.at_most.learners = 1;
+        assert_eq!(
+            apart.yields_to(whole, false, FAST),
+            Some(Motive::LearnerLinks)
+        );
+        assert_eq!(whole.yields_to(apart, true, FAST), None);
+        assert_eq!(
+            merit(1, 0).yields_to(apart, false, FAST),
+            Some(Motive::VoterLinks)
+        );
     }
 
     #[test]

@@ -216,7 +216,7 @@ fn is_fit(group: &Replica, peers: &Peers, voter: u64, motive: Motive) -> bool {
     };
     let is_sound = match motive {
         // A voter at its quota refuses values under any leader, and deletes still have to get through.
-        Motive::Links => !view.diverged && !view.file_system_is_full,
+        Motive::VoterLinks | Motive::LearnerLinks => !view.diverged && !view.file_system_is_full,
         Motive::Preference => group.is_fit_to_lead(voter),
     };
     is_sound
@@ -238,7 +238,7 @@ async fn attempt(opened: &OpenReplicas, transfer: Transfer) {
     let leader = group.hand_over(Some(voter)).await;
     if leader != Some(voter) {
         tracing::warn!(shard, voter, leader, "leadership transfer failed");
-    } else if motive == Motive::Links {
+    } else if motive != Motive::Preference {
         tracing::warn!(
             shard,
             leader,

@@ -15,8 +15,8 @@ const FORGET_AFTER: Duration = Duration::from_secs(600);
 /// How long a voter must have better links than the leader, plus four round trips. Two nodes notice
 /// within less than that of each other that a third has failed.
 const LINKS_STABLE_FOR: Duration = Duration::from_millis(700);
-/// The pause after a transfer for better links. It does not grow, because requests fail meanwhile. It
-/// outlasts a declined transfer, so that the next voter gets its turn.
+/// The pause after a transfer for better links to voters. It does not grow, because requests fail
+/// meanwhile. It outlasts a declined transfer, so that the next voter gets its turn.
 const LINKS_PAUSE: Duration = Duration::from_secs(3);
 
 /// A shard, and the voter that should take it over.
@@ -60,7 +60,7 @@ impl TransferTimers {
             let has_room = due.len() < SHARDS_AT_ONCE
                 && due.last().is_none_or(|last| last.shard != transfer.shard);
             let stable_for = match transfer.motive {
-                Motive::Links => LINKS_STABLE_FOR + round_trip * 4,
+                Motive::VoterLinks | Motive::LearnerLinks => LINKS_STABLE_FOR + round_trip * 4,
                 Motive::Preference => STABLE_FOR,
             };
             if has_room && now >= since + stable_for && self.attempt(now, transfer) {
@@ -73,8 +73,9 @@ impl TransferTimers {
     /// Records an attempt. Returns false if the previous one is too recent.
     fn attempt(&mut self, now: Duration, transfer: Transfer) -> bool {
         let pause = |doublings: u32| match transfer.motive {
-            Motive::Links => LINKS_PAUSE,
-            Motive::Preference => STABLE_FOR * 2u32.pow(doublings),
+            Motive::VoterLinks => LINKS_PAUSE,
+            // A learner on a lossy link must not keep pausing the writes of all members.
+            Motive::LearnerLinks | Motive::Preference => STABLE_FOR * 2u32.pow(doublings),
         };
         let doublings = match self.backoffs.get(&transfer) {
             Some(last) if now < last.attempted_at + pause(last.doublings) => return false,
@@ -133,12 +134,23 @@ mod tests {
     }
 
     #[test]
-    fn transfer_for_better_links_is_prompt_and_does_not_back_off() {
+    fn transfer_for_a_voter_is_prompt_and_does_not_back_off() {
         let urgent = Transfer {
-            motive: Motive::Links,
+            motive: Motive::VoterLinks,
             ..transfer(0, 2, 1)
         };
         assert_eq!(attempts(12, |_| Some(urgent)), [1, 4, 7, 10]);
+    }
+
+    #[test]
+    fn transfer_for_a_learner_is_prompt_and_backs_off() {
+        let for_learner = Transfer {
+            motive: Motive::LearnerLinks,
+            ..transfer(0, 2, 1)
+        };
+        // The link fails for two seconds in every five.
+        let fit_at = |second: u64| (second % 5 < 2).then_some(for_learner);
+        assert_eq!(attempts(100, fit_at), [1, 6, 16, 36, 76]);
     }
 
     #[test]
