@@ -233,7 +233,8 @@ impl Peers {
 
     /// Returns the members that this node's Beats reach, and those that they do not.
     pub(crate) fn reachability(&self) -> Reachability {
-        self.links.lock().report(self.clock.monotonic())
+        let (me, now) = (self.identity.node_id, self.clock.monotonic());
+        self.links.lock().report_to_peers(me, now)
     }
 
     /// Returns how many members each voter could not serve as their leader.

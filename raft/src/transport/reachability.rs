@@ -63,7 +63,21 @@ impl LinkTable {
         matches!(self.0.get(&peer), Some(LinkStatus::Down))
     }
 
-    pub(super) fn report(&self, now: Duration) -> Reachability {
+    /// Returns the report for peers, which does not list a member that has lost `me` as reached. A
+    /// leader that has lost that member cannot learn this from the member itself.
+    pub(super) fn report_to_peers(&self, me: u64, now: Duration) -> Reachability {
+        let mut report = self.report(now);
+        // Listing the member as lost would make the two reports keep each other that way.
+        report.reached.retain(|peer| match self.0.get(peer) {
+            Some(LinkStatus::Up {
+                report: Some(its), ..
+            }) => !its.lost.contains(&me),
+            _ => true,
+        });
+        report
+    }
+
+    fn report(&self, now: Duration) -> Reachability {
         let mut report = Reachability::default();
         for (&peer, status) in &self.0 {
             match status {
@@ -158,6 +172,22 @@ mod tests {
         assert_eq!(counts(&table)[..2], [(1, 0); 2]);
         table.answered(2, None, SETTLED_AFTER);
         assert_eq!(counts(&table)[..2], [(1, 0); 2], "2 runs an older version");
+    }
+
+    #[test]
+    fn voter_that_a_member_cannot_dial_is_no_better_than_one_that_lost_it() {
+        // Node 3 dials nobody, and answers node 1 but not node 2.
+        let first = table(&[(3, 1), (3, 2), (2, 3)]);
+        let report = first.report_to_peers(1, SETTLED_AFTER);
+        assert_eq!(report.reached, [2, 4]);
+        assert!(report.lost.is_empty());
+
+        let mut second = LinkTable::default();
+        second.answered(1, Some(report), Duration::ZERO);
+        second.set(3, LinkStatus::Refused);
+        let cut_off = second.cut_off(2, &VOTERS, SETTLED_AFTER);
+        assert_eq!(cut_off[&2].at_least.voters, 1);
+        assert_eq!(cut_off[&1].at_most, cut_off[&2].at_least);
     }
 
     #[test]
