@@ -23,6 +23,9 @@ fn stored<M: Message + Default + PartialEq + Debug>(name: &str, record: &M) {
 
 /// A message as a peer gets it.
 fn sent<M: Message + Default + PartialEq + Debug>(name: &str, message: &M) {
+    let (_, level) = name.rsplit_once('.').unwrap();
+    let level: u32 = level.parse().unwrap();
+    assert!(level <= record::FEATURE_LEVEL, "{name}: no such level");
     let kept = golden(name, &message.encode_to_vec());
     assert_eq!(&M::decode(kept.as_slice()).unwrap(), message, "{name}");
 }
@@ -342,7 +345,7 @@ fn peer_messages() {
         },
     );
     sent(
-        "peer/beat-response.12",
+        "peer/beat-response-links.11",
         &peer::BeatResponse {
             reachability: Some(peer::Reachability {
                 reached: vec![1, 4],
