@@ -8,7 +8,11 @@ use tokio::sync::watch;
 
 use super::Replica;
 use crate::{
-    consensus::{election::timeouts::is_slower, leadership::Leader, types::LogId},
+    consensus::{
+        election::timeouts::{RaftTimeouts, is_slower},
+        leadership::Leader,
+        types::LogId,
+    },
     runtime::clock::Deadline,
 };
 
@@ -139,7 +143,9 @@ impl Replica {
         self.raft.trigger().transfer_leader(to).await.ok()?;
         let mut leader = self.watch_leader();
         let taken = leader.wait_for(|leader| leader.is_some_and(|leader| !leader.is_self));
-        tokio::time::timeout(HAND_OVER, taken)
+        // This node reports its successor only after it has synced the new vote.
+        let own = RaftTimeouts::new(self.peers.completed_sync_time(), Duration::ZERO);
+        tokio::time::timeout(own.response_timeout(HAND_OVER), taken)
             .await
             .ok()?
             .ok()

@@ -108,6 +108,10 @@ async fn slow_disk_outside_the_quorum_neither_leads_nor_delays_failover() -> any
             cluster.leader().await? != slow,
             "the slow voter was elected"
         );
+        ensure!(
+            !cluster.log_of(slow).contains("leadership transfer failed"),
+            "the slow voter reported its transfer as failed"
+        );
         Ok(timing)
     })
     .await
